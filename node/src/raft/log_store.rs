@@ -40,6 +40,8 @@ pub(super) struct LogStore {
     repairs: Repairs,
     /// The last entry that openraft waited for although it will not be repaired.
     given_up: watch::Sender<Option<u64>>,
+    /// The index after the entries that this clone last read for a follower.
+    sent_end: u64,
 }
 
 impl LogStore {
@@ -52,7 +54,7 @@ impl LogStore {
         shard: ShardId,
         repairs: Repairs,
     ) -> Self {
-        Self { node, candidacy, log, shard, repairs, given_up: watch::Sender::new(None) }
+        Self { node, candidacy, log, shard, repairs, given_up: watch::Sender::new(None), sent_end: 0 }
     }
 
     /// Waits until openraft waits for an entry that will not be repaired, and returns its index.
@@ -68,10 +70,16 @@ impl LogStore {
         }
     }
 
-    async fn read(&self, range: Range<u64>, bytes_max: usize) -> Result<Vec<RaftEntry>, io::Error> {
-        let entries = match self.log.read_cached(self.shard, range.clone(), bytes_max) {
+    /// Reads at least one entry: up to `cached_bytes_max` if they are in memory, else up to `disk_bytes_max`.
+    async fn read(
+        &self,
+        range: Range<u64>,
+        cached_bytes_max: usize,
+        disk_bytes_max: usize,
+    ) -> Result<Vec<RaftEntry>, io::Error> {
+        let entries = match self.log.read_cached(self.shard, range.clone(), cached_bytes_max) {
             Some(entries) => entries,
-            None => self.read_from_disk(range, bytes_max).await?,
+            None => self.read_from_disk(range, disk_bytes_max).await?,
         };
         entries.into_iter().map(records::entry_from_log).collect::<Result<_, _>>().map_err(io::Error::other)
     }
@@ -123,7 +131,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut wanted = self.clamp(&range);
         let mut entries = Vec::new();
         while wanted.start < wanted.end {
-            let read = self.read(wanted.clone(), usize::MAX).await?;
+            let read = self.read(wanted.clone(), usize::MAX, usize::MAX).await?;
             if read.is_empty() {
                 break;
             }
@@ -140,7 +148,11 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if wanted.is_empty() || wanted.start != start {
             return Ok(Vec::new());
         }
-        self.read(wanted, APPEND_BYTES_MAX).await
+        // openraft jumps about while it looks for the end of a follower's log. One entry is enough for each look.
+        let disk_bytes_max = if start == self.sent_end { APPEND_BYTES_MAX } else { 0 };
+        let entries = self.read(wanted, APPEND_BYTES_MAX, disk_bytes_max).await?;
+        self.sent_end = start + entries.len() as u64;
+        Ok(entries)
     }
 
     async fn read_vote(&mut self) -> Result<Option<RaftVote>, io::Error> {

@@ -1,11 +1,16 @@
 //! openraft's network, on top of the [`Transport`] by which raft groups reach their peers.
 
 mod appends;
+mod shortcut;
 mod transport;
 
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
-use futures::{FutureExt as _, Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
+use futures::{
+    FutureExt as _, Stream, StreamExt as _,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
 use openraft::{
     OptionalSend, alias,
     errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
@@ -21,10 +26,13 @@ use openraft::{
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
-use self::appends::{given_up_on, until_given_up};
 pub use self::{
     appends::AppendRequests,
     transport::{AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError},
+};
+use self::{
+    appends::{Awaited, given_up_on, until_given_up},
+    shortcut::Shortcuts,
 };
 #[cfg(feature = "planted-bugs")]
 use crate::{
@@ -67,6 +75,7 @@ pub(super) struct Network {
     quiet: watch::Receiver<bool>,
     given_up: watch::Receiver<BTreeSet<NodeId>>,
     candidacy: Candidacy,
+    shortcuts: Shortcuts,
 }
 
 impl Network {
@@ -79,7 +88,7 @@ impl Network {
         given_up: watch::Receiver<BTreeSet<NodeId>>,
         candidacy: Candidacy,
     ) -> Self {
-        Self { transport, shard, quiet, given_up, candidacy }
+        Self { transport, shard, quiet, given_up, candidacy, shortcuts: Shortcuts::default() }
     }
 
     /// What the log store tells the network.
@@ -110,6 +119,7 @@ impl Network {
             quiet: self.quiet.clone(),
             given_up: self.given_up.clone(),
             candidacy: self.candidacy.clone(),
+            shortcuts: self.shortcuts.clone(),
             calls_failed: 0,
             snapshots_outdated: 0,
         }
@@ -118,7 +128,7 @@ impl Network {
 
 /// Whether appends go through a long-lived stream, or each as a call of its own. Heartbeats are calls: openraft opens a
 /// stream for every single one, and a call costs a fraction of that.
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum AppendMode {
     Stream,
     OneByOne,
@@ -133,6 +143,7 @@ pub(super) struct PeerClient {
     quiet: watch::Receiver<bool>,
     given_up: watch::Receiver<BTreeSet<NodeId>>,
     candidacy: Candidacy,
+    shortcuts: Shortcuts,
     /// How many calls for a stream of appends have failed in a row.
     calls_failed: u32,
     /// How many snapshots have brought entries, but were outdated before the state could follow.
@@ -151,59 +162,68 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let shard = self.shard;
-        let (requests, awaited) =
-            AppendRequests::new(input.map(move |request| AppendRequest::from_raft(shard, request)));
-        let transport = Arc::clone(&self.transport);
-        let target = self.target;
-        let mode = self.append_mode;
-        let mut quiet = self.quiet.clone();
-        let mut given_up = self.given_up.clone();
+        let mut requests = input.map(move |request| AppendRequest::from_raft(shard, request)).fuse();
         // What counts is what this node gives up from now on.
-        given_up.mark_unchanged();
-        let calls_failed = &mut self.calls_failed;
-        let candidacy = self.candidacy.clone();
+        self.given_up.mark_unchanged();
         Box::pin(async move {
-            // The only voter of a shard leads without an answer, and may have learners.
-            candidacy.saved().await;
-            // An error means that the group is stopping.
-            let speaks = quiet.wait_for(|quiet| !quiet);
-            if time::timeout(QUIET_PAUSE, speaks).await.is_err() {
-                return Err(rpc_error(quiet_error(target)));
+            let may_answer = self.append_mode == AppendMode::Stream && self.shortcuts.has(self.target);
+            let first = if may_answer { requests.next().await } else { None };
+            match first.as_ref().and_then(|first| self.shortcuts.answer(self.target, first)) {
+                Some(answer) => Ok(stream::iter([Ok(answer.into_raft())]).boxed()),
+                None => self.append(AppendRequests::new(stream::iter(first).chain(requests))).await,
             }
-            let answers = match mode {
-                #[cfg(feature = "planted-bugs")]
-                AppendMode::Stream if is_planted(Bug::FollowersNotWaitedFor) => {
-                    answer_for(transport, target, requests)
-                }
-                AppendMode::Stream => match tokio::select! {
-                    opened = transport.append(target, requests) => opened,
-                    given_up = given_up_on(target, given_up.clone()) => Err(given_up),
-                    _ = quiet.wait_for(|quiet| *quiet) => return Err(rpc_error(quiet_error(target))),
-                } {
-                    Ok(answers) => {
-                        *calls_failed = 0;
-                        until_given_up(answers, target, given_up)
-                    }
-                    Err(error) => {
-                        // openraft pauses only before it hands out a request, and none was taken from it here.
-                        let _ = time::timeout(pause(*calls_failed), transport.hear(target)).await;
-                        *calls_failed = calls_failed.saturating_add(1);
-                        return Err(rpc_error(error));
-                    }
-                },
-                AppendMode::OneByOne => {
-                    requests.then(move |request| transport.append_one(target, request)).boxed()
-                }
-            };
-            let answers = answers.map(move |answer| {
-                // Dropped with the answers, or with this call.
-                let _awaited = &awaited;
-                answer.map(AppendResult::into_raft).map_err(rpc_error)
-            });
-            // An error means that the group is stopping. The stream ends, and the next one is refused above.
-            let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
-            Ok(answers.take_until(falls_quiet.boxed()).boxed())
         })
+    }
+}
+
+impl PeerClient {
+    /// Sends requests to the peer, and returns its answers.
+    async fn append(
+        &mut self,
+        (requests, awaited): (AppendRequests, Awaited),
+    ) -> RpcResult<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>> {
+        let (transport, target) = (Arc::clone(&self.transport), self.target);
+        let (mut quiet, given_up) = (self.quiet.clone(), self.given_up.clone());
+        // The only voter of a shard leads without an answer, and may have learners.
+        self.candidacy.saved().await;
+        // An error means that the group is stopping.
+        let speaks = quiet.wait_for(|quiet| !quiet);
+        if time::timeout(QUIET_PAUSE, speaks).await.is_err() {
+            return Err(rpc_error(quiet_error(target)));
+        }
+        let answers = match self.append_mode {
+            #[cfg(feature = "planted-bugs")]
+            AppendMode::Stream if is_planted(Bug::FollowersNotWaitedFor) => {
+                answer_for(transport, target, requests)
+            }
+            AppendMode::Stream => match tokio::select! {
+                opened = transport.append(target, requests) => opened,
+                given_up = given_up_on(target, given_up.clone()) => Err(given_up),
+                _ = quiet.wait_for(|quiet| *quiet) => return Err(rpc_error(quiet_error(target))),
+            } {
+                Ok(answers) => {
+                    self.calls_failed = 0;
+                    until_given_up(answers, target, given_up)
+                }
+                Err(error) => {
+                    // openraft pauses only before it hands out a request, and none was taken from it here.
+                    let _ = time::timeout(pause(self.calls_failed), transport.hear(target)).await;
+                    self.calls_failed = self.calls_failed.saturating_add(1);
+                    return Err(rpc_error(error));
+                }
+            },
+            AppendMode::OneByOne => {
+                requests.then(move |request| transport.append_one(target, request)).boxed()
+            }
+        };
+        let answers = answers.map(move |answer| {
+            // Dropped with the answers, or with this call.
+            let _awaited = &awaited;
+            answer.map(AppendResult::into_raft).map_err(rpc_error)
+        });
+        // An error means that the group is stopping. The stream ends, and the next one is refused above.
+        let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
+        Ok(answers.take_until(falls_quiet.boxed()).boxed())
     }
 }
 
@@ -233,6 +253,7 @@ impl PeerClient {
     ) -> RpcResult<RaftVoteResponse<TypeConfig>> {
         let request = VoteRequest::from_raft(self.shard, request, pre_vote);
         let response = self.transport.vote(self.target, request).await.map_err(rpc_error)?;
+        self.shortcuts.note(self.target, &request, &response);
         self.candidacy.saved().await;
         Ok(response.into_raft())
     }
