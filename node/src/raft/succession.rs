@@ -98,7 +98,7 @@ impl Succession {
             let stands = |node: NodeId| others.get(&node)?.get(&group.shard());
             let last_of = |node| stands(node).map_or(standing.last, |standing| standing.last);
             let others: Vec<_> = living.map(|node| (node, last_of(node))).collect();
-            let turn = Turn::new((self.node, standing.last), &others);
+            let turn = Turn::new(group.shard(), (self.node, standing.last), &others);
             tasks::spawn(campaign(orphan, turn));
         }
     }
@@ -163,25 +163,25 @@ async fn look_again(orphans: &mut [Orphan]) -> bool {
 /// When a replica stands for election, among those that might.
 #[derive(Debug, Clone, Copy)]
 struct Turn {
-    /// How many of the others should rather lead than this replica: the longest log first, then the lowest node id.
+    /// How many of the others should rather lead than this replica: the longest log first, then the lowest seat.
     rank: u32,
-    /// How many of the others have a lower node id. Two replicas may each think that they have the longest log, since
-    /// logs grow while they ask, but no two have the same seat.
+    /// The replica's place in the order of node ids. That order begins elsewhere in each shard, so that the dead node's
+    /// shards do not all go to one other. Two replicas may each think that they have the longest log, since logs grow
+    /// while they ask, but no two have the same seat.
     seat: u32,
     of: u32,
 }
 
 impl Turn {
-    fn new(own: (NodeId, Option<EntryId>), others: &[(NodeId, Option<EntryId>)]) -> Self {
-        let order =
-            |(node, last): (NodeId, Option<EntryId>)| (last.map(|id| (id.term, id.index)), Reverse(node));
-        let mut turn = Self { rank: 0, seat: 0, of: 1 };
-        for other in others {
-            turn.rank += u32::from(order(*other) > order(own));
-            turn.seat += u32::from(other.0 < own.0);
-            turn.of += 1;
-        }
-        turn
+    fn new(shard: ShardId, own: (NodeId, Option<EntryId>), others: &[(NodeId, Option<EntryId>)]) -> Self {
+        let all = || others.iter().copied().chain([own]);
+        let of = all().map(|_| 1).sum();
+        let seat = |node| (all().map(|(other, _)| u32::from(other < node)).sum::<u32>() + shard.get()) % of;
+        let order = |(node, last): (NodeId, Option<EntryId>)| {
+            (last.map(|id| (id.term, id.index)), Reverse(seat(node)))
+        };
+        let rank = all().map(|other| u32::from(order(other) > order(own))).sum();
+        Self { rank, seat: seat(own.0), of }
     }
 
     /// When the replica makes an attempt, counted from the beginning: first by rank, then by seat. Each round of
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn rank(own: (NodeId, Option<EntryId>), others: &[(NodeId, Option<EntryId>)]) -> u32 {
-        Turn::new(own, others).rank
+        Turn::new(ShardId::CATALOG, own, others).rank
     }
 
     #[test]
@@ -267,5 +267,14 @@ mod tests {
         assert_eq!(rank(replica(1, 2, 10), &[replica(3, 2, 10)]), 0);
         assert_eq!(rank((NodeId::new(1), None), &[replica(3, 0, 0), (NodeId::new(2), None)]), 1);
         assert_eq!(rank(replica(1, 2, 10), &[]), 0);
+    }
+
+    #[test]
+    fn replicas_with_equal_logs_share_the_shards() {
+        let (one, other) = (replica(1, 2, 10), replica(3, 2, 10));
+        let ranks =
+            |own, other| [2, 5, 8, 11].map(|shard| Turn::new(ShardId::new(shard), own, &[other]).rank);
+        assert_eq!(ranks(one, other), [0, 1, 0, 1]);
+        assert_eq!(ranks(other, one), [1, 0, 1, 0]);
     }
 }
