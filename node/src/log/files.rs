@@ -149,6 +149,33 @@ impl SegmentFiles {
 }
 
 impl SegmentFiles {
+    /// Does the keeper's jobs until there can be no more, or the disk fails.
+    fn keep(
+        &mut self,
+        jobs: &Receiver<Job>,
+        prepared: &Sender<Result<PreparedSegment, LogFailure>>,
+    ) -> Result<(), LogFailure> {
+        loop {
+            let pause = if self.has_too_many() { GIVE_BACK_EVERY } else { Duration::MAX };
+            match jobs.recv_timeout(pause) {
+                Ok(Job::Prepare(number)) => match self.prepare(number) {
+                    Err(failure) if failure.operation == Operation::Sync => return Err(failure),
+                    // A disk that is full now may have room when the segment is needed.
+                    result => drop(prepared.send(result)),
+                },
+                Ok(Job::Retire(number)) => self.retire(number)?,
+                Ok(Job::TrimSpares(count_max)) => self.spares_wanted = count_max,
+                Err(RecvTimeoutError::Timeout) => self.give_back(GIVE_BACK_BYTES)?,
+                Err(RecvTimeoutError::Disconnected) => break,
+            }
+        }
+        // Nothing is written any more that would have to wait.
+        while self.has_too_many() {
+            self.give_back(u64::MAX)?;
+        }
+        Ok(())
+    }
+
     fn note_spares(&self) {
         let shrinking_bytes = self.shrinking.as_ref().map_or(0, |(_, bytes)| *bytes);
         let bytes = self.spares.len() as u64 * self.segment_bytes + shrinking_bytes;
@@ -216,30 +243,20 @@ enum Job {
 }
 
 impl FileKeeper {
-    /// Starts the thread, which prepares segment `next` at once.
-    pub(super) fn start(mut files: SegmentFiles, next: SegmentNumber) -> io::Result<Self> {
+    /// Starts the thread, which prepares segment `next` at once. `on_failure` is called at most once, when the disk
+    /// fails in a way that must not be tried again.
+    pub(super) fn start(
+        mut files: SegmentFiles,
+        next: SegmentNumber,
+        on_failure: impl FnOnce(LogFailure) + Send + 'static,
+    ) -> io::Result<Self> {
         let (jobs, queue) = channel();
         let (done, prepared) = channel();
         let body = move || {
-            let mut first_failure: Option<LogFailure> = None;
-            loop {
-                let is_giving_back = first_failure.is_none() && files.has_too_many();
-                let pause = if is_giving_back { GIVE_BACK_EVERY } else { Duration::MAX };
-                match (queue.recv_timeout(pause), &first_failure) {
-                    (Ok(Job::Prepare(_)), Some(failure)) => drop(done.send(Err(failure.clone()))),
-                    (Ok(Job::Prepare(number)), None) => drop(done.send(files.prepare(number))),
-                    (Ok(Job::Retire(number)), None) => first_failure = files.retire(number).err(),
-                    (Ok(Job::TrimSpares(count_max)), None) => files.spares_wanted = count_max,
-                    (Err(RecvTimeoutError::Timeout), None) => {
-                        first_failure = files.give_back(GIVE_BACK_BYTES).err();
-                    }
-                    (Err(RecvTimeoutError::Disconnected), _) => break,
-                    (_, Some(_)) => {}
-                }
-            }
-            // Nothing is written any more that would have to wait.
-            while first_failure.is_none() && files.has_too_many() {
-                first_failure = files.give_back(u64::MAX).err();
+            if let Err(failure) = files.keep(&queue, &done) {
+                // The writer may be waiting for a segment.
+                drop(done.send(Err(failure.clone())));
+                on_failure(failure);
             }
         };
         let thread = tasks::spawn_thread("log-files", body)?;
@@ -268,7 +285,7 @@ impl FileKeeper {
         self.send(Job::Prepare(number));
     }
 
-    /// Puts the file of a retired segment aside. A failure shows at the next [`take_prepared`](Self::take_prepared).
+    /// Puts the file of a retired segment aside.
     pub(super) fn retire(&self, number: SegmentNumber) {
         self.send(Job::Retire(number));
     }

@@ -208,7 +208,8 @@ impl Log {
 
         let state = State::new(index, slots, cache_bytes);
         let shared = Arc::new(Shared::new(dir.to_owned(), segment_bytes, damaged, spare_bytes, state));
-        let keeper = FileKeeper::start(files, active.segment.number.next()).map_err(io_error("keep"))?;
+        let next = active.segment.number.next();
+        let keeper = FileKeeper::start(files, next, shared.stopper()).map_err(io_error("keep"))?;
         let writer = Writer {
             shared: shared.clone(),
             keeper,

@@ -78,6 +78,8 @@ pub(super) enum Item {
     Done(Done),
     /// A request to remove spare files until at most this many are left.
     TrimSpares(usize),
+    /// The disk has failed another thread. The writer stops as if a write of its own had failed.
+    Stop(LogFailure),
 }
 
 impl Log {
@@ -210,6 +212,16 @@ impl Shared {
         if state.is_writable() {
             state.queue.push_back(Item::TrimSpares(count_max));
             self.wake_writer(state);
+        }
+    }
+
+    /// Returns a function that makes the writer stop because of a failure, ahead of what is queued.
+    pub(super) fn stopper(self: &Arc<Self>) -> impl FnOnce(LogFailure) + use<> {
+        let shared = Arc::clone(self);
+        move |failure| {
+            let mut state = shared.lock();
+            state.queue.push_front(Item::Stop(failure));
+            shared.wake_writer(state);
         }
     }
 

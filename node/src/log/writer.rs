@@ -95,6 +95,9 @@ impl Writer {
 
     /// Writes one batch of the taken items. Moves on to the next segment first if this one is full.
     fn write_some(&mut self) -> Result<(), LogFailure> {
+        if let Some(failure) = self.taken.iter().find_map(Item::failure) {
+            return Err(failure.clone());
+        }
         let mut plan = self.plan();
         if plan.item_count == 0 {
             self.roll()?;
@@ -149,6 +152,7 @@ impl Writer {
                 match item {
                     Item::Done(done) => dones.push(done),
                     Item::TrimSpares(count_max) => self.keeper.trim_spares(count_max),
+                    Item::Stop(_) => unreachable!("nothing is written once a failure is taken"),
                     Item::Record(record) => {
                         let offset = u32::try_from(at).expect("segments are below 4 GiB");
                         let applied = state.index.apply(&record, offset);
@@ -336,7 +340,14 @@ impl Item {
     fn record(&self) -> Option<&Record> {
         match self {
             Self::Record(record) => Some(record),
-            Self::Done(_) | Self::TrimSpares(_) => None,
+            Self::Done(_) | Self::TrimSpares(_) | Self::Stop(_) => None,
+        }
+    }
+
+    fn failure(&self) -> Option<&LogFailure> {
+        match self {
+            Self::Stop(failure) => Some(failure),
+            Self::Record(_) | Self::Done(_) | Self::TrimSpares(_) => None,
         }
     }
 }

@@ -1,6 +1,9 @@
 //! Tests that a failed write or sync stops the log for good, and is reported once, and that a slow one stops nothing.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::{
+    sync::atomic::{AtomicUsize, Ordering},
+    time::Duration,
+};
 
 use super::*;
 use crate::disk::faulty::Fault;
@@ -71,6 +74,35 @@ fn a_failed_write_stops_the_log() {
 fn a_failed_sync_stops_the_log() {
     check(false, 1, Fault::Io, Operation::Sync);
     check(false, 1, Fault::PowerLoss, Operation::Sync);
+}
+
+/// A quiet log may not need another segment for days.
+#[test]
+fn a_failure_in_the_directory_stops_the_log_at_once() {
+    // The retirement is written; then the file is renamed, and the directory synced.
+    for later in [1, 2] {
+        let disk = FaultyDisk::new(later);
+        let (sender, failures) = channel();
+        let options = LogOptions { direct_io: true, ..small() };
+        let log =
+            Log::open(Arc::new(disk.clone()), &dir(), options, move |failure| drop(sender.send(failure)));
+        let log = log.unwrap();
+        let mut last = 0;
+        while log.stats().segment_count < 2 {
+            last += 1;
+            append(&log, A, vec![entry(last, 1, 5000)]);
+        }
+        log.purge(A, id(1, last));
+        flush(&log);
+        wait_until_prepared(&disk, 3);
+        disk.inject(later, Fault::Io);
+        log.retire(&[log.survey()[0].id]).unwrap();
+        let failure = failures.recv_timeout(Duration::from_secs(30)).unwrap();
+        assert_eq!((failure.operation, failure.path), (Operation::Retire, segment(1)));
+        let (done, result) = callback();
+        log.append(A, vec![entry(last + 1, 1, 100)], done);
+        result.recv().unwrap().unwrap_err();
+    }
 }
 
 /// Appends until that fails or there are five segments. Returns the failure, if any, and the log.

@@ -174,19 +174,29 @@ fn what_lies_further_back_than_so_many_bytes_is_told() {
     assert_eq!(log.last_index_before(B, newest.id), Some(1));
 }
 
-/// Power is lost at each call to the disk in turn while segments are rewritten and retired.
 #[test]
 fn power_may_be_lost_at_any_point_of_collecting() {
+    fail_each_call_of_collecting(Fault::PowerLoss);
+}
+
+#[test]
+fn the_disk_may_fail_or_be_full_at_any_point_of_collecting() {
+    fail_each_call_of_collecting(Fault::Io);
+    fail_each_call_of_collecting(Fault::NoSpace);
+}
+
+/// Makes each call to the disk fail in turn while segments are rewritten and retired.
+fn fail_each_call_of_collecting(fault: Fault) {
     let origin = FaultyDisk::new(3);
     drop(purged(&origin));
     let mut needed: BTreeSet<u64> = (1..=100).filter(|index| index % 7 == 0).collect();
     for later in 0..200 {
         let disk = origin.duplicate();
         let log = open(&disk);
-        disk.inject(later, Fault::PowerLoss);
+        disk.inject(later, fault);
         let collected = collect(&log, &needed);
         drop(log);
-        let is_over = disk.has_power();
+        let is_over = disk.fired_count() == 0;
         disk.restart();
         let log = open(&disk);
         check(&log, &needed);
