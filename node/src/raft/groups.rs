@@ -19,7 +19,7 @@ use super::{
     replica::Replica,
     scrub::{Scrubbing, scrub},
     snapshot::Pacer,
-    space::SpaceKeeper,
+    space::{Scarce, SpaceKeeper},
 };
 use crate::{
     broker::{Catalog, Placement},
@@ -305,7 +305,12 @@ impl RaftGroups {
             }
             // At this pace it would grow by as much in the usual time.
             let is_busy = millis(SPACE_EVERY) * grown_bytes >= millis(elapsed) * growth_max_bytes;
-            self.free_space(space, is_busy && !is_low).await?;
+            let scarce = match (is_low, is_busy) {
+                (true, _) => Scarce::Room,
+                (false, true) => Scarce::Time,
+                (false, false) => Scarce::Nothing,
+            };
+            self.free_space(space, scarce).await?;
             if grown_bytes == 0 {
                 space.rest();
             }
@@ -321,9 +326,9 @@ impl RaftGroups {
         Ok(())
     }
 
-    async fn free_space(&self, space: &mut SpaceKeeper, is_busy: bool) -> Result<(), UpkeepFailure> {
+    async fn free_space(&self, space: &mut SpaceKeeper, scarce: Scarce) -> Result<(), UpkeepFailure> {
         let groups: Vec<_> = self.groups.values().cloned().collect();
-        space.begin(&groups, is_busy).await;
+        space.begin(&groups, scarce).await;
         space.checkpoint(&groups).await?;
         self.purge(&groups).await?;
         Ok(space.finish(&groups).await?)

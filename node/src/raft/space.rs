@@ -59,13 +59,23 @@ enum Verdict {
     Retire,
 }
 
+/// What is scarce during a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Scarce {
+    Nothing,
+    /// The log grows fast. Segments that would take much work are left for later.
+    Time,
+    /// The disk is low. Rewriting takes room before it frees any, so as little as possible is rewritten at a time.
+    Room,
+}
+
 /// Looks after the log's space.
 pub(super) struct SpaceKeeper {
     log: Log,
     repairs: Repairs,
     /// Segments that were found and rewritten, but not retired: some shard has not been checkpointed since.
     plan: Option<Plan>,
-    /// Whether the last pass left segments that are worth rewriting, and could rewrite some.
+    /// Whether the last pass left segments that are worth rewriting, and could free some.
     has_more: bool,
     /// Segments that could not be rewritten. Others go first, since these may never be.
     failed: BTreeSet<SegmentId>,
@@ -75,7 +85,8 @@ pub(super) struct SpaceKeeper {
 #[derive(Debug, Default)]
 struct Plan {
     retire: Vec<SegmentId>,
-    rewrite: Vec<SegmentId>,
+    /// The segments that are worth rewriting, each with the bytes that are needed of it.
+    rewrite: Vec<(SegmentId, u64)>,
     /// The shards that have not been checkpointed since.
     unsaved: BTreeSet<ShardId>,
     /// How many snapshots each shard had begun to receive before the pass.
@@ -92,9 +103,8 @@ impl SpaceKeeper {
         self.has_more && self.plan.is_none()
     }
 
-    /// Finds the segments that can go, and rewrites those that are worth it. They go with [`finish`](Self::finish). If
-    /// the log `is_busy`, it leaves those for later that would take much work.
-    pub(super) async fn begin(&mut self, groups: &[Arc<RaftGroup>], is_busy: bool) {
+    /// Finds the segments that can go, and rewrites those that are worth it. They go with [`finish`](Self::finish).
+    pub(super) async fn begin(&mut self, groups: &[Arc<RaftGroup>], scarce: Scarce) {
         if self.plan.is_some() {
             // Segments that were rewritten once must not be rewritten again and again.
             return;
@@ -102,23 +112,25 @@ impl SpaceKeeper {
         let snapshots_begun =
             groups.iter().map(|group| (group.shard(), group.receiver().begun_count())).collect();
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
-        let needed_part = if is_busy { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
+        let needed_part = if scarce == Scarce::Time { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
         // On a blocking thread, because this reads spilled pages of the states again.
         let judged = tasks::spawn_blocking(move || judge(&log, &groups_of_plan, needed_part)).await;
         let mut plan = judged.expect("judging segments does not panic");
-        self.failed.retain(|segment| plan.rewrite.contains(segment));
-        plan.rewrite.sort_by_key(|segment| self.failed.contains(segment));
-        self.has_more = false;
-        let mut left = std::mem::take(&mut plan.rewrite).into_iter();
-        for segment in left.by_ref().take(REWRITES_PER_PASS_MAX) {
+        self.failed.retain(|failed| plan.rewrite.iter().any(|(segment, _)| segment == failed));
+        if self.failed.len() == plan.rewrite.len() {
+            // All have failed, and each gets another turn: some may have been repaired since.
+            self.failed.clear();
+        }
+        let chosen = plan.choose_rewrites(scarce, &self.failed);
+        let are_left = chosen.len() < plan.rewrite.len();
+        for segment in chosen {
             if self.rewrite(segment, groups).await {
                 plan.retire.push(segment);
-                self.has_more = true;
             } else {
                 self.failed.insert(segment);
             }
         }
-        self.has_more &= left.len() > 0;
+        self.has_more = are_left && !plan.retire.is_empty();
         let unsaved = groups.iter().map(|group| group.shard()).collect();
         self.plan = Some(Plan { unsaved, snapshots_begun, ..plan });
     }
@@ -192,6 +204,20 @@ impl SpaceKeeper {
     }
 }
 
+impl Plan {
+    /// Returns the segments to rewrite in this pass. Those that have `failed` before come last.
+    fn choose_rewrites(&self, scarce: Scarce, failed: &BTreeSet<SegmentId>) -> Vec<SegmentId> {
+        let mut candidates = self.rewrite.clone();
+        let mut count_max = REWRITES_PER_PASS_MAX;
+        if scarce == Scarce::Room {
+            candidates.sort_by_key(|(_, live_bytes)| *live_bytes);
+            count_max = usize::from(self.retire.is_empty());
+        }
+        candidates.sort_by_key(|(segment, _)| failed.contains(segment));
+        candidates.into_iter().take(count_max).map(|(segment, _)| segment).collect()
+    }
+}
+
 fn judge(log: &Log, groups: &[Arc<RaftGroup>], needed_part: u64) -> Plan {
     let segments = log.survey();
     let mut live_bytes = vec![0; segments.len()];
@@ -202,7 +228,7 @@ fn judge(log: &Log, groups: &[Arc<RaftGroup>], needed_part: u64) -> Plan {
     for (segment, live_bytes) in segments.iter().zip(live_bytes) {
         match verdict(segment, live_bytes, needed_part) {
             Verdict::Keep => {}
-            Verdict::Rewrite => plan.rewrite.push(segment.id),
+            Verdict::Rewrite => plan.rewrite.push((segment.id, live_bytes)),
             Verdict::Retire => plan.retire.push(segment.id),
         }
     }
@@ -307,7 +333,7 @@ mod tests {
         let groups: Vec<_> = node.groups.iter().cloned().collect();
         fill_segment(&node.log, ShardId::new(99));
         let mut keeper = SpaceKeeper::new(node.log.clone(), Repairs::default());
-        keeper.begin(&groups, false).await;
+        keeper.begin(&groups, Scarce::Nothing).await;
         for group in &groups {
             group.initialize(&[NodeId::new(1)].into()).await.unwrap();
         }
@@ -333,17 +359,32 @@ mod tests {
         fill_segment(&node.log, ShardId::new(99));
         let segments: Vec<_> = node.log.survey().iter().map(|segment| segment.id).collect();
         let mut keeper = SpaceKeeper::new(node.log.clone(), Repairs::default());
-        keeper.begin(&groups, false).await;
+        keeper.begin(&groups, Scarce::Nothing).await;
         let retire = keeper.plan.take().unwrap().retire;
         assert_eq!(retire, segments[..1], "the next stream may go on where this one ended");
 
         node.time.set(Duration::from_secs(600));
-        keeper.begin(&groups, false).await;
+        keeper.begin(&groups, Scarce::Nothing).await;
         assert_eq!(keeper.plan.as_ref().unwrap().retire, segments[..2]);
         send(node.group(), snapshot()).await.unwrap();
         keeper.checkpoint(&groups).await.unwrap();
         keeper.finish(&groups).await.unwrap();
         assert_eq!(node.log.survey()[0].id, segments[1]);
         assert_eq!(node.log.read_kept(SHARD, 2, 0).unwrap(), [stored()]);
+    }
+
+    #[tokio::test]
+    async fn on_a_low_disk_dead_segments_go_first_and_then_the_emptiest() {
+        let node = Alone::start(None).await;
+        (0..2).for_each(|_| fill_segment(&node.log, ShardId::new(99)));
+        let [dead, fuller, emptier] = [0, 1, 2].map(|place| node.log.survey()[place].id);
+        let mut plan =
+            Plan { retire: vec![dead], rewrite: vec![(fuller, 900), (emptier, 1)], ..Plan::default() };
+        let none = BTreeSet::new();
+        assert_eq!(plan.choose_rewrites(Scarce::Nothing, &none), [fuller, emptier]);
+        assert_eq!(plan.choose_rewrites(Scarce::Room, &none), []);
+        plan.retire.clear();
+        assert_eq!(plan.choose_rewrites(Scarce::Room, &none), [emptier]);
+        assert_eq!(plan.choose_rewrites(Scarce::Room, &[emptier].into()), [fuller]);
     }
 }
