@@ -46,8 +46,8 @@ const SPACE_EVERY: Duration = CHECKPOINT_EVERY;
 /// While the disk is low, the log's space is looked after this often: publishers wait for it.
 const SPACE_EVERY_WHEN_LOW: Duration = Duration::from_secs(2);
 
-/// If the log has grown by less than this since its space was last looked after, leaders do not tell the other replicas
-/// which entries all of them have: that would free no segment.
+/// Leaders tell the other replicas which entries all of them have when the log has grown by this much since the last
+/// time. More often would free no segment.
 const TELL_BYTES: u64 = 1 << 20;
 
 /// How often the groups are looked after.
@@ -274,17 +274,24 @@ impl RaftGroups {
     pub async fn upkeep(&self) -> UpkeepFailure {
         let mut space = SpaceKeeper::new(self.log.clone(), self.repairs.clone());
         let mut last = self.now();
+        let mut untold_bytes = 0;
         let mut ticks = tokio::time::interval(UPKEEP_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            if let Err(failure) = self.look_after(&mut space, &mut last).await {
+            if let Err(failure) = self.look_after(&mut space, &mut last, &mut untold_bytes).await {
                 return failure;
             }
         }
     }
 
-    async fn look_after(&self, space: &mut SpaceKeeper, last: &mut LastTime) -> Result<(), UpkeepFailure> {
+    /// Does what is due. `untold_bytes` is how much the log has grown since replicas were told what all of them have.
+    async fn look_after(
+        &self,
+        space: &mut SpaceKeeper,
+        last: &mut LastTime,
+        untold_bytes: &mut u64,
+    ) -> Result<(), UpkeepFailure> {
         for group in self.groups.values() {
             group.update_replicated_index();
             if group.replica().bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES {
@@ -300,7 +307,9 @@ impl RaftGroups {
         let every = if is_low { SPACE_EVERY_WHEN_LOW } else { SPACE_EVERY };
         if has_grown || space.has_more() || elapsed >= every {
             *last = now;
-            if grown_bytes >= TELL_BYTES {
+            *untold_bytes += grown_bytes;
+            if *untold_bytes >= TELL_BYTES {
+                *untold_bytes = 0;
                 self.tell_replicated_indexes().await?;
             }
             // At this pace it would grow by as much in the usual time.
