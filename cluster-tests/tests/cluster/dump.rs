@@ -75,10 +75,15 @@ async fn a_dump_tells_sound_from_damaged_and_writes_nothing() {
         let temporary = temporary.path();
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
+        let mut sent_count = 0;
         wait::until("a checkpoint that has messages", LOAD_LIMIT, async || {
             client.send(QUEUE, vec![Message::new(vec![7; BODY_BYTES])]).await?;
+            sent_count += 1;
             let pages = scenario.cluster.metric(1, "skein_page_memory_bytes").await?;
             ensure!(pages > 0, "there is none yet");
+            // Raft lets go of entries once a checkpoint has taken their place.
+            let in_log = scenario.cluster.metric(1, "skein_log_entries").await?;
+            ensure!(in_log < sent_count, "the log still begins at its beginning");
             Ok(())
         })
         .await?;
@@ -105,6 +110,10 @@ async fn a_dump_tells_sound_from_damaged_and_writes_nothing() {
         let (is_sound, text, said) = dump_unchanged(&dir, &[], temporary)?;
         ensure!(!is_sound && said.contains("fetches from its peers what it lacks"), "{text}\n{said}");
         ensure!(text.contains("is not what was written"), "{text}");
+
+        fs::remove_dir_all(dir.join("checkpoint"))?;
+        let (is_sound, text, said) = dump_unchanged(&dir, &[], temporary)?;
+        ensure!(!is_sound && said.contains("would not start on this: the checkpoint"), "{text}\n{said}");
         Ok(())
     })
     .await;

@@ -36,7 +36,13 @@ impl Disk for RealDisk {
 
     fn lock_dir(&self, dir: &Path) -> io::Result<Option<DirLock>> {
         let path = dir.join(LOCK_FILE_NAME);
-        let file = OpenOptions::new().create(true).truncate(false).write(true).open(path)?;
+        let file = match OpenOptions::new().create(true).truncate(false).write(true).open(&path) {
+            // A disk that fails is often mounted read-only, and is then to be inspected.
+            Err(error) if error.kind() == io::ErrorKind::ReadOnlyFilesystem => {
+                File::open(path).or(Err(error))?
+            }
+            opened => opened?,
+        };
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(DirLock::new(file))),
             Err(Errno::WOULDBLOCK) => Ok(None),

@@ -98,7 +98,7 @@ fn tell_of_node(exposition: &mut Exposition, state: &HttpState) {
 fn tell_of_disk(exposition: &mut Exposition, state: &HttpState) {
     let log = state.log.stats();
     let disk = *state.api.disk.borrow();
-    let figures: [Figure; 9] = [
+    let figures: [Figure; 10] = [
         ("skein_log_written_bytes_total", Counter, "Bytes written to the log.", log.bytes_written),
         (
             "skein_log_rewritten_bytes_total",
@@ -107,6 +107,7 @@ fn tell_of_disk(exposition: &mut Exposition, state: &HttpState) {
             log.bytes_rewritten,
         ),
         ("skein_log_syncs_total", Counter, "Batches of records made durable.", log.sync_count),
+        ("skein_log_entries", Gauge, "Raft entries of all shards that are not purged.", log.live_entry_count),
         ("skein_log_segments", Gauge, "Segment files with records.", log.segment_count as u64),
         (
             "skein_log_spare_segments",

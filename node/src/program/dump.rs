@@ -8,12 +8,12 @@ use std::{
     sync::Arc,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use skein_proto::ids::ShardId;
 
 use crate::{
     disk::{Disk, RealDisk},
-    log::{self, Inspection, RecordReport, SegmentReport},
+    log::{self, Inspection, RecordReport, SegmentReport, ShardReport},
     raft::SavedStates,
 };
 
@@ -60,7 +60,7 @@ pub fn dump(options: &DumpOptions) -> anyhow::Result<()> {
         false => print::text(&mut out, &report),
     };
     unless_nobody_reads(shown)?;
-    verdict(&inspection)
+    verdict(&report)
 }
 
 /// Reads the whole log, and prints the records that are asked for. Also returns how many bytes of payload each shard
@@ -135,7 +135,10 @@ fn lock(disk: &dyn Disk, dir: &Path, names: &[String]) -> anyhow::Result<Option<
 /// Reads the checkpoints from a copy, since the store writes when it is opened.
 fn saved_states(dir: &Path, inspection: &Inspection) -> anyhow::Result<SavedStates> {
     let copy = std::env::temp_dir().join(format!("skein-dump-{:016x}", crate::random::random_u64()));
-    let loaded = copy_dir(&dir.join("checkpoint"), &copy)
+    let store = dir.join("checkpoint");
+    // A node that finds no store begins with an empty one.
+    let copied = store.try_exists().and_then(|exists| if exists { copy_dir(&store, &copy) } else { Ok(()) });
+    let loaded = copied
         .context("the checkpoints cannot be copied")
         .and_then(|()| Ok(SavedStates::load(&copy, shards(inspection).into_iter())?));
     // Leftovers of the copy do no harm.
@@ -165,9 +168,17 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// Returns an error if something is damaged: it is printed last, and decides the exit code.
-fn verdict(inspection: &Inspection) -> anyhow::Result<()> {
-    if let Err(error) = &inspection.shards {
-        bail!("a node would not start on this: {error}");
+fn verdict(Report { inspection, states, .. }: &Report<'_>) -> anyhow::Result<()> {
+    let shards =
+        inspection.shards.as_ref().map_err(|error| anyhow!("a node would not start on this: {error}"))?;
+    let states = states.map_err(|error| anyhow!("the checkpoints cannot be checked: {error:#}"))?;
+    for ShardReport { shard, state, .. } in shards {
+        if state.purged.map(|purged| purged.index) > states.applied_index(*shard) {
+            bail!(
+                "a node would not start on this: the checkpoint of shard {shard} is missing, or older than the \
+                 beginning of its log; replace the node (skein cluster replace)"
+            );
+        }
     }
     let faults: usize = inspection.segments.iter().map(|segment| segment.faults.len()).sum();
     match faults {
