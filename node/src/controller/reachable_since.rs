@@ -11,18 +11,35 @@ use tokio::sync::watch;
 
 use crate::{clock::Clock, peer::Sightings, tasks};
 
+/// A node flaps if it was reachable for less than [`SHORT_STAY`] this many times in a row. It counts again once it has
+/// stayed for longer.
+const FLAPS_AFTER_STAYS: u32 = 2;
+
+/// Longer than a node lives that crashes at each start. No longer than that, since replicas cannot move while too many
+/// nodes do not count.
+const SHORT_STAY: Duration = Duration::from_secs(10);
+
 /// Since when each node has been reachable without a break. Cheap to clone.
 #[derive(Clone)]
 pub struct ReachableSince {
     clock: Clock,
-    since: Arc<Mutex<BTreeMap<NodeId, Duration>>>,
+    stays: Arc<Mutex<BTreeMap<NodeId, Stays>>>,
+}
+
+/// When one node was reachable, by the monotonic clock.
+#[derive(Debug, Default)]
+struct Stays {
+    /// `None` while it is not reachable.
+    since: Option<Duration>,
+    /// How many of its last stays were short, in a row.
+    short_count: u32,
 }
 
 impl ReachableSince {
     /// Follows what this node sees of the others, for the node's life.
     #[must_use]
     pub fn follow(mut sightings: watch::Receiver<Sightings>, clock: Clock) -> Self {
-        let steady = Self { clock, since: Arc::default() };
+        let steady = Self { clock, stays: Arc::default() };
         let follower = steady.clone();
         tasks::spawn(async move {
             loop {
@@ -39,17 +56,64 @@ impl ReachableSince {
 
     fn note(&self, reachable: &BTreeSet<NodeId>) {
         let now = self.clock.monotonic();
-        let mut since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
-        since.retain(|node, _| reachable.contains(node));
+        let mut stays = self.stays.lock().unwrap_or_else(PoisonError::into_inner);
         for node in reachable {
-            since.entry(*node).or_insert(now);
+            stays.entry(*node).or_default();
+        }
+        stays.iter_mut().for_each(|(node, stays)| stays.note(now, reachable.contains(node)));
+    }
+
+    /// Returns the nodes that have been reachable for at least this long, and do not flap.
+    pub(super) fn for_at_least(&self, long: Duration) -> BTreeSet<NodeId> {
+        let now = self.clock.monotonic();
+        let stays = self.stays.lock().unwrap_or_else(PoisonError::into_inner);
+        stays.iter().filter(|(_, stays)| stays.is_steady(now, long)).map(|(node, _)| *node).collect()
+    }
+}
+
+impl Stays {
+    fn note(&mut self, now: Duration, is_reachable: bool) {
+        if is_reachable {
+            self.since.get_or_insert(now);
+        } else if let Some(since) = self.since.take() {
+            let is_short = now.saturating_sub(since) < SHORT_STAY;
+            self.short_count = if is_short { self.short_count.saturating_add(1) } else { 0 };
         }
     }
 
-    /// Returns the nodes that have been reachable for at least this long.
-    pub(super) fn for_at_least(&self, long: Duration) -> BTreeSet<NodeId> {
-        let now = self.clock.monotonic();
-        let since = self.since.lock().unwrap_or_else(PoisonError::into_inner);
-        since.iter().filter(|(_, since)| now.saturating_sub(**since) >= long).map(|(node, _)| *node).collect()
+    fn is_steady(&self, now: Duration, long: Duration) -> bool {
+        let long = if self.short_count >= FLAPS_AFTER_STAYS { long.max(SHORT_STAY) } else { long };
+        self.since.is_some_and(|since| now.saturating_sub(since) >= long)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns after how many seconds a node counts that has stayed for these before, if two are asked for.
+    fn steady_after_s(stays_s: &[u64]) -> u64 {
+        let (mut stays, mut now) = (Stays::default(), Duration::ZERO);
+        for stay_s in stays_s {
+            stays.note(now, true);
+            now += Duration::from_secs(*stay_s);
+            stays.note(now, false);
+            assert!(!stays.is_steady(now, Duration::ZERO));
+        }
+        stays.note(now, true);
+        (0..60).find(|s| stays.is_steady(now + Duration::from_secs(*s), Duration::from_secs(2))).unwrap()
+    }
+
+    #[test]
+    fn a_node_that_flaps_must_outlast_its_last_stays() {
+        assert_eq!(steady_after_s(&[5, 5]), 10);
+        assert_eq!(steady_after_s(&[600, 7, 3]), 10);
+    }
+
+    #[test]
+    fn a_restart_is_no_flapping_and_a_long_stay_ends_it() {
+        for stays_s in [&[][..], &[600], &[600, 5], &[5, 5, 600]] {
+            assert_eq!(steady_after_s(stays_s), 2, "{stays_s:?}");
+        }
     }
 }
