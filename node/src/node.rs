@@ -264,9 +264,10 @@ impl Node {
 
     async fn hand_over(&self) {
         let led: Vec<_> = self.groups.iter().filter(|group| group.is_leader()).collect();
-        let low_on_disk = self.sightings.borrow().low_on_disk.clone();
+        // These would refuse publishes, or hand leadership on at once.
+        let spared = &self.groups.drained_or_leaving() | &self.sightings.borrow().low_on_disk;
         let moves = led.iter().map(|group| async {
-            let Some(to) = group.hand_over(&low_on_disk).await else { return };
+            let Some(to) = group.hand_over(&spared).await else { return };
             tracing::info!(shard = %group.shard(), %to, "handed leadership over");
         });
         if tokio::time::timeout(self.config.drain, futures::future::join_all(moves)).await.is_err() {

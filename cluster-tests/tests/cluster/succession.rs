@@ -9,7 +9,7 @@ use skein_client::{
 };
 use skein_cluster_tests::{
     by_hand::hand_over,
-    cluster::Setup,
+    cluster::{LEADER_LIMIT, Setup},
     faults::kill::{self, KILL_LEADER, kill_leader},
     scenario::{self, Scenario},
     wait,
@@ -280,6 +280,35 @@ async fn without_a_majority_everybody_is_told_so_and_may_still_look() {
                 matches!(&refused, Some(Error::NotAccepted(cause)) if cause.reason == Reason::NoLeader);
             ensure!(is_told, "{refused:?}");
         }
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_node_that_leaves_hands_nothing_to_a_drained_one() {
+    scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
+        // Among followers with equal logs, the one with the highest id would be asked.
+        scenario.client().await?.drain_node(NodeId::new(3)).await?;
+        wait::until("node 1 to see node 3 drained", LEADER_LIMIT, async || {
+            let topology = scenario.cluster.topology(1).await?;
+            ensure!(topology.nodes.iter().any(|node| node.drained), "it has not heard of it");
+            for shard in topology.shards {
+                ensure!(
+                    [1, 2].contains(&shard.leader_node_id) && shard.behind_node_ids.is_empty(),
+                    "{shard:?}"
+                );
+            }
+            Ok(())
+        })
+        .await?;
+        scenario.cluster.terminate(1).await?;
+        let log = scenario.cluster.log_text(1)?;
+        let handovers: Vec<_> = log.lines().filter(|line| line.contains("handed leadership over")).collect();
+        ensure!(
+            !handovers.is_empty() && handovers.iter().all(|line| line.ends_with("to=2")),
+            "{handovers:#?}"
+        );
         Ok(())
     })
     .await;

@@ -1,6 +1,12 @@
 //! All raft groups of this node: opened from the data directory, checkpointed in the background, closed together.
 
-use std::{collections::BTreeMap, path::Path, pin::pin, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    path::Path,
+    pin::pin,
+    sync::Arc,
+    time::Duration,
+};
 
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
@@ -22,7 +28,7 @@ use super::{
     space::{Scarce, SpaceKeeper},
 };
 use crate::{
-    broker::{Catalog, Placement},
+    broker::{Catalog, Placement, Standing},
     checkpoint::{CheckpointError, Checkpoints},
     clock::{Clock, millis},
     free_space::DiskState,
@@ -233,6 +239,16 @@ impl RaftGroups {
     pub fn placement(&self) -> Placement {
         let shard_count = self.groups.keys().next_back().map_or(0, |last| last.get());
         self.catalog().replica().with_catalog(|catalog| catalog.placement(shard_count))
+    }
+
+    /// Returns the nodes that are drained or leaving, as far as this node knows.
+    #[must_use]
+    pub fn drained_or_leaving(&self) -> BTreeSet<NodeId> {
+        self.catalog().replica().with_catalog(|catalog| {
+            let going =
+                catalog.nodes().filter(|(_, node)| node.is_drained || node.standing == Standing::Leaving);
+            going.map(|(id, _)| id).collect()
+        })
     }
 
     /// All groups, the catalog first.

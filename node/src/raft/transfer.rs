@@ -128,12 +128,12 @@ impl RaftGroup {
     }
 
     /// Hands leadership to the follower that has most of the log, if this node leads and there is one. Followers that
-    /// answer in time come first. A follower that is `low_on_disk`, and takes no publishes, is asked only if no other
+    /// answer in time come first. A follower that should not lead, being among the `spared`, is asked only if no other
     /// one has nearly all of the log. Waits until another node leads, and returns the node that was asked. If that one
     /// is not elected, and this node leads again, asks once more.
-    pub async fn hand_over(&self, low_on_disk: &BTreeSet<NodeId>) -> Option<NodeId> {
+    pub async fn hand_over(&self, spared: &BTreeSet<NodeId>) -> Option<NodeId> {
         loop {
-            let to = self.nearest_follower(low_on_disk)?;
+            let to = self.nearest_follower(spared)?;
             let mut leadership = self.leadership();
             let term = leadership.borrow().term;
             let _paused = self.quiesce(to).await;
@@ -160,16 +160,16 @@ impl RaftGroup {
         Some(to)
     }
 
-    fn nearest_follower(&self, low_on_disk: &BTreeSet<NodeId>) -> Option<NodeId> {
+    fn nearest_follower(&self, spared: &BTreeSet<NodeId>) -> Option<NodeId> {
         let metrics = self.raft().metrics().borrow_watched().clone();
         let (voters, answering) = (self.voters(), self.answering(&metrics));
-        let with_room = &self.caught_up() - low_on_disk;
+        let preferred = &self.caught_up() - spared;
         let followers = metrics.replication?;
         let others = followers.iter().map(|(id, matched)| (NodeId::new(*id), matched.as_ref()));
         let (to, matched) = others
             .filter(|(node, _)| *node != self.node() && voters.contains(node))
             .max_by_key(|(node, matched)| {
-                (with_room.contains(node), answering.contains(node), matched.map(|id| id.index()))
+                (preferred.contains(node), answering.contains(node), matched.map(|id| id.index()))
             })?;
         matched.map(|_| to)
     }
