@@ -75,6 +75,8 @@ pub struct Config {
     pub timers: Timers,
     /// How long a stopping node waits for other nodes to take over the shards that it leads.
     pub drain: Duration,
+    /// How long a new leader holds messages back for the consumers that may hold them.
+    pub grace: Duration,
     /// Threads of the async runtime.
     pub threads: usize,
     /// Bytes of memory for the positions of messages that wait in queues.

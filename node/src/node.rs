@@ -385,7 +385,7 @@ fn build_api(
     watches: Watches,
 ) -> Arc<Api> {
     let clock = Clock::real();
-    let shards = Arc::new(ShardServers::new(groups, log, &clock));
+    let shards = Arc::new(ShardServers::new(groups, log, &clock, config.grace));
     let owner = controllers.owner.clone();
     let (sightings, activities) = controllers.start(groups, &connections, &transport, &clock, &watches.disk);
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;

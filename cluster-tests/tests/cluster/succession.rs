@@ -1,9 +1,12 @@
 //! Tests changes of leader, which wait for no timers but take a majority, and what they mean for consumers at work.
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result, ensure};
-use futures::future;
+use futures::{StreamExt as _, future, stream};
 use skein_client::{
     Client, Consumer, Delivery, Error, Message, NodeId, Offset, QueueSettings, Reason, ShardId,
 };
@@ -93,6 +96,43 @@ async fn consumers_keep_what_they_hold_when_the_leader_dies() {
 async fn consumers_keep_what_they_hold_when_the_leader_gives_up_for_a_while() {
     consumers_keep_what_they_hold(PAUSE_FOLLOWERS, async |scenario| {
         pause_followers_until_the_leader_gives_up(scenario).await
+    })
+    .await;
+}
+
+/// Messages are in every state when the leader dies: on their way, in a buffer, held, and acked without an answer.
+#[tokio::test]
+async fn busy_consumers_get_nothing_twice_when_the_leader_dies() {
+    const TOTAL: usize = 20_000;
+    // However busy the machine is, all consumers are back within the grace.
+    let setup = Setup { settings: "[raft]\ngrace_ms = 32000\n".to_owned(), ..Setup::default() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let client = scenario.client().await?;
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        let consumers = (0..3).map(|_| client.consumer(QUEUE, GROUP).build());
+        let mut deliveries = stream::select_all(future::try_join_all(consumers).await?);
+        let publishing = async {
+            for _ in 0..TOTAL / MESSAGES {
+                publish(&client, MESSAGES).await?;
+            }
+            anyhow::Ok(())
+        };
+        let consuming = async {
+            let (mut seen, mut held) = (BTreeSet::new(), VecDeque::new());
+            while seen.len() < TOTAL {
+                let delivery = deliveries.next().await.context("the consumers ended")??;
+                ensure!(seen.insert(delivery.offset), "{} came twice", delivery.offset);
+                held.push_back(delivery);
+                if held.len() > MESSAGES {
+                    drop(held.pop_front().map(|oldest| oldest.ack()));
+                }
+                if seen.len() == TOTAL / 3 {
+                    kill_leader(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
+                }
+            }
+            Ok(())
+        };
+        tokio::try_join!(publishing, consuming).map(drop)
     })
     .await;
 }

@@ -210,6 +210,7 @@ impl File {
             limits,
             log,
             drain: Duration::from_millis(self.raft.drain_ms),
+            grace: Duration::from_millis(self.raft.grace_ms.into()),
             timers: self.raft.check()?,
             threads: self.runtime.check()?,
             page_memory_bytes: self.runtime.page_memory_bytes,

@@ -15,6 +15,7 @@ pub(super) struct RaftFile {
     election_min_ms: Spanned<u64>,
     election_max_ms: Spanned<u64>,
     pub(super) drain_ms: u64,
+    pub(super) grace_ms: u32,
 }
 
 /// A second of silence is longer than the pauses of a busy two-core machine; a dead process is noticed by its
@@ -26,6 +27,7 @@ impl Default for RaftFile {
             election_min_ms: unwritten(1_000),
             election_max_ms: unwritten(1_500),
             drain_ms: 5_000,
+            grace_ms: 2_000,
         }
     }
 }

@@ -61,11 +61,9 @@ const SETTLES_IN_FLIGHT_MAX: usize = 1_024;
 /// How often queues are checked for what they have kept too long.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long a new leader holds back what the old one may have delivered, for the consumers that hold it to come back.
-const HOLD_BACK: Duration = Duration::from_millis(2_000);
-
-/// How long a new leader waits for the other consumers once one has come back: all lost their streams at the same time.
-const OTHERS_COME_WITHIN: Duration = Duration::from_millis(250);
+/// Once one consumer has come back, a new leader waits for the others for this part of the grace: all lost their
+/// streams at the same time.
+const OTHERS_GRACE_PART: u32 = 8;
 
 type SettleReply = oneshot::Sender<Result<Vec<Unsettled>, SettleError>>;
 
@@ -82,6 +80,8 @@ enum Turn {
 pub(super) struct Deliverer {
     group: Arc<RaftGroup>,
     clock: Clock,
+    /// How long a new leader holds back what the old one may have delivered, for its consumers to come back.
+    grace: Duration,
     dispatcher: Dispatcher,
     outboxes: BTreeMap<ConsumerId, OutboxSender>,
     news: News,
@@ -109,6 +109,7 @@ pub(super) fn start(
     group: Arc<RaftGroup>,
     clock: Clock,
     term: u64,
+    grace: Duration,
     dead_letters: mpsc::UnboundedSender<GroupKey>,
     unused: watch::Sender<Vec<Unused>>,
     deposed: oneshot::Receiver<()>,
@@ -132,6 +133,7 @@ pub(super) fn start(
         sifter: None,
         group,
         clock,
+        grace,
     };
     let task = tasks::spawn(deliverer.run(mailbox, deposed));
     (DeliveryHandle::new(requests, term), task)
@@ -207,7 +209,7 @@ impl Deliverer {
     /// Takes over everything that is not acked in the replicated state, and hears of changes from here on.
     fn begin(&mut self) {
         let replica = Arc::clone(self.group.replica());
-        let held_back_until_ms = self.now().steady_ms + millis(HOLD_BACK);
+        let held_back_until_ms = self.now().steady_ms + millis(self.grace);
         let with_dead_letters = replica.with_messages(|shard| {
             shard.observe(true);
             follow_all(&mut self.dispatcher, shard, held_back_until_ms)
@@ -348,7 +350,7 @@ impl Deliverer {
 
     fn resume(&mut self, key: GroupKey, consumer: ConsumerId, claim: &Claim) -> Resumed {
         let now = self.now();
-        let others_until_ms = now.steady_ms + millis(OTHERS_COME_WITHIN);
+        let others_until_ms = now.steady_ms + millis(self.grace / OTHERS_GRACE_PART);
         let replica = Arc::clone(self.group.replica());
         replica.with_messages(|shard| {
             let group = shard.queue(key.queue).and_then(|queue| queue.group(key.group));

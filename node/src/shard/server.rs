@@ -28,14 +28,15 @@ pub struct ShardServer {
     group: Arc<RaftGroup>,
     bodies: Bodies,
     clock: Clock,
+    grace: Duration,
     /// Set while this node leads and delivers.
     delivery: watch::Sender<Option<DeliveryHandle>>,
 }
 
 impl ShardServer {
-    fn new(group: Arc<RaftGroup>, log: Log, clock: Clock) -> Self {
+    fn new(group: Arc<RaftGroup>, log: Log, clock: Clock, grace: Duration) -> Self {
         let bodies = Bodies::new(log, Arc::clone(&group));
-        Self { group, bodies, clock, delivery: watch::Sender::new(None) }
+        Self { group, bodies, clock, grace, delivery: watch::Sender::new(None) }
     }
 
     /// Returns the raft group.
@@ -115,7 +116,8 @@ impl ShardServer {
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
         let (group, clock) = (Arc::clone(&self.group), self.clock.clone());
-        let (handle, mut task) = delivery::start(group, clock, held.term, dead_letters, unused, deposed);
+        let (handle, mut task) =
+            delivery::start(group, clock, held.term, self.grace, dead_letters, unused, deposed);
         let sifter = tasks::spawn(sifter::run(self.bodies.clone(), Arc::clone(courier), handle.clone()));
         let janitor = tasks::spawn(idle::run(Arc::clone(&self.group), Arc::clone(courier), to_delete));
         let mover = tasks::spawn(dead_letters::run(
@@ -151,14 +153,15 @@ pub struct ShardServers {
 }
 
 impl ShardServers {
-    /// Creates a server for each message shard. They serve once [`Self::start`] was called.
+    /// Creates a server for each message shard. They serve once [`Self::start`] was called. A new leader waits up to
+    /// `grace` for its predecessor's consumers.
     #[must_use]
-    pub fn new(groups: &RaftGroups, log: &Log, clock: &Clock) -> Self {
+    pub fn new(groups: &RaftGroups, log: &Log, clock: &Clock, grace: Duration) -> Self {
         let servers = groups
             .iter()
             .filter(|group| group.shard() != ShardId::CATALOG)
             .map(|group| {
-                let server = ShardServer::new(Arc::clone(group), log.clone(), clock.clone());
+                let server = ShardServer::new(Arc::clone(group), log.clone(), clock.clone(), grace);
                 (group.shard(), Arc::new(server))
             })
             .collect();

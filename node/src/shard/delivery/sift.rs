@@ -73,7 +73,7 @@ mod tests {
                 handle::{JoinMode, SettleItem, SettleKind},
                 sifter::RANGES_MAX,
             },
-            HOLD_BACK, start,
+            start,
         },
         *,
     };
@@ -88,6 +88,7 @@ mod tests {
         },
     };
 
+    const GRACE: Duration = Duration::from_secs(2);
     const SOON: Duration = Duration::from_secs(30);
     const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };
 
@@ -118,10 +119,11 @@ mod tests {
         let (dead_letters, _pending) = mpsc::unbounded_channel();
         let (_depose, deposed) = oneshot::channel();
         let (unused, clock) = (watch::channel(Vec::new()).0, Clock::from_source(node.time.clone()));
-        let (delivery, _task) = start(Arc::clone(node.group()), clock, 1, dead_letters, unused, deposed);
+        let (delivery, _task) =
+            start(Arc::clone(node.group()), clock, 1, GRACE, dead_letters, unused, deposed);
         // It has begun when it answers.
         delivery.counts(KEY).await;
-        node.time.set(HOLD_BACK);
+        node.time.set(GRACE);
         let mut next = pin!(delivery.next_unsifted());
         assert!(next.as_mut().now_or_never().is_none());
 
