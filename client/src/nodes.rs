@@ -1,6 +1,9 @@
 //! Invites, removes and drains nodes, and shows how far that has come.
 
-use std::{collections::BTreeMap, fmt::Display};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt::Display,
+};
 
 use skein_proto::{
     broker::{self, Reason, cluster_client::ClusterClient},
@@ -157,6 +160,12 @@ impl Topology {
         why.extend(of_some("node", nodes(|node| !node.reachable), ["is down", "are down"]));
         why.extend(of_some("node", nodes(|node| node.low_on_disk), ["is low on disk", "are low on disk"]));
         why.extend(self.leaderless());
+        let unheard =
+            self.shards.iter().filter(|shard| !shard.told_by_leader).filter_map(|shard| shard.leader);
+        let unheard = unheard.collect::<BTreeSet<_>>().into_iter();
+        let silent =
+            ["did not answer for the shards that it leads", "did not answer for the shards that they lead"];
+        why.extend(of_some("node", unheard, silent));
         let busy = self.shards.iter().find(|shard| !shard.activity.is_empty());
         why.extend(busy.map(|shard| format!("shard {}: {}", shard.id, shard.activity)));
         let behind = self.shards.iter().find_map(|shard| Some((shard, shard.behind.first()?)));
@@ -221,7 +230,11 @@ mod tests {
     fn any_node_may_go_when_all_are_well_and_none_otherwise() {
         assert_eq!(whole().why_all_are_needed(), None);
         type Change = fn(&mut Topology);
-        let unwell: [(Change, &str); 6] = [
+        let unwell: [(Change, &str); 7] = [
+            (
+                |topology| topology.shards[0].told_by_leader = false,
+                "node 1 did not answer for the shards that it leads",
+            ),
             (|topology| topology.nodes[1].reachable = false, "node 2 is down"),
             (|topology| topology.nodes[2].low_on_disk = true, "node 3 is low on disk"),
             (|topology| topology.shards[0].leader = None, "shard 0 has no leader"),

@@ -90,6 +90,8 @@ pub struct Shard {
     pub behind: Vec<NodeId>,
     /// The nodes that should have a replica, by id: all nodes for the catalog, a few for every other shard.
     pub wanted: Vec<NodeId>,
+    /// Whether the node that answered leads the shard. If not, `activity` and `behind` say nothing.
+    pub told_by_leader: bool,
 }
 
 impl Topology {
@@ -141,7 +143,11 @@ impl Topology {
 impl From<broker::Topology> for Topology {
     fn from(wire: broker::Topology) -> Self {
         let mut nodes: Vec<_> = wire.nodes.into_iter().map(Node::from).collect();
-        let mut shards: Vec<_> = wire.shards.into_iter().map(Shard::from).collect();
+        let shards = wire.shards.into_iter().map(|shard| {
+            let told_by_leader = node_id(shard.leader_node_id) == Some(NodeId::new(wire.answering_node_id));
+            Shard { told_by_leader, ..shard.into() }
+        });
+        let mut shards: Vec<_> = shards.collect();
         nodes.sort_by_key(|node| node.id);
         shards.sort_by_key(|shard| shard.id);
         Self { cluster_id: wire.cluster_id, nodes, shards, shard_replicas: wire.shard_replicas }
@@ -179,6 +185,7 @@ impl From<broker::Shard> for Shard {
             behind: wire.behind_node_ids.into_iter().map(NodeId::new).collect(),
             wanted: wire.wanted_node_ids.into_iter().map(NodeId::new).collect(),
             applied_index: wire.applied_index,
+            told_by_leader: false,
         }
     }
 }
@@ -221,6 +228,7 @@ pub(crate) mod samples {
             replicas: [1, 2, 3].map(NodeId::new).to_vec(),
             learners: Vec::new(),
             applied_index: 0,
+            told_by_leader: true,
             activity: String::new(),
             behind: Vec::new(),
             wanted: [1, 2, 3].map(NodeId::new).to_vec(),

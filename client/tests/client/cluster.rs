@@ -171,7 +171,8 @@ impl Cluster {
         let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
         listener.set_nonblocking(true).unwrap();
         let address = listener.local_addr().unwrap().to_string();
-        let node = Node { shared: Arc::clone(&self.shared), address: address.clone() };
+        let id = self.addresses.len() as u64 + 1;
+        let node = Node { id, shared: Arc::clone(&self.shared), address: address.clone() };
         let runtime = Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         runtime.spawn(serve(node, listener));
         self.addresses.push(address);
@@ -202,10 +203,10 @@ impl Cluster {
         };
         self.shared.topology.send_replace(broker::Topology {
             cluster_id: "test".into(),
-            answering_node_id: 1,
             nodes: self.addresses.iter().enumerate().map(node).collect(),
             shards: vec![shard],
             shard_replicas: 3,
+            ..broker::Topology::default()
         });
     }
 
@@ -258,6 +259,7 @@ pub(crate) fn queue_not_found(name: &str) -> Status {
 /// One node.
 #[derive(Clone)]
 pub(crate) struct Node {
+    id: u64,
     pub(crate) shared: Arc<Shared>,
     pub(crate) address: String,
 }
@@ -268,7 +270,8 @@ impl cluster_server::Cluster for Node {
         &self,
         _: Request<broker::GetClusterRequest>,
     ) -> Result<Response<broker::GetClusterResponse>, Status> {
-        let topology = Some(self.shared.topology.borrow().clone());
+        let topology =
+            Some(broker::Topology { answering_node_id: self.id, ..self.shared.topology.borrow().clone() });
         Ok(Response::new(broker::GetClusterResponse { topology }))
     }
 
@@ -278,7 +281,9 @@ impl cluster_server::Cluster for Node {
         &self,
         _: Request<broker::WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
-        let views = WatchStream::new(self.shared.topology.subscribe());
+        let answering_node_id = self.id;
+        let views = WatchStream::new(self.shared.topology.subscribe())
+            .map(move |view| broker::Topology { answering_node_id, ..view });
         Ok(Response::new(views.map(|view| Ok(broker::WatchClusterResponse { topology: Some(view) })).boxed()))
     }
 

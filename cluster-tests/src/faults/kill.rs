@@ -1,8 +1,13 @@
 //! Kills nodes, asks them to leave, and pauses them.
 
-use anyhow::{Result, ensure};
+use anyhow::{Result, anyhow, ensure};
+use skein_client::Client;
 
-use crate::{cluster::Cluster, recorder::Recorder};
+use crate::{
+    cluster::{Cluster, READY_LIMIT},
+    recorder::Recorder,
+    wait,
+};
 
 /// A leader died.
 pub const KILL_LEADER: &str = "kill the leader";
@@ -86,12 +91,19 @@ pub fn kill_all(cluster: &mut Cluster, recorder: &Recorder) -> Result<()> {
     Ok(())
 }
 
-/// Asks each node in turn to drain and leave, and starts it again. The next node follows when the cluster is ready.
+/// Asks each node in turn to drain and leave, and starts it again. Each goes when `skein cluster rolling-check`
+/// would allow it.
 ///
 /// # Errors
 /// When a node does not leave with exit code 0, or does not come back.
 pub async fn rolling_restart(cluster: &mut Cluster, recorder: &Recorder) -> Result<()> {
+    let client = Client::connect(cluster.addresses()).await?;
     for node_id in cluster.node_ids() {
+        wait::until("a node to be dispensable", READY_LIMIT, async || {
+            let why = client.topology_of_leaders().await?.why_all_are_needed();
+            why.map_or(Ok(()), |why| Err(anyhow!(why)))
+        })
+        .await?;
         recorder.disturbed(format!("node {node_id} is asked to leave"));
         let status = cluster.terminate(node_id).await?;
         recorder.disturbed(format!("node {node_id} has left"));
