@@ -51,6 +51,26 @@ async fn queues_and_groups() {
 }
 
 #[tokio::test]
+async fn the_status_says_which_leaders_are_yet_to_move() {
+    let cluster = Cluster::start().await;
+    let remarks = async || {
+        let status = skein(&cluster, &["cluster", "status"]).await;
+        ["leaders are spread unevenly", "node 1 should lead nothing"].map(|remark| status.contains(remark))
+    };
+    assert_eq!(remarks().await, [false, false]);
+
+    cluster.shared.topology.send_modify(|topology| {
+        let mut second = topology.shards[0].clone();
+        second.shard_id += 1;
+        topology.shards.push(second);
+    });
+    assert_eq!(remarks().await, [true, false]);
+
+    cluster.shared.topology.send_modify(|topology| topology.nodes[0].drained = true);
+    assert_eq!(remarks().await, [false, true]);
+}
+
+#[tokio::test]
 async fn nodes_come_and_go_and_lead_nothing() {
     let cluster = Cluster::start().await;
     let leader = skein_json(&cluster, &["cluster", "status"]).await[0]["shards"][0]["leader_node_id"].clone();

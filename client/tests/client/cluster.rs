@@ -34,7 +34,7 @@ pub(crate) struct Shared {
     /// Counts up when there may be something to deliver.
     pub(crate) news: watch::Sender<u64>,
     pub(crate) confirms_released: Notify,
-    topology: watch::Sender<broker::Topology>,
+    pub(crate) topology: watch::Sender<broker::Topology>,
 }
 
 #[derive(Default)]

@@ -167,12 +167,15 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
     if let Some(leaderless) = topology.leaderless() {
         bail!("leaders cannot be spread: {leaderless}; skein cluster status tells more");
     }
-    let has_room = |node: &NodeId| topology.node(*node).is_some_and(|node| !node.low_on_disk);
-    let may_lead: BTreeSet<_> = may_lead(&topology).filter(has_room).collect();
+    let may_lead = takers(&topology);
+    let progress = output::shards_bar();
+    progress.set_length(topology.shards.len() as u64);
     let mut leaders = leaders(&topology, &may_lead);
     // The moves end by themselves: each makes the differences smaller, or prepares one that does.
     while let Some(Move { shard, from, to }) = next_move(&leaders, &may_lead) {
+        progress.set_message(format!("shard {shard} moves to node {to}"));
         client.transfer_leader(shard, to).await?;
+        progress.inc(1);
         moved += 1;
         // Updated here, since not every node has heard of the move yet.
         if let Some(led) = leaders.get_mut(&shard) {
@@ -181,6 +184,7 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
             led.successors.insert(from);
         }
     }
+    progress.finish_and_clear();
     let how = if are_even(&leaders, &may_lead) { "evenly" } else { "as evenly as replicas allow" };
     output.result(&json!({ "moved_count": moved }), || match moved {
         0 => format!("leaders are spread {how} already"),
@@ -190,7 +194,7 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
 }
 
 /// Returns who leads each shard, and which of these nodes could.
-fn leaders(topology: &Topology, may_lead: &BTreeSet<NodeId>) -> Leaders {
+pub(super) fn leaders(topology: &Topology, may_lead: &BTreeSet<NodeId>) -> Leaders {
     let led = |shard: &Shard| {
         let leader = shard.leader?;
         let could =
@@ -207,7 +211,13 @@ fn may_lead(topology: &Topology) -> impl Iterator<Item = NodeId> {
     topology.nodes.iter().filter(may_lead).map(|node| node.id)
 }
 
-fn leads(topology: &Topology, node: NodeId) -> Vec<ShardId> {
+/// Returns the nodes over which leaders are spread.
+pub(super) fn takers(topology: &Topology) -> BTreeSet<NodeId> {
+    let has_room = |node: &NodeId| topology.node(*node).is_some_and(|node| !node.low_on_disk);
+    may_lead(topology).filter(has_room).collect()
+}
+
+pub(super) fn leads(topology: &Topology, node: NodeId) -> Vec<ShardId> {
     topology.shards.iter().filter(|shard| shard.leader == Some(node)).map(|shard| shard.id).collect()
 }
 

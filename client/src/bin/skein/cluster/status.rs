@@ -2,7 +2,9 @@
 
 use serde_json::{Value, json};
 use skein_client::{Node, NodeId, NodeStanding, Shard, Topology};
+use skein_proto::leaders::next_move;
 
+use super::nodes::{leaders, leads, takers};
 use crate::output::table;
 
 pub(super) fn text(topology: &Topology) -> String {
@@ -36,7 +38,7 @@ pub(super) fn text(topology: &Topology) -> String {
         .filter(|shard| !shard.activity.is_empty())
         .map(|shard| format!("\nshard {}: {}", shard.id, shard.activity))
         .collect();
-    let remarks = stranded_text(topology) + &few_nodes_text(topology) + &activities;
+    let remarks = stranded_text(topology) + &few_nodes_text(topology) + &activities + &leaders_text(topology);
     let remarks = if remarks.is_empty() { remarks } else { format!("\n{remarks}") };
     format!("cluster {}\n\n{}\n\n{}{remarks}", topology.cluster_id, table(&nodes), table(&shards))
 }
@@ -76,6 +78,23 @@ pub(super) fn few_nodes_text(topology: &Topology) -> String {
         "\nshards are to have {wanted} replicas, and the cluster has {members} {nodes}: add others (skein cluster \
          add), or say that fewer will do (skein cluster replicas)"
     )
+}
+
+/// Returns remarks on leaders that are yet to move, and what they wait for.
+fn leaders_text(topology: &Topology) -> String {
+    let spared = topology.nodes.iter().filter(|node| node.drained || node.low_on_disk);
+    let leading = spared.filter(|node| !leads(topology, node.id).is_empty());
+    let waits = "should lead nothing: it hands over once another replica is up to date and may lead";
+    let mut text: String = leading.map(|node| format!("\nnode {} {waits}", node.id)).collect();
+    let takers = takers(topology);
+    if text.is_empty()
+        && topology.leaderless().is_none()
+        && next_move(&leaders(topology, &takers), &takers).is_some()
+    {
+        text += "\nleaders are spread unevenly: they move once the cluster has been quiet for a while, or at once \
+                 with skein cluster rebalance";
+    }
+    text
 }
 
 fn state(node: &Node) -> String {
