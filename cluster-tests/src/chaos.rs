@@ -4,6 +4,7 @@
 //! four after some seconds of calm. Or each fault happens alone, in turn, to see what it does to publishers.
 
 pub mod contained;
+mod course;
 mod fault;
 mod keyed;
 mod load;
@@ -22,11 +23,12 @@ use skein_client::NodeId;
 use skein_proto::limits::SHARD_REPLICAS_DEFAULT;
 use tokio::time;
 
+use self::{course::Round, keyed::Keyed, load::Load, probe::Probe};
 pub use self::{
+    course::{Course, Order},
     fault::Fault,
-    report::{Event, Report},
+    report::{Event, Report, Waits},
 };
-use self::{keyed::Keyed, load::Load, probe::Probe};
 use crate::{
     cluster::{Cluster, NO_PAGE_MEMORY, Setup},
     faults::{kill, links, machine, packets},
@@ -55,19 +57,6 @@ const WARM_UP_CONFIRMS: usize = 200;
 /// This many confirms show that a majority carries on.
 const CARRIES_ON_CONFIRMS: usize = 50;
 
-/// How long a fault lasts.
-const FAULT_MS: std::ops::Range<u64> = 200..5_000;
-
-/// How long nothing happens, in one round of four.
-const CALM_MS: std::ops::Range<u64> = 2_000..8_000;
-
-/// How long a fault lasts that happens alone, to show what it does: longer than anyone waits for another leader's
-/// election.
-const ALONE_MS: std::ops::Range<u64> = 2_000..3_000;
-
-/// How long nothing happens before a fault that happens alone.
-const CALM: Duration = Duration::from_secs(1);
-
 /// Waits are counted from a fault's beginning to this long after it was healed: leaders move then as well.
 const AFTERMATH: Duration = Duration::from_secs(3);
 
@@ -88,34 +77,6 @@ const MORE_REPLICAS: u32 = 5;
 
 /// The queues whose leaders are hit.
 const QUEUES: [&str; 2] = ["orders", "invoices"];
-
-/// The order in which faults happen.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Order {
-    /// As they are drawn, now and then two at once, with calm between.
-    Drawn,
-    /// One after the other, each alone, each after a while of calm that is measured as well.
-    InTurn,
-}
-
-/// What should happen to a cluster.
-#[derive(Debug, Clone)]
-pub struct Course {
-    /// The seed from which faults and messages are drawn.
-    pub seed: u64,
-    /// How many nodes the cluster has.
-    pub nodes: u64,
-    /// For how long faults happen.
-    pub length: Duration,
-    /// How many rounds of faults happen at most.
-    pub rounds_max: usize,
-    /// The faults that may happen.
-    pub faults: Vec<Fault>,
-    /// The order in which they happen.
-    pub order: Order,
-    /// How many messages of 1 KiB a second to publish and consume on top of those that are judged.
-    pub load_per_s: u64,
-}
 
 /// Injects faults under load, and judges what clients saw. The report tells what happened, even if the run failed.
 ///
@@ -146,10 +107,11 @@ pub async fn run(course: &Course) -> Result<Report, (Report, String)> {
         }
         let load = Load::start(&client, course.load_per_s).await?;
         let keyed = Keyed::start(client).await?;
-        let mut chaos = Chaos::new(&setup, keyed);
+        let mut chaos = Chaos::new(&setup, keyed, probes);
         let unleashed = chaos.unleash(scenario, course, &mut report.events).await;
-        report.take_waits(&probes.iter().map(Probe::confirmed).collect::<Vec<_>>());
-        drop(probes);
+        let confirmed: Vec<_> = chaos.probes.drain(..).map(|probe| probe.confirmed()).collect();
+        report.take_waits(&confirmed, scenario.recorder.now());
+        scenario.asks_every_replica = true;
         let mut is_judged = false;
         let finished = async {
             unleashed?;
@@ -172,37 +134,6 @@ pub async fn run(course: &Course) -> Result<Report, (Report, String)> {
     }
 }
 
-/// What happens in one round.
-struct Round {
-    calm: Duration,
-    fault: Fault,
-    second: Option<Fault>,
-    lasts: Duration,
-}
-
-impl Course {
-    fn round(&self, number: usize, random: &mut SmallRng) -> Option<Round> {
-        let mut draw = |range| Duration::from_millis(random.random_range(range));
-        match self.order {
-            Order::InTurn => {
-                let fault = *self.faults.get(number % self.faults.len().max(1))?;
-                Some(Round { calm: CALM, fault, second: None, lasts: draw(ALONE_MS) })
-            }
-            Order::Drawn => {
-                let calm = draw(CALM_MS);
-                let lasts = draw(FAULT_MS);
-                let calm = if random.random_range(0..4) == 0 { calm } else { Duration::ZERO };
-                let fault = *self.faults.choose(random)?;
-                let others: Vec<_> =
-                    self.faults.iter().copied().filter(|fault| fault.may_overlap()).collect();
-                let is_time = fault.may_overlap() && random.random_range(0..5) == 0;
-                let second = is_time.then(|| others.choose(random).copied()).flatten();
-                Some(Round { calm, fault, second, lasts })
-            }
-        }
-    }
-}
-
 /// The state of a cluster under faults.
 struct Chaos {
     /// Whether the cluster has links, machines, and a network of its own.
@@ -214,8 +145,10 @@ struct Chaos {
     drained: Option<u64>,
     /// Replicas of each shard, once their number was changed.
     replicas: Option<u32>,
-    /// Nodes that took another one's place: traffic to them does not pass through links.
-    replaced: BTreeSet<u64>,
+    /// Whether a node has taken another one's place.
+    has_replaced: bool,
+    /// A probe for each of [`QUEUES`].
+    probes: Vec<Probe>,
 }
 
 /// The nodes that a fault may hit.
@@ -225,14 +158,10 @@ struct Targets {
     leader: u64,
     follower: u64,
     any: u64,
-    /// The leader, or another node if the leader's links cannot be cut.
-    linked: u64,
-    /// A follower whose links can be cut, or the same node as `linked` if there is none.
-    linked_follower: u64,
 }
 
 impl Chaos {
-    fn new(setup: &Setup, keyed: Keyed) -> Self {
+    fn new(setup: &Setup, keyed: Keyed, probes: Vec<Probe>) -> Self {
         let Setup { links, machines, network, .. } = *setup;
         Self {
             links,
@@ -242,7 +171,8 @@ impl Chaos {
             paused: BTreeSet::new(),
             drained: None,
             replicas: None,
-            replaced: BTreeSet::new(),
+            has_replaced: false,
+            probes,
         }
     }
 
@@ -259,18 +189,14 @@ impl Chaos {
             if number > 0 && time::Instant::now() >= until {
                 break;
             }
-            let Some(round) = course.round(number, &mut random) else { break };
+            let Some(round) = course.round(number, self.has_replaced, &mut random) else { break };
             scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await.context("before a fault")?;
             let begun = scenario.recorder.now();
             time::sleep(round.calm).await;
-            if course.order == Order::InTurn {
-                let ended = scenario.recorder.now();
-                events.push(Event { fault: None, second: None, queue: None, begun, ended });
+            if course.order == Order::InTurn && !round.calm.is_zero() {
+                events.push(Event::calm(begun, scenario.recorder.now()));
             }
-            let begun = scenario.recorder.now();
-            let queue = Some(self.let_happen(scenario, &round, &mut random).await?);
-            let ended = scenario.recorder.now();
-            events.push(Event { fault: Some(round.fault), second: round.second, queue, begun, ended });
+            events.push(self.let_happen(scenario, &round, &mut random).await?);
             if course.order == Order::InTurn {
                 time::sleep(AFTERMATH).await;
             }
@@ -278,14 +204,15 @@ impl Chaos {
         Ok(())
     }
 
-    /// Makes the faults of one round happen, and heals them. Returns the index of the queue whose leader was hit.
+    /// Makes the faults of one round happen, and heals them.
     async fn let_happen(
         &mut self,
         scenario: &mut Scenario,
         round: &Round,
         random: &mut SmallRng,
-    ) -> Result<usize> {
+    ) -> Result<Event> {
         let Round { fault, second, lasts, .. } = *round;
+        let begun = scenario.recorder.now();
         let queue = self.inject(scenario, fault, random).await.with_context(|| format!("{fault}"))?;
         if let Some(second) = second {
             let both = || format!("{fault} and {second}");
@@ -296,12 +223,16 @@ impl Chaos {
                 injected => drop(injected.with_context(both)?),
             }
         } else if fault.leaves_majority() {
-            let carries_on = scenario.wait_confirmed(CARRIES_ON_CONFIRMS, RESUME_LIMIT).await;
-            carries_on.with_context(|| format!("nothing goes on during {fault}"))?;
+            for probe in &self.probes {
+                let carries_on = probe.wait_confirmed(CARRIES_ON_CONFIRMS, RESUME_LIMIT).await;
+                carries_on.with_context(|| format!("a queue stands still during {fault}"))?;
+            }
         }
         time::sleep(lasts).await;
+        let lifted = scenario.recorder.now();
         self.heal(scenario).await.with_context(|| format!("healing after {fault}"))?;
-        Ok(queue)
+        let ended = scenario.recorder.now();
+        Ok(Event { fault: Some(fault), second, queue: Some(queue), begun, lifted, ended })
     }
 
     /// Injects a fault. Returns the index of the queue whose leader is hit.
@@ -313,7 +244,7 @@ impl Chaos {
     ) -> Result<usize> {
         let recorder = scenario.recorder.clone();
         let targets = self.targets(scenario, random).await?;
-        let Targets { queue, leader, follower, any, linked, linked_follower } = targets;
+        let Targets { queue, leader, follower, any } = targets;
         let cluster = &mut scenario.cluster;
         match fault {
             Fault::KillLeader => kill::kill(cluster, &recorder, leader)?,
@@ -323,14 +254,14 @@ impl Chaos {
             Fault::RestartStorm => restart_storm(cluster, &recorder, any, random).await?,
             Fault::PauseLeader => self.pause(scenario, &recorder, leader)?,
             Fault::PauseFollower => self.pause(scenario, &recorder, follower)?,
-            Fault::CutOffLeader => links::cut_off(cluster, &recorder, linked)?,
-            Fault::CutOffFollower => links::cut_off(cluster, &recorder, linked_follower)?,
-            Fault::NotHeard => links::let_nobody_hear(cluster, &recorder, linked)?,
-            Fault::HearsNobody => links::let_hear_nobody(cluster, &recorder, linked)?,
+            Fault::CutOffLeader => links::cut_off(cluster, &recorder, leader)?,
+            Fault::CutOffFollower => links::cut_off(cluster, &recorder, follower)?,
+            Fault::NotHeard => links::let_nobody_hear(cluster, &recorder, leader)?,
+            Fault::HearsNobody => links::let_hear_nobody(cluster, &recorder, leader)?,
             Fault::CutPair => links::cut_pair(cluster, &recorder, leader, follower)?,
             Fault::Slow => {
                 let delay = Duration::from_millis(random.random_range(5..200));
-                links::slow_down(cluster, &recorder, linked, delay)?;
+                links::slow_down(cluster, &recorder, leader, delay)?;
             }
             Fault::SetClock => {
                 let ahead_ms = random.random_range(CLOCK_AHEAD_MS);
@@ -382,11 +313,7 @@ impl Chaos {
         others.sort_by_key(|node_id| !replicas.contains(node_id));
         let follower = others.first().copied().unwrap_or(leader);
         let any = *running.choose(random).context("no node is running")?;
-        let first_linked = |nodes: &[u64]| nodes.iter().copied().find(|node| !self.replaced.contains(node));
-        let linked_follower = first_linked(&others);
-        let linked = first_linked(&[leader]).or(linked_follower).unwrap_or(leader);
-        let linked_follower = linked_follower.unwrap_or(linked);
-        Ok(Targets { queue, leader, follower, any, linked, linked_follower })
+        Ok(Targets { queue, leader, follower, any })
     }
 
     fn pause(&mut self, scenario: &Scenario, recorder: &Recorder, node_id: u64) -> Result<()> {
@@ -399,7 +326,7 @@ impl Chaos {
         kill::kill(&mut scenario.cluster, recorder, node_id)?;
         let invitation = scenario.cluster.invite(Some(node_id)).await?;
         scenario.cluster.join_where_was(node_id, &invitation)?;
-        self.replaced.insert(invitation.node_id);
+        self.has_replaced = true;
         let replicas = self.replicas.unwrap_or(SHARD_REPLICAS_DEFAULT);
         scenario.cluster.wait_replicas(replicas, REPLACE_LIMIT).await?;
         recorder.disturbed(format!("node {} has taken the place of node {node_id}", invitation.node_id));

@@ -210,7 +210,10 @@ async fn pass(reads: OwnedReadHalf, mut writes: OwnedWriteHalf, mut flow: watch:
     let reader = read(reads, chunks, flow.clone());
     let writer = async {
         while let Some((due, chunk)) = under_way.recv().await {
-            time::sleep_until(due).await;
+            // A timer takes up to a millisecond even if it is due.
+            if due > Instant::now() {
+                time::sleep_until(due).await;
+            }
             if flow.wait_for(|flow| flow.passes).await.is_err() || writes.write_all(&chunk).await.is_err() {
                 return;
             }

@@ -48,14 +48,7 @@ pub async fn compare(cluster: &mut Cluster, recorder: &Recorder, suspect: Option
         cluster.heal().await?;
         wait_applied(cluster).await?;
         for queue in &queues {
-            // The cluster may spread its leaders right after that.
-            wait::until(&format!("node {suspect} to show {queue}"), SHOW_LIMIT, async || {
-                cluster.make_leader(queue, suspect).await?;
-                let shown_by = view(cluster, recorder, queue).await?;
-                ensure!(shown_by == suspect, "node {shown_by} did");
-                Ok(())
-            })
-            .await?;
+            view_on(cluster, recorder, queue, suspect).await?;
             first_leaders.insert(queue, suspect);
         }
     }
@@ -68,6 +61,34 @@ pub async fn compare(cluster: &mut Cluster, recorder: &Recorder, suspect: Option
         cluster.heal().await?;
     }
     Ok(())
+}
+
+/// Records what those replicas of every kept queue show that have not shown it yet.
+///
+/// # Errors
+/// When one of them cannot be made to lead.
+pub async fn view_the_rest(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
+    for queue in recorder.with(|history| history.kept.clone()) {
+        for node_id in cluster.replicas_of(&queue).await? {
+            let is_own = |view: &View| view.queue == queue && view.node_id == node_id;
+            if !recorder.with(|history| history.views.iter().any(is_own)) {
+                view_on(cluster, recorder, &queue, node_id).await?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Makes a node lead a queue, and records what it shows.
+async fn view_on(cluster: &Cluster, recorder: &Recorder, queue: &str, node_id: u64) -> Result<()> {
+    // The cluster may spread its leaders right after that.
+    wait::until(&format!("node {node_id} to show {queue}"), SHOW_LIMIT, async || {
+        cluster.make_leader(queue, node_id).await?;
+        let shown_by = view(cluster, recorder, queue).await?;
+        ensure!(shown_by == node_id, "node {shown_by} did");
+        Ok(())
+    })
+    .await
 }
 
 /// Waits until, for each shard, all running nodes that should have a replica have applied the same.

@@ -45,6 +45,8 @@ pub struct Scenario {
     pub seed: u64,
     /// A node whose replica is in doubt. At the end it is made to lead, and to show every queue that was kept.
     pub suspect: Option<u64>,
+    /// Whether at the end every replica of a kept queue is made to lead and to show it, and not only two.
+    pub asks_every_replica: bool,
 }
 
 /// Runs a test against a cluster of three nodes within `limit`, which does not include the wait for its turn.
@@ -100,7 +102,8 @@ pub async fn attempt(
 ) -> Result<(), String> {
     let cluster = Cluster::start_with(setup).await;
     let cluster = cluster.map_err(|error| format!("the cluster did not start: {error:#}"))?;
-    let mut scenario = Scenario { cluster, recorder: Recorder::start(), seed, suspect: None };
+    let mut scenario =
+        Scenario { cluster, recorder: Recorder::start(), seed, suspect: None, asks_every_replica: false };
     let ended = match time::timeout(limit, test(&mut scenario)).await {
         Ok(ended) => ended,
         Err(_) => Err(anyhow::anyhow!("it took longer than {limit:?}")),
@@ -252,6 +255,9 @@ impl Scenario {
         replicas::compare(&mut self.cluster, &self.recorder, self.suspect)
             .await
             .context("comparing replicas")?;
+        if self.asks_every_replica {
+            replicas::view_the_rest(&self.cluster, &self.recorder).await.context("asking every replica")?;
+        }
         drop(observer);
         self.judge()
     }

@@ -6,7 +6,7 @@ use anyhow::{Result, anyhow, bail};
 use skein_client::Client;
 use tokio::{task, time};
 
-use super::{AFTERMATH, CALM, Event, Fault, OVERHEAD, QUEUES, Report, probe::Probe};
+use super::{AFTERMATH, Event, Fault, OVERHEAD, QUEUES, Report, probe::Probe};
 use crate::{
     containers::{self, Containers, Programs},
     observer::Observer,
@@ -14,7 +14,7 @@ use crate::{
     workload::{Plan, Workload},
 };
 
-/// A node stays away for this long.
+/// A node stays away for this long, and calm is measured for as long.
 const AWAY: Duration = Duration::from_secs(2);
 
 /// The longest that killing one container takes, including the calm before and after.
@@ -63,7 +63,7 @@ async fn kill_and_judge(times: usize, seed: u64, recorder: &Recorder, report: &m
             return Err(error.context(containers.logs().await));
         }
     }
-    report.take_waits(&[probe.confirmed()]);
+    report.take_waits(&[probe.confirmed()], recorder.now());
     drop(probe);
     workload.end(DRAIN_LIMIT).await?;
     drop(observer);
@@ -78,18 +78,19 @@ async fn kill_the_leader(
 ) -> Result<()> {
     let leader = containers.leader_of(client, QUEUE).await?;
     let begun = recorder.now();
-    time::sleep(CALM).await;
-    events.push(Event { fault: None, second: None, queue: None, begun, ended: recorder.now() });
+    time::sleep(AWAY).await;
+    events.push(Event::calm(begun, recorder.now()));
 
     let begun = recorder.now();
     recorder.disturbed(format!("the container of node {leader} is killed"));
     containers.kill(leader).await?;
     time::sleep(AWAY).await;
+    let lifted = recorder.now();
     recorder.disturbed(format!("the container of node {leader} is started"));
     containers.start(leader).await?;
     containers.wait_ready().await?;
     let (fault, queue) = (Some(Fault::KillLeader), Some(0));
-    events.push(Event { fault, second: None, queue, begun, ended: recorder.now() });
+    events.push(Event { fault, second: None, queue, begun, lifted, ended: recorder.now() });
     time::sleep(AFTERMATH).await;
     Ok(())
 }

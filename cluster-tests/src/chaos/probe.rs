@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use skein_client::{Client, Confirm, Overflow, QueueSettings, Retention};
 use tokio::{
     sync::mpsc,
@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::DELIVERY_TIMEOUT;
-use crate::{history::Moment, recorder::Recorder};
+use crate::{history::Moment, recorder::Recorder, wait};
 
 /// How often a message is sent.
 const SEND_EVERY: Duration = Duration::from_millis(2);
@@ -68,6 +68,17 @@ impl Probe {
             }
         });
         Ok(Self { confirmed, _tasks: tasks })
+    }
+
+    /// Waits until this many more messages are confirmed.
+    pub(super) async fn wait_confirmed(&self, more: usize, limit: Duration) -> Result<()> {
+        let count = || self.confirmed.lock().unwrap_or_else(PoisonError::into_inner).len();
+        let wanted = count() + more;
+        wait::until(&format!("{more} more messages of a probe confirmed"), limit, async || {
+            ensure!(count() >= wanted, "some are missing");
+            Ok(())
+        })
+        .await
     }
 
     /// Returns when messages were confirmed so far, in order.

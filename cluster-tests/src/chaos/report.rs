@@ -21,8 +21,26 @@ pub struct Event {
     pub queue: Option<usize>,
     /// When it began.
     pub begun: Moment,
+    /// When its cause was taken away: nodes were started or resumed, and links opened.
+    pub lifted: Moment,
     /// When all was well again.
     pub ended: Moment,
+}
+
+impl Event {
+    /// Returns a while in which nothing happened.
+    pub(super) const fn calm(begun: Moment, ended: Moment) -> Self {
+        Self { fault: None, second: None, queue: None, begun, lifted: ended, ended }
+    }
+}
+
+/// The longest waits between two confirms that one event caused.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Waits {
+    /// Of those that began while the fault lasted.
+    pub fault: Duration,
+    /// Of those that began afterwards, while nodes came back and caught up.
+    pub recovery: Duration,
 }
 
 /// What runs did, added up.
@@ -40,9 +58,9 @@ pub struct Report {
     pub violations: usize,
     /// Runs that broke off: it is unknown whether messages that are missing there were yet to come.
     pub unjudged: usize,
-    /// For each fault that happened alone, the longest wait between two confirms in the queue whose leader was hit. The
-    /// key `None` stands for calm, with the longest wait in any queue.
-    pub waits: BTreeMap<Option<Fault>, Vec<Duration>>,
+    /// For each fault that happened alone, the waits in the queue whose leader was hit. The key `None` stands for calm,
+    /// with the waits in the first queue.
+    pub waits: BTreeMap<Option<Fault>, Vec<Waits>>,
 }
 
 impl Report {
@@ -60,18 +78,16 @@ impl Report {
         });
     }
 
-    /// Adds how long publishers waited, given when each probe's messages were confirmed.
-    pub(super) fn take_waits(&mut self, confirmed: &[Vec<Moment>]) {
-        let next_begun = self.events.iter().skip(1).map(|next| next.begun).chain([Moment::MAX]);
+    /// Adds how long publishers waited, given when each probe's messages were confirmed up to `now`.
+    pub(super) fn take_waits(&mut self, confirmed: &[Vec<Moment>], now: Moment) {
+        let next_begun = self.events.iter().skip(1).map(|next| next.begun).chain([now]);
         let alone = self.events.iter().zip(next_begun).filter(|(event, _)| event.second.is_none());
         for (event, next_begun) in alone {
             let aftermath = if event.fault.is_some() { AFTERMATH } else { Duration::ZERO };
             // What happens during the next event is not caused by this one.
             let until = next_begun.min(event.ended + aftermath);
-            let is_meant = |(queue, _): &(usize, _)| event.queue.is_none_or(|meant| meant == *queue);
-            let waits = confirmed.iter().enumerate().filter(is_meant);
-            let waits = waits.map(|(_, moments)| longest_wait(moments, event.begun, until));
-            self.waits.entry(event.fault).or_default().push(waits.max().unwrap_or_default());
+            let waits = longest_waits(&confirmed[event.queue.unwrap_or_default()], event, until);
+            self.waits.entry(event.fault).or_default().push(waits);
         }
     }
 
@@ -109,32 +125,38 @@ impl Report {
     }
 }
 
-/// Returns the longest wait between two confirms that ended between `from` and `to`, even if it began earlier. The
-/// confirms must be in ascending order.
-fn longest_wait(confirms: &[Moment], from: Moment, to: Moment) -> Duration {
-    let first = confirms.partition_point(|moment| *moment < from).saturating_sub(1);
-    let meant = confirms[first..].iter().take_while(|moment| **moment <= to);
-    let meant: Vec<_> = meant.collect();
-    meant.windows(2).map(|pair| *pair[1] - *pair[0]).max().unwrap_or_default()
+/// Returns the longest waits from an event's beginning up to `until`. A wait that began earlier counts whole, and one
+/// that ends later, or never, counts up to `until`. The confirms must be in ascending order.
+fn longest_waits(confirms: &[Moment], event: &Event, until: Moment) -> Waits {
+    let first = confirms.partition_point(|moment| *moment < event.begun).saturating_sub(1);
+    let moments = confirms[first..].iter().copied().take_while(|moment| *moment < until);
+    let moments: Vec<_> = moments.chain([until]).collect();
+    let mut waits = Waits::default();
+    for pair in moments.windows(2) {
+        let longest = if pair[0] < event.lifted { &mut waits.fault } else { &mut waits.recovery };
+        *longest = (pair[1] - pair[0]).max(*longest);
+    }
+    waits
+}
+
+/// Returns the median, the 99th percentile and the longest of at least one wait, as columns of milliseconds.
+fn columns(waits: impl Iterator<Item = Duration>) -> String {
+    let mut waits: Vec<_> = waits.collect();
+    waits.sort_unstable();
+    let at = |percent: usize| waits[(waits.len() * percent).div_ceil(100) - 1].as_millis();
+    format!("{:>10}{:>8}{:>9}", at(50), at(99), at(100))
 }
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        writeln!(
-            f,
-            "{:<18} {:>6} {:>10} {:>10} {:>10}",
-            "fault", "times", "median ms", "p99 ms", "longest ms"
-        )?;
+        let heads = format!("{:>10}{:>8}{:>9}", "median", "p99", "longest");
+        writeln!(f, "{:<25}{:>27}{:>27}", "gap between confirms, ms", "during the fault", "during recovery")?;
+        writeln!(f, "{:<18} {:>6}{heads}{heads}", "fault", "times")?;
         for (fault, waits) in &self.waits {
-            let name = fault.map_or("calm", Fault::name);
-            let mut waits = waits.clone();
-            waits.sort_unstable();
-            let at = |percent: usize| {
-                let place = (waits.len() * percent).div_ceil(100).clamp(1, waits.len()) - 1;
-                waits[place].as_millis()
-            };
-            let (times, median, p99, longest) = (waits.len(), at(50), at(99), at(100));
-            writeln!(f, "{name:<18} {times:>6} {median:>10} {p99:>10} {longest:>10}")?;
+            let (name, times) = (fault.map_or("calm", Fault::name), waits.len());
+            let during = columns(waits.iter().map(|waits| waits.fault));
+            let after = fault.map(|_| columns(waits.iter().map(|waits| waits.recovery)));
+            writeln!(f, "{name:<18} {times:>6}{during}{}", after.unwrap_or_default())?;
         }
         let together = self.events.iter().filter(|event| event.second.is_some()).count();
         writeln!(f, "and {together} times two of them together")?;
@@ -157,7 +179,7 @@ mod tests {
     #[test]
     fn a_fault_that_was_never_drawn_is_named() {
         let (begun, ended) = (Moment::ZERO, Moment::ZERO);
-        let event = |fault, second| Event { fault, second, queue: None, begun, ended };
+        let event = |fault, second| Event { fault, second, ..Event::calm(begun, ended) };
         let events = vec![event(None, None), event(Some(Fault::KillLeader), Some(Fault::SlowDisk))];
         let report = Report { events, ..Report::default() };
         let chosen = [Fault::SlowDisk, Fault::KillAll, Fault::KillLeader];
@@ -169,10 +191,13 @@ mod tests {
     fn waits_are_those_that_touch_the_fault() {
         let ms = Duration::from_millis;
         let confirms: Vec<_> = [0, 500, 510, 520, 900, 910, 10_000, 12_000].map(ms).into();
-        assert_eq!(longest_wait(&confirms, ms(515), ms(3_905)), ms(380));
-        // A wait that began before `from` counts, and one that ends after `to` does not.
-        assert_eq!(longest_wait(&confirms, ms(100), ms(3_905)), ms(500));
-        assert_eq!(longest_wait(&confirms, ms(515), ms(899)), ms(10));
-        assert_eq!(longest_wait(&[], ms(515), ms(905)), Duration::ZERO);
+        let waits_ms = |begun, lifted, until| {
+            let waits = longest_waits(&confirms, &Event::calm(ms(begun), ms(lifted)), ms(until));
+            (waits.fault.as_millis(), waits.recovery.as_millis())
+        };
+        assert_eq!(waits_ms(515, 600, 915), (380, 10));
+        assert_eq!(waits_ms(100, 515, 915), (500, 380), "a wait that began before counts");
+        assert_eq!(waits_ms(515, 600, 3_910), (380, 3_000), "and one that ends later");
+        assert_eq!(waits_ms(13_000, 14_000, 15_000), (3_000, 0), "or never");
     }
 }
