@@ -35,6 +35,8 @@ pub enum Bug {
     AckAnsweredEarly,
     /// Leases end long before they should.
     LeaseCutShort,
+    /// What a consumer holds from an earlier leader is delivered to another one as well.
+    LeaseGrantedTwice,
     /// A message is delivered at the offset after its own.
     NeighbourDelivered,
     /// A message is delivered after it has expired.

@@ -15,7 +15,7 @@ struct Plant {
     test: &'static str,
 }
 
-const PLANTS: [Plant; 29] = [
+const PLANTS: [Plant; 30] = [
     plant("never-synced", "power_loss::all_nodes_lose_their_power_at_once"),
     plant("vote-forgotten", "failover::all_three_die_at_once_and_return"),
     plant("followers-not-waited-for", "failover::nodes_die_again_and_again"),
@@ -33,6 +33,7 @@ const PLANTS: [Plant; 29] = [
     plant("sequence-ignored", "failover::the_leader_dies"),
     plant("ack-answered-early", "failover::nodes_die_again_and_again"),
     plant("lease-cut-short", "delivery::a_lease_that_runs_out_gives_the_message_to_the_next"),
+    plant("lease-granted-twice", "succession::busy_consumers_get_nothing_twice_when_the_leader_dies"),
     plant("neighbour-delivered", "failover::the_leader_dies"),
     plant("expired-delivered", "rules::messages_come_in_their_time_while_leaders_die"),
     plant("delivered-early", "rules::messages_come_in_their_time_while_leaders_die"),

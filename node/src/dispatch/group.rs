@@ -198,7 +198,7 @@ impl Group {
         }
         for work in &free {
             // The messages may be in any lane.
-            if !self.keys.take(work.range.first) {
+            if !self.keys.take(work.range.first) && !is_planted(Bug::LeaseGrantedTwice) {
                 self.ready.remove(work.range);
             }
             self.leased.insert(work.range);
