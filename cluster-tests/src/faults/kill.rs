@@ -21,6 +21,8 @@ pub const KILL_ALL: &str = "kill every node";
 pub const ROLLING_RESTART: &str = "restart one after the other";
 /// A node died while it was receiving a snapshot.
 pub const KILL_RECEIVER: &str = "kill the receiver of a snapshot";
+/// A node died while it was installing a snapshot.
+pub const KILL_INSTALLER: &str = "kill a node that installs a snapshot";
 /// A leader died while it was sending a snapshot.
 pub const KILL_SENDER: &str = "kill the sender of a snapshot";
 /// A node died while it was rewriting segments.

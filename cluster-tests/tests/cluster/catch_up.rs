@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use skein_client::{Message, QueueSettings, Settlement};
 use skein_cluster_tests::{
     cluster::{NO_PAGE_MEMORY, Setup},
     disk_use::segments_gone,
     faults::{
-        kill::{KILL_FOLLOWER, KILL_RECEIVER, KILL_SENDER, kill, kill_follower},
+        kill::{KILL_FOLLOWER, KILL_INSTALLER, KILL_RECEIVER, KILL_SENDER, kill, kill_follower},
         schedule::{kill_points, points},
     },
     scenario::{self, Scenario},
@@ -59,6 +59,11 @@ const BULK_BODY_BYTES_MAX: usize = 100_000;
 /// The size of all bodies, about. Each has any size up to the largest.
 const BULK_BYTES: u64 = BULK_QUEUES.len() as u64 * BULK_MESSAGES * BULK_BODY_BYTES_MAX as u64 / 2;
 
+/// How much longer each write and sync takes while a node is to be killed as it installs a snapshot, and how many of
+/// them that takes, about.
+const SLOW_DISK: Duration = Duration::from_millis(20);
+const INSTALL_WRITES: u32 = 10;
+
 /// The last index that was applied, by shard.
 type Applied = BTreeMap<u32, u64>;
 
@@ -66,6 +71,14 @@ type Applied = BTreeMap<u32, u64>;
 fn impatient() -> Setup {
     let log = "[log]\nsegment_bytes = 16777216\nlag_bytes_max = 16777216\n";
     let settings = format!("{log}{NO_PAGE_MEMORY}");
+    Setup { settings, ..Setup::default() }
+}
+
+/// Returns an [`impatient`] setup whose snapshots take long enough for all kills: some seconds for each.
+fn with_slow_snapshots() -> Setup {
+    let bytes_per_s = BULK_BYTES / u64::from(4 * kill_points());
+    let settings =
+        impatient().settings.replace("[log]", &format!("[log]\nsnapshot_bytes_per_s = {bytes_per_s}"));
     Setup { settings, ..Setup::default() }
 }
 
@@ -142,9 +155,13 @@ async fn wait_caught_up(scenario: &Scenario, node_id: u64) -> Result<()> {
 /// does so for all shards in one round.
 async fn wait_let_go(scenario: &Scenario) -> Result<()> {
     let client = scenario.client().await?;
+    let mut gone_before = BTreeMap::new();
+    for node_id in scenario.cluster.running() {
+        gone_before.insert(node_id, segments_gone(&scenario.cluster, node_id)?);
+    }
     let look = async || {
-        for node_id in scenario.cluster.running() {
-            let gone = segments_gone(&scenario.cluster, node_id)?;
+        for (&node_id, before) in &gone_before {
+            let gone = segments_gone(&scenario.cluster, node_id)?.saturating_sub(*before);
             ensure!(gone >= SEGMENTS_GONE_MIN, "node {node_id} let {gone} segments go");
         }
         Ok(())
@@ -190,14 +207,19 @@ async fn wait_written(
 }
 
 /// Returns a bulk queue that lies on one of these shards.
-async fn bulk_queue_on(scenario: &Scenario, shards: &BTreeSet<u32>) -> Result<Option<&'static str>> {
+async fn bulk_queue_on(scenario: &Scenario, shards: &BTreeSet<u32>) -> Result<&'static str> {
     let client = scenario.client().await?;
     for queue in BULK_QUEUES {
         if shards.contains(&client.get_queue(queue).await?.shard.get()) {
-            return Ok(Some(queue));
+            return Ok(queue);
         }
     }
-    Ok(None)
+    bail!("all snapshots have arrived before the last kill")
+}
+
+/// Returns how much of the snapshots arrives between two kills. All steps together leave some of them to be sent.
+fn step_bytes(point: f64) -> u64 {
+    (point * 0.75 * BULK_BYTES as f64 / f64::from(kill_points())) as u64
 }
 
 #[tokio::test]
@@ -327,20 +349,16 @@ async fn a_record_that_is_larger_than_a_piece_comes_whole() {
 #[tokio::test]
 async fn the_receiver_of_a_snapshot_dies_again_and_again() {
     let limit = LIMIT + KILL_LIMIT * kill_points();
-    scenario::run_with(&impatient(), limit, async |scenario| {
+    scenario::run_with(&with_slow_snapshots(), limit, async |scenario| {
         scenario.require(KILL_RECEIVER);
         let mut work = scenario.start(&Plan::default()).await?;
         let away = leave_far_behind(scenario, &mut work.0).await?;
         let wanted = furthest(scenario).await;
         for point in points(scenario.seed, kill_points()) {
             scenario.cluster.restart(away)?;
-            // Shards are sent at the same time, and one that is complete is not sent again. So early points leave some
-            // shards for later ones.
-            let bytes = (point * BULK_BYTES as f64 / 2.0) as u64;
-            let missing = wait_written(scenario, away, bytes, &wanted).await?;
-            if bulk_queue_on(scenario, &missing).await?.is_none() {
-                break;
-            }
+            // What has arrived is not written again, so the points come one after another.
+            let missing = wait_written(scenario, away, step_bytes(point), &wanted).await?;
+            bulk_queue_on(scenario, &missing).await?;
             kill(&mut scenario.cluster, &scenario.recorder, away)?;
             scenario.recorder.fault_done(KILL_RECEIVER);
         }
@@ -354,7 +372,7 @@ async fn the_receiver_of_a_snapshot_dies_again_and_again() {
 #[tokio::test]
 async fn the_sender_of_a_snapshot_dies_again_and_again() {
     let limit = LIMIT + KILL_LIMIT * kill_points();
-    scenario::run_with(&impatient(), limit, async |scenario| {
+    scenario::run_with(&with_slow_snapshots(), limit, async |scenario| {
         scenario.require(KILL_SENDER);
         let mut work = scenario.start(&Plan::default()).await?;
         let away = leave_far_behind(scenario, &mut work.0).await?;
@@ -363,9 +381,9 @@ async fn the_sender_of_a_snapshot_dies_again_and_again() {
         let mut bytes = 0;
         for point in points(scenario.seed, kill_points()) {
             // The receiver continues where it is, so the points come one after another.
-            bytes += (point * BULK_BYTES as f64 / f64::from(kill_points())) as u64;
+            bytes += step_bytes(point);
             let missing = wait_written(scenario, away, bytes, &wanted).await?;
-            let Some(queue) = bulk_queue_on(scenario, &missing).await? else { break };
+            let queue = bulk_queue_on(scenario, &missing).await?;
             let sender = scenario.cluster.leader_of(queue).await?;
             kill(&mut scenario.cluster, &scenario.recorder, sender)?;
             scenario.recorder.fault_done(KILL_SENDER);
@@ -375,6 +393,48 @@ async fn the_sender_of_a_snapshot_dies_again_and_again() {
         wait_caught_up(scenario, away).await?;
         let installed = scenario.cluster.metric(away, "skein_snapshots_installed_total").await?;
         ensure!(installed > 0, "no snapshot was needed");
+        scenario.finish(work).await
+    })
+    .await;
+}
+
+/// Returns how many snapshots a node has begun to install since it started, and has not finished.
+fn installing_count(scenario: &Scenario, node_id: u64) -> Result<usize> {
+    let log = scenario.cluster.log_text(node_id)?;
+    Ok(log.matches("installing it").count() - log.matches("has been installed here").count())
+}
+
+#[tokio::test]
+async fn a_node_dies_again_and_again_while_it_installs_a_snapshot() {
+    let limit = LIMIT + KILL_LIMIT * kill_points();
+    scenario::run_with(&Setup { machines: true, ..impatient() }, limit, async |scenario| {
+        scenario.require(KILL_INSTALLER);
+        let work = scenario.start(&Plan::default()).await?;
+        let away = kill_follower(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
+        scenario.cluster.machine(away)?.slow_disk_down(SLOW_DISK)?;
+        for mut point in points(scenario.seed, kill_points()) {
+            // Only a kill that meets an installation counts. After one that came too late, the next comes sooner.
+            loop {
+                wait_let_go(scenario).await?;
+                scenario.cluster.restart(away)?;
+                wait::until("a snapshot to arrive", CATCH_UP_LIMIT, async || {
+                    ensure!(scenario.cluster.log_text(away)?.contains("installing it"), "none has");
+                    Ok(())
+                })
+                .await?;
+                time::sleep((SLOW_DISK * INSTALL_WRITES).mul_f64(point)).await;
+                kill(&mut scenario.cluster, &scenario.recorder, away)?;
+                if installing_count(scenario, away)? > 0 {
+                    break;
+                }
+                point /= 2.0;
+            }
+            scenario.recorder.fault_done(KILL_INSTALLER);
+        }
+        scenario.cluster.machine(away)?.slow_disk_down(Duration::ZERO)?;
+        scenario.cluster.heal().await?;
+        wait_caught_up(scenario, away).await?;
+        scenario.suspect = Some(away);
         scenario.finish(work).await
     })
     .await;

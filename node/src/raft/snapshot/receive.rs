@@ -220,7 +220,9 @@ impl Receiver {
                 return Err(error);
             }
         };
+        tracing::info!(shard = %begin.shard, "a snapshot has arrived; installing it");
         let vote = self.install(staged, &position, begin.vote, turn).await?;
+        tracing::info!(shard = %begin.shard, "the snapshot has been installed here");
         self.installed_count.fetch_add(1, Ordering::Relaxed);
         let _ = answers.send(Ok(SnapshotAnswer::Installed(vote))).await;
         Ok(())

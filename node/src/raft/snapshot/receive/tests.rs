@@ -1,6 +1,6 @@
 //! Tests receiving snapshots: one after the other, on a disk that fills up, and on nodes that are slow.
 
-use std::future;
+use std::{future, path::Path};
 
 use futures::{FutureExt as _, future::BoxFuture, stream};
 use skein_proto::ids::NodeId;
@@ -8,12 +8,14 @@ use skein_proto::ids::NodeId;
 use super::*;
 use crate::{
     checkpoint::Checkpoint,
+    disk::faulty::{Fault, FaultyDisk},
+    log::{Log, LogOptions},
     raft::{
-        RaftGroup,
+        RaftGroup, RaftGroups,
         fuzz::seeds,
         network::{SnapshotPieces, TransportError},
         snapshot::send::SendError,
-        testing::{Alone, BATCH_BYTES, SHARD, peers::FakePeers, send, snapshot},
+        testing::{Alone, BATCH_BYTES, QUEUE, SHARD, parts, peers::FakePeers, send, snapshot, stored},
     },
 };
 
@@ -119,4 +121,55 @@ async fn what_is_being_installed_is_protected_however_long_that_takes() {
     sent.await.unwrap().unwrap();
     assert!(!receiver.has_staged());
     assert_eq!(node.log.read_kept(SHARD, 2, 0).unwrap().len(), 1);
+}
+
+/// Runs a node on what a disk and a checkpoint store hold, until `life` is over or the log fails. Nothing of the node
+/// is left then.
+fn live(disk: &FaultyDisk, store: &Path, life: impl AsyncFnOnce(&Log, &RaftGroup)) {
+    let (failure, mut failed) = mpsc::unbounded_channel();
+    let options = LogOptions { segment_bytes: 1 << 20, direct_io: false, ..LogOptions::default() };
+    let log =
+        Log::open(Arc::new(disk.clone()), Path::new("log"), options, move |why| drop(failure.send(why)));
+    let log = log.unwrap();
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    runtime.block_on(async {
+        let groups = RaftGroups::open(parts(&log, FakePeers::default()), store).await.unwrap();
+        tokio::select! {
+            () = life(&log, groups.get(SHARD).unwrap()) => {}
+            _ = failed.recv() => {}
+        }
+    });
+    log.close();
+}
+
+#[test]
+#[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
+fn whichever_call_to_the_disk_fails_a_snapshot_is_installed_whole_or_not_at_all() {
+    let has_state = |group: &RaftGroup| group.replica().with_messages(|shard| shard.queue(QUEUE).is_some());
+    for fault in [Fault::PowerLoss, Fault::Io, Fault::NoSpace] {
+        for later in 0.. {
+            let (disk, store) = (FaultyDisk::new(later), tempfile::tempdir().unwrap());
+            let mut was_installed = false;
+            live(&disk, store.path(), async |_, group| {
+                disk.inject(later, fault);
+                was_installed = send(group, snapshot()).await.is_ok();
+            });
+            let has_failed = disk.fired_count() > 0;
+            disk.restart();
+            // sled's own threads may hold the store's lock for a moment longer.
+            std::fs::File::open(store.path().join("db")).unwrap().lock().unwrap();
+            live(&disk, store.path(), async |log, group| {
+                if !has_state(group) {
+                    assert!(!was_installed, "{fault:?} at call {later}");
+                    send(group, snapshot()).await.unwrap();
+                }
+                assert!(has_state(group), "{fault:?} at call {later}");
+                assert_eq!(log.read_kept(SHARD, 2, 0).unwrap(), [stored()], "{fault:?} at call {later}");
+            });
+            if !has_failed {
+                assert!(later > 2, "the entries, the vote and the purge are written");
+                break;
+            }
+        }
+    }
 }
