@@ -338,6 +338,14 @@ impl Cluster {
         http::metrics(self.node(node_id)?.http).await.with_context(|| format!("node {node_id}"))
     }
 
+    /// Returns the status and the text with which a running node answers a GET.
+    ///
+    /// # Errors
+    /// When the node does not answer.
+    pub async fn get(&self, node_id: u64, path: &str) -> Result<(u16, String)> {
+        http::get(self.node(node_id)?.http, path).await.with_context(|| format!("{path} of node {node_id}"))
+    }
+
     /// Returns the directory where a node keeps its data.
     ///
     /// # Errors

@@ -45,7 +45,11 @@ pub async fn metric(address: SocketAddr, name: &str) -> Result<u64> {
     value.trim().parse().with_context(|| format!("{name} is {value}"))
 }
 
-async fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
+/// Returns the status of a GET, and the whole answer.
+///
+/// # Errors
+/// When there is no answer.
+pub async fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
     let get = async {
         let mut stream = TcpStream::connect(address).await?;
         let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");

@@ -1,7 +1,8 @@
-/* Preloaded into a node, to set its clock and slow its disk down as a test wants. Both settings are read again at each
- * call, from a file that the test writes: two 64-bit numbers. */
+/* Preloaded into a node, to set its clock, and to slow down or break its disk, as a test wants. The settings are read
+ * again at each call, from a file that the test writes: three 64-bit numbers. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
+#include <errno.h>
 #include <fcntl.h>
 #include <stdint.h>
 #include <stdlib.h>
@@ -12,6 +13,7 @@
 struct machine {
     volatile int64_t clock_ahead_ms;
     volatile int64_t disk_takes_us;
+    volatile int64_t syncs_fail;
 };
 
 static struct machine as_it_is;
@@ -63,12 +65,19 @@ ssize_t pwrite64(int file, const void *bytes, size_t count, off64_t offset) {
     return real_pwrite64(file, bytes, count, offset);
 }
 
-int fdatasync(int file) {
+static int sync_with(int (*real_sync)(int), int file) {
     take_time();
-    return real_fdatasync(file);
+    if (machine->syncs_fail) {
+        errno = EIO;
+        return -1;
+    }
+    return real_sync(file);
+}
+
+int fdatasync(int file) {
+    return sync_with(real_fdatasync, file);
 }
 
 int fsync(int file) {
-    take_time();
-    return real_fsync(file);
+    return sync_with(real_fsync, file);
 }

@@ -18,10 +18,11 @@ const SOURCE: &str = include_str!("machine.c");
 /// The environment variable that names the machine's file to the node.
 const VARIABLE: &str = "SKEIN_TEST_MACHINE";
 
-/// The file holds how far ahead the clock is, then how long the disk takes.
-const FILE_BYTES: usize = 16;
+/// The file holds how far ahead the clock is, how long the disk takes, and whether syncs fail.
+const FILE_BYTES: usize = 24;
 const CLOCK_AT: u64 = 0;
 const DISK_AT: u64 = 8;
+const SYNCS_FAIL_AT: u64 = 16;
 
 /// A node's machine.
 #[derive(Debug)]
@@ -62,6 +63,14 @@ impl Machine {
     /// When the file cannot be written.
     pub fn slow_disk_down(&self, by: Duration) -> Result<()> {
         self.write(i64::try_from(by.as_micros())?, DISK_AT)
+    }
+
+    /// Makes every sync fail with EIO, or work again.
+    ///
+    /// # Errors
+    /// When the file cannot be written.
+    pub fn fail_syncs(&self, fail: bool) -> Result<()> {
+        self.write(fail.into(), SYNCS_FAIL_AT)
     }
 
     fn write(&self, number: i64, at: u64) -> Result<()> {

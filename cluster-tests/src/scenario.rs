@@ -169,6 +169,22 @@ impl Scenario {
         self.cluster.restart(dead)
     }
 
+    /// Waits until a node has ended because of its disk.
+    ///
+    /// # Errors
+    /// When it still runs after `limit`, ends as if all were well, or does not say what could not be written.
+    pub async fn wait_stopped_by_disk(&mut self, node_id: u64, limit: Duration) -> Result<()> {
+        let dir = self.cluster.data_dir(node_id)?;
+        let status = self.cluster.wait_ended(node_id, limit).await?;
+        ensure!(status.code().is_some_and(|code| code != 0), "node {node_id} ended with {status}");
+        let said = self.cluster.log_text(node_id)?;
+        let names_file =
+            said.lines().any(|line| line.contains("ERROR") && line.contains(&*dir.to_string_lossy()));
+        ensure!(names_file, "node {node_id} does not say what could not be written");
+        self.recorder.disturbed(format!("node {node_id} has ended: {status}"));
+        Ok(())
+    }
+
     /// Returns how many messages were confirmed so far.
     #[must_use]
     pub fn confirmed(&self) -> usize {

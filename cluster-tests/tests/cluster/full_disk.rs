@@ -6,7 +6,10 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
-    faults::disk::{self, FILL_DISK},
+    faults::{
+        disk::{self, FILL_DISK},
+        kill::kill_follower,
+    },
     mount::DiskKind,
     scenario::{self, Scenario},
     wait,
@@ -122,6 +125,36 @@ async fn full_disks_refuse_publishes_until_there_is_room() {
     .await;
 }
 
+/// The log that would be kept for the absent node is larger than the disks.
+#[tokio::test]
+async fn full_disks_drain_although_a_node_is_away() {
+    scenario::run_with(&setup(0), LIMIT, async |scenario| {
+        let mut work = scenario.start(&plan()).await?;
+        let away = kill_follower(&mut scenario.cluster, &scenario.recorder, QUEUE).await?;
+        for queue in &plan().queues {
+            wait_refused(scenario, queue, FILL_LIMIT).await?;
+        }
+        wait::until("a node to say that it is not ready", NOTICE_LIMIT, async || {
+            for node_id in scenario.cluster.running() {
+                let (status, why) = scenario.cluster.get(node_id, "/readyz").await?;
+                if status == 503 && why.contains("the disk is nearly full") {
+                    return Ok(());
+                }
+            }
+            bail!("none does")
+        })
+        .await?;
+        work.0.drain(ACK_LIMIT).await?;
+        work.0.start_late_groups().await?;
+        scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await?;
+        work.0.stop_publishing(RESUME_LIMIT).await?;
+        work.0.drain(ACK_LIMIT).await?;
+        scenario.suspect = Some(away);
+        scenario.finish(work).await
+    })
+    .await;
+}
+
 /// Fills one node's disk, as another program might, and checks that nothing is lost.
 async fn somebody_fills_the_disk(of_leader: bool) {
     // The lowest mark that is allowed: it is passed long before the disk is full, but acks and other nodes' publishes
@@ -140,7 +173,8 @@ async fn somebody_fills_the_disk(of_leader: bool) {
         if of_leader {
             wait_taken_elsewhere(&scenario.cluster, victim).await?;
         }
-        wait_ended(scenario, victim).await?;
+        // It is sent more than fits.
+        scenario.wait_stopped_by_disk(victim, NOTICE_LIMIT).await?;
         filler.make_room(&scenario.recorder)?;
         work.0.start_late_groups().await?;
         scenario.cluster.heal().await?;
@@ -162,19 +196,6 @@ async fn wait_taken_elsewhere(cluster: &Cluster, victim: u64) -> Result<()> {
         Ok(())
     })
     .await
-}
-
-/// Waits until a node has ended because it was sent more than fits. It must say what could not be written.
-async fn wait_ended(scenario: &mut Scenario, victim: u64) -> Result<()> {
-    let dir = scenario.cluster.data_dir(victim)?;
-    let status = scenario.cluster.wait_ended(victim, NOTICE_LIMIT).await?;
-    ensure!(status.code().is_some_and(|code| code != 0), "node {victim} ended with {status}");
-    let said = scenario.cluster.log_text(victim)?;
-    let names_file =
-        said.lines().any(|line| line.contains("ERROR") && line.contains(&*dir.to_string_lossy()));
-    ensure!(names_file, "node {victim} does not say what could not be written");
-    scenario.recorder.disturbed(format!("node {victim} has ended: {status}"));
-    Ok(())
 }
 
 #[tokio::test]

@@ -1,4 +1,4 @@
-//! Tests machines whose clock is set, or whose disk is slow.
+//! Tests machines whose clock is set, or whose disk is slow or fails.
 
 use std::time::Duration;
 
@@ -31,6 +31,9 @@ const SLOW: Duration = Duration::from_millis(100);
 /// slow disk, it would take twice as long.
 const CONFIRMS: usize = 2_000;
 const CONFIRM_LIMIT: Duration = Duration::from_secs(20);
+
+/// A node has saved a checkpoint within this time: it does so every 30 s.
+const CHECKPOINT_LIMIT: Duration = Duration::from_secs(60);
 
 const QUEUE: &str = "orders";
 
@@ -81,4 +84,32 @@ async fn a_slow_disk_of_a_follower_holds_nobody_up() {
         scenario.finish(work).await
     })
     .await;
+}
+
+async fn the_leaders_syncs_fail(direct_io: bool) {
+    let setup = Setup { settings: format!("[log]\ndirect_io = {direct_io}\n"), ..on_machines() };
+    scenario::run_with(&setup, LIMIT + CHECKPOINT_LIMIT, async |scenario| {
+        let work = scenario.start(&Plan::default()).await?;
+        scenario.wait_confirmed(CONFIRMS / 10, CONFIRM_LIMIT).await?;
+        let leader = scenario.cluster.leader_of(QUEUE).await?;
+        scenario.recorder.disturbed(format!("the syncs of node {leader} fail"));
+        scenario.cluster.machine(leader)?.fail_syncs(true)?;
+        scenario.wait_stopped_by_disk(leader, CHECKPOINT_LIMIT).await?;
+        scenario.wait_each_confirmed(1, CONFIRM_LIMIT).await?;
+        scenario.cluster.machine(leader)?.fail_syncs(false)?;
+        scenario.suspect = Some(leader);
+        scenario.finish(work).await
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_stops_when_its_log_cannot_be_synced() {
+    the_leaders_syncs_fail(false).await;
+}
+
+/// A log that is written directly needs no syncs, so a checkpoint meets the failure.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_stops_when_its_checkpoints_cannot_be_synced() {
+    the_leaders_syncs_fail(true).await;
 }

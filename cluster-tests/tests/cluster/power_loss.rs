@@ -1,8 +1,12 @@
 //! Tests power failures: what a node was told is on disk must be there when the power is back.
 
-use std::time::Duration;
+use std::{
+    fs::{self, File},
+    os::unix::fs::FileExt as _,
+    time::Duration,
+};
 
-use anyhow::ensure;
+use anyhow::{Context as _, ensure};
 use skein_client::{Message, QueueSettings, Settlement};
 use skein_cluster_tests::{
     cluster::Setup,
@@ -154,6 +158,33 @@ async fn what_a_checkpoint_has_of_a_purged_log_outlives_the_power() {
                 "{group:?}"
             );
         }
+        Ok(())
+    })
+    .await;
+}
+
+/// After a failed sync, the kernel has pages that it takes for written and that the disk lacks. A node that built on
+/// them would lose its checkpoints with the next power cut. Here the disk is changed behind the kernel's back instead.
+#[tokio::test]
+async fn a_node_starts_from_what_its_disk_has_and_not_from_the_page_cache() {
+    const BLOCK_BYTES: usize = 1_024;
+    let (cached, on_disk) = ([b'c'; BLOCK_BYTES], [b'd'; BLOCK_BYTES]);
+    let disk = DiskKind::Ext4 { bytes: 160 << 20 };
+    scenario::run_with(&Setup { node_count: 1, shards: 1, disk, ..setup(true) }, LIMIT, async |scenario| {
+        scenario.cluster.kill(1)?;
+        let dir = scenario.cluster.data_dir(1)?;
+        let (witness, image) = (dir.join("checkpoint/witness"), dir.with_extension("ext4"));
+        fs::write(&witness, cached)?;
+        File::open(&witness)?.sync_all()?;
+        let block = fs::read(&image)?.chunks(BLOCK_BYTES).position(|block| block == cached);
+        let offset = block.context("what was synced is not in the image")? * BLOCK_BYTES;
+        File::options().write(true).open(&image)?.write_all_at(&on_disk, offset as u64)?;
+        ensure!(
+            fs::read(&witness)? == cached,
+            "the page cache does not hide the disk, so this shows nothing"
+        );
+        scenario.cluster.heal().await?;
+        ensure!(fs::read(&witness)? == on_disk, "the store is still read from the page cache");
         Ok(())
     })
     .await;

@@ -14,10 +14,12 @@ use crate::{
         records,
         replica::Machine,
         testing::{
+            Alone,
             damaged::{DAMAGED, SHARD, entries, log, whole_entry},
             parts,
             peers::FakePeers,
         },
+        wire::{TransferRequest, Vote, VoteRequest},
     },
 };
 
@@ -175,4 +177,22 @@ async fn what_is_lost_is_asked_for_again() {
     peers.entries.lock().unwrap().push(whole_entry());
     repairer.ask_for_lost().await;
     assert_eq!(repairs.counts(), RepairCounts { damaged: 0, lost: 0, repaired_total: 1 });
+}
+
+#[tokio::test]
+async fn a_replica_neither_votes_nor_takes_over_while_it_hopes_for_a_repair() {
+    let node = Alone::start(None).await;
+    let (group, shard) = (node.group(), node.group().shard());
+    let vote = Vote { term: 7, node: NodeId::new(2), committed: false };
+    let request = VoteRequest { shard, vote, last: None, leadership_transfer: true, pre_vote: false };
+    let transfer = TransferRequest { shard, from: vote, to: group.node(), last: None };
+    // Unlike a report, this does not wake the repairer.
+    group.repairs().settle((shard, 1), Some(Damage::Hoped));
+    assert_eq!(group.handle_vote(request).await, None);
+    assert_eq!(group.standing().await, None);
+    assert!(!group.handle_transfer(transfer).await);
+    group.repairs().settle((shard, 1), None);
+    assert!(group.handle_vote(request).await.unwrap().granted);
+    assert!(group.standing().await.is_some());
+    assert!(group.handle_transfer(transfer).await);
 }
