@@ -35,3 +35,4 @@ mod together;
 mod topic_partitions;
 mod topics;
 mod turns;
+mod watching;
