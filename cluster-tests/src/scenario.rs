@@ -25,6 +25,9 @@ use crate::{
 /// The environment variable with the seed from which everything random in a test is drawn.
 const SEED_VARIABLE: &str = "SKEIN_SEED";
 
+/// If this environment variable is set, a test fails instead of being skipped for want of its disks or its network.
+const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
+
 /// The command that repeats one test. The test's name comes after it.
 const REPEAT_COMMAND: &str = "cargo test -p skein-cluster-tests --test cluster -- --exact";
 
@@ -65,6 +68,7 @@ pub async fn run(limit: Duration, test: impl AsyncFnOnce(&mut Scenario) -> Resul
 /// Like [`run`].
 pub async fn run_with(setup: &Setup, limit: Duration, test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     if let Some(why) = setup.unavailable() {
+        assert!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {why}");
         return skip(&why);
     }
     let (name, seed) = (test_name(), seed());
