@@ -185,7 +185,7 @@ pub fn node_binary() -> Result<&'static Path> {
     static BINARY: OnceLock<Result<PathBuf, String>> = OnceLock::new();
     let find = || match env::var_os(BINARY_VARIABLE) {
         Some(path) => Ok(path.into()),
-        None => build("skein-node", Kind::Program, "skein-node"),
+        None => build(Kind::Program, "skein-node"),
     };
     match BINARY.get_or_init(|| find().map_err(|error| format!("{error:#}"))) {
         Ok(path) => Ok(path),
@@ -198,7 +198,7 @@ pub fn node_binary() -> Result<&'static Path> {
 /// # Errors
 /// When it does not build.
 pub fn command_line_binary() -> Result<PathBuf> {
-    build("skein-client", Kind::Program, "skein").context("no command line to test")
+    build(Kind::Program, "skein").context("no command line to test")
 }
 
 /// Returns an example of the client library of this build, brought up to date.
@@ -206,7 +206,7 @@ pub fn command_line_binary() -> Result<PathBuf> {
 /// # Errors
 /// When it does not build.
 pub fn example_binary(name: &str) -> Result<PathBuf> {
-    build("skein-client", Kind::Example, name).with_context(|| format!("no example {name} to test"))
+    build(Kind::Example, name).with_context(|| format!("no example {name} to test"))
 }
 
 /// The kinds of programs that a package can have.
@@ -216,7 +216,7 @@ enum Kind {
     Example,
 }
 
-fn build(package: &str, kind: Kind, name: &str) -> Result<PathBuf> {
+fn build(kind: Kind, name: &str) -> Result<PathBuf> {
     let (option, folder) = match kind {
         Kind::Program => ("--bin", ""),
         Kind::Example => ("--example", "examples"),
@@ -224,11 +224,16 @@ fn build(package: &str, kind: Kind, name: &str) -> Result<PathBuf> {
     let program = env::current_exe().context("where is this program?")?;
     // target/<profile>/<program>, or target/<profile>/deps/<test>
     let dir = program.parent().context("a program lies in a directory")?;
-    let profile = if dir.ends_with("deps") { dir.parent().unwrap_or(dir) } else { dir };
+    let is_test = dir.ends_with("deps");
+    let profile = if is_test { dir.parent().unwrap_or(dir) } else { dir };
     // Cargo builds no binaries of other packages for a test, and an outdated binary must not be tested.
     if let Some(cargo) = env::var_os("CARGO") {
         let mut build = Command::new(cargo);
-        build.args(["build", "--quiet", "--package", package, option, name]);
+        build.args(["build", "--quiet", "--workspace", option, name]);
+        if is_test {
+            // With examples, dependencies get the features that they have for tests, and nothing is compiled again.
+            build.arg("--examples");
+        }
         build.current_dir(env!("CARGO_MANIFEST_DIR"));
         if profile.ends_with("release") {
             build.arg("--release");
