@@ -81,6 +81,8 @@ pub struct Config {
     pub threads: usize,
     /// Bytes of memory for the positions of messages that wait in queues.
     pub page_memory_bytes: u64,
+    /// Whether a second process holds on to the node's memory, so that a crash closes its connections first.
+    pub defer_teardown: bool,
 }
 
 /// Limits on what clients may do.

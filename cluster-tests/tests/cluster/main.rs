@@ -31,6 +31,7 @@ mod space;
 mod spilling;
 mod stalled;
 mod succession;
+mod teardown;
 mod together;
 mod topic_partitions;
 mod topics;

@@ -98,6 +98,7 @@ struct LogFile {
 struct RuntimeFile {
     threads: Spanned<usize>,
     page_memory_bytes: u64,
+    defer_teardown: bool,
 }
 
 /// The lowest speed for sending snapshots, in bytes a second: at this speed, a piece waits for a quarter of a second.
@@ -132,7 +133,7 @@ impl Default for LimitsFile {
 impl Default for RuntimeFile {
     fn default() -> Self {
         let cores = std::thread::available_parallelism().map_or(1, NonZero::get);
-        Self { threads: unwritten((cores / 2).max(1)), page_memory_bytes: 128 << 20 }
+        Self { threads: unwritten((cores / 2).max(1)), page_memory_bytes: 128 << 20, defer_teardown: true }
     }
 }
 
@@ -214,6 +215,7 @@ impl File {
             timers: self.raft.check()?,
             threads: self.runtime.check()?,
             page_memory_bytes: self.runtime.page_memory_bytes,
+            defer_teardown: self.runtime.defer_teardown,
         })
     }
 

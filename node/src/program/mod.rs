@@ -7,6 +7,7 @@ mod dev;
 mod dump;
 mod health;
 mod run;
+mod teardown;
 
 pub use demo::{DemoOptions, demo};
 pub use dev::{DevOptions, dev};

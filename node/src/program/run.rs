@@ -7,6 +7,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
+use super::teardown::DeferredTeardown;
 use crate::{
     config::Config,
     node::{Node, NodeFailure, StartError},
@@ -59,6 +60,10 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     let config = Config::load(&options.config, options.node_id)?;
     abort_on_panic();
     raise_file_limit();
+    let teardown = config.defer_teardown.then(DeferredTeardown::start);
+    if let Some(Err(error)) = &teardown {
+        tracing::warn!(%error, "runtime.defer_teardown does not work here; peers will notice a crash a little later");
+    }
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(config.threads)
         .enable_all()
