@@ -8,7 +8,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use openraft::{Instant as _, ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
 use skein_proto::ids::{NodeId, ShardId};
-use tokio::sync::{mpsc, watch};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{self, Interval, MissedTickBehavior},
+};
 
 use super::{
     group::GroupFailure,
@@ -69,8 +72,7 @@ impl LeadershipWatch {
         failures: mpsc::UnboundedSender<GroupFailure>,
     ) {
         let mut metrics = self.raft.server_metrics();
-        let mut looks = tokio::time::interval(self.lease / LOOKS_PER_LEASE);
-        looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut looks = self.looks();
         // The term in which this node leads, and since when.
         let mut leads: Option<(u64, Duration)> = None;
         let mut trouble = Trouble::default();
@@ -123,6 +125,16 @@ impl LeadershipWatch {
             // The node may be gone already, and with it the receiver.
             let _ = failures.send(GroupFailure { shard: self.shard, reason: fatal.to_string() });
         }
+    }
+
+    /// Returns the moments at which a leader looks whether a majority answers. They are the same for all shards of a
+    /// node: waking up costs an idle node far more than the look itself.
+    fn looks(&self) -> Interval {
+        let every = self.lease / LOOKS_PER_LEASE;
+        let since_last = every.mul_f64(self.clock.monotonic().div_duration_f64(every).fract());
+        let mut looks = time::interval_at(time::Instant::now() + every.saturating_sub(since_last), every);
+        looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        looks
     }
 
     /// Whether this node hears enough others for a majority. It will then get answers, if the others hear it too.
