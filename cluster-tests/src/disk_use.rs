@@ -14,8 +14,8 @@ const BLOCK_BYTES: u64 = 512;
 const LIVE_FACTOR: u64 = 2;
 
 /// How many segments may stay although they hold nothing that is needed: the segment being written, the one prepared to
-/// follow it, and those with the last entries of the shards, which raft keeps until it is told that all replicas have
-/// them.
+/// follow it, a spare, and one with the last entries of the shards, which raft keeps until it is told that all replicas
+/// have them.
 const SEGMENTS_EXTRA: u64 = 4;
 
 /// Returns the bytes that a node's log takes on the disk, reserved space included.
@@ -66,7 +66,7 @@ pub async fn live_bytes(cluster: &Cluster, node_id: u64) -> Result<u64> {
 }
 
 /// Waits until every running node's log takes no more than is promised: twice what is needed, `lag_bytes` for nodes
-/// that are away, [`SEGMENTS_EXTRA`] segments, and the spare segments that the node counts as free.
+/// that are away, and [`SEGMENTS_EXTRA`] segments.
 ///
 /// # Errors
 /// When a log still takes more after `limit`.
@@ -80,7 +80,7 @@ pub async fn wait_given_back(
         wait::until(&format!("node {node_id} to give space back"), limit, async || {
             let live = live_bytes(cluster, node_id).await?;
             let spares = cluster.metric(node_id, "skein_log_spare_segments").await?;
-            let allowed = LIVE_FACTOR * live + lag_bytes + (SEGMENTS_EXTRA + spares) * segment_bytes;
+            let allowed = LIVE_FACTOR * live + lag_bytes + SEGMENTS_EXTRA * segment_bytes;
             let taken = log_bytes(cluster, node_id)?;
             ensure!(taken <= allowed, "{taken} bytes, {live} of them needed, {spares} spare segments");
             Ok(())

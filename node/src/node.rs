@@ -52,9 +52,6 @@ use crate::{
 /// How long to wait for connections to close at the end: their streams have been told by then.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// The most segments that are kept for reuse. More would only hold disk space.
-const SPARE_SEGMENTS_MAX: usize = 4;
-
 /// What a leader may have sent to a follower before the first of it is on disk there: 64 requests of 1 MiB.
 const FOLLOWED_BYTES_MAX: u64 = 64 << 20;
 
@@ -297,8 +294,8 @@ fn open_log(
     let options = LogOptions {
         segment_bytes: config.log.segment_bytes,
         cache_bytes: config.log.cache_bytes,
-        spare_segments_max: SPARE_SEGMENTS_MAX,
         direct_io: config.log.direct_io,
+        ..LogOptions::default()
     };
     // The receiver is gone if the node is already stopping.
     let on_failure = move |failure: LogFailure| drop(failures.send(failure.into()));

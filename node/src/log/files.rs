@@ -39,14 +39,13 @@ pub(super) struct SegmentFiles {
     pub(super) disk: Arc<dyn Disk>,
     pub(super) dir: PathBuf,
     pub(super) segment_bytes: u64,
+    /// More spares than this are removed.
     pub(super) spare_segments_max: usize,
     pub(super) direct_io: bool,
     /// Files of retired segments, by the number they had.
     pub(super) spares: Vec<SegmentNumber>,
     /// The bytes of all spares, and what is left of the file that is being removed.
     pub(super) spare_bytes: Arc<AtomicU64>,
-    /// More spares than this are removed.
-    pub(super) spares_wanted: usize,
     /// The file that is being removed, and how many bytes it still has.
     pub(super) shrinking: Option<(PathBuf, u64)>,
 }
@@ -71,7 +70,6 @@ impl SegmentFiles {
             direct_io: false,
             spares: Vec::new(),
             spare_bytes: Arc::default(),
-            spares_wanted: 0,
             shrinking: None,
         }
     }
@@ -103,8 +101,6 @@ impl SegmentFiles {
 
     /// Prepares a segment's file, from a spare if there is one.
     pub(super) fn prepare(&mut self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
-        // Whoever fills segments will soon need more.
-        self.spares_wanted = self.spare_segments_max;
         let path = self.segment_path(number);
         let at = &path;
         let failed = |operation| move |error: io::Error| LogFailure::new(at, operation, error);
@@ -164,7 +160,7 @@ impl SegmentFiles {
                     result => drop(prepared.send(result)),
                 },
                 Ok(Job::Retire(number)) => self.retire(number)?,
-                Ok(Job::TrimSpares(count_max)) => self.spares_wanted = count_max,
+                Ok(Job::LimitSpares(count_max)) => self.spare_segments_max = count_max,
                 Err(RecvTimeoutError::Timeout) => self.give_back(GIVE_BACK_BYTES)?,
                 Err(RecvTimeoutError::Disconnected) => break,
             }
@@ -183,7 +179,7 @@ impl SegmentFiles {
     }
 
     fn has_too_many(&self) -> bool {
-        self.shrinking.is_some() || self.spares.len() > self.spares_wanted
+        self.shrinking.is_some() || self.spares.len() > self.spare_segments_max
     }
 
     /// Gives back up to `bytes_max` of the space of a file that is not wanted.
@@ -230,7 +226,7 @@ fn parse_name(name: &str, suffix: &str) -> Option<SegmentNumber> {
 
 /// The handle to the thread that owns the directory while the log is open.
 pub(super) struct FileKeeper {
-    /// Bounded by the number of segments: one preparation, and one retirement for each. Trimming is rare.
+    /// Bounded by the number of segments: one preparation, and one retirement for each. Limits are rare.
     jobs: Option<Sender<Job>>,
     prepared: Receiver<Result<PreparedSegment, LogFailure>>,
     thread: Option<JoinHandle<()>>,
@@ -239,7 +235,7 @@ pub(super) struct FileKeeper {
 enum Job {
     Prepare(SegmentNumber),
     Retire(SegmentNumber),
-    TrimSpares(usize),
+    LimitSpares(usize),
 }
 
 impl FileKeeper {
@@ -290,9 +286,9 @@ impl FileKeeper {
         self.send(Job::Retire(number));
     }
 
-    /// Removes spares until at most `count_max` are left.
-    pub(super) fn trim_spares(&self, count_max: usize) {
-        self.send(Job::TrimSpares(count_max));
+    /// Keeps at most `count_max` spares from now on.
+    pub(super) fn limit_spares(&self, count_max: usize) {
+        self.send(Job::LimitSpares(count_max));
     }
 
     fn receive(&self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
@@ -359,7 +355,7 @@ mod tests {
         let [first, second] = [1, 2].map(SegmentNumber::new);
         files.prepare(first).unwrap();
         files.retire(first).unwrap();
-        files.spares_wanted = 0;
+        files.spare_segments_max = 0;
         files.give_back(GIVE_BACK_BYTES).unwrap();
         disk.restart();
         let mut files = self::files(&disk, 1);

@@ -75,7 +75,7 @@ pub struct LogOptions {
     /// The size of the cache of newest entries, for all shards together, in bytes. A payload that is a slice of a
     /// larger buffer counts with the length of the slice only.
     pub cache_bytes: usize,
-    /// How many files of retired segments are kept for reuse.
+    /// How many files of retired segments are kept for reuse, until [`Log::limit_spares`] says otherwise.
     pub spare_segments_max: usize,
     /// Whether writes bypass the page cache where the file system supports that.
     pub direct_io: bool,

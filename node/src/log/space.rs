@@ -208,9 +208,9 @@ impl Log {
         Ok(retired)
     }
 
-    /// Removes spare files until at most `count_max` are left.
-    pub fn trim_spares(&self, count_max: usize) {
-        self.shared.trim_spares(count_max);
+    /// Keeps at most `count_max` files of retired segments for reuse from now on, and removes the others.
+    pub fn limit_spares(&self, count_max: usize) {
+        self.shared.limit_spares(count_max);
     }
 
     pub(super) fn positions_of(

@@ -76,8 +76,8 @@ pub(super) enum Item {
     Record(Record),
     /// A callback for when everything before it is durable.
     Done(Done),
-    /// A request to remove spare files until at most this many are left.
-    TrimSpares(usize),
+    /// A request to keep at most this many spare files from now on.
+    LimitSpares(usize),
     /// The disk has failed another thread. The writer stops as if a write of its own had failed.
     Stop(LogFailure),
 }
@@ -206,11 +206,11 @@ impl Shared {
         self.wake_writer(state);
     }
 
-    /// Makes the writer remove spare files until at most `count_max` are left.
-    pub(super) fn trim_spares(&self, count_max: usize) {
+    /// Makes the writer keep at most `count_max` spare files from now on.
+    pub(super) fn limit_spares(&self, count_max: usize) {
         let mut state = self.lock();
         if state.is_writable() {
-            state.queue.push_back(Item::TrimSpares(count_max));
+            state.queue.push_back(Item::LimitSpares(count_max));
             self.wake_writer(state);
         }
     }

@@ -151,7 +151,7 @@ impl Writer {
             for item in self.taken.drain(..plan.item_count) {
                 match item {
                     Item::Done(done) => dones.push(done),
-                    Item::TrimSpares(count_max) => self.keeper.trim_spares(count_max),
+                    Item::LimitSpares(count_max) => self.keeper.limit_spares(count_max),
                     Item::Stop(_) => unreachable!("nothing is written once a failure is taken"),
                     Item::Record(record) => {
                         let offset = u32::try_from(at).expect("segments are below 4 GiB");
@@ -340,14 +340,14 @@ impl Item {
     fn record(&self) -> Option<&Record> {
         match self {
             Self::Record(record) => Some(record),
-            Self::Done(_) | Self::TrimSpares(_) | Self::Stop(_) => None,
+            Self::Done(_) | Self::LimitSpares(_) | Self::Stop(_) => None,
         }
     }
 
     fn failure(&self) -> Option<&LogFailure> {
         match self {
             Self::Stop(failure) => Some(failure),
-            Self::Record(_) | Self::Done(_) | Self::TrimSpares(_) => None,
+            Self::Record(_) | Self::Done(_) | Self::LimitSpares(_) => None,
         }
     }
 }

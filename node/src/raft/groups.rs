@@ -26,6 +26,7 @@ use super::{
     scrub::{Scrubbing, scrub},
     snapshot::Pacer,
     space::{Scarce, SpaceKeeper},
+    spares,
 };
 use crate::{
     broker::{Catalog, Placement, Standing},
@@ -319,8 +320,8 @@ impl RaftGroups {
         let growth_max_bytes = SPACE_EVERY_SEGMENTS * self.log.segment_bytes();
         let has_grown = grown_bytes >= growth_max_bytes;
         let elapsed = now.at - last.at;
-        let is_low = self.disk.borrow().is_low;
-        let every = if is_low { SPACE_EVERY_WHEN_LOW } else { SPACE_EVERY };
+        let disk = *self.disk.borrow();
+        let every = if disk.is_low { SPACE_EVERY_WHEN_LOW } else { SPACE_EVERY };
         if has_grown || space.has_more() || elapsed >= every {
             *last = now;
             *untold_bytes += grown_bytes;
@@ -328,17 +329,15 @@ impl RaftGroups {
                 *untold_bytes = 0;
                 self.tell_replicated_indexes().await?;
             }
-            // At this pace it would grow by as much in the usual time.
-            let is_busy = millis(SPACE_EVERY) * grown_bytes >= millis(elapsed) * growth_max_bytes;
-            let scarce = match (is_low, is_busy) {
+            // By how much the log would grow in the usual time, at this pace.
+            let growth_bytes = grown_bytes * millis(SPACE_EVERY) / millis(elapsed).max(1);
+            self.log.limit_spares(spares::worth_keeping(growth_bytes, self.log.segment_bytes(), disk));
+            let scarce = match (disk.is_low, growth_bytes >= growth_max_bytes) {
                 (true, _) => Scarce::Room,
                 (false, true) => Scarce::Time,
                 (false, false) => Scarce::Nothing,
             };
             self.free_space(space, scarce).await?;
-            if grown_bytes == 0 {
-                space.rest();
-            }
         }
         Ok(())
     }

@@ -30,6 +30,7 @@ mod replica;
 mod scrub;
 mod snapshot;
 mod space;
+mod spares;
 mod state_machine;
 mod succession;
 #[cfg(test)]

@@ -48,9 +48,6 @@ const REWRITES_PER_PASS_MAX: usize = 4;
 /// still faster than most clusters fill segments.
 const REWRITE_BYTES_PER_S: u64 = 96 << 20;
 
-/// How many spare segments are kept when nothing is written. More would only take disk space.
-const IDLE_SPARES_MAX: usize = 1;
-
 /// What to do with a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
@@ -172,11 +169,6 @@ impl SpaceKeeper {
         let log = self.log.clone();
         let retired = tasks::spawn_blocking(move || log.retire(&retire)).await;
         retired.expect("retiring segments does not panic").map(drop)
-    }
-
-    /// Deletes spare segments, which are only kept to be used again soon.
-    pub(super) fn rest(&self) {
-        self.log.trim_spares(IDLE_SPARES_MAX);
     }
 
     /// Rewrites a segment. Returns whether its live parts now lie elsewhere.

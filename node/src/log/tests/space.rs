@@ -365,7 +365,7 @@ fn spares_can_be_given_back() {
     let spares =
         |disk: &FaultyDisk| disk.names().iter().filter(|path| path.extension().unwrap() == "spare").count();
     assert!(spares(&disk) > 0);
-    log.trim_spares(0);
+    log.limit_spares(0);
     log.close();
     assert_eq!(spares(&disk), 0);
 }
