@@ -64,6 +64,9 @@ const BULK_BYTES: u64 = BULK_QUEUES.len() as u64 * BULK_MESSAGES * BULK_BODY_BYT
 const SLOW_DISK: Duration = Duration::from_millis(20);
 const INSTALL_WRITES: u32 = 10;
 
+/// How long slow snapshots take to bring the bulk, for each kill that is to meet them.
+const SENDING_PER_KILL: Duration = Duration::from_secs(4);
+
 /// The last index that was applied, by shard.
 type Applied = BTreeMap<u32, u64>;
 
@@ -74,9 +77,9 @@ fn impatient() -> Setup {
     Setup { settings, ..Setup::default() }
 }
 
-/// Returns an [`impatient`] setup whose snapshots take long enough for all kills: some seconds for each.
+/// Returns an [`impatient`] setup whose snapshots take long enough for all kills.
 fn with_slow_snapshots() -> Setup {
-    let bytes_per_s = BULK_BYTES / u64::from(4 * kill_points());
+    let bytes_per_s = BULK_BYTES / (SENDING_PER_KILL * kill_points()).as_secs();
     let settings =
         impatient().settings.replace("[log]", &format!("[log]\nsnapshot_bytes_per_s = {bytes_per_s}"));
     Setup { settings, ..Setup::default() }
@@ -141,8 +144,20 @@ async fn missing(scenario: &Scenario, node_id: u64, wanted: &Applied) -> Result<
 
 /// Waits until a node has applied what the others had applied when this was called. They go on meanwhile.
 async fn wait_caught_up(scenario: &Scenario, node_id: u64) -> Result<()> {
+    wait_caught_up_within(scenario, node_id, CATCH_UP_LIMIT).await
+}
+
+/// Ends the load, which could outrun slow snapshots, and waits until a node has got them. What the load has added
+/// may take as long as the bulk.
+async fn wait_slowly_caught_up(scenario: &mut Scenario, workload: &mut Workload, node_id: u64) -> Result<()> {
+    workload.stop_publishing(LOAD_LIMIT).await?;
+    wait_caught_up_within(scenario, node_id, CATCH_UP_LIMIT + 2 * SENDING_PER_KILL * kill_points()).await?;
+    scenario.cluster.wait_ready().await
+}
+
+async fn wait_caught_up_within(scenario: &Scenario, node_id: u64, limit: Duration) -> Result<()> {
     let wanted = furthest(scenario).await;
-    wait::until(&format!("node {node_id} to have caught up"), CATCH_UP_LIMIT, async || {
+    wait::until(&format!("node {node_id} to have caught up"), limit, async || {
         let missing = missing(scenario, node_id, &wanted).await?;
         ensure!(missing.is_empty(), "the shards {missing:?} are behind");
         Ok(())
@@ -362,8 +377,8 @@ async fn the_receiver_of_a_snapshot_dies_again_and_again() {
             kill(&mut scenario.cluster, &scenario.recorder, away)?;
             scenario.recorder.fault_done(KILL_RECEIVER);
         }
-        scenario.cluster.heal().await?;
-        wait_caught_up(scenario, away).await?;
+        scenario.cluster.restart(away)?;
+        wait_slowly_caught_up(scenario, &mut work.0, away).await?;
         scenario.finish(work).await
     })
     .await;
@@ -389,8 +404,7 @@ async fn the_sender_of_a_snapshot_dies_again_and_again() {
             scenario.recorder.fault_done(KILL_SENDER);
             scenario.cluster.restart(sender)?;
         }
-        scenario.cluster.heal().await?;
-        wait_caught_up(scenario, away).await?;
+        wait_slowly_caught_up(scenario, &mut work.0, away).await?;
         let installed = scenario.cluster.metric(away, "skein_snapshots_installed_total").await?;
         ensure!(installed > 0, "no snapshot was needed");
         scenario.finish(work).await
