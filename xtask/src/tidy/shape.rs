@@ -5,8 +5,10 @@ use super::{
     source::{Source, word_positions},
 };
 
-/// The most lines in a file: it can still be read in one sitting.
-const FILE_LINES_MAX: usize = 500;
+/// The most lines in a file, before its tests. A file is split when it has a second job; this only catches the rest.
+const FILE_LINES_MAX: usize = 800;
+/// The line with which the tests at the end of a file begin.
+const TESTS: &str = "#[cfg(test)]\nmod tests {";
 /// The most lines in a function: about what fits a screen.
 const FUNCTION_LINES_MAX: usize = 70;
 /// The most characters in a line. rustfmt.toml wraps code at 110, and leaves long strings and prose alone.
@@ -24,7 +26,7 @@ pub(super) fn check(source: &Source<'_>, findings: &mut Vec<Finding>) {
             "open the file with a `//!` line that says its one job",
         ));
     }
-    let lines = text.lines().count();
+    let lines = text.split_once(TESTS).map_or(text.as_str(), |(code, _)| code).lines().count();
     if lines > FILE_LINES_MAX {
         let what = format!("{lines} lines, at most {FILE_LINES_MAX}: split the file by job");
         findings.push(Finding::new(path, FILE_LINES_MAX + 1, "file-length", what));
@@ -103,8 +105,10 @@ mod tests {
     fn finds_what_is_too_long() {
         assert_eq!(check_one("a.rs", &function(70)), [""; 0]);
         assert_eq!(check_one("a.rs", &function(71)), ["2:function-length"]);
-        assert_eq!(check_one("a.rs", &format!("//! A.\n{}", "\n".repeat(499))), [""; 0]);
-        assert_eq!(check_one("a.rs", &format!("//! A.\n{}", "\n".repeat(500))), ["501:file-length"]);
+        assert_eq!(check_one("a.rs", &format!("//! A.\n{}", "\n".repeat(799))), [""; 0]);
+        assert_eq!(check_one("a.rs", &format!("//! A.\n{}", "\n".repeat(800))), ["801:file-length"]);
+        let tested = format!("//! A.\n{}\n{}}}\n", super::TESTS, "\n".repeat(800));
+        assert_eq!(check_one("a.rs", &tested), [""; 0]);
         assert_eq!(check_one("a.rs", &format!("//! {}\n", "é".repeat(116))), [""; 0]);
         assert_eq!(check_one("a.rs", &format!("//! {}\n", "é".repeat(117))), ["1:line-length"]);
         let string = |chars: usize| format!("//! A.\nconst A: &str = \"{}\";\n", "a".repeat(chars));
