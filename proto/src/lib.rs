@@ -4,6 +4,7 @@
 //! `bytes` field there, so that it travels from publisher to log to consumer without being taken apart.
 
 pub mod dead_letter;
+pub mod features;
 pub mod ids;
 pub mod leaders;
 pub mod limits;

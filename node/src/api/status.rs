@@ -287,6 +287,11 @@ pub(super) fn from_propose(error: ProposeError) -> Status {
     match error {
         ProposeError::NotLeader { .. } => leader_moved(),
         ProposeError::Stopped => shutting_down(),
+        ProposeError::FeatureLevelTooLow { .. } => status(
+            Code::FailedPrecondition,
+            Reason::FeatureLevelTooLow,
+            format!("{error}; upgrade every node, and see skein cluster status"),
+        ),
         ProposeError::OutcomeUnknown => status(
             Code::Unavailable,
             Reason::OutcomeUnknown,

@@ -11,6 +11,7 @@ use std::{
 };
 
 use skein_proto::{
+    features::FeatureLevel,
     ids::{NodeId, QueueId, ShardId},
     partitions,
 };
@@ -171,6 +172,12 @@ impl Catalog {
     #[must_use]
     pub const fn shard_replicas(&self) -> u32 {
         self.nodes.shard_replicas()
+    }
+
+    /// Returns the cluster's feature level.
+    #[must_use]
+    pub const fn feature_level(&self) -> FeatureLevel {
+        self.nodes.feature_level()
     }
 
     /// Returns the number of changes: two catalogs of one cluster with the same revision are the same.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::{
+    features::FeatureLevel,
     ids::NodeId,
     limits::{CLUSTER_NODES_MAX, SHARD_REPLICAS_DEFAULT},
 };
@@ -99,6 +100,13 @@ pub enum NodeCommand {
         /// The number of replicas, if there are that many nodes.
         replicas: u32,
     },
+    /// Raises the cluster's feature level, unless a node has joined that is not among `nodes`.
+    RaiseFeatureLevel {
+        /// The new level.
+        level: FeatureLevel,
+        /// The nodes that were seen to support it.
+        nodes: BTreeSet<NodeId>,
+    },
 }
 
 /// What became of a [`NodeCommand`].
@@ -146,6 +154,7 @@ pub(super) struct Nodes {
     nodes: BTreeMap<NodeId, ClusterNode>,
     next: NodeId,
     shard_replicas: u32,
+    feature_level: FeatureLevel,
     /// The nodes that were added, changed or removed since the last checkpoint.
     changed: BTreeSet<NodeId>,
 }
@@ -163,6 +172,7 @@ impl Nodes {
             nodes: BTreeMap::new(),
             next: NodeId::new(1),
             shard_replicas: SHARD_REPLICAS_DEFAULT,
+            feature_level: FeatureLevel::FIRST,
             changed: BTreeSet::new(),
         }
     }
@@ -177,6 +187,10 @@ impl Nodes {
 
     pub(super) const fn shard_replicas(&self) -> u32 {
         self.shard_replicas
+    }
+
+    pub(super) const fn feature_level(&self) -> FeatureLevel {
+        self.feature_level
     }
 
     pub(super) fn apply(&mut self, command: &NodeCommand) -> NodeOutcome {
@@ -194,7 +208,21 @@ impl Nodes {
                 let before = std::mem::replace(&mut self.shard_replicas, *replicas);
                 if before == *replicas { NodeOutcome::Unchanged } else { NodeOutcome::Changed }
             }
+            NodeCommand::RaiseFeatureLevel { level, nodes } => self.raise_feature_level(*level, nodes),
         }
+    }
+
+    fn raise_feature_level(&mut self, level: FeatureLevel, checked: &BTreeSet<NodeId>) -> NodeOutcome {
+        if self.nodes.is_empty() {
+            return NodeOutcome::NotFounded;
+        }
+        let are_all_checked =
+            self.iter().all(|(id, node)| node.standing == Standing::Invited || checked.contains(&id));
+        if level <= self.feature_level || !are_all_checked {
+            return NodeOutcome::Unchanged;
+        }
+        self.feature_level = level;
+        NodeOutcome::Changed
     }
 
     fn found(&mut self, nodes: &[(NodeId, NodeAddresses)]) -> NodeOutcome {
@@ -363,6 +391,10 @@ impl Nodes {
 
     pub(super) const fn restore_shard_replicas(&mut self, replicas: u32) {
         self.shard_replicas = replicas;
+    }
+
+    pub(super) const fn restore_feature_level(&mut self, level: FeatureLevel) {
+        self.feature_level = level;
     }
 
     pub(super) fn restore_next(&mut self, next: NodeId) {

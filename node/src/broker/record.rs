@@ -1,6 +1,9 @@
 //! The state cut into keyed records, so that a checkpoint rewrites only what changed.
 
-use skein_proto::ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId},
+};
 
 use super::{
     Binding, Block, ClusterNode, DeadLetterRun, Growth, IdHash, LogTime, PublishedBatch, Returned, Settings,
@@ -199,6 +202,8 @@ pub struct CatalogRecord {
     pub next_node: NodeId,
     /// How many replicas each shard should have.
     pub shard_replicas: u32,
+    /// The cluster's feature level.
+    pub feature_level: FeatureLevel,
 }
 
 /// A queue as the catalog knows it.

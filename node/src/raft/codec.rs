@@ -2,13 +2,14 @@
 
 mod catalog;
 mod entry;
+mod level;
 mod nodes;
 mod record;
 mod settings;
 #[cfg(test)]
 mod tests;
 
-use skein_proto::{ids::Offset, storage as wire};
+use skein_proto::{features::FeatureLevel, ids::Offset, storage as wire};
 
 pub use entry::{Commands, DecodedEntry, EntryHead, Proposed, decode_entry, encode_entry};
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
@@ -32,6 +33,12 @@ pub enum DecodeError {
         /// Its value.
         value: i64,
     },
+    /// The entry needs a feature level that this version does not support.
+    #[error(
+        "it needs feature level {0}, and this version of skein-node supports levels up to {newest}; upgrade this node",
+        newest = FeatureLevel::NEWEST
+    )]
+    TooNew(FeatureLevel),
     /// One entry holds commands for the catalog and for a message shard.
     #[error("commands for different kinds of shards are in one entry")]
     MixedCommands,

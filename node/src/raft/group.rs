@@ -24,7 +24,10 @@ use openraft::{
     async_runtime::watch::WatchReceiver as _,
     errors::{InitializeError, RaftError},
 };
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{NodeId, ShardId},
+};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{
@@ -130,6 +133,8 @@ pub(super) struct GroupParts {
     pub timers: Timers,
     pub log: Log,
     pub replica: Arc<Replica>,
+    /// This node's replica of the catalog.
+    pub catalog: Arc<Replica>,
     pub checkpoint: Checkpoint,
     pub memory: Arc<PageMemory>,
     pub pacer: Arc<Pacer>,
@@ -160,6 +165,7 @@ pub struct RaftGroup {
     shard: ShardId,
     raft: Raft,
     saved: Saved,
+    catalog: Arc<Replica>,
     proposals: mpsc::Sender<Proposal>,
     pause: Pause,
     leadership: watch::Receiver<Leadership>,
@@ -223,6 +229,7 @@ impl RaftGroup {
             shard,
             raft,
             saved,
+            catalog: parts.catalog,
             proposals,
             pause,
             leadership,
@@ -277,6 +284,12 @@ impl RaftGroup {
     #[must_use]
     pub fn replica(&self) -> &Arc<Replica> {
         &self.saved.replica
+    }
+
+    /// The cluster's feature level, as far as this node knows. Commands that need a higher one are refused.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.catalog.feature_level()
     }
 
     /// The shard's leader, now and whenever it changes.
@@ -477,6 +490,12 @@ impl RaftGroup {
         trace: Option<TraceId>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
         let (reply, outcome) = oneshot::channel();
+        let (needed, cluster) = (proposed.cluster_level_needed(), self.feature_level());
+        if needed > cluster {
+            // Cannot fail: the receiver is at hand.
+            let _ = reply.send(Err(ProposeError::FeatureLevelTooLow { needed, cluster }));
+            return outcome;
+        }
         let proposal = Proposal { proposed, reply, permit, patient, trace };
         if let Err(refused) = self.proposals.send(proposal).await {
             // Tells the caller even if the proposer is gone.

@@ -172,6 +172,7 @@ impl RaftGroups {
         };
         let leader_changes = watch::Sender::new(LeaderChanges::new());
         let mut groups = BTreeMap::new();
+        let mut catalog = None;
         let alone_until = Instant::now() + START_ALONE_MAX;
         for shard in (0..=parts.shard_count).map(ShardId::new) {
             let checkpoint = checkpoints.shard(shard)?;
@@ -183,6 +184,7 @@ impl RaftGroups {
                 node: parts.node,
                 timers: parts.timers,
                 log: parts.log.clone(),
+                catalog: Arc::clone(catalog.get_or_insert_with(|| Arc::clone(&replica))),
                 replica,
                 checkpoint,
                 memory: Arc::clone(&memory),

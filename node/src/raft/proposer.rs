@@ -11,7 +11,7 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWriteResult};
-use skein_proto::ids::NodeId;
+use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{
@@ -72,6 +72,14 @@ pub enum ProposeError {
     /// The group is stopping: the command was not proposed.
     #[error("the shard is shutting down")]
     Stopped,
+    /// Some replica might not understand the command: it was not proposed.
+    #[error("this needs feature level {needed}, and the cluster has level {cluster}")]
+    FeatureLevelTooLow {
+        /// The level that the command needs.
+        needed: FeatureLevel,
+        /// The cluster's level, as far as this node knows.
+        cluster: FeatureLevel,
+    },
 }
 
 pub(super) struct Proposal {

@@ -4,11 +4,14 @@ use std::{
     ops::Range,
     sync::{
         Mutex, MutexGuard,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
 
-use skein_proto::ids::{QueueId, ShardId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{QueueId, ShardId},
+};
 use tokio::sync::watch;
 
 use super::{
@@ -33,6 +36,14 @@ pub(super) enum Machine {
 }
 
 impl Machine {
+    /// The cluster's feature level, which only the catalog knows.
+    fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Catalog(catalog) => catalog.feature_level(),
+            Self::Messages(_) => FeatureLevel::FIRST,
+        }
+    }
+
     /// Whether the state refers to bodies in the log.
     pub(super) fn holds_messages(&self) -> bool {
         match self {
@@ -49,6 +60,8 @@ pub struct Replica {
     applied_index: watch::Sender<u64>,
     /// Changes under the state's lock. Read without the lock, because every append reads it.
     is_hollow: AtomicBool,
+    /// The same goes for the catalog's feature level, which every proposal reads.
+    feature_level: AtomicU32,
 }
 
 struct State {
@@ -76,7 +89,7 @@ fn is_hollow(position: Option<&Position>) -> bool {
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApplyError {
     /// The body does not decode.
-    #[error("entry {index} of shard {shard} cannot be decoded")]
+    #[error("entry {index} of shard {shard} cannot be decoded: {source}")]
     Undecodable {
         /// The shard.
         shard: ShardId,
@@ -104,9 +117,10 @@ pub(super) struct Changes {
 impl Replica {
     pub(super) fn new(shard: ShardId, machine: Machine, position: Option<Position>) -> Self {
         let is_hollow = AtomicBool::new(is_hollow(position.as_ref()));
+        let feature_level = AtomicU32::new(machine.feature_level().get());
         let state = State::at(machine, position);
         let applied_index = watch::Sender::new(state.applied.map_or(0, |applied| applied.index));
-        Self { shard, state: Mutex::new(state), applied_index, is_hollow }
+        Self { shard, state: Mutex::new(state), applied_index, is_hollow, feature_level }
     }
 
     /// Replaces the state.
@@ -116,6 +130,7 @@ impl Replica {
         let index = new.applied.map_or(0, |applied| applied.index);
         let mut state = self.lock();
         *state = new;
+        self.feature_level.store(state.machine.feature_level().get(), Ordering::Release);
         self.is_hollow.store(is_hollow, Ordering::Release);
         drop(state);
         self.applied_index.send_replace(index);
@@ -132,6 +147,11 @@ impl Replica {
     #[must_use]
     pub fn is_hollow(&self) -> bool {
         self.is_hollow.load(Ordering::Acquire)
+    }
+
+    /// The cluster's feature level, if this is the catalog.
+    pub(super) fn feature_level(&self) -> FeatureLevel {
+        FeatureLevel::new(self.feature_level.load(Ordering::Acquire))
     }
 
     /// Reads the catalog.
@@ -255,6 +275,7 @@ impl Replica {
             }
             _ => return Err(ApplyError::WrongKind { shard, index }),
         };
+        self.feature_level.store(state.machine.feature_level().get(), Ordering::Release);
         state.bytes_since_checkpoint += entry.payload.len() as u64;
         self.advance(state, EntryId { term: entry.term, index });
         Ok(outcomes)

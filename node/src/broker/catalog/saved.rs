@@ -57,6 +57,7 @@ impl Catalog {
                     catalog.topics.restore_next(record.next_topic);
                     catalog.nodes.restore_next(record.next_node);
                     catalog.nodes.restore_shard_replicas(record.shard_replicas);
+                    catalog.nodes.restore_feature_level(record.feature_level);
                 }
                 (RecordKey::CatalogQueue { queue }, Record::CatalogQueue(record)) => {
                     let CatalogQueueRecord { name, shard, settings, settings_revision, partitions_before } =
@@ -97,6 +98,7 @@ impl Catalog {
             next_topic: self.topics.next_id(),
             next_node: self.nodes.next_id(),
             shard_replicas: self.nodes.shard_replicas(),
+            feature_level: self.nodes.feature_level(),
         })
     }
 }

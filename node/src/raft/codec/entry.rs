@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use bytes::{Bytes, BytesMut};
 use prost::{Message as _, encoding};
 use skein_proto::{
+    features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
     storage::{self as wire, command::Command as WireCommand},
 };
 
 use super::{
-    DecodeError, catalog, range_from_wire, range_to_wire, required_range,
+    DecodeError, catalog, level, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
 };
 use crate::broker::{
@@ -23,6 +24,7 @@ mod tag {
     pub(super) const LEADER_TIME_MS: u32 = 1;
     pub(super) const REPLICATED_INDEX: u32 = 2;
     pub(super) const COMMANDS: u32 = 3;
+    pub(super) const FEATURE_LEVEL: u32 = 4;
 }
 
 /// An entry's metadata. The entry's index is not part of it: only the log knows that.
@@ -221,6 +223,19 @@ impl Proposed {
         encoding::message::encoded_len(tag::COMMANDS, &self.0)
     }
 
+    /// The feature level that a node must support to apply the command.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.0.command.as_ref().map_or(FeatureLevel::FIRST, level::needed_by)
+    }
+
+    /// The feature level that the cluster must have before the command is proposed.
+    #[must_use]
+    pub fn cluster_level_needed(&self) -> FeatureLevel {
+        let raises = matches!(self.0.command, Some(WireCommand::CatalogRaiseFeatureLevel(_)));
+        if raises { FeatureLevel::FIRST } else { self.feature_level() }
+    }
+
     const fn of(command: WireCommand) -> Self {
         Self(wire::Command { command: Some(command) })
     }
@@ -230,14 +245,19 @@ impl Proposed {
 #[must_use]
 pub fn encode_entry(head: EntryHead, commands: &[Proposed]) -> Bytes {
     let EntryHead { leader_time_ms, replicated_index } = head;
+    let level = commands.iter().map(Proposed::feature_level).max().map_or(0, FeatureLevel::stored);
     let len = encoding::uint64::encoded_len(tag::LEADER_TIME_MS, &leader_time_ms)
         + encoding::uint64::encoded_len(tag::REPLICATED_INDEX, &replicated_index)
+        + encoding::uint32::encoded_len(tag::FEATURE_LEVEL, &level)
         + commands.iter().map(Proposed::encoded_len).sum::<usize>();
     let mut payload = BytesMut::with_capacity(len);
     encoding::uint64::encode(tag::LEADER_TIME_MS, &leader_time_ms, &mut payload);
     encoding::uint64::encode(tag::REPLICATED_INDEX, &replicated_index, &mut payload);
     for command in commands {
         encoding::message::encode(tag::COMMANDS, &command.0, &mut payload);
+    }
+    if level != 0 {
+        encoding::uint32::encode(tag::FEATURE_LEVEL, &level, &mut payload);
     }
     payload.freeze()
 }
@@ -250,8 +270,12 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
     if u32::try_from(payload.len()).is_err() {
         return Err(DecodeError::TooLarge);
     }
-    let wire::EntryBody { leader_time_ms, replicated_index, commands } =
+    let wire::EntryBody { leader_time_ms, replicated_index, commands, feature_level } =
         wire::EntryBody::decode(payload.clone())?;
+    let level = FeatureLevel::new(feature_level);
+    if level > FeatureLevel::NEWEST {
+        return Err(DecodeError::TooNew(level));
+    }
     let mut shard = Vec::with_capacity(commands.len());
     let mut of_catalog = Vec::new();
     for command in commands {

@@ -1,6 +1,7 @@
 //! Encodes and decodes the cluster's nodes: the commands that change them, and their checkpoint records.
 
 use skein_proto::{
+    features::FeatureLevel,
     ids::NodeId,
     storage::{self as wire, command::Command as WireCommand},
 };
@@ -45,6 +46,12 @@ pub(super) fn command_to_wire(command: &NodeCommand) -> WireCommand {
         NodeCommand::SetReplicas { replicas } => {
             WireCommand::CatalogSetReplicas(wire::CatalogSetReplicas { replicas: *replicas })
         }
+        NodeCommand::RaiseFeatureLevel { level, nodes } => {
+            WireCommand::CatalogRaiseFeatureLevel(wire::CatalogRaiseFeatureLevel {
+                feature_level: level.get(),
+                node_ids: nodes.iter().map(|node| node.get()).collect(),
+            })
+        }
     }
 }
 
@@ -74,6 +81,10 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<NodeComm
             NodeCommand::Drain { node: NodeId::new(command.node_id), is_drained: command.drained }
         }
         WireCommand::CatalogSetReplicas(command) => NodeCommand::SetReplicas { replicas: command.replicas },
+        WireCommand::CatalogRaiseFeatureLevel(command) => NodeCommand::RaiseFeatureLevel {
+            level: FeatureLevel::new(command.feature_level),
+            nodes: command.node_ids.iter().copied().map(NodeId::new).collect(),
+        },
         _ => return Ok(None),
     }))
 }

@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
+    features::FeatureLevel,
     ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId},
     limits::SHARD_REPLICAS_DEFAULT,
     storage as wire,
@@ -114,6 +115,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
             next_topic_id: record.next_topic.get(),
             next_node_id: record.next_node.get(),
             shard_replicas: record.shard_replicas,
+            feature_level: record.feature_level.stored(),
         }),
         Record::CatalogTopic(record) => encode_value(&topic_to_wire(record)),
         Record::CatalogNode(record) => encode_value(&nodes::record_to_wire(record)),
@@ -167,6 +169,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
                     0 => SHARD_REPLICAS_DEFAULT,
                     replicas => replicas,
                 },
+                feature_level: FeatureLevel::new(record.feature_level),
             })
         }
         RecordKey::CatalogTopic { .. } => Record::CatalogTopic(topic_from_wire(Message::decode(value)?)),

@@ -183,7 +183,9 @@ pub(super) fn answer(settling: Settling) -> bool {
             Outcome::Settled | Outcome::Trimmed | Outcome::GroupNotFound | Outcome::QueueNotFound,
         )) => Ok(unsettled),
         Ok(outcome) => unreachable!("a settlement came out as {outcome:?}"),
-        Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => Err(SettleError::Ended),
+        Err(
+            ProposeError::NotLeader { .. } | ProposeError::Stopped | ProposeError::FeatureLevelTooLow { .. },
+        ) => Err(SettleError::Ended),
         Err(ProposeError::OutcomeUnknown) => Err(SettleError::OutcomeUnknown),
     };
     if let Some(reply) = reply {

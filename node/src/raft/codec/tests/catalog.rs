@@ -1,7 +1,10 @@
 //! Commands and records of the catalog, of every kind.
 
 use proptest::{collection::vec, option, prelude::*};
-use skein_proto::ids::{NodeId, QueueId, ShardId, TopicId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{NodeId, QueueId, ShardId, TopicId},
+};
 
 use super::settings;
 use crate::broker::{
@@ -59,6 +62,10 @@ fn node_command() -> impl Strategy<Value = NodeCommand> {
             .prop_map(|(token, directory, addresses)| { NodeCommand::Join { token, directory, addresses } }),
         node().prop_map(|node| NodeCommand::Remove { node }),
         node().prop_map(|node| NodeCommand::Keep { node }),
+        vec(node(), 0..4).prop_map(|nodes| NodeCommand::RaiseFeatureLevel {
+            level: FeatureLevel::NEWEST,
+            nodes: nodes.into_iter().collect(),
+        }),
         node().prop_map(|node| NodeCommand::Forget { node }),
         (node(), any::<bool>()).prop_map(|(node, is_drained)| NodeCommand::Drain { node, is_drained }),
     ]
@@ -83,6 +90,7 @@ pub(super) fn keyed_catalog_record() -> impl Strategy<Value = (RecordKey, Record
                 next_topic: TopicId::new(next_topic),
                 next_node: NodeId::new(next_node),
                 shard_replicas,
+                feature_level: FeatureLevel::new(shard_replicas % 3),
             })
         },
     );
