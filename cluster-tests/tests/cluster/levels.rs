@@ -1,0 +1,1 @@
+//! A cluster's feature level rises only when every node supports it.

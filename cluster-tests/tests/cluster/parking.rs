@@ -1,0 +1,1 @@
+//! Messages that exhaust their attempts are parked, and every drop is counted.

@@ -1,0 +1,1 @@
+//! Clients that know only the schema get answers that they can use.
