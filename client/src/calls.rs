@@ -27,8 +27,10 @@ use crate::{
 pub struct Received {
     /// The message.
     pub message: Message,
-    /// Its position in the queue.
+    /// Its position in the queue, or in its partition.
     pub offset: Offset,
+    /// The partition that the message is in; `None` if the queue has no partitions.
+    pub partition: Option<u32>,
     /// 1 on first delivery.
     pub attempt: u32,
     /// When it was published, by the clock of the leader at that time.
@@ -392,7 +394,10 @@ pub(crate) fn random_producer_id() -> u64 {
 }
 
 fn received(wire: node::ReceivedMessage) -> Result<Received, Error> {
+    // Nodes of the first release name the partition only in the lease token, before a slash.
+    let of_token = || wire.lease_token.split_once('/')?.0.parse().ok();
     Ok(Received {
+        partition: wire.partition.or_else(of_token),
         message: Message::from_wire(wire.message).map_err(malformed)?,
         offset: Offset::new(wire.offset),
         attempt: wire.attempt,

@@ -78,6 +78,9 @@ pub struct Group {
     pub dropped_count: u64,
     /// The filter for the messages that the group gets; `None` for all messages.
     pub filter: Option<Filter>,
+    /// Whether the group has a filter that is missing here, because the filters of all groups exceed 4 MiB.
+    /// [`Client::get_group`] always returns it.
+    pub is_filter_omitted: bool,
     /// The consumers that are connected. Only [`Client::get_group`] tells them. For a partitioned queue, those with the
     /// same name are added up.
     pub consumers: Vec<GroupConsumer>,
@@ -449,6 +452,7 @@ impl From<broker::Group> for Group {
             dead_lettered_count: wire.dead_lettered_total,
             dropped_count: wire.dropped_total,
             filter: wire.filter.and_then(Filter::from_wire),
+            is_filter_omitted: wire.filter_omitted,
             consumers: Vec::new(),
         }
     }

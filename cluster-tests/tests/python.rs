@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use skein_client::{Client, Message};
+use skein_client::{Client, Message, QueueSettings};
 use skein_cluster_tests::{cluster::Cluster, scenario};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Lines},
@@ -53,6 +53,7 @@ async fn run_all(python: &Python, cluster: &mut Cluster) -> Result<()> {
     let client = Client::connect(cluster.addresses()).await?;
     publisher_stores_each_order_once(python, cluster, &client).await?;
     worker_does_all_there_is(python, cluster, &client).await?;
+    worker_tells_partitions_apart(python, cluster, &client).await?;
     worker_fails_when_too_little_comes(python, cluster).await?;
     groups_get_what_they_want(python, cluster).await?;
     questions_are_answered(python, cluster).await?;
@@ -82,6 +83,15 @@ async fn worker_does_all_there_is(python: &Python, cluster: &Cluster, client: &C
     ensure!(group.unacked_count == 0, "{} orders are not acked", group.unacked_count);
     ensure!(group.dropped_count == 1, "one order is given up, not {}", group.dropped_count);
     Ok(())
+}
+
+async fn worker_tells_partitions_apart(python: &Python, cluster: &Cluster, client: &Client) -> Result<()> {
+    client.create_queue("parts", QueueSettings { partitions: Some(3), ..QueueSettings::default() }).await?;
+    for order in 0..30 {
+        client.send("parts", vec![Message::new(format!("order {order}")).key(order.to_string())]).await?;
+    }
+    let arguments = ["worker.py", "--queue", "parts", "--count", "30"];
+    python.example(&cluster.addresses(), &arguments).await?.succeeded()?.has("30 orders done")
 }
 
 async fn worker_fails_when_too_little_comes(python: &Python, cluster: &Cluster) -> Result<()> {

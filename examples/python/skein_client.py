@@ -30,7 +30,7 @@ except ModuleNotFoundError as missing:
 
 __all__ = ["CallFailed", "Client", "argument_parser", "broker", "message", "queues", "run"]
 
-# The largest message that nodes send: a batch of 4 MiB and what is around it. gRPC alone would receive 4 MiB at most.
+# The largest message that nodes take: a batch of 4 MiB and what is around it.
 GRPC_MESSAGE_BYTES_MAX = 8 << 20
 
 CHANNEL_OPTIONS = [

@@ -59,7 +59,7 @@ class Worker:
         self._client = client
         self._queue = queue
         self._group = group
-        self.done: set[int] = set()  # Offsets. A real worker would ask its database.
+        self.done: set[tuple[int, int]] = set()  # Partitions and offsets. A real worker would ask its database.
 
     def receive(self, most: int, wait_seconds: float) -> list[broker.ReceivedMessage]:
         """Takes what is there, or waits for the first message. Nothing came in time when the list is empty."""
@@ -77,7 +77,7 @@ class Worker:
         settlement = self._new_settlement()
         while waiting:
             received = waiting.popleft()
-            if task_of(received.message) == b"engrave" and received.offset not in self.done:
+            if task_of(received.message) == b"engrave" and (received.partition, received.offset) not in self.done:
                 print(f"  {name_of(received.message)} is engraved, which takes {ENGRAVING_SECONDS:g} s")
                 # Leases of what waits behind it run as well; and what is done already need not wait.
                 extend(settlement, [received, *waiting])
@@ -90,7 +90,7 @@ class Worker:
 
     def _work_on(self, received: broker.ReceivedMessage, settlement: broker.SettleRequest) -> None:
         token, name = received.lease_token, name_of(received.message)
-        if received.offset in self.done:
+        if (received.partition, received.offset) in self.done:
             print(f"  {name} came again, but is done")
             settlement.acks.append(token)
             return
@@ -106,7 +106,7 @@ class Worker:
             return
         if received.attempt > 1:
             print(f"  {name} is done, at attempt {received.attempt}")
-        self.done.add(received.offset)
+        self.done.add((received.partition, received.offset))
         settlement.acks.append(token)
 
     def _new_settlement(self) -> broker.SettleRequest:

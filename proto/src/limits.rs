@@ -12,9 +12,11 @@ pub const BATCH_BYTES_MAX: usize = 4 << 20;
 /// The most messages in a batch. Bounds the work of decoding one.
 pub const BATCH_MESSAGES_MAX: usize = 16_384;
 
-/// The largest gRPC message that nodes and clients decode. A batch plus room for the fields around it;
-/// deliveries are gathered up to [`BATCH_BYTES_MAX`].
+/// The largest gRPC message that nodes and clients decode. A batch plus room for the fields around it.
 pub const GRPC_MESSAGE_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
+
+/// The largest response that a node sends to a client, encoded, in bytes: what gRPC libraries accept by default.
+pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// The longest name of a queue or group, in bytes. Fits a file name and a metric label.
 pub const NAME_BYTES_MAX: usize = 200;

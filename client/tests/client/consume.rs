@@ -82,6 +82,7 @@ impl broker_server::Broker for Node {
             attempt: delivery.attempt,
             published_at_ms: delivery.published_at_ms,
             lease_token: delivery.first_offset.to_string(),
+            partition: None,
             message: broker::MessageBatch::decode(delivery.batch).unwrap().messages[0].encode_to_vec().into(),
         };
         Ok(Response::new(node::ReceiveResponse { messages: deliveries.into_iter().map(received).collect() }))

@@ -12,7 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Api, filter::Filter, groups, names::QueueRef, status};
+use super::{Api, filter::Filter, fit, groups, names::QueueRef, status, wanted::Wanted};
 use crate::{
     batch::{self, Fields},
     broker::{Outcome, Position},
@@ -24,9 +24,6 @@ use crate::{
 
 /// The most responses that wait for the client to read them.
 const RESPONSES_MAX: usize = 2;
-
-/// The size of message bodies, in bytes, from which a response is sent.
-const RESPONSE_BYTES: usize = 512 << 10;
 
 impl Api {
     /// Reads a queue whose shard this node leads, up to its current end or, if the caller follows, beyond it.
@@ -176,16 +173,18 @@ impl Reading {
                 Err(BodyError::Gone { .. }) => continue,
                 Err(error) => return Err(status::from_body(&error)),
             };
-            for (first, count, batch) in self.wanted(first, slice.take, batch) {
-                bytes += batch.len();
+            let wanted = self.wanted(first, slice.take, batch);
+            for Wanted { first, count, batch } in wanted.into_iter().flat_map(fit::pieces) {
                 self.left -= u64::from(count);
                 let (first_offset, published_at_ms) = (first.get(), slice.published_at_ms);
-                response.batches.push(BrowsedBatch { first_offset, count, published_at_ms, batch });
-            }
-            if bytes >= RESPONSE_BYTES {
-                bytes = 0;
-                if self.responses.send(Ok(std::mem::take(&mut response))).await.is_err() {
-                    return Ok(());
+                let batch = BrowsedBatch { first_offset, count, published_at_ms, batch };
+                bytes += fit::item_bytes(&batch);
+                response.batches.push(batch);
+                if bytes >= fit::STREAMED_BYTES {
+                    bytes = 0;
+                    if self.responses.send(Ok(std::mem::take(&mut response))).await.is_err() {
+                        return Ok(());
+                    }
                 }
             }
         }
@@ -196,10 +195,9 @@ impl Reading {
         Ok(())
     }
 
-    /// Returns the wanted parts of a batch, with at most `left` messages in all: the offset of each part's first
-    /// message, its number of messages, and its bytes.
-    fn wanted(&self, first: Offset, count: u32, batch: Bytes) -> Vec<(Offset, u32, Bytes)> {
-        let Some(filter) = &self.filter else { return vec![(first, count, batch)] };
+    /// Returns the wanted parts of a batch, with at most `left` messages in all.
+    fn wanted(&self, first: Offset, count: u32, batch: Bytes) -> Vec<Wanted> {
+        let Some(filter) = &self.filter else { return vec![Wanted { first, count, batch }] };
         let left = Cell::new(self.left);
         let parts = batch::split(&batch, |message| {
             let is_wanted = left.get() > 0 && filter.wants(&Fields::of(message));
@@ -210,7 +208,7 @@ impl Reading {
         let placed = parts.into_iter().map(|(is_wanted, count, part)| {
             let first = next;
             next = next.plus(u64::from(count));
-            is_wanted.then_some((first, count, part))
+            is_wanted.then_some(Wanted { first, count, batch: part })
         });
         placed.flatten().collect()
     }

@@ -27,7 +27,7 @@ use tonic::{Status, Streaming};
 pub(super) use self::wire::{DURATION_MS_MAX, check_duration, check_settle_count, returned};
 use self::wire::{check_credit, claim, range_requests, ranges, run_request, settle_items, settle_result};
 use super::{
-    Api,
+    Api, fit,
     names::{self, QueueRef},
     partitions::MorePartitions,
     status,
@@ -54,9 +54,6 @@ const LAST_WORD_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// The most responses queued for a client that has not read them yet.
 const RESPONSES_MAX: usize = 4;
-
-/// A response is sent once it has this many bytes of bodies.
-const RESPONSE_BYTES: usize = 512 << 10;
 
 /// The most deliveries taken from the outbox at a time.
 const ITEMS_PER_TURN: usize = 512;
@@ -335,19 +332,20 @@ impl Sender {
                     return Err(Some(unreadable));
                 }
             };
-            for Wanted { first, count, batch } in wanted {
-                bytes += batch.len();
-                response.deliveries.push(DeliveryBatch {
+            for Wanted { first, count, batch } in wanted.into_iter().flat_map(fit::pieces) {
+                let delivery = DeliveryBatch {
                     first_offset: first.get(),
                     count,
                     attempt: item.delivery.attempt,
                     published_at_ms: item.slice.published_at_ms,
                     batch,
-                });
-            }
-            if bytes >= RESPONSE_BYTES {
-                self.send_one(std::mem::take(&mut response)).await?;
-                bytes = 0;
+                };
+                bytes += fit::item_bytes(&delivery);
+                response.deliveries.push(delivery);
+                if bytes >= fit::STREAMED_BYTES {
+                    self.send_one(std::mem::take(&mut response)).await?;
+                    bytes = 0;
+                }
             }
         }
         reader.ack_unwanted().await;

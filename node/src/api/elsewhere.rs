@@ -8,16 +8,13 @@ use std::{
 use futures::future;
 use skein_proto::{
     ids::{NodeId, ShardId},
-    node::{
-        GetQueueRequest, GetQueueResponse, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo,
-        QueueCounts,
-    },
+    node::{GetQueueRequest, GetQueueResponse, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo},
 };
 use tokio::time;
 use tonic::{Response, Status};
 
 use super::{
-    Api, forward,
+    Api, fit, forward,
     names::QueueRef,
     route,
     status::{self, Reason},
@@ -67,7 +64,17 @@ impl Api {
         let shards: BTreeSet<_> = elsewhere.map(|queue| ShardId::new(queue.shard_id)).collect();
         let nodes: BTreeSet<_> = shards.into_iter().filter_map(|shard| self.whom_to_ask(shard)).collect();
         let asked = nodes.into_iter().map(|node| self.ask_counts(node, request));
-        let counts: BTreeMap<_, _> = future::join_all(asked).await.into_iter().flatten().collect();
+        let pages = future::join_all(asked).await;
+        // Another node's page may end earlier, since it has other counts in it. The rest belongs on the next page.
+        let ends = pages.iter().filter(|page| page.more).filter_map(|page| page.queues.last());
+        if let Some(end) = ends.map(|last| &last.name).min() {
+            let count = response.queues.partition_point(|queue| queue.name <= *end).max(1);
+            response.more |= count < response.queues.len();
+            response.queues.truncate(count);
+        }
+        let queues = pages.into_iter().flat_map(|page| page.queues);
+        let counts: BTreeMap<_, _> =
+            queues.filter_map(|queue| Some((queue.queue_id, queue.counts?))).collect();
         for queue in &mut response.queues {
             if queue.counts.is_none() {
                 queue.counts = counts.get(&queue.queue_id).cloned();
@@ -85,21 +92,19 @@ impl Api {
         answer.or_else(|refused| {
             let has_no_leader = status::reason_of(&refused) == Some(Reason::NoLeader);
             let known = has_no_leader.then(|| self.known_queue(name)).flatten().ok_or(refused)?;
-            let queue = QueueInfo { leader_node_id: 0, ..self.describe_locally(&known) };
+            let mut queue = QueueInfo { leader_node_id: 0, ..self.describe_locally(&known) };
+            fit::queue(&mut queue);
             Ok(Response::new(GetQueueResponse { queue: Some(queue) }))
         })
     }
 
-    async fn ask_counts(&self, node: NodeId, request: &ListQueuesRequest) -> Vec<(u64, QueueCounts)> {
-        let Some(channel) = self.connections.clients(node) else { return Vec::new() };
+    async fn ask_counts(&self, node: NodeId, request: &ListQueuesRequest) -> ListQueuesResponse {
+        let Some(channel) = self.connections.clients(node) else { return ListQueuesResponse::default() };
         let mut queues = forward::queues(channel);
         let answered = queues.list_queues(route::forwarded(request.clone()));
         match time::timeout(COUNTS_WAIT_MAX, answered).await {
-            Ok(Ok(answer)) => {
-                let queues = answer.into_inner().queues.into_iter();
-                queues.filter_map(|queue| Some((queue.queue_id, queue.counts?))).collect()
-            }
-            Ok(Err(_)) | Err(_) => Vec::new(),
+            Ok(Ok(answer)) => answer.into_inner(),
+            Ok(Err(_)) | Err(_) => ListQueuesResponse::default(),
         }
     }
 

@@ -186,6 +186,7 @@ pub(super) fn describe(queue: &Queue, group: &Group) -> GroupInfo {
         oldest_unacked_at_ms: if has_caught_up { None } else { queue.oldest_unacked_at_ms(group) }
             .unwrap_or_default(),
         filter: group.filter().and_then(|kept| filter::decode(kept)),
+        filter_omitted: false,
         leased_messages: 0,
         delayed_messages: 0,
         consumers: 0,

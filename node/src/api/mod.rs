@@ -9,6 +9,7 @@ mod courier;
 mod elsewhere;
 mod figures;
 mod filter;
+mod fit;
 mod forward;
 mod groups;
 mod names;

@@ -15,7 +15,7 @@ use tokio::time::Instant;
 use tonic::{Code, Request, Response, Status};
 
 use super::{
-    Api,
+    Api, fit,
     partitions::{GROWTHS_MAX, pause_after, until_heard},
     receive::WAIT_MAX,
     services::{BrokerService, QueuesService},
@@ -146,6 +146,8 @@ impl BrokerService {
                 Ok(mut received) => {
                     for message in &mut received.messages {
                         message.lease_token = token_of(partition, &message.lease_token);
+                        // A leader of an older version leaves it out.
+                        message.partition = Some(partition);
                     }
                     return Ok(Some(received));
                 }
@@ -198,6 +200,7 @@ impl BrokerService {
                 ..failure
             }));
         }
+        fit::failures(&mut failures, |failure| &mut failure.message);
         Ok(SettleResponse { failures })
     }
 }

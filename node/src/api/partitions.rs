@@ -21,7 +21,7 @@ use tokio::{
 };
 use tonic::Status;
 
-use super::{Api, names::QueueRef, status};
+use super::{Api, fit, names::QueueRef, status};
 use crate::{
     broker::{Command, Outcome, PartitionLook, Position},
     dispatch::GroupKey,
@@ -357,13 +357,15 @@ pub(super) fn describe(queue: &str, partitions: impl Iterator<Item = QueueInfo>)
         }
     }
     counts.groups = groups.into_values().collect();
-    settings.map(|settings| QueueInfo {
+    let mut whole = QueueInfo {
         name: queue.to_owned(),
-        settings: Some(settings),
+        settings: Some(settings?),
         // Counts of only some partitions would be taken for those of all.
         counts: are_known.then_some(counts),
         ..QueueInfo::default()
-    })
+    };
+    fit::queue(&mut whole);
+    Some(whole)
 }
 
 /// Adds up a group's figures from two partitions. They have no common floor.
@@ -382,6 +384,9 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
         dropped_total: one.dropped_total + other.dropped_total,
         unacked_bytes: one.unacked_bytes + other.unacked_bytes,
         oldest_unacked_at_ms: oldest.min().unwrap_or_default(),
+        filter_omitted: (one.filter_omitted || other.filter_omitted)
+            && one.filter.is_none()
+            && other.filter.is_none(),
         filter: one.filter.or(other.filter),
         delayed_messages: one.delayed_messages + other.delayed_messages,
     }

@@ -15,7 +15,7 @@ use skein_proto::{
 use tonic::{Code, Status};
 
 use super::{
-    Api, groups,
+    Api, fit, groups,
     names::{self, Destination, QueueRef},
     settings, status,
 };
@@ -169,7 +169,9 @@ impl Api {
     ) -> Result<GetQueueResponse, Status> {
         // Once a majority has confirmed that this node leads, its state has everything that was confirmed before.
         self.delivery(queue.shard).await?;
-        Ok(GetQueueResponse { queue: Some(self.describe(queue).await) })
+        let mut described = self.describe(queue).await;
+        fit::queue(&mut described);
+        Ok(GetQueueResponse { queue: Some(described) })
     }
 
     /// Lists queues with what this node knows of them. Unless another node forwarded the call, also asks other nodes
@@ -182,6 +184,7 @@ impl Api {
         let mut response = self.list_queues_locally(request);
         if !forwarded {
             self.add_counts(request, &mut response).await;
+            response.more |= fit::page(&mut response.queues);
         }
         response
     }
@@ -198,8 +201,10 @@ impl Api {
         });
         let more = page.len() > asked as usize;
         page.truncate(asked as usize);
-        let queues = page.iter().map(|queue| self.describe_locally(queue)).collect();
-        ListQueuesResponse { queues, more }
+        let mut queues: Vec<_> = page.iter().map(|queue| self.describe_locally(queue)).collect();
+        queues.iter_mut().for_each(fit::queue);
+        let is_cut = fit::page(&mut queues);
+        ListQueuesResponse { queues, more: more || is_cut }
     }
 
     /// Deletes the messages of a queue whose shard this node leads.
@@ -281,7 +286,9 @@ impl Api {
                 super::partitions::describe(name, described.into_iter())
             }
         };
-        described.ok_or_else(|| status::queue_not_found(name))
+        let mut described = described.ok_or_else(|| status::queue_not_found(name))?;
+        fit::queue(&mut described);
+        Ok(described)
     }
 
     /// Waits until the queue is open with its settings.

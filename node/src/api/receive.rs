@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_proto::{
+    ids::Offset,
     limits,
     node::{
         Reason, ReceiveRequest, ReceiveResponse, ReceivedMessage, SettleRequest, SettleResponse, TokenFailure,
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 use super::{
-    Api, consume,
+    Api, consume, fit,
     names::QueueRef,
     status,
     wanted::{Wanted, WantedReader},
@@ -32,10 +33,6 @@ const PASS_BY_MIN: Duration = Duration::from_secs(1);
 
 /// The least time that a call waits for older partitions to be done: it has to ask their leaders.
 const OLDER_WAIT_MIN: Duration = Duration::from_millis(100);
-
-/// Once an answer has this many bytes of messages, nothing is added to it. One more batch, and a token for each
-/// message, still fit into what a client decodes.
-const RESPONSE_BYTES: usize = limits::BATCH_BYTES_MAX / 2;
 
 /// The most messages in one answer.
 const RECEIVE_MESSAGES_MAX: u32 = 10_000;
@@ -95,7 +92,9 @@ impl Api {
         let server = self.server(queue.shard)?;
         let replica = Arc::clone(server.group().replica());
         let mut reader = WantedReader::new(key, replica, delivery.clone(), server.bodies().reader());
-        let Answer { messages, left, unreadable } = received(&mut reader, delivery.term(), items).await;
+        let partition = queue.as_partition().map(|(_, partition)| partition);
+        let answer = Answer { term: delivery.term(), partition, bytes_max: bytes, ..Answer::default() };
+        let Answer { messages, left, unreadable, .. } = answer.fill(&mut reader, items).await;
         let has_unwanted = reader.ack_unwanted().await;
         reader.leave_unsent(&left).await;
         match unreadable {
@@ -136,6 +135,13 @@ impl Api {
 /// Messages that were handed out, by what becomes of them.
 #[derive(Default)]
 struct Answer {
+    term: u64,
+    partition: Option<u32>,
+    /// The most bytes of messages that the caller asked for.
+    bytes_max: u64,
+    message_bytes: u64,
+    /// The bytes of the messages with their lease tokens and other fields.
+    encoded_bytes: usize,
     messages: Vec<ReceivedMessage>,
     /// Items to give back: they would make the answer too large, or come after one that cannot be read. The answer can
     /// become too large because credit knows the size of a message in the middle of a batch only on average.
@@ -143,41 +149,58 @@ struct Answer {
     unreadable: Option<Status>,
 }
 
-async fn received(reader: &mut WantedReader, term: u64, items: Vec<OutboxItem>) -> Answer {
-    let mut answer = Answer::default();
-    let mut bytes = 0;
-    let mut items = items.into_iter();
-    while let Some(item) = items.next() {
-        if bytes >= RESPONSE_BYTES {
-            answer.left.push(item);
-            continue;
-        }
-        let wanted = match reader.read(&item).await {
-            Ok(wanted) => wanted,
-            Err(unreadable) => {
-                answer.unreadable = Some(unreadable);
-                answer.left.extend(items);
-                reader.put_aside(item, &mut answer.left).await;
+impl Answer {
+    async fn fill(mut self, reader: &mut WantedReader, items: Vec<OutboxItem>) -> Self {
+        let mut items = items.into_iter();
+        while let Some(mut item) = items.next() {
+            let wanted = match reader.read(&item).await {
+                Ok(wanted) => wanted,
+                Err(unreadable) => {
+                    self.unreadable = Some(unreadable);
+                    self.left.extend(items);
+                    reader.put_aside(item, &mut self.left).await;
+                    break;
+                }
+            };
+            if let Some(unsent) = self.add(&item, wanted) {
+                let sent_count =
+                    u32::try_from(unsent.since(item.delivery.first)).expect("a part of the item");
+                item.delivery.first = unsent;
+                item.delivery.count -= sent_count;
+                self.left.push(item);
+                self.left.extend(items);
                 break;
             }
-        };
+        }
+        self
+    }
+
+    /// Adds the wanted messages of an item while they fit. Returns the offset of the first one that does not.
+    fn add(&mut self, item: &OutboxItem, wanted: Vec<Wanted>) -> Option<Offset> {
         let OutboxItem { delivery, slice, .. } = item;
-        let consumer = delivery.consumer;
         for Wanted { first, batch, .. } in wanted {
-            bytes += batch.len();
             for (position, message) in (0..).zip(batch::messages(&batch)) {
                 let offset = first.plus(position);
-                answer.messages.push(ReceivedMessage {
+                self.message_bytes += message.len() as u64;
+                let received = ReceivedMessage {
                     offset: offset.get(),
                     attempt: delivery.attempt,
                     published_at_ms: slice.published_at_ms,
-                    lease_token: LeaseToken { term, consumer, offset }.to_string(),
+                    lease_token: LeaseToken { term: self.term, consumer: delivery.consumer, offset }
+                        .to_string(),
                     message,
-                });
+                    partition: self.partition,
+                };
+                self.encoded_bytes += fit::item_bytes(&received);
+                let fits = self.encoded_bytes <= fit::ITEMS_BYTES_MAX && self.message_bytes <= self.bytes_max;
+                if !fits && !self.messages.is_empty() {
+                    return Some(offset);
+                }
+                self.messages.push(received);
             }
         }
+        None
     }
-    answer
 }
 
 /// The tokens of a settlement, on their way to the dispatcher and back.
@@ -217,6 +240,7 @@ impl TokenSettlement {
                 self.fail(token, reason, message);
             }
         }
+        fit::failures(&mut self.failures, |failure| &mut failure.message);
         self.failures
     }
 

@@ -22,7 +22,7 @@ use skein_proto::{
 use tonic::{Code, Status};
 
 pub use self::routing::RoutingTables;
-use super::{Api, filter, names, status};
+use super::{Api, filter, fit, names, status};
 use crate::broker::{Catalog, CatalogCommand, CatalogOutcome, Topic};
 
 /// The default and the largest number of topics in one page of a list.
@@ -161,6 +161,7 @@ impl Api {
                 page.topics.push(self.topic_info(catalog, topic));
             }
         });
+        page.more |= fit::page(&mut page.topics);
         page
     }
 

@@ -10,7 +10,10 @@ use skein_proto::{
 };
 use tonic::Status;
 
-use super::super::status;
+use super::{
+    super::{fit, status},
+    CREDIT_DEFAULT,
+};
 use crate::{
     dispatch::{Claim, ConsumerId, Credit, GroupKey, GroupRun},
     offsets::{OffsetRange, OffsetSet},
@@ -54,7 +57,7 @@ fn extensions(consumer: ConsumerId, extends: Vec<StreamExtend>) -> Result<Vec<Se
 pub(super) fn settle_result(
     (settle_id, outcome): (u64, Result<Vec<Unsettled>, SettleError>),
 ) -> SettleResult {
-    let failures = match outcome {
+    let mut failures = match outcome {
         Ok(unsettled) => unsettled.into_iter().map(settle_failure).collect(),
         Err(error) => {
             // The whole settlement failed: a missing range stands for all of it.
@@ -66,6 +69,7 @@ pub(super) fn settle_result(
             vec![SettleFailure { offsets: None, reason: reason.into(), message: status.message().to_owned() }]
         }
     };
+    fit::failures(&mut failures, |failure| &mut failure.message);
     SettleResult { settle_id, failures }
 }
 
@@ -129,7 +133,7 @@ pub(super) fn check_credit(credit: CreditRequest) -> Result<Credit, Status> {
         let max = limits::CREDIT_MESSAGES_MAX;
         return Err(status::invalid_setting(format!("credit.messages is {messages}; {max} is the most")));
     }
-    Ok(Credit { messages, bytes })
+    Ok(Credit { messages, bytes: if bytes == 0 { CREDIT_DEFAULT.bytes } else { bytes } })
 }
 
 pub(in crate::api) fn check_settle_count(count: usize) -> Result<(), Status> {

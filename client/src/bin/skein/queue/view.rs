@@ -38,7 +38,11 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
                 waiting => format!("{} (+{waiting})", group.dead_lettered_count),
             },
             group.dropped_count.to_string(),
-            group.filter.as_ref().map_or_else(|| "-".to_owned(), ToString::to_string),
+            match &group.filter {
+                Some(filter) => filter.to_string(),
+                None if group.is_filter_omitted => "(see skein group show)".to_owned(),
+                None => "-".to_owned(),
+            },
         ]
     };
     let rows: Vec<_> =
@@ -61,6 +65,7 @@ pub(crate) fn group_value(group: &Group) -> Value {
         "dead_lettered_count": group.dead_lettered_count,
         "dropped_count": group.dropped_count,
         "filter": group.filter.as_ref().map(ToString::to_string),
+        "filter_omitted": group.is_filter_omitted,
     })
 }
 
