@@ -34,6 +34,9 @@ const PASS_BY_MIN: Duration = Duration::from_secs(1);
 /// The least time that a call waits for older partitions to be done: it has to ask their leaders.
 const OLDER_WAIT_MIN: Duration = Duration::from_millis(100);
 
+/// Once an answer has this many bytes of messages, no further batch is read for it: most of that might not fit.
+const ENOUGH_BYTES: u64 = 2 << 20;
+
 /// The most messages in one answer.
 const RECEIVE_MESSAGES_MAX: u32 = 10_000;
 
@@ -153,6 +156,10 @@ impl Answer {
     async fn fill(mut self, reader: &mut WantedReader, items: Vec<OutboxItem>) -> Self {
         let mut items = items.into_iter();
         while let Some(mut item) = items.next() {
+            if self.message_bytes >= ENOUGH_BYTES {
+                self.left.push(item);
+                continue;
+            }
             let wanted = match reader.read(&item).await {
                 Ok(wanted) => wanted,
                 Err(unreadable) => {
