@@ -3,9 +3,17 @@
 //!
 //! A cut link is as silent as a cable that was pulled out: bytes and ends of connections are held back, and arrive when
 //! the link is healed, as TCP would send them again. A node whose process has died refuses connections through its
-//! links, too.
+//! links, too, unless they are told to behave like TCP relays.
 
-use std::{collections::BTreeMap, net::SocketAddr, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use anyhow::{Context as _, Result};
 use tokio::{
@@ -56,6 +64,9 @@ pub struct Links {
     flows: Flows,
     /// The addresses at which a node finds another one, by the ids of both.
     addresses: BTreeMap<(u64, u64), SocketAddr>,
+    are_relays: Arc<AtomicBool>,
+    /// Changes when the connections to a node are dropped, by its id.
+    drops: BTreeMap<u64, watch::Sender<()>>,
     _tasks: JoinSet<()>,
 }
 
@@ -69,6 +80,8 @@ struct Way {
     /// From the caller to the callee, and back.
     there: watch::Receiver<Flow>,
     back: watch::Receiver<Flow>,
+    is_relay: Arc<AtomicBool>,
+    drops: watch::Sender<()>,
 }
 
 impl Links {
@@ -82,15 +95,23 @@ impl Links {
     ) -> Result<Self> {
         let flows = addresses.keys().map(|pair| (*pair, watch::Sender::new(Flow::OPEN)));
         let flows: Flows = Arc::new(flows.collect());
-        let mut tasks = JoinSet::new();
+        let (mut tasks, are_relays) = (JoinSet::new(), Arc::<AtomicBool>::default());
+        let mut drops: BTreeMap<u64, watch::Sender<()>> = BTreeMap::new();
         for (&(from, to), &address) in &addresses {
             let callee = *nodes.get(&to).context("a way to nowhere")?;
             let flow =
                 |from, to| flows.get(&(from, to)).map(watch::Sender::subscribe).context("a way of one");
-            let way = Way { address, callee, there: flow(from, to)?, back: flow(to, from)? };
+            let way = Way {
+                address,
+                callee,
+                there: flow(from, to)?,
+                back: flow(to, from)?,
+                is_relay: Arc::clone(&are_relays),
+                drops: drops.entry(to).or_default().clone(),
+            };
             tasks.spawn(way.run());
         }
-        Ok(Self { flows, addresses, _tasks: tasks })
+        Ok(Self { flows, addresses, are_relays, drops, _tasks: tasks })
     }
 
     /// Returns the address at which `from` finds `to`.
@@ -122,6 +143,19 @@ impl Links {
         self.set_where(|(from, _)| from == node, flow);
     }
 
+    /// Lets the links go on accepting connections for a node that has died, and close each at once, as sidecars and
+    /// load balancers do.
+    pub fn act_as_relays(&self) {
+        self.are_relays.store(true, Ordering::Relaxed);
+    }
+
+    /// Closes the connections that other nodes have made to this one, as a relay does that is reloaded.
+    pub fn drop_connections_to(&self, node: u64) {
+        if let Some(drops) = self.drops.get(&node) {
+            drops.send_replace(());
+        }
+    }
+
     /// Opens every link.
     pub fn heal(&self) {
         self.set_where(|_| true, Flow::OPEN);
@@ -150,7 +184,7 @@ impl Way {
         }
     }
 
-    /// Passes connections on until the callee refuses one. From then on, callers must be refused as well.
+    /// Passes connections on until the callee refuses one. From then on, callers are refused too, but not by a relay.
     async fn serve(&self, listener: TcpListener) {
         let mut connections = JoinSet::new();
         let (gone, mut is_gone) = mpsc::channel(1);
@@ -160,14 +194,19 @@ impl Way {
                     let Ok((caller, _)) = accepted else { continue };
                     let (callee, gone) = (self.callee, gone.clone());
                     let (there, back) = (self.there.clone(), self.back.clone());
+                    let mut dropped = self.drops.subscribe();
                     connections.spawn(async move {
-                        if join(caller, callee, there, back).await.is_err() {
+                        let is_refused = tokio::select! {
+                            joined = join(caller, callee, there, back) => joined.is_err(),
+                            Ok(()) = dropped.changed() => false,
+                        };
+                        if is_refused {
                             // If this fails, an earlier notice is still waiting, and one is enough.
                             let _ = gone.try_send(());
                         }
                     });
                 }
-                _ = is_gone.recv() => break,
+                _ = is_gone.recv() => if !self.is_relay.load(Ordering::Relaxed) { break },
                 Some(_) = connections.join_next() => {}
             }
         }

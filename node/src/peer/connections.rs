@@ -11,7 +11,7 @@ use skein_proto::{
     limits::{CONNECTION_WINDOW_BYTES, GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
     peer::peer_client::PeerClient,
 };
-use tokio::{net::TcpStream, sync::watch, time};
+use tokio::sync::watch;
 use tonic::{
     service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
@@ -139,10 +139,9 @@ impl Connections {
         Some(self.client(target, self.channels(target)?.bulk))
     }
 
-    /// Whether anything accepts a new connection at a node's address within this time.
-    pub(super) async fn is_taken(&self, node: NodeId, within: Duration) -> bool {
-        let Some(PeerChannels { address, .. }) = self.channels(node) else { return false };
-        matches!(time::timeout(within, TcpStream::connect(&address)).await, Ok(Ok(_)))
+    /// Returns the address at which a node is reached.
+    pub(super) fn address(&self, node: NodeId) -> Option<String> {
+        self.channels(node).map(|peer| peer.address)
     }
 
     fn client(&self, target: NodeId, channel: Channel) -> Peer {

@@ -10,6 +10,7 @@ mod credentials;
 pub(crate) mod fuzz;
 mod heartbeats;
 mod presence;
+mod probe;
 mod queues;
 mod service;
 mod snapshots;

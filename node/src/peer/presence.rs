@@ -4,8 +4,8 @@
 //! milliseconds.
 //!
 //! Each node sends beats to its peers on a stream that stays open. If the stream breaks off while beats arrive, and
-//! nothing accepts a new connection at the node's address, its process is gone. Silence is no such proof: the node may
-//! be frozen or cut off, and may still lead shards. Raft's timers handle that case.
+//! a new connection to the node is not accepted, or is closed without a greeting, its process is gone. Silence
+//! is no such proof: the node may be frozen or cut off, and may still lead shards. Raft's timers handle that case.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,10 @@ use tokio::{
     task::AbortHandle,
 };
 
-use super::{Connections, convert, credentials};
+use super::{
+    Connections, convert, credentials,
+    probe::{self, Probed},
+};
 use crate::{clock::Clock, raft::RaftGroups, tasks};
 
 /// How often a node sends a beat to its peers.
@@ -47,6 +50,9 @@ const PATIENCE_MIN: Duration = Duration::from_millis(20);
 
 /// The most time to wait for a suspect: more than a living node needs on a network that a cluster should run on.
 const PATIENCE_MAX: Duration = Duration::from_millis(100);
+
+/// How long a probe waits for a greeting, or for a relay to close the connection. Running out of it proves nothing.
+const GREETING_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// What the other nodes reported lately.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -144,7 +150,7 @@ impl Presence {
             let is_suspect = broke_off_at.is_some_and(|at| now.saturating_sub(at) < SUSPECT_FOR);
             if !is_suspect {
                 tokio::time::sleep(RETRY_EVERY).await;
-            } else if self.connections.is_taken(node, patience).await {
+            } else if !self.is_gone(node, patience).await {
                 tokio::time::sleep(SUSPECT_RETRY_EVERY).await;
             } else {
                 broke_off_at = None;
@@ -197,10 +203,17 @@ impl Presence {
         }
     }
 
+    /// Whether a suspect's process has ended. One that takes a connection and says nothing has not, as far as is known.
+    async fn is_gone(&self, node: NodeId, patience: Duration) -> bool {
+        let Some(address) = self.connections.address(node) else { return true };
+        probe::probe(&address, patience, GREETING_WAIT_MAX).await == Probed::Gone
+    }
+
     /// Measures how long to wait for a node to accept a connection, while it is still reachable.
     async fn patience(&self, node: NodeId) -> Duration {
+        let Some(address) = self.connections.address(node) else { return PATIENCE_MAX };
         let asked_at = self.clock.monotonic();
-        let is_taken = self.connections.is_taken(node, PATIENCE_MAX).await;
+        let is_taken = probe::connect(&address, PATIENCE_MAX).await.is_some();
         let took = self.clock.monotonic().saturating_sub(asked_at);
         if is_taken { (PATIENCE_TIMES * took).clamp(PATIENCE_MIN, PATIENCE_MAX) } else { PATIENCE_MAX }
     }

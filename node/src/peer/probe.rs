@@ -1,0 +1,108 @@
+//! Finds out whether a process still listens at a node's address.
+//!
+//! An accepted connection proves nothing: a TCP relay, such as a sidecar or a load balancer, accepts for a dead node
+//! too, and closes the connection once the node has refused its own. So the probe asks for an HTTP/2 greeting.
+
+use std::time::Duration;
+
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    time,
+};
+
+/// What an HTTP/2 client sends first: the connection preface, and a SETTINGS frame without settings.
+const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
+
+/// The length of a frame's header, and the place of the frame's type in it.
+const FRAME_HEADER_BYTES: usize = 9;
+const FRAME_TYPE_AT: usize = 3;
+
+/// The type of the frame that an HTTP/2 server sends first.
+const SETTINGS: u8 = 4;
+
+/// What a probe found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Probed {
+    /// An HTTP/2 server greeted.
+    Alive,
+    /// The connection stays open, and nothing comes: the node may be slow, frozen or cut off.
+    Silent,
+    /// No connection was accepted, or it was closed without a greeting.
+    Gone,
+}
+
+/// Returns a connection to an address, if one is accepted in time.
+pub(super) async fn connect(address: &str, within: Duration) -> Option<TcpStream> {
+    time::timeout(within, TcpStream::connect(address)).await.ok()?.ok()
+}
+
+/// Probes an address. The kernel accepts a connection at once; a greeting needs the process, which may be busy.
+pub(super) async fn probe(address: &str, accepted_within: Duration, greeted_within: Duration) -> Probed {
+    let Some(mut connection) = connect(address, accepted_within).await else { return Probed::Gone };
+    let mut header = [0; FRAME_HEADER_BYTES];
+    let greeted = async {
+        connection.write_all(CLIENT_PREFACE).await?;
+        connection.read_exact(&mut header).await
+    };
+    match time::timeout(greeted_within, greeted).await {
+        Ok(Ok(_)) if header[FRAME_TYPE_AT] == SETTINGS => Probed::Alive,
+        Ok(_) => Probed::Gone,
+        Err(_) => Probed::Silent,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::net::TcpListener;
+    use tokio_stream::wrappers::TcpListenerStream;
+    use tonic::{service::Routes, transport::Server};
+
+    use super::*;
+
+    const LIMIT: Duration = Duration::from_secs(10);
+
+    async fn listener() -> (TcpListener, String) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        (listener, address)
+    }
+
+    #[tokio::test]
+    async fn a_server_is_alive_even_if_it_greets_much_later_than_it_accepts() {
+        let (listener, address) = listener().await;
+        let accepted_within = Duration::from_millis(200);
+        let late = async {
+            time::sleep(2 * accepted_within).await;
+            let mut server = Server::builder();
+            server.add_routes(Routes::default()).serve_with_incoming(TcpListenerStream::new(listener)).await
+        };
+        tokio::select! {
+            probed = probe(&address, accepted_within, LIMIT) => assert_eq!(probed, Probed::Alive),
+            ended = late => panic!("the server ended: {ended:?}"),
+        }
+    }
+
+    #[tokio::test]
+    async fn a_frozen_process_is_not_gone() {
+        let (_accepts_nothing, address) = listener().await;
+        assert_eq!(probe(&address, LIMIT, Duration::from_millis(50)).await, Probed::Silent);
+    }
+
+    #[tokio::test]
+    async fn a_relay_that_closes_resets_or_apologises_has_no_node_behind_it() {
+        let (listener, address) = listener().await;
+        for (last_word, resets) in [("", false), ("", true), ("HTTP/1.1 503 No Upstream\r\n\r\n", false)] {
+            let relay = async {
+                let (mut connection, _) = listener.accept().await.unwrap();
+                connection.read_exact(&mut [0; CLIENT_PREFACE.len()]).await.unwrap();
+                connection.write_all(last_word.as_bytes()).await.unwrap();
+                if resets {
+                    connection.set_zero_linger().unwrap();
+                }
+            };
+            let (probed, ()) = tokio::join!(probe(&address, LIMIT, LIMIT), relay);
+            assert_eq!(probed, Probed::Gone, "{last_word:?} {resets}");
+        }
+    }
+}
