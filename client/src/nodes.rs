@@ -5,6 +5,7 @@ use std::{
     fmt::Display,
 };
 
+use futures::future;
 use skein_proto::{
     broker::{self, Reason, cluster_client::ClusterClient},
     ids::{NodeId, ShardId},
@@ -116,6 +117,28 @@ impl Client {
         .map(drop)
     }
 
+    /// Raises the cluster's feature level to the newest one that its nodes support, and returns it. Older versions
+    /// cannot run in the cluster afterwards. Clusters do this by themselves unless their configuration forbids it.
+    ///
+    /// # Errors
+    /// With [`Reason::NodeTooOld`] when a node does not support the level or does not answer; or when the cluster does
+    /// not answer.
+    pub async fn raise_feature_level(&self) -> Result<u32, Error> {
+        let raised = self.call(Repeat::Always, None, |channel| async move {
+            ClusterClient::new(channel).raise_feature_level(broker::RaiseFeatureLevelRequest {}).await
+        });
+        match raised.await {
+            Ok(answer) => Ok(answer.feature_level),
+            Err(error) if error.cause().code == Code::Unimplemented => {
+                let waits_for = self.topology_of_leaders().await?.feature_level_waits_for;
+                let why = waits_for.as_deref().unwrap_or("the nodes run a version that is too old");
+                let message = format!("the feature level cannot be raised: {why}; upgrade every node");
+                Err(Error::NotAccepted(Cause::new(Code::FailedPrecondition, Reason::NodeTooOld, message)))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
     /// Returns the topology with each shard as its own leader sees it, since only the leader knows what is being done
     /// about its replicas, and the nodes as the catalog's leader sees them. If a leader does not answer, the view of
     /// any node is used instead.
@@ -130,10 +153,14 @@ impl Client {
             .filter_map(|shard| topology.leader_of(shard.id))
             .map(|node| (node.id, node.grpc_address.clone()))
             .collect();
+        let mut versioned = Some(topology.clone()).filter(Topology::tells_versions);
         for (leader, address) in leaders {
             let Ok(view) = self.router().ask(&address).await else { continue };
             let leads_catalog =
                 topology.shard(ShardId::CATALOG).is_some_and(|shard| shard.leader == Some(leader));
+            if view.tells_versions() && (leads_catalog || versioned.is_none()) {
+                versioned = Some(view.clone());
+            }
             if leads_catalog {
                 topology.nodes.clone_from(&view.nodes);
             }
@@ -144,11 +171,37 @@ impl Client {
                 }
             }
         }
+        if versioned.is_none() {
+            // In a rolling upgrade, the node that was just upgraded leads nothing yet.
+            let leads = |node: &Node| topology.shards.iter().any(|shard| shard.leader == Some(node.id));
+            let others = topology.nodes.iter().filter(|node| node.reachable && !leads(node));
+            let views = future::join_all(others.map(|node| self.router().ask(&node.grpc_address))).await;
+            versioned = views.into_iter().flatten().find(Topology::tells_versions);
+        }
+        if let Some(view) = versioned {
+            topology.take_versions(view);
+        }
         Ok(topology)
     }
 }
 
 impl Topology {
+    /// Whether the node that answered knows of versions: those of the first release do not.
+    fn tells_versions(&self) -> bool {
+        self.nodes.iter().any(|node| node.version.is_some())
+    }
+
+    fn take_versions(&mut self, view: Self) {
+        for node in &mut self.nodes {
+            if let Some(seen) = view.node(node.id) {
+                node.version.clone_from(&seen.version);
+                node.feature_level = seen.feature_level;
+            }
+        }
+        self.feature_level = self.feature_level.max(view.feature_level);
+        self.feature_level_waits_for = view.feature_level_waits_for;
+    }
+
     /// Returns why no node may be taken down now, or `None` if any single one may. Call it on the result of
     /// [`Client::topology_of_leaders`].
     #[must_use]

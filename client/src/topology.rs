@@ -2,6 +2,7 @@
 
 use skein_proto::{
     broker,
+    features::FeatureLevel,
     ids::{NodeId, ShardId},
 };
 
@@ -17,6 +18,10 @@ pub struct Topology {
     pub shards: Vec<Shard>,
     /// How many replicas each shard should have, or one on each node while there are fewer nodes.
     pub shard_replicas: u32,
+    /// The cluster's feature level, which decides what nodes may replicate.
+    pub feature_level: u32,
+    /// What keeps the cluster from the next feature level; `None` if nothing does, or no node supports that level.
+    pub feature_level_waits_for: Option<String>,
 }
 
 /// One broker process.
@@ -39,6 +44,10 @@ pub struct Node {
     pub replaces: Option<NodeId>,
     /// Whether it is drained: it should lead no shards.
     pub drained: bool,
+    /// The release that it runs; `None` if that is not known, and for the first release, which reports none.
+    pub version: Option<String>,
+    /// The highest feature level that it supports; `None` if the node that answered does not know.
+    pub feature_level: Option<u32>,
 }
 
 /// Whether a node belongs to the cluster.
@@ -136,7 +145,12 @@ impl Topology {
         let leaders = |topology: &Self| -> Vec<_> {
             topology.shards.iter().map(|shard| (shard.id, shard.leader, shard.term)).collect()
         };
-        self.cluster_id == other.cluster_id && self.nodes == other.nodes && leaders(self) == leaders(other)
+        // During an upgrade, some nodes tell versions and others do not.
+        let nodes = |topology: &Self| -> Vec<_> {
+            let unversioned = |node: &Node| Node { version: None, feature_level: None, ..node.clone() };
+            topology.nodes.iter().map(unversioned).collect()
+        };
+        self.cluster_id == other.cluster_id && nodes(self) == nodes(other) && leaders(self) == leaders(other)
     }
 }
 
@@ -150,7 +164,19 @@ impl From<broker::Topology> for Topology {
         let mut shards: Vec<_> = shards.collect();
         nodes.sort_by_key(|node| node.id);
         shards.sort_by_key(|shard| shard.id);
-        Self { cluster_id: wire.cluster_id, nodes, shards, shard_replicas: wire.shard_replicas }
+        if wire.feature_level == 0 {
+            // Only the first release names no level.
+            let answering = nodes.iter_mut().filter(|node| node.id.get() == wire.answering_node_id);
+            answering.for_each(|node| node.feature_level = Some(FeatureLevel::FIRST.get()));
+        }
+        Self {
+            cluster_id: wire.cluster_id,
+            nodes,
+            shards,
+            shard_replicas: wire.shard_replicas,
+            feature_level: FeatureLevel::new(wire.feature_level).get(),
+            feature_level_waits_for: Some(wire.feature_level_waits_for).filter(|what| !what.is_empty()),
+        }
     }
 }
 
@@ -167,6 +193,8 @@ impl From<broker::Node> for Node {
             },
             replaces: node_id(wire.replaces_node_id),
             drained: wire.drained,
+            version: Some(wire.version).filter(|version| !version.is_empty()),
+            feature_level: Some(wire.feature_level).filter(|level| *level != 0),
             grpc_address: wire.grpc_address,
             http_address: wire.http_address,
         }
@@ -203,7 +231,13 @@ pub(crate) mod samples {
     /// Three nodes and one shard.
     pub(crate) fn topology(shard: Shard) -> Topology {
         let nodes = [1, 2, 3].map(node).to_vec();
-        Topology { cluster_id: "c".into(), nodes, shards: vec![shard], shard_replicas: 3 }
+        Topology {
+            cluster_id: "c".into(),
+            nodes,
+            shards: vec![shard],
+            shard_replicas: 3,
+            ..Topology::default()
+        }
     }
 
     pub(crate) fn node(id: u64) -> Node {
@@ -216,6 +250,8 @@ pub(crate) mod samples {
             standing: NodeStanding::Member,
             replaces: None,
             drained: false,
+            version: None,
+            feature_level: None,
         }
     }
 

@@ -26,7 +26,7 @@ use tonic::transport::{Channel, Endpoint};
 use self::addresses::{free_addresses, links};
 pub use self::{
     ready::READY_LIMIT,
-    setup::{NO_PAGE_MEMORY, Setup},
+    setup::{HOLD_LEVEL, NO_PAGE_MEMORY, Setup},
 };
 use crate::{
     http,
@@ -80,6 +80,8 @@ struct Node {
     host: Option<Host>,
     machine: Option<Machine>,
     variables: Vec<(&'static str, &'static str)>,
+    /// The node program to run instead of this build's.
+    program: Option<PathBuf>,
     /// The disk that the data directory lies on. Declared, and so dropped, after the process that uses it.
     mount: Option<Mount>,
 }
@@ -92,6 +94,7 @@ impl Node {
             host: self.host.as_ref(),
             machine: self.machine.as_ref(),
             variables: &self.variables,
+            program: self.program.as_deref(),
         };
         self.process = Some(Process::start_node(&self.config, &self.log, around, token)?);
         Ok(())
@@ -161,6 +164,7 @@ impl Cluster {
                 host,
                 machine,
                 variables,
+                program: None,
                 mount,
             };
             nodes.insert(node_id, node);
@@ -232,6 +236,24 @@ impl Cluster {
     pub fn restart(&mut self, node_id: u64) -> Result<()> {
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         node.start(None).with_context(|| format!("node {node_id}"))
+    }
+
+    /// Sets the program that a node runs from its next start on; `None` for this build's.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn set_program(&mut self, node_id: u64, program: Option<&Path>) -> Result<()> {
+        self.nodes.get_mut(&node_id).context("no such node")?.program = program.map(Path::to_owned);
+        Ok(())
+    }
+
+    /// Sets the environment variables that a node has from its next start on.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn set_variables(&mut self, node_id: u64, variables: &[(&'static str, &'static str)]) -> Result<()> {
+        self.nodes.get_mut(&node_id).context("no such node")?.variables = variables.to_vec();
+        Ok(())
     }
 
     /// Makes a node lead a queue's shard.

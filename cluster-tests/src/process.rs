@@ -35,6 +35,8 @@ pub struct Surroundings<'a> {
     pub machine: Option<&'a Machine>,
     /// Environment variables.
     pub variables: &'a [(&'static str, &'static str)],
+    /// The node program to run instead of [`node_binary`].
+    pub program: Option<&'a Path>,
 }
 
 /// A running process. Dropping it kills it and waits for its end.
@@ -55,8 +57,11 @@ impl Process {
         around: Surroundings<'_>,
         token: Option<&str>,
     ) -> Result<Self> {
-        let Surroundings { host, machine, variables } = around;
-        let binary = node_binary()?;
+        let Surroundings { host, machine, variables, program } = around;
+        let binary = match program {
+            Some(program) => program,
+            None => node_binary()?,
+        };
         let mut command = host.map_or_else(|| Command::new(binary), |host| host.command(binary));
         command.arg("run").arg("--config").arg(config);
         if let Some(token) = token {

@@ -67,6 +67,8 @@ pub struct Config {
     pub shard_count: u32,
     /// The nodes that form the cluster; for a node that joins a running cluster, the nodes that it asks first.
     pub members: Members,
+    /// Whether this node lets the cluster raise its feature level without a command.
+    pub auto_raise_feature_level: bool,
     /// Limits on what clients may do.
     pub limits: Limits,
     /// The log.
@@ -172,6 +174,9 @@ members = [
         let with_defaults = parse(GOOD).unwrap();
         assert_eq!(parse(example).unwrap(), with_defaults);
         assert_eq!(with_defaults.shard_count, 8);
+        assert!(with_defaults.auto_raise_feature_level);
+        let held = GOOD.replace("[cluster]", "[cluster]\nauto_raise_feature_level = false");
+        assert!(!parse(&held).unwrap().auto_raise_feature_level);
     }
 
     #[test]
@@ -306,7 +311,11 @@ members = [
                 "http = \"127.0.0.1:7101\"\n[",
                 "node.toml:6: listen.http is the same address",
             ),
-            ("[cluster]", "[cluster]\nshard = 3", "unknown field `shard`, expected `shards` or `members`"),
+            (
+                "[cluster]",
+                "[cluster]\nshard = 3",
+                "unknown field `shard`, expected one of `shards`, `members`",
+            ),
         ];
         for (good, bad, expected) in cases {
             assert!(GOOD.contains(good), "{good}");

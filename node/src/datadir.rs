@@ -4,11 +4,14 @@ use std::{
     collections::BTreeSet,
     io,
     path::{Path, PathBuf},
-    sync::Arc,
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering},
+    },
 };
 
 use serde::{Deserialize, Serialize};
-use skein_proto::ids::NodeId;
+use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 use crate::{
     disk::{self, DirLock, Disk},
@@ -22,19 +25,35 @@ const IDENTITY_FILE: &str = "node.json";
 const NAME_FILE: &str = "joining.json";
 
 /// The version of the directory's layout. A node refuses a version that it does not know.
-const FORMAT: u32 = 1;
+const FORMAT: u32 = 2;
+
+/// The version while the cluster has the first feature level: the only one that the first release opens. That release
+/// would silently drop what later levels have stored.
+const FORMAT_AT_FIRST_LEVEL: u32 = 1;
 
 /// A data directory that this process has locked.
 pub struct DataDir {
     dir: PathBuf,
     disk: Arc<dyn Disk>,
+    /// The feature level that is recorded with the owner.
+    feature_level: AtomicU32,
     _lock: DirLock,
+}
+
+/// The content of `node.json`.
+#[derive(Serialize, Deserialize)]
+struct IdentityFile {
+    format: u32,
+    /// The highest feature level that the directory may hold data of.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    feature_level: Option<u32>,
+    #[serde(flatten)]
+    owner: Owner,
 }
 
 /// The node and the cluster that a directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Owner {
-    format: u32,
     node_id: u64,
     /// The id that the configuration had for the node when it joined a running cluster, which gave it another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -101,6 +120,18 @@ pub enum DataDirError {
         /// The format it has.
         found: u32,
     },
+    /// It holds data of a feature level that this version does not support.
+    #[error(
+        "this node is too old for data_dir {dir}: it supports feature levels up to {newest}, and its cluster has level \
+         {level}; upgrade it",
+        newest = FeatureLevel::NEWEST
+    )]
+    TooOld {
+        /// The directory.
+        dir: PathBuf,
+        /// The level that it records.
+        level: FeatureLevel,
+    },
     /// It belongs to another node.
     #[error(
         "data_dir {dir} belongs to {owner}, and the configuration says {configured}; write that node's own data_dir"
@@ -160,7 +191,7 @@ impl DataDir {
             .lock_dir(dir)
             .map_err(failed("lock it"))?
             .ok_or_else(|| DataDirError::InUse { dir: dir.to_owned() })?;
-        Ok(Self { dir: dir.to_owned(), disk, _lock: lock })
+        Ok(Self { dir: dir.to_owned(), disk, feature_level: AtomicU32::default(), _lock: lock })
     }
 
     /// Returns the directory's owner. `None` for a fresh directory.
@@ -168,14 +199,8 @@ impl DataDir {
     /// # Errors
     /// If the directory belongs to another node, or its owner cannot be read.
     pub fn owner(&self, node: Option<NodeId>, shard_count: u32) -> Result<Option<Owner>, DataDirError> {
-        let file = self.dir.join(IDENTITY_FILE);
-        let Some(text) = self.read(&file, "read node.json in it")? else { return Ok(None) };
-        let owner: Owner =
-            serde_json::from_str(&text).map_err(|source| DataDirError::Unreadable { file, source })?;
+        let Some(owner) = self.read_owner()? else { return Ok(None) };
         let dir = self.dir.clone();
-        if owner.format != FORMAT {
-            return Err(DataDirError::Newer { dir, found: owner.format });
-        }
         if owner.removed {
             return Err(DataDirError::Removed { dir, node: owner.node_id });
         }
@@ -189,6 +214,37 @@ impl DataDir {
             return Err(DataDirError::OtherShards { dir, found: owner.shards, configured: shard_count });
         }
         Ok(Some(owner))
+    }
+
+    fn read_owner(&self) -> Result<Option<Owner>, DataDirError> {
+        let file = self.dir.join(IDENTITY_FILE);
+        let Some(text) = self.read(&file, "read node.json in it")? else { return Ok(None) };
+        let IdentityFile { format, feature_level, owner } =
+            serde_json::from_str(&text).map_err(|source| DataDirError::Unreadable { file, source })?;
+        let (dir, level) = (self.dir.clone(), FeatureLevel::new(feature_level.unwrap_or_default()));
+        if !(FORMAT_AT_FIRST_LEVEL..=FORMAT).contains(&format) {
+            return Err(DataDirError::Newer { dir, found: format });
+        }
+        if level > FeatureLevel::NEWEST {
+            return Err(DataDirError::TooOld { dir, level });
+        }
+        self.feature_level.store(level.get(), Ordering::Relaxed);
+        Ok(Some(owner))
+    }
+
+    /// Returns the feature level that the directory records. Known once its [`owner`](Self::owner) was read.
+    #[must_use]
+    pub fn feature_level(&self) -> FeatureLevel {
+        FeatureLevel::new(self.feature_level.load(Ordering::Relaxed))
+    }
+
+    /// Records, durably, that the cluster has reached a feature level: versions without it then refuse the directory.
+    ///
+    /// # Errors
+    /// When the file system fails, or the directory has no owner.
+    pub fn raise_feature_level(&self, level: FeatureLevel) -> Result<(), DataDirError> {
+        let owner = self.read_owner()?.ok_or_else(|| DataDirError::NotEmpty { dir: self.dir.clone() })?;
+        self.write_owner(&owner, level.max(self.feature_level()))
     }
 
     /// Returns the name under which this directory joins a cluster. It is drawn once: after one directory has joined
@@ -230,8 +286,17 @@ impl DataDir {
     /// # Errors
     /// When the file system fails.
     pub fn claim(&self, owner: &Owner) -> Result<(), DataDirError> {
-        let text = serde_json::to_string_pretty(owner).expect("an owner is plain data");
-        self.write(IDENTITY_FILE, &text, "write node.json in it")
+        self.write_owner(owner, self.feature_level())
+    }
+
+    fn write_owner(&self, owner: &Owner, level: FeatureLevel) -> Result<(), DataDirError> {
+        let feature_level = (level > FeatureLevel::FIRST).then_some(level.get());
+        let format = if feature_level.is_some() { FORMAT } else { FORMAT_AT_FIRST_LEVEL };
+        let file = IdentityFile { format, feature_level, owner: owner.clone() };
+        let text = serde_json::to_string_pretty(&file).expect("an owner is plain data");
+        self.write(IDENTITY_FILE, &text, "write node.json in it")?;
+        self.feature_level.store(level.get(), Ordering::Relaxed);
+        Ok(())
     }
 
     /// Returns the log's directory.
@@ -252,7 +317,6 @@ impl Owner {
     #[must_use]
     pub fn new(node: NodeId, cluster_id: String, shards: u32, founders: BTreeSet<u64>) -> Self {
         Self {
-            format: FORMAT,
             node_id: node.get(),
             configured_id: None,
             joined: false,
@@ -332,6 +396,31 @@ mod tests {
         held.write(IDENTITY_FILE, older, "write node.json in it").unwrap();
         let owner = held.owner(Some(NodeId::new(1)), 8).unwrap().unwrap();
         assert!(owner.founders.is_empty() && !owner.has_log);
+    }
+
+    #[test]
+    fn a_directory_keeps_its_feature_level_and_is_refused_by_versions_without_it() {
+        let dir = tempfile::tempdir().unwrap();
+        let open = || DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
+        let format = || {
+            let text = disk::read_text(&dir.path().join(IDENTITY_FILE)).unwrap();
+            serde_json::from_str::<serde_json::Value>(&text).unwrap()["format"].clone()
+        };
+        let (one, owner) =
+            (Some(NodeId::new(1)), Owner::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1].into()));
+        let held = open();
+        held.claim(&owner).unwrap();
+        assert_eq!(format(), 1, "the first release opens it");
+        held.raise_feature_level(FeatureLevel::SECOND).unwrap();
+        held.claim(&owner).unwrap();
+        assert_eq!(format(), 2, "the first release refuses it");
+        drop(held);
+
+        let held = open();
+        assert_eq!(held.owner(one, 8).unwrap(), Some(owner));
+        assert_eq!(held.feature_level(), FeatureLevel::SECOND);
+        held.raise_feature_level(FeatureLevel::new(FeatureLevel::NEWEST.get() + 1)).unwrap();
+        assert!(matches!(held.owner(one, 8), Err(DataDirError::TooOld { .. })));
     }
 
     #[test]

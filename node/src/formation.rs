@@ -27,7 +27,7 @@ use tokio::sync::watch;
 use crate::{
     config::Config,
     datadir::{DataDir, DataDirError, Owner},
-    peer::{Connections, Identity, says_removed},
+    peer::{Connections, Identity, says_removed, says_too_old},
     planted::{Bug, is_planted},
     random::random_name,
 };
@@ -93,6 +93,14 @@ pub enum FormationError {
         node: NodeId,
         /// The node that says so.
         by: NodeId,
+    },
+    /// The cluster exists, and has a feature level that this version does not support.
+    #[error("node {by} refuses this node: {why}")]
+    TooOld {
+        /// The node that says so.
+        by: NodeId,
+        /// Its words.
+        why: String,
     },
     /// The nodes are configured differently.
     #[error(
@@ -291,7 +299,7 @@ impl Joiner<'_> {
     }
 
     /// Asks a node once. If it does not answer or refuses, the caller asks again, since the node may be starting: the
-    /// inner error is the reason. It is a real error if the node says that this one was removed.
+    /// inner error is the reason. It is a real error if the node says that this one was removed, or is too old.
     async fn hello(&self, node: NodeId) -> Result<Result<HelloResponse, String>, FormationError> {
         let request = HelloRequest { node_id: self.node.get(), ..HelloRequest::default() };
         let Some(mut peer) = self.connections.peer(node) else {
@@ -301,6 +309,9 @@ impl Joiner<'_> {
             Ok(answer) => Ok(Ok(answer.into_inner())),
             Err(refused) if says_removed(&refused) => {
                 Err(FormationError::Removed { node: self.node, by: node })
+            }
+            Err(refused) if says_too_old(&refused).is_some() => {
+                Err(FormationError::TooOld { by: node, why: refused.message().to_owned() })
             }
             Err(refused) => Ok(Err(refused.message().to_owned())),
         }

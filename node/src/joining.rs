@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use skein_proto::{
+    features::FeatureLevel,
     ids::NodeId,
     node::{JoinNodeRequest, JoinNodeResponse, cluster_client::ClusterClient},
 };
@@ -61,6 +62,7 @@ pub async fn join(config: &Config, token: Option<&str>, dir: &DataDir) -> Result
         grpc_address: config.advertised.grpc.clone(),
         http_address: config.advertised.http.clone(),
         client_address: config.advertised.clients.clone(),
+        feature_level: FeatureLevel::NEWEST.get(),
     };
     let JoinNodeResponse { node_id, cluster_id, shard_count } = ask_all(config, &request).await?;
     tracing::info!(node = node_id, cluster_id, "joined the cluster");

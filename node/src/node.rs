@@ -7,6 +7,7 @@
 mod accepting;
 mod controllers;
 mod forming;
+mod level;
 mod local;
 mod services;
 
@@ -16,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-use skein_proto::ids::NodeId;
+use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -40,7 +41,7 @@ use crate::{
     http,
     joining::{self, JoinError},
     log::{Log, LogFailure, LogOptions, OpenError},
-    peer::{Connections, Incoming, Members, PeerService, PeerTransport, Sightings},
+    peer::{Connections, Identity, Incoming, Members, PeerService, PeerTransport, Sightings},
     raft::{
         GroupFailure, GroupsParts, OpenGroupsError, RaftGroups, RepairSource, Repairs, Transport,
         UpkeepFailure,
@@ -99,6 +100,16 @@ pub enum StartError {
         /// This node.
         node: NodeId,
     },
+    /// The catalog has a feature level that this version does not support.
+    #[error(
+        "this node is too old: it supports feature levels up to {newest}, and its cluster has level {level}; \
+         upgrade it",
+        newest = FeatureLevel::NEWEST
+    )]
+    TooOld {
+        /// The cluster's level.
+        level: FeatureLevel,
+    },
     /// The raft groups cannot be opened.
     #[error(transparent)]
     Groups(#[from] OpenGroupsError),
@@ -136,12 +147,25 @@ pub enum NodeFailure {
         /// The node that says so.
         by: NodeId,
     },
+    /// The cluster has a feature level that this version does not support.
+    #[error(
+        "this node is too old: it supports feature levels up to {newest}, and the cluster has level {level}, as node \
+         {by} says; upgrade it",
+        newest = FeatureLevel::NEWEST
+    )]
+    TooOld {
+        /// The node that says so.
+        by: NodeId,
+        /// The cluster's level.
+        level: FeatureLevel,
+    },
 }
 
 /// A running node.
 pub struct Node {
     config: Config,
     owner: Owner,
+    identity: watch::Receiver<Identity>,
     groups: Arc<RaftGroups>,
     log: Log,
     sightings: watch::Receiver<Sightings>,
@@ -164,14 +188,14 @@ impl Node {
         let grpc_listener = listen("listen.grpc", config.listen_grpc).await?;
         let http_listener = listen("listen.http", config.listen_http).await?;
         let local = LocalNode::new(&config, joining::join(&config, token, &dir).await?);
-        let (identity, identity_watch) = watch::channel(local.identity(&config));
+        let (identity, identity_watch) = watch::channel(local.identity(&config, dir.feature_level()));
         let connections = Arc::new(Connections::new(local.members.clone(), identity_watch.clone())?);
         let (closed, closed_watch) = watch::channel(false);
         let (repair_source, slot) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let incoming = Incoming { identity: identity_watch.clone() };
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let peers = PeerService::new(
-            identity_watch,
+            identity_watch.clone(),
             Arc::clone(&repair_source),
             Arc::clone(&slot),
             disk_watch.clone(),
@@ -189,6 +213,7 @@ impl Node {
             owner => formation::join(&config, local.node, owner, &dir, &connections, &identity).await?,
         };
         let (failure_sender, failures) = mpsc::unbounded_channel();
+        let is_founding = !owner.has_log && !owner.has_joined();
         let log = open_log(&config, &dir, &mut owner, Arc::clone(&disk), failure_sender.clone())?;
         let repairs = Repairs::default();
         // Neither this nor setting `slot` below can fail: both are set only here. This one comes first, since peers may
@@ -200,6 +225,7 @@ impl Node {
         let failed = failure_sender.clone();
         let parts = groups_parts(&config, &owner, &log, repairs, peers, disk_watch.clone(), failed);
         let groups = Arc::new(RaftGroups::open(parts, &dir.checkpoint()).await?);
+        check_level(&groups)?;
         let _ = slot.set(Arc::clone(&groups));
         forming::form_own(&owner, &groups).await?;
 
@@ -207,21 +233,20 @@ impl Node {
         let watches = Watches { disk: disk_watch, stopping: stopping_watch };
         let controllers = Controllers { owner: &owner, local, identity, failures: failure_sender };
         let api = build_api(&config, controllers, &groups, &log, connections, transport, watches);
-        tasks::spawn(report_health(Arc::clone(&api), health));
-        tasks::spawn(open_to_clients(Arc::clone(&api), owner.has_joined(), clients));
-        let sightings = api.sightings.clone();
-        let http_state = http::HttpState::new(api, log.clone());
-        servers.push(tasks::spawn(async move {
-            let closed = async move { wait_true(closed_watch).await };
-            let http = Acceptor::new(http_listener, Places::new(HTTP_CONNECTIONS_MAX));
-            if let Err(error) = http::serve(http, http_state, closed).await {
-                tracing::error!(%error, "the HTTP listener failed");
+        let http_state = http::HttpState::new(Arc::clone(&api), log.clone(), clients.clone());
+        servers.push(tasks::spawn(serve_http(http_listener, http_state, closed_watch)));
+        let (sightings, has_joined) = (api.sightings.clone(), owner.has_joined());
+        tasks::spawn(async move {
+            if is_founding {
+                level::wait_first_raise(Arc::clone(&api)).await;
             }
-        }));
+            tokio::join!(report_health(Arc::clone(&api), health), open_to_clients(api, has_joined, clients));
+        });
         tracing::info!(
             node = %owner.node(), grpc = %config.listen_grpc, http = %config.listen_http, "the node takes calls"
         );
-        Ok(Self { config, owner, groups, log, sightings, stopping, closed, failures, servers, dir })
+        let identity = identity_watch;
+        Ok(Self { config, owner, identity, groups, log, sightings, stopping, closed, failures, servers, dir })
     }
 
     /// Waits until the node fails. Never returns while it is well.
@@ -231,6 +256,7 @@ impl Node {
             Some(failure) = self.failures.recv() => failure,
             failure = groups.upkeep() => failure.into(),
             failure = forming::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
+            never = level::record(&self.dir, self.identity.clone()) => never,
         };
         if let NodeFailure::Removed { .. } = failure
             && let Err(error) = self.dir.claim(&self.owner.clone().removed())
@@ -276,6 +302,18 @@ impl Node {
 
 async fn listen(field: &'static str, address: std::net::SocketAddr) -> Result<TcpListener, StartError> {
     TcpListener::bind(address).await.map_err(|source| StartError::Listen { field, address, source })
+}
+
+async fn serve_http(listener: TcpListener, state: http::HttpState, closed: watch::Receiver<bool>) {
+    let acceptor = Acceptor::new(listener, Places::new(HTTP_CONNECTIONS_MAX));
+    if let Err(error) = http::serve(acceptor, state, wait_true(closed)).await {
+        tracing::error!(%error, "the HTTP listener failed");
+    }
+}
+
+fn check_level(groups: &RaftGroups) -> Result<(), StartError> {
+    let level = groups.catalog().feature_level();
+    if level > FeatureLevel::NEWEST { Err(StartError::TooOld { level }) } else { Ok(()) }
 }
 
 /// Opens the log, or creates one in a directory that has never had any.

@@ -322,6 +322,13 @@ impl cluster_server::Cluster for Node {
         Err(Status::unimplemented("its nodes have no replicas"))
     }
 
+    async fn raise_feature_level(
+        &self,
+        _: Request<broker::RaiseFeatureLevelRequest>,
+    ) -> Result<Response<broker::RaiseFeatureLevelResponse>, Status> {
+        Err(Status::unimplemented("its nodes are those of the first release"))
+    }
+
     async fn drain_node(
         &self,
         request: Request<broker::DrainNodeRequest>,

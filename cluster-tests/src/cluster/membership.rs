@@ -94,6 +94,7 @@ impl Cluster {
             host: None,
             machine: None,
             variables: Vec::new(),
+            program: None,
             mount: None,
         };
         self.nodes.insert(*node_id, node);

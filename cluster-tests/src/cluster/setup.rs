@@ -11,6 +11,9 @@ const SHARDS: u32 = 8;
 /// Part of the configuration of a node without memory for where messages lie: it reads all of that from checkpoints.
 pub const NO_PAGE_MEMORY: &str = "[runtime]\npage_memory_bytes = 0\n";
 
+/// The environment variable with which a node keeps its cluster at its feature level: the first, if the cluster is new.
+pub const HOLD_LEVEL: (&str, &str) = ("SKEIN_AUTO_RAISE_FEATURE_LEVEL", "false");
+
 /// The cluster that a test wants.
 #[derive(Debug, Clone)]
 pub struct Setup {

@@ -23,6 +23,7 @@ use tonic::Status;
 use super::{Api, status};
 use crate::{
     broker::{Placement, Standing},
+    peer::LevelSurvey,
     raft::{RaftGroup, ReplicaSet},
     tasks,
 };
@@ -34,13 +35,22 @@ impl Api {
     /// Returns the cluster as this node sees it.
     pub(super) fn topology(&self) -> Topology {
         let placement = self.groups.placement();
+        let survey = self.level_survey();
         Topology {
             cluster_id: self.cluster_id.clone(),
             answering_node_id: self.node.get(),
             nodes: self.nodes(),
             shards: self.groups.iter().map(|group| self.shard(group, &placement)).collect(),
             shard_replicas: self.shard_replicas(),
+            feature_level: survey.current.get(),
+            feature_level_waits_for: survey.waits_for().unwrap_or_default(),
         }
+    }
+
+    /// Returns the cluster's feature level, and what its nodes report to this one.
+    pub(crate) fn level_survey(&self) -> LevelSurvey {
+        let reports = self.sightings.borrow().versions.clone();
+        self.groups.catalog().replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports))
     }
 
     /// Returns how many replicas each shard should have, if there are that many nodes.
@@ -49,6 +59,7 @@ impl Api {
     }
 
     fn nodes(&self) -> Vec<Node> {
+        let reports = self.sightings.borrow().versions.clone();
         let members = self.connections.members();
         let members = members.borrow();
         let mut nodes: BTreeMap<NodeId, Node> = members
@@ -61,6 +72,8 @@ impl Api {
                     reachable: self.sightings.borrow().reachable.contains(id),
                     low_on_disk: self.is_low_on_disk(*id),
                     standing: NodeStanding::Member.into(),
+                    version: reports.get(id).map(|report| report.version.clone()).unwrap_or_default(),
+                    feature_level: reports.get(id).map_or(0, |report| report.supports.get()),
                     ..Node::default()
                 };
                 (*id, node)

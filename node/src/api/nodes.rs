@@ -1,14 +1,16 @@
-//! Adds, removes and drains nodes. The controller carries out, shard by shard, what is decided here.
+//! Adds, removes and drains nodes, and raises their feature level. The controller carries out, shard by shard, what is
+//! decided here.
 
 use std::time::Duration;
 
 use skein_proto::{
+    features::FeatureLevel,
     ids::NodeId,
     limits::{CLUSTER_NODES_MAX, NODE_TEXT_BYTES_MAX},
     node::{
         AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, JoinNodeRequest,
-        JoinNodeResponse, Reason, RemoveNodeRequest, RemoveNodeResponse, SetReplicasRequest,
-        SetReplicasResponse,
+        JoinNodeResponse, RaiseFeatureLevelRequest, RaiseFeatureLevelResponse, Reason, RemoveNodeRequest,
+        RemoveNodeResponse, SetReplicasRequest, SetReplicasResponse,
     },
 };
 use tokio::net::TcpStream;
@@ -38,8 +40,22 @@ impl Api {
 
     /// Admits an invited node.
     pub(super) async fn join_node(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Status> {
-        let JoinNodeRequest { join_token: token, directory, grpc_address, http_address, client_address } =
-            request;
+        let JoinNodeRequest {
+            join_token: token,
+            directory,
+            grpc_address,
+            http_address,
+            client_address,
+            feature_level,
+        } = request;
+        let (supports, cluster) = (FeatureLevel::new(feature_level), self.groups.catalog().feature_level());
+        if supports < cluster {
+            let message = format!(
+                "the node is too old: it supports feature levels up to {supports}, and the cluster has level \
+                 {cluster}; upgrade it, and start it with the same token"
+            );
+            return Err(status::status(Code::FailedPrecondition, Reason::NodeTooOld, message));
+        }
         for address in [&grpc_address, &http_address, &client_address] {
             if !is_address(address) {
                 let message = format!("{address:?} is not where a node can be reached; say host:port");
@@ -109,12 +125,54 @@ impl Api {
         }
     }
 
+    /// Raises the cluster's feature level to this node's newest.
+    pub(super) async fn raise_feature_level(
+        &self,
+        RaiseFeatureLevelRequest {}: RaiseFeatureLevelRequest,
+    ) -> Result<RaiseFeatureLevelResponse, Status> {
+        let (survey, level) = (self.level_survey(), FeatureLevel::NEWEST);
+        if survey.current < level {
+            if let Some(obstacles) = survey.obstacles(level) {
+                return Err(not_raised(&obstacles));
+            }
+            match self.change_nodes(NodeCommand::RaiseFeatureLevel { level, nodes: survey.nodes() }).await? {
+                NodeOutcome::Changed | NodeOutcome::Unchanged => {}
+                outcome => return Err(refused(outcome, 0)),
+            }
+        }
+        let reached = self.groups.catalog().feature_level();
+        if reached < level {
+            return Err(status::status(Code::Unavailable, Reason::Busy, "a node has just joined; try again"));
+        }
+        // So that a caller can use the level through any node at once.
+        self.tell_others().await;
+        Ok(RaiseFeatureLevelResponse { feature_level: reached.get() })
+    }
+
+    /// Refuses a raise if this node, leader or not, knows of a node that is too old: should that one lead the catalog,
+    /// it would not know the call.
+    pub(super) fn check_none_too_old(&self) -> Result<(), Status> {
+        let (survey, level) = (self.level_survey(), FeatureLevel::NEWEST);
+        let obstacles =
+            survey.obstacles(level).filter(|_| survey.current < level && survey.has_too_old(level));
+        obstacles.map_or(Ok(()), |obstacles| Err(not_raised(&obstacles)))
+    }
+
     async fn change_nodes(&self, command: NodeCommand) -> Result<NodeOutcome, Status> {
         match self.propose_to_catalog(&CatalogCommand::Node(command)).await? {
             CatalogOutcome::Node(outcome) => Ok(outcome),
             outcome => unreachable!("a change of nodes came out as {outcome:?}"),
         }
     }
+}
+
+fn not_raised(obstacles: &str) -> Status {
+    let message = format!(
+        "the feature level cannot be raised to {}: {obstacles}; upgrade and start every node, or remove those that are \
+         gone for good",
+        FeatureLevel::NEWEST
+    );
+    status::status(Code::FailedPrecondition, Reason::NodeTooOld, message)
 }
 
 /// A name may not be known everywhere yet, so the call can be tried again.

@@ -14,13 +14,14 @@ use skein_proto::{
         GetGroupRequest, GetGroupResponse, GetQueueRequest, GetQueueResponse, GetTopicRequest,
         GetTopicResponse, JoinNodeRequest, JoinNodeResponse, ListQueuesRequest, ListQueuesResponse,
         ListTopicsRequest, ListTopicsResponse, PublishRequest, PublishResponse, PurgeQueueRequest,
-        PurgeQueueResponse, ReceiveRequest, ReceiveResponse, RemoveNodeRequest, RemoveNodeResponse,
-        SeekGroupRequest, SeekGroupResponse, SendRequest, SendResponse, SetReplicasRequest,
-        SetReplicasResponse, SettleRequest, SettleResponse, TransferLeaderRequest, TransferLeaderResponse,
-        UnbindRequest, UnbindResponse, UpdateGroupRequest, UpdateGroupResponse, UpdateQueueRequest,
-        UpdateQueueResponse, UpdateTopicRequest, UpdateTopicResponse, WatchClusterRequest,
-        WatchClusterResponse, broker_server::Broker, cluster_server::Cluster, consume_request,
-        publish_request, queues_server::Queues, topics_server::Topics,
+        PurgeQueueResponse, RaiseFeatureLevelRequest, RaiseFeatureLevelResponse, ReceiveRequest,
+        ReceiveResponse, RemoveNodeRequest, RemoveNodeResponse, SeekGroupRequest, SeekGroupResponse,
+        SendRequest, SendResponse, SetReplicasRequest, SetReplicasResponse, SettleRequest, SettleResponse,
+        TransferLeaderRequest, TransferLeaderResponse, UnbindRequest, UnbindResponse, UpdateGroupRequest,
+        UpdateGroupResponse, UpdateQueueRequest, UpdateQueueResponse, UpdateTopicRequest,
+        UpdateTopicResponse, WatchClusterRequest, WatchClusterResponse, broker_server::Broker,
+        cluster_server::Cluster, consume_request, publish_request, queues_server::Queues,
+        topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status, Streaming};
@@ -49,6 +50,12 @@ impl ApiSlot {
     /// When called twice.
     pub fn open(&self, api: Arc<Api>) {
         assert!(self.0.set(api).is_ok(), "a node opens to clients once");
+    }
+
+    /// Whether the node answers clients.
+    #[must_use]
+    pub fn is_open(&self) -> bool {
+        self.0.get().is_some()
     }
 
     pub(super) fn api(&self) -> Result<&Arc<Api>, Status> {
@@ -457,6 +464,14 @@ impl Cluster for ClusterService {
         request: Request<SetReplicasRequest>,
     ) -> Result<Response<SetReplicasResponse>, Status> {
         by_catalog!(self, request, cluster.set_replicas)
+    }
+
+    async fn raise_feature_level(
+        &self,
+        request: Request<RaiseFeatureLevelRequest>,
+    ) -> Result<Response<RaiseFeatureLevelResponse>, Status> {
+        self.0.api()?.check_none_too_old()?;
+        by_catalog!(self, request, cluster.raise_feature_level)
     }
 
     async fn join_node(

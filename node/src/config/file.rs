@@ -62,6 +62,7 @@ struct ClusterFile {
     #[serde(default = "shards_default")]
     shards: Spanned<u32>,
     members: Spanned<Vec<Spanned<MemberFile>>>,
+    auto_raise_feature_level: Option<bool>,
 }
 
 #[derive(Deserialize)]
@@ -208,6 +209,7 @@ impl File {
             listen_http,
             shard_count: self.cluster.shards.into_inner(),
             members,
+            auto_raise_feature_level: self.cluster.auto_raise_feature_level.unwrap_or(true),
             limits,
             log,
             drain: Duration::from_millis(self.raft.drain_ms),

@@ -2,6 +2,7 @@
 
 mod leaders;
 mod leftovers;
+mod level;
 mod queues;
 mod reachable_since;
 mod replicas;
@@ -9,6 +10,7 @@ mod roster;
 
 pub use leaders::LeaderBalance;
 pub use leftovers::let_go_of_leftovers;
+pub use level::LevelKeeper;
 pub use queues::reconcile_queues;
 pub use reachable_since::ReachableSince;
 pub use replicas::{Activities, ReplicaKeeper, placed_at_first};

@@ -11,7 +11,11 @@ use std::sync::{
 
 use axum::{Router, extract::State, http::StatusCode, routing::get, serve::Listener};
 
-use crate::{api::Api, log::Log, raft::RaftGroup};
+use crate::{
+    api::{Api, ApiSlot},
+    log::Log,
+    raft::RaftGroup,
+};
 
 /// The state that the handlers read.
 #[derive(Clone)]
@@ -20,6 +24,7 @@ pub struct HttpState {
     pub api: Arc<Api>,
     /// The node's log.
     pub log: Log,
+    clients: ApiSlot,
     /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
     has_caught_up: Arc<AtomicBool>,
 }
@@ -27,8 +32,8 @@ pub struct HttpState {
 impl HttpState {
     /// Returns the state of a node that has just started.
     #[must_use]
-    pub fn new(api: Arc<Api>, log: Log) -> Self {
-        Self { api, log, has_caught_up: Arc::default() }
+    pub fn new(api: Arc<Api>, log: Log, clients: ApiSlot) -> Self {
+        Self { api, log, clients, has_caught_up: Arc::default() }
     }
 }
 
@@ -58,7 +63,7 @@ async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
     }
 }
 
-fn why_not_ready(HttpState { api, has_caught_up, .. }: &HttpState) -> Option<String> {
+fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
     if *api.stopping.borrow() {
         return Some("the node is stopping".to_owned());
     }
@@ -79,6 +84,9 @@ fn why_not_ready(HttpState { api, has_caught_up, .. }: &HttpState) -> Option<Str
             return Some(format!("catching up in shard {shards}"));
         }
         has_caught_up.store(true, Ordering::Relaxed);
+    }
+    if !clients.is_open() {
+        return Some("the node is starting".to_owned());
     }
     let disk = *api.disk.borrow();
     disk.is_low.then(|| {

@@ -2,16 +2,15 @@
 
 use std::sync::Arc;
 
-use skein_proto::ids::NodeId;
 use tokio::sync::{mpsc, watch};
 
 use super::{NodeFailure, local::LocalNode};
 use crate::{
     clock::Clock,
-    controller::{self, Activities, LeaderBalance, ReachableSince, ReplicaKeeper, RosterKeeper},
+    controller::{self, Activities, LeaderBalance, LevelKeeper, ReachableSince, ReplicaKeeper, RosterKeeper},
     datadir::Owner,
     free_space::DiskState,
-    peer::{Connections, Identity, Presence, Sightings},
+    peer::{Connections, Dismissal, Identity, Presence, Sightings},
     raft::{RaftGroups, Succession, Transport},
     tasks,
 };
@@ -44,12 +43,15 @@ impl Controllers<'_> {
             groups: Arc::clone(groups),
             connections: Arc::clone(connections),
             transport: Arc::clone(transport),
-            identity: self.identity,
+            identity: self.identity.clone(),
             is_founder: !self.owner.has_joined(),
             configured: self.local.members,
         };
         tasks::spawn(roster.run());
-        let sightings = attend(node, groups, connections, transport, clock, self.failures);
+        let sightings = attend(&self.identity, groups, connections, transport, clock, self.failures);
+        let level =
+            LevelKeeper { groups: Arc::clone(groups), sightings: sightings.clone(), identity: self.identity };
+        tasks::spawn(level.run());
         let steady = ReachableSince::follow(sightings.clone(), clock.clone());
         let replicas = ReplicaKeeper {
             node,
@@ -77,18 +79,19 @@ impl Controllers<'_> {
 }
 
 /// Watches the other nodes, and finds new leaders for the shards of those that die. Reports a failure if another node
-/// says that this one was removed.
+/// says that this one was removed, or is too old.
 fn attend(
-    node: NodeId,
+    identity: &watch::Sender<Identity>,
     groups: &Arc<RaftGroups>,
     connections: &Arc<Connections>,
     transport: &Arc<dyn Transport>,
     clock: &Clock,
     failures: mpsc::UnboundedSender<NodeFailure>,
 ) -> watch::Receiver<Sightings> {
-    let (sightings, sightings_watch) = watch::channel(Sightings::of_none_but(node));
+    let Identity { node, version, .. } = identity.borrow().clone();
+    let (sightings, sightings_watch) = watch::channel(Sightings::of_none_but(node, version));
     let (deaths, dead) = mpsc::channel(DEATHS_MAX);
-    let (removals, mut removed) = mpsc::channel(1);
+    let (dismissals, mut dismissed) = mpsc::channel(1);
     let presence = Presence {
         node,
         connections: Arc::clone(connections),
@@ -96,15 +99,19 @@ fn attend(
         groups: Arc::clone(groups),
         sightings,
         deaths,
-        removals,
+        dismissals,
+        identity: identity.clone(),
     };
     tasks::spawn(presence.attend());
     tasks::spawn(Succession::new(node, Arc::clone(groups), Arc::clone(transport)).run(dead));
     tasks::spawn(async move {
-        if let Some(by) = removed.recv().await {
-            // The receiver is gone if the node is already stopping.
-            let _ = failures.send(NodeFailure::Removed { by });
-        }
+        let failure = match dismissed.recv().await {
+            Some(Dismissal::Removed { by }) => NodeFailure::Removed { by },
+            Some(Dismissal::TooOld { by, level }) => NodeFailure::TooOld { by, level },
+            None => return,
+        };
+        // The receiver is gone if the node is already stopping.
+        let _ = failures.send(failure);
     });
     sightings_watch
 }

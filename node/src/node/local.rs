@@ -1,12 +1,12 @@
 //! Finds out which node this is when it starts: from its data directory, the cluster that it joined, or the
 //! configuration.
 
-use skein_proto::ids::NodeId;
+use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 use crate::{
     config::Config,
     datadir::Owner,
-    peer::{Identity, Members},
+    peer::{Identity, Members, NodeVersion},
 };
 
 /// Which node this is when it starts.
@@ -31,7 +31,7 @@ impl LocalNode {
         Self { node, owner, members }
     }
 
-    pub(super) fn identity(&self, config: &Config) -> Identity {
+    pub(super) fn identity(&self, config: &Config, cluster_level: FeatureLevel) -> Identity {
         let joined = self.owner.as_ref().filter(|owner| owner.has_joined());
         Identity {
             node: self.node,
@@ -40,6 +40,8 @@ impl LocalNode {
             shard_count: joined.map_or(config.shard_count, |owner| owner.shards),
             members: config.members.clone(),
             roster: None,
+            version: NodeVersion::own(!config.auto_raise_feature_level),
+            cluster_level,
         }
     }
 }

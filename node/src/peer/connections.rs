@@ -130,13 +130,18 @@ impl Connections {
     /// Returns a client for calls to a peer. `None` if the node is not known.
     #[must_use]
     pub fn peer(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.raft))
+        Some(self.client(target, self.channels(target)?.raft, false))
     }
 
     /// Returns a client for large transfers to a peer. `None` if the node is not known.
     #[must_use]
     pub fn bulk(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.bulk))
+        Some(self.client(target, self.channels(target)?.bulk, false))
+    }
+
+    /// Returns a client that a peer answers even if it is too old for the cluster: for asking who it is.
+    pub(super) fn peer_at_any_level(&self, target: NodeId) -> Option<Peer> {
+        Some(self.client(target, self.channels(target)?.raft, true))
     }
 
     /// Returns the address at which a node is reached.
@@ -144,8 +149,8 @@ impl Connections {
         self.channels(node).map(|peer| peer.address)
     }
 
-    fn client(&self, target: NodeId, channel: Channel) -> Peer {
-        let outgoing = Outgoing { identity: self.identity.clone(), target };
+    fn client(&self, target: NodeId, channel: Channel, at_any_level: bool) -> Peer {
+        let outgoing = Outgoing { identity: self.identity.clone(), target, at_any_level };
         PeerClient::with_interceptor(channel, outgoing).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
     }
 

@@ -1,9 +1,10 @@
 //! Marks every call between nodes with the cluster it belongs to and the node it is meant for, and refuses stray calls.
 //!
 //! Addresses get reused and moved. Entries from another cluster's leader, or an answer counted for the wrong node,
-//! would cost confirmed messages.
+//! would cost confirmed messages. So would a replica that applies entries of a feature level that it does not support:
+//! calls from and to a node that is too old for the cluster are refused as well.
 
-use skein_proto::ids::NodeId;
+use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::watch;
 use tonic::{Request, Status, metadata::MetadataValue, service::Interceptor};
 
@@ -13,6 +14,16 @@ use crate::planted::{Bug, is_planted};
 const CLUSTER: &str = "skein-cluster-id";
 const TARGET: &str = "skein-target-node-id";
 const SOURCE: &str = "skein-source-node-id";
+
+/// The highest feature level that the caller supports. Nodes of the first release send none.
+const SUPPORTS: &str = "skein-source-feature-level";
+
+/// Joins the target's id and the level that the target must support, if that is not the first. It is part of
+/// [`TARGET`] because nodes of the first release ignore other metadata, but refuse a target that is not just their id.
+const WITH_LEVEL: &str = " with feature level ";
+
+/// Marks the refusal of a node that is too old, and holds the cluster's feature level.
+const TOO_OLD: &str = "skein-node-too-old";
 
 /// Marks the refusal of a node that was removed from the cluster.
 const REMOVED: &str = "skein-node-removed";
@@ -24,9 +35,12 @@ pub struct Outgoing {
     pub(super) identity: watch::Receiver<Identity>,
     /// The node that it calls.
     pub(super) target: NodeId,
+    /// Whether that node may answer even if it is too old for the cluster.
+    pub(super) at_any_level: bool,
 }
 
-/// Refuses calls that are marked for another cluster or node, and calls from removed nodes.
+/// Refuses calls that are marked for another cluster or node, calls from removed nodes, and calls between this node
+/// and the cluster if either is too old for the other.
 #[derive(Clone)]
 pub struct Incoming {
     /// Who this node is.
@@ -41,9 +55,15 @@ impl Interceptor for Outgoing {
                 .map_err(|_| Status::internal("this node's cluster id is not plain text"))?;
             request.metadata_mut().insert(CLUSTER, value);
         }
-        request.metadata_mut().insert(TARGET, self.target.get().into());
-        let source = self.identity.borrow().node;
-        request.metadata_mut().insert(SOURCE, source.get().into());
+        let identity = self.identity.borrow();
+        let target = match identity.cluster_level {
+            level if level == FeatureLevel::FIRST || self.at_any_level => self.target.get().into(),
+            level => MetadataValue::try_from(format!("{}{WITH_LEVEL}{level}", self.target))
+                .expect("numbers and words are plain text"),
+        };
+        request.metadata_mut().insert(TARGET, target);
+        request.metadata_mut().insert(SOURCE, identity.node.get().into());
+        request.metadata_mut().insert(SUPPORTS, identity.version.supports.get().into());
         Ok(request)
     }
 }
@@ -60,7 +80,8 @@ impl Interceptor for Incoming {
                 identity.node
             )));
         }
-        if let Some(target) = text(TARGET)
+        let target = text(TARGET).map(|target| target.split_once(WITH_LEVEL).unwrap_or((target, "")));
+        if let Some((target, _)) = target
             && target != identity.node.to_string()
         {
             return Err(Status::permission_denied(format!(
@@ -73,6 +94,15 @@ impl Interceptor for Incoming {
             && !is_planted(Bug::RemovedNodeHeard)
         {
             return Err(removed(source));
+        }
+        let (needed, supports) = (level(target.map(|(_, level)| level)), identity.version.supports);
+        if needed > supports {
+            return Err(Status::permission_denied(why_too_old(identity.node, supports, needed)));
+        }
+        if let Some(source) = source(&request)
+            && level(text(SUPPORTS)) < identity.cluster_level
+        {
+            return Err(too_old(source, level(text(SUPPORTS)), identity.cluster_level));
         }
         drop(identity);
         Ok(request)
@@ -90,6 +120,29 @@ pub fn says_removed(refused: &Status) -> bool {
     refused.metadata().contains_key(REMOVED)
 }
 
+/// Returns the cluster's feature level, if a peer refuses a call because this node does not support it.
+#[must_use]
+pub fn says_too_old(refused: &Status) -> Option<FeatureLevel> {
+    refused.metadata().get(TOO_OLD).map(|text| level(text.to_str().ok()))
+}
+
+fn level(text: Option<&str>) -> FeatureLevel {
+    text.and_then(|text| text.parse().ok()).map_or(FeatureLevel::FIRST, FeatureLevel::new)
+}
+
+fn too_old(node: NodeId, supports: FeatureLevel, cluster: FeatureLevel) -> Status {
+    let mut status = Status::permission_denied(why_too_old(node, supports, cluster));
+    status.metadata_mut().insert(TOO_OLD, cluster.get().into());
+    status
+}
+
+fn why_too_old(node: NodeId, supports: FeatureLevel, cluster: FeatureLevel) -> String {
+    format!(
+        "node {node} is too old: it supports feature levels up to {supports}, and the cluster has level {cluster}; \
+         upgrade it"
+    )
+}
+
 fn removed(node: NodeId) -> Status {
     let mut status = Status::permission_denied(format!("node {node} was removed from the cluster"));
     status.metadata_mut().insert(REMOVED, MetadataValue::from_static("1"));
@@ -99,7 +152,7 @@ fn removed(node: NodeId) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::{Members, service::Roster};
+    use crate::peer::{Members, NodeVersion, service::Roster};
 
     fn identity(node: u64, cluster_id: Option<&str>) -> watch::Receiver<Identity> {
         let identity = Identity {
@@ -109,13 +162,27 @@ mod tests {
             shard_count: 1,
             members: Members::new(),
             roster: None,
+            version: NodeVersion::own(false),
+            cluster_level: FeatureLevel::FIRST,
         };
         watch::Sender::new(identity).subscribe()
     }
 
+    fn outgoing(identity: watch::Receiver<Identity>, target: u64) -> Outgoing {
+        Outgoing { identity, target: NodeId::new(target), at_any_level: false }
+    }
+
+    /// Returns a node that supports one level, and knows that its cluster has another one.
+    fn at_levels(node: u64, supports: u32, cluster: u32) -> watch::Receiver<Identity> {
+        let mut known = identity(node, Some("flock")).borrow().clone();
+        known.version.supports = FeatureLevel::new(supports);
+        known.cluster_level = FeatureLevel::new(cluster);
+        watch::Sender::new(known).subscribe()
+    }
+
     /// Whether node 2 of cluster `theirs` takes a call that a node of cluster `ours` means for node `target`.
     fn is_taken(ours: Option<&str>, target: u64, theirs: Option<&str>) -> bool {
-        let mut outgoing = Outgoing { identity: identity(1, ours), target: NodeId::new(target) };
+        let mut outgoing = outgoing(identity(1, ours), target);
         let mut incoming = Incoming { identity: identity(2, theirs) };
         incoming.call(outgoing.call(Request::new(())).unwrap()).is_ok()
     }
@@ -131,13 +198,37 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_is_too_old_neither_calls_nor_is_called() {
+        let call =
+            |from, to| Incoming { identity: to }.call(outgoing(from, 2).call(Request::new(())).unwrap());
+        assert!(call(at_levels(1, 2, 2), at_levels(2, 3, 2)).is_ok());
+        assert!(call(at_levels(1, 3, 2), at_levels(2, 2, 1)).is_ok());
+        let refused = call(at_levels(1, 2, 2), at_levels(2, 3, 3)).unwrap_err();
+        assert_eq!(says_too_old(&refused), Some(FeatureLevel::new(3)));
+        assert!(refused.message().starts_with("node 1 is too old") && !says_removed(&refused));
+        let refused = call(at_levels(1, 3, 3), at_levels(2, 2, 2)).unwrap_err();
+        assert!(refused.message().starts_with("node 2 is too old"));
+        assert_eq!(says_too_old(&refused), None, "the caller is not");
+    }
+
+    #[test]
+    fn the_first_release_finds_its_id_in_a_call_only_at_the_first_level() {
+        let target = |mut outgoing: Outgoing| {
+            outgoing.call(Request::new(())).unwrap().metadata().get(TARGET).unwrap().clone()
+        };
+        assert_eq!(target(outgoing(at_levels(1, 2, 1), 2)), "2");
+        assert_eq!(target(outgoing(at_levels(1, 2, 2), 2)), "2 with feature level 2");
+        assert_eq!(target(Outgoing { at_any_level: true, ..outgoing(at_levels(1, 2, 2), 2) }), "2");
+    }
+
+    #[test]
     fn who_was_removed_is_told_so_and_who_is_not_known_yet_is_not() {
         let flock = identity(2, Some("flock"));
         let mut known = flock.borrow().clone();
         known.roster = Some(Roster { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });
         let mut incoming = Incoming { identity: watch::Sender::new(known).subscribe() };
         let mut call = |from: u64| {
-            let mut outgoing = Outgoing { identity: identity(from, Some("flock")), target: NodeId::new(2) };
+            let mut outgoing = outgoing(identity(from, Some("flock")), 2);
             incoming.call(outgoing.call(Request::new(())).unwrap())
         };
         assert!(says_removed(&call(1).unwrap_err()));

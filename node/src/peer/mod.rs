@@ -15,9 +15,11 @@ mod queues;
 mod service;
 mod snapshots;
 mod transport;
+mod versions;
 
 pub use connections::{Connections, Members, Peer, is_host_and_port};
-pub use credentials::{Incoming, says_removed};
-pub use presence::{Presence, Sightings};
+pub use credentials::{Incoming, says_removed, says_too_old};
+pub use presence::{Dismissal, Presence, Sightings};
 pub use service::{Identity, PeerService, Roster};
 pub use transport::PeerTransport;
+pub use versions::{LevelSurvey, NodeVersion};

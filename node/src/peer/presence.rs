@@ -1,7 +1,6 @@
-//! Watches every other node: whether it is reachable, whether its disk is nearly full, and when its process dies.
+//! Watches every other node: whether it is reachable, what it reports about itself, and when its process dies.
 //!
-//! Status calls, and leaders that count on a node's replicas, need the first two. A death is noticed within
-//! milliseconds.
+//! A death is noticed within milliseconds.
 //!
 //! Each node sends beats to its peers on a stream that stays open. If the stream breaks off while beats arrive, and
 //! a new connection to the node is not accepted, or is closed without a greeting, its process is gone. Silence
@@ -13,14 +12,19 @@ use std::{
     time::Duration,
 };
 
-use skein_proto::{ids::NodeId, peer::AttendRequest};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::NodeId,
+    peer::{AttendRequest, AttendResponse, HelloRequest},
+};
 use tokio::{
     sync::{mpsc, watch},
     task::AbortHandle,
 };
+use tonic::{Code, Status};
 
 use super::{
-    Connections, convert, credentials,
+    Connections, Identity, NodeVersion, convert, credentials,
     probe::{self, Probed},
 };
 use crate::{clock::Clock, raft::RaftGroups, tasks};
@@ -63,6 +67,25 @@ pub struct Sightings {
     pub low_on_disk: BTreeSet<NodeId>,
     /// The nodes that neither answer nor refuse: they are frozen, cut off or switched off.
     pub silent: BTreeSet<NodeId>,
+    /// What the reachable nodes report about their software, and those that answer but are too old for the cluster.
+    pub versions: BTreeMap<NodeId, NodeVersion>,
+}
+
+/// Another node's word that this one cannot be part of the cluster.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Dismissal {
+    /// This node was removed.
+    Removed {
+        /// The node that says so.
+        by: NodeId,
+    },
+    /// This node does not support the cluster's feature level.
+    TooOld {
+        /// The node that says so.
+        by: NodeId,
+        /// The cluster's level.
+        level: FeatureLevel,
+    },
 }
 
 /// How the stream from a node ended.
@@ -70,6 +93,8 @@ pub struct Sightings {
 enum Lost {
     /// It could not be opened, or ended before the first beat.
     NotThere,
+    /// The node is there, and too old for the cluster.
+    TooOld,
     /// It ended while beats were arriving: something closed the connection.
     BrokeOff,
     /// The node announced that it was told to stop.
@@ -92,15 +117,21 @@ pub struct Presence {
     pub sightings: watch::Sender<Sightings>,
     /// Receives each node whose process has died.
     pub deaths: mpsc::Sender<NodeId>,
-    /// Receives each node that reports that this one was removed from the cluster.
-    pub removals: mpsc::Sender<NodeId>,
+    /// Receives the word that this node has to stop.
+    pub dismissals: mpsc::Sender<Dismissal>,
+    /// Learns of the cluster's feature level from the other nodes.
+    pub identity: watch::Sender<Identity>,
 }
 
 impl Sightings {
     /// Returns the sightings before any other node was heard.
     #[must_use]
-    pub fn of_none_but(node: NodeId) -> Self {
-        Self { reachable: BTreeSet::from([node]), ..Self::default() }
+    pub fn of_none_but(node: NodeId, version: NodeVersion) -> Self {
+        Self {
+            reachable: BTreeSet::from([node]),
+            versions: BTreeMap::from([(node, version)]),
+            ..Self::default()
+        }
     }
 }
 
@@ -143,9 +174,11 @@ impl Presence {
                     broke_off_at = None;
                     self.note_silence(node);
                 }
-                Lost::NotThere => {}
+                Lost::NotThere | Lost::TooOld => {}
             }
-            self.note(node, None);
+            if lost != Lost::TooOld {
+                self.note(node, None);
+            }
             let now = self.clock.monotonic();
             let is_suspect = broke_off_at.is_some_and(|at| now.saturating_sub(at) < SUSPECT_FOR);
             if !is_suspect {
@@ -172,13 +205,7 @@ impl Presence {
         let opened = client.attend(AttendRequest {});
         let mut beats = match tokio::time::timeout(SILENCE_MAX, opened).await {
             Ok(Ok(beats)) => beats.into_inner(),
-            Ok(Err(refused)) => {
-                if credentials::says_removed(&refused) {
-                    // One report is enough.
-                    let _ = self.removals.try_send(node);
-                }
-                return Lost::NotThere;
-            }
+            Ok(Err(refused)) => return self.refused(node, &refused).await,
             Err(_) => return Lost::Silent,
         };
         *patience = self.patience(node).await;
@@ -188,19 +215,65 @@ impl Presence {
                 Ok(Ok(Some(beat))) if beat.leaving => return Lost::Left,
                 Ok(Ok(Some(beat))) => {
                     was_there = true;
-                    if self.sightings.borrow().silent.contains(&node) {
-                        tracing::info!(%node, "the node is heard again");
-                    }
-                    self.connections.note_heard(node, self.clock.monotonic());
-                    let led: Vec<_> = beat.led.into_iter().map(convert::led_from_proto).collect();
-                    self.groups.hear(node, &led);
-                    self.note(node, Some(beat.low_on_disk));
+                    self.hear(node, beat);
                 }
                 Ok(Ok(None) | Err(_)) if was_there => return Lost::BrokeOff,
                 Ok(Ok(None) | Err(_)) => return Lost::NotThere,
                 Err(_) => return Lost::Silent,
             }
         }
+    }
+
+    fn hear(&self, node: NodeId, beat: AttendResponse) {
+        let level = FeatureLevel::new(beat.cluster_feature_level);
+        if level > FeatureLevel::NEWEST {
+            return self.dismiss(Dismissal::TooOld { by: node, level });
+        }
+        // This node may lead a shard with entries of the new level before its replica of the catalog has the raise.
+        self.identity.send_if_modified(|identity| identity.learn_level(level));
+        if self.sightings.borrow().silent.contains(&node) {
+            tracing::info!(%node, "the node is heard again");
+        }
+        self.connections.note_heard(node, self.clock.monotonic());
+        let led: Vec<_> = beat.led.into_iter().map(convert::led_from_proto).collect();
+        self.groups.hear(node, &led);
+        self.note(node, Some((beat.low_on_disk, NodeVersion::from_proto(beat.version))));
+    }
+
+    /// Finds out why a node sends no beats.
+    async fn refused(&self, node: NodeId, refusal: &Status) -> Lost {
+        if credentials::says_removed(refusal) {
+            self.dismiss(Dismissal::Removed { by: node });
+        } else if let Some(level) = credentials::says_too_old(refusal) {
+            self.dismiss(Dismissal::TooOld { by: node, level });
+        } else if refusal.code() == Code::PermissionDenied
+            && let Some(version) = self.ask_version(node).await
+        {
+            let (supports, cluster) = (version.supports, self.identity.borrow().cluster_level);
+            if supports < cluster {
+                let is_new = |known: &mut Sightings| known.versions.insert(node, version).is_none();
+                if self.sightings.send_if_modified(is_new) {
+                    tracing::warn!(
+                        %node, %supports, %cluster,
+                        "the node is too old for the cluster's feature level, and is shut out until it is upgraded"
+                    );
+                }
+                return Lost::TooOld;
+            }
+        }
+        Lost::NotThere
+    }
+
+    async fn ask_version(&self, node: NodeId) -> Option<NodeVersion> {
+        let mut client = self.connections.peer_at_any_level(node)?;
+        let hello = client.hello(HelloRequest { node_id: self.node.get(), ..HelloRequest::default() });
+        let answer = tokio::time::timeout(SILENCE_MAX, hello).await.ok()?.ok()?;
+        Some(NodeVersion::from_proto(answer.into_inner().version))
+    }
+
+    fn dismiss(&self, dismissal: Dismissal) {
+        // One is enough.
+        let _ = self.dismissals.try_send(dismissal);
     }
 
     /// Whether a suspect's process has ended. One that takes a connection and says nothing has not, as far as is known.
@@ -225,18 +298,21 @@ impl Presence {
         }
     }
 
-    /// Notes that a node is reachable and whether its disk is nearly full; or, with `None`, that it is not reachable.
-    fn note(&self, node: NodeId, low_on_disk: Option<bool>) {
+    /// Notes that a node is reachable, whether its disk is nearly full, and its version; or, with `None`, that it is
+    /// not reachable.
+    fn note(&self, node: NodeId, report: Option<(bool, NodeVersion)>) {
         self.sightings.send_if_modified(|known| {
             let before = known.clone();
             known.reachable.remove(&node);
             known.low_on_disk.remove(&node);
+            known.versions.remove(&node);
             // A node that was removed meanwhile does not count as reachable.
             let is_member = self.connections.members().borrow().contains_key(&node);
-            if low_on_disk.is_some() || !is_member {
+            if report.is_some() || !is_member {
                 known.silent.remove(&node);
             }
-            if let Some(low_on_disk) = low_on_disk.filter(|_| is_member) {
+            if let Some((low_on_disk, version)) = report.filter(|_| is_member) {
+                known.versions.insert(node, version);
                 known.reachable.insert(node);
                 if low_on_disk {
                     known.low_on_disk.insert(node);

@@ -7,6 +7,7 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream, stream::BoxStream};
 use skein_proto::{
+    features::FeatureLevel,
     ids::{NodeId, QueueId, ShardId},
     peer::{
         self, AppendEachRequest, AppendEachResponse, AppendRequest, AppendResponse, AttendRequest,
@@ -19,7 +20,7 @@ use skein_proto::{
 use tokio::sync::watch;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Members, convert, credentials, heartbeats, presence::BEAT_EVERY, snapshots};
+use super::{Members, NodeVersion, convert, credentials, heartbeats, presence::BEAT_EVERY, snapshots};
 use crate::{
     clock::Clock,
     free_space::DiskState,
@@ -44,6 +45,10 @@ pub struct Identity {
     pub members: Members,
     /// The nodes of the cluster, once its catalog lists them.
     pub roster: Option<Roster>,
+    /// What this node reports about its software.
+    pub version: NodeVersion,
+    /// The highest feature level that the cluster is known to have reached. The catalog's replica may lag behind it.
+    pub cluster_level: FeatureLevel,
 }
 
 /// The nodes that the cluster has or had, as its catalog says.
@@ -60,6 +65,13 @@ impl Identity {
     #[must_use]
     pub fn has_removed(&self, node: NodeId) -> bool {
         self.roster.as_ref().is_some_and(|roster| node < roster.next && !roster.nodes.contains(&node))
+    }
+
+    /// Notes that the cluster has reached a feature level. Returns whether that is news.
+    pub fn learn_level(&mut self, level: FeatureLevel) -> bool {
+        let is_news = level > self.cluster_level;
+        self.cluster_level = self.cluster_level.max(level);
+        is_news
     }
 }
 
@@ -141,6 +153,7 @@ impl Peer for PeerService {
             formed: identity.formed,
             shard_count: identity.shard_count,
             members,
+            version: Some(identity.version.to_proto()),
         }))
     }
 
@@ -163,9 +176,15 @@ impl Peer for PeerService {
                 }
                 let low_on_disk = disk.borrow_and_update().is_low;
                 let led = groups.led().into_iter().map(convert::led_to_proto).collect();
-                let beat = AttendResponse { low_on_disk, leaving: false, led };
-                Some((Ok(beat), (groups, (ticks, disk, leaders))))
+                let beat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
+                Some((beat, (groups, (ticks, disk, leaders))))
             });
+        let identity = self.identity.clone();
+        let beats = beats.map(move |beat| {
+            let identity = identity.borrow();
+            let (version, level) = (Some(identity.version.to_proto()), identity.cluster_level);
+            Ok(AttendResponse { version, cluster_feature_level: level.stored(), ..beat })
+        });
         let (closed, until_closed) = (self.closed.clone(), self.until_closed());
         let mut identity = self.identity.clone();
         // An error means that the node is gone, which ends the beats as well. A removed peer learns of it when it asks

@@ -44,6 +44,10 @@ pub struct RunOptions {
     /// prints one. Ignored if the node has a data directory already.
     #[arg(long, value_name = "TOKEN", env = "SKEIN_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<String>,
+    /// Overrides cluster.auto_raise_feature_level. With false, the cluster keeps its feature level after an upgrade,
+    /// and can be downgraded, until skein cluster raise-level is run.
+    #[arg(long, value_name = "BOOL", env = "SKEIN_AUTO_RAISE_FEATURE_LEVEL")]
+    auto_raise_feature_level: Option<bool>,
 }
 
 fn node_id(text: &str) -> Result<NodeId, String> {
@@ -57,7 +61,10 @@ fn node_id(text: &str) -> Result<NodeId, String> {
 /// # Errors
 /// When the configuration or the data directory is refused, and when the node fails while it runs.
 pub fn run(options: &RunOptions) -> anyhow::Result<()> {
-    let config = Config::load(&options.config, options.node_id)?;
+    let mut config = Config::load(&options.config, options.node_id)?;
+    if let Some(given) = options.auto_raise_feature_level {
+        config.auto_raise_feature_level = given;
+    }
     abort_on_panic();
     raise_file_limit();
     let teardown = config.defer_teardown.then(DeferredTeardown::start);

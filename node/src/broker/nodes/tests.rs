@@ -187,3 +187,22 @@ fn only_who_leaves_is_forgotten_and_whoever_formed_the_cluster_is_noted_once() {
     assert!(nodes.iter().any(|(id, node)| id.get() == 2 && node.is_drained));
     assert_eq!(nodes.apply(&drain(false)), NodeOutcome::Changed);
 }
+
+#[test]
+fn the_level_is_raised_only_if_every_node_that_has_joined_was_checked_and_is_never_lowered() {
+    let raise = |nodes: &mut Nodes, level, checked: &[u64]| {
+        let checked = checked.iter().copied().map(NodeId::new).collect();
+        let outcome =
+            nodes.apply(&NodeCommand::RaiseFeatureLevel { level: FeatureLevel::new(level), nodes: checked });
+        (outcome, nodes.feature_level().get())
+    };
+    assert_eq!(raise(&mut Nodes::new(), 2, &[]), (NodeOutcome::NotFounded, 1));
+    let mut nodes = founded(3);
+    invite(&mut nodes, "a", Some(3));
+    join(&mut nodes, "a", "dir", "node-4");
+    invite(&mut nodes, "b", None);
+    assert_eq!(raise(&mut nodes, 2, &[1, 2, 3]), (NodeOutcome::Unchanged, 1), "node 4 has joined meanwhile");
+    assert_eq!(raise(&mut nodes, 2, &[1, 2, 4]), (NodeOutcome::Unchanged, 1), "node 3 has not left yet");
+    assert_eq!(raise(&mut nodes, 2, &[1, 2, 3, 4]), (NodeOutcome::Changed, 2), "node 5 is only invited");
+    assert_eq!(raise(&mut nodes, 1, &[1, 2, 3, 4]), (NodeOutcome::Unchanged, 2));
+}

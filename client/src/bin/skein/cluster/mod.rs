@@ -46,9 +46,16 @@ Examples:
   systemctl restart skein-node                on its machine
   skein cluster rolling-check --wait 10m      returns when the next one may";
 
+const RAISE_EXAMPLES: &str = "\
+Examples:
+  skein cluster status            shows each node's version, and what a raise waits for
+  skein cluster raise-level       older versions cannot run in the cluster afterwards
+
+Needed only if a node has cluster.auto_raise_feature_level = false.";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show nodes, shards and their leaders, and what is being done about them.
+    /// Show nodes and their versions, shards and their leaders, and what is being done about them.
     #[command(after_help = "Example:\n  skein cluster status --json")]
     Status,
     /// Let a node join: give out the token that it is started with.
@@ -109,6 +116,9 @@ pub(crate) enum ClusterCommand {
         #[arg(long, value_name = "DURATION", value_parser = args::duration)]
         wait: Option<Duration>,
     },
+    /// Finish an upgrade: raise the feature level to the newest one that the nodes support. Cannot be undone.
+    #[command(after_help = RAISE_EXAMPLES)]
+    RaiseLevel,
     /// Spread leaders evenly now, rather than once the cluster has been quiet for a while.
     #[command(after_help = "Example:\n  skein cluster rebalance")]
     Rebalance,
@@ -152,6 +162,12 @@ pub(crate) async fn run(client: &Client, command: ClusterCommand, output: &Outpu
             nodes::wait_settled(client, patience, output).await?;
         }
         ClusterCommand::RollingCheck { wait } => nodes::rolling_check(client, wait, output).await?,
+        ClusterCommand::RaiseLevel => {
+            let level = client.raise_feature_level().await?;
+            output.result(&json!({ "feature_level": level }), || {
+                format!("the cluster has feature level {level}")
+            })?;
+        }
         ClusterCommand::Rebalance => nodes::rebalance(client, output).await?,
         ClusterCommand::Transfer { shard, node } => {
             let term = client.transfer_leader(ShardId::new(shard), NodeId::new(node)).await?;

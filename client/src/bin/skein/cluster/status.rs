@@ -8,16 +8,20 @@ use super::nodes::{leaders, leads, takers};
 use crate::output::table;
 
 pub(super) fn text(topology: &Topology) -> String {
-    let mut nodes = vec![["NODE", "ADDRESS", "STATE", "REPLICAS", "LEADS"].map(str::to_owned).to_vec()];
+    let mut nodes = vec![
+        ["NODE", "ADDRESS", "STATE", "REPLICAS", "LEADS", "VERSION", "LEVEL"].map(str::to_owned).to_vec(),
+    ];
     for node in &topology.nodes {
         let leads = topology.shards.iter().filter(|shard| shard.leader == Some(node.id)).count();
         let replicas = topology.shards.iter().filter(|shard| shard.replicas.contains(&node.id)).count();
         nodes.push(vec![
             node.id.to_string(),
             if node.grpc_address.is_empty() { "-".to_owned() } else { node.grpc_address.clone() },
-            state(node),
+            state(node, topology.feature_level),
             replicas.to_string(),
             format!("{leads} of {} shards", topology.shards.len()),
+            node.version.clone().unwrap_or_else(|| "-".to_owned()),
+            node.feature_level.map_or_else(|| "-".to_owned(), |level| level.to_string()),
         ]);
     }
     let mut shards = vec![["SHARD", "LEADER", "TERM", "REPLICAS", "APPLIED"].map(str::to_owned).to_vec()];
@@ -38,9 +42,25 @@ pub(super) fn text(topology: &Topology) -> String {
         .filter(|shard| !shard.activity.is_empty())
         .map(|shard| format!("\nshard {}: {}", shard.id, shard.activity))
         .collect();
-    let remarks = stranded_text(topology) + &few_nodes_text(topology) + &activities + &leaders_text(topology);
+    let remarks = stranded_text(topology)
+        + &few_nodes_text(topology)
+        + &activities
+        + &leaders_text(topology)
+        + &level_text(topology);
     let remarks = if remarks.is_empty() { remarks } else { format!("\n{remarks}") };
-    format!("cluster {}\n\n{}\n\n{}{remarks}", topology.cluster_id, table(&nodes), table(&shards))
+    let Topology { cluster_id, feature_level, .. } = topology;
+    format!(
+        "cluster {cluster_id}\nfeature level {feature_level}\n\n{}\n\n{}{remarks}",
+        table(&nodes),
+        table(&shards)
+    )
+}
+
+fn level_text(topology: &Topology) -> String {
+    let waits_for = topology.feature_level_waits_for.as_ref();
+    waits_for
+        .map(|what| format!("\nthe feature level stays at {}: {what}", topology.feature_level))
+        .unwrap_or_default()
 }
 
 /// Returns the shards that have no majority of replicas on nodes that are up, as far as the node that answered knows.
@@ -97,9 +117,10 @@ fn leaders_text(topology: &Topology) -> String {
     text
 }
 
-fn state(node: &Node) -> String {
+fn state(node: &Node, cluster_level: u32) -> String {
     let mut state = match (node.standing, node.reachable) {
         (NodeStanding::Invited, _) => "invited",
+        _ if node.feature_level.is_some_and(|level| level < cluster_level) => "too old",
         (_, false) => "unreachable",
         (_, true) => "up",
     }
@@ -132,6 +153,8 @@ pub(super) fn value(topology: &Topology) -> Value {
                 "standing": node.standing.name(),
                 "drained": node.drained,
                 "replaces_node_id": node.replaces.map(NodeId::get),
+                "version": node.version,
+                "feature_level": node.feature_level,
             })
         })
         .collect();
@@ -157,6 +180,8 @@ pub(super) fn value(topology: &Topology) -> Value {
         "nodes": nodes,
         "shards": shards,
         "shard_replicas": topology.shard_replicas,
+        "feature_level": topology.feature_level,
+        "feature_level_waits_for": topology.feature_level_waits_for,
         "shards_without_majority": stranded,
     })
 }

@@ -1,0 +1,59 @@
+//! Raises the cluster's feature level once every node supports a higher one, and tells peers which level it has.
+
+use std::{sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+use crate::{
+    broker::{CatalogCommand, NodeCommand},
+    peer::{Identity, LevelSurvey, Sightings},
+    raft::{Proposed, RaftGroups},
+};
+
+/// How often to look without a cause: this node may have begun to lead, or its proposal may have failed.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+
+/// Keeps the feature level.
+pub struct LevelKeeper {
+    /// This node's replicas.
+    pub groups: Arc<RaftGroups>,
+    /// What the nodes report. A report ends with its stream, so none is left of a node that was downgraded since.
+    pub sightings: watch::Receiver<Sightings>,
+    /// What this node tells its peers.
+    pub identity: watch::Sender<Identity>,
+}
+
+impl LevelKeeper {
+    /// Runs for the node's life.
+    pub async fn run(mut self) {
+        let catalog = self.groups.catalog();
+        let mut applied = catalog.replica().applied_index();
+        loop {
+            self.identity.send_if_modified(|identity| identity.learn_level(catalog.feature_level()));
+            if catalog.is_leader() {
+                self.raise().await;
+            }
+            let changed = tokio::select! {
+                changed = applied.changed() => changed,
+                changed = self.sightings.changed() => changed,
+                () = tokio::time::sleep(LOOK_EVERY) => Ok(()),
+            };
+            // An error means that the node is stopping.
+            if changed.is_err() {
+                return;
+            }
+        }
+    }
+
+    async fn raise(&self) {
+        let catalog = self.groups.catalog();
+        let reports = self.sightings.borrow().versions.clone();
+        let survey = catalog.replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports));
+        let Some(level) = survey.automatic_raise() else { return };
+        let raise = NodeCommand::RaiseFeatureLevel { level, nodes: survey.nodes() };
+        if let Err(error) = catalog.propose(Proposed::catalog(&CatalogCommand::Node(raise))).await {
+            // The next round proposes it again.
+            tracing::debug!(%error, "the feature level was not raised");
+        }
+    }
+}
