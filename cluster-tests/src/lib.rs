@@ -10,6 +10,7 @@ pub mod cluster;
 pub mod containers;
 pub mod disk_use;
 pub mod faults;
+pub mod fixture;
 pub mod history;
 pub mod http;
 pub mod key_order;

@@ -39,6 +39,38 @@ pub struct Surroundings<'a> {
     pub program: Option<&'a Path>,
 }
 
+/// The node and the command line of one version.
+#[derive(Debug, Clone)]
+pub struct Programs {
+    /// `skein-node`.
+    pub node: PathBuf,
+    /// `skein`.
+    pub command_line: PathBuf,
+}
+
+impl Programs {
+    /// Returns those of this build, brought up to date.
+    ///
+    /// # Errors
+    /// When they do not build.
+    pub fn of_this_build() -> Result<Self> {
+        Ok(Self { node: node_binary()?.to_owned(), command_line: command_line_binary()? })
+    }
+
+    /// Returns those in a directory.
+    ///
+    /// # Errors
+    /// When one is not there.
+    pub fn in_dir(dir: &Path) -> Result<Self> {
+        let find = |name| {
+            let path = std::path::absolute(dir.join(name))?;
+            ensure!(path.is_file(), "{} is not there", path.display());
+            Ok(path)
+        };
+        Ok(Self { node: find("skein-node")?, command_line: find("skein")? })
+    }
+}
+
 /// A running process. Dropping it kills it and waits for its end.
 #[derive(Debug)]
 pub struct Process {

@@ -11,6 +11,7 @@ mod defaults;
 mod delivery;
 mod dump;
 mod failover;
+mod fixtures;
 mod forwarding;
 mod founding;
 mod full_disk;

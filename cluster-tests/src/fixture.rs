@@ -1,0 +1,261 @@
+//! Data directories that earlier versions wrote, each with what that version said about it. Today's node must say the
+//! same.
+//!
+//! A fixture is a folder in `fixtures/` with an archive and a transcript. The node's clock is set to the time of the
+//! writing, so schedules, times to live and deduplication windows never run out.
+
+mod script;
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::Stdio,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::future;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+use tokio::{process::Command, time};
+
+use self::script::{Script, Step};
+use crate::{
+    cluster::{Cluster, Setup},
+    process::Programs,
+};
+
+const ARCHIVE: &str = "data.tar.gz";
+const TRANSCRIPT: &str = "transcript.json";
+
+/// When the writing of every fixture begins by the node's clock: 2026-01-01T00:00:00Z.
+const WRITTEN_AT_MS: i64 = 1_767_225_600_000;
+
+/// A node saves checkpoints every 30 s, and does not tell.
+const CHECKPOINT_WAIT: Duration = Duration::from_secs(34);
+
+/// Limit for one command.
+const COMMAND_LIMIT: Duration = Duration::from_secs(30);
+
+/// Longer strings are recorded by their length and checksum.
+const STRING_BYTES_MAX: usize = 200;
+
+const NODE: u64 = 1;
+
+/// One start of the node, and what it was asked.
+#[derive(Debug, Serialize, Deserialize)]
+struct Opening {
+    /// The node's clock, in seconds after [`WRITTEN_AT_MS`].
+    after_s: i64,
+    questions: Vec<Question>,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+struct Question {
+    command: String,
+    /// Keys whose values differ from run to run.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    ignored: Vec<String>,
+    answer: Vec<Value>,
+}
+
+/// Returns the directory with all fixtures.
+#[must_use]
+pub fn directory() -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("fixtures")
+}
+
+/// Opens a fixture with these programs, and compares all that they say with its transcript.
+///
+/// # Errors
+/// When the node does not start, or an answer differs. Keys that were added since are no difference.
+pub async fn compare(fixture: &Path, programs: &Programs) -> Result<()> {
+    let transcript: Vec<Opening> = serde_json::from_slice(&fs::read(fixture.join(TRANSCRIPT))?)?;
+    ensure!(!transcript.is_empty(), "the transcript is empty");
+    let mut node = LoneNode::on_archive(&fixture.join(ARCHIVE), programs).await?;
+    for opening in &transcript {
+        for (question, answer) in opening.questions.iter().zip(node.ask(opening).await?) {
+            if let Some(difference) = difference(&json!(question.answer), &json!(answer)) {
+                bail!("`{}` after {} s: answer{difference}", question.command, opening.after_s);
+            }
+        }
+    }
+    node.dump().await.map(drop)
+}
+
+/// Writes a fixture with these programs, as `fixtures/script.txt` says.
+///
+/// # Errors
+/// When a command fails, or the directory lacks a sealed segment, a checkpoint or a tail of the log.
+pub async fn write(fixture: &Path, programs: &Programs) -> Result<()> {
+    let Script { steps, mut openings } = Script::parse(&fs::read_to_string(directory().join("script.txt"))?)?;
+    let mut node = LoneNode::prepare(programs).await?;
+    node.start(0).await?;
+    for step in steps {
+        match step {
+            Step::Run(command) => drop(node.run(&command).await?),
+            Step::Checkpoint => time::sleep(CHECKPOINT_WAIT).await,
+        }
+    }
+    node.cluster.kill(NODE)?;
+    check_coverage(&node.dump().await?)?;
+    fs::create_dir_all(fixture)?;
+    let archive = fixture.join(ARCHIVE);
+    tar("-czf", &archive, &node.cluster.data_dir(NODE)?, &["--numeric-owner", "."]).await?;
+    drop(node);
+
+    let mut node = LoneNode::on_archive(&archive, programs).await?;
+    for opening in &mut openings {
+        let answers = node.ask(opening).await?;
+        for (question, answer) in opening.questions.iter_mut().zip(answers) {
+            ensure!(!answer.is_empty(), "`{}` prints nothing", question.command);
+            question.answer = answer;
+        }
+    }
+    drop(node);
+    fs::write(fixture.join(TRANSCRIPT), transcript_text(&openings))?;
+    compare(fixture, programs).await.context("the answers differ from run to run")
+}
+
+/// A cluster of one node, with the command line that goes with it.
+struct LoneNode<'a> {
+    cluster: Cluster,
+    programs: &'a Programs,
+}
+
+impl<'a> LoneNode<'a> {
+    async fn prepare(programs: &'a Programs) -> Result<Self> {
+        let settings = "[log]\nsegment_bytes = 16777216\n".to_owned();
+        let setup = Setup { node_count: 1, shards: 2, settings, machines: true, ..Setup::default() };
+        let mut cluster = Cluster::prepare(&setup).await?;
+        cluster.set_program(NODE, Some(&programs.node))?;
+        Ok(Self { cluster, programs })
+    }
+
+    async fn on_archive(archive: &Path, programs: &'a Programs) -> Result<Self> {
+        let node = Self::prepare(programs).await?;
+        let dir = node.cluster.data_dir(NODE)?;
+        fs::create_dir_all(&dir)?;
+        tar("-xzf", archive, &dir, &["--no-same-owner"]).await?;
+        Ok(node)
+    }
+
+    async fn start(&mut self, after_s: i64) -> Result<()> {
+        let now_ms = i64::try_from(SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis())?;
+        self.cluster.machine(NODE)?.set_clock(WRITTEN_AT_MS + after_s * 1_000 - now_ms)?;
+        self.cluster.heal().await.with_context(|| self.cluster.log_tails())
+    }
+
+    /// Starts the node, asks all questions at once, and stops it.
+    async fn ask(&mut self, opening: &Opening) -> Result<Vec<Vec<Value>>> {
+        self.start(opening.after_s).await?;
+        let answers = future::try_join_all(opening.questions.iter().map(async |question| {
+            let printed = self.run(&question.command).await?;
+            let mut values = printed.lines().map(serde_json::from_str).collect::<Result<Vec<Value>, _>>()?;
+            values.iter_mut().for_each(|value| abridge(value, &question.ignored));
+            if question.command.contains(" consume ") {
+                // The order of deliveries is the dispatcher's choice, and not stored.
+                values.sort_by_cached_key(|value| (value["offset"].as_u64(), value["key"].to_string()));
+            }
+            anyhow::Ok(values)
+        }));
+        let answers = answers.await.with_context(|| self.cluster.log_tails())?;
+        self.cluster.terminate(NODE).await?;
+        Ok(answers)
+    }
+
+    async fn run(&self, command: &str) -> Result<String> {
+        let folder = self.programs.command_line.parent().context("the command line lies nowhere")?;
+        let path = env::var_os("PATH").unwrap_or_default();
+        let path = env::join_paths([folder.to_owned()].into_iter().chain(env::split_paths(&path)))?;
+        let mut shell = Command::new("sh");
+        shell
+            .args(["-c", command])
+            .env("PATH", path)
+            .env("SKEIN_SERVERS", self.cluster.addresses().join(","));
+        output(&mut shell).await.with_context(|| format!("`{command}`"))
+    }
+
+    /// Returns what `dump` says of the stopped node. It fails if anything is damaged.
+    async fn dump(&self) -> Result<Value> {
+        let mut dump = Command::new(&self.programs.node);
+        dump.args(["dump", "--json"]).arg(self.cluster.data_dir(NODE)?);
+        Ok(serde_json::from_str(&output(&mut dump).await.context("dump")?)?)
+    }
+}
+
+async fn tar(mode: &str, archive: &Path, dir: &Path, more: &[&str]) -> Result<()> {
+    let mut tar = Command::new("tar");
+    output(tar.arg(mode).arg(archive).arg("-C").arg(dir).args(more)).await.context("tar").map(drop)
+}
+
+async fn output(command: &mut Command) -> Result<String> {
+    let ran = time::timeout(COMMAND_LIMIT, command.stdin(Stdio::null()).kill_on_drop(true).output());
+    let output = ran.await.context("it does not end")??;
+    ensure!(output.status.success(), "{}: {}", output.status, String::from_utf8_lossy(&output.stderr));
+    Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Checks that opening the directory takes a sealed segment, and each shard's checkpoint and the tail of its log.
+fn check_coverage(dump: &Value) -> Result<()> {
+    let all = |key: &str| dump[key].as_array().into_iter().flatten();
+    ensure!(all("segments").any(|segment| segment["stage"] == "sealed"), "no segment is sealed: {dump}");
+    let has_both = |shard: &Value| match (shard["saved_index"].as_u64(), shard["end_index"].as_u64()) {
+        (Some(saved), Some(end)) => saved + 1 < end,
+        _ => false,
+    };
+    ensure!(
+        all("shards").count() > 0 && all("shards").all(has_both),
+        "a shard lacks checkpoint or tail: {dump}"
+    );
+    Ok(())
+}
+
+fn abridge(value: &mut Value, ignored: &[String]) {
+    match value {
+        Value::String(text) if text.len() > STRING_BYTES_MAX => {
+            *text = format!("{} bytes, CRC32C {:08x}", text.len(), crc32c::crc32c(text.as_bytes()));
+        }
+        Value::Array(values) => values.iter_mut().for_each(|value| abridge(value, ignored)),
+        Value::Object(fields) => {
+            fields.retain(|key, _| !ignored.contains(key));
+            fields.values_mut().for_each(|value| abridge(value, ignored));
+        }
+        _ => {}
+    }
+}
+
+/// Returns the path to the first thing in `found` that is not as `recorded`, and how it differs.
+fn difference(recorded: &Value, found: &Value) -> Option<String> {
+    match (recorded, found) {
+        (Value::Object(recorded), Value::Object(found)) => recorded.iter().find_map(|(key, value)| {
+            let Some(found) = found.get(key) else { return Some(format!(".{key} is missing")) };
+            Some(format!(".{key}{}", difference(value, found)?))
+        }),
+        (Value::Array(recorded), Value::Array(found)) => {
+            let mut pairs = recorded.iter().zip(found).enumerate();
+            let first =
+                pairs.find_map(|(at, (one, other))| Some(format!("[{at}]{}", difference(one, other)?)));
+            let (had, has) = (recorded.len(), found.len());
+            first.or_else(|| (had != has).then(|| format!(" has {has} values, and had {had}")))
+        }
+        _ => (recorded != found).then(|| format!(" is {found}, and was {recorded}")),
+    }
+}
+
+/// Returns JSON with one line for each line that was printed.
+fn transcript_text(openings: &[Opening]) -> String {
+    let question = |Question { command, ignored, answer }: &Question| {
+        let lines: Vec<_> = answer.iter().map(|value| format!("    {value}")).collect();
+        let (command, ignored) = (json!(command), json!(ignored));
+        format!(
+            "  {{\"command\": {command}, \"ignored\": {ignored}, \"answer\": [\n{}\n  ]}}",
+            lines.join(",\n")
+        )
+    };
+    let opening = |Opening { after_s, questions }: &Opening| {
+        let questions: Vec<_> = questions.iter().map(question).collect();
+        format!("{{\"after_s\": {after_s}, \"questions\": [\n{}\n]}}", questions.join(",\n"))
+    };
+    format!("[{}]\n", openings.iter().map(opening).collect::<Vec<_>>().join(",\n"))
+}
