@@ -1,4 +1,4 @@
-//! The command line of `cargo xtask`, with the commands `tidy`, `floors`, `ci` and `planted`.
+//! The command line of `cargo xtask`, with the commands `tidy`, `floors`, `ci`, `planted`, `upgrade` and `fixture`.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -14,6 +14,7 @@ mod floors;
 mod planted;
 mod repository;
 mod tidy;
+mod upgrade;
 
 const USAGE: &str = "\
 usage: cargo xtask <command>
@@ -21,7 +22,11 @@ usage: cargo xtask <command>
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
   ci       everything that must pass before a merge, in order, with timings
-  planted  plants one bug after the other, or the one that is named, and sees whether a test notices";
+  planted  plants one bug after the other, or the one that is named, and sees whether a test notices
+  upgrade  rolls a loaded cluster from the first release to this tree, back, and up again;
+           with --old DIR, takes that release's skein-node and skein from there instead of building them
+  fixture  writes the data directory that is named, such as format-2, into cluster-tests/fixtures: format-1 with the
+           first release, any other with this tree, or with the skein-node and skein of --programs DIR";
 
 fn main() -> ExitCode {
     match run() {
@@ -44,6 +49,10 @@ fn run() -> Result<ExitCode> {
         ["ci"] => ci::run(root),
         ["planted"] => planted::run(root, None),
         ["planted", bug] => planted::run(root, Some(bug)),
+        ["upgrade"] => upgrade::roll(root, None),
+        ["upgrade", "--old", old] => upgrade::roll(root, Some(old)),
+        ["fixture", name] => upgrade::fixture(root, name, None),
+        ["fixture", name, "--programs", programs] => upgrade::fixture(root, name, Some(programs)),
         _ => {
             eprintln!("{USAGE}");
             Ok(ExitCode::FAILURE)

@@ -69,13 +69,21 @@ impl Cluster {
     /// # Errors
     /// When it cannot be started.
     pub fn join(&mut self, invitation: &Invitation, settings: &str) -> Result<()> {
-        let Invitation { node_id, token } = invitation;
+        self.prepare_to_join(invitation.node_id, settings)?;
+        self.start_with_token(invitation.node_id, &invitation.token)
+    }
+
+    /// Makes the directory and the configuration of an invited node, and does not start it.
+    ///
+    /// # Errors
+    /// When they cannot be written.
+    pub fn prepare_to_join(&mut self, node_id: u64, settings: &str) -> Result<()> {
         let addresses = free_addresses(2)?;
         let (grpc, http) = (addresses[0], addresses[1]);
         let node_dir = self.dir.path().join(format!("node-{node_id}"));
         fs::create_dir(&node_dir).context("cannot make a node's directory")?;
         let (config, log) = (node_dir.join("node.toml"), node_dir.join("log"));
-        let members = self.members(*node_id);
+        let members = self.members(node_id);
         let data_dir = node_dir.join(DATA_DIR);
         let text = format!(
             "data_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\n\n\
@@ -97,8 +105,8 @@ impl Cluster {
             program: None,
             mount: None,
         };
-        self.nodes.insert(*node_id, node);
-        self.start_with_token(*node_id, token)
+        self.nodes.insert(node_id, node);
+        Ok(())
     }
 
     /// Starts an invited node with the configuration of a node that is not running, and deletes the old node's data.

@@ -1,0 +1,259 @@
+//! Rolls a loaded cluster from the first release to a new version, back, and up again for good.
+
+use std::{
+    fs,
+    path::Path,
+    process::Command,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use serde_json::Value;
+use skein_cluster_tests::{
+    cluster::{Cluster, HOLD_LEVEL, Setup},
+    process::Programs,
+    wait,
+};
+use skein_proto::features::FeatureLevel;
+
+use crate::load::{CommandLine, KEPT, Load};
+
+const NODES: [u64; 3] = [1, 2, 3];
+const FIRST: u32 = FeatureLevel::FIRST.get();
+const NEWEST: u32 = FeatureLevel::NEWEST.get();
+
+/// Limit for whatever the cluster does by itself.
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// The first release logs why its calls are refused only among the warnings of its Raft library.
+const LOG_REFUSALS: (&str, &str) = ("SKEIN_LOG", "warn,skein_node=info");
+
+/// What a node runs.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Version {
+    Old,
+    /// The new version, with automatic raising turned off.
+    Held,
+    New,
+}
+
+struct Roll {
+    cluster: Cluster,
+    old: Programs,
+    new: Programs,
+    begun: Instant,
+}
+
+pub(crate) async fn run(old: Programs, new: Programs) -> Result<()> {
+    let cluster = Cluster::prepare(&Setup { shards: 4, ..Setup::default() }).await?;
+    let mut roll = Roll { cluster, old, new, begun: Instant::now() };
+    match roll.run().await {
+        Ok(()) => {
+            roll.say("passed: nothing is lost, and no call has failed");
+            Ok(())
+        }
+        Err(error) => {
+            println!("{}", roll.cluster.log_tails());
+            Err(error)
+                .context(format!("failed; the nodes' directories are in {}", roll.cluster.keep().display()))
+        }
+    }
+}
+
+impl Roll {
+    async fn run(&mut self) -> Result<()> {
+        for node_id in NODES {
+            self.choose(node_id, Version::Old)?;
+        }
+        self.cluster.heal().await?;
+        let mut load = Load::start(&self.skein(&self.old)).await?;
+        load.wait_progress().await?;
+        self.visit(Version::New, &mut load).await?;
+
+        self.say("up, with the feature level held");
+        for node_id in NODES {
+            self.restart(node_id, Version::Held, &mut load).await?;
+            self.check_level(FIRST).await?;
+            if node_id == 1 {
+                self.check_raise_refused("nodes 2, 3 run a version that is too old").await?;
+            }
+        }
+        self.visit(Version::Old, &mut load).await?;
+
+        self.say("down again");
+        for node_id in NODES {
+            self.restart(node_id, Version::Old, &mut load).await?;
+        }
+
+        self.say("up for good");
+        for node_id in [1, 2] {
+            self.restart(node_id, Version::New, &mut load).await?;
+            self.check_level(FIRST).await?;
+        }
+        self.cluster.terminate(3).await?;
+        let backup = self.cluster.data_dir(3)?.with_extension("backup");
+        copy(&self.cluster.data_dir(3)?, &backup)?;
+        self.check_level(FIRST).await?;
+        self.start(3, Version::New, &mut load).await?;
+        wait::until("the raise", LIMIT, async || self.check_level(NEWEST).await).await?;
+        self.say(&format!("the feature level has risen to {NEWEST}"));
+        load.wait_progress().await?;
+
+        self.check_old_refused(&backup, &mut load).await?;
+        let published = load.finish().await?;
+        self.compare_replicas(published).await
+    }
+
+    async fn restart(&mut self, node_id: u64, version: Version, load: &mut Load) -> Result<()> {
+        let status = self.cluster.terminate(node_id).await?;
+        ensure!(status.success(), "node {node_id} ended with {status}");
+        self.start(node_id, version, load).await
+    }
+
+    /// Starts a node as an operator would, and lets it lead its share under load.
+    async fn start(&mut self, node_id: u64, version: Version, load: &mut Load) -> Result<()> {
+        self.choose(node_id, version)?;
+        self.cluster.heal().await?;
+        let skein = self.skein(&self.old);
+        skein.run("cluster rolling-check --wait 60s").await?;
+        skein.run("cluster rebalance").await?;
+        load.wait_progress().await?;
+        skein.run("cluster rolling-check --wait 60s").await?;
+        self.say(&format!("node {node_id} runs {version:?}"));
+        Ok(())
+    }
+
+    /// Adds a node and removes it again, so that snapshots travel from one version to the other.
+    async fn visit(&mut self, version: Version, load: &mut Load) -> Result<()> {
+        let node_id = self.join(version).await?;
+        self.cluster.wait_ready().await?;
+        self.cluster.wait_settled(LIMIT).await?;
+        self.skein(&self.old).run("cluster rebalance").await?;
+        load.wait_progress().await?;
+        self.cluster.remove(node_id).await?;
+        self.cluster.wait_removed(node_id, LIMIT).await?;
+        self.cluster.wait_settled(LIMIT).await?;
+        self.say(&format!("node {node_id} has joined as {version:?}, and left"));
+        Ok(())
+    }
+
+    async fn join(&mut self, version: Version) -> Result<u64> {
+        let invitation = self.cluster.invite(None).await?;
+        self.cluster.prepare_to_join(invitation.node_id, "")?;
+        self.choose(invitation.node_id, version)?;
+        self.cluster.start_with_token(invitation.node_id, &invitation.token)?;
+        Ok(invitation.node_id)
+    }
+
+    /// Tries the old version in the raised cluster: on its node's directory, on a backup, and as a new node.
+    async fn check_old_refused(&mut self, backup: &Path, load: &mut Load) -> Result<()> {
+        self.cluster.terminate(3).await?;
+        self.choose(3, Version::Old)?;
+        self.cluster.restart(3)?;
+        self.check_ends_saying(3, "run the version that wrote it, or a newer one").await?;
+
+        let dir = self.cluster.data_dir(3)?;
+        let aside = dir.with_extension("aside");
+        fs::rename(&dir, &aside)?;
+        fs::rename(backup, &dir)?;
+        self.cluster.set_variables(3, &[LOG_REFUSALS])?;
+        self.cluster.restart(3)?;
+        wait::until("node 3 to be shut out", LIMIT, async || {
+            ensure!(self.cluster.log_text(3)?.contains("node 3 is too old"), "it does not say why");
+            ensure!(self.cluster.log_text(1)?.contains("the node is too old"), "node 1 does not say why");
+            let node = &self.status().await?["nodes"][2];
+            ensure!(node["feature_level"] == FIRST && node["reachable"] == false, "the status has {node}");
+            Ok(())
+        })
+        .await?;
+        let before = self.applied_indexes(3).await?;
+        load.wait_progress().await?;
+        ensure!(self.applied_indexes(3).await? == before, "node 3 still gets entries");
+        self.say("an old node with a directory from before the raise is shut out");
+        self.cluster.kill(3)?;
+        fs::remove_dir_all(&dir)?;
+        fs::rename(&aside, &dir)?;
+        self.start(3, Version::New, load).await?;
+
+        let node_id = self.join(Version::Old).await?;
+        self.check_ends_saying(node_id, "the cluster refuses this node: the node is too old").await?;
+        self.cluster.remove(node_id).await
+    }
+
+    async fn check_ends_saying(&mut self, node_id: u64, words: &str) -> Result<()> {
+        let status = self.cluster.wait_ended(node_id, LIMIT).await?;
+        let log = self.cluster.log_text(node_id)?;
+        let sentence = log.lines().find(|line| line.contains(words)).filter(|_| status.code() == Some(1));
+        self.say(sentence.with_context(|| format!("node {node_id} ended with {status}: {log}"))?);
+        Ok(())
+    }
+
+    /// Checks that the command is refused with these words, whether an old or a new node is asked.
+    async fn check_raise_refused(&self, words: &str) -> Result<()> {
+        for server in self.cluster.addresses() {
+            let skein = CommandLine { servers: vec![server], ..self.skein(&self.new) };
+            let refused = skein.run("cluster raise-level").await.err().context("the level was raised")?;
+            ensure!(refused.to_string().contains(words), "{refused}");
+        }
+        Ok(())
+    }
+
+    async fn check_level(&self, level: u32) -> Result<()> {
+        for node_id in self.cluster.running() {
+            let found = FeatureLevel::new(self.cluster.topology(node_id).await?.feature_level).get();
+            ensure!(found == level, "node {node_id} has feature level {found}, and should have {level}");
+        }
+        Ok(())
+    }
+
+    /// Lets each node lead the queue that keeps its messages, and show all of them.
+    async fn compare_replicas(&self, published: u64) -> Result<()> {
+        let mut first = None;
+        for node_id in NODES {
+            self.cluster.make_leader(KEPT, node_id).await?;
+            let messages = self.skein(&self.old).run(&format!("browse {KEPT}")).await?;
+            let bodies =
+                messages.iter().map(|message| message["body"].as_str().and_then(|body| body.parse().ok()));
+            ensure!(
+                bodies.eq((0..published).map(Some)),
+                "node {node_id} lacks messages, or has them out of order"
+            );
+            ensure!(
+                *first.get_or_insert_with(|| messages.clone()) == messages,
+                "node {node_id} differs from node 1"
+            );
+        }
+        Ok(())
+    }
+
+    async fn status(&self) -> Result<Value> {
+        let skein =
+            CommandLine { servers: vec![self.cluster.grpc_address(1)?.to_string()], ..self.skein(&self.new) };
+        skein.run("cluster status").await?.pop().context("no status")
+    }
+
+    async fn applied_indexes(&self, node_id: u64) -> Result<Vec<u64>> {
+        Ok(self.cluster.topology(node_id).await?.shards.iter().map(|shard| shard.applied_index).collect())
+    }
+
+    fn choose(&mut self, node_id: u64, version: Version) -> Result<()> {
+        let programs = if version == Version::Old { &self.old } else { &self.new };
+        self.cluster.set_program(node_id, Some(&programs.node))?;
+        self.cluster.set_variables(node_id, if version == Version::Held { &[HOLD_LEVEL] } else { &[] })
+    }
+
+    fn skein(&self, programs: &Programs) -> CommandLine {
+        let servers = self.cluster.addresses().into_iter().take(NODES.len()).collect();
+        CommandLine { program: programs.command_line.clone(), servers }
+    }
+
+    fn say(&self, what: &str) {
+        println!("{:>4} s  {what}", self.begun.elapsed().as_secs());
+    }
+}
+
+fn copy(from: &Path, to: &Path) -> Result<()> {
+    let status = Command::new("cp").arg("-R").args([from, to]).status()?;
+    ensure!(status.success(), "{} cannot be copied", from.display());
+    Ok(())
+}
