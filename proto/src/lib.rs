@@ -9,6 +9,7 @@ pub mod ids;
 pub mod leaders;
 pub mod limits;
 pub mod partitions;
+pub mod patterns;
 pub mod status;
 
 /// The client API, package `skein.broker.v1`, with every message decoded.
@@ -64,3 +65,9 @@ pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descrip
 
 /// The trailer that carries the name of an error's machine-readable [`broker::Reason`].
 pub const REASON_TRAILER: &str = "skein-reason";
+
+/// The metadata in which a call names the cluster that it is meant for. Nodes of other clusters refuse the call.
+pub const CLUSTER_ID_METADATA: &str = "skein-cluster-id";
+
+/// The metadata in which `GetCluster` names the node whose view is wanted. Any other node passes the call on to it.
+pub const ASKED_NODE_METADATA: &str = "skein-asked-node-id";

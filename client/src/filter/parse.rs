@@ -2,6 +2,8 @@
 
 use std::{iter::Peekable, str::FromStr, vec};
 
+use skein_proto::patterns;
+
 use super::Filter;
 
 /// How deep filters may be nested. No node takes deeper ones anyway.
@@ -42,7 +44,8 @@ impl FromStr for Filter {
 pub(super) fn quoted(value: &[u8]) -> String {
     let text = String::from_utf8_lossy(value);
     let is_plain = |c: char| !c.is_whitespace() && !"()'\"\\=~".contains(c);
-    if !text.is_empty() && text.chars().all(is_plain) && !KEYWORDS.contains(&&*text) {
+    let is_special = KEYWORDS.contains(&&*text) || patterns::foreign_wildcard(&text).is_some();
+    if !text.is_empty() && text.chars().all(is_plain) && !is_special {
         return text.into_owned();
     }
     format!("'{}'", text.replace('\\', "\\\\").replace('\'', "\\'"))
@@ -151,7 +154,7 @@ impl Parser {
         match self.operator("key")?.as_str() {
             "=" => Ok(Filter::key_equals(self.value()?)),
             "^=" => Ok(Filter::key_prefix(self.value()?)),
-            "~" => Ok(Filter::key_matches(self.value()?)),
+            "~" => Ok(Filter::key_matches(self.pattern()?)),
             other => Err(error(format!("{other:?} follows key, where = or ^= or ~ should"))),
         }
     }
@@ -179,6 +182,17 @@ impl Parser {
             Some(token) => Err(error(format!("{} follows {after}, where an operator should", token.text()))),
             None => Err(error(format!("nothing follows {after}"))),
         }
+    }
+
+    /// In quotes, the wildcards of other brokers are left for the node to judge: a binding that has one must be named
+    /// to be removed.
+    fn pattern(&mut self) -> Result<String, ParseFilterError> {
+        if let Some(Token::Word(word)) = self.tokens.peek()
+            && let Some(sentence) = patterns::foreign_wildcard(word)
+        {
+            return Err(error(sentence));
+        }
+        self.value()
     }
 
     fn value(&mut self) -> Result<String, ParseFilterError> {
@@ -225,7 +239,7 @@ mod tests {
     use super::*;
 
     fn any_filter() -> impl Strategy<Value = Filter> {
-        let text = || "[a-c '\"()\\\\.=~]{1,6}|and|not|exists|=";
+        let text = || "[a-c '\"()\\\\.=~>+]{1,6}|and|not|exists|=";
         let leaf = prop_oneof![
             text().prop_map(Filter::header_exists),
             (text(), text()).prop_map(|(name, value)| Filter::header_equals(name, value)),
@@ -283,6 +297,8 @@ mod tests {
             ("header.a ~ b", "\"~\" follows header.a"),
             ("(key = a", "a parenthesis is not closed"),
             ("key = a b", "\"b\" stands where the filter should end"),
+            ("key ~ orders.>", "write `#` for any number of words"),
+            ("not key ~ sensors/+/heat", "write `*` for one word"),
             ("key = 'a", "has no end"),
         ] {
             let message = text.parse::<Filter>().unwrap_err().to_string();

@@ -1,7 +1,10 @@
 //! Filters for messages, as clients write them: checked once, and then applied to encoded messages.
 
 use prost::Message as _;
-use skein_proto::node::{self as wire, filter::Filter as Choice};
+use skein_proto::{
+    node::{self as wire, filter::Filter as Choice},
+    patterns,
+};
 use tonic::{Code, Status};
 
 use super::status;
@@ -38,8 +41,16 @@ pub(super) enum Word {
     AnyNumber,
 }
 
-/// Checks a filter, and encodes it as groups keep it; empty if there is none.
+/// Checks a new filter, and encodes it as groups and bindings keep it; empty if there is none.
 pub(super) fn encode(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Status> {
+    let encoded = encode_kept(filter)?;
+    filter.map_or(Ok(()), check_wildcards)?;
+    Ok(encoded)
+}
+
+/// Encodes a filter in order to find it among those that are kept. These may have the wildcards of other brokers, which
+/// are plain words there.
+pub(super) fn encode_kept(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Status> {
     match filter {
         Some(filter) => Filter::new(filter).map(|_| filter.encode_to_vec()),
         None => Ok(Vec::new()),
@@ -107,6 +118,18 @@ fn check(filter: &wire::Filter, depth_left: usize, parts: &mut usize) -> Result<
         Choice::Any(filters) => Filter::Any(list(filters)?),
         Choice::Not(filter) => Filter::Not(Box::new(check(filter, depth_left - 1, parts)?)),
     })
+}
+
+/// Refuses the wildcards of other brokers, in a filter whose depth is checked.
+fn check_wildcards(filter: &wire::Filter) -> Result<(), Status> {
+    match &filter.filter {
+        Some(Choice::KeyMatches(pattern)) => {
+            patterns::foreign_wildcard(pattern).map(invalid).map_or(Ok(()), Err)
+        }
+        Some(Choice::All(list) | Choice::Any(list)) => list.filters.iter().try_for_each(check_wildcards),
+        Some(Choice::Not(filter)) => check_wildcards(filter),
+        _ => Ok(()),
+    }
 }
 
 fn check_name(name: &str) -> Result<String, Status> {
@@ -245,6 +268,19 @@ mod tests {
             assert!(matching.iter().all(|key| wants(key)), "{pattern}");
             assert!(!others.iter().any(|key| wants(key)), "{pattern}");
         }
+    }
+
+    #[test]
+    fn the_wildcards_of_other_brokers_are_refused_in_new_filters_and_stay_words_in_kept_ones() {
+        let pattern = || Choice::KeyMatches("orders.>".into());
+        let nested = Choice::Not(Box::new(filter(Choice::Any(list([pattern()])))));
+        for choice in [pattern(), nested] {
+            let refused = encode(Some(&filter(choice))).unwrap_err();
+            assert!(refused.message().contains("write `#`"), "{refused}");
+        }
+        let kept = decode(&encode_kept(Some(&filter(pattern()))).unwrap()).unwrap().filter.unwrap();
+        let message = |key: &'static str| Message { key: key.into(), ..Message::default() };
+        assert!(wants(kept.clone(), &message("orders.>")) && !wants(kept, &message("orders.eu")));
     }
 
     #[test]

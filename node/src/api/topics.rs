@@ -112,7 +112,7 @@ impl Api {
     pub(super) async fn unbind(&self, request: UnbindRequest) -> Result<UnbindResponse, Status> {
         let UnbindRequest { topic, queue, filter } = request;
         check_names(&topic, &queue)?;
-        let filter = filter::encode(filter.as_ref())?;
+        let filter = filter::encode_kept(filter.as_ref())?;
         let command = CatalogCommand::Unbind { topic: topic.clone(), queue: queue.clone(), filter };
         Ok(UnbindResponse { changed: self.change_bindings(&command, &topic, &queue).await? })
     }
