@@ -18,7 +18,7 @@ use super::confirm::{BatchOutcome, Confirm, Place, Placed};
 use crate::{
     calls::random_producer_id,
     error::{Cause, ConfirmError, SendError},
-    message::EncodableMessage,
+    message::{BatchReader, EncodableMessage},
 };
 
 /// While fewer batches than this are in flight, a message is sent at once: one batch can travel while the other is
@@ -76,6 +76,9 @@ pub(super) struct Batcher {
     batches: VecDeque<Batch>,
     /// How many of `batches` were sent on the current stream.
     in_flight_count: usize,
+    /// How many of `batches` are parts of one that was refused. They go one at a time, since one of them is likely to
+    /// be refused too, and everything behind it would be sent in vain.
+    part_count: usize,
     /// The batch that is being filled, behind all others.
     open: Option<OpenBatch>,
     window_bytes_used: usize,
@@ -129,6 +132,7 @@ impl Batcher {
             first_sequence: Sequence::FIRST,
             batches: VecDeque::new(),
             in_flight_count: 0,
+            part_count: 0,
             open: None,
             window_bytes_used: 0,
             window_messages_used: 0,
@@ -199,6 +203,7 @@ impl Batcher {
         self.end_stream();
         self.seal();
         (self.in_flight_count, self.window_bytes_used, self.window_messages_used) = (0, 0, 0);
+        self.part_count = 0;
         let batches = self.batches.drain(..);
         batches.map(|Batch { bytes, created, outcome, .. }| Unstored { bytes, created, outcome }).collect()
     }
@@ -292,6 +297,11 @@ impl Batcher {
     /// affects, and prepares the rest to be sent under a new producer id: sequences must stay without gaps.
     pub(super) fn refuse(&mut self, cause: &Cause) -> Settled {
         let mut settled = Settled::default();
+        if self.is_worth_splitting(cause.reason) {
+            self.split_first(&mut settled);
+            self.become_another_producer();
+            return settled;
+        }
         match scope_of(cause.reason) {
             Scope::Batch => {
                 if self.in_flight_count > 0 {
@@ -305,7 +315,7 @@ impl Batcher {
                 }
             }
             Scope::Sequences => self.fail_possibly_stored(cause, &mut settled),
-            Scope::Queue => {
+            Scope::Room | Scope::Queue => {
                 self.fail_possibly_stored(cause, &mut settled);
                 self.fail_all(cause, &mut settled);
             }
@@ -313,6 +323,40 @@ impl Batcher {
         self.end_after_failure(cause, &mut settled);
         self.become_another_producer();
         settled
+    }
+
+    /// Whether the first batch is certainly not stored, and its first messages may be taken without the others. The
+    /// publisher did not ask for them to go together.
+    fn is_worth_splitting(&self, reason: Reason) -> bool {
+        let is_divisible =
+            self.batches.front().is_some_and(|batch| batch.message_count > 1 && !batch.was_sent);
+        // Bisection takes a dozen round trips. Where publishing goes on, it could take them for every message.
+        let ends_at_the_culprit = match scope_of(reason) {
+            Scope::Room => !self.is_topic,
+            Scope::Batch | Scope::Routing => self.limits.until_failure,
+            Scope::Sequences | Scope::Queue => false,
+        };
+        self.in_flight_count > 0 && is_divisible && ends_at_the_culprit
+    }
+
+    /// Replaces the first batch by its two halves.
+    fn split_first(&mut self, settled: &mut Settled) {
+        let Batch { bytes, message_count, created, outcome, .. } =
+            self.batches.pop_front().expect("callers have seen that there is one");
+        let part = |bytes, message_count| {
+            let outcome = Arc::new(BatchOutcome::pending());
+            Batch { bytes, message_count, created, was_sent: false, outcome }
+        };
+        let (mut messages, half) = (BatchReader::new(bytes), message_count / 2);
+        let first = part(messages.split_to(half.into()), half);
+        let second = part(messages.into_rest(), message_count - half);
+        let places = [&first, &second].into_iter().flat_map(|part| {
+            (0..part.message_count).map(|index| Place { batch: Arc::clone(&part.outcome), index })
+        });
+        settled.0.push((outcome, Ok(Placed::Apart(places.collect()))));
+        self.batches.push_front(second);
+        self.batches.push_front(first);
+        self.part_count = self.part_count.max(1) + 1;
     }
 
     /// Fails the messages behind those that have failed, if the publisher wants that. None of them is stored.
@@ -384,7 +428,8 @@ impl Batcher {
     fn is_sendable(&self) -> bool {
         let open_bytes = self.open.as_ref().map_or(0, |open| open.bytes.len());
         let has_sealed = self.in_flight_count < self.batches.len();
-        self.in_flight_count < limits::PRODUCER_BATCHES_IN_FLIGHT_MAX
+        let in_flight_max = if self.part_count > 0 { 1 } else { limits::PRODUCER_BATCHES_IN_FLIGHT_MAX };
+        self.in_flight_count < in_flight_max
             && (has_sealed
                 || open_bytes >= BATCH_WORTH_BYTES
                 || open_bytes > 0 && self.in_flight_count < EAGER_BATCHES_IN_FLIGHT)
@@ -412,6 +457,7 @@ impl Batcher {
         }
         let batch = self.batches.pop_front().expect("callers have seen that there is one");
         self.in_flight_count = self.in_flight_count.saturating_sub(1);
+        self.part_count = self.part_count.saturating_sub(1);
         self.window_bytes_used -= batch.bytes.len();
         self.window_messages_used -= batch.message_count as usize;
         if let Err(error) = &outcome {

@@ -22,7 +22,7 @@ pub(super) type BatchOutcome = Outcome<Result<Placed, ConfirmError>>;
 pub(super) enum Placed {
     /// Stored from this offset on.
     At(Offset),
-    /// Moved to other batches, because partitions were added; with the new place of each message.
+    /// Moved to other batches, because it was split or partitions were added; with the new place of each message.
     Apart(Vec<Place>),
 }
 

@@ -111,7 +111,8 @@ impl ProducerBuilder {
     }
 
     /// Makes a topic refuse a whole batch with [`Reason::NotRouted`](crate::Reason::NotRouted) if no queue gets one of
-    /// its messages. Otherwise such a message is dropped and confirmed.
+    /// its messages; with [`Self::until_failure`], the messages before that one are stored. Without this setting, such
+    /// a message is dropped and confirmed.
     #[must_use]
     pub fn mandatory(mut self) -> Self {
         self.destination.mandatory = true;
@@ -158,7 +159,8 @@ impl ProducerBuilder {
 /// not yet confirmed. Messages after that are deduplicated on their own, and may overtake those that were given up.
 ///
 /// When the queue is gone, or takes no more because it is full ([`Reason::QueueFull`](crate::Reason::QueueFull)),
-/// everything that waits fails at once: nothing overtakes what was refused, and the publisher learns of it soon.
+/// everything that waits fails at once: nothing overtakes what was refused, and the publisher learns of it soon. A
+/// batch that does not fit is split first, so that the queue takes as many messages as it has room for.
 ///
 /// After a producer is dropped, the messages that it has taken are published in the background, as long as the runtime
 /// lives and the delivery timeout allows; [`Producer::close`] waits for that.

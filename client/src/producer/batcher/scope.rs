@@ -10,6 +10,8 @@ pub(super) enum Scope {
     Routing,
     /// The sequences that the cluster remembers of this producer.
     Sequences,
+    /// The messages from the first one on that the queue has no room for.
+    Room,
     /// Everything that is published to the queue.
     Queue,
 }
@@ -23,6 +25,7 @@ pub(super) fn scope_of(reason: Reason) -> Scope {
         | Reason::InvalidProperty => Scope::Batch,
         Reason::NotRouted => Scope::Routing,
         Reason::SequenceGap | Reason::SequenceTooOld => Scope::Sequences,
+        Reason::QueueFull => Scope::Room,
         _ => Scope::Queue,
     }
 }

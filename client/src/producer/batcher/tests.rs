@@ -226,6 +226,65 @@ fn a_lost_or_full_queue_fails_everything_and_tells_what_may_have_been_stored() {
     }
 }
 
+/// Plays a node that takes `room` messages, and refuses a batch with more. Returns how many batches were sent.
+fn serve_until_settled(batcher: &mut Batcher, room: u64, reason: Reason) -> usize {
+    let (mut stored, mut sent_count) = (0, 0);
+    batcher.begin_stream();
+    while batcher.last_outcome().is_some() {
+        let sent: Vec<_> = std::iter::from_fn(|| batcher.next_to_send()).collect();
+        sent_count += sent.len();
+        for (sequence, bytes) in sent {
+            let count = BatchReader::new(bytes).map(Result::unwrap).count() as u64;
+            if stored + count > room {
+                batcher.refuse(&cause(reason)).publish();
+                batcher.begin_stream();
+                break;
+            }
+            confirm(batcher, sequence.get(), stored, count as u32);
+            stored += count;
+        }
+    }
+    sent_count
+}
+
+#[test]
+fn a_refused_batch_is_split_until_the_message_is_found_that_is_refused() {
+    let refusals = [(Reason::QueueFull, false), (Reason::NotRouted, true), (Reason::InvalidProperty, true)];
+    for ((reason, until_failure), room) in
+        refusals.into_iter().flat_map(|how| (0..=100).map(move |room| (how, room)))
+    {
+        let (mut batcher, now) = (batcher(32), Instant::now());
+        batcher.limits.until_failure = until_failure;
+        let confirms: Vec<_> = (0..100).map(|_| push(&mut batcher, now)).collect();
+        let sent_count = serve_until_settled(&mut batcher, room, reason);
+        for (number, confirm) in (0..).zip(confirms) {
+            let refused = Err(ConfirmError::NotAccepted(cause(reason)));
+            let expected = if number < room { Ok(Offset::new(number)) } else { refused };
+            assert_eq!(confirm.try_get(), Some(expected), "{reason:?}, room for {room}");
+        }
+        assert!(sent_count <= 4 + 2 * 5, "{sent_count} batches: four, and two for each halving of 32");
+        assert_eq!((batcher.window_bytes_used, batcher.window_messages_used, batcher.part_count), (0, 0, 0));
+    }
+}
+
+#[test]
+fn a_batch_that_may_be_stored_is_not_split() {
+    for is_topic in [false, true] {
+        let (mut batcher, now) = (batcher(2), Instant::now());
+        batcher.opened(&node::PublishOpened { is_topic, ..Default::default() });
+        let confirms = [push(&mut batcher, now), push(&mut batcher, now)];
+        // Another queue of a topic may have it; a queue may yet get it from an earlier stream.
+        for _ in 0..if is_topic { 1 } else { 2 } {
+            batcher.begin_stream();
+            sequences(&mut batcher);
+        }
+        batcher.refuse(&cause(Reason::QueueFull)).publish();
+        for confirm in confirms {
+            assert!(matches!(confirm.try_get(), Some(Err(ConfirmError::OutcomeUnknown(_)))));
+        }
+    }
+}
+
 #[test]
 fn nothing_is_published_after_a_failure_if_the_publisher_wants_that() {
     for reason in [Reason::QueueFull, Reason::MessageTooLarge] {
@@ -441,7 +500,7 @@ impl Node {
             assert!(index <= self.stored.len(), "there is a gap before {sequence}");
             if index == self.stored.len() {
                 let first_offset = self.messages.len() as u64;
-                let bodies = crate::message::BatchReader::new(batch).map(|message| message.unwrap().body);
+                let bodies = BatchReader::new(batch).map(|message| message.unwrap().body);
                 self.messages.extend(bodies.map(|body| usize::from_le_bytes(body[..].try_into().unwrap())));
                 let count = u32::try_from(self.messages.len() as u64 - first_offset).unwrap();
                 self.stored.push(node::Confirm {
