@@ -1,12 +1,16 @@
 //! `skein consume`: takes messages, prints them, and acks them.
 
+mod held;
+
 use std::time::Duration;
 
-use anyhow::bail;
+use anyhow::{Context as _, bail};
 use clap::Args;
+use futures::future::OptionFuture;
 use skein_client::{Client, Consumer, Delivery, Group, Reason, Received, Settlement};
 use tokio::time;
 
+use self::held::Held;
 use crate::{
     interrupt::interrupted,
     output::{Output, Seen, progress_bar},
@@ -14,6 +18,10 @@ use crate::{
 
 /// How long no message arrives before the group is asked whether anything is left.
 const IDLE: Duration = Duration::from_millis(300);
+
+/// After this many waits in vain, a command that holds messages takes it that the rest waits for these, as messages
+/// with the same key do.
+const IDLE_WHILE_HOLDING_MAX: u32 = 3;
 
 /// The most messages that are held unacked.
 const CREDIT_MESSAGES: u32 = 1_000;
@@ -53,7 +61,8 @@ enum Settle {
     /// Acknowledge it.
     #[default]
     Ack,
-    /// Return it, to be redelivered after the queue's redelivery delay; requires --count.
+    /// Return it when the command ends; requires --count. That counts towards the queue's max-deliveries: to look at
+    /// messages without any effect, use skein browse.
     Nack,
     /// Reject it: it goes to the dead-letter queue, if there is one.
     Reject,
@@ -61,14 +70,20 @@ enum Settle {
 
 pub(crate) async fn run(client: &Client, args: ConsumeArgs, output: &Output) -> anyhow::Result<()> {
     if args.settle == Settle::Nack && args.count.is_none() {
-        bail!("returned messages are redelivered, so this would never end; limit it with --count");
+        bail!(
+            "messages are held until the end, so limit them with --count; to only look at them, use skein browse"
+        );
     }
     match args.count {
         Some(count) => {
             let progress = progress_bar(Some(count));
-            let taken = take_so_many(client, &args, count, output, &progress).await;
+            let held = (args.settle == Settle::Nack).then(|| Held::new(client, &args.queue, &args.group));
+            let taken = take_so_many(client, &args, count, held.as_ref(), output, &progress).await;
             progress.finish_and_clear();
-            taken
+            // Return them even if printing failed.
+            let returned = OptionFuture::from(held.map(Held::give_back)).await;
+            taken?;
+            returned.unwrap_or(Ok(())).context("the messages come back only when their leases end")
         }
         None => take_all(client, &args, output).await,
     }
@@ -108,41 +123,50 @@ async fn print_all(
 }
 
 /// Takes at most `count` messages, with single calls: a stream would have more messages on their way when it ends,
-/// which would have to be given back.
+/// which would have to be given back. With `held`, they are kept there instead of being settled.
 async fn take_so_many(
     client: &Client,
     args: &ConsumeArgs,
     count: u64,
+    held: Option<&Held>,
     output: &Output,
     progress: &indicatif::ProgressBar,
 ) -> anyhow::Result<()> {
     let ConsumeArgs { queue, group, follow, .. } = args;
-    let mut left = count;
+    let (mut left, mut idle_count) = (count, 0);
     while left > 0 {
         let messages_max = u32::try_from(left).unwrap_or(u32::MAX).min(CREDIT_MESSAGES);
-        let received = tokio::select! {
+        let mut received = tokio::select! {
             received = client.receive(queue, group, messages_max, IDLE) => received?,
             _ = interrupted() => return Ok(()),
         };
         if received.is_empty() {
-            if !follow && is_drained(client, args, Group::is_drained).await? {
+            idle_count += u32::from(!follow && held.is_some_and(|held| !held.is_empty()));
+            let is_blocked = idle_count >= IDLE_WHILE_HOLDING_MAX;
+            if is_blocked || !follow && is_drained(client, args, Group::is_drained).await? {
                 return Ok(());
             }
             continue;
         }
+        idle_count = 0;
+        if let Some(held) = held {
+            received = held.hold(received).await?;
+        }
         let mut settlement = Settlement::new();
-        for Received { message, offset, attempt, published_at, lease_token, .. } in received {
-            let seen = Seen { offset, published_at, attempt: Some(attempt), partition: None };
+        for Received { message, offset, partition, attempt, published_at, lease_token, .. } in received {
+            let seen = Seen { offset, published_at, attempt: Some(attempt), partition };
             progress.suspend(|| output.message(&message, &seen))?;
             progress.inc(1);
             settlement = match args.settle {
                 Settle::Ack => settlement.ack(lease_token),
-                Settle::Nack => settlement.nack(lease_token),
+                Settle::Nack => settlement,
                 Settle::Reject => settlement.reject(lease_token),
             };
             left -= 1;
         }
-        if let Some(failure) = client.settle(queue, group, settlement).await?.first() {
+        if held.is_none()
+            && let Some(failure) = client.settle(queue, group, settlement).await?.first()
+        {
             bail!("a message was not settled, and comes again: {}", failure.message);
         }
     }

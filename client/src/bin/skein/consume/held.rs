@@ -1,0 +1,96 @@
+//! Keeps messages leased until the command ends. If each were returned at once, the command would fetch it again and
+//! again, until its deliveries are used up.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use skein_client::{Client, Error, LeaseToken, Offset, Received, Settlement};
+use tokio::{task::JoinHandle, time};
+
+use super::CREDIT_MESSAGES;
+
+/// The lease of a held message, whatever the queue's is: so long it stays away if this process is killed.
+const LEASE: Duration = Duration::from_secs(30);
+
+/// How often leases are extended. Two extensions may come too late.
+const EXTEND_EVERY: Duration = Duration::from_secs(10);
+
+/// The messages that are to be returned at the end; no more than `--count`.
+pub(super) struct Held {
+    leases: Arc<Leases>,
+    /// A task of its own, since printing blocks while nobody reads.
+    extender: JoinHandle<()>,
+}
+
+struct Leases {
+    client: Client,
+    queue: String,
+    group: String,
+    /// By partition and offset.
+    tokens: Mutex<BTreeMap<(Option<u32>, Offset), LeaseToken>>,
+}
+
+impl Held {
+    pub(super) fn new(client: &Client, queue: &str, group: &str) -> Self {
+        let (client, queue, group) = (client.clone(), queue.to_owned(), group.to_owned());
+        let leases = Arc::new(Leases { client, queue, group, tokens: Mutex::default() });
+        Self { extender: tokio::spawn(Arc::clone(&leases).keep()), leases }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.leases.tokens().is_empty()
+    }
+
+    /// Holds messages, and returns those that are new. One comes again if its lease was lost with a leader.
+    pub(super) async fn hold(&self, mut received: Vec<Received>) -> Result<Vec<Received>, Error> {
+        let tokens: Vec<_> = received.iter().map(|received| received.lease_token.clone()).collect();
+        received.retain(|Received { partition, offset, lease_token, .. }| {
+            self.leases.tokens().insert((*partition, *offset), lease_token.clone()).is_none()
+        });
+        self.leases.settle(&tokens, extend).await?;
+        Ok(received)
+    }
+
+    /// Returns all messages to the queue. Those whose leases are lost are back already.
+    pub(super) async fn give_back(self) -> Result<(), Error> {
+        self.extender.abort();
+        self.leases.settle(&self.leases.all(), Settlement::nack).await
+    }
+}
+
+impl Leases {
+    async fn keep(self: Arc<Self>) {
+        loop {
+            time::sleep(EXTEND_EVERY).await;
+            // If this fails, the messages come again, and are recognised.
+            let _ = self.settle(&self.all(), extend).await;
+        }
+    }
+
+    async fn settle(
+        &self,
+        tokens: &[LeaseToken],
+        how: fn(Settlement, LeaseToken) -> Settlement,
+    ) -> Result<(), Error> {
+        for tokens in tokens.chunks(CREDIT_MESSAGES as usize) {
+            let settlement = tokens.iter().cloned().fold(Settlement::new(), how);
+            self.client.settle(&self.queue, &self.group, settlement).await?;
+        }
+        Ok(())
+    }
+
+    fn all(&self) -> Vec<LeaseToken> {
+        self.tokens().values().cloned().collect()
+    }
+
+    fn tokens(&self) -> MutexGuard<'_, BTreeMap<(Option<u32>, Offset), LeaseToken>> {
+        self.tokens.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+fn extend(settlement: Settlement, token: LeaseToken) -> Settlement {
+    settlement.extend(token, LEASE)
+}
