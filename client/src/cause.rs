@@ -1,6 +1,6 @@
 //! Why a call failed, and whether it may have taken effect.
 
-use std::{fmt, sync::Arc};
+use std::{error::Error as _, fmt, iter, sync::Arc};
 
 use skein_proto::{REASON_TRAILER, broker::Reason, status::was_never_sent};
 use tonic::{Code, Status};
@@ -17,13 +17,37 @@ pub struct Cause {
     never_sent: bool,
 }
 
+/// The error of a channel that has no connection, and knows why.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct NotSent(pub(crate) Cause);
+
+impl NotSent {
+    fn cause_in(status: &Status) -> Option<Cause> {
+        let mut sources = iter::successors(status.source(), |&error| error.source());
+        let Self(cause) = sources.find_map(|error| error.downcast_ref::<Self>())?;
+        Some(Cause { never_sent: true, ..cause.clone() })
+    }
+}
+
 impl Cause {
     pub(crate) fn new(code: Code, reason: Reason, message: impl Into<Arc<str>>) -> Self {
         Self { code, reason, message: message.into(), never_sent: false }
     }
 
+    pub(crate) fn unavailable(message: impl Into<Arc<str>>) -> Self {
+        Self::new(Code::Unavailable, Reason::Unspecified, message)
+    }
+
+    pub(crate) fn no_answer(address: &str) -> Self {
+        Self::new(Code::DeadlineExceeded, Reason::Unspecified, format!("{address} did not answer in time"))
+    }
+
     /// Reads the status that a node, or the connection to it, returned.
     pub(crate) fn from_status(status: &Status) -> Self {
+        if let Some(cause) = NotSent::cause_in(status) {
+            return cause;
+        }
         let reason = status
             .metadata()
             .get(REASON_TRAILER)
@@ -40,7 +64,7 @@ impl Cause {
     /// Reads the status of a call to the node at this address, and names the address if the node could not be reached.
     pub(crate) fn of_node(address: &str, status: &Status) -> Self {
         let cause = Self::from_status(status);
-        if !cause.never_sent {
+        if !cause.never_sent || NotSent::cause_in(status).is_some() {
             return cause;
         }
         Self { message: format!("{address} takes no connections ({})", cause.message).into(), ..cause }

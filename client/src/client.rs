@@ -2,7 +2,6 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use futures::future::select_ok;
 use skein_proto::{
     broker::{self, GetQueueRequest, Reason, cluster_client::ClusterClient, queues_client::QueuesClient},
     ids::{NodeId, ShardId},
@@ -12,10 +11,10 @@ use tokio::{
     task::JoinHandle,
     time::{self, Instant},
 };
-use tonic::{Code, Response, Status, transport::Channel};
+use tonic::{Response, Status, transport::Channel};
 
 use crate::{
-    config::{ClientBuilder, Timeouts},
+    config::{ClientBuilder, Servers, Timeouts},
     consumer::ConsumerBuilder,
     error::{Cause, ConnectError, Error},
     producer::ProducerBuilder,
@@ -64,7 +63,7 @@ impl Client {
     /// Connects to a cluster with the default timeouts. One of the `servers`, given as `host:port`, is enough.
     ///
     /// # Errors
-    /// When an address is invalid, or no server answers within 10 s.
+    /// When an address is invalid, no server answers within 10 s, or the servers belong to different clusters.
     ///
     /// # Panics
     /// Outside a Tokio runtime.
@@ -101,10 +100,9 @@ impl Client {
         let deadline = Instant::now() + self.inner.timeouts.request;
         let mut backoff = Backoff::default();
         loop {
-            let address = router.any(backoff.attempt()).address;
-            let error = match router.ask(&address).await {
+            let error = match router.ask_on(router.any(backoff.attempt()), None).await {
                 Ok(topology) => return Ok(topology),
-                Err(status) => Error::from_status(&status),
+                Err(cause) => Error::from_cause(cause),
             };
             let delay = backoff.next_delay(rand::random());
             if Instant::now() + delay >= deadline || !error.is_retryable() {
@@ -129,9 +127,8 @@ impl Client {
         Ok(answer.term)
     }
 
-    pub(crate) async fn start(servers: Vec<String>, timeouts: Timeouts) -> Result<Self, ConnectError> {
-        let router = Arc::new(Router::new(servers, timeouts));
-        find_cluster(&router, timeouts).await?;
+    pub(crate) async fn start(servers: Servers, timeouts: Timeouts) -> Result<Self, ConnectError> {
+        let router = Arc::new(Router::connect(servers, timeouts).await?);
         let watchers = (0..WATCHED_NODES).map(|_| tokio::spawn(Arc::clone(&router).watch())).collect();
         Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers }) })
     }
@@ -214,13 +211,11 @@ impl Client {
         let mut unknown: Option<Cause> = None;
         let mut told: Option<Cause> = None;
         loop {
-            let attempt = backoff.attempt();
-            let route = shard.and_then(|shard| self.router().route(shard, attempt, 1));
-            let route = route.unwrap_or_else(|| self.router().any(attempt));
+            let route = self.router().route_call(shard, backoff.attempt()).await;
             let cause = match time::timeout(self.attempt_timeout(), call(route.channel)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => Cause::of_node(&route.address, &status),
-                Err(_) => no_answer(&route.address),
+                Err(_) => Cause::no_answer(&route.address),
             };
             let not_done = repeat == Repeat::Reads || cause.is_certainly_not_done();
             if !not_done {
@@ -245,28 +240,5 @@ impl Client {
 impl Drop for Inner {
     fn drop(&mut self) {
         self.watchers.iter().for_each(JoinHandle::abort);
-    }
-}
-
-fn no_answer(address: &str) -> Cause {
-    Cause::new(Code::DeadlineExceeded, Reason::Unspecified, format!("{address} did not answer in time"))
-}
-
-/// Asks all servers at once until one answers.
-async fn find_cluster(router: &Router, timeouts: Timeouts) -> Result<(), ConnectError> {
-    let deadline = Instant::now() + timeouts.request;
-    let mut backoff = Backoff::default();
-    loop {
-        let asked = select_ok(router.seeds().iter().map(|server| Box::pin(router.ask(server))));
-        let cause = match time::timeout_at(deadline, asked).await {
-            Ok(Ok(_)) => return Ok(()),
-            Ok(Err(status)) => Cause::from_status(&status),
-            Err(_) => no_answer(&router.seeds().join(", ")),
-        };
-        let delay = backoff.next_delay(rand::random());
-        if Instant::now() + delay >= deadline || !cause.is_retryable() {
-            return Err(ConnectError::NoneAnswered { servers: router.seeds().to_vec(), cause });
-        }
-        time::sleep(delay).await;
     }
 }

@@ -28,8 +28,15 @@ const ATTEMPTS_PER_REQUEST_TIMEOUT: u32 = 3;
 /// ```
 #[derive(Debug, Clone)]
 pub struct ClientBuilder {
-    servers: Vec<String>,
+    servers: Servers,
     timeouts: Timeouts,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Servers {
+    pub(crate) given: Vec<String>,
+    /// Whether the addresses that nodes advertise are left alone.
+    pub(crate) only_given: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -48,13 +55,23 @@ impl Timeouts {
 impl ClientBuilder {
     pub(crate) fn new() -> Self {
         let timeouts = Timeouts { connect: CONNECT_TIMEOUT, request: REQUEST_TIMEOUT };
-        Self { servers: Vec::new(), timeouts }
+        Self { servers: Servers::default(), timeouts }
     }
 
-    /// Adds nodes to ask for the topology, as `host:port`. One that answers is enough.
+    /// Adds nodes to ask for the topology, as `host:port`. One that answers is enough. They decide which cluster the
+    /// client talks to: an address at which another cluster answers is never used, whoever advertises it.
     #[must_use]
     pub fn servers<S: Into<String>>(mut self, servers: impl IntoIterator<Item = S>) -> Self {
-        self.servers.extend(servers.into_iter().map(Into::into));
+        self.servers.given.extend(servers.into_iter().map(Into::into));
+        self
+    }
+
+    /// Sets whether to connect to the given servers only, and never to the addresses that nodes advertise. The given
+    /// nodes then forward calls to the leaders. Default: `false`; advertised addresses are used once they have
+    /// answered.
+    #[must_use]
+    pub fn only_given_servers(mut self, only_given: bool) -> Self {
+        self.servers.only_given = only_given;
         self
     }
 
@@ -73,19 +90,20 @@ impl ClientBuilder {
         self
     }
 
-    /// Asks the servers for the topology until one answers.
+    /// Asks the servers for the topology until one answers. The others then have the connect timeout to answer too.
     ///
     /// # Errors
-    /// When an address is invalid, or none of the servers answers within the request timeout.
+    /// When an address is invalid, none of the servers answers within the request timeout, or they belong to different
+    /// clusters.
     ///
     /// # Panics
     /// Outside a Tokio runtime.
     pub async fn connect(self) -> Result<Client, ConnectError> {
-        if self.servers.is_empty() {
+        if self.servers.given.is_empty() {
             return Err(ConnectError::NoServers);
         }
-        let servers = self.servers.iter().map(|server| normalized(server)).collect::<Result<_, _>>()?;
-        Client::start(servers, self.timeouts).await
+        let given = self.servers.given.iter().map(|server| normalized(server)).collect::<Result<_, _>>()?;
+        Client::start(Servers { given, ..self.servers }, self.timeouts).await
     }
 }
 

@@ -9,7 +9,7 @@ pub use crate::cause::Cause;
 pub(crate) use crate::cause::reason_of;
 use crate::message::Message;
 
-/// No node could be reached.
+/// No node could be reached, or it is not clear which cluster is meant.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -29,6 +29,17 @@ pub enum ConnectError {
         servers: Vec<String>,
         /// What the last server said.
         cause: Cause,
+    },
+    /// The servers do not all belong to one cluster.
+    #[error(
+        "{} belongs to cluster {:?}, and {} to cluster {:?}; give servers of one cluster only",
+        servers[0], cluster_ids[0], servers[1], cluster_ids[1]
+    )]
+    DifferentClusters {
+        /// Two servers that differ.
+        servers: [String; 2],
+        /// The ids of their clusters.
+        cluster_ids: [String; 2],
     },
 }
 

@@ -1,68 +1,76 @@
-//! Finds the node for each request: keeps the topology up to date, one connection per node, and the shard of each
-//! queue.
+//! Finds the node for each request, among those of one cluster that are known to answer, and remembers the shard of
+//! each queue.
+
+mod bootstrap;
+mod connection;
+mod pool;
+mod watcher;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    pin::pin,
+    sync::{Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
+use futures::future::{self, Either};
 use skein_proto::{
-    broker::{GetClusterRequest, WatchClusterRequest, cluster_client::ClusterClient},
-    ids::ShardId,
-    limits,
+    ASKED_NODE_METADATA,
+    broker::{GetClusterRequest, Reason, cluster_client::ClusterClient},
+    ids::{NodeId, ShardId},
 };
-use tokio::{sync::watch, time};
-use tonic::{
-    Status,
-    transport::{Channel, Endpoint},
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
 };
+use tonic::{Request, transport::Channel};
 
-use crate::{config::Timeouts, error::Cause, retry::Backoff, topology::Topology};
-
-/// The number of nodes whose view of the cluster is watched at a time, each by one watcher. With three, the news that a
-/// node is dead or cut off depends neither on that node nor on another one that shares its fate.
-pub(crate) const WATCHED_NODES: usize = 3;
+pub(crate) use self::watcher::WATCHED_NODES;
+use self::{
+    bootstrap::Answer,
+    connection::Connection,
+    pool::{HEAD_START, Pool},
+};
+use crate::{
+    config::{Servers, Timeouts},
+    error::{Cause, ConnectError},
+    topology::Topology,
+};
 
 /// A node that forwards a stream and is silent for this long may have lost the leader, so another node is tried.
 const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
 
-/// A watcher that finds no node to watch looks again after this long.
-const WATCH_AGAIN_AFTER: Duration = Duration::from_secs(1);
-
-/// How long a connection may be silent before the other end is asked whether it is alive, and how long it may take to
-/// answer. Finds machines that vanish without closing their connections.
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
-
 /// The most queues whose shard is remembered. Beyond that all are forgotten; a lookup costs one round trip.
 const QUEUES_REMEMBERED_MAX: usize = 4_096;
-
-/// The most connections that are kept. Beyond that, those to addresses that have left the topology are dropped.
-const CONNECTIONS_MAX: usize = 256;
 
 /// Knows the route to every shard.
 #[derive(Debug)]
 pub(crate) struct Router {
-    seeds: Vec<String>,
+    servers: Servers,
     timeouts: Timeouts,
     topology: watch::Sender<Topology>,
-    channels: Mutex<BTreeMap<String, Channel>>,
+    pool: Pool,
     shards: Mutex<BTreeMap<String, ShardId>>,
-    /// Addresses of the nodes that are watched.
-    watched: Mutex<BTreeSet<String>>,
+    /// The nodes that are watched.
+    watched: Mutex<BTreeSet<NodeId>>,
 }
 
 /// A node to talk to.
 #[derive(Debug, Clone)]
 pub(crate) struct Route {
     pub(crate) address: String,
+    /// `None` if no node can be reached: calls on `channel` then fail, and say why.
+    pub(crate) node: Option<NodeId>,
     pub(crate) channel: Channel,
     /// Whether the node leads the shard, as far as is known. Otherwise it forwards requests.
     pub(crate) is_leader: bool,
 }
 
 impl Route {
+    fn new(Connection { address, node, channel, .. }: Connection, is_leader: bool) -> Self {
+        Self { address, node: Some(node), channel, is_leader }
+    }
+
     /// Resolves when a forwarding node should have answered by now, and returns why to give it up. Never resolves for
     /// the leader: other nodes tell when the leader does not answer.
     pub(crate) async fn overdue(&self) -> Cause {
@@ -70,29 +78,39 @@ impl Route {
             return std::future::pending().await;
         }
         time::sleep(PASSED_ON_WITHIN).await;
-        Cause::from_status(&Status::unavailable("the node that should pass the stream on says nothing"))
+        Cause::unavailable("the node that should pass the stream on says nothing")
     }
 }
 
 impl Router {
-    pub(crate) fn new(seeds: Vec<String>, timeouts: Timeouts) -> Self {
-        Self {
-            seeds,
-            timeouts,
-            topology: watch::Sender::new(Topology::default()),
-            channels: Mutex::default(),
-            shards: Mutex::default(),
-            watched: Mutex::default(),
+    /// Asks the given servers for their cluster, and pins it: no call goes to another one.
+    pub(crate) async fn connect(servers: Servers, timeouts: Timeouts) -> Result<Self, ConnectError> {
+        let asked_at = Instant::now();
+        let answers = bootstrap::find_cluster(&servers.given, timeouts).await?;
+        Ok(Self::new(servers, timeouts, answers, asked_at))
+    }
+
+    fn new(servers: Servers, timeouts: Timeouts, answers: Vec<Answer>, asked_at: Instant) -> Self {
+        let mut views = answers.iter().flatten().map(|(_, view)| view.clone());
+        let mut topology = views.next().unwrap_or_default();
+        for view in views {
+            topology.learn(view);
         }
+        let topology = watch::Sender::new(topology);
+        let pool = Pool::new(topology.clone(), timeouts);
+        for (server, answer) in servers.given.iter().zip(answers) {
+            pool.record(server, answer.map(|(connection, _)| connection), asked_at);
+        }
+        Self { servers, timeouts, topology, pool, shards: Mutex::default(), watched: Mutex::default() }
     }
 
-    pub(crate) fn seeds(&self) -> &[String] {
-        &self.seeds
-    }
-
-    /// Returns a receiver that is notified of every change of nodes and leaders.
+    /// Returns a receiver that is notified of every change of nodes and leaders, and of every new connection.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Topology> {
         self.topology.subscribe()
+    }
+
+    pub(crate) fn leader(&self, shard: ShardId) -> Option<NodeId> {
+        self.topology.borrow().leader_of(shard).map(|node| node.id)
     }
 
     pub(crate) fn leader_address(&self, shard: ShardId) -> Option<String> {
@@ -100,32 +118,40 @@ impl Router {
     }
 
     /// Returns where to send a stream for `shard` after `attempt` failures: to its leader and, from `forward_from`
-    /// failures on, in turn also to other nodes, which forward the stream. `None` if there is no leader and it is too
-    /// early to try other nodes.
+    /// failures on, in turn also to other nodes, which forward the stream. `None` if there is no connection to a leader
+    /// and it is too early to try other nodes.
     pub(crate) fn route(&self, shard: ShardId, attempt: u32, forward_from: u32) -> Option<Route> {
-        let leader = self.leader_address(shard);
+        let leader = self.leader(shard);
         let may_forward = attempt >= forward_from;
-        match &leader {
-            Some(leader) if !may_forward || attempt.is_multiple_of(2) => Some(self.to(leader.clone(), true)),
-            None if !may_forward && attempt + 1 < forward_from => None,
-            _ => {
-                let mut others = self.addresses();
-                others.retain(|address| Some(address) != leader.as_ref());
-                // The leader may be the only node.
-                let others = if others.is_empty() { self.addresses() } else { others };
-                let failures = attempt.saturating_sub(forward_from);
-                // The leader, where there is one, takes every other turn.
-                let turn = if leader.is_some() { failures / 2 } else { failures } as usize % others.len();
-                Some(self.to(others[turn].clone(), false))
+        let failures = attempt.saturating_sub(forward_from);
+        match leader.and_then(|leader| self.connection_to(leader)) {
+            Some(leader) if !may_forward || attempt.is_multiple_of(2) => Some(Route::new(leader, true)),
+            // The leader takes every other turn.
+            Some(leader) => Some(self.in_turn(failures / 2, attempt, Some(&leader.address))),
+            None if attempt + 1 < forward_from => None,
+            None => {
+                let address = leader.and_then(|leader| self.advertised(leader));
+                let has_head_start = address.is_some_and(|address| self.pool.has_head_start(&address));
+                (!has_head_start).then(|| self.in_turn(failures, attempt, None))
             }
         }
     }
 
+    /// Returns where to send a call after `attempt` failures: like a stream if it is for a shard, else to any node.
+    pub(crate) async fn route_call(&self, shard: Option<ShardId>, attempt: u32) -> Route {
+        let Some(shard) = shard else { return self.any(attempt) };
+        if let Some(route) = self.route(shard, attempt, 1) {
+            return route;
+        }
+        if let Some(leader) = self.leader_address(shard) {
+            self.pool.wait_head_start(&leader).await;
+        }
+        self.route(shard, attempt, 1).unwrap_or_else(|| self.any(attempt))
+    }
+
     /// Returns any node, a different one after each failure.
     pub(crate) fn any(&self, attempt: u32) -> Route {
-        let addresses = self.addresses();
-        let address = addresses[attempt as usize % addresses.len()].clone();
-        self.to(address, false)
+        self.in_turn(attempt, attempt, None)
     }
 
     pub(crate) fn shard_of(&self, queue: &str) -> Option<ShardId> {
@@ -144,114 +170,147 @@ impl Router {
         lock(&self.shards).remove(queue);
     }
 
-    /// Asks one node what the cluster looks like, and remembers it.
-    pub(crate) async fn ask(&self, address: &str) -> Result<Topology, Status> {
-        let Route { channel, .. } = self.to(address.to_owned(), false);
-        let mut cluster = ClusterClient::new(channel);
-        let answer = time::timeout(self.timeouts.attempt(), cluster.get_cluster(GetClusterRequest {}))
+    /// Asks the node that advertises `address` what the cluster looks like, and remembers it. If the node cannot be
+    /// reached from here, another one passes the question on.
+    pub(crate) async fn ask(&self, address: &str) -> Result<Topology, Cause> {
+        // A node may have the address of the older one that it replaces.
+        let node = self.topology.borrow().nodes.iter().rfind(|node| node.grpc_address == address).cloned();
+        let node = node.ok_or_else(|| Cause::unavailable(format!("no node advertises {address}")))?;
+        // Whoever asks one node asks the others next, and should not wait for one dial after the other.
+        self.dial_all();
+        let mut directly = pin!(self.ask_directly(node.id));
+        if !node.reachable {
+            return directly.await;
+        }
+        let through_another = pin!(async { self.ask_on(self.any(0), Some(node.id)).await });
+        match time::timeout(HEAD_START, &mut directly).await {
+            Ok(Ok(view)) => Ok(view),
+            Ok(Err(_)) => through_another.await,
+            Err(_) => match future::select(directly, through_another).await {
+                Either::Left((Ok(view), _)) | Either::Right((Ok(view), _)) => Ok(view),
+                Either::Left((Err(_), through_another)) => through_another.await,
+                Either::Right((Err(_), directly)) => directly.await,
+            },
+        }
+    }
+
+    /// Asks a node what the cluster looks like on a connection to that very node, and remembers it.
+    pub(crate) async fn ask_directly(&self, node: NodeId) -> Result<Topology, Cause> {
+        let connection = match (self.connection_to(node), self.advertised(node)) {
+            (None, Some(address)) => self.pool.reach(&address).await.filter(|found| found.node == node),
+            (connection, _) => connection,
+        };
+        let connection =
+            connection.ok_or_else(|| Cause::unavailable(format!("node {node} is not connected")))?;
+        self.ask_on(Route::new(connection, false), None).await
+    }
+
+    /// Asks the node of a route what the cluster looks like to it, or to the node `asked`, and remembers it.
+    pub(crate) async fn ask_on(&self, route: Route, asked: Option<NodeId>) -> Result<Topology, Cause> {
+        let Route { address, channel, .. } = route;
+        let mut request = Request::new(GetClusterRequest {});
+        if let Some(asked) = asked {
+            request.metadata_mut().insert(ASKED_NODE_METADATA, asked.get().into());
+        }
+        let answer = time::timeout(self.timeouts.attempt(), ClusterClient::new(channel).get_cluster(request))
             .await
-            .map_err(|_| Status::deadline_exceeded("the node did not answer in time"))??;
-        let view = Topology::from(answer.into_inner().topology.unwrap_or_default());
-        self.learn(view.clone());
+            .map_err(|_| Cause::no_answer(&address))?
+            .map_err(|status| Cause::of_node(&address, &status))?;
+        let view = answer.into_inner().topology.unwrap_or_default();
+        if asked.is_some_and(|asked| asked.get() != view.answering_node_id) {
+            return Err(Cause::unavailable(format!("{address} is too old to pass the question on")));
+        }
+        let view = Topology::from(view);
+        self.learn(&address, view.clone())?;
         Ok(view)
     }
 
-    /// Follows the topology as long as it is polled, through one node after the other. Skips nodes that another watcher
-    /// has.
-    pub(crate) async fn watch(self: Arc<Self>) {
-        let mut backoff = Backoff::default();
-        let mut turn = 0;
-        loop {
-            let Some(address) = self.take_to_watch(turn) else {
-                time::sleep(WATCH_AGAIN_AFTER).await;
-                continue;
-            };
-            let Err(status) = self.watch_node(&address, &mut backoff).await;
-            lock(&self.watched).remove(&address);
-            tracing::debug!(address, %status, "lost sight of the topology");
-            turn += 1;
-            time::sleep(backoff.next_delay(rand::random())).await;
-        }
-    }
-
-    /// Returns a node that no watcher has yet, a different one each turn. `None` if all are watched.
-    fn take_to_watch(&self, turn: usize) -> Option<String> {
-        let addresses = self.addresses();
-        let mut watched = lock(&self.watched);
-        let others: Vec<_> = addresses.into_iter().filter(|address| !watched.contains(address)).collect();
-        let address = others.get(turn % others.len().max(1))?.clone();
-        watched.insert(address.clone());
-        Some(address)
-    }
-
-    async fn watch_node(
-        &self,
-        address: &str,
-        backoff: &mut Backoff,
-    ) -> Result<std::convert::Infallible, Status> {
-        let Route { channel, .. } = self.to(address.to_owned(), false);
-        let mut cluster = ClusterClient::new(channel);
-        let opened = time::timeout(self.timeouts.connect, cluster.watch_cluster(WatchClusterRequest {}));
-        let mut views = opened
-            .await
-            .map_err(|_| Status::deadline_exceeded("the node did not answer in time"))??
-            .into_inner();
-        while let Some(view) = views.message().await? {
-            backoff.reset();
-            self.learn(view.topology.unwrap_or_default().into());
-        }
-        Err(Status::unavailable("the node ended the stream"))
-    }
-
-    fn learn(&self, view: Topology) {
+    /// Takes over the view that came from `address`. It is checked again, for a proxy may send each call elsewhere.
+    fn learn(&self, address: &str, view: Topology) -> Result<(), Cause> {
+        self.pool.check_cluster(address, &view)?;
         self.topology.send_if_modified(|topology| topology.learn(view));
+        self.pool.prune(|| self.addresses());
+        Ok(())
     }
 
-    /// Returns all known addresses, those to try first in front.
+    /// Returns an open connection to a node: at the address that it advertises, or else through a given server. If
+    /// there is none, one may be there next time.
+    fn connection_to(&self, node: NodeId) -> Option<Connection> {
+        let at = |address: &String| self.pool.get(address).filter(|connection| connection.node == node);
+        let advertised = self.advertised(node);
+        advertised.as_ref().and_then(at).or_else(|| {
+            advertised.iter().for_each(|address| self.pool.dial(address));
+            self.servers.given.iter().find_map(at)
+        })
+    }
+
+    /// Returns the open connection whose turn it is; the one to `except` only if there is no other.
+    fn in_turn(&self, turn: u32, attempt: u32, except: Option<&str>) -> Route {
+        let mut connections = self.connections();
+        if attempt > 0 || connections.is_empty() {
+            self.dial_all();
+        }
+        if connections.len() > 1 {
+            connections.retain(|connection| Some(connection.address.as_str()) != except);
+        }
+        if connections.is_empty() {
+            let (address, channel) = (self.servers.given.join(", "), connection::to_nowhere(self.why_none()));
+            return Route { address, node: None, channel, is_leader: false };
+        }
+        Route::new(connections.swap_remove(turn as usize % connections.len()), false)
+    }
+
+    /// Returns why there is no connection. That may pass, unless all given servers belong to another cluster by now.
+    fn why_none(&self) -> Cause {
+        let given = &self.servers.given;
+        let mut failures: Vec<_> = given.iter().filter_map(|server| self.pool.failure(server)).collect();
+        let foreign_count = failures.iter().filter(|cause| cause.reason == Reason::WrongCluster).count();
+        if foreign_count < given.len() {
+            failures.retain(Cause::is_retryable);
+        }
+        failures.pop().unwrap_or_else(|| Cause::unavailable(format!("{} is not connected", given.join(", "))))
+    }
+
+    /// Returns the open connections, those to try first in front: to nodes that the cluster can reach and, among these,
+    /// to given servers. The order is stable, so that one call sees what the one before has done.
+    fn connections(&self) -> Vec<Connection> {
+        let mut connections: Vec<_> =
+            self.addresses().iter().filter_map(|address| self.pool.get(address)).collect();
+        let topology = self.topology.borrow();
+        connections.sort_by_key(|Connection { address, node, .. }| {
+            let is_reachable = topology.node(*node).is_some_and(|node| node.reachable);
+            (!is_reachable, !self.servers.given.contains(address), *node)
+        });
+        connections
+    }
+
+    fn dial_all(&self) {
+        self.addresses().iter().for_each(|address| self.pool.dial(address));
+    }
+
+    /// Returns all addresses that may be dialled, those of reachable nodes in front.
     fn addresses(&self) -> Vec<String> {
         let topology = self.topology.borrow();
-        let (reachable, others): (Vec<_>, Vec<_>) = topology.nodes.iter().partition(|node| node.reachable);
-        let mut addresses: Vec<String> = Vec::with_capacity(topology.nodes.len() + self.seeds.len());
-        let nodes = reachable.iter().chain(&others).map(|node| &node.grpc_address);
-        for address in nodes.chain(&self.seeds) {
-            if !address.is_empty() && !addresses.contains(address) {
+        let nodes = topology.nodes.iter().filter(|node| self.may_dial(&node.grpc_address));
+        let (reachable, others): (Vec<_>, Vec<_>) = nodes.partition(|node| node.reachable);
+        let mut addresses: Vec<String> = Vec::new();
+        let advertised = reachable.iter().chain(&others).map(|node| &node.grpc_address);
+        for address in advertised.chain(&self.servers.given) {
+            if !addresses.contains(address) {
                 addresses.push(address.clone());
             }
         }
         addresses
     }
 
-    fn to(&self, address: String, is_leader: bool) -> Route {
-        let mut channels = lock(&self.channels);
-        if channels.len() >= CONNECTIONS_MAX {
-            let known = self.addresses();
-            channels.retain(|address, _| known.contains(address));
-        }
-        let channel = match channels.get(&address) {
-            Some(channel) => channel.clone(),
-            None => {
-                let channel = self.connection(&address);
-                channels.insert(address.clone(), channel.clone());
-                channel
-            }
-        };
-        Route { address, channel, is_leader }
+    /// Returns the address that a node advertises, if it may be dialled.
+    fn advertised(&self, node: NodeId) -> Option<String> {
+        let address = self.topology.borrow().node(node)?.grpc_address.clone();
+        self.may_dial(&address).then_some(address)
     }
 
-    /// Creates a connection that is opened on first use, and again after it is lost.
-    fn connection(&self, address: &str) -> Channel {
-        // An invalid address fails on use, like one that nothing listens on.
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .unwrap_or_else(|_| Endpoint::from_static("http://invalid.invalid:1"));
-        endpoint
-            .connect_timeout(self.timeouts.connect)
-            .tcp_nodelay(true)
-            .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(limits::CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-            .connect_lazy()
+    fn may_dial(&self, address: &String) -> bool {
+        !address.is_empty() && (!self.servers.only_given || self.servers.given.contains(address))
     }
 }
 
@@ -261,23 +320,33 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::ids::NodeId;
-
     use super::*;
     use crate::topology::{Node, samples};
 
     const SHARD: ShardId = ShardId::new(1);
     const PATIENT: u32 = 3;
+    const GIVEN: &str = "127.0.0.1:9";
 
-    fn router(leader: Option<u64>) -> Router {
+    /// Returns a router that was given a way to node 3, and is connected to these nodes where they advertise. The
+    /// cluster cannot reach node 1. Nothing is dialled before a test awaits something.
+    fn router_with(leader: Option<u64>, connected: &[u64]) -> Router {
         let timeouts = Timeouts { connect: Duration::from_secs(1), request: Duration::from_secs(1) };
-        let router = Router::new(vec!["seed:1".into()], timeouts);
         let node =
             |id: u64| Node { grpc_address: format!("node:{id}"), reachable: id != 1, ..samples::node(id) };
-        let shard = samples::shard(SHARD, leader, 1);
         let nodes = [1, 2, 3].map(node).to_vec();
-        router.learn(Topology { nodes, ..samples::topology(shard) });
+        let view = Topology { nodes, ..samples::topology(samples::shard(SHARD, leader, 1)) };
+        let servers = Servers { given: vec![GIVEN.into()], only_given: false };
+        let answers = vec![Ok((Connection::sample(GIVEN, 3), view))];
+        let router = Router::new(servers, timeouts, answers, Instant::now());
+        for id in connected {
+            let address = format!("node:{id}");
+            router.pool.record(&address, Ok(Connection::sample(&address, *id)), Instant::now());
+        }
         router
+    }
+
+    fn router(leader: Option<u64>) -> Router {
+        router_with(leader, &[1, 2, 3])
     }
 
     fn route(router: &Router, attempt: u32, forward_from: u32) -> Option<String> {
@@ -288,13 +357,13 @@ mod tests {
     async fn streams_go_to_the_leader_first_then_to_the_others_in_turn() {
         let router = router(Some(2));
         let tried: Vec<_> = (0..8).map(|attempt| route(&router, attempt, 1).unwrap()).collect();
-        assert_eq!(tried, ["node:2", "node:3", "node:2", "node:1", "node:2", "seed:1", "node:2", "node:3"]);
+        assert_eq!(tried, ["node:2", GIVEN, "node:2", "node:3", "node:2", "node:1", "node:2", GIVEN]);
     }
 
     #[tokio::test]
     async fn without_a_leader_the_impatient_are_forwarded_and_the_patient_wait() {
         let router = router(None);
-        assert_eq!(route(&router, 0, 1).unwrap(), "node:2");
+        assert_eq!(route(&router, 0, 1).unwrap(), GIVEN);
         assert_eq!(route(&router, 0, PATIENT), None);
         assert_eq!(route(&router, 1, PATIENT), None);
         assert!(route(&router, PATIENT, PATIENT).is_some());
@@ -304,33 +373,50 @@ mod tests {
     async fn the_patient_stay_with_the_leader_for_a_while() {
         let router = router(Some(2));
         let tried: Vec<_> = (0..5).map(|attempt| route(&router, attempt, PATIENT).unwrap()).collect();
-        assert_eq!(tried, ["node:2", "node:2", "node:2", "node:3", "node:2"]);
+        assert_eq!(tried, ["node:2", "node:2", "node:2", GIVEN, "node:2"]);
     }
 
     #[tokio::test]
-    async fn reachable_nodes_are_tried_first_and_seeds_last() {
-        assert_eq!(router(None).addresses(), ["node:2", "node:3", "node:1", "seed:1"]);
+    async fn given_servers_are_tried_first_and_unreachable_nodes_last() {
+        let router = router(None);
+        let tried: Vec<_> = (0..4).map(|attempt| router.any(attempt).address).collect();
+        assert_eq!(tried, [GIVEN, "node:2", "node:3", "node:1"]);
+    }
+
+    #[tokio::test]
+    async fn an_address_that_failed_takes_no_turn() {
+        let router = router_with(Some(2), &[]);
+        router.pool.record("node:2", Err(Cause::no_answer("node:2")), Instant::now());
+        assert!((0..8).all(|attempt| route(&router, attempt, 1).unwrap() == GIVEN));
+    }
+
+    #[tokio::test]
+    async fn a_given_server_is_the_leader_if_the_leader_answers_there() {
+        let route = router_with(Some(3), &[]).route(SHARD, 0, 1).unwrap();
+        assert_eq!((route.address.as_str(), route.is_leader), (GIVEN, true));
     }
 
     #[tokio::test]
     async fn no_two_watch_the_same_node() {
         let router = router(Some(2));
-        // Reachable nodes come first, and last the seed, which may be one of them under another name.
-        let taken: Vec<_> = std::iter::from_fn(|| router.take_to_watch(0)).collect();
-        assert_eq!(taken, ["node:2", "node:3", "node:1", "seed:1"]);
-        lock(&router.watched).remove("node:3");
-        assert_eq!(router.take_to_watch(5).as_deref(), Some("node:3"), "whoever was let go of");
+        let taken = std::iter::from_fn(|| router.take_to_watch(0)).map(|connection| connection.address);
+        assert_eq!(taken.collect::<Vec<_>>(), [GIVEN, "node:2", "node:1"]);
+        lock(&router.watched).remove(&NodeId::new(2));
+        assert_eq!(router.take_to_watch(5).unwrap().address, "node:2", "whoever was let go of");
     }
 
     #[tokio::test]
-    async fn a_new_leader_wakes_those_who_wait() {
+    async fn a_new_leader_wakes_those_who_wait_unless_it_is_of_another_cluster() {
         let router = router(Some(2));
-        let mut changes = router.subscribe();
+        let changes = router.subscribe();
         let mut later = router.topology.borrow().clone();
         later.shards[0].leader = Some(NodeId::new(3));
         later.shards[0].term = 2;
-        router.learn(later);
-        changes.changed().await.unwrap();
+        let foreign = Topology { cluster_id: "other".into(), ..later.clone() };
+        assert_eq!(router.learn(GIVEN, foreign).unwrap_err().reason, Reason::WrongCluster);
+        assert!(!changes.has_changed().unwrap());
+        router.learn(GIVEN, later).unwrap();
+        assert!(changes.has_changed().unwrap());
         assert_eq!(route(&router, 0, 1).unwrap(), "node:3");
     }
 }

@@ -122,18 +122,16 @@ impl Topology {
         self.node(self.shard(shard)?.leader?)
     }
 
-    /// Takes over a newer view. Nodes hear of elections at different times, so a leader known from a later term stays,
-    /// and so does a known leader of the same term that the other node has not heard of. Returns whether anything
-    /// changed that decides where streams go.
+    /// Takes over a newer view of the same cluster. Nodes hear of elections at different times, so a leader known from
+    /// a later term stays, and so does a known leader of the same term that the other node has not heard of. Returns
+    /// whether anything changed that decides where streams go.
     pub(crate) fn learn(&mut self, mut view: Self) -> bool {
-        if view.cluster_id == self.cluster_id {
-            for shard in &mut view.shards {
-                if let Some(known) = self.shard(shard.id)
-                    && (known.term > shard.term || known.term == shard.term && shard.leader.is_none())
-                {
-                    shard.leader = known.leader;
-                    shard.term = known.term;
-                }
+        for shard in &mut view.shards {
+            if let Some(known) = self.shard(shard.id)
+                && (known.term > shard.term || known.term == shard.term && shard.leader.is_none())
+            {
+                shard.leader = known.leader;
+                shard.term = known.term;
             }
         }
         let changed = !self.routes_like(&view);
@@ -150,7 +148,7 @@ impl Topology {
             let unversioned = |node: &Node| Node { version: None, feature_level: None, ..node.clone() };
             topology.nodes.iter().map(unversioned).collect()
         };
-        self.cluster_id == other.cluster_id && nodes(self) == nodes(other) && leaders(self) == leaders(other)
+        nodes(self) == nodes(other) && leaders(self) == leaders(other)
     }
 }
 
@@ -297,14 +295,6 @@ mod tests {
             assert_eq!(topology.learn(view(seen.0, seen.1)), changed, "{known:?} {seen:?}");
             assert_eq!(topology, view(after.0, after.1), "{known:?} {seen:?}");
         }
-    }
-
-    #[test]
-    fn another_cluster_replaces_everything() {
-        let mut topology = view(1, 5);
-        let other = Topology { cluster_id: "other".into(), ..view(2, 1) };
-        assert!(topology.learn(other.clone()));
-        assert_eq!(topology, other);
     }
 
     #[test]

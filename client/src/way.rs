@@ -1,7 +1,7 @@
 //! Notices when there is a better route for a stream.
 
 use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
-use skein_proto::ids::ShardId;
+use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
 use crate::{client::Client, routing::Route, topology::Topology};
@@ -9,9 +9,9 @@ use crate::{client::Client, routing::Route, topology::Topology};
 /// The route of one stream.
 pub(crate) struct Way {
     /// The node that the stream is connected to.
-    address: String,
+    node: Option<NodeId>,
     /// The leader that the stream ends at, if it is known. Another node may forward the stream to it.
-    leader: Option<String>,
+    leader: Option<NodeId>,
     /// A pending check whether the leader can be reached from here.
     asked: Option<BoxFuture<'static, bool>>,
     /// Whether it was reported already that the leader can be reached.
@@ -31,10 +31,8 @@ pub(crate) enum Turn {
 
 impl Way {
     pub(crate) fn new(client: &Client, shard: ShardId, route: &Route) -> Self {
-        let address = route.address.clone();
-        let leader =
-            if route.is_leader { Some(address.clone()) } else { client.router().leader_address(shard) };
-        Self { address, leader, asked: None, is_shorter_told: false }
+        let leader = if route.is_leader { route.node } else { client.router().leader(shard) };
+        Self { node: route.node, leader, asked: None, is_shorter_told: false }
     }
 
     /// Waits until there is a better route. If the stream is forwarded, each change of the topology triggers a check
@@ -50,8 +48,8 @@ impl Way {
         loop {
             tokio::select! {
                 _ = topology.changed() => {
-                    let Some(leader) = client.router().leader_address(shard) else { continue };
-                    match self.turn_for(&leader) {
+                    let Some(leader) = client.router().leader(shard) else { continue };
+                    match self.turn_for(leader) {
                         Some(Turn::Elsewhere) => return Turn::Elsewhere,
                         Some(Turn::Shorter) if !self.is_shorter_told => {
                             self.asked.get_or_insert_with(|| ask(client.clone(), leader));
@@ -71,16 +69,16 @@ impl Way {
     }
 
     /// Returns the better route, if there is one, now that this node leads.
-    fn turn_for(&mut self, leader: &str) -> Option<Turn> {
-        if self.leader.get_or_insert_with(|| leader.to_owned()) != leader {
+    fn turn_for(&mut self, leader: NodeId) -> Option<Turn> {
+        if *self.leader.get_or_insert(leader) != leader {
             return Some(Turn::Elsewhere);
         }
-        (leader != self.address).then_some(Turn::Shorter)
+        (Some(leader) != self.node).then_some(Turn::Shorter)
     }
 }
 
-fn ask(client: Client, address: String) -> BoxFuture<'static, bool> {
-    async move { client.router().ask(&address).await.is_ok() }.boxed()
+fn ask(client: Client, node: NodeId) -> BoxFuture<'static, bool> {
+    async move { client.router().ask_directly(node).await.is_ok() }.boxed()
 }
 
 #[cfg(test)]
@@ -91,22 +89,22 @@ mod tests {
     fn a_way_is_left_when_another_node_leads_than_the_one_that_it_ends_at() {
         const ELSEWHERE: Option<Turn> = Some(Turn::Elsewhere);
         const SHORTER: Option<Turn> = Some(Turn::Shorter);
-        type Later = &'static [(&'static str, Option<Turn>)];
-        // The leader when the stream was opened at "a", and the better route, if any, for each leader after that.
-        let cases: [(Option<&str>, Later); 5] = [
-            (Some("a"), &[("a", None), ("b", ELSEWHERE)]),
+        type Later = &'static [(u64, Option<Turn>)];
+        // The leader when the stream was opened at node 1, and the better route, if any, for each leader after that.
+        let cases: [(Option<u64>, Later); 5] = [
+            (Some(1), &[(1, None), (2, ELSEWHERE)]),
             // The stream was forwarded, and its leader found out later.
-            (None, &[("a", None), ("b", ELSEWHERE)]),
-            (None, &[("b", SHORTER), ("a", ELSEWHERE)]),
-            (Some("b"), &[("b", SHORTER), ("c", ELSEWHERE)]),
-            (Some("b"), &[("a", ELSEWHERE)]),
+            (None, &[(1, None), (2, ELSEWHERE)]),
+            (None, &[(2, SHORTER), (1, ELSEWHERE)]),
+            (Some(2), &[(2, SHORTER), (3, ELSEWHERE)]),
+            (Some(2), &[(1, ELSEWHERE)]),
         ];
         for (leader, later) in cases {
-            let leader_then = leader.map(str::to_owned);
+            let leader_then = leader.map(NodeId::new);
             let mut way =
-                Way { address: "a".to_owned(), leader: leader_then, asked: None, is_shorter_told: false };
+                Way { node: Some(NodeId::new(1)), leader: leader_then, asked: None, is_shorter_told: false };
             for (leader_now, turn) in later {
-                assert_eq!(way.turn_for(leader_now), *turn, "{leader:?}, {later:?}");
+                assert_eq!(way.turn_for(NodeId::new(*leader_now)), *turn, "{leader:?}, {later:?}");
             }
         }
     }

@@ -27,7 +27,7 @@ use self::{
     accepting::{Acceptor, Places},
     controllers::Controllers,
     local::LocalNode,
-    services::{open_to_clients, report_health, routes, serve_grpc, wait_true},
+    services::{open_to_clients, routes, serve_grpc, wait_true},
 };
 use crate::{
     api::{Admission, Api, ApiCourier, ApiSlot, RoutingTables, Unwritten},
@@ -203,8 +203,7 @@ impl Node {
             Clock::real(),
         );
         let clients = ApiSlot::default();
-        let (health, health_service) = tonic_health::server::health_reporter();
-        let routes = routes(peers, incoming, &clients).add_service(health_service);
+        let (routes, health) = routes(peers, incoming, &clients, &connections).await;
         let grpc = Acceptor::new(grpc_listener, Places::within_file_limit());
         let mut servers = vec![tasks::spawn(serve_grpc(grpc, routes, closed_watch.clone()))];
 
@@ -240,7 +239,7 @@ impl Node {
             if is_founding {
                 level::wait_first_raise(Arc::clone(&api)).await;
             }
-            tokio::join!(report_health(Arc::clone(&api), health), open_to_clients(api, has_joined, clients));
+            open_to_clients(api, has_joined, clients, health).await;
         });
         tracing::info!(
             node = %owner.node(), grpc = %config.listen_grpc, http = %config.listen_http, "the node takes calls"

@@ -12,6 +12,7 @@ mod consumer;
 mod producer;
 mod publish;
 mod queues;
+mod reaching;
 mod redrive;
 mod request;
 mod topics;

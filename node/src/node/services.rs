@@ -1,26 +1,32 @@
 //! The gRPC listener and its services.
 
+mod relay;
+
 use std::{sync::Arc, time::Duration};
 
 use skein_proto::{
-    DESCRIPTORS,
+    CLUSTER_ID_METADATA, DESCRIPTORS, REASON_TRAILER,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
     node::{
-        broker_server::BrokerServer, cluster_server::ClusterServer, queues_server::QueuesServer,
+        Reason, broker_server::BrokerServer, cluster_server::ClusterServer, queues_server::QueuesServer,
         topics_server::TopicsServer,
     },
     peer::peer_server::PeerServer,
 };
 use tokio::sync::watch;
 use tonic::{
-    service::{Routes, interceptor::InterceptedService},
+    Request, Status,
+    metadata::MetadataValue,
+    service::{Interceptor, Routes, interceptor::InterceptedService},
     transport::Server,
 };
+use tonic_health::{ServingStatus, server::HealthReporter};
 
+use self::relay::Relay;
 use super::accepting::Acceptor;
 use crate::{
     api::{Api, ApiSlot, BrokerService, ClusterService, QueuesService, TopicsService},
-    peer::{Incoming, PeerService},
+    peer::{Connections, Identity, Incoming, PeerService},
 };
 
 /// The most HTTP/2 streams of one connection: enough for a client with many producers and consumers, few enough that
@@ -30,51 +36,95 @@ const CONNECTION_STREAMS_MAX: u32 = 1_024;
 /// How often to check that a silent connection is still alive.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
 
-/// Returns the services of the node. Those for clients answer once `clients` is open.
-pub(super) fn routes(peers: PeerService, incoming: Incoming, clients: &ApiSlot) -> Routes {
+/// The services that `grpc.health.v1` reports on. The empty name stands for the whole node.
+const HEALTH_OF: [&str; 5] = [
+    "",
+    "skein.broker.v1.Broker",
+    "skein.broker.v1.Queues",
+    "skein.broker.v1.Topics",
+    "skein.broker.v1.Cluster",
+];
+
+/// Returns the services of the node, and what reports their health. Those for clients answer once `clients` is open.
+pub(super) async fn routes(
+    peers: PeerService,
+    incoming: Incoming,
+    clients: &ApiSlot,
+    connections: &Arc<Connections>,
+) -> (Routes, HealthReporter) {
+    let (reporter, health) = tonic_health::server::health_reporter();
+    // A new reporter says SERVING.
+    set_health(&reporter, ServingStatus::NotServing).await;
     let peers = PeerServer::new(peers)
         .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     let broker = BrokerServer::new(BrokerService(clients.clone()))
         .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-    let reflection = tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(DESCRIPTORS)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
-        .build_v1()
-        .expect("the compiled schema is a valid descriptor set");
-    Routes::new(InterceptedService::new(peers, incoming))
-        .add_service(broker)
-        .add_service(QueuesServer::new(QueuesService(clients.clone())))
-        .add_service(TopicsServer::new(TopicsService(clients.clone())))
-        .add_service(ClusterServer::new(ClusterService(clients.clone())))
-        .add_service(reflection)
+    let cluster = Relay {
+        local: ClusterServer::new(ClusterService(clients.clone())),
+        node: incoming.identity.borrow().node,
+        connections: Arc::clone(connections),
+    };
+    let reflection = || {
+        tonic_reflection::server::Builder::configure()
+            .register_encoded_file_descriptor_set(DESCRIPTORS)
+            .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
+    };
+    let valid = "the compiled schema is a valid descriptor set";
+    let guard = SameCluster(incoming.identity.clone());
+    let routes = Routes::new(InterceptedService::new(peers, incoming))
+        .add_service(InterceptedService::new(broker, guard.clone()))
+        .add_service(QueuesServer::with_interceptor(QueuesService(clients.clone()), guard.clone()))
+        .add_service(TopicsServer::with_interceptor(TopicsService(clients.clone()), guard.clone()))
+        .add_service(InterceptedService::new(cluster, guard))
+        .add_service(reflection().build_v1().expect(valid))
+        // Many tools know only this version.
+        .add_service(reflection().build_v1alpha().expect(valid))
+        .add_service(health);
+    (routes, reporter)
+}
+
+/// Lets calls pass that name this node's cluster, or none.
+#[derive(Clone)]
+struct SameCluster(watch::Receiver<Identity>);
+
+impl Interceptor for SameCluster {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        let identity = self.0.borrow();
+        // A node without a cluster serves no call anyway.
+        let Some(ours) = identity.cluster_id.as_deref() else { return Ok(request) };
+        if request.metadata().get_all(CLUSTER_ID_METADATA).iter().all(|theirs| theirs == ours) {
+            return Ok(request);
+        }
+        let mut refused = Status::failed_precondition(format!(
+            "node {} belongs to cluster {ours}, and the call names another one in {CLUSTER_ID_METADATA}; nothing was \
+             done. Check where the address leads",
+            identity.node
+        ));
+        let reason = MetadataValue::from_static(Reason::WrongCluster.as_str_name());
+        refused.metadata_mut().insert(REASON_TRAILER, reason);
+        Err(refused)
+    }
 }
 
 /// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader and the node is not stopping.
-pub(super) async fn report_health(api: Arc<Api>, reporter: tonic_health::server::HealthReporter) {
+async fn report_health(api: &Api, reporter: &HealthReporter) {
     let mut leadership = api.groups.catalog().leadership();
     let mut stopping = api.stopping.clone();
     loop {
         let serving = leadership.borrow_and_update().leader.is_some() && !*stopping.borrow_and_update();
-        let status = if serving {
-            tonic_health::ServingStatus::Serving
-        } else {
-            tonic_health::ServingStatus::NotServing
-        };
-        for service in [
-            "",
-            "skein.broker.v1.Broker",
-            "skein.broker.v1.Queues",
-            "skein.broker.v1.Topics",
-            "skein.broker.v1.Cluster",
-        ] {
-            reporter.set_service_status(service, status).await;
-        }
+        set_health(reporter, if serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },
             changed = stopping.changed() => if changed.is_err() { return },
         }
+    }
+}
+
+async fn set_health(reporter: &HealthReporter, status: ServingStatus) {
+    for service in HEALTH_OF {
+        reporter.set_service_status(service, status).await;
     }
 }
 
@@ -99,9 +149,14 @@ pub(super) async fn wait_true(mut flag: watch::Receiver<bool>) {
     let _ = flag.wait_for(|flag| *flag).await;
 }
 
-/// Opens the node to clients. A node that joined a running cluster waits until its catalog lists it: before that, it
-/// would deny queues that it has not heard of.
-pub(super) async fn open_to_clients(api: Arc<Api>, has_joined: bool, clients: ApiSlot) {
+/// Opens the node to clients, and reports its health from then on. A node that joined a running cluster waits until its
+/// catalog lists it: before that, it would deny queues that it has not heard of.
+pub(super) async fn open_to_clients(
+    api: Arc<Api>,
+    has_joined: bool,
+    clients: ApiSlot,
+    health: HealthReporter,
+) {
     let catalog = api.groups.catalog().replica();
     let mut applied = catalog.applied_index();
     while has_joined && !catalog.with_catalog(|catalog| catalog.nodes().any(|(node, _)| node == api.node)) {
@@ -111,4 +166,5 @@ pub(super) async fn open_to_clients(api: Arc<Api>, has_joined: bool, clients: Ap
         }
     }
     clients.open(Arc::clone(&api));
+    report_health(&api, &health).await;
 }

@@ -5,7 +5,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use clap::Args;
+use clap::{Args, builder::FalseyValueParser};
 use prost_types::Timestamp;
 use skein_client::{Client, ConnectError};
 
@@ -25,6 +25,10 @@ pub(crate) struct ConnectArgs {
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS)]
     #[arg(value_delimiter = ',', value_name = "HOST:PORT,...")]
     servers: Vec<String>,
+    /// Connect to these servers only, and never to the addresses that nodes advertise.
+    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, env = "SKEIN_ONLY_GIVEN_SERVERS")]
+    #[arg(value_parser = FalseyValueParser::new())]
+    only_given_servers: bool,
 }
 
 impl ConnectArgs {
@@ -34,7 +38,8 @@ impl ConnectArgs {
             servers => servers.join(","),
         };
         let servers = servers.split(',').filter(|server| !server.trim().is_empty());
-        Client::builder().servers(servers).request_timeout(REQUEST_TIMEOUT).connect().await
+        let builder = Client::builder().servers(servers).only_given_servers(self.only_given_servers);
+        builder.request_timeout(REQUEST_TIMEOUT).connect().await
     }
 }
 

@@ -1,6 +1,6 @@
 //! Turns an error into one sentence, with what to do about it.
 
-use skein_client::{ConfirmError, ConsumeError, Error, Reason, RedriveError, SendError};
+use skein_client::{ConfirmError, ConnectError, ConsumeError, Error, Reason, RedriveError, SendError};
 
 /// Returns what went wrong, and what to do about it.
 pub(crate) fn explain(error: &anyhow::Error) -> String {
@@ -18,7 +18,9 @@ pub(crate) fn reason(error: &anyhow::Error) -> Option<Reason> {
         let send = || cause.downcast_ref::<SendError>().map(SendError::reason);
         let consume = || cause.downcast_ref::<ConsumeError>().map(ConsumeError::reason);
         let redrive = || cause.downcast_ref::<RedriveError>().map(RedriveError::reason);
-        call.or_else(confirm).or_else(send).or_else(consume).or_else(redrive)
+        let is_mixed = matches!(cause.downcast_ref(), Some(ConnectError::DifferentClusters { .. }));
+        let connect = is_mixed.then_some(Reason::WrongCluster);
+        call.or_else(confirm).or_else(send).or_else(consume).or_else(redrive).or(connect)
     })
 }
 

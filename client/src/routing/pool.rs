@@ -1,0 +1,175 @@
+//! The connections to one cluster, by address. Addresses are dialled in the background, so that no call waits for one
+//! that drops packets.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use skein_proto::broker::Reason;
+use tokio::{
+    sync::watch,
+    time::{self, Instant},
+};
+use tonic::Code;
+
+use super::connection::Connection;
+use crate::{cause::Cause, config::Timeouts, topology::Topology};
+
+/// How long a leader that is dialled for the first time is waited for, before another node forwards to it. Enough
+/// within a region; from further away, streams move to the leader once it has answered.
+pub(super) const HEAD_START: Duration = Duration::from_millis(100);
+
+/// The least time between two dials of an address, however many calls would like to go there.
+const REDIAL_AFTER: Duration = Duration::from_millis(100);
+
+/// The most addresses that are remembered. Beyond that, those that have left the topology are forgotten.
+const ADDRESSES_MAX: usize = 256;
+
+/// Holds only connections on which a node of the pinned cluster has answered. Clones share them.
+#[derive(Debug, Clone)]
+pub(super) struct Pool {
+    cluster_id: Arc<str>,
+    timeouts: Timeouts,
+    entries: watch::Sender<BTreeMap<String, Entry>>,
+    /// Streams wait for this to change when they have no route, or not the best one.
+    topology: watch::Sender<Topology>,
+}
+
+#[derive(Debug)]
+struct Entry {
+    /// What came of the last dial that has ended; `None` during the first one.
+    outcome: Option<Result<Connection, Cause>>,
+    /// Whether that dial ran into a timeout, so that the next one is not worth waiting for.
+    was_silent: bool,
+    is_dialling: bool,
+    dialled_at: Instant,
+}
+
+impl Pool {
+    /// Creates a pool that is pinned to the cluster of `topology`.
+    pub(super) fn new(topology: watch::Sender<Topology>, timeouts: Timeouts) -> Self {
+        let cluster_id = topology.borrow().cluster_id.as_str().into();
+        Self { cluster_id, timeouts, entries: watch::Sender::default(), topology }
+    }
+
+    /// Returns the connection to an address, if it is open.
+    pub(super) fn get(&self, address: &str) -> Option<Connection> {
+        self.entries.borrow().get(address)?.open().cloned()
+    }
+
+    /// Returns why the last dial of an address failed, if it did.
+    pub(super) fn failure(&self, address: &str) -> Option<Cause> {
+        self.entries.borrow().get(address)?.outcome.as_ref()?.as_ref().err().cloned()
+    }
+
+    /// Dials an address in the background, unless it is connected or was dialled a moment ago.
+    pub(super) fn dial(&self, address: &str) {
+        self.dial_after(address, REDIAL_AFTER);
+    }
+
+    /// Whether an address is being dialled for the first time, and only since a moment ago.
+    pub(super) fn has_head_start(&self, address: &str) -> bool {
+        self.entries.borrow().get(address).and_then(Entry::head_start_end).is_some()
+    }
+
+    /// Waits as long as an address [has a head start](Self::has_head_start).
+    pub(super) async fn wait_head_start(&self, address: &str) {
+        let end = self.entries.borrow().get(address).and_then(Entry::head_start_end);
+        self.wait_dialled(address, end).await;
+    }
+
+    /// Returns the connection to an address. Dials if need be, and waits for that unless the address was silent the
+    /// last time.
+    pub(super) async fn reach(&self, address: &str) -> Option<Connection> {
+        self.dial_after(address, Duration::ZERO);
+        let end = {
+            let entries = self.entries.borrow();
+            let promising = entries.get(address).filter(|entry| !entry.was_silent);
+            promising.map(|entry| entry.dialled_at + self.timeouts.connect)
+        };
+        self.wait_dialled(address, end).await;
+        self.get(address)
+    }
+
+    /// Takes what came of a dial that began at `dialled_at`.
+    pub(super) fn record(&self, address: &str, outcome: Result<Connection, Cause>, dialled_at: Instant) {
+        let mut is_news = outcome.is_ok();
+        let was_silent = outcome.is_err() && dialled_at.elapsed() >= self.timeouts.connect.min(HEAD_START);
+        let entry = Entry { outcome: Some(outcome), was_silent, is_dialling: false, dialled_at };
+        self.entries.send_modify(|entries| {
+            let before = entries.insert(address.to_owned(), entry);
+            is_news |= before.is_some_and(|before| before.head_start_end().is_some());
+        });
+        self.topology.send_if_modified(|_| is_news);
+    }
+
+    /// Forgets the addresses that are not in use any more, if there are many.
+    pub(super) fn prune(&self, in_use: impl FnOnce() -> Vec<String>) {
+        if self.entries.borrow().len() >= ADDRESSES_MAX {
+            let in_use = in_use();
+            self.entries.send_modify(|entries| entries.retain(|address, _| in_use.contains(address)));
+        }
+    }
+
+    /// Refuses a view that the node at `address` gave of another cluster.
+    pub(super) fn check_cluster(&self, address: &str, view: &Topology) -> Result<(), Cause> {
+        if *view.cluster_id == *self.cluster_id {
+            return Ok(());
+        }
+        let sentence = format!(
+            "{address} belongs to cluster {:?}, and this client to cluster {:?}; if the cluster was formed anew, \
+             connect again",
+            view.cluster_id, self.cluster_id
+        );
+        Err(Cause::new(Code::FailedPrecondition, Reason::WrongCluster, sentence))
+    }
+
+    fn dial_after(&self, address: &str, pause: Duration) {
+        let dialled_at = Instant::now();
+        let is_due = self.entries.send_if_modified(|entries| match entries.get_mut(address) {
+            Some(entry) => {
+                let is_due =
+                    !entry.is_dialling && entry.open().is_none() && entry.dialled_at + pause <= dialled_at;
+                if is_due {
+                    (entry.is_dialling, entry.dialled_at) = (true, dialled_at);
+                }
+                is_due
+            }
+            None => {
+                let first = Entry { outcome: None, was_silent: false, is_dialling: true, dialled_at };
+                entries.insert(address.to_owned(), first);
+                true
+            }
+        });
+        if is_due {
+            let (pool, address) = (self.clone(), address.to_owned());
+            tokio::spawn(async move { pool.record(&address, pool.open(&address).await, dialled_at) });
+        }
+    }
+
+    async fn open(&self, address: &str) -> Result<Connection, Cause> {
+        let (connection, view) = Connection::open(address, self.timeouts).await?;
+        self.check_cluster(address, &view).inspect_err(|cause| {
+            if self.failure(address).as_ref() != Some(cause) {
+                tracing::warn!(%cause, "an address is not used");
+            }
+        })?;
+        Ok(connection)
+    }
+
+    async fn wait_dialled(&self, address: &str, until: Option<Instant>) {
+        let Some(until) = until else { return };
+        let mut entries = self.entries.subscribe();
+        let dialled = entries.wait_for(|entries| entries.get(address).is_none_or(|entry| !entry.is_dialling));
+        // Whether it ended in time, and how, shows in the entry.
+        let _ = time::timeout_at(until, dialled).await;
+    }
+}
+
+impl Entry {
+    fn open(&self) -> Option<&Connection> {
+        self.outcome.as_ref()?.as_ref().ok().filter(|connection| connection.is_open())
+    }
+
+    fn head_start_end(&self) -> Option<Instant> {
+        Some(self.dialled_at + HEAD_START).filter(|end| self.outcome.is_none() && Instant::now() < *end)
+    }
+}

@@ -1,0 +1,70 @@
+//! Keeps the topology up to date, by following what a few nodes see.
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use skein_proto::broker::{WatchClusterRequest, cluster_client::ClusterClient};
+use tokio::time;
+
+use super::{Router, connection::Connection, lock};
+use crate::{cause::Cause, retry::Backoff};
+
+/// The number of nodes whose view of the cluster is watched at a time, each by one watcher. With three, the news that a
+/// node is dead or cut off depends neither on that node nor on another one that shares its fate.
+pub(crate) const WATCHED_NODES: usize = 3;
+
+/// A watcher that finds no node to watch looks again after this long.
+const WATCH_AGAIN_AFTER: Duration = Duration::from_secs(1);
+
+impl Router {
+    /// Follows the topology as long as it is polled, through one node after the other. Skips nodes that another watcher
+    /// has.
+    pub(crate) async fn watch(self: Arc<Self>) {
+        let mut backoff = Backoff::default();
+        let mut changes = self.subscribe();
+        for turn in 0.. {
+            changes.mark_unchanged();
+            let Some(connection) = self.take_to_watch(turn) else {
+                self.dial_some(turn);
+                // A new connection counts as a change.
+                let _ = time::timeout(WATCH_AGAIN_AFTER, changes.changed()).await;
+                continue;
+            };
+            let Err(cause) = self.watch_node(&connection, &mut backoff).await;
+            lock(&self.watched).remove(&connection.node);
+            tracing::debug!(address = connection.address, %cause, "lost sight of the topology");
+            self.dial_some(turn);
+            time::sleep(backoff.next_delay(rand::random())).await;
+        }
+    }
+
+    /// Returns a connection to a node that no watcher has yet, a different one each turn.
+    pub(super) fn take_to_watch(&self, turn: usize) -> Option<Connection> {
+        let mut others = self.connections();
+        let mut watched = lock(&self.watched);
+        others.retain(|connection| !watched.contains(&connection.node));
+        let connection = others.get(turn % others.len().max(1))?.clone();
+        watched.insert(connection.node);
+        Some(connection)
+    }
+
+    /// Dials a few of the addresses without a connection, other ones each turn.
+    fn dial_some(&self, turn: usize) {
+        let mut addresses = self.addresses();
+        addresses.retain(|address| self.pool.get(address).is_none());
+        let first = turn * WATCHED_NODES % addresses.len().max(1);
+        addresses.iter().cycle().skip(first).take(WATCHED_NODES).for_each(|address| self.pool.dial(address));
+    }
+
+    async fn watch_node(&self, connection: &Connection, backoff: &mut Backoff) -> Result<Infallible, Cause> {
+        let Connection { address, channel, .. } = connection;
+        let failed = |status| Cause::of_node(address, &status);
+        let mut cluster = ClusterClient::new(channel.clone());
+        let opened = time::timeout(self.timeouts.connect, cluster.watch_cluster(WatchClusterRequest {}));
+        let mut views = opened.await.map_err(|_| Cause::no_answer(address))?.map_err(failed)?.into_inner();
+        while let Some(view) = views.message().await.map_err(failed)? {
+            self.learn(address, view.topology.unwrap_or_default().into())?;
+            backoff.reset();
+        }
+        Err(Cause::unavailable("the node ended the stream"))
+    }
+}
