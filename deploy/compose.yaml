@@ -5,6 +5,12 @@
 # Each node has a volume of its own: `down` keeps the volumes, `down --volumes` deletes them with every message.
 # SKEIN_JOIN_TOKEN lets a node with an empty volume take the place of a node that lost its volume; see RUNBOOK.md.
 # SKEIN_IMAGE names another image, and SKEIN_CONFIG another configuration for all nodes than compose.toml.
+# SKEIN_1_GRPC_PORT, SKEIN_1_HTTP_PORT and so on publish a node at other ports.
+
+x-environment: &environment
+  SKEIN_JOIN_TOKEN: "${SKEIN_JOIN_TOKEN:-}"
+  # Every node tells clients where all nodes are published.
+  SKEIN_CLIENT_PORTS: "1=${SKEIN_1_GRPC_PORT:-},2=${SKEIN_2_GRPC_PORT:-},3=${SKEIN_3_GRPC_PORT:-}"
 
 x-node: &node
   image: ${SKEIN_IMAGE:-skein}
@@ -33,7 +39,9 @@ x-node: &node
 services:
   skein-1:
     <<: *node
-    environment: {SKEIN_NODE_ID: "1", SKEIN_JOIN_TOKEN: "${SKEIN_JOIN_TOKEN:-}"}
+    environment:
+      <<: *environment
+      SKEIN_NODE_ID: "1"
     volumes: ["${SKEIN_CONFIG:-./compose.toml}:/etc/skein/node.toml:ro", "skein-1:/var/lib/skein"]
     # There is no encryption and no login: publish to loopback or a private network only.
     ports:
@@ -42,7 +50,9 @@ services:
 
   skein-2:
     <<: *node
-    environment: {SKEIN_NODE_ID: "2", SKEIN_JOIN_TOKEN: "${SKEIN_JOIN_TOKEN:-}"}
+    environment:
+      <<: *environment
+      SKEIN_NODE_ID: "2"
     volumes: ["${SKEIN_CONFIG:-./compose.toml}:/etc/skein/node.toml:ro", "skein-2:/var/lib/skein"]
     ports:
       - "127.0.0.1:${SKEIN_2_GRPC_PORT:-7102}:7101"
@@ -50,7 +60,9 @@ services:
 
   skein-3:
     <<: *node
-    environment: {SKEIN_NODE_ID: "3", SKEIN_JOIN_TOKEN: "${SKEIN_JOIN_TOKEN:-}"}
+    environment:
+      <<: *environment
+      SKEIN_NODE_ID: "3"
     volumes: ["${SKEIN_CONFIG:-./compose.toml}:/etc/skein/node.toml:ro", "skein-3:/var/lib/skein"]
     ports:
       - "127.0.0.1:${SKEIN_3_GRPC_PORT:-7103}:7101"

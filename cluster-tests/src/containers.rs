@@ -109,7 +109,6 @@ impl Containers {
     pub async fn up(programs: &Programs) -> Result<Self> {
         let project = Project::new().await?;
         project.build_image(programs).await?;
-        fs::write(project.config(), project.config_text()?).context("cannot configure")?;
         run(project.compose().args(["up", "--detach", "--no-build"])).await?;
         let mut nodes = BTreeMap::new();
         for (node_id, [grpc, http]) in &project.ports {
@@ -354,27 +353,11 @@ impl Project {
         Ok(())
     }
 
-    /// Returns the configuration of `deploy/`, with the ports that are published here.
-    fn config_text(&self) -> Result<String> {
-        let mut text =
-            fs::read_to_string(deploy().join("compose.toml")).context("cannot read compose.toml")?;
-        for (node_id, [grpc, _]) in &self.ports {
-            let (usual, ours) = (format!("127.0.0.1:{}", 7_100 + node_id), format!("127.0.0.1:{grpc}"));
-            ensure!(text.contains(&usual), "compose.toml does not name {usual}");
-            text = text.replace(&usual, &ours);
-        }
-        Ok(text)
-    }
-
-    fn config(&self) -> PathBuf {
-        self.dir.path().join("node.toml")
-    }
-
     fn compose(&self) -> Command {
         let mut command = Command::new(self.compose[0]);
         command.args(&self.compose[1..]).args(["--project-name", &self.name, "--file"]);
         command.arg(deploy().join("compose.yaml"));
-        command.env("SKEIN_IMAGE", &self.name).env("SKEIN_CONFIG", self.config());
+        command.env("SKEIN_IMAGE", &self.name);
         for (node_id, [grpc, http]) in &self.ports {
             command.env(format!("SKEIN_{node_id}_GRPC_PORT"), grpc.to_string());
             command.env(format!("SKEIN_{node_id}_HTTP_PORT"), http.to_string());

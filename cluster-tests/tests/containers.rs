@@ -2,7 +2,7 @@
 //! one is cut off, one is asked to leave, and one is lost with its volume and replaced. Everything that was confirmed
 //! is consumed.
 
-use std::time::Duration;
+use std::{env, time::Duration};
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use skein_client::{Client, NodeId};
@@ -45,6 +45,7 @@ struct Trial {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_containers_confirm_survives_their_faults() {
     if let Some(why) = containers::unavailable().await {
+        assert!(env::var_os("SKEIN_NO_SKIP").is_none(), "SKEIN_NO_SKIP is set, but {why}");
         scenario::skip(&why);
         return;
     }
@@ -91,6 +92,9 @@ impl Trial {
         for node_id in self.containers.node_ids() {
             self.containers.wait_healthy(node_id).await?;
         }
+        let nodes = self.client.topology().await?.nodes;
+        let advertised: Vec<_> = nodes.into_iter().map(|node| node.grpc_address).collect();
+        ensure!(advertised == self.containers.addresses(), "{advertised:?} are not the published ports");
         workload.end(DRAIN_LIMIT).await?;
         drop(observer);
         recorder.judge()

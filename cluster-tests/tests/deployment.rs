@@ -166,6 +166,12 @@ fn the_services_of_compose_are_the_members_of_its_configuration() {
         assert_eq!((grpc, http), (format!("{name}:{grpc_port}"), format!("{name}:{http_port}")));
         let service = &compose["services"][&name];
         assert_eq!(string(&service["environment"]["SKEIN_NODE_ID"]), node_id.to_string());
+        let variable = format!("${{SKEIN_{node_id}_GRPC_PORT:-");
+        assert!(strings(&service["ports"])[0].contains(&variable));
+        assert!(
+            string(&service["environment"]["SKEIN_CLIENT_PORTS"])
+                .contains(&format!("{node_id}={variable}}}"))
+        );
         assert!(strings(&service["volumes"]).contains(&format!("{name}:/var/lib/skein").as_str()));
         assert!(compose["volumes"].as_mapping().unwrap().contains_key(&name), "the volume of {name}");
         for (published, port) in strings(&service["ports"]).into_iter().zip([grpc_port, http_port]) {
@@ -234,10 +240,16 @@ fn a_pod_is_probed_where_it_answers_and_has_what_it_needs() {
     let config_map = &kustomization["configMapGenerator"][0];
     assert_eq!(strings(&config_map["files"]), ["node.toml"]);
     assert_eq!(config_map["name"], pod["volumes"][0]["configMap"]["name"]);
-    let offered = [&pod["volumes"][0]["name"], &set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]];
-    for mount in sequence(&container["volumeMounts"]) {
+    let mut offered: Vec<_> = sequence(&pod["volumes"]).iter().map(|volume| &volume["name"]).collect();
+    offered.push(&set["spec"]["volumeClaimTemplates"][0]["metadata"]["name"]);
+    let mounts = sequence(&container["volumeMounts"]);
+    for mount in mounts {
         assert!(offered.contains(&&mount["name"]), "{mount:?}");
     }
+    assert!(
+        mounts.iter().any(|mount| mount["mountPath"] == "/tmp"),
+        "dump needs it, and the root is read-only"
+    );
     let budget = manifest("kubernetes/disruption-budget.yaml", "PodDisruptionBudget", "skein");
     assert_eq!(budget["spec"]["maxUnavailable"].as_u64(), Some(1));
 }

@@ -10,8 +10,9 @@ spec:
   # The first start needs all three nodes, a later one needs two: none can wait for another to be ready.
   podManagementPolicy: Parallel
   updateStrategy: {type: RollingUpdate}
-  # A node is ready when its replicas have caught up with their leaders. If it fails soon after that, a rolling update
-  # should not have gone on to the next pod.
+  # A rolling update is safe because a node is ready only when its replicas have caught up with their leaders. This adds
+  # a margin for a node that fails soon after that, but do not count on it: with Parallel, some versions of Kubernetes
+  # go on to the next pod as soon as one is ready.
   minReadySeconds: 10
   # Volumes stay when pods go. A node whose volume is lost does not rejoin by itself.
   persistentVolumeClaimRetentionPolicy: {whenDeleted: Retain, whenScaled: Retain}
@@ -87,9 +88,13 @@ spec:
           volumeMounts:
             - {name: data, mountPath: /var/lib/skein}
             - {name: config, mountPath: /etc/skein, readOnly: true}
+            # skein-node dump copies checkpoints there.
+            - {name: tmp, mountPath: /tmp}
       volumes:
         - name: config
           configMap: {name: skein-node}
+        - name: tmp
+          emptyDir: {}
   volumeClaimTemplates:
     - metadata:
         name: data

@@ -1,5 +1,7 @@
 //! `skein-node run`: runs one node until it is told to stop or fails.
 
+mod client_ports;
+
 use std::{path::PathBuf, process::ExitCode};
 
 use anyhow::{Context as _, bail};
@@ -7,6 +9,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
+use self::client_ports::ClientPort;
 use super::teardown::DeferredTeardown;
 use crate::{
     config::Config,
@@ -48,6 +51,10 @@ pub struct RunOptions {
     /// and can be downgraded, until skein cluster raise-level is run.
     #[arg(long, value_name = "BOOL", env = "SKEIN_AUTO_RAISE_FEATURE_LEVEL")]
     auto_raise_feature_level: Option<bool>,
+    /// Ports that replace those of the `clients` addresses in the configuration, by node, as when a container's ports
+    /// are published elsewhere. An empty port replaces nothing.
+    #[arg(long, value_name = "ID=PORT,...", env = "SKEIN_CLIENT_PORTS", value_delimiter = ',')]
+    client_ports: Vec<ClientPort>,
 }
 
 fn node_id(text: &str) -> Result<NodeId, String> {
@@ -65,6 +72,7 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     if let Some(given) = options.auto_raise_feature_level {
         config.auto_raise_feature_level = given;
     }
+    options.client_ports.iter().for_each(|port| port.apply(&mut config, options.node_id));
     abort_on_panic();
     raise_file_limit();
     let teardown = config.defer_teardown.then(DeferredTeardown::start);
