@@ -1,8 +1,9 @@
 //! Runs everything that must pass before a merge, in order, with timings. `.ci/run` checks the tools and runs this.
 
 use std::{
+    env,
     io::{self, BufRead as _, BufReader, Write as _},
-    path::Path,
+    path::{Path, PathBuf},
     process::{ChildStdout, Command, ExitCode, Stdio},
     time::{Duration, Instant},
 };
@@ -11,7 +12,7 @@ use anyhow::{Context, Result};
 
 struct Step {
     name: &'static str,
-    /// The arguments for cargo.
+    /// The arguments for cargo, or for the node in the step [`DEMO`].
     arguments: &'static [&'static str],
     variables: &'static [(&'static str, &'static str)],
 }
@@ -20,10 +21,12 @@ struct Step {
 /// its changes and not by the draw. To search for bugs, use `chaos`, or `cargo test`, which draws a new seed each time.
 const SEED: (&str, &str) = ("SKEIN_SEED", "1");
 
-/// Cheap steps come first. Clippy and doc share what they compile, and so do tidy and test; only the last step needs
-/// the release profile. Warnings are refused by flags of the last program in the chain rather than by RUSTFLAGS, which
-/// would compile every dependency again.
-const STEPS: [Step; 9] = [
+/// The step that runs the node which the tests have built. `cargo run` would compile it again, with other features.
+const DEMO: &str = "demo";
+
+/// Cheap steps come first. Clippy and doc share what they compile, and so do tidy and test. Warnings are refused by
+/// flags of the last program in the chain rather than by RUSTFLAGS, which would compile every dependency again.
+const STEPS: [Step; 10] = [
     Step { name: "format", arguments: &["fmt", "--all", "--check"], variables: &[] },
     Step { name: "tidy", arguments: &["xtask", "tidy"], variables: &[] },
     Step { name: "floors", arguments: &["xtask", "floors"], variables: &[] },
@@ -49,14 +52,17 @@ const STEPS: [Step; 9] = [
         variables: &[],
     },
     Step {
+        // With the whole workspace and its examples, dependencies have the features of the step clippy.
         name: "planted",
         arguments: &[
             "clippy",
             "--locked",
-            "-p",
-            "skein-node",
+            "--workspace",
+            "--lib",
+            "--bins",
+            "--examples",
             "--features",
-            "planted-bugs",
+            "skein-node/planted-bugs",
             "--",
             "-D",
             "warnings",
@@ -70,14 +76,14 @@ const STEPS: [Step; 9] = [
     },
     Step { name: "test", arguments: &["test", "--locked", "--workspace"], variables: &[SEED] },
     Step {
-        name: "demo",
+        // The build that cluster tests make, so there is nothing to do, unless they were given another node.
+        name: "node",
+        arguments: &["build", "--locked", "--workspace", "--bin", "skein-node", "--examples"],
+        variables: &[],
+    },
+    Step {
+        name: DEMO,
         arguments: &[
-            "run",
-            "--locked",
-            "--release",
-            "--bin",
-            "skein-node",
-            "--",
             "demo",
             "--seconds",
             "20",
@@ -107,15 +113,15 @@ pub(crate) fn run(root: &Path) -> Result<ExitCode> {
     for step in deny.into_iter().chain(&STEPS) {
         println!("==> {}: {}", step.name, step.command());
         let start = Instant::now();
-        let mut cargo = Command::new("cargo")
+        let mut program = Command::new(step.program())
             .args(step.arguments)
             .envs(step.variables.iter().copied())
             .current_dir(root)
             .stdout(Stdio::piped())
             .spawn()
-            .with_context(|| format!("cannot run cargo for the step {}", step.name))?;
-        panics = cargo.stdout.take().map(pass_on).transpose()?.unwrap_or_default();
-        let status = cargo.wait().context("cannot wait for cargo")?;
+            .with_context(|| format!("cannot run the step {}", step.name))?;
+        panics = program.stdout.take().map(pass_on).transpose()?.unwrap_or_default();
+        let status = program.wait().context("cannot wait for the step")?;
         timings.push((step.name, start.elapsed()));
         if !status.success() {
             failed = Some(step);
@@ -150,7 +156,7 @@ fn pass_on(output: ChildStdout) -> Result<Vec<String>> {
     let mut panics: Vec<String> = Vec::new();
     let mut is_message = false;
     for line in BufReader::new(output).split(b'\n') {
-        let line = line.context("cannot read what cargo prints")?;
+        let line = line.context("cannot read what the step prints")?;
         let mut stdout = io::stdout().lock();
         stdout.write_all(&line).and_then(|()| stdout.write_all(b"\n")).context("cannot print")?;
         let line = String::from_utf8_lossy(&line);
@@ -167,10 +173,18 @@ fn pass_on(output: ChildStdout) -> Result<Vec<String>> {
 }
 
 impl Step {
+    fn program(&self) -> PathBuf {
+        match self.name {
+            // This program lies in the same directory, wherever that is.
+            DEMO => env::current_exe().unwrap_or_default().with_file_name("skein-node"),
+            _ => "cargo".into(),
+        }
+    }
+
     /// As somebody would type it.
     fn command(&self) -> String {
         let variables = self.variables.iter().map(|(name, value)| format!("{name}='{value}' "));
-        format!("{}cargo {}", variables.collect::<String>(), self.arguments.join(" "))
+        format!("{}{} {}", variables.collect::<String>(), self.program().display(), self.arguments.join(" "))
     }
 }
 
