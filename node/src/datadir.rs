@@ -1,7 +1,7 @@
 //! The data directory: locked by one process, and bound for good to one node of one cluster.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
     sync::{
@@ -49,6 +49,16 @@ struct IdentityFile {
     feature_level: Option<u32>,
     #[serde(flatten)]
     owner: Owner,
+    /// Covers the other fields: a changed id could make the node pass for another one. The first release writes none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    checksum: Option<u32>,
+}
+
+/// Returns the checksum of all fields of a JSON object but its checksum, however the text is laid out.
+fn checksum_of(text: &str) -> serde_json::Result<u32> {
+    let mut fields: BTreeMap<String, serde_json::Value> = serde_json::from_str(text)?;
+    fields.remove("checksum");
+    Ok(crc32c::crc32c(&serde_json::to_vec(&fields)?))
 }
 
 /// The node and the cluster that a directory belongs to.
@@ -219,14 +229,18 @@ impl DataDir {
     fn read_owner(&self) -> Result<Option<Owner>, DataDirError> {
         let file = self.dir.join(IDENTITY_FILE);
         let Some(text) = self.read(&file, "read node.json in it")? else { return Ok(None) };
-        let IdentityFile { format, feature_level, owner } =
-            serde_json::from_str(&text).map_err(|source| DataDirError::Unreadable { file, source })?;
+        let unreadable = |source| DataDirError::Unreadable { file: file.clone(), source };
+        let IdentityFile { format, feature_level, owner, checksum } =
+            serde_json::from_str(&text).map_err(unreadable)?;
         let (dir, level) = (self.dir.clone(), FeatureLevel::new(feature_level.unwrap_or_default()));
         if !(FORMAT_AT_FIRST_LEVEL..=FORMAT).contains(&format) {
             return Err(DataDirError::Newer { dir, found: format });
         }
         if level > FeatureLevel::NEWEST {
             return Err(DataDirError::TooOld { dir, level });
+        }
+        if checksum.is_some_and(|checksum| checksum_of(&text).ok() != Some(checksum)) {
+            return Err(unreadable(serde::de::Error::custom("it is damaged: its checksum is wrong")));
         }
         self.feature_level.store(level.get(), Ordering::Relaxed);
         Ok(Some(owner))
@@ -292,7 +306,8 @@ impl DataDir {
     fn write_owner(&self, owner: &Owner, level: FeatureLevel) -> Result<(), DataDirError> {
         let feature_level = (level > FeatureLevel::FIRST).then_some(level.get());
         let format = if feature_level.is_some() { FORMAT } else { FORMAT_AT_FIRST_LEVEL };
-        let file = IdentityFile { format, feature_level, owner: owner.clone() };
+        let mut file = IdentityFile { format, feature_level, owner: owner.clone(), checksum: None };
+        file.checksum = serde_json::to_string(&file).and_then(|text| checksum_of(&text)).ok();
         let text = serde_json::to_string_pretty(&file).expect("an owner is plain data");
         self.write(IDENTITY_FILE, &text, "write node.json in it")?;
         self.feature_level.store(level.get(), Ordering::Relaxed);
@@ -386,6 +401,21 @@ mod tests {
         assert!(matches!(again.owner(two, 8), Err(DataDirError::OtherNode { .. })));
         assert!(matches!(again.owner(None, 8), Err(DataDirError::OtherNode { .. })));
         assert!(matches!(again.owner(one, 9), Err(DataDirError::OtherShards { found: 8, .. })));
+    }
+
+    #[test]
+    fn no_flipped_bit_gives_a_directory_another_owner() {
+        let dir = tempfile::tempdir().unwrap();
+        let held = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
+        let owner = Owner::joined(NodeId::new(4), None, "c0ffee".to_owned(), 8);
+        held.claim(&owner).unwrap();
+        let text = disk::read_text(&dir.path().join(IDENTITY_FILE)).unwrap();
+        for at in 0..text.len() {
+            let mut flipped = text.clone().into_bytes();
+            flipped[at] ^= 1;
+            held.write(IDENTITY_FILE, &String::from_utf8(flipped).unwrap(), "write node.json in it").unwrap();
+            assert!(held.owner(None, 8).ok().is_none_or(|read| read.as_ref() == Some(&owner)), "byte {at}");
+        }
     }
 
     #[test]
