@@ -105,6 +105,32 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} repaired {{ $value }} entries that its disk had damaged within a day."
 
+      - alert: SkeinReplicaRecovering
+        expr: skein_replicas_recovering > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Node {{ $labels.instance }} lost its last write, and {{ $value }} of its replicas wait for nodes that are away."
+
+      - alert: SkeinCheckpointsDamaged
+        expr: skein_checkpoints_damaged == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} found its checkpoints damaged, and rebuilds them from the other nodes."
+
+      - alert: SkeinReplicasDiffer
+        expr: increase(skein_state_digests_mismatched_total[1d]) > 0
+        labels: {severity: critical}
+        annotations:
+          summary: "A replica on node {{ $labels.instance }} had another state than the other replicas of its shard."
+
+      - alert: SkeinReplicaRebuilding
+        expr: skein_replicas_rebuilding > 0
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has {{ $value }} replicas without a state: their shards have one copy less."
+
       - alert: SkeinPublishesWait
         # The limit is limits.in_flight_bytes_max.
         expr: skein_admission_in_flight_bytes > 0.8 * skein_admission_limit_bytes

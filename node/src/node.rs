@@ -336,7 +336,7 @@ fn open_log(
     };
     // The receiver is gone if the node is already stopping.
     let on_failure = move |failure: LogFailure| drop(failures.send(failure.into()));
-    let log = Log::open(disk, &path, options, on_failure)?;
+    let log = Log::open_witnessed(disk, &path, options, on_failure)?;
     if !owner.has_log {
         owner.has_log = true;
         dir.claim(owner)?;

@@ -1,7 +1,7 @@
 //! Tests disks that change what was written, and directories that are lost. A node notices damage, and fetches what is
 //! damaged from the others. Without its directory, it refuses to start, and says how to go on.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use skein_client::{QueueSettings, QueueUpdate, Reason};
@@ -37,7 +37,7 @@ const REPAIR_LIMIT: Duration = Duration::from_secs(45);
 /// A node that refuses to start has ended within this time.
 const REFUSE_LIMIT: Duration = Duration::from_secs(20);
 
-/// Every node saves two checkpoints within this time. It does so whenever the log has grown by four segments.
+/// Every node purges its log within this time. It does so whenever the log has grown by four segments.
 const CHECKPOINTS_LIMIT: Duration = Duration::from_secs(100);
 
 /// The size of the messages that fill the log until then.
@@ -262,17 +262,15 @@ async fn what_no_node_can_read_any_more_is_refused_and_holds_up_nothing_else() {
         for batch in [&[lost, "what came with it"][..], &["one"], &["two"]] {
             send(&client, QUEUE, batch).await?;
         }
-        // Raft cannot do without an entry that it has not purged. It purges after a checkpoint, and before the next
-        // one, which has more messages.
+        // Raft cannot do without an entry that it has not purged.
         let filler = "x".repeat(FILLER_BYTES);
-        let mut at_first = BTreeMap::new();
-        wait::until("every node to save two checkpoints", CHECKPOINTS_LIMIT, async || {
+        let mut sent_count = 0;
+        wait::until("every node to purge the first entries", CHECKPOINTS_LIMIT, async || {
             send(&client, OTHER_QUEUE, &[&filler]).await?;
+            sent_count += 1;
             for node_id in [1, 2, 3] {
-                let bytes = scenario.cluster.metric(node_id, "skein_page_memory_bytes").await?;
-                ensure!(bytes > 0, "node {node_id} has no checkpoint with messages");
-                let first_bytes = *at_first.entry(node_id).or_insert(bytes);
-                ensure!(bytes > first_bytes, "node {node_id} has only one checkpoint with messages");
+                let in_log = scenario.cluster.metric(node_id, "skein_log_entries").await?;
+                ensure!(in_log + 1 < sent_count, "node {node_id} has {in_log} entries");
             }
             Ok(())
         })

@@ -113,7 +113,7 @@ async fn a_dump_tells_sound_from_damaged_and_writes_nothing() {
 
         fs::remove_dir_all(dir.join("checkpoint"))?;
         let (is_sound, text, said) = dump_unchanged(&dir, &[], temporary)?;
-        ensure!(!is_sound && said.contains("would not start on this: the checkpoint"), "{text}\n{said}");
+        ensure!(!is_sound && said.contains("the checkpoint of shard 0 is missing"), "{text}\n{said}");
         Ok(())
     })
     .await;

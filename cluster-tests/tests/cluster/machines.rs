@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
+use futures::future::join_all;
 use skein_client::{Client, Message, Position, QueueSettings};
 use skein_cluster_tests::{
     cluster::Setup,
@@ -10,6 +11,7 @@ use skein_cluster_tests::{
     scenario,
     workload::Plan,
 };
+use skein_proto::broker::{self, SendRequest, broker_client::BrokerClient};
 use tokio::time;
 
 /// A whole test.
@@ -26,6 +28,11 @@ const HOUR_MS: i64 = 3_600_000;
 
 /// How much longer every sync takes, as on a worn disk.
 const SLOW: Duration = Duration::from_millis(100);
+
+/// How much longer every write takes on a disk that stalls, and the sends that are made meanwhile.
+const VERY_SLOW: Duration = Duration::from_millis(450);
+const SENDS: u32 = 400;
+const SEND_EVERY: Duration = Duration::from_millis(20);
 
 /// A majority of sound disks confirms this many messages within this time. If all of them had to wait in turn for the
 /// slow disk, it would take twice as long.
@@ -82,6 +89,40 @@ async fn a_slow_disk_of_a_follower_holds_nobody_up() {
         scenario.wait_confirmed_in(&[QUEUE.to_owned()], CONFIRMS, CONFIRM_LIMIT).await?;
         machine::heal(&scenario.cluster, &scenario.recorder)?;
         scenario.finish(work).await
+    })
+    .await;
+}
+
+/// Each write takes longer than two heartbeats.
+#[tokio::test(flavor = "multi_thread")]
+async fn slow_disks_on_all_nodes_cost_no_send_and_no_election() {
+    scenario::run_with(&on_machines(), LIMIT, async |scenario| {
+        scenario.client().await?.create_queue(QUEUE, QueueSettings::default()).await?;
+        let cluster = &scenario.cluster;
+        let follower = cluster.follower_of(QUEUE).await?;
+        let terms = async || {
+            let shards = cluster.topology(follower).await?.shards;
+            anyhow::Ok(shards.iter().map(|shard| shard.term).collect::<Vec<_>>())
+        };
+        let before = terms().await?;
+        for node_id in cluster.node_ids() {
+            machine::slow_disk_down(cluster, &scenario.recorder, node_id, VERY_SLOW)?;
+        }
+        let broker = BrokerClient::new(cluster.channel(follower)?);
+        let sends = (0..SENDS).map(async |number| {
+            time::sleep(SEND_EVERY * number).await;
+            let messages = vec![broker::Message { body: "goose".into(), ..broker::Message::default() }];
+            let batch = Some(broker::MessageBatch { messages });
+            broker
+                .clone()
+                .send(SendRequest { queue: QUEUE.to_owned(), batch, ..SendRequest::default() })
+                .await
+        });
+        let failures: Vec<_> = join_all(sends).await.into_iter().filter_map(Result::err).collect();
+        ensure!(failures.is_empty(), "{} sends failed, the first with {}", failures.len(), failures[0]);
+        let after = terms().await?;
+        ensure!(after == before, "the terms went from {before:?} to {after:?}");
+        Ok(())
     })
     .await;
 }

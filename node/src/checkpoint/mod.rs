@@ -3,6 +3,7 @@
 //!
 //! Everything here can be rebuilt from the log or from peers, and nothing is confirmed to clients because of it.
 
+mod damage;
 mod durable;
 #[cfg(test)]
 mod power_loss;
@@ -38,6 +39,12 @@ pub enum CheckpointError {
         path: PathBuf,
         /// The error from sled.
         source: sled::Error,
+    },
+    /// sled panicked while it read the store.
+    #[error("the checkpoint store {path} is damaged: sled cannot read it")]
+    Panicked {
+        /// Where the store is.
+        path: PathBuf,
     },
     /// A read failed.
     #[error("reading the checkpoint of shard {shard} failed")]

@@ -72,7 +72,8 @@ impl RosterKeeper {
                 let nodes = || catalog.nodes().map(|(id, node)| (id, node.clone())).collect();
                 (!is_known).then(|| (nodes(), catalog.next_node()))
             });
-            if let Some((nodes, next)) = changed {
+            // A catalog that is being rebuilt lists no nodes, and needs them to get its snapshot.
+            if let Some((nodes, next)) = changed.filter(|(nodes, _): &(Vec<_>, _)| !nodes.is_empty()) {
                 known = nodes;
                 self.learn(&known, next);
             }

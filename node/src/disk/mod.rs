@@ -125,6 +125,15 @@ pub trait DiskFile: Send + Sync + 'static {
     /// See [`bytes`](DiskFile::bytes).
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
 
+    /// Writes a few bytes to the start of a file that was opened without `direct`. Does not wait for the disk: the
+    /// bytes outlive the process, and reach the disk whenever the kernel sees fit.
+    ///
+    /// # Errors
+    /// See [`bytes`](DiskFile::bytes).
+    fn write_cached(&self, bytes: &[u8]) -> io::Result<()> {
+        self.write_at(bytes, 0)
+    }
+
     /// Makes earlier writes durable. After an error it is unknown which of them are durable, so the call must not be
     /// retried.
     ///

@@ -138,6 +138,14 @@ impl DiskFile for RealFile {
         self.file.write_all_at(bytes, offset)
     }
 
+    fn write_cached(&self, bytes: &[u8]) -> io::Result<()> {
+        // One system call, so that a kill leaves all of the bytes or none.
+        match rustix::io::pwrite(&self.file, bytes, 0)? == bytes.len() {
+            true => Ok(()),
+            false => Err(io::ErrorKind::WriteZero.into()),
+        }
+    }
+
     fn sync_data(&self) -> io::Result<()> {
         self.file.sync_data()
     }

@@ -20,6 +20,7 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     let mut exposition = Exposition::default();
     tell_of_node(&mut exposition, &state);
     tell_of_disk(&mut exposition, &state);
+    tell_of_integrity(&mut exposition, &state);
     tell_of_times(&mut exposition, &state);
     tell_of_shards(&mut exposition, &state);
     let asked =
@@ -124,6 +125,44 @@ fn tell_of_disk(exposition: &mut Exposition, state: &HttpState) {
         ),
         ("skein_disk_low_mark_bytes", Gauge, "Publishes are refused below this.", disk.mark_bytes),
         ("skein_disk_low", Gauge, "1 when publishes are refused for want of room.", u64::from(disk.is_low)),
+    ];
+    tell(exposition, &figures);
+}
+
+fn tell_of_integrity(exposition: &mut Exposition, state: &HttpState) {
+    let groups = &state.api.groups;
+    let count = |is: fn(&RaftGroup) -> bool| groups.iter().filter(|group| is(group)).count() as u64;
+    let figures: [Figure; 5] = [
+        (
+            "skein_replicas_recovering",
+            Gauge,
+            "Replicas that may have lost an acknowledged write, and wait for the others to make up for it.",
+            count(RaftGroup::is_recovering),
+        ),
+        (
+            "skein_replicas_rebuilding",
+            Gauge,
+            "Replicas that have discarded a damaged or wrong state, and wait for a snapshot.",
+            count(RaftGroup::is_rebuilding),
+        ),
+        (
+            "skein_checkpoints_damaged",
+            Gauge,
+            "1 when this node found its checkpoints damaged or missing when it started.",
+            u64::from(groups.was_store_damaged()),
+        ),
+        (
+            "skein_state_digests_agreed_total",
+            Counter,
+            "Comparisons in which a quorum had the same state as this node's replica.",
+            groups.comparisons().agreed_count(),
+        ),
+        (
+            "skein_state_digests_mismatched_total",
+            Counter,
+            "Comparisons in which other replicas had another state, and no quorum had this node's.",
+            groups.comparisons().mismatched_count(),
+        ),
     ];
     tell(exposition, &figures);
 }

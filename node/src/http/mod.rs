@@ -55,7 +55,7 @@ pub async fn serve<L: Listener<Addr: std::fmt::Debug>>(
 }
 
 /// Whether the node is ready: every shard that is or should be on this node has a leader that is heard, its replicas
-/// have caught up since it started, its disk has room, and it is not stopping.
+/// are whole and have caught up since it started, its disk has room, and it is not stopping.
 async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
     match why_not_ready(&state) {
         None => (StatusCode::OK, "ready\n".to_owned()),
@@ -75,6 +75,14 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
         let ill: Vec<_> = ill.map(|shard| shard.to_string()).collect();
         (!ill.is_empty()).then(|| ill.join(", "))
     };
+    if let Some(shards) = all_but(&|group| !group.is_recovering()) {
+        return Some(format!(
+            "recovering from a lost write in shard {shards}; the other replicas must be up"
+        ));
+    }
+    if let Some(shards) = all_but(&|group| !group.is_rebuilding()) {
+        return Some(format!("rebuilding shard {shards} from its leader"));
+    }
     if let Some(shards) = all_but(&|group| group.leadership().borrow().leader.is_some_and(is_heard)) {
         return Some(format!("no leader in shard {shards}"));
     }

@@ -174,6 +174,14 @@ pub(super) fn has_batch_magic(bytes: &[u8]) -> bool {
     bytes.starts_with(&BATCH_MAGIC)
 }
 
+/// Whether a block is the damaged beginning of the batch with this number: two of its magic, its number and the header
+/// of its first record are right. Blocks from a file's earlier use have the magic at most.
+pub(super) fn is_remnant_of(block: &[u8], seed: Seed, number: u64) -> bool {
+    let has_record = decode_record(&block[BATCH_HEADER_BYTES..], seed) != Err(Unsound::Checksum);
+    let signs = [has_batch_magic(block), u64_at(block, 8) == number, has_record];
+    signs.into_iter().filter(|is_right| *is_right).count() >= 2
+}
+
 /// The kind of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]

@@ -27,6 +27,7 @@ mod segment_set;
 mod space;
 mod state;
 mod verify;
+mod witness;
 mod writer;
 
 #[cfg(test)]
@@ -34,9 +35,9 @@ mod tests;
 
 use std::{
     collections::{BTreeMap, VecDeque},
-    fmt,
+    fmt, io,
     ops::Range,
-    path::Path,
+    path::{Path, PathBuf},
     sync::{Arc, Mutex, MutexGuard, PoisonError, atomic::AtomicU64},
     thread::{self, JoinHandle},
 };
@@ -49,6 +50,7 @@ pub use inspect::{Inspection, RecordReport, SegmentFault, SegmentReport, ShardRe
 pub use kept::{KeptEntry, Part, Parts};
 pub use space::{Rewritten, SegmentId, SegmentSurvey, ShardShare};
 pub use verify::DamagedRecord;
+pub use witness::{Lost, LostWrite};
 
 use crate::{clock::Clock, disk::Disk, random, tasks, telemetry::Histogram};
 use batch::AlignedBuffer;
@@ -58,6 +60,7 @@ use index::Index;
 use recovery::{Recovered, recover};
 use segment::{IndexPlace, Slot};
 use state::{Shared, State};
+use witness::{LostFile, Witness};
 use writer::{ActiveSegment, SealReserve, SegmentStart, Writer};
 
 /// The smallest segment: room for a header, some batches and an index.
@@ -168,6 +171,7 @@ pub type Done = Box<dyn FnOnce(Result<(), LogFailure>) + Send>;
 pub struct Log {
     shared: Arc<Shared>,
     thread: Arc<WriterThread>,
+    lost: Option<Arc<LostFile>>,
 }
 
 impl Log {
@@ -183,6 +187,29 @@ impl Log {
         dir: &Path,
         options: LogOptions,
         on_failure: impl Fn(LogFailure) + Send + 'static,
+    ) -> Result<Self, OpenError> {
+        Self::open_with(disk, dir, options, Box::new(on_failure), false)
+    }
+
+    /// Like [`open`](Self::open), and notices if the last write is [lost](Self::lost_write). A replica needs this.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn open_witnessed(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: LogOptions,
+        on_failure: impl Fn(LogFailure) + Send + 'static,
+    ) -> Result<Self, OpenError> {
+        Self::open_with(disk, dir, options, Box::new(on_failure), true)
+    }
+
+    fn open_with(
+        disk: Arc<dyn Disk>,
+        dir: &Path,
+        options: LogOptions,
+        on_failure: Box<dyn Fn(LogFailure) + Send>,
+        is_witnessed: bool,
     ) -> Result<Self, OpenError> {
         let LogOptions { segment_bytes, cache_bytes, spare_segments_max, direct_io } = options;
         options.check()?;
@@ -202,6 +229,7 @@ impl Log {
             ..SegmentFiles::to_read(disk, dir)
         };
         let mut recovered = recover(&mut files)?.unwrap_or_else(new_log);
+        let (witness, lost) = is_witnessed.then(|| Witness::open(&files, &recovered)).transpose()?.unzip();
         let mut buffer = AlignedBuffer::default();
         let active = activate(&mut files, &mut recovered, &mut buffer)?;
         let Recovered { log_id, index, slots, next_batch, damaged, .. } = recovered;
@@ -220,12 +248,34 @@ impl Log {
             taken: VecDeque::new(),
             failure: None,
             clock: Clock::real(),
-            on_failure: Box::new(on_failure),
+            on_failure,
+            witness,
             _dir_lock: dir_lock,
         };
         let thread = tasks::spawn_thread("log-writer", move || writer.run()).map_err(io_error("serve"))?;
         let thread = WriterThread { shared: shared.clone(), handle: Mutex::new(Some(thread)) };
-        Ok(Self { shared, thread: Arc::new(thread) })
+        Ok(Self { shared, thread: Arc::new(thread), lost: lost.flatten().map(Arc::new) })
+    }
+
+    /// Returns the write that was missing when the log was opened, if it may have been acknowledged. Every later start
+    /// reports it too, until it is [forgotten](Self::forget_lost_write).
+    #[must_use]
+    pub fn lost_write(&self) -> Option<LostWrite> {
+        self.lost.as_ref().map(|file| file.write.clone())
+    }
+
+    /// Returns the file that records the lost write.
+    #[must_use]
+    pub fn lost_write_path(&self) -> Option<PathBuf> {
+        self.lost.as_ref().map(|file| file.path())
+    }
+
+    /// Keeps later starts from reporting the lost write. Blocks.
+    ///
+    /// # Errors
+    /// When the disk fails.
+    pub fn forget_lost_write(&self) -> io::Result<()> {
+        self.lost.as_ref().map_or(Ok(()), |file| file.remove())
     }
 
     /// Returns a shard's state, including what is not durable yet; the default for a shard that was never written to.
@@ -297,6 +347,15 @@ impl Log {
         let mut state = self.shared.lock();
         state.outlines.entry(shard).or_default().committed = Some(committed);
         self.shared.note_committed(state, shard);
+    }
+
+    /// Writes the commit positions that wait for the next write, in a write of their own if necessary.
+    pub fn flush_committed(&self) {
+        let mut state = self.shared.lock();
+        let records = state.next_committed();
+        if !records.is_empty() {
+            self.enqueue(state, records, None);
+        }
     }
 
     /// Drops a shard's entries after `last_kept`, or all of them if it is `None`, in order with appends.

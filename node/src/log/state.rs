@@ -125,7 +125,7 @@ impl State {
         retired
     }
 
-    fn next_committed(&mut self) -> Vec<Record> {
+    pub(super) fn next_committed(&mut self) -> Vec<Record> {
         let shards = std::mem::take(&mut self.committed_unsaved).into_iter();
         let records = shards.filter_map(|shard| {
             let committed = self.outlines.get(&shard)?.committed.clone()?;

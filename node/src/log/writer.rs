@@ -23,6 +23,7 @@ use super::{
     segment::{IndexPlace, Segment, Slot},
     segment_set::RUN_BYTES,
     state::{Item, Shared},
+    witness::Witness,
 };
 use crate::{
     clock::Clock,
@@ -42,6 +43,7 @@ pub(super) struct Writer {
     /// Measures how long the disk takes. No decision depends on it.
     pub(super) clock: Clock,
     pub(super) on_failure: Box<dyn Fn(LogFailure) + Send>,
+    pub(super) witness: Option<Witness>,
     /// Held for as long as there may be writes.
     pub(super) _dir_lock: DirLock,
 }
@@ -116,6 +118,13 @@ impl Writer {
             let begun = self.clock.monotonic();
             self.active.write(out, self.active.tail)?;
             self.shared.sync_times.record(self.clock.monotonic().saturating_sub(begun));
+            // No peer counts on a commit position.
+            let mut records = self.taken.iter().take(plan.item_count).filter_map(Item::record);
+            if let Some(witness) = &self.witness
+                && records.any(|record| record.kind != Kind::Committed)
+            {
+                witness.note(self.next_batch)?;
+            }
             self.next_batch += 1;
         }
         self.on_written(&plan, written_bytes as u64);

@@ -28,6 +28,7 @@ use crate::{
         NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
         wire::{AppendResult, SnapshotPiece, Standpoint},
     },
+    tasks,
 };
 
 /// Who this node is, as it tells its peers.
@@ -111,8 +112,7 @@ impl PeerService {
     async fn append_one(self, request: AppendRequest) -> Option<AppendResponse> {
         let request = convert::append_from_proto(request).ok()?;
         let group = self.group(request.shard.get()).ok()?;
-        let mut answers = group.handle_append(stream::once(std::future::ready(request)));
-        answers.next().await?.ok().map(convert::append_result_to_proto)
+        group.handle_append_one(request).await.map(convert::append_result_to_proto)
     }
 
     fn group(&self, shard_id: u32) -> Result<&Arc<RaftGroup>, Status> {
@@ -362,6 +362,34 @@ impl Peer for PeerService {
         let WaitAppliedRequest { shard_id, index } = request.into_inner();
         self.group(shard_id)?.replica().wait_applied(index).await;
         Ok(Response::new(WaitAppliedResponse {}))
+    }
+
+    async fn digests(
+        &self,
+        request: Request<peer::DigestsRequest>,
+    ) -> Result<Response<peer::DigestsResponse>, Status> {
+        let mut digests = Vec::new();
+        for shard_id in BTreeSet::from_iter(request.into_inner().shard_ids) {
+            let of_shard = self.group(shard_id)?.replica().digests().into_iter();
+            digests.extend(of_shard.map(|of| peer::StateDigest {
+                shard_id,
+                index: of.index,
+                digest: of.digest,
+            }));
+        }
+        Ok(Response::new(peer::DigestsResponse { digests }))
+    }
+
+    async fn renew_snapshot(
+        &self,
+        request: Request<peer::RenewSnapshotRequest>,
+    ) -> Result<Response<peer::RenewSnapshotResponse>, Status> {
+        let peer::RenewSnapshotRequest { shard_id, after_index } = request.into_inner();
+        let group = Arc::clone(self.group(shard_id)?);
+        // A checkpoint that has begun must be waited for, even if the caller gives up.
+        let renewed = tasks::spawn(async move { group.renew_snapshot_after(after_index).await });
+        renewed.await.map_err(|_| failed())?.map_err(|_| failed())?;
+        Ok(Response::new(peer::RenewSnapshotResponse {}))
     }
 }
 

@@ -20,7 +20,8 @@ use crate::{
     raft::{
         AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
         wire::{
-            AppendRequest, AppendResult, Standing, Standpoint, TransferRequest, VoteRequest, VoteResponse,
+            AppendRequest, AppendResult, Standing, Standpoint, StateDigest, TransferRequest, VoteRequest,
+            VoteResponse,
         },
     },
 };
@@ -246,6 +247,35 @@ impl Transport for PeerTransport {
         self.call(to, move |mut client| async move {
             let request = Request::new(peer::WaitAppliedRequest { shard_id: shard.get(), index });
             client.wait_applied(request).await.map(drop)
+        })
+    }
+
+    fn digests(
+        &self,
+        to: NodeId,
+        shards: Vec<ShardId>,
+    ) -> BoxFuture<'static, Result<Vec<StateDigest>, TransportError>> {
+        self.call(to, move |mut client| async move {
+            let shard_ids = shards.into_iter().map(ShardId::get).collect();
+            let digests = client.digests(peer::DigestsRequest { shard_ids }).await?.into_inner().digests;
+            let convert = |peer::StateDigest { shard_id, index, digest }| StateDigest {
+                shard: ShardId::new(shard_id),
+                index,
+                digest,
+            };
+            Ok(digests.into_iter().map(convert).collect())
+        })
+    }
+
+    fn renew_snapshot(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        after_index: u64,
+    ) -> BoxFuture<'static, Result<(), TransportError>> {
+        self.call(to, move |mut client| async move {
+            let request = peer::RenewSnapshotRequest { shard_id: shard.get(), after_index };
+            client.renew_snapshot(request).await.map(drop)
         })
     }
 }

@@ -12,12 +12,15 @@ use anyhow::{Context as _, anyhow, bail};
 use skein_proto::ids::ShardId;
 
 use crate::{
+    checkpoint::Checkpoints,
     disk::{Disk, RealDisk},
     log::{self, Inspection, RecordReport, SegmentReport, ShardReport},
     raft::SavedStates,
 };
 
 mod print;
+
+const REBUILT: &str = "a node that starts on this rebuilds its state from the other replicas, if it has any";
 
 /// What `skein-node dump` takes.
 #[derive(clap::Args)]
@@ -138,6 +141,13 @@ fn saved_states(dir: &Path, inspection: &Inspection) -> anyhow::Result<SavedStat
     let store = dir.join("checkpoint");
     // A node that finds no store begins with an empty one.
     let copied = store.try_exists().and_then(|exists| if exists { copy_dir(&store, &copy) } else { Ok(()) });
+    // sled panics on damage, which is reported like any other.
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        if !Checkpoints::is_panic_caught() {
+            report(panic);
+        }
+    }));
     let loaded = copied
         .context("the checkpoints cannot be copied")
         .and_then(|()| Ok(SavedStates::load(&copy, shards(inspection).into_iter())?));
@@ -171,12 +181,11 @@ fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
 fn verdict(Report { inspection, states, .. }: &Report<'_>) -> anyhow::Result<()> {
     let shards =
         inspection.shards.as_ref().map_err(|error| anyhow!("a node would not start on this: {error}"))?;
-    let states = states.map_err(|error| anyhow!("the checkpoints cannot be checked: {error:#}"))?;
+    let states = states.map_err(|error| anyhow!("the checkpoints cannot be used: {error:#}; {REBUILT}"))?;
     for ShardReport { shard, state, .. } in shards {
         if state.purged.map(|purged| purged.index) > states.applied_index(*shard) {
             bail!(
-                "a node would not start on this: the checkpoint of shard {shard} is missing, or older than the \
-                 beginning of its log; replace the node (skein cluster replace)"
+                "the checkpoint of shard {shard} is missing, or older than the beginning of its log; {REBUILT}"
             );
         }
     }

@@ -12,6 +12,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use self::client_ports::ClientPort;
 use super::teardown::DeferredTeardown;
 use crate::{
+    checkpoint::Checkpoints,
     config::Config,
     node::{Node, NodeFailure, StartError},
     tasks,
@@ -115,6 +116,9 @@ fn raise_file_limit() {
 fn abort_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
+        if Checkpoints::is_panic_caught() {
+            return tracing::warn!(%panic, "reading the checkpoints has failed");
+        }
         report(panic);
         std::process::abort();
     }));

@@ -4,16 +4,18 @@ mod beat;
 mod opening;
 mod peers;
 mod purge;
+mod recovery;
 mod stragglers;
 
 use beat::LeaderHeard;
 pub use peers::NeedsSnapshot;
 use purge::Purging;
+pub(super) use recovery::recover_all;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, AtomicU64},
     },
     time::Duration,
@@ -48,7 +50,7 @@ use crate::{
     checkpoint::Checkpoint,
     clock::Clock,
     free_space::DiskState,
-    log::Log,
+    log::{Log, Lost},
     tasks,
     telemetry::{Histogram, TraceId},
 };
@@ -115,9 +117,9 @@ pub enum GroupError {
     },
     /// The checkpoint is older than the beginning of the log, so the state cannot be made again.
     #[error(
-        "the checkpoint of shard {shard} is missing or too old, and what came after it is no longer in the log of node \
-         {node}. Replace this node: run `skein cluster replace {node}`, and start a new one with an empty data_dir, \
-         --join-token and the token that the command prints"
+        "the checkpoint of shard {shard} is missing or too old, what came after it is no longer in the log, and node \
+         {node} knows no other node to rebuild it from. Restore the data directory. If the cluster has other nodes, \
+         replace this one instead: run `skein cluster replace {node}`"
     )]
     StateLost {
         /// This node.
@@ -178,6 +180,12 @@ pub struct RaftGroup {
     letting_go: Arc<AtomicBool>,
     repairs: Repairs,
     leader_heard: LeaderHeard,
+    /// What this replica may have lost with the log's last write, until it has recovered.
+    lost: watch::Sender<Option<Lost>>,
+    /// Whether the node lets this replica stand for election, if the replica is fit for that.
+    may_stand: Mutex<bool>,
+    clock: Clock,
+    failures: mpsc::UnboundedSender<GroupFailure>,
     /// How long a leader may count on the followers that answered it.
     pub(super) lease: Duration,
 }
@@ -215,6 +223,7 @@ impl RaftGroup {
             node,
             shard,
             raft: raft.clone(),
+            replica: Arc::clone(&saved.replica),
             clock: clock.clone(),
             lease,
             quiet,
@@ -223,7 +232,9 @@ impl RaftGroup {
             leader_changes,
         };
         tasks::spawn(watch.run(leadership_sender, failures.clone()));
-        let receiver = Receiver::new(saved.clone(), raft.clone(), clock.clone(), parts.disk, failures);
+        let receiver =
+            Receiver::new(saved.clone(), raft.clone(), clock.clone(), parts.disk, failures.clone());
+        let lost = watch::Sender::new(saved.log.lost_write().and_then(|lost| lost.of(shard)));
         Ok(Self {
             node,
             shard,
@@ -239,7 +250,11 @@ impl RaftGroup {
             receiver,
             letting_go: Arc::default(),
             repairs,
-            leader_heard: LeaderHeard::new(clock),
+            leader_heard: LeaderHeard::new(clock.clone()),
+            lost,
+            may_stand: Mutex::new(false),
+            clock,
+            failures,
             lease,
         })
     }
@@ -247,6 +262,11 @@ impl RaftGroup {
     /// This node.
     pub(super) fn node(&self) -> NodeId {
         self.node
+    }
+
+    /// The node's clock.
+    pub(super) fn clock(&self) -> &Clock {
+        &self.clock
     }
 
     /// openraft's handle.
@@ -406,7 +426,7 @@ impl RaftGroup {
 
     /// Stops this replica from leading and from standing for election, because its log is damaged.
     pub(super) async fn step_back(&self) {
-        self.raft.runtime_config().elect(false);
+        self.set_may_stand(Some(false));
         if self.is_leader()
             && let Some(to) = self.hand_over_at_once().await
         {
@@ -414,9 +434,26 @@ impl RaftGroup {
         }
     }
 
-    /// Lets this replica stand for election again.
+    /// Lets this replica stand for election again, once it is fit to lead.
     pub(super) fn step_forward(&self) {
-        self.raft.runtime_config().elect(true);
+        self.set_may_stand(Some(true));
+    }
+
+    /// Tells openraft whether to stand for election, after the replica's fitness has changed.
+    pub(super) fn update_candidacy(&self) {
+        self.set_may_stand(None);
+    }
+
+    fn set_may_stand(&self, may_stand: Option<bool>) {
+        // Held throughout, so that openraft is left with the newest answer.
+        let mut known = self.may_stand.lock().unwrap_or_else(PoisonError::into_inner);
+        *known = may_stand.unwrap_or(*known);
+        self.raft.runtime_config().elect(*known && self.is_whole());
+    }
+
+    /// Whether this replica has all that it has acknowledged, and a state that can be trusted.
+    fn is_whole(&self) -> bool {
+        !self.is_recovering() && !self.replica().is_rebuilding() && !*self.replica().is_wrong().borrow()
     }
 
     /// The newest entry that this replica knows to be committed.

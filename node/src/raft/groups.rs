@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    path::Path,
+    path::{Path, PathBuf},
     pin::pin,
     sync::Arc,
     time::Duration,
@@ -16,21 +16,22 @@ use tokio::{
 };
 
 use super::{
-    group::{GroupError, GroupFailure, GroupParts, RaftGroup, Timers},
+    comparison::{Comparer, Comparisons},
+    group::{GroupError, GroupFailure, GroupParts, RaftGroup, Timers, recover_all},
     leadership::LeaderChanges,
-    load::{self, LoadError},
+    load::LoadError,
     network::Transport,
     pages::PageMemory,
+    rebuild::keep_intact,
     repair::{Repairer, Repairs},
-    replica::Replica,
     scrub::{Scrubbing, scrub},
     snapshot::Pacer,
     space::{Scarce, SpaceKeeper},
-    spares,
+    spares, startup,
 };
 use crate::{
     broker::{Catalog, Placement, Standing},
-    checkpoint::{CheckpointError, Checkpoints},
+    checkpoint::CheckpointError,
     clock::{Clock, millis},
     free_space::DiskState,
     log::{Log, LogFailure},
@@ -56,6 +57,9 @@ const SPACE_EVERY_WHEN_LOW: Duration = Duration::from_secs(2);
 /// Leaders tell the other replicas which entries all of them have when the log has grown by this much since the last
 /// time. More often would free no segment.
 const TELL_BYTES: u64 = 1 << 20;
+
+/// How often the replicas of a shard are compared, if its state has changed. That costs each a checkpoint.
+const COMPARE_EVERY: Duration = CHECKPOINT_EVERY;
 
 /// How often the groups are looked after.
 const UPKEEP_EVERY: Duration = Duration::from_millis(500);
@@ -107,6 +111,17 @@ pub enum OpenGroupsError {
     /// A checkpoint could not be loaded.
     #[error(transparent)]
     Load(#[from] LoadError),
+    /// The checkpoints are damaged, and there is no other node to rebuild them from.
+    #[error(
+        "the checkpoints in {dir} are damaged, and there is no other node to rebuild them from; restore the data \
+         directory. The damage"
+    )]
+    Damaged {
+        /// Where they are.
+        dir: PathBuf,
+        /// The damage.
+        source: LoadError,
+    },
     /// A group could not be started.
     #[error(transparent)]
     Group(#[from] GroupError),
@@ -135,6 +150,8 @@ pub struct RaftGroups {
     pacer: Arc<Pacer>,
     leader_changes: watch::Receiver<LeaderChanges>,
     disk: watch::Receiver<DiskState>,
+    comparisons: Arc<Comparisons>,
+    was_store_damaged: bool,
 }
 
 /// A moment, and the size of the log at that moment.
@@ -152,9 +169,9 @@ impl RaftGroups {
     /// # Errors
     /// See [`OpenGroupsError`].
     pub async fn open(parts: GroupsParts, checkpoint_dir: &Path) -> Result<Self, OpenGroupsError> {
-        let checkpoints = Checkpoints::open(checkpoint_dir)?;
         let repairs = parts.repairs.clone();
         let memory = PageMemory::new(parts.page_memory_bytes);
+        let (loaded, was_store_damaged) = startup::load_all(&parts, checkpoint_dir, &memory)?;
         let pacer = Arc::new(Pacer::new(parts.snapshot_bytes_per_s, parts.clock.clone()));
         let confirm_times = Arc::new(Histogram::default());
         for (shard, index) in parts.log.damaged() {
@@ -165,20 +182,11 @@ impl RaftGroups {
             Repairer::new(repairs.clone(), log.clone(), Arc::clone(transport), *node, clock.clone());
         let repairer = Arc::new(repairer);
         tasks::spawn(Arc::clone(&repairer).run());
-        let tell_catalog = |replica: &Replica| {
-            if replica.shard() == ShardId::CATALOG {
-                replica.with_catalog(&parts.on_catalog);
-            }
-        };
         let leader_changes = watch::Sender::new(LeaderChanges::new());
         let mut groups = BTreeMap::new();
         let mut catalog = None;
         let alone_until = Instant::now() + START_ALONE_MAX;
-        for shard in (0..=parts.shard_count).map(ShardId::new) {
-            let checkpoint = checkpoints.shard(shard)?;
-            let (machine, position) = load::machine(shard, &checkpoint, &memory)?;
-            let replica = Arc::new(Replica::new(shard, machine, position));
-            tell_catalog(&replica);
+        for (replica, checkpoint) in loaded {
             repairer.add_replica(&replica);
             let starting = RaftGroup::start(GroupParts {
                 node: parts.node,
@@ -199,13 +207,13 @@ impl RaftGroups {
             });
             let group = Arc::new(started(starting, alone_until, &groups).await?);
             repairer.add_group(&group);
-            tell_catalog(group.replica());
-            groups.insert(shard, group);
+            if group.shard() == ShardId::CATALOG {
+                group.replica().with_catalog(&parts.on_catalog);
+            }
+            groups.insert(group.shard(), group);
         }
         let_stand(&groups);
-        // Otherwise tokio would interrupt it after some number of groups.
-        tasks::spawn(unconstrained(beat(groups.values().cloned().collect(), parts.timers.heartbeat)));
-        tasks::spawn(scrub(parts.log.clone(), repairs.clone(), parts.scrubbing, parts.clock.clone()));
+        let comparisons = start_background(&parts, groups.values().cloned().collect());
         let GroupsParts { log, lag_bytes_max, clock, disk, .. } = parts;
         Ok(Self {
             groups,
@@ -218,6 +226,8 @@ impl RaftGroups {
             pacer,
             leader_changes: leader_changes.subscribe(),
             disk,
+            comparisons,
+            was_store_damaged,
         })
     }
 
@@ -289,6 +299,18 @@ impl RaftGroups {
         &self.repairs
     }
 
+    /// What came of comparing this node's replicas with the others.
+    #[must_use]
+    pub fn comparisons(&self) -> &Comparisons {
+        &self.comparisons
+    }
+
+    /// Whether this node found its checkpoints damaged when it started.
+    #[must_use]
+    pub const fn was_store_damaged(&self) -> bool {
+        self.was_store_damaged
+    }
+
     /// Checkpoints every group and looks after the log's space for as long as it is polled; returns only on failure.
     pub async fn upkeep(&self) -> UpkeepFailure {
         let mut space = SpaceKeeper::new(self.log.clone(), self.repairs.clone());
@@ -296,8 +318,22 @@ impl RaftGroups {
         let mut untold_bytes = 0;
         let mut ticks = tokio::time::interval(UPKEEP_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut sync_count, mut marked_at) = (0, last.at);
         loop {
             ticks.tick().await;
+            let syncs_now = self.log.stats().sync_count;
+            if std::mem::replace(&mut sync_count, syncs_now) == syncs_now {
+                // Damage to a write that another one follows cannot be mistaken for a torn write.
+                self.log.flush_committed();
+            }
+            if self.clock.monotonic() >= marked_at + COMPARE_EVERY {
+                marked_at = self.clock.monotonic();
+                for group in self.groups.values().filter(|group| group.is_leader()) {
+                    if let Err(failure) = group.mark().await {
+                        return failure.into();
+                    }
+                }
+            }
             if let Err(failure) = self.look_after(&mut space, &mut last, &mut untold_bytes).await {
                 return failure;
             }
@@ -313,7 +349,8 @@ impl RaftGroups {
     ) -> Result<(), UpkeepFailure> {
         for group in self.groups.values() {
             group.update_replicated_index();
-            if group.replica().bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES {
+            let replica = group.replica();
+            if replica.bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES || replica.has_unsaved_mark() {
                 group.checkpoint().await?;
             }
         }
@@ -386,6 +423,30 @@ impl RaftGroups {
             group.shutdown().await;
         }
     }
+}
+
+/// Starts what runs for the node's life: heartbeats, and all that finds and mends damage.
+fn start_background(parts: &GroupsParts, groups: Vec<Arc<RaftGroup>>) -> Arc<Comparisons> {
+    let GroupsParts { log, transport, .. } = parts;
+    // Otherwise tokio would interrupt it after some number of groups.
+    tasks::spawn(unconstrained(beat(groups.clone(), parts.timers.heartbeat)));
+    tasks::spawn(scrub(log.clone(), parts.repairs.clone(), parts.scrubbing, parts.clock.clone()));
+    if let Some(lost) = log.lost_write() {
+        tracing::warn!(
+            ?lost,
+            "the log's last write is torn or damaged, and may have been acknowledged; this node's replicas take full \
+             part again once the others have made up for it"
+        );
+        tasks::spawn(recover_all(groups.clone(), log.clone(), Arc::clone(transport)));
+    }
+    for group in &groups {
+        tasks::spawn(keep_intact(Arc::clone(group), Arc::clone(transport)));
+    }
+    let comparisons = Arc::<Comparisons>::default();
+    let comparer =
+        Comparer { groups, transport: Arc::clone(transport), comparisons: Arc::clone(&comparisons) };
+    tasks::spawn(comparer.run());
+    comparisons
 }
 
 /// Sends the heartbeats of all shards that this node leads at the same moments, so that those to one peer travel

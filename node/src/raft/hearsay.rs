@@ -51,6 +51,18 @@ impl RaftGroup {
         is_here(self.node(), &metrics.borrow_watched(), self.heard().borrow().as_ref())
     }
 
+    /// Whether the shard's leader says that this node has no replica.
+    pub(super) fn is_unwanted(&self) -> bool {
+        self.heard().borrow().as_ref().is_some_and(|heard| heard.lacks(self.node()))
+    }
+
+    /// The shard's leader. Its announcement comes first: this node's replica may have been taken away without its
+    /// knowledge.
+    pub(super) fn announced_leader(&self) -> Option<NodeId> {
+        let heard = self.heard().borrow().as_ref().map(|heard| heard.leader);
+        heard.or(self.leadership().borrow().leader)
+    }
+
     /// The nodes that have a replica, according to this node's replica or, without one, to the shard's leader.
     #[must_use]
     pub fn known_replicas(&self) -> ReplicaSet {

@@ -17,6 +17,7 @@ use super::{
     group::GroupFailure,
     hearsay::{Heard, is_here},
     network::Transport,
+    replica::Replica,
     types::Raft,
 };
 use crate::{
@@ -51,6 +52,7 @@ pub(super) struct LeadershipWatch {
     pub node: NodeId,
     pub shard: ShardId,
     pub raft: Raft,
+    pub replica: Arc<Replica>,
     pub clock: Clock,
     /// After this long without an answer from a majority, followers may elect another leader.
     pub lease: Duration,
@@ -81,7 +83,7 @@ impl LeadershipWatch {
                 let metrics = metrics.borrow_watched();
                 let heard = self.heard.borrow_and_update();
                 // openraft takes the leader from the vote. A restarted leader still has it, but no longer leads.
-                let leads_itself = metrics.state == ServerState::Leader;
+                let leads_itself = metrics.state == ServerState::Leader && !self.replica.is_hollow();
                 let leader = metrics.current_leader.map(NodeId::new);
                 if is_here(self.node, &metrics, heard.as_ref()) {
                     (

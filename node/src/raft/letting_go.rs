@@ -48,16 +48,14 @@ impl RaftGroup {
             applied,
             membership: membership.membership().clone(),
             membership_id: membership.log_id().as_ref().map(entry_id),
-            is_hollow: false,
+            ..Position::default()
         };
         Some(Standpoint { vote, position: Bytes::from(records::encode_position(&position)) })
     }
 
     /// Asks the shard's leader, as far as this node knows it, for its [`standpoint`](Self::standpoint).
     async fn leaders_standpoint(&self, transport: &dyn Transport, asking_term: u64) -> Option<Standpoint> {
-        // The leader's announcement comes first: this node's replica may have been taken away without its knowledge.
-        let heard = self.heard().borrow().as_ref().map(|heard| heard.leader);
-        let leader = heard.or(self.leadership().borrow().leader)?;
+        let leader = self.announced_leader()?;
         match leader == self.node() {
             true => self.standpoint(asking_term).await,
             false => transport.standpoint(leader, self.shard(), asking_term).await.ok(),
@@ -75,9 +73,7 @@ impl RaftGroup {
     /// Whether this node still has data of a shard although the shard's leader says that this node has no replica.
     #[must_use]
     pub fn is_left_over(&self) -> bool {
-        self.heard().borrow().as_ref().is_some_and(|heard| heard.lacks(self.node()))
-            && self.replica().applied().0.is_some()
-            && !self.replica().is_hollow()
+        self.is_unwanted() && self.replica().applied().0.is_some() && !self.replica().is_hollow()
     }
 
     /// Discards what this node has of the shard, if the shard's leader says that this node has no replica. Returns

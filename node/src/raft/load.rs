@@ -4,6 +4,7 @@ use skein_proto::ids::ShardId;
 
 use super::{
     codec,
+    digest::{Digest, Tally},
     pages::PageMemory,
     records::{self, Position},
     replica::Machine,
@@ -43,10 +44,42 @@ pub enum LoadError {
         /// The cause.
         source: RestoreError,
     },
+    /// The records are not those that were saved.
+    #[error(
+        "the checkpoint of shard {shard} is damaged: its {found} records do not match the digest of the {saved} saved"
+    )]
+    Digest {
+        /// The shard.
+        shard: ShardId,
+        /// How many records there are.
+        found: u64,
+        /// How many were saved.
+        saved: u64,
+    },
+    /// The entries after the checkpoint are no longer in the log.
+    #[error("the checkpoint of shard {shard} is missing, or older than the beginning of its log")]
+    Outdated {
+        /// The shard.
+        shard: ShardId,
+    },
+}
+
+impl LoadError {
+    /// Whether the store has lost or changed something.
+    pub(super) fn is_damage(&self) -> bool {
+        match self {
+            Self::Checkpoint(error) => error.is_damage(),
+            // The record is as it was saved, by a newer version.
+            Self::Record { .. } => false,
+            Self::Position { .. } | Self::Restore { .. } | Self::Digest { .. } | Self::Outdated { .. } => {
+                true
+            }
+        }
+    }
 }
 
 /// Loads the state that a checkpoint holds, and its position. An empty checkpoint gives an empty state. Pages that
-/// there is no memory for stay in the checkpoint.
+/// there is no memory for stay in the checkpoint. The position has a digest, which the records were checked against.
 pub(super) fn machine(
     shard: ShardId,
     checkpoint: &Checkpoint,
@@ -54,11 +87,35 @@ pub(super) fn machine(
 ) -> Result<(Machine, Option<Position>), LoadError> {
     let spill = memory.spill_loading(shard, checkpoint);
     let position = checkpoint.position()?;
-    let loaded = machine_of(shard, position.as_deref(), checkpoint.records(), Some(&spill))?;
-    if let Machine::Messages(messages) = &loaded.0 {
+    let saved = match position.as_deref().map(records::decode_position) {
+        Some(decoded) => decoded.map_err(|source| LoadError::Position { shard, source })?.digest,
+        None => Some(Digest::default()),
+    };
+    let mut found = Digest::default();
+    let mut records = checkpoint.records().inspect(|record| match (record, saved) {
+        (Ok((key, value)), Some(_)) => found.stored.add(key, value),
+        (Ok((key, value)), None) => found.add(key, value),
+        (Err(_), _) => {}
+    });
+    let loaded = machine_of(shard, position.as_deref(), &mut records, Some(&spill));
+    if !matches!(loaded, Err(LoadError::Checkpoint(_))) {
+        // Only all records together tell whether one that cannot be used is damaged.
+        records.try_for_each(|record| record.map(drop))?;
+        verify(shard, found.stored, saved)?;
+    }
+    let (machine, position) = loaded?;
+    if let Machine::Messages(messages) = &machine {
         memory.note(shard, messages.page_bytes());
     }
-    Ok(loaded)
+    Ok((machine, position.map(|position| Position { digest: saved.or(Some(found)), ..position })))
+}
+
+/// Checks records against the digest that was saved with them, if there is one.
+pub(super) fn verify(shard: ShardId, found: Tally, saved: Option<Digest>) -> Result<(), LoadError> {
+    match saved.filter(|saved| saved.stored != found) {
+        Some(saved) => Err(LoadError::Digest { shard, found: found.count, saved: saved.stored.count }),
+        None => Ok(()),
+    }
 }
 
 /// Makes a state from these records. They are taken one by one, and need not all fit into memory.

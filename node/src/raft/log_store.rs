@@ -42,6 +42,8 @@ pub(super) struct LogStore {
     given_up: watch::Sender<Option<u64>>,
     /// The index after the entries that this clone last read for a follower.
     sent_end: u64,
+    /// Whether openraft is to apply the entries that are known to be committed when it starts.
+    replays: bool,
 }
 
 impl LogStore {
@@ -54,7 +56,21 @@ impl LogStore {
         shard: ShardId,
         repairs: Repairs,
     ) -> Self {
-        Self { node, candidacy, log, shard, repairs, given_up: watch::Sender::new(None), sent_end: 0 }
+        Self {
+            node,
+            candidacy,
+            log,
+            shard,
+            repairs,
+            given_up: watch::Sender::new(None),
+            sent_end: 0,
+            replays: true,
+        }
+    }
+
+    /// Keeps openraft from applying the log when it starts. It then also takes snapshots from before the log's end.
+    pub(super) fn without_replay(self) -> Self {
+        Self { replays: false, ..self }
     }
 
     /// Waits until openraft waits for an entry that will not be repaired, and returns its index.
@@ -209,7 +225,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn read_committed(&mut self) -> Result<Option<RaftLogId>, io::Error> {
         let state = self.log.shard_state(self.shard);
-        let Some(bytes) = state.committed else { return Ok(None) };
+        let Some(bytes) = state.committed.filter(|_| self.replays) else { return Ok(None) };
         let committed = records::decode_log_id(&bytes).map_err(io::Error::other)?;
         // The commit position may have reached the disk with a write that lost the entries it refers to.
         let durable = state.last.filter(|last| last.index < committed.index).unwrap_or(committed);

@@ -118,7 +118,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// See [`MembershipError`].
-    async fn let_go_of_first_entry(&self) -> Result<(), MembershipError> {
+    pub(super) async fn let_go_of_first_entry(&self) -> Result<(), MembershipError> {
         let refused = |failure: &dyn std::fmt::Display| MembershipError::Refused(failure.to_string());
         let is_gone = || self.raft().metrics().borrow_watched().purged.is_some();
         if is_gone() {

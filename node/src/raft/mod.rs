@@ -9,6 +9,8 @@
 
 mod candidacy;
 pub mod codec;
+mod comparison;
+mod digest;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod group;
@@ -24,6 +26,7 @@ mod offline;
 mod pages;
 mod pause;
 mod proposer;
+mod rebuild;
 mod records;
 mod repair;
 mod replica;
@@ -31,6 +34,7 @@ mod scrub;
 mod snapshot;
 mod space;
 mod spares;
+mod startup;
 mod state_machine;
 mod succession;
 #[cfg(test)]
@@ -42,6 +46,7 @@ mod types;
 pub mod wire;
 
 pub use codec::Proposed;
+pub use comparison::Comparisons;
 pub use group::{FollowerLag, GroupError, GroupFailure, NeedsSnapshot, RaftGroup, Timers};
 pub use groups::{GroupsParts, OpenGroupsError, RaftGroups, UpkeepFailure};
 pub use hearsay::Led;

@@ -33,6 +33,10 @@ impl SavedStates {
     /// # Errors
     /// When the store or a checkpoint cannot be read.
     pub fn load(dir: &Path, shards: impl Iterator<Item = ShardId>) -> Result<Self, SavedStatesError> {
+        Checkpoints::catch_panics(dir, || Self::load_intact(dir, shards))?
+    }
+
+    fn load_intact(dir: &Path, shards: impl Iterator<Item = ShardId>) -> Result<Self, SavedStatesError> {
         let checkpoints = Checkpoints::open(dir)?;
         // Without a limit, all pages stay in memory: the store may be gone when they are needed.
         let memory = PageMemory::new(u64::MAX);

@@ -51,7 +51,7 @@ impl PageMemory {
     /// Spills a shard's pages down to its share if all shards take too much. The shard's checkpoint was just saved.
     pub(super) fn spill(&self, replica: &Replica, checkpoint: &Checkpoint) {
         let shard = replica.shard();
-        replica.with_messages(|messages| {
+        replica.with_saved_messages(|messages| {
             let bytes = messages.page_bytes();
             let keep_bytes = self.share(shard, bytes);
             if bytes > keep_bytes {

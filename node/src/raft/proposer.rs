@@ -263,7 +263,8 @@ fn on_finished(waiting: Vec<Waiting>, result: Result<ClientWriteResult<TypeConfi
         Ok(Outcomes::Catalog(outcomes)) => {
             outcomes.into_iter().map(|outcome| Ok(CommandOutcome::Catalog(outcome))).collect()
         }
-        Ok(Outcomes::None) => unreachable!("an entry with commands was applied as one without"),
+        // This replica is being rebuilt, and has skipped the entry.
+        Ok(Outcomes::None) => waiting.iter().map(|_| Err(ProposeError::OutcomeUnknown)).collect(),
         Err(error) => waiting.iter().map(|_| Err(error)).collect(),
     };
     assert_eq!(outcomes.len(), waiting.len(), "each command has one outcome");

@@ -11,6 +11,7 @@ use prost::Message as _;
 use skein_proto::{ids::NodeId, storage};
 
 use super::{
+    digest::{Digest, Tally},
     types::{Body, Membership, RaftEntry},
     wire::{Vote, entry_id, log_id},
 };
@@ -87,13 +88,23 @@ pub(super) fn decode_log_id(bytes: &[u8]) -> Result<EntryId, RecordError> {
 }
 
 /// Where a checkpoint stands: the entry it was taken after, and the membership in force there.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Position {
     pub applied: Option<EntryId>,
     pub membership: Membership,
     pub membership_id: Option<EntryId>,
-    /// Whether the state was discarded, because the replica was taken away.
+    /// Whether the state was discarded, because the replica was taken away or is being rebuilt.
     pub is_hollow: bool,
+    pub is_rebuilding: bool,
+    /// The digest of the checkpoint's records; `None` in format 1.
+    pub digest: Option<Digest>,
+}
+
+impl Position {
+    /// The position of a replica that has discarded a damaged or wrong state.
+    pub(super) fn rebuilding(applied: Option<EntryId>) -> Self {
+        Self { applied, is_hollow: true, is_rebuilding: true, ..Self::default() }
+    }
 }
 
 pub(super) fn encode_position(position: &Position) -> Vec<u8> {
@@ -102,6 +113,12 @@ pub(super) fn encode_position(position: &Position) -> Vec<u8> {
         membership: Some(membership_record(&position.membership)),
         membership_id: position.membership_id.map(log_id_record),
         hollow: position.is_hollow,
+        rebuilding: position.is_rebuilding,
+        digest: position.digest.map(|Digest { stored, replicated }| storage::DigestRecord {
+            record_count: stored.count,
+            stored_sum: stored.sum,
+            replicated_sum: replicated,
+        }),
     };
     record.encode_to_vec()
 }
@@ -116,6 +133,11 @@ pub(super) fn decode_position(bytes: &[u8]) -> Result<Position, RecordError> {
         membership: membership_from_record(membership)?,
         membership_id: record.membership_id.map(|id| EntryId { term: id.term, index: id.index }),
         is_hollow: record.hollow,
+        is_rebuilding: record.rebuilding,
+        digest: record.digest.map(|digest| Digest {
+            stored: Tally { count: digest.record_count, sum: digest.stored_sum },
+            replicated: digest.replicated_sum,
+        }),
     })
 }
 

@@ -1,6 +1,7 @@
 //! One shard's replicated state on this node: written by the apply worker, read by everything else.
 
 use std::{
+    collections::{BTreeMap, VecDeque},
     ops::Range,
     sync::{
         Mutex, MutexGuard,
@@ -16,15 +17,19 @@ use tokio::sync::watch;
 
 use super::{
     codec::{self, Commands, DecodeError},
+    digest::Digest,
     records::Position,
     state_machine::Outcomes,
     types::{Membership, StoredMembership},
-    wire::{entry_id, log_id},
+    wire::{StateDigest, entry_id, log_id},
 };
 use crate::{
     broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard},
     log::{Entry, EntryId},
 };
+
+/// How many digests a replica keeps. Peers ask every second, and marks come every few seconds at the most.
+const DIGESTS_MAX: usize = 8;
 
 /// The replicated state of a shard.
 #[derive(Debug)]
@@ -36,6 +41,17 @@ pub(super) enum Machine {
 }
 
 impl Machine {
+    fn empty(shard: ShardId) -> Self {
+        if shard == ShardId::CATALOG { Self::Catalog(Catalog::new()) } else { Self::Messages(Shard::new()) }
+    }
+
+    fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
+        match self {
+            Self::Catalog(catalog) => catalog.take_changes(),
+            Self::Messages(shard) => shard.take_changes(),
+        }
+    }
+
     /// The cluster's feature level, which only the catalog knows.
     fn feature_level(&self) -> FeatureLevel {
         match self {
@@ -62,6 +78,8 @@ pub struct Replica {
     is_hollow: AtomicBool,
     /// The same goes for the catalog's feature level, which every proposal reads.
     feature_level: AtomicU32,
+    /// Set from when the state is found wrong until it is discarded.
+    is_wrong: watch::Sender<bool>,
 }
 
 struct State {
@@ -69,15 +87,55 @@ struct State {
     applied: Option<EntryId>,
     membership: StoredMembership,
     bytes_since_checkpoint: u64,
+    is_rebuilding: bool,
+    /// The digest of the newest checkpoint.
+    saved_digest: Digest,
+    /// The changes from that checkpoint up to the newest mark, if there was one since.
+    marked: Option<Marked>,
+    /// The index of the newest mark; 0 if there was none since the state was loaded.
+    mark_index: u64,
+    /// The digests at the newest marks that are saved, oldest first.
+    digests: VecDeque<(u64, u64)>,
+}
+
+/// The changes that lead to a mark: an entry without commands, at which replicas are compared.
+#[derive(Default)]
+pub(super) struct Marked {
+    pub index: u64,
+    pub records: BTreeMap<RecordKey, Option<Record>>,
 }
 
 impl State {
     fn at(machine: Machine, position: Option<Position>) -> Self {
         let applied = position.as_ref().and_then(|position| position.applied);
+        let is_rebuilding = position.as_ref().is_some_and(|position| position.is_rebuilding);
+        let saved_digest = position.as_ref().and_then(|position| position.digest).unwrap_or_default();
         let membership = position.map_or_else(StoredMembership::default, |position| {
             StoredMembership::new(position.membership_id.map(log_id), position.membership)
         });
-        Self { machine, applied, membership, bytes_since_checkpoint: 0 }
+        Self {
+            machine,
+            applied,
+            membership,
+            bytes_since_checkpoint: 0,
+            is_rebuilding,
+            saved_digest,
+            marked: None,
+            mark_index: 0,
+            digests: VecDeque::new(),
+        }
+    }
+
+    /// The index up to which readers can count on the state. Those of a discarded state wait for the new one.
+    fn readable_index(&self) -> u64 {
+        self.applied.filter(|_| !self.is_rebuilding).map_or(0, |applied| applied.index)
+    }
+
+    fn mark(&mut self, index: u64) {
+        let marked = self.marked.get_or_insert_default();
+        marked.index = index;
+        marked.records.extend(self.machine.take_changes());
+        self.mark_index = index;
     }
 }
 
@@ -110,6 +168,10 @@ pub(super) enum ApplyError {
 
 /// The content of a checkpoint: the records that changed since the last one, and the position of the state with them.
 pub(super) struct Changes {
+    /// The digest of the last checkpoint.
+    pub saved_digest: Digest,
+    /// Changes that come before `records`.
+    pub marked: Option<Marked>,
     pub records: Vec<(RecordKey, Option<Record>)>,
     pub position: Position,
 }
@@ -119,21 +181,94 @@ impl Replica {
         let is_hollow = AtomicBool::new(is_hollow(position.as_ref()));
         let feature_level = AtomicU32::new(machine.feature_level().get());
         let state = State::at(machine, position);
-        let applied_index = watch::Sender::new(state.applied.map_or(0, |applied| applied.index));
-        Self { shard, state: Mutex::new(state), applied_index, is_hollow, feature_level }
+        let applied_index = watch::Sender::new(state.readable_index());
+        Self {
+            shard,
+            state: Mutex::new(state),
+            applied_index,
+            is_hollow,
+            feature_level,
+            is_wrong: watch::Sender::new(false),
+        }
     }
 
     /// Replaces the state.
     pub(super) fn replace(&self, machine: Machine, position: Option<Position>) {
         let is_hollow = is_hollow(position.as_ref());
         let new = State::at(machine, position);
-        let index = new.applied.map_or(0, |applied| applied.index);
+        let index = new.readable_index();
         let mut state = self.lock();
         *state = new;
-        self.feature_level.store(state.machine.feature_level().get(), Ordering::Release);
+        self.feature_level.fetch_max(state.machine.feature_level().get(), Ordering::Release);
         self.is_hollow.store(is_hollow, Ordering::Release);
         drop(state);
         self.applied_index.send_replace(index);
+    }
+
+    /// Discards the state, which is wrong. Entries are skipped from now on, until a snapshot replaces the state.
+    pub(super) fn discard(&self) {
+        let mut state = self.lock();
+        let membership = state.membership.clone();
+        let empty = State::at(Machine::empty(self.shard), Some(Position::rebuilding(state.applied)));
+        *state = State { membership, ..empty };
+        self.is_hollow.store(true, Ordering::Release);
+        self.applied_index.send_replace(0);
+        drop(state);
+        self.is_wrong.send_replace(false);
+    }
+
+    /// Says that the state cannot be trusted. It is then discarded and rebuilt.
+    pub(super) fn declare_wrong(&self) {
+        self.is_wrong.send_replace(true);
+    }
+
+    /// Whether the state was found wrong, and is not discarded yet.
+    pub(super) fn is_wrong(&self) -> watch::Receiver<bool> {
+        self.is_wrong.subscribe()
+    }
+
+    /// Whether the state was discarded because it was damaged or wrong.
+    pub(super) fn is_rebuilding(&self) -> bool {
+        self.is_hollow() && self.lock().is_rebuilding
+    }
+
+    /// The digests of the state at its newest marks, oldest first.
+    #[must_use]
+    pub fn digests(&self) -> Vec<StateDigest> {
+        let state = self.lock();
+        state
+            .digests
+            .iter()
+            .map(|&(index, digest)| StateDigest { shard: self.shard, index, digest })
+            .collect()
+    }
+
+    /// Whether a mark waits for a checkpoint, which takes its digest.
+    pub(super) fn has_unsaved_mark(&self) -> bool {
+        self.lock().marked.is_some()
+    }
+
+    /// Whether anything was applied after the newest mark.
+    pub(super) fn has_changed_since_mark(&self) -> bool {
+        let state = self.lock();
+        state.readable_index() > state.mark_index
+    }
+
+    /// Notes the digest of a checkpoint that was saved, and the index and digest of the mark in it.
+    pub(super) fn note_saved(&self, digest: Digest, mark: Option<(u64, u64)>) {
+        let mut state = self.lock();
+        state.saved_digest = digest;
+        state.digests.extend(mark);
+        if state.digests.len() > DIGESTS_MAX {
+            state.digests.pop_front();
+        }
+    }
+
+    /// Changes a message shard, unless it takes pages for saved that are only marked.
+    pub(super) fn with_saved_messages(&self, change: impl FnOnce(&mut Shard)) {
+        if let State { machine: Machine::Messages(shard), marked: None, .. } = &mut *self.lock() {
+            change(shard);
+        }
     }
 
     /// The shard.
@@ -142,8 +277,8 @@ impl Replica {
         self.shard
     }
 
-    /// Whether the state was discarded, because the replica was taken away. The state is then empty, whatever
-    /// [`applied_index`](Self::applied_index) says.
+    /// Whether the state was discarded, because the replica was taken away or is being rebuilt. The state is then
+    /// empty, whatever [`applied_index`](Self::applied_index) says.
     #[must_use]
     pub fn is_hollow(&self) -> bool {
         self.is_hollow.load(Ordering::Acquire)
@@ -262,6 +397,10 @@ impl Replica {
         })?;
         let meta = decoded.head.at(index);
         let mut state = self.lock();
+        if state.is_rebuilding {
+            self.advance(state, EntryId { term: entry.term, index });
+            return Ok(Outcomes::None);
+        }
         let outcomes = match (&mut state.machine, &decoded.commands) {
             (Machine::Messages(shard), Commands::Shard(commands)) => {
                 Outcomes::Shard(shard.apply(meta, commands))
@@ -276,6 +415,9 @@ impl Replica {
             _ => return Err(ApplyError::WrongKind { shard, index }),
         };
         self.feature_level.store(state.machine.feature_level().get(), Ordering::Release);
+        if matches!(&decoded.commands, Commands::Shard(commands) if commands.is_empty()) {
+            state.mark(index);
+        }
         state.bytes_since_checkpoint += entry.payload.len() as u64;
         self.advance(state, EntryId { term: entry.term, index });
         Ok(outcomes)
@@ -294,17 +436,16 @@ impl Replica {
     pub(super) fn take_changes(&self) -> Changes {
         let mut state = self.lock();
         state.bytes_since_checkpoint = 0;
-        let records = match &mut state.machine {
-            Machine::Catalog(catalog) => catalog.take_changes(),
-            Machine::Messages(shard) => shard.take_changes(),
-        };
+        let records = state.machine.take_changes();
         let position = Position {
             applied: state.applied,
             membership: state.membership.membership().clone(),
             membership_id: state.membership.log_id().as_ref().map(entry_id),
             is_hollow: self.is_hollow(),
+            is_rebuilding: state.is_rebuilding,
+            digest: None,
         };
-        Changes { records, position }
+        Changes { saved_digest: state.saved_digest, marked: state.marked.take(), records, position }
     }
 
     fn advance(&self, mut state: MutexGuard<'_, State>, id: EntryId) {
@@ -315,8 +456,9 @@ impl Replica {
             self.shard
         );
         state.applied = Some(id);
+        let index = state.readable_index();
         drop(state);
-        self.applied_index.send_replace(id.index);
+        self.applied_index.send_replace(index);
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

@@ -109,9 +109,8 @@ impl SpaceKeeper {
         let snapshots_begun =
             groups.iter().map(|group| (group.shard(), group.receiver().begun_count())).collect();
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
-        let needed_part = if scarce == Scarce::Time { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
         // On a blocking thread, because this reads spilled pages of the states again.
-        let judged = tasks::spawn_blocking(move || judge(&log, &groups_of_plan, needed_part)).await;
+        let judged = tasks::spawn_blocking(move || judge(&log, &groups_of_plan, scarce)).await;
         let mut plan = judged.expect("judging segments does not panic");
         self.failed.retain(|failed| plan.rewrite.iter().any(|(segment, _)| segment == failed));
         if self.failed.len() == plan.rewrite.len() {
@@ -210,11 +209,21 @@ impl Plan {
     }
 }
 
-fn judge(log: &Log, groups: &[Arc<RaftGroup>], needed_part: u64) -> Plan {
+fn judge(log: &Log, groups: &[Arc<RaftGroup>], scarce: Scarce) -> Plan {
+    let needed_part = if scarce == Scarce::Time { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
     let segments = log.survey();
     let mut live_bytes = vec![0; segments.len()];
     for group in groups {
         add_live_bytes(log, group, &segments, &mut live_bytes);
+        // Without its state a replica cannot tell which of its messages are needed, and they may be the last copies.
+        // They give way only to the room that its snapshot needs.
+        if group.is_rebuilding() && scarce != Scarce::Room {
+            for (segment, live_bytes) in segments.iter().zip(&mut live_bytes) {
+                if segment.shards.iter().any(|share| share.shard == group.shard()) {
+                    *live_bytes += segment.file_bytes;
+                }
+            }
+        }
     }
     let mut plan = Plan::default();
     for (segment, live_bytes) in segments.iter().zip(live_bytes) {

@@ -14,7 +14,8 @@ use skein_proto::ids::ShardId;
 use tokio::sync::oneshot;
 
 use super::{
-    codec, load,
+    digest::{EncodedChanges, encode_changes},
+    load,
     records::{self, Position},
     replica::Changes,
     snapshot::{Saved, SnapshotData},
@@ -22,7 +23,7 @@ use super::{
     wire::{entry_id, log_id},
 };
 use crate::{
-    broker::{CatalogOutcome, Outcome, Record, RecordKey},
+    broker::{CatalogOutcome, Outcome},
     checkpoint::{Changing, CheckpointError, Staged},
     log::Entry,
     planted::{Bug, is_planted},
@@ -138,24 +139,32 @@ impl RaftSnapshotBuilder<TypeConfig> for Checkpointer {
             changes.records.pop();
         }
         self.saved.wait_durable().await?;
-        let Changes { records, position } = changes;
-        let encoded_position = records::encode_position(&position);
+        let position = changes.position.clone();
         let saved = self.saved.clone();
-        let save = move || {
-            // Encoded here, on a blocking thread, because there may be many records.
-            let encode = |(key, record): (RecordKey, Option<Record>)| {
-                (codec::encode_key(key), record.as_ref().map(codec::encode_record))
-            };
-            saved.checkpoint.save(&encoded_position, records.into_iter().map(encode).collect())?;
-            saved.spill();
-            Ok::<_, CheckpointError>(())
-        };
-        tasks::spawn_blocking(save).await.map_err(io::Error::other)?.map_err(io::Error::other)?;
+        // On a blocking thread, because there may be many records to encode.
+        let save = tasks::spawn_blocking(move || saved.save(changes));
+        save.await.map_err(io::Error::other)?.map_err(io::Error::other)?;
         Ok(snapshot(&position, self.saved.clone()))
     }
 }
 
 impl Saved {
+    fn save(&self, changes: Changes) -> Result<(), CheckpointError> {
+        let Changes { saved_digest, marked, records, position } = changes;
+        let reader = self.checkpoint.reader();
+        let mark_index = marked.as_ref().map(|marked| marked.index);
+        let mut all = encode_changes(marked.unwrap_or_default().records);
+        let at_mark = saved_digest.after(&reader, &EncodedChanges::new(), &all)?;
+        let mut records = encode_changes(records);
+        let digest = at_mark.after(&reader, &all, &records)?;
+        all.append(&mut records);
+        let position = records::encode_position(&Position { digest: Some(digest), ..position });
+        self.checkpoint.save(&position, all.into_iter().collect())?;
+        self.replica.note_saved(digest, mark_index.map(|index| (index, at_mark.replicated)));
+        self.spill();
+        Ok(())
+    }
+
     /// Drops pages from memory that there is no room for. No checkpoint may be in the middle of being saved: pages that
     /// are still to be written would count as written.
     pub(super) fn spill(&self) {
@@ -167,7 +176,7 @@ impl Saved {
     /// Waits until every entry applied so far is on this node's disk. An entry is applied once a majority has it, which
     /// need not include this node; a checkpoint that is ahead of its own log would refer to bodies that a restart does
     /// not find.
-    async fn wait_durable(&self) -> Result<(), io::Error> {
+    pub(super) async fn wait_durable(&self) -> Result<(), io::Error> {
         let (done, durable) = oneshot::channel();
         // Appending nothing completes when everything appended before is durable.
         self.log.append(self.replica.shard(), Vec::new(), Box::new(move |result| drop(done.send(result))));

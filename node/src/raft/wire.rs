@@ -88,6 +88,17 @@ pub struct Standing {
     pub last: Option<EntryId>,
 }
 
+/// The digest of a replica's state after an entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StateDigest {
+    /// The shard.
+    pub shard: ShardId,
+    /// The entry's index.
+    pub index: u64,
+    /// The same on all replicas that have the same state.
+    pub digest: u64,
+}
+
 /// A shard's position, according to its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Standpoint {

@@ -20,7 +20,7 @@ const AMBIENT: [&str; 5] = ["clock", "planted", "random", "tasks", "telemetry"];
 const LAYERS: [Layer; 28] = [
     layer("main", &["program"]),
     // One file for each subcommand.
-    layer("program", &["node", "config", "raft", "log", "disk"]),
+    layer("program", &["node", "config", "raft", "log", "checkpoint", "disk"]),
     layer("lib", &[]),
     // Gives fuzz targets access to the decoders, and tests the inputs that the fuzzer found.
     layer("fuzz", &["peer", "raft", "log", "batch"]),

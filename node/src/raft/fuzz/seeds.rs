@@ -121,8 +121,7 @@ pub(crate) fn checkpoint(shard: ShardId, payloads: &[Bytes]) -> (Vec<u8>, Vec<St
         _ => Machine::Messages(Shard::new()),
     };
     let applied = Some(EntryId { term: 1, index: 9 });
-    let position =
-        Position { applied: None, membership: membership(), membership_id: applied, is_hollow: false };
+    let position = Position { membership: membership(), membership_id: applied, ..Position::default() };
     let replica = Replica::new(shard, machine, Some(position.clone()));
     for (index, payload) in (1..).zip(payloads) {
         replica.apply_commands(&Entry { index, term: 1, payload: payload.clone() }).unwrap();

@@ -24,12 +24,9 @@ pub(super) async fn open(
     let Saved { replica, log, repairs, .. } = saved;
     let shard = replica.shard();
     let config = Arc::new(raft_config(shard, timers)?);
-    let applied_index = replica.applied().0.map(|applied| applied.index);
-    if log.shard_state(shard).purged.map(|purged| purged.index) > applied_index {
-        return Err(GroupError::StateLost { node, shard });
-    }
     loop {
         let store = LogStore::new(node, network.candidacy(), log.clone(), shard, repairs.clone());
+        let store = if replica.is_rebuilding() { store.without_replay() } else { store };
         let waits_in_vain = store.waits_in_vain();
         let machine = StateMachine::new(saved.clone());
         let index = tokio::select! {
@@ -64,7 +61,7 @@ fn raft_config(shard: ShardId, timers: Timers) -> Result<Config, GroupError> {
         // The node sends the heartbeats of all its shards at the same moments.
         enable_heartbeat: false,
         // A replica whose last write was damaged on disk restarts without it, although it had acknowledged it. With
-        // this setting the leader sends the write again, instead of ending its own process.
+        // this setting the leader sends the write again, instead of ending its own process. `recovery` makes that safe.
         allow_log_reversion: Some(true),
         ..Config::default()
     }

@@ -3,16 +3,23 @@
 use std::{
     future::ready,
     sync::{Arc, atomic::Ordering},
+    time::Duration,
 };
 
-use futures::{Stream, StreamExt as _, stream::BoxStream};
+use futures::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream},
+};
 use openraft::{RaftState, async_runtime::watch::WatchReceiver as _};
+use skein_proto::ids::NodeId;
 use tokio::sync::oneshot;
 
-use super::RaftGroup;
+use super::{GroupFailure, RaftGroup};
 use crate::{
+    log::EntryId,
     planted::{Bug, is_planted},
     raft::{
+        records,
         snapshot::ReceiveError,
         types::TypeConfig,
         wire::{
@@ -20,7 +27,11 @@ use crate::{
             TransferRequest, Vote, VoteRequest, VoteResponse, entry_id,
         },
     },
+    tasks,
 };
+
+/// How long a heartbeat waits for openraft's own answer.
+const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 
 impl RaftGroup {
     /// Takes a stream of appends from a leader and answers each in order. Ends after a refusal.
@@ -35,14 +46,19 @@ impl RaftGroup {
         let takes_entries = move || {
             is_planted(Bug::HollowTakesEntries) || !letting_go.load(Ordering::Acquire) && !replica.is_hollow()
         };
+        if self.may_have_lost_vote() {
+            // The leader sees a broken call, and tries again later.
+            return stream::empty().boxed();
+        }
         if !takes_entries() {
             let vote: Vote = self.raft.server_metrics().borrow_watched().vote.into();
             return requests.take(1).map(move |request| answer_without_entries(vote, &request)).boxed();
         }
         // A request that does not decode ends the stream: the leader sees a broken call and starts a new one.
         let leader_heard = self.leader_heard.clone();
+        let agrees = self.agreement_check();
         let requests = requests
-            .take_while(move |_| ready(takes_entries()))
+            .take_while(move |request| ready(takes_entries() && agrees(request)))
             .inspect(move |_| leader_heard.note())
             .map(AppendRequest::into_raft)
             .take_while(|request| ready(request.is_ok()))
@@ -61,13 +77,52 @@ impl RaftGroup {
         begin: SnapshotBegin,
         pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
     ) -> impl Stream<Item = Result<SnapshotAnswer, ReceiveError>> + Send + use<> {
-        self.receiver.receive(begin, pieces)
+        match self.may_have_lost_vote() {
+            true => stream::iter([Err(ReceiveError::Recovering)]).left_stream(),
+            false => self.receiver.receive(begin, pieces).right_stream(),
+        }
+    }
+
+    /// Answers a single append, usually a heartbeat. `None` if there is no answer.
+    ///
+    /// openraft answers only when everything that it has accepted is on disk, and a leader waits for one heartbeat
+    /// interval. So a slow disk would cost the leader its lease. But a heartbeat asks only whether its sender still
+    /// leads, and that can be answered without the disk.
+    pub async fn handle_append_one(&self, request: AppendRequest) -> Option<AppendResult> {
+        let (vote, previous, is_heartbeat) = (request.vote, request.previous, request.entries.is_empty());
+        let mut answers = self.handle_append(stream::once(ready(request)));
+        if is_heartbeat {
+            match tokio::time::timeout(DISK_WAIT_MAX, answers.next()).await {
+                Ok(answer) => return answer?.ok(),
+                Err(_) if self.follows(vote, previous) => {
+                    // openraft must still hear the leader.
+                    tasks::spawn(async move { answers.next().await });
+                    return Some(AppendResult::Matched(previous));
+                }
+                Err(_) => {}
+            }
+        }
+        answers.next().await?.ok()
+    }
+
+    /// Whether this replica has the entry, and has voted for no later leader: the log has each vote before any
+    /// candidate does.
+    fn follows(&self, leader: Vote, entry: Option<EntryId>) -> bool {
+        let log = &self.saved.log;
+        let vote = log.shard_state(self.shard).vote.and_then(|vote| records::decode_vote(&vote).ok());
+        let has = |id: EntryId| log.term_at(self.shard, id.index).is_ok_and(|term| term == Some(id.term));
+        vote == Some(leader) && entry.is_none_or(has)
     }
 
     /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.
     pub async fn handle_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
         if self.repairs.is_unfit(self.shard) {
             return None;
+        }
+        if self.must_withhold(&request) {
+            // Others that have lost a write learn from this answer where this replica stands.
+            let Standing { vote, last } = self.own_standing().await?;
+            return Some(VoteResponse { vote, granted: false, last });
         }
         let pre_vote = request.pre_vote;
         let request = request.into_raft();
@@ -76,12 +131,23 @@ impl RaftGroup {
         response.ok().as_ref().map(VoteResponse::from_raft)
     }
 
-    /// Returns where this replica stands. `None` if its log is damaged, so that it may not lead, or if the group has
-    /// stopped.
+    /// Moves on to a later term, as a follower that votes for no candidate in it.
+    pub(in crate::raft) async fn abstain(&self, term: u64) {
+        // No node has the id 0, and no log is longer.
+        let vote = Vote { term, node: NodeId::new(0), committed: false };
+        let last = Some(EntryId { term: u64::MAX, index: 0 });
+        let request =
+            VoteRequest { shard: self.shard, vote, last, leadership_transfer: true, pre_vote: false };
+        // If this is refused, the replica is in that term or a later one already, or has stopped.
+        let _ = self.raft.vote(request.into_raft()).await;
+    }
+
+    /// Returns where this replica stands. `None` if it may not lead, or if the group has stopped.
     pub async fn standing(&self) -> Option<Standing> {
-        if self.repairs.is_unfit(self.shard) {
-            return None;
-        }
+        if self.may_lead() { self.own_standing().await } else { None }
+    }
+
+    pub(super) async fn own_standing(&self) -> Option<Standing> {
         let (answer, answered) = oneshot::channel();
         let read = |state: &RaftState<TypeConfig>| {
             // The caller may have given up, which openraft would take for an error.
@@ -92,6 +158,39 @@ impl RaftGroup {
         Some(Standing { vote: vote.into(), last: last.as_ref().map(entry_id) })
     }
 
+    fn may_lead(&self) -> bool {
+        !self.repairs.is_unfit(self.shard) && self.is_whole()
+    }
+
+    /// Returns a check that a leader agrees with the entries that this replica has applied. openraft takes that for
+    /// granted. If it does not, disks have lost more than Raft allows, and this replica may have the only copy of what
+    /// was confirmed. So the node stops.
+    fn agreement_check(&self) -> impl Fn(&AppendRequest) -> bool + Send + use<> {
+        let (shard, log, failures) = (self.shard, self.saved.log.clone(), self.failures.clone());
+        let (applied, metrics) = (self.replica().applied_index(), self.raft.server_metrics());
+        move |request| {
+            let applied = *applied.borrow();
+            let sent = request.entries.iter().map(|entry| EntryId { term: entry.term, index: entry.index });
+            let mut ids = request.previous.into_iter().chain(sent).take_while(|id| id.index <= applied);
+            let differs = |id: &EntryId| {
+                log.term_at(shard, id.index).is_ok_and(|own| own.is_some_and(|own| own != id.term))
+            };
+            // A deposed leader may well have other entries.
+            let is_deposed = || request.vote.term < metrics.borrow_watched().vote.leader_id.term;
+            let Some(EntryId { index, .. }) = ids.find(differs).filter(|_| !is_deposed()) else {
+                return true;
+            };
+            let reason = format!(
+                "node {}, which leads, has another entry at index {index} than the one that is committed here. Keep \
+                 this data directory: it may hold confirmed messages that the other nodes have lost",
+                request.vote.node
+            );
+            // Nobody listens once the node is stopping.
+            let _ = failures.send(GroupFailure { shard, reason });
+            false
+        }
+    }
+
     /// Stands for election at once, as if the node that has this replica's vote had handed leadership over to it.
     pub(in crate::raft) async fn stand(&self, vote: Vote) {
         let request = TransferRequest { shard: self.shard, from: vote, to: self.node, last: None };
@@ -99,10 +198,10 @@ impl RaftGroup {
         self.handle_transfer(request).await;
     }
 
-    /// Takes over at a leader's request, or makes way for the node that will. Refuses to take over with a damaged log.
+    /// Takes over at a leader's request, or makes way for the node that will. Refuses to take over if it may not lead.
     /// Returns whether it complied.
     pub async fn handle_transfer(&self, request: TransferRequest) -> bool {
-        if request.to == self.node && self.repairs.is_unfit(self.shard) {
+        if request.to == self.node && !self.may_lead() {
             return false;
         }
         self.raft.handle_transfer_leader(request.into_raft()).await.is_ok_and(|answer| answer.is_ok())
@@ -128,10 +227,10 @@ fn answer_without_entries(vote: Vote, request: &AppendRequest) -> Result<AppendR
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::ids::{NodeId, ShardId};
+    use skein_proto::ids::ShardId;
 
     use super::*;
-    use crate::log::{Entry, EntryId};
+    use crate::log::Entry;
 
     #[test]
     fn who_needs_a_snapshot_takes_nothing_else_and_answers_no_deposed_leader() {

@@ -119,6 +119,18 @@ impl RaftGroup {
         self.write_without_commands(leader_time_ms).await
     }
 
+    /// As leader, writes a mark at which the replicas are compared, if the state has changed since the last one. Not
+    /// while a replica is away: it would lack the mark, which would hold back the segment that it lies in.
+    pub(in crate::raft) async fn mark(&self) -> Result<(), GroupFailure> {
+        let caught_up = self.caught_up();
+        let are_all_there =
+            self.voters().iter().all(|voter| *voter == self.node || caught_up.contains(voter));
+        if !are_all_there || caught_up.is_empty() || !self.replica().has_changed_since_mark() {
+            return Ok(());
+        }
+        self.write_without_commands(self.clock.wall_ms()).await
+    }
+
     /// As leader, writes an entry without commands.
     pub(in crate::raft) async fn write_without_commands(
         &self,

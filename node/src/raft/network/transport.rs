@@ -15,8 +15,8 @@ use super::AppendRequests;
 use crate::{
     log::KeptEntry,
     raft::wire::{
-        AppendRequest, AppendResult, SnapshotAnswer, SnapshotPiece, Standing, Standpoint, TransferRequest,
-        VoteRequest, VoteResponse,
+        AppendRequest, AppendResult, SnapshotAnswer, SnapshotPiece, Standing, Standpoint, StateDigest,
+        TransferRequest, VoteRequest, VoteResponse,
     },
 };
 
@@ -157,4 +157,23 @@ pub trait Transport: Send + Sync + 'static {
         shard: ShardId,
         index: u64,
     ) -> BoxFuture<'static, Result<(), TransportError>>;
+
+    /// Asks a peer for the newest digests of its replicas of these shards. By default it has none.
+    fn digests(
+        &self,
+        _to: NodeId,
+        _shards: Vec<ShardId>,
+    ) -> BoxFuture<'static, Result<Vec<StateDigest>, TransportError>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// Asks a shard's leader for a snapshot from after an entry. By default its next checkpoint is waited for.
+    fn renew_snapshot(
+        &self,
+        _to: NodeId,
+        _shard: ShardId,
+        _after_index: u64,
+    ) -> BoxFuture<'static, Result<(), TransportError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
 }

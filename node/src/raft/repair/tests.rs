@@ -50,7 +50,7 @@ async fn open(log: &Log, peers: FakePeers) -> Result<RaftGroups, OpenGroupsError
 
 async fn open_with(parts: GroupsParts) -> Result<RaftGroups, OpenGroupsError> {
     let dir = tempfile::tempdir().unwrap();
-    tokio::time::timeout(OPEN_WAIT_MAX, RaftGroups::open(parts, dir.path()))
+    tokio::time::timeout(OPEN_WAIT_MAX, RaftGroups::open(parts, &dir.path().join("checkpoint")))
         .await
         .expect("it does not wait for ever")
 }
@@ -73,14 +73,15 @@ async fn a_start_fetches_what_it_needs_and_ends_when_nobody_has_it() {
 }
 
 #[tokio::test]
-async fn a_start_without_the_state_that_a_purged_log_led_to_says_what_to_do() {
+async fn a_start_without_the_state_that_a_purged_log_led_to_waits_for_a_snapshot() {
     let log = log(DAMAGED);
     log.purge(SHARD, EntryId { term: 1, index: 1 });
-    let lost = open(&log, FakePeers::with_entries(vec![whole_entry()])).await.err();
-    let Some(OpenGroupsError::Group(lost @ GroupError::StateLost { shard: SHARD, .. })) = lost else {
-        panic!("{lost:?}")
-    };
-    assert!(lost.to_string().contains("skein cluster replace 1"), "{lost}");
+    let groups = open(&log, FakePeers::with_entries(vec![whole_entry()])).await.unwrap();
+    let group = groups.get(SHARD).unwrap();
+    assert!(groups.was_store_damaged() && group.is_rebuilding());
+    assert_eq!(group.standing().await, None, "it may not lead");
+    assert_eq!(*group.replica().applied_index().borrow(), 0, "nobody may read its empty state");
+    groups.shutdown().await;
 }
 
 /// Returns a leader's blank entry of term 2.

@@ -24,6 +24,7 @@ use crate::{
     free_space::DiskState,
     log::{KeptEntry, LogFailure},
     raft::{
+        digest::Tally,
         group::GroupFailure,
         records::{self, Position, RecordError},
         state_machine::snapshot_meta,
@@ -83,6 +84,9 @@ pub enum ReceiveError {
     /// The snapshot is from before this replica was taken away.
     #[error("it is older than what was let go of here; a newer one is to come")]
     Older,
+    /// The replica may have forgotten a vote, and cannot tell whether the sender still leads.
+    #[error("this replica is recovering from a lost write")]
+    Recovering,
     /// The shard has stopped on this node.
     #[error("the shard has stopped on this node")]
     Stopped,
@@ -211,7 +215,7 @@ impl Receiver {
             return Err(ReceiveError::Older);
         }
         let _ = answers.send(Ok(SnapshotAnswer::Staged { index: self.resume_index() })).await;
-        let staged = match self.receive_pieces(pieces, answers).await {
+        let staged = match self.receive_pieces(pieces, &position, answers).await {
             Ok(staged) => staged,
             // sled is not used again after a failure: it might wait forever.
             Err(error @ ReceiveError::Checkpoint(_)) => return Err(error),
@@ -241,6 +245,23 @@ impl Receiver {
         let staged = self.stage().await?;
         self.install(staged, position, vote, turn).await?;
         Ok(self.saved.replica.is_hollow())
+    }
+
+    /// Discards a state that is wrong: first on disk, so that no restart brings it back.
+    pub(in crate::raft) async fn discard(&self) -> Result<(), ReceiveError> {
+        let _turn = self.turn.lock().await;
+        let changing = self.saved.checkpoint.change().await;
+        let position = Position::rebuilding(self.saved.replica.applied().0);
+        self.saved.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
+        let saved = self.saved.clone();
+        self.write(move || {
+            let empty = saved.checkpoint.stage()?;
+            empty.finish(&records::encode_position(&position))?;
+            saved.checkpoint.adopt(empty, &changing)?;
+            saved.replica.discard();
+            saved.checkpoint.clear_other()
+        })
+        .await
     }
 
     async fn stage(&self) -> Result<Staged, ReceiveError> {
@@ -294,6 +315,9 @@ impl Receiver {
             std::mem::forget(turn);
             return Err(ReceiveError::Stopped);
         };
+        // openraft answers at once if it has no use for the snapshot, although the entries that it has instead may not
+        // be on disk yet.
+        self.saved.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
         self.clear_other_state().await?;
         self.forget_staged(turn);
         Ok(response.vote.into())
@@ -302,12 +326,14 @@ impl Receiver {
     async fn receive_pieces(
         &self,
         mut pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
+        position: &Position,
         answers: &mpsc::Sender<Result<SnapshotAnswer, ReceiveError>>,
     ) -> Result<Staged, ReceiveError> {
         let mut staged = self.stage().await?;
         let (mut entries_seen, mut records_seen) = (0, 0);
         let mut begun = Vec::new();
         let mut room = Room::default();
+        let mut tally = Tally::default();
         while let Some(piece) = pieces.next().await {
             match piece.map_err(ReceiveError::Broken)? {
                 SnapshotPiece::Entries(entries) if records_seen == 0 => {
@@ -322,6 +348,7 @@ impl Receiver {
                 SnapshotPiece::Records(records) => {
                     records_seen += records.len() as u64;
                     let records = whole(std::mem::take(&mut begun), records);
+                    records.iter().for_each(|(key, value)| tally.add(key, value));
                     let bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
                     let spare_bytes = self.saved.log.stats().spare_bytes;
                     room.take(bytes as u64, *self.disk.borrow(), spare_bytes)?;
@@ -330,7 +357,10 @@ impl Receiver {
                 SnapshotPiece::End { entry_count, record_count }
                     if (entry_count, record_count) == (entries_seen, records_seen) =>
                 {
-                    return Ok(staged);
+                    return match position.digest.is_none_or(|digest| digest.stored == tally) {
+                        true => Ok(staged),
+                        false => Err(ReceiveError::NotWhole("its records do not match their digest")),
+                    };
                 }
                 SnapshotPiece::Begin(_) => return Err(ReceiveError::NotWhole("it begins twice")),
                 SnapshotPiece::Entries(_) => {
@@ -391,10 +421,9 @@ impl Receiver {
     /// Waits until everything that is known to be committed is applied: openraft must not find entries to apply that
     /// installing has just purged.
     async fn wait_applied(&self) {
-        let committed = self.raft.metrics().borrow_watched().local_committed.map(|id| id.index());
-        if let Some(committed) = committed {
-            self.saved.replica.wait_applied(committed).await;
-        }
+        let mut metrics = self.raft.metrics();
+        let committed = metrics.borrow_watched().local_committed;
+        while metrics.borrow_watched().last_applied < committed && metrics.changed().await.is_ok() {}
     }
 }
 

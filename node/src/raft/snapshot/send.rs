@@ -14,8 +14,10 @@ use crate::{
     log::{KeptEntry, Part, Parts, ReadError},
     planted::{Bug, is_planted},
     raft::{
+        digest::{Digest, Tally},
+        load,
         network::{SnapshotAnswers, SnapshotPieces, Transport, TransportError},
-        records::{self, RecordError},
+        records::{self, Position, RecordError},
         wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
     },
     tasks,
@@ -109,7 +111,11 @@ impl SnapshotData {
         let held = saved.checkpoint.hold().await;
         let position = saved.checkpoint.position()?;
         let position = position.ok_or_else(|| SendError::NoCheckpoint("none was saved yet".to_owned()))?;
-        let last = records::decode_position(&position)?.applied.map_or(0, |applied| applied.index);
+        let Position { applied, digest, is_rebuilding, .. } = records::decode_position(&position)?;
+        if is_rebuilding {
+            return Err(SendError::NoCheckpoint("this replica is being rebuilt".to_owned()));
+        }
+        let last = applied.map_or(0, |applied| applied.index);
         let (pieces, outgoing) = mpsc::channel(PIECES_IN_FLIGHT_MAX);
         let begin = SnapshotBegin { shard: saved.replica.shard(), vote, position: position.into() };
         // Cannot fail: the channel is empty, and its receiver is here.
@@ -138,7 +144,7 @@ impl SnapshotData {
             call.leave_off().await;
             return Err(SendError::Outdated);
         }
-        saved.send_records(&mut call).await?;
+        saved.send_records(&mut call, digest).await?;
         call.finish().await
     }
 }
@@ -217,13 +223,22 @@ impl Saved {
         }
     }
 
-    async fn send_records(&self, call: &mut Call) -> Result<(), SendError> {
+    /// Sends the records. If they are not those that were saved, this replica is rebuilt instead.
+    async fn send_records(&self, call: &mut Call, digest: Option<Digest>) -> Result<(), SendError> {
+        let mut tally = Tally::default();
         let mut after: Option<Vec<u8>> = None;
         loop {
             let checkpoint = self.checkpoint.clone();
             let read = tasks::spawn_blocking(move || checkpoint.read_after(after.as_deref(), PIECE_BYTES));
             let mut records = read.await.expect("reading the checkpoint does not panic")?;
-            let Some((key, _)) = records.last() else { return Ok(()) };
+            let Some((key, _)) = records.last() else {
+                return load::verify(self.replica.shard(), tally, digest).map_err(|damage| {
+                    tracing::error!(%damage, "this replica stops serving and is rebuilt");
+                    self.replica.declare_wrong();
+                    SendError::NoCheckpoint(damage.to_string())
+                });
+            };
+            records.iter().for_each(|(key, value)| tally.add(key, value));
             after = Some(key.clone());
             call.record_count += records.len() as u64;
             // A record that is larger than a piece comes alone.
