@@ -5,6 +5,7 @@
 
 pub mod by_hand;
 pub mod chaos;
+pub mod checkpoints;
 pub mod checks;
 pub mod cluster;
 pub mod containers;

@@ -13,6 +13,7 @@ use skein_client::Client;
 use tokio::time;
 
 use crate::{
+    checkpoints,
     cluster::{Cluster, Setup},
     faults::kill::kill_leader,
     history::Outcome,
@@ -277,6 +278,7 @@ impl Scenario {
             .context("comparing replicas")?;
         if self.asks_every_replica {
             replicas::view_the_rest(&self.cluster, &self.recorder).await.context("asking every replica")?;
+            checkpoints::compare(&self.cluster).await.context("comparing digests")?;
         }
         drop(observer);
         self.judge()

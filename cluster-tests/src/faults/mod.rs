@@ -2,6 +2,7 @@
 
 pub mod damage;
 pub mod disk;
+pub mod files;
 pub mod kill;
 pub mod links;
 pub mod machine;

@@ -1,0 +1,123 @@
+//! Makes nodes save checkpoints, compare them and purge their logs at once, which by themselves they do every 30 s.
+
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::future::try_join_all;
+use skein_client::{Client, ShardId};
+use skein_proto::peer::{DigestsRequest, RenewSnapshotRequest, StateDigest, peer_client::PeerClient};
+use tonic::{Code, transport::Channel};
+
+use crate::{by_hand::hand_over, cluster::Cluster, wait};
+
+/// Every replica has saved a checkpoint within this time after it was asked to.
+const SAVE_LIMIT: Duration = Duration::from_secs(20);
+
+/// A leader that was asked for a mark may just have been handing over.
+const ASK_AGAIN_AFTER: Duration = Duration::from_secs(3);
+
+/// Makes a shard's leader write a mark, at which its replicas are compared. Waits until all of them have saved it.
+///
+/// # Errors
+/// When they do not in time.
+pub async fn mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
+    let mut before = 0;
+    for node_id in cluster.running() {
+        before = before.max(newest_mark(cluster.channel(node_id)?, shard_id).await?);
+    }
+    ask_for_mark(cluster, shard_id).await?;
+    wait::until("every replica to save a checkpoint", SAVE_LIMIT, async || {
+        for node_id in cluster.running() {
+            ensure!(newest_mark(cluster.channel(node_id)?, shard_id).await? > before, "not node {node_id}");
+        }
+        Ok(())
+    })
+    .await
+}
+
+/// Checks that the replicas of every shard have the same state, by their digests at a new mark.
+///
+/// # Errors
+/// When they differ, or do not have a digest in time. Nodes of the first release have none, and pass.
+pub async fn compare(cluster: &Cluster) -> Result<()> {
+    let first = *cluster.running().first().context("no node runs")?;
+    let asked = PeerClient::new(cluster.channel(first)?).digests(DigestsRequest::default()).await;
+    if asked.is_err_and(|status| status.code() == Code::Unimplemented) {
+        return Ok(());
+    }
+    let compared = cluster.topology(first).await?.shards.into_iter().map(async |shard| {
+        let shard_id = shard.shard_id;
+        let what = format!("the replicas of shard {shard_id} to have a digest at one index");
+        let mut asked_at = None;
+        let digests = wait::until(&what, SAVE_LIMIT, async || {
+            if asked_at.is_none_or(|at: Instant| at.elapsed() >= ASK_AGAIN_AFTER) {
+                asked_at = Some(Instant::now());
+                ask_for_mark(cluster, shard_id).await?;
+            }
+            let mut newest = BTreeSet::new();
+            for node_id in &shard.replica_node_ids {
+                let request = DigestsRequest { shard_ids: vec![shard_id] };
+                let mut digests =
+                    PeerClient::new(cluster.channel(*node_id)?).digests(request).await?.into_inner().digests;
+                let digest = digests.pop().filter(|digest| digest.index > shard.applied_index);
+                newest
+                    .insert(digest.map(|digest| (digest.index, digest.digest)).context("one has none yet")?);
+            }
+            ensure!(newest.first().map(|first| first.0) == newest.last().map(|last| last.0), "{newest:?}");
+            Ok(newest)
+        });
+        let digests = digests.await?;
+        ensure!(digests.len() == 1, "the replicas of shard {shard_id} have different states: {digests:?}");
+        Ok(())
+    });
+    try_join_all(compared).await?;
+    for node_id in cluster.running() {
+        let mismatched = cluster.metric(node_id, "skein_state_digests_mismatched_total").await?;
+        ensure!(mismatched == 0, "node {node_id} has had another state than its peers");
+    }
+    Ok(())
+}
+
+/// Like [`mark`], without waiting.
+///
+/// # Errors
+/// When a node does not answer.
+pub async fn ask_for_mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
+    for node_id in cluster.running() {
+        renew_snapshot(cluster, node_id, shard_id, u64::MAX).await?;
+    }
+    Ok(())
+}
+
+/// Makes every node save a checkpoint of a shard and purge the beginning of its log, so that it depends on the
+/// checkpoint.
+///
+/// # Errors
+/// When a node does not in time.
+pub async fn purge(cluster: &Cluster, shard_id: u32) -> Result<()> {
+    let client = Client::connect(cluster.addresses()).await?;
+    for node_id in cluster.running() {
+        hand_over(&client, ShardId::new(shard_id), node_id).await?;
+        mark(cluster, shard_id).await?;
+        renew_snapshot(cluster, node_id, shard_id, 0).await?;
+    }
+    Ok(())
+}
+
+async fn renew_snapshot(cluster: &Cluster, node_id: u64, shard_id: u32, after_index: u64) -> Result<()> {
+    let request = RenewSnapshotRequest { shard_id, after_index };
+    PeerClient::new(cluster.channel(node_id)?)
+        .renew_snapshot(request)
+        .await
+        .context("renewing a snapshot")?;
+    Ok(())
+}
+
+async fn newest_mark(channel: Channel, shard_id: u32) -> Result<u64> {
+    let request = DigestsRequest { shard_ids: vec![shard_id] };
+    let digests = PeerClient::new(channel).digests(request).await?.into_inner().digests;
+    Ok(digests.iter().map(|StateDigest { index, .. }| *index).max().unwrap_or(0))
+}
