@@ -139,11 +139,15 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has nearly all the batches in flight that it may: publishers wait."
 
+      # Only the leader of a shard reports its queues. So the rules below leave out the instance, and look back for a
+      # minute, which bridges the scrapes between two leaders: an alert neither resolves nor waits anew when one moves.
       - alert: SkeinQueueFull
         # Only queues that refuse publishes when they are full have these limits.
         expr: >-
-          skein_queue_messages > 0.9 * skein_queue_messages_max
-          or skein_queue_bytes > 0.9 * skein_queue_bytes_max
+          max by (job, queue) (
+            last_over_time(skein_queue_messages[1m]) > 0.9 * last_over_time(skein_queue_messages_max[1m])
+            or last_over_time(skein_queue_bytes[1m]) > 0.9 * last_over_time(skein_queue_bytes_max[1m])
+          )
         for: 2m
         labels: {severity: warning}
         annotations:
@@ -153,24 +157,29 @@ groups:
         # A quarter of an hour; groups that are meant to be slow need a rule of their own. Messages that are only due
         # later, and dead letters that wait, are nobody's fault here.
         expr: >-
-          skein_group_oldest_unacked_age_seconds > 900
-          and (skein_group_ready_messages + skein_group_leased_messages) > 0
+          max by (job, queue, group) (
+            last_over_time(skein_group_oldest_unacked_age_seconds[1m]) > 900
+            and (last_over_time(skein_group_ready_messages[1m]) + last_over_time(skein_group_leased_messages[1m])) > 0
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} has a message that waits for {{ $value }} s."
 
       - alert: SkeinDeadLettersWait
-        expr: skein_group_dead_letters_waiting > 0
+        expr: max by (job, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "Queue {{ $labels.queue }} cannot get rid of {{ $value }} dead letters of group {{ $labels.group }}."
 
       - alert: SkeinMessagesGivenUp
+        # These counters are replicated, so the samples of different leaders can be compared.
         expr: >-
-          increase(skein_group_dead_lettered_total[15m]) > 0
-          or increase(skein_group_dropped_total[15m]) > 0
+          max by (job, queue, group) (last_over_time(skein_group_dead_lettered_total[1m]))
+          > min by (job, queue, group) (min_over_time(skein_group_dead_lettered_total[15m]))
+          or max by (job, queue, group) (last_over_time(skein_group_dropped_total[1m]))
+          > min by (job, queue, group) (min_over_time(skein_group_dropped_total[15m]))
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} gives messages up."
