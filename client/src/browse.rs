@@ -38,6 +38,8 @@ pub struct Browsed {
     pub published_at: SystemTime,
     /// The partition that the message is in; `None` if the queue has no partitions.
     pub partition: Option<u32>,
+    /// When it was parked; `None` unless parked messages are browsed.
+    pub parked_at: Option<SystemTime>,
 }
 
 /// A stream of the messages that are read.
@@ -55,6 +57,8 @@ pub struct BrowseOptions {
     filter: Option<Filter>,
     messages_max: Option<u64>,
     follow: bool,
+    /// Set if only parked messages are read: the name of their group, or empty for any.
+    parked_by: Option<String>,
 }
 
 impl BrowseOptions {
@@ -82,6 +86,19 @@ impl BrowseOptions {
     #[must_use]
     pub fn messages_max(mut self, messages: u64) -> Self {
         self.messages_max = Some(messages);
+        self
+    }
+
+    /// Reads only messages that any group has parked. Not with [`BrowseOptions::follow`].
+    #[must_use]
+    pub fn parked(self) -> Self {
+        self.parked_by("")
+    }
+
+    /// Reads only messages that this group has parked. Not with [`BrowseOptions::follow`].
+    #[must_use]
+    pub fn parked_by(mut self, group: impl Into<String>) -> Self {
+        self.parked_by = Some(group.into());
         self
     }
 
@@ -198,6 +215,7 @@ impl Client {
             filter: options.filter.map(Filter::into_node_wire),
             messages_left: options.messages_max.unwrap_or(u64::MAX),
             follow: options.follow,
+            parked_by: options.parked_by,
             opened: None,
             batches: VecDeque::new(),
             topology: self.router().subscribe(),
@@ -248,6 +266,7 @@ struct Browsing {
     /// How many messages are still to come; 0 at the end.
     messages_left: u64,
     follow: bool,
+    parked_by: Option<String>,
     /// The current stream; `None` if another one has to be opened.
     opened: Option<Opened>,
     /// Batches that were read and not returned yet.
@@ -273,6 +292,8 @@ impl Browsing {
             follow: self.follow,
             filter: self.filter.clone(),
             position: Some(self.from.into_node_wire()),
+            parked: self.parked_by.is_some(),
+            parked_group: self.parked_by.clone().unwrap_or_default(),
             ..node::BrowseRequest::default()
         };
         let responses = self
@@ -295,6 +316,13 @@ impl Browsing {
                 return None;
             }
             match self.read().await {
+                // Nodes of the first release ignore the request for parked messages. While one runs, there are none.
+                Ok(Some(response))
+                    if self.parked_by.is_some()
+                        && response.batches.iter().any(|batch| batch.parked_at_ms == 0) =>
+                {
+                    self.messages_left = 0;
+                }
                 Ok(Some(response)) => self.take(response),
                 Ok(None) => self.messages_left = 0,
                 Err(error) if self.follow && error.is_retryable() => {
@@ -349,9 +377,10 @@ fn browsed(
 ) -> impl Iterator<Item = Result<Browsed, Error>> {
     let first = Offset::new(batch.first_offset);
     let published_at = wall_time(batch.published_at_ms);
+    let parked_at = (batch.parked_at_ms != 0).then(|| wall_time(batch.parked_at_ms));
     BatchReader::new(batch.batch).zip(0..).map(move |(message, index)| {
         let message = message.map_err(malformed)?;
-        Ok(Browsed { message, offset: first.plus(index), published_at, partition })
+        Ok(Browsed { message, offset: first.plus(index), published_at, partition, parked_at })
     })
 }
 
@@ -368,7 +397,13 @@ mod tests {
     fn of(partition: u32, times_ms: &'static [u64]) -> Messages {
         let browsed = move |time_ms: &u64| {
             let (message, published_at) = (Message::default(), wall_time(*time_ms));
-            Ok(Browsed { message, offset: Offset::ZERO, published_at, partition: Some(partition) })
+            Ok(Browsed {
+                message,
+                offset: Offset::ZERO,
+                published_at,
+                partition: Some(partition),
+                parked_at: None,
+            })
         };
         stream::iter(times_ms).map(browsed).boxed()
     }

@@ -43,6 +43,7 @@ mod filter;
 mod message;
 mod nodes;
 mod outcome;
+mod parking;
 mod position;
 mod producer;
 mod queues;
@@ -78,9 +79,10 @@ pub use crate::{
     filter::{Filter, ParseFilterError},
     message::Message,
     nodes::Invitation,
+    parking::{Parked, Parking},
     position::Position,
     producer::{Confirm, Producer, ProducerBuilder},
-    queues::{Group, GroupConsumer, Queue},
+    queues::{CreateOptions, Group, GroupConsumer, Queue},
     redrive::{DeadLetterReason, REDRIVE_GROUP, RedriveOptions, RedriveProgress},
     request::Requester,
     serve::{HandlerError, SERVER_GROUP},
@@ -100,6 +102,8 @@ mod guide {
     struct Consuming;
     #[doc = include_str!("../../docs/guide/dead-letters.md")]
     struct DeadLetters;
+    #[doc = include_str!("../../docs/guide/parking.md")]
+    struct Parking;
     #[doc = include_str!("../../docs/guide/retention.md")]
     struct Retention;
     #[doc = include_str!("../../docs/guide/length-limits.md")]

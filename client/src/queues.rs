@@ -6,12 +6,13 @@ use skein_proto::{
     broker::{self, Reason, queues_client::QueuesClient},
     ids::{NodeId, Offset, QueueId, ShardId},
 };
-use tonic::Status;
+use tonic::{Code, Status};
 
 use crate::{
     client::{Client, Repeat},
-    error::Error,
+    error::{Cause, Error},
     filter::Filter,
+    parking::Parking,
     position::Position,
     settings::{QueueSettings, QueueUpdate},
     topology,
@@ -30,6 +31,9 @@ pub struct Queue {
     pub shard: ShardId,
     /// How it treats its messages.
     pub settings: QueueSettings,
+    /// What becomes of messages that exhaust their attempts, unless there is a dead-letter queue. [`Parking::Off`] as
+    /// well while the cluster's feature level is too low for parking.
+    pub parking: Parking,
     /// The node that leads the shard; `None` while there is no leader.
     pub leader: Option<NodeId>,
     /// Whether offsets, counts and groups are known. If none of the queue's replicas can be reached, all counts and
@@ -55,9 +59,9 @@ pub struct Group {
     pub name: String,
     /// All messages before this offset are acked.
     pub acked_floor: Offset,
-    /// Messages that are not acked yet, leased ones included.
+    /// Messages that are not acked yet: leased ones included, parked ones not.
     pub unacked_count: u64,
-    /// The bytes of the batches that hold messages from `acked_floor` on.
+    /// The bytes of the batches that hold messages from the oldest unacked one on.
     pub unacked_bytes: u64,
     /// When the oldest message that is not acked was published; `None` if all are acked.
     pub oldest_unacked_at: Option<SystemTime>,
@@ -72,6 +76,10 @@ pub struct Group {
     /// Messages that were given up and are not in the dead-letter queue yet, for example because it is full. They are
     /// not acked yet.
     pub dead_letters_waiting_count: u64,
+    /// Messages that exhausted their attempts and are parked: see [`Client::redrive_parked`].
+    pub parked_count: u64,
+    /// When the message that has been parked longest was parked; `None` if there is none.
+    pub oldest_parked_at: Option<SystemTime>,
     /// Messages moved to the dead-letter queue since the group was created.
     pub dead_lettered_count: u64,
     /// Messages given up and dropped since the group was created.
@@ -98,6 +106,41 @@ pub struct GroupConsumer {
     pub priority: i32,
 }
 
+/// What [`Client::create_queue_with`] takes besides the settings.
+///
+/// ```
+/// # use skein_client::{CreateOptions, Parking};
+/// let options = CreateOptions::new().parking(Parking::Off).colocated_with("orders");
+/// ```
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CreateOptions {
+    colocated_with: String,
+    parking: Option<Parking>,
+}
+
+impl CreateOptions {
+    /// Creates the defaults.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Places the queue in the shard of another one: see [`Client::create_colocated_queue`].
+    #[must_use]
+    pub fn colocated_with(mut self, queue: impl Into<String>) -> Self {
+        self.colocated_with = queue.into();
+        self
+    }
+
+    /// Sets what becomes of messages that exhaust their attempts. Without it, a new queue parks them for 7 days, and
+    /// one that exists may have any parking.
+    #[must_use]
+    pub const fn parking(mut self, parking: Parking) -> Self {
+        self.parking = Some(parking);
+        self
+    }
+}
+
 impl Client {
     /// Creates a queue, and returns whether it did: a queue that exists with the same settings is left as it is. If an
     /// answer was lost and the call repeated, returns `false` even though this call created the queue.
@@ -106,7 +149,7 @@ impl Client {
     /// When a queue of that name exists with other settings, a name or setting is not allowed, or the cluster does
     /// not answer.
     pub async fn create_queue(&self, name: &str, settings: QueueSettings) -> Result<bool, Error> {
-        self.create_queue_at(name, settings, "").await
+        self.create_queue_with(name, settings, CreateOptions::new()).await
     }
 
     /// Creates a queue in the shard of the queue `with`, so that [`Client::send_together`] can publish to both at once.
@@ -121,20 +164,27 @@ impl Client {
         settings: QueueSettings,
         with: &str,
     ) -> Result<bool, Error> {
-        self.create_queue_at(name, settings, with).await
+        self.create_queue_with(name, settings, CreateOptions::new().colocated_with(with)).await
     }
 
-    async fn create_queue_at(
+    /// Creates a queue like [`Client::create_queue`], with more options.
+    ///
+    /// # Errors
+    /// Like [`Client::create_colocated_queue`]; also when parking is set and the cluster's feature level is too low for
+    /// it ([`Reason::FeatureLevelTooLow`]).
+    pub async fn create_queue_with(
         &self,
         name: &str,
         settings: QueueSettings,
-        colocated_with: &str,
+        options: CreateOptions,
     ) -> Result<bool, Error> {
-        let request = broker::CreateQueueRequest {
-            name: name.to_owned(),
-            settings: Some(settings.try_into_wire()?),
-            colocated_with: colocated_with.to_owned(),
-        };
+        let CreateOptions { colocated_with, parking } = options;
+        let mut settings = settings.try_into_wire()?;
+        if let Some(parking) = parking {
+            parking.add_to(&mut settings);
+        }
+        let request =
+            broker::CreateQueueRequest { name: name.to_owned(), settings: Some(settings), colocated_with };
         let answer = self
             .call(Repeat::Always, None, |channel| {
                 let request = request.clone();
@@ -143,6 +193,15 @@ impl Client {
             .await?;
         if let Some(queue) = answer.queue {
             self.router().remember_shard(name, ShardId::new(queue.shard_id));
+            // Nodes of the first release skip settings that they do not know.
+            if parking.is_some() && queue.settings.is_some_and(|settings| settings.park_ms == 0) {
+                let sentence = format!(
+                    "queue {name:?} exists, but the cluster cannot park messages yet; upgrade every node, and set its \
+                     parking then"
+                );
+                let cause = Cause::new(Code::FailedPrecondition, Reason::FeatureLevelTooLow, sentence);
+                return Err(Error::OutcomeUnknown(cause));
+            }
         }
         Ok(answer.created)
     }
@@ -401,6 +460,7 @@ impl From<broker::Queue> for Queue {
             name: wire.name,
             id: QueueId::new(wire.queue_id),
             shard: ShardId::new(wire.shard_id),
+            parking: wire.settings.as_ref().map_or(Parking::Off, Parking::from_wire),
             settings: wire.settings.unwrap_or_default().into(),
             leader: topology::node_id(wire.leader_node_id),
             has_counts,
@@ -449,6 +509,8 @@ impl From<broker::Group> for Group {
             consumer_count: wire.consumers,
             returned_count: wire.returned_messages,
             dead_letters_waiting_count: wire.dead_letters_waiting,
+            parked_count: wire.parked_messages,
+            oldest_parked_at: (wire.oldest_parked_at_ms != 0).then(|| wall_time(wire.oldest_parked_at_ms)),
             dead_lettered_count: wire.dead_lettered_total,
             dropped_count: wire.dropped_total,
             filter: wire.filter.and_then(Filter::from_wire),

@@ -24,8 +24,8 @@ use crate::error::{Cause, Error};
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueueSettings {
-    /// After this many deliveries a message is given up: moved to the dead-letter queue, or dropped if there is none.
-    /// Default: 20.
+    /// After this many deliveries a message is given up: moved to the dead-letter queue, or parked if there is none
+    /// (see [`Parking`](crate::Parking)). Default: 20.
     pub max_deliveries: Option<u32>,
     /// The queue that gets messages that are given up. It must exist.
     pub dead_letter_queue: Option<String>,
@@ -119,6 +119,8 @@ impl QueueSettings {
             order_by_key: self.order_by_key,
             dedup_window_ms: long_ms(self.dedup_window),
             partitions: self.partitions.unwrap_or_default(),
+            park_ms: 0,
+            drop_exhausted: false,
         })
     }
 }

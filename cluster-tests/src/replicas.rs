@@ -146,6 +146,7 @@ fn figures(queue: &Queue) -> Option<BTreeMap<String, u64>> {
             ("returned", group.returned_messages),
             ("dead_letters_waiting", group.dead_letters_waiting),
             ("dead_lettered", group.dead_lettered_total),
+            ("parked", group.parked_messages),
             ("dropped", group.dropped_total),
         ] {
             figures.insert(format!("{} {name}", group.name), figure);

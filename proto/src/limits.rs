@@ -55,6 +55,10 @@ pub const LOWER_PRIORITY_PERCENT_MAX: u32 = 50;
 /// The longest time that a message can be delayed or can wait, in milliseconds: one year.
 pub const DELAY_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1_000;
 
+/// How long a message stays parked by default, in milliseconds: a week, which outlasts a long weekend. Stored settings
+/// leave this value out, so it cannot change.
+pub const PARK_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
+
 /// The flow-control window of one gRPC stream, in bytes: two of the largest messages, so that one can be in flight
 /// while the other is read.
 pub const STREAM_WINDOW_BYTES: u32 = 2 * GRPC_MESSAGE_BYTES_MAX as u32;

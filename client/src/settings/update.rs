@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use skein_proto::broker;
 
 use super::{Overflow, QueueSettings, Retention};
-use crate::error::Error;
+use crate::{error::Error, parking::Parking};
 
 /// Which settings of a queue to change, and how. The others stay as they are.
 ///
@@ -17,6 +17,7 @@ use crate::error::Error;
 pub struct QueueUpdate {
     settings: QueueSettings,
     named: BTreeSet<Setting>,
+    parking: Option<Parking>,
 }
 
 /// One of the [`QueueSettings`].
@@ -81,7 +82,7 @@ impl QueueUpdate {
         self.name(Setting::DeadLetterQueue)
     }
 
-    /// Removes the dead-letter queue: messages that are given up are dropped.
+    /// Removes the dead-letter queue: messages that are given up are parked or dropped.
     #[must_use]
     pub fn no_dead_letter_queue(self) -> Self {
         self.reset(Setting::DeadLetterQueue)
@@ -248,6 +249,13 @@ impl QueueUpdate {
         self.name(Setting::Partitions)
     }
 
+    /// Sets what becomes of messages that exhaust their attempts. A new time applies to those that are parked already.
+    #[must_use]
+    pub const fn parking(mut self, parking: Parking) -> Self {
+        self.parking = Some(parking);
+        self
+    }
+
     /// Puts a setting back to its default.
     #[must_use]
     pub fn reset(mut self, setting: Setting) -> Self {
@@ -276,15 +284,19 @@ impl QueueUpdate {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.named.is_empty()
+        self.named.is_empty() && self.parking.is_none()
     }
 
     pub(crate) fn try_into_wire(self, queue: &str) -> Result<broker::UpdateQueueRequest, Error> {
-        Ok(broker::UpdateQueueRequest {
-            name: queue.to_owned(),
-            settings: Some(self.settings.try_into_wire()?),
-            update_fields: self.named.into_iter().map(|setting| setting.field().to_owned()).collect(),
-        })
+        let mut settings = self.settings.try_into_wire()?;
+        let mut update_fields: Vec<_> =
+            self.named.into_iter().map(|setting| setting.field().to_owned()).collect();
+        if let Some(parking) = self.parking {
+            parking.add_to(&mut settings);
+            update_fields.push("drop_exhausted".to_owned());
+            update_fields.extend((parking != Parking::Off).then(|| "park_ms".to_owned()));
+        }
+        Ok(broker::UpdateQueueRequest { name: queue.to_owned(), settings: Some(settings), update_fields })
     }
 
     fn name(mut self, setting: Setting) -> Self {

@@ -183,7 +183,7 @@ fn browsed(node: &Node, request: &node::BrowseRequest) -> Vec<node::BrowsedBatch
     let batches = wanted.map(|(offset, message)| {
         let batch = broker::MessageBatch { messages: vec![message.clone()] }.encode_to_vec().into();
         let published_at_ms = published_at_ms(offset);
-        node::BrowsedBatch { first_offset: offset, count: 1, published_at_ms, batch }
+        node::BrowsedBatch { first_offset: offset, count: 1, published_at_ms, batch, parked_at_ms: 0 }
     });
     batches.collect()
 }

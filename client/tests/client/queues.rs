@@ -155,6 +155,13 @@ impl queues_server::Queues for Node {
         }
     }
 
+    async fn unpark(
+        &self,
+        _: Request<broker::UnparkRequest>,
+    ) -> Result<Response<broker::UnparkResponse>, Status> {
+        Err(Status::unimplemented("its queues park nothing"))
+    }
+
     async fn get_group(
         &self,
         request: Request<broker::GetGroupRequest>,

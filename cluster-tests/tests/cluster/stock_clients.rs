@@ -5,12 +5,22 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::{Context as _, Result, ensure};
 use futures::{StreamExt as _, stream};
 use skein_client::{Filter, Message, Position, QueueSettings};
-use skein_cluster_tests::scenario::{self, Scenario};
-use skein_proto::broker::{
-    BrowseRequest, ConsumeRequest, Credit, GetQueueRequest, ListQueuesRequest, ReceiveRequest, Subscribe,
-    broker_client::BrokerClient, consume_request::Request, queues_client::QueuesClient,
+use skein_cluster_tests::{
+    cluster::Setup,
+    scenario::{self, Scenario},
 };
-use tonic::transport::Channel;
+use skein_proto::{
+    REASON_TRAILER,
+    broker::{
+        self, BrowseRequest, ConsumeRequest, Credit, GetQueueRequest, ListQueuesRequest, MessageBatch,
+        PublishBatch, PublishOpen, PublishRequest, Reason, ReceiveRequest, SendRequest, Subscribe,
+        broker_client::BrokerClient, consume_request::Request, publish_request::Request as Publish,
+        queues_client::QueuesClient,
+    },
+};
+use tonic::{Status, transport::Channel};
+
+use crate::parking::wait_parking;
 
 /// A whole test.
 const LIMIT: Duration = Duration::from_secs(90);
@@ -146,6 +156,65 @@ async fn credit_without_bytes_is_bounded_by_messages_and_received_messages_name_
         }
         let expected = (0..3_u32).map(|partition| (Some(partition), 0, partition.to_string().into()));
         ensure!(places == expected.collect(), "{places:?}");
+        Ok(())
+    })
+    .await;
+}
+
+fn one_message() -> Option<MessageBatch> {
+    Some(MessageBatch { messages: vec![broker::Message::default()] })
+}
+
+fn reason(refused: &Status) -> Option<Reason> {
+    Reason::from_str_name(refused.metadata().get(REASON_TRAILER)?.to_str().ok()?)
+}
+
+/// Publishes one batch on a new stream, and returns why it is refused.
+async fn refusal_on_a_stream(channel: Channel, producer_id: u64, sequence: u64) -> Result<Option<Reason>> {
+    let open = PublishOpen { queue: QUEUE.to_owned(), producer_id, ..PublishOpen::default() };
+    let batch = PublishBatch { sequence, batch: one_message(), routed: None };
+    let requests =
+        [Publish::Open(open), Publish::Batch(batch)].map(|request| PublishRequest { request: Some(request) });
+    let mut responses = BrokerClient::new(channel).publish(stream::iter(requests)).await?.into_inner();
+    responses.message().await?;
+    Ok(responses.message().await.err().as_ref().and_then(reason))
+}
+
+#[tokio::test]
+async fn a_producer_that_idles_while_many_others_publish_is_told_how_to_go_on() {
+    scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
+        let client = scenario.client().await?;
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        wait_parking(&client, QUEUE).await?;
+        let address = scenario.cluster.grpc_address(scenario.cluster.follower_of(QUEUE).await?)?;
+        let other_language = Channel::from_shared(format!("http://{address}"))?.user_agent("grpc-go")?;
+        let channel = other_language.connect().await?;
+        let send = |channel: &Channel, producer_id, sequence| {
+            let (mut broker, queue) = (BrokerClient::new(channel.clone()), QUEUE.to_owned());
+            let request =
+                SendRequest { queue, producer_id, sequence, batch: one_message(), ..SendRequest::default() };
+            async move { broker.send(request).await }
+        };
+        let library = client.producer(QUEUE).build().await?;
+        library.send(Message::new("first")).await?.await?;
+        send(&channel, 1, 1).await?;
+        let leader = scenario.cluster.channel(scenario.cluster.leader_of(QUEUE).await?)?;
+        let mut others = stream::iter(100..10_600).map(|id| send(&leader, id, 1)).buffer_unordered(256);
+        while let Some(sent) = others.next().await {
+            sent?;
+        }
+
+        let refused = send(&channel, 1, 2).await.err().context("it is stored")?;
+        ensure!(reason(&refused) == Some(Reason::ProducerForgotten), "{refused}");
+        ensure!(refused.message().contains("new producer_id from sequence 1"), "{refused}");
+        ensure!(refusal_on_a_stream(channel.clone(), 1, 2).await? == Some(Reason::ProducerForgotten));
+        ensure!(
+            refusal_on_a_stream(leader.clone(), 1, 2).await? == Some(Reason::SequenceGap),
+            "for the old library"
+        );
+        send(&channel, 2, 1).await?;
+        let offset = library.send(Message::new("second")).await?.await?;
+        ensure!(offset.get() == 10_503, "the library's message is at {offset}");
         Ok(())
     })
     .await;

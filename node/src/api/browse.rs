@@ -5,7 +5,7 @@ use std::{cell::Cell, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::BoxStream};
 use skein_proto::{
-    ids::Offset,
+    ids::{GroupId, Offset},
     node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
 };
 use tokio::sync::mpsc;
@@ -38,7 +38,19 @@ impl Api {
             let message = "the time to begin at is in the future; give a time that is over, or follow";
             return Err(status::status(Code::InvalidArgument, Reason::InvalidPosition, message));
         }
+        if request.parked && request.follow {
+            return Err(status::invalid_setting(
+                "parked messages cannot be followed; leave out parked or follow",
+            ));
+        }
+        if !request.parked && !request.parked_group.is_empty() {
+            return Err(status::invalid_setting(
+                "parked_group selects among parked messages; set parked as well",
+            ));
+        }
         self.ensure_open(&queue).await?;
+        let parked_by =
+            request.parked.then(|| self.one_group_or_all(&queue, &request.parked_group)).transpose()?;
         let replica = Arc::clone(self.group(queue.shard)?.replica());
         let place = replica.with_messages(|shard| {
             let stored = shard.queue(queue.id)?;
@@ -62,6 +74,7 @@ impl Api {
             replica,
             from_time_ms,
             filter,
+            parked_by,
             left: if request.messages_max == 0 { u64::MAX } else { request.messages_max },
             responses,
         };
@@ -90,6 +103,8 @@ struct Reading {
     from_time_ms: u64,
     /// Which messages are wanted; `None` for all.
     filter: Option<Filter>,
+    /// Set if only parked messages are wanted: those of one group, or of any.
+    parked_by: Option<Option<GroupId>>,
     /// How many messages are still wanted.
     left: u64,
     responses: mpsc::Sender<Result<BrowseResponse, Status>>,
@@ -159,14 +174,17 @@ impl Reading {
         while self.left > 0 {
             let located = self.replica.with_messages(|shard| {
                 let stored = shard.queue(self.queue.id)?;
-                let first = stored.next_kept(from)?;
-                let within = OffsetRange::between(first, range.end()).count;
+                let (next, parked_at_ms) = match self.parked_by {
+                    Some(group) => stored.next_parked(group, from)?,
+                    None => (OffsetRange::between(stored.next_kept(from)?, range.end()), 0),
+                };
+                let (first, within) = (next.first, next.intersect(range).count);
                 // How many messages pass a filter is only known once they have been read.
                 let count = if self.filter.is_some() { within } else { within.min(self.left) };
-                Some((first, stored.locate(first, u32::try_from(count).unwrap_or(u32::MAX))?))
+                Some((first, stored.locate(first, u32::try_from(count).unwrap_or(u32::MAX))?, parked_at_ms))
             });
             // `None` at the end of the range, or if the rest of it has been consumed, purged or deleted meanwhile.
-            let Some((first, slice)) = located else { break };
+            let Some((first, slice, parked_at_ms)) = located else { break };
             from = first.plus(u64::from(slice.take));
             let batch = match self.bodies.read(self.queue.id, &slice).await {
                 Ok(batch) => batch,
@@ -177,7 +195,7 @@ impl Reading {
             for Wanted { first, count, batch } in wanted.into_iter().flat_map(fit::pieces) {
                 self.left -= u64::from(count);
                 let (first_offset, published_at_ms) = (first.get(), slice.published_at_ms);
-                let batch = BrowsedBatch { first_offset, count, published_at_ms, batch };
+                let batch = BrowsedBatch { first_offset, count, published_at_ms, batch, parked_at_ms };
                 bytes += fit::item_bytes(&batch);
                 response.batches.push(batch);
                 if bytes >= fit::STREAMED_BYTES {

@@ -73,6 +73,8 @@ impl Api {
         names::check_group_name(group_name)?;
         self.ensure_open(queue).await?;
         let delivery = self.delivery(queue.shard).await?;
+        // The controller does this as well, but a message may exhaust its attempts sooner.
+        self.server(queue.shard)?.ensure_feature_level().await.map_err(status::from_propose)?;
         let group = if mode.was_there() {
             // Consumers that were in a deleted group must not bring it back.
             self.find_group(queue, group_name)?

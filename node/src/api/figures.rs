@@ -2,10 +2,13 @@
 
 use std::time::Duration;
 
-use skein_proto::node::{Group, Overflow, Queue, QueueSettings};
+use skein_proto::{
+    ids::ShardId,
+    node::{Group, Overflow, Queue, QueueSettings},
+};
 
 use super::Api;
-use crate::broker;
+use crate::broker::{self, DropCounts};
 
 /// Figures of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -20,6 +23,8 @@ pub struct QueueFigures {
     pub messages_max: Option<u64>,
     /// Beyond how many bytes it refuses publishes; `None` if it does not.
     pub bytes_max: Option<u64>,
+    /// Messages that it has dropped.
+    pub drops: DropCounts,
     /// Its groups.
     pub groups: Vec<GroupFigures>,
 }
@@ -45,6 +50,8 @@ pub struct GroupFigures {
     pub consumers: u32,
     /// Messages that were given up and wait to be moved to the dead-letter queue.
     pub dead_letters_waiting: u64,
+    /// Messages that exhausted their attempts and are parked.
+    pub parked_messages: u64,
     /// Messages moved to the dead-letter queue.
     pub dead_lettered_total: u64,
     /// Messages given up and dropped.
@@ -52,30 +59,43 @@ pub struct GroupFigures {
 }
 
 impl Api {
-    /// Returns up to `count_max` queues whose shards this node leads, those with the longest backlog first.
+    /// Returns up to `count_max` queues whose shards this node leads, those with the longest backlog first. As many
+    /// again follow that have parked messages, since these are no backlog.
     pub async fn busiest_queues(&self, count_max: usize) -> Vec<QueueFigures> {
         let mut backlogs = Vec::new();
         for group in self.groups.iter().skip(1).filter(|group| group.is_leader()) {
             group.replica().with_messages(|shard| {
-                backlogs.extend(shard.queues().map(|queue| (backlog(queue), queue.name().to_owned())));
+                let summary = |queue: &broker::Queue| {
+                    (backlog(queue), queue.name().to_owned(), queue.has_parked(), queue.drops())
+                };
+                backlogs.extend(shard.queues().map(summary));
             });
         }
-        backlogs.sort_unstable_by(|(left, left_name), (right, right_name)| {
+        backlogs.sort_unstable_by(|(left, left_name, ..), (right, right_name, ..)| {
             right.cmp(left).then_with(|| left_name.cmp(right_name))
         });
         let now_ms = self.clock.wall_ms();
         let mut queues = Vec::new();
-        for (_, name) in backlogs.into_iter().take(count_max) {
+        let others = backlogs.split_off(count_max.min(backlogs.len()));
+        let with_parked = others.into_iter().filter(|(_, _, has_parked, _)| *has_parked).take(count_max);
+        for (_, name, _, drops) in backlogs.into_iter().chain(with_parked) {
             if let Some(queue) = self.known_queue(&name) {
-                queues.push(QueueFigures::new(self.describe(&queue).await, now_ms));
+                queues.push(QueueFigures::new(self.describe(&queue).await, drops, now_ms));
             }
         }
         queues
     }
+
+    /// Returns what each shard that this node leads has dropped.
+    #[must_use]
+    pub fn drops_by_shard(&self) -> Vec<(ShardId, DropCounts)> {
+        let led = self.groups.iter().skip(1).filter(|group| group.is_leader());
+        led.map(|group| (group.shard(), group.replica().with_messages(|shard| shard.drops()))).collect()
+    }
 }
 
 impl QueueFigures {
-    fn new(queue: Queue, now_ms: u64) -> Self {
+    fn new(queue: Queue, drops: DropCounts, now_ms: u64) -> Self {
         let counts = queue.counts.unwrap_or_default();
         let groups = counts.groups.into_iter().map(|group| GroupFigures::new(group, now_ms));
         let refuses = queue.settings.filter(|settings| settings.overflow() == Overflow::RejectPublish);
@@ -86,6 +106,7 @@ impl QueueFigures {
             bytes: counts.bytes,
             messages_max: limit(|settings| settings.max_messages),
             bytes_max: limit(|settings| settings.max_bytes),
+            drops,
             groups: groups.collect(),
         }
     }
@@ -104,6 +125,7 @@ impl GroupFigures {
             returned_messages: group.returned_messages,
             consumers: group.consumers,
             dead_letters_waiting: group.dead_letters_waiting,
+            parked_messages: group.parked_messages,
             dead_lettered_total: group.dead_lettered_total,
             dropped_total: group.dropped_total,
         }
@@ -120,7 +142,7 @@ impl GroupFigures {
 
 /// Returns how many messages the slowest group has not acked; without groups, how many are kept.
 fn backlog(queue: &broker::Queue) -> u64 {
-    let unacked = queue.groups().map(|group| group.unacked_count(queue.next_offset()));
+    let unacked = queue.groups().map(|group| group.backlog_count(queue.next_offset()));
     unacked.max().unwrap_or_else(|| queue.message_count())
 }
 

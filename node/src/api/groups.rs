@@ -173,11 +173,13 @@ impl Api {
 
 /// Describes a group, as far as every replica knows it.
 pub(super) fn describe(queue: &Queue, group: &Group) -> GroupInfo {
-    let has_caught_up = group.unacked_count(queue.next_offset()) == 0;
+    let has_caught_up = group.backlog_count(queue.next_offset()) == 0;
     GroupInfo {
         name: group.name().to_owned(),
         acked_floor: group.acked_floor().get(),
-        unacked_messages: group.unacked_count(queue.next_offset()),
+        unacked_messages: group.backlog_count(queue.next_offset()),
+        parked_messages: group.parked_count(),
+        oldest_parked_at_ms: group.oldest_parked_at_ms().unwrap_or_default(),
         returned_messages: group.returned_count(),
         dead_lettered_total: group.dead_lettered_total(),
         dropped_total: group.dropped_total(),

@@ -14,6 +14,7 @@ mod forward;
 mod groups;
 mod names;
 mod nodes;
+mod parked;
 mod partitioned_calls;
 mod partitions;
 mod publish;
@@ -38,7 +39,7 @@ pub use admission::{Admission, Unwritten};
 pub use courier::ApiCourier;
 pub use figures::{GroupFigures, QueueFigures};
 pub use services::{ApiSlot, BrokerService, ClusterService, QueuesService, TopicsService};
-pub use topics::RoutingTables;
+pub use topics::{RoutingTables, UNROUTED};
 
 use crate::{
     clock::Clock,

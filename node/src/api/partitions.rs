@@ -371,7 +371,7 @@ pub(super) fn describe(queue: &str, partitions: impl Iterator<Item = QueueInfo>)
 /// Adds up a group's figures from two partitions. They have no common floor.
 fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
     let oldest =
-        [one.oldest_unacked_at_ms, other.oldest_unacked_at_ms].into_iter().filter(|at_ms| *at_ms != 0);
+        |times_ms: [u64; 2]| times_ms.into_iter().filter(|at_ms| *at_ms != 0).min().unwrap_or_default();
     GroupInfo {
         name: one.name,
         acked_floor: 0,
@@ -383,7 +383,9 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
         dead_lettered_total: one.dead_lettered_total + other.dead_lettered_total,
         dropped_total: one.dropped_total + other.dropped_total,
         unacked_bytes: one.unacked_bytes + other.unacked_bytes,
-        oldest_unacked_at_ms: oldest.min().unwrap_or_default(),
+        oldest_unacked_at_ms: oldest([one.oldest_unacked_at_ms, other.oldest_unacked_at_ms]),
+        parked_messages: one.parked_messages + other.parked_messages,
+        oldest_parked_at_ms: oldest([one.oldest_parked_at_ms, other.oldest_parked_at_ms]),
         filter_omitted: (one.filter_omitted || other.filter_omitted)
             && one.filter.is_none()
             && other.filter.is_none(),

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future;
 use skein_proto::{
+    features::FeatureLevel,
     ids::{NodeId, QueueId},
     node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
@@ -44,7 +45,14 @@ impl Api {
         request: CreateQueueRequest,
     ) -> Result<CreateQueueResponse, Status> {
         names::check_queue_name(&request.name)?;
-        let settings = settings::check(&request.name, request.settings.unwrap_or_default())?;
+        let given = request.settings.unwrap_or_default();
+        let names_parking = given.park_ms != 0 || given.drop_exhausted;
+        let mut settings = settings::check(&request.name, given)?;
+        if let Some(existing) = self.known_parts(&request.name).first().filter(|_| !names_parking) {
+            // Clients that know nothing of parking declare their queues at each start, whatever an operator has set.
+            settings.park_ms = existing.settings.park_ms;
+            settings.drop_exhausted = existing.settings.drop_exhausted;
+        }
         let colocated_with = request.colocated_with;
         if !colocated_with.is_empty() && settings.partitions > 0 {
             let message = "colocated_with and partitions do not go together: partitions are in different shards; leave \
@@ -244,11 +252,15 @@ impl Api {
         let counts = here.map(|group| {
             group.replica().with_messages(|shard| shard.queue(queue.id).map(counts)).unwrap_or_default()
         });
+        let mut settings = settings::to_wire(&queue.settings);
+        if self.groups.catalog().feature_level() < FeatureLevel::SECOND {
+            settings.park_ms = 0;
+        }
         QueueInfo {
             name: queue.name.clone(),
             queue_id: queue.id.get(),
             shard_id: queue.shard.get(),
-            settings: Some(settings::to_wire(&queue.settings)),
+            settings: Some(settings),
             leader_node_id: self.leader_of(queue.shard).map_or(0, NodeId::get),
             counts,
         }

@@ -2,7 +2,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use futures::{FutureExt as _, TryFutureExt as _, stream::BoxStream};
+use futures::{FutureExt as _, StreamExt as _, TryFutureExt as _, TryStreamExt as _, stream::BoxStream};
 use skein_proto::{
     ids::ShardId,
     node::{
@@ -17,11 +17,11 @@ use skein_proto::{
         PurgeQueueResponse, RaiseFeatureLevelRequest, RaiseFeatureLevelResponse, ReceiveRequest,
         ReceiveResponse, RemoveNodeRequest, RemoveNodeResponse, SeekGroupRequest, SeekGroupResponse,
         SendRequest, SendResponse, SetReplicasRequest, SetReplicasResponse, SettleRequest, SettleResponse,
-        TransferLeaderRequest, TransferLeaderResponse, UnbindRequest, UnbindResponse, UpdateGroupRequest,
-        UpdateGroupResponse, UpdateQueueRequest, UpdateQueueResponse, UpdateTopicRequest,
-        UpdateTopicResponse, WatchClusterRequest, WatchClusterResponse, broker_server::Broker,
-        cluster_server::Cluster, consume_request, publish_request, queues_server::Queues,
-        topics_server::Topics,
+        TransferLeaderRequest, TransferLeaderResponse, UnbindRequest, UnbindResponse, UnparkRequest,
+        UnparkResponse, UpdateGroupRequest, UpdateGroupResponse, UpdateQueueRequest, UpdateQueueResponse,
+        UpdateTopicRequest, UpdateTopicResponse, WatchClusterRequest, WatchClusterResponse,
+        broker_server::Broker, cluster_server::Cluster, consume_request, publish_request,
+        queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status, Streaming};
@@ -153,31 +153,17 @@ impl Broker for BrokerService {
         &self,
         request: Request<Streaming<PublishRequest>>,
     ) -> Result<Response<Self::PublishStream>, Status> {
-        let forwarded = is_forwarded(&request);
-        let mut inbound = request.into_inner();
-        let first = first_message(&mut inbound).await?;
-        let Some(publish_request::Request::Open(open)) = &first.request else {
-            return Err(status::wrong_first_message(
-                "a publish stream begins with open; send PublishOpen first",
-            ));
-        };
-        let open = open.clone();
-        let api = self.0.api()?;
-        let queue = match api.find_destination(&open.queue).await? {
-            Destination::Queue(queue) => queue,
-            Destination::Topic => return Ok(Response::new(Arc::clone(api).publish_to_topic(open, inbound))),
-        };
-        match api.route(queue.shard, forwarded).await? {
-            Route::Local => Arc::clone(api).publish(queue, open, inbound).await.map(Response::new),
-            Route::Remote(channel) => {
-                let requests = forward::requests(first, inbound);
-                forward::broker(channel)
-                    .publish(requests)
-                    .await
-                    .map(forward::responses)
-                    .map_err(forward::failed)
-            }
-        }
+        // The Rust library of the first release recovers from SEQUENCE_GAP, but fails every waiting message for a
+        // reason that it does not know. Nothing but its user agent tells it from other clients.
+        let agent = request.metadata().get("user-agent");
+        let may_be_library =
+            !is_forwarded(&request) && agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"));
+        let responses = self.open_publish(request).await?;
+        Ok(if may_be_library {
+            responses.map(|stream| stream.map_err(status::forgotten_as_gap).boxed())
+        } else {
+            responses
+        })
     }
 
     async fn consume(
@@ -278,6 +264,39 @@ impl Broker for BrokerService {
     }
 }
 
+impl BrokerService {
+    async fn open_publish(
+        &self,
+        request: Request<Streaming<PublishRequest>>,
+    ) -> Result<Response<Stream<PublishResponse>>, Status> {
+        let forwarded = is_forwarded(&request);
+        let mut inbound = request.into_inner();
+        let first = first_message(&mut inbound).await?;
+        let Some(publish_request::Request::Open(open)) = &first.request else {
+            return Err(status::wrong_first_message(
+                "a publish stream begins with open; send PublishOpen first",
+            ));
+        };
+        let open = open.clone();
+        let api = self.0.api()?;
+        let queue = match api.find_destination(&open.queue).await? {
+            Destination::Queue(queue) => queue,
+            Destination::Topic => return Ok(Response::new(Arc::clone(api).publish_to_topic(open, inbound))),
+        };
+        match api.route(queue.shard, forwarded).await? {
+            Route::Local => Arc::clone(api).publish(queue, open, inbound).await.map(Response::new),
+            Route::Remote(channel) => {
+                let requests = forward::requests(first, inbound);
+                forward::broker(channel)
+                    .publish(requests)
+                    .await
+                    .map(forward::responses)
+                    .map_err(forward::failed)
+            }
+        }
+    }
+}
+
 impl QueuesService {
     async fn get_queue_of_leader(
         &self,
@@ -367,6 +386,13 @@ impl Queues for QueuesService {
             return self.delete_group_of_all(request.into_inner(), partitions).await.map(Response::new);
         }
         by_queue!(self, request, queue, delete_group, queues.delete_group)
+    }
+
+    async fn unpark(&self, request: Request<UnparkRequest>) -> Result<Response<UnparkResponse>, Status> {
+        if let Some(partitions) = self.0.api()?.partition_names(&request.get_ref().queue).await {
+            return self.unpark_in_each(request.into_inner(), partitions).await.map(Response::new);
+        }
+        by_queue!(self, request, queue, unpark, queues.unpark)
     }
 
     async fn get_group(

@@ -19,6 +19,9 @@ const LEASE_MS_MIN: u32 = 100;
 /// The shortest time that a queue must be unused before it is deleted. A failover takes less.
 const EXPIRES_MS_MIN: u64 = 5_000;
 
+/// The shortest time that messages are parked: leaders look once a second.
+const PARK_MS_MIN: u64 = 1_000;
+
 /// The longest time for which message ids are remembered.
 const DEDUP_WINDOW_MS_MAX: u64 = 60 * 60 * 1_000;
 
@@ -46,7 +49,9 @@ macro_rules! with_each_setting {
             lower_priority_percent,
             order_by_key,
             dedup_window_ms,
-            partitions
+            partitions,
+            park_ms,
+            drop_exhausted
         )
     };
 }
@@ -71,6 +76,8 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Statu
         order_by_key: given.order_by_key,
         dedup_window_ms: check_dedup_window(given.dedup_window_ms)?,
         partitions: check_partitions(queue, &given)?,
+        park_ms: check_park(given.park_ms, default.park_ms)?,
+        drop_exhausted: given.drop_exhausted,
         dead_letter_queue: check_dead_letter_queue(queue, given.dead_letter_queue)?,
     };
     if settings.max_age_ms.is_some() && settings.retention == Retention::UntilAcked {
@@ -171,6 +178,8 @@ pub(super) fn to_wire(settings: &Settings) -> QueueSettings {
         order_by_key: settings.order_by_key,
         dedup_window_ms: settings.dedup_window_ms.unwrap_or_default(),
         partitions: settings.partitions,
+        park_ms: settings.park_ms,
+        drop_exhausted: settings.drop_exhausted,
     }
 }
 
@@ -192,6 +201,17 @@ fn check_expiry(expires_ms: u64) -> Result<Option<u64>, Status> {
         return Err(status::invalid_setting(message));
     }
     Ok(expires_ms)
+}
+
+fn check_park(park_ms: u64, default_ms: u64) -> Result<u64, Status> {
+    let park_ms = check_span("park_ms", park_ms)?.unwrap_or(default_ms);
+    if park_ms < PARK_MS_MIN {
+        let message = format!(
+            "park_ms is {park_ms}; give at least a second, {PARK_MS_MIN}, or turn parking off (drop_exhausted)"
+        );
+        return Err(status::invalid_setting(message));
+    }
+    Ok(park_ms)
 }
 
 fn check_dedup_window(window_ms: u64) -> Result<Option<u64>, Status> {
@@ -341,6 +361,8 @@ mod tests {
             order_by_key: true,
             dedup_window_ms: 120_000,
             partitions: 4,
+            park_ms: 60_000,
+            drop_exhausted: true,
         };
         let settings = check("orders", given.clone()).unwrap();
         assert_eq!(to_wire(&settings), given);
@@ -370,6 +392,8 @@ mod tests {
             ("dedup_window_ms", QueueSettings { dedup_window_ms: 3_600_001, ..default() }),
             ("partitions", QueueSettings { partitions: 257, ..default() }),
             ("partitions", QueueSettings { partitions: 2, expires_ms: 5_000, ..default() }),
+            ("park_ms", QueueSettings { park_ms: 999, ..default() }),
+            ("park_ms", QueueSettings { park_ms: u64::MAX, ..default() }),
             ("lease_ms", QueueSettings { lease_ms: 99, ..default() }),
             ("lease_ms", QueueSettings { lease_ms: u32::MAX, ..default() }),
             ("message_ttl_ms", QueueSettings { message_ttl_ms: u64::MAX, ..default() }),

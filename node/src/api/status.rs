@@ -14,7 +14,7 @@ use tonic::{
 use super::{admission::OverBudget, room::NoRoom};
 use crate::{
     batch::BatchError,
-    broker::{Outcome, QUEUE_IDS_MAX},
+    broker::{Outcome, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX},
     dispatch::{AddConsumerError, Refusal},
     raft::{ProposeError, TransferError},
     shard::{BodyError, MalformedToken, SettleError, SubscribeError},
@@ -207,6 +207,23 @@ pub(super) fn no_sequence() -> Status {
     status(Code::FailedPrecondition, Reason::SequenceGap, message)
 }
 
+fn producer_forgotten(queue: &str) -> Status {
+    let message = format!(
+        "queue {queue:?} does not remember this producer_id, as after a day of idling or {QUEUE_PRODUCERS_MAX} other \
+         producers, and did not store the batch now; go on with a new producer_id from sequence 1 (a batch that was \
+         sent before without an answer may then be stored twice)"
+    );
+    status(Code::FailedPrecondition, Reason::ProducerForgotten, message)
+}
+
+/// Gives a forgotten producer the reason that the first release has for it. Other statuses stay as they are.
+pub(super) fn forgotten_as_gap(refused: Status) -> Status {
+    if reason_of(&refused) == Some(Reason::ProducerForgotten) {
+        return status(refused.code(), Reason::SequenceGap, refused.message());
+    }
+    refused
+}
+
 /// The node stopped leading while a stream was open, with nothing of the caller's in flight.
 pub(super) fn leader_moved() -> Status {
     status(Code::Unavailable, Reason::NoLeader, "this node stopped leading the queue's shard; connect again")
@@ -312,6 +329,7 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Status {
                  send the missing batches first, or go on under a new producer_id"
             ),
         ),
+        Outcome::ProducerForgotten => producer_forgotten(queue),
         Outcome::SequenceTooOld => status(
             Code::FailedPrecondition,
             Reason::SequenceTooOld,
@@ -322,8 +340,9 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Status {
             Reason::QueueFull,
             format!(
                 "queue {queue:?} has no room for these messages within its max_messages and max_bytes; let its groups \
-                 ack some (with retention limits: purge it, or set max_age_ms), publish fewer at once, raise the \
-                 limits, or let the oldest go (skein queue update {queue} --overflow drop-oldest)"
+                 ack some (with retention limits: purge it, or set max_age_ms), redrive or purge its parked messages, \
+                 publish fewer at once, raise the limits, or let the oldest go (skein queue update {queue} --overflow \
+                 drop-oldest)"
             ),
         ),
         Outcome::PartitionsChanged => partitions_changed(queue),

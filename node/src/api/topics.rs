@@ -6,6 +6,7 @@ mod publish;
 mod routing;
 mod spread;
 mod target;
+mod unrouted;
 
 use std::time::Duration;
 
@@ -21,7 +22,7 @@ use skein_proto::{
 };
 use tonic::{Code, Status};
 
-pub use self::routing::RoutingTables;
+pub use self::{routing::RoutingTables, unrouted::UNROUTED};
 use super::{Api, filter, fit, names, status};
 use crate::broker::{Catalog, CatalogCommand, CatalogOutcome, Topic};
 

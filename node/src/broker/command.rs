@@ -1,6 +1,9 @@
 //! The replicated commands that change a shard or the catalog.
 
-use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
+};
 
 use super::{BatchRun, IdHash, NodeCommand, Properties, Settings};
 use crate::offsets::OffsetRange;
@@ -157,6 +160,31 @@ pub enum Command {
         /// The sequence of the last dead letter that was moved.
         up_to: Sequence,
     },
+    /// Makes the shard apply the rules of a feature level from here on. Never lowers it.
+    RaiseFeatureLevel {
+        /// The level, which the cluster has reached.
+        level: FeatureLevel,
+    },
+    /// Makes parked messages deliverable again, or acks them.
+    Unpark {
+        /// The queue that has them.
+        queue: QueueId,
+        /// Which messages, and what becomes of them.
+        unpark: Unpark,
+    },
+}
+
+/// Parked messages whose parking ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Unpark {
+    /// The group that parked them; `None` for all groups, by id.
+    pub group: Option<GroupId>,
+    /// The offsets among which they are.
+    pub within: OffsetRange,
+    /// The most messages, lowest offsets first.
+    pub count_max: u64,
+    /// Whether they are acked. Otherwise they count as never delivered.
+    pub discard: bool,
 }
 
 /// A batch for one of several queues.

@@ -1,14 +1,18 @@
 //! A consumer group: which messages are acked, which came back how often, and which were given up.
 
 mod dead_letters;
+mod parked;
 
 use std::sync::Arc;
 
 use skein_proto::ids::{GroupId, Offset, Sequence};
 
-use self::dead_letters::DeadLetters;
-pub use self::dead_letters::{DeadLetter, DeadLetterRun, GiveUpReason, GivenUp};
-use super::{GroupRecord, Return};
+use self::{dead_letters::DeadLetters, parked::Parked};
+pub use self::{
+    dead_letters::{DeadLetter, DeadLetterRun, GiveUpReason, GivenUp},
+    parked::PARKED_RANGES_MAX,
+};
+use super::{DropCounts, DropReason, GroupRecord, Loss, Return};
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 /// A named reader of a queue.
@@ -23,6 +27,8 @@ pub struct Group {
     /// Messages that came back, and are neither acked nor given up.
     returned: OffsetRuns<Returned>,
     dead_letters: DeadLetters,
+    /// Given up, and not acked, so that the queue keeps them.
+    parked: Parked,
     dead_lettered_total: u64,
     dropped_total: u64,
     /// How often the group was moved.
@@ -55,6 +61,8 @@ pub(super) struct TakenBack {
     pub(super) dropped_below: Option<Offset>,
     /// The groups with messages that were given up because of `dropped_below`, and wait for the dead-letter queue.
     pub(super) dead_letter_groups: Vec<GroupId>,
+    /// How many messages were dropped or parked.
+    pub(super) loss: Loss,
 }
 
 /// When to give a message up, and what to do then.
@@ -62,6 +70,8 @@ pub(super) struct TakenBack {
 pub(super) struct GiveUp {
     pub(super) max_deliveries: u32,
     pub(super) has_dead_letter_queue: bool,
+    /// How long messages that exhaust their attempts are parked; `None` if they are dropped.
+    pub(super) park_ms: Option<u64>,
     /// The core's time.
     pub(super) now_ms: u64,
 }
@@ -76,6 +86,7 @@ impl Group {
             acked: OffsetSet::new(),
             returned: OffsetRuns::new(),
             dead_letters: DeadLetters::starting_at(Sequence::FIRST),
+            parked: Parked::default(),
             dead_lettered_total: 0,
             dropped_total: 0,
             seek_count: 0,
@@ -107,15 +118,51 @@ impl Group {
         next_offset.since(self.acked_floor) - self.acked.len()
     }
 
-    /// Returns how many messages below `next_offset`, the end of the queue, are neither acked nor given up.
-    pub(super) fn open_count(&self, next_offset: Offset) -> u64 {
+    /// Returns how many messages below `next_offset`, the end of the queue, are neither acked nor parked.
+    #[must_use]
+    pub fn backlog_count(&self, next_offset: Offset) -> u64 {
+        self.unacked_count(next_offset) - self.parked_count()
+    }
+
+    /// Returns the offset of the first message that is neither acked nor parked, which may be one yet to come.
+    pub(super) fn backlog_start(&self) -> Offset {
+        let unacked = self.unacked_in(OffsetRange::between(self.acked_floor, Offset::new(u64::MAX)));
+        let mut backlog = unacked.flat_map(|part| self.parked.0.gaps(part));
+        backlog.next().map_or(self.acked_floor, |range| range.first)
+    }
+
+    /// Returns how many messages below `next_offset`, the end of the queue, are neither acked nor dead letters.
+    pub(super) fn droppable_count(&self, next_offset: Offset) -> u64 {
         self.unacked_count(next_offset) - self.dead_letter_count()
     }
 
     /// Returns how many ranges [`Group::open_in`] may have to look at.
     #[must_use]
     pub fn settled_range_count(&self) -> usize {
-        self.acked.range_count() + self.dead_letters.offsets.range_count()
+        self.acked.range_count() + self.dead_letters.offsets.range_count() + self.parked_range_count()
+    }
+
+    /// Returns how many messages are parked.
+    #[must_use]
+    pub const fn parked_count(&self) -> u64 {
+        self.parked.0.len()
+    }
+
+    /// Returns how many separate ranges of messages are parked.
+    #[must_use]
+    pub fn parked_range_count(&self) -> usize {
+        self.parked.0.run_count()
+    }
+
+    /// Returns the parts of `range` that are parked, lowest first, each with the time when it was parked.
+    pub fn parked_in(&self, range: OffsetRange) -> impl Iterator<Item = (OffsetRange, u64)> {
+        self.parked.0.overlapping(range).map(|(part, at_ms)| (part, *at_ms))
+    }
+
+    /// Returns when the message that has been parked longest was parked.
+    #[must_use]
+    pub fn oldest_parked_at_ms(&self) -> Option<u64> {
+        self.parked.0.iter().map(|(_, at_ms)| *at_ms).min()
     }
 
     /// Returns how many messages came back and must be delivered again.
@@ -130,7 +177,7 @@ impl Group {
         self.dead_lettered_total
     }
 
-    /// Returns how many messages were given up without a dead-letter queue.
+    /// Returns how many messages were dropped.
     #[must_use]
     pub const fn dropped_total(&self) -> u64 {
         self.dropped_total
@@ -163,7 +210,8 @@ impl Group {
     /// from there on is deliverable for the first time.
     #[must_use]
     pub fn untouched_from(&self) -> Offset {
-        let ends = [self.acked.end(), self.returned.end(), self.dead_letters.offsets.end()];
+        let ends =
+            [self.acked.end(), self.returned.end(), self.dead_letters.offsets.end(), self.parked.0.end()];
         ends.into_iter().flatten().fold(self.acked_floor, Offset::max)
     }
 
@@ -175,7 +223,7 @@ impl Group {
         let unacked = self.acked.gaps(touched);
         let mut deliverable: OffsetRuns<_> =
             unacked.map(|range| (range, Returned { attempts: 0, not_before_ms: 0 })).collect();
-        for range in self.dead_letters.offsets.iter() {
+        for range in self.given_up_in(touched) {
             deliverable.remove(range);
         }
         for (range, &returned) in self.returned.iter() {
@@ -195,14 +243,21 @@ impl Group {
         (!below.is_empty()).then_some(below).into_iter().chain(self.acked.overlapping(above))
     }
 
-    /// Returns the parts of `range` that are given up and wait to be moved, lowest first.
+    /// Returns the parts of `range` that are given up and not acked: dead letters that wait, then parked messages.
     pub fn given_up_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
-        self.dead_letters.offsets.overlapping(range)
+        self.dead_letters.offsets.overlapping(range).chain(self.parked_in(range).map(|(part, _)| part))
     }
 
     /// Whether the floor is where it belongs: at the first message that is not acked.
     pub(super) fn has_true_floor(&self) -> bool {
         self.acked.iter().next().is_none_or(|range| range.first > self.acked_floor)
+    }
+
+    /// Whether the parked messages are nothing else besides.
+    pub(super) fn has_true_parked(&self) -> bool {
+        self.parked.0.iter().all(|(range, _)| {
+            self.acked_in(range).next().is_none() && !self.dead_letters.offsets.intersects(range)
+        })
     }
 
     /// Whether all of `range` is acked.
@@ -218,6 +273,7 @@ impl Group {
         }
         self.returned.remove(range);
         self.dead_letters.remove(range);
+        self.parked.0.remove(range);
         if range.first == self.acked_floor {
             self.acked_floor = range.end();
             self.acked.remove(range);
@@ -284,11 +340,52 @@ impl Group {
             self.returned.remove(range);
             self.dead_letters.push(range, GivenUp { attempts, reason, at_ms: give_up.now_ms });
             taken.has_dead_letters = true;
+        } else if let Some(park_ms) = give_up.park_ms.filter(|_| reason == GiveUpReason::MaxDeliveries) {
+            self.returned.remove(range);
+            self.parked.push(range, give_up.now_ms, park_ms);
+            taken.loss.parked += range.count;
+            while let Some(excess) = self.parked.excess() {
+                self.drop_part(excess, DropReason::ParkingFull, next_offset, taken);
+            }
         } else {
-            self.ack(range, next_offset);
-            self.dropped_total += range.count;
-            taken.dropped.push(range);
+            self.drop_part(range, reason.into(), next_offset, taken);
         }
+    }
+
+    fn drop_part(
+        &mut self,
+        range: OffsetRange,
+        reason: DropReason,
+        next_offset: Offset,
+        taken: &mut TakenBack,
+    ) {
+        self.ack(range, next_offset);
+        self.dropped_total += range.count;
+        taken.dropped.push(range);
+        taken.loss.dropped.add(reason, range.count);
+    }
+
+    /// Makes up to `count_max` parked messages of a range count as never delivered, and returns which.
+    pub(super) fn unpark(&mut self, within: OffsetRange, count_max: u64) -> Vec<OffsetRange> {
+        self.parked.take(within, count_max)
+    }
+
+    pub(super) fn has_expired_parked(&self, now_ms: u64, park_ms: u64) -> bool {
+        self.parked.expired(now_ms, park_ms).next().is_some()
+    }
+
+    pub(super) fn drop_expired_parked(
+        &mut self,
+        now_ms: u64,
+        park_ms: u64,
+        next_offset: Offset,
+    ) -> TakenBack {
+        let mut taken = TakenBack::default();
+        let expired: Vec<_> = self.parked.expired(now_ms, park_ms).collect();
+        for range in expired {
+            self.drop_part(range, DropReason::ParkingExpired, next_offset, &mut taken);
+        }
+        taken
     }
 
     /// Acks the dead letters up to a sequence, and returns which messages they are.
@@ -302,7 +399,8 @@ impl Group {
     }
 
     /// Drops messages that wait to be moved to a dead-letter queue that the settings no longer name.
-    pub(super) fn drop_dead_letters(&mut self, next_offset: Offset) {
+    pub(super) fn drop_dead_letters(&mut self, next_offset: Offset, drops: &mut DropCounts) {
+        self.dead_letters.runs().for_each(|run| drops.add(run.given_up.reason.into(), run.range.count));
         let waiting: Vec<_> = self.dead_letters.offsets.iter().collect();
         // All at once: each ack would otherwise look for its messages among all others.
         self.dead_letters.clear();
@@ -317,6 +415,7 @@ impl Group {
         self.acked_floor = next_offset;
         self.acked.clear();
         self.returned.clear();
+        self.parked.0.clear();
         self.dead_letters.clear();
     }
 
@@ -331,9 +430,11 @@ impl Group {
     }
 
     /// Acks the messages below `below` that are not acked yet, and counts them as dropped.
-    pub(super) fn drop_below(&mut self, below: Offset, next_offset: Offset) {
+    pub(super) fn drop_below(&mut self, below: Offset, next_offset: Offset, drops: &mut DropCounts) {
         let range = OffsetRange::between(self.acked_floor, below);
-        self.dropped_total += self.acked.gaps(range).map(|gap| gap.count).sum::<u64>();
+        let count: u64 = self.acked.gaps(range).map(|gap| gap.count).sum();
+        self.dropped_total += count;
+        drops.add(DropReason::Retention, count);
         self.ack(range, next_offset);
     }
 
@@ -349,6 +450,7 @@ impl Group {
             dropped_total: self.dropped_total,
             seek_count: self.seek_count,
             filter: self.filter.as_deref().unwrap_or_default().to_vec(),
+            parked: self.parked.0.iter().map(|(range, at_ms)| (range, *at_ms)).collect(),
         }
     }
 
@@ -364,6 +466,7 @@ impl Group {
             acked: record.acked.into_iter().collect(),
             returned: record.returned.into_iter().collect(),
             dead_letters,
+            parked: Parked(record.parked.into_iter().collect()),
             dead_lettered_total: record.dead_lettered_total,
             dropped_total: record.dropped_total,
             seek_count: record.seek_count,
@@ -373,6 +476,11 @@ impl Group {
 
     /// Returns the parts of `range` that are neither acked nor given up.
     pub fn open_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        self.droppable_in(range).flat_map(|part| self.parked.0.gaps(part))
+    }
+
+    /// Returns the parts of `range` that are neither acked nor dead letters.
+    pub(super) fn droppable_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         self.unacked_in(range).flat_map(|part| self.dead_letters.offsets.gaps(part))
     }
 

@@ -7,6 +7,7 @@ mod blocks;
 mod catalog;
 mod closed_queues;
 mod command;
+mod drops;
 mod event;
 mod group;
 mod live;
@@ -31,10 +32,11 @@ mod topics;
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use command::{
-    BlockSpan, CatalogCommand, Command, EachMessage, EntryMeta, Position, PublishPart, Return, Routed,
+    BlockSpan, CatalogCommand, Command, EachMessage, EntryMeta, Position, PublishPart, Return, Routed, Unpark,
 };
+pub use drops::{DropCounts, DropReason, Loss, Losses};
 pub use event::Event;
-pub use group::{DeadLetter, DeadLetterRun, GiveUpReason, GivenUp, Group, Returned};
+pub use group::{DeadLetter, DeadLetterRun, GiveUpReason, GivenUp, Group, PARKED_RANGES_MAX, Returned};
 pub use live::{Live, LivePart};
 pub use log_time::LogTime;
 pub use nodes::{ClusterNode, NodeAddresses, NodeCommand, NodeOutcome, Standing};

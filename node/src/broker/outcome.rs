@@ -36,6 +36,9 @@ pub enum Outcome {
         /// The sequence with which the producer must continue.
         expected: Sequence,
     },
+    /// The queue does not know the producer of a batch that is not the first, and may have forgotten it; nothing was
+    /// appended.
+    ProducerForgotten,
     /// The batch was appended so long ago that its offsets are forgotten; nothing was appended.
     SequenceTooOld,
     /// A batch was appended to each of several queues, or had been before.
@@ -93,6 +96,13 @@ pub enum Outcome {
     DeadLettersMoved,
     /// What the queue had kept too long was dropped.
     Trimmed,
+    /// The shard has at least this feature level.
+    FeatureLevelRaised,
+    /// Messages are no longer parked.
+    Unparked {
+        /// How many, once for each group.
+        messages: u64,
+    },
 }
 
 /// What became of a [`CatalogCommand`](super::CatalogCommand).

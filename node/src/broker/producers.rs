@@ -73,6 +73,8 @@ pub(super) struct Producers {
     /// How many ranges of routed places all producers have. Derived from `by_id`.
     routed_ranges: usize,
     changed: BTreeSet<ProducerId>,
+    /// Whether a producer that is unknown may have published before.
+    pub(super) has_forgotten: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -161,6 +163,10 @@ impl Producers {
         producer.flat_map(|producer| producer.routed.iter().map(|(sequence, places)| (*sequence, places)))
     }
 
+    pub(super) fn may_have_forgotten(&self, id: ProducerId) -> bool {
+        self.has_forgotten && !self.by_id.contains_key(&id)
+    }
+
     pub(super) fn restore(&mut self, id: ProducerId, record: &ProducerRecord) {
         let recent = record.recent.iter().copied().collect();
         let places = |batch: &RoutedBatch| (batch.sequence, batch.places.iter().copied().collect());
@@ -228,6 +234,7 @@ impl Producers {
 
     fn forget_longest_idle(&mut self) {
         if let Some((_, id)) = self.by_use.pop_first() {
+            self.has_forgotten = true;
             let forgotten = self.by_id.remove(&id);
             self.routed_ranges -= forgotten.map_or(0, |producer| producer.routed_ranges());
             self.changed.insert(id);

@@ -4,6 +4,7 @@ mod append;
 mod growth;
 mod kept;
 mod look;
+mod parked;
 mod retired;
 mod saved;
 
@@ -14,6 +15,7 @@ use std::{
 };
 
 use skein_proto::{
+    features::FeatureLevel,
     ids::{GroupId, Offset, QueueId, Sequence},
     limits::QUEUE_GROUPS_MAX,
 };
@@ -21,8 +23,8 @@ use skein_proto::{
 pub(super) use self::append::{Batch, Each};
 pub use self::{growth::Growth, look::PartitionLook};
 use super::{
-    Block, BlockSlice, BlockSpan, GiveUpReason, Group, LivePart, LogTime, Outcome, Position, Properties,
-    Return, Settings, blocks::Blocks, group::TakenBack, live::LiveTally, producers::Producers,
+    Block, BlockSlice, BlockSpan, DropCounts, GiveUpReason, Group, LivePart, LogTime, Outcome, Position,
+    Properties, Return, Settings, blocks::Blocks, group::TakenBack, live::LiveTally, producers::Producers,
     recent_ids::RecentIds,
 };
 use crate::{
@@ -59,6 +61,10 @@ pub struct Queue {
     ids: RecentIds,
     /// All additions of partitions to its whole queue, first to last.
     growths: Vec<Growth>,
+    /// That of its shard.
+    feature_level: FeatureLevel,
+    /// Saved only from the second feature level on.
+    drops: DropCounts,
     /// Groups that were created, changed or forgotten since the last checkpoint.
     changed_groups: BTreeSet<GroupId>,
 }
@@ -97,6 +103,7 @@ impl Queue {
         settings: Arc<Settings>,
         settings_revision: u64,
         opened_index: u64,
+        feature_level: FeatureLevel,
     ) -> Self {
         Self {
             id,
@@ -114,6 +121,8 @@ impl Queue {
             producers: Producers::default(),
             ids: RecentIds::default(),
             growths: Vec::new(),
+            feature_level,
+            drops: DropCounts::default(),
             changed_groups: BTreeSet::new(),
         }
     }
@@ -254,16 +263,38 @@ impl Queue {
         })
     }
 
-    /// Returns the size, in bytes, of the blocks from the group's oldest unacked message on.
+    /// Returns the size, in bytes, of the blocks from the group's oldest message on that is neither acked nor parked.
     #[must_use]
     pub fn unacked_bytes(&self, group: &Group) -> u64 {
-        self.blocks.sums_from(group.acked_floor()).bytes
+        self.blocks.sums_from(group.backlog_start()).bytes
     }
 
-    /// Returns when the oldest message that the group has not acked was published.
+    /// Returns when the oldest message that the group has neither acked nor parked was published.
     #[must_use]
     pub fn oldest_unacked_at_ms(&self, group: &Group) -> Option<u64> {
-        Some(self.blocks.first_ending_after(group.acked_floor())?.published_at_ms)
+        Some(self.blocks.first_ending_after(group.backlog_start())?.published_at_ms)
+    }
+
+    /// Returns how many messages it has dropped.
+    #[must_use]
+    pub const fn drops(&self) -> DropCounts {
+        self.drops
+    }
+
+    pub(super) fn count_drops(&mut self, drops: DropCounts) {
+        self.drops += drops;
+    }
+
+    pub(super) fn raise_feature_level(&mut self, level: FeatureLevel) {
+        // What was not saved differs between replicas.
+        (self.drops, self.producers.has_forgotten) = self.saved_losses();
+        self.feature_level = level;
+    }
+
+    /// Returns what it has dropped and whether it has forgotten a producer, as far as records of its level say.
+    fn saved_losses(&self) -> (DropCounts, bool) {
+        let is_saved = self.feature_level >= FeatureLevel::SECOND;
+        if is_saved { (self.drops, self.producers.has_forgotten) } else { Default::default() }
     }
 
     /// Returns where an entry's messages are in the queue, if any are kept.
@@ -311,9 +342,11 @@ impl Queue {
         self.settings = settings;
         self.settings_revision = revision;
         self.forget_ids(time);
-        self.drop_unmovable();
+        let unmovable = self.drop_unmovable();
         self.free_all_acked();
-        self.enforce_limits(time.highest_ms)
+        let mut taken = self.enforce_limits(time.highest_ms);
+        taken.loss.dropped += unmovable;
+        taken
     }
 
     /// Deletes all messages, and returns how many there were.

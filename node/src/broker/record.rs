@@ -6,7 +6,8 @@ use skein_proto::{
 };
 
 use super::{
-    Binding, Block, ClusterNode, DeadLetterRun, Growth, IdHash, LogTime, PublishedBatch, Returned, Settings,
+    Binding, Block, ClusterNode, DeadLetterRun, DropCounts, Growth, IdHash, LogTime, PublishedBatch,
+    Returned, Settings,
 };
 use crate::offsets::OffsetRange;
 
@@ -90,6 +91,10 @@ pub struct ShardRecord {
     pub replicated_index: u64,
     /// The queues that were closed and never open again: the first and the last id of each range, lowest first.
     pub closed_queues: Vec<(QueueId, QueueId)>,
+    /// The level whose rules the shard applies.
+    pub feature_level: FeatureLevel,
+    /// What its queues have dropped since the second level.
+    pub drops: DropCounts,
 }
 
 /// What concerns a whole queue.
@@ -121,6 +126,10 @@ pub struct QueueRecord {
     pub first_id: u64,
     /// All additions of partitions to its whole queue, first to last.
     pub growths: Vec<Growth>,
+    /// What it has dropped since the second feature level.
+    pub drops: DropCounts,
+    /// Whether it has forgotten a producer since the second feature level.
+    pub has_forgotten_producers: bool,
 }
 
 /// A consumer group.
@@ -146,6 +155,8 @@ pub struct GroupRecord {
     pub seek_count: u32,
     /// Which messages it wants; empty for all.
     pub filter: Vec<u8>,
+    /// The messages that are parked, and since when.
+    pub parked: Vec<(OffsetRange, u64)>,
 }
 
 /// The kept blocks among [`PAGE_BLOCKS`](super::PAGE_BLOCKS) consecutive blocks of a queue. May begin with blocks below

@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use skein_proto::limits::PARK_MS_DEFAULT;
+
 /// How a queue behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// A message that was returned after this many deliveries is given up.
     pub max_deliveries: u32,
-    /// The queue to which messages go that are given up. Without one they are dropped, and counted.
+    /// The queue to which messages go that are given up. Without one they are parked or dropped.
     pub dead_letter_queue: Option<String>,
     /// How long a consumer may hold a message before it is delivered again.
     pub lease_ms: u32,
@@ -37,6 +39,10 @@ pub struct Settings {
     pub dedup_window_ms: Option<u64>,
     /// The number of partitions of its whole queue; 0 if this is no partition. Never falls.
     pub partitions: u32,
+    /// How long a message that has exhausted its attempts stays parked.
+    pub park_ms: u64,
+    /// Whether such a message is dropped instead.
+    pub drop_exhausted: bool,
 }
 
 /// Lets queues with equal settings share them. Queues that are alike are mostly created one after the other, so it is
@@ -105,6 +111,8 @@ impl Default for Settings {
             order_by_key: false,
             dedup_window_ms: None,
             partitions: 0,
+            park_ms: PARK_MS_DEFAULT,
+            drop_exhausted: false,
         }
     }
 }

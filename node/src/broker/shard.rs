@@ -1,5 +1,6 @@
 //! The state of a shard that carries messages.
 
+mod parking;
 mod retired;
 mod saved;
 
@@ -8,11 +9,14 @@ use std::{
     ops::Range,
 };
 
-use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
+};
 
 use super::{
-    BlockSlice, Command, EntryMeta, Event, Live, LivePart, LogTime, Outcome, Position, PublishPart,
-    PublishedBatch, Queue, RecordKey, Returned, Settings,
+    BlockSlice, Command, DropCounts, EntryMeta, Event, Live, LivePart, LogTime, Losses, Outcome, Position,
+    PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
     closed_queues::ClosedQueues,
     group::TakenBack,
     live::LiveTally,
@@ -32,6 +36,12 @@ pub struct Shard {
     queues: BTreeMap<QueueId, Box<Queue>>,
     /// The queues that drop messages after some time, or expire themselves. Derived from `queues`.
     aging_queues: BTreeSet<QueueId>,
+    /// The queues that have parked messages, and some that had. Derived from `queues`.
+    parking_queues: BTreeSet<QueueId>,
+    /// Its feature level; `None` stands for the first.
+    raised_to: Option<FeatureLevel>,
+    drops: DropCounts,
+    losses: Losses,
     common_settings: CommonSettings,
     observer: Option<Observed>,
     /// Queues that changed since the last checkpoint.
@@ -183,6 +193,8 @@ impl Shard {
                 Some(queue) => queue.dead_letters_moved(*group, *up_to),
                 None => Outcome::QueueNotFound,
             },
+            Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
+            Command::Unpark { queue, unpark } => self.unpark(*queue, *unpark),
         }
     }
 
@@ -205,7 +217,7 @@ impl Shard {
                 self.note_dropped(id, taken);
             }
             None => {
-                let queue = Queue::new(id, name.to_owned(), settings, revision, index);
+                let queue = Queue::new(id, name.to_owned(), settings, revision, index, self.feature_level());
                 self.queues.insert(id, Box::new(queue));
                 self.changed_queues.insert(id);
             }
@@ -224,6 +236,7 @@ impl Shard {
         self.gone.extend(queue.saved_keys());
         self.changed_queues.remove(&id);
         self.aging_queues.remove(&id);
+        self.parking_queues.remove(&id);
         self.note(Event::QueueClosed { queue: id });
         Outcome::Closed
     }
@@ -244,8 +257,12 @@ impl Shard {
             return Outcome::QueueNotFound;
         };
         queue.forget_ids(time);
+        let unparked = queue.drop_expired_parked(time.highest_ms);
         let taken = queue.enforce_limits(time.highest_ms);
         self.note_dropped(id, taken);
+        for (group, taken) in unparked {
+            self.note_loss(id, Some(group), taken.loss);
+        }
         Outcome::Trimmed
     }
 
@@ -361,6 +378,7 @@ impl Shard {
         let Some(taken_back) = queue.settle(group, settlement, time_ms) else {
             return Outcome::GroupNotFound;
         };
+        self.note_loss(id, Some(group), taken_back.loss);
         for (range, returned) in taken_back.redeliver {
             let Returned { attempts, not_before_ms } = returned;
             self.note(Event::Returned { queue: id, group, range, attempts, not_before_ms });
@@ -376,6 +394,7 @@ impl Shard {
 
     /// Notes events for what a queue dropped because of its limits.
     fn note_dropped(&mut self, id: QueueId, taken: TakenBack) {
+        self.note_loss(id, None, taken.loss);
         if let Some(below) = taken.dropped_below {
             self.note(Event::Purged { queue: id, below });
         }

@@ -6,6 +6,7 @@ mod clocks;
 mod holes;
 mod limits;
 mod model;
+mod parking;
 mod scenarios;
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};

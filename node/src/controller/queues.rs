@@ -1,7 +1,8 @@
 //! Opens and closes queues on the shards that this node leads, as the catalog on this node says.
 //!
 //! The catalog decides where a queue is; its shard has to open it. A node can fail between the two, so nothing relies
-//! on the caller that created the queue: the node that leads the shard opens it.
+//! on the caller that created the queue: the node that leads the shard opens it. The cluster's feature level reaches a
+//! shard in the same way.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,6 +21,7 @@ use crate::{
     broker::{CatalogQueue, Command, Outcome, Queue, Settings},
     clock::Clock,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups},
+    shard::raise_of,
 };
 
 /// The pause after a proposal failed, for leadership to settle. Also how soon the settings follow that were changed
@@ -145,6 +147,7 @@ async fn reconcile_shard(
             difference(wanted, &actual, catalog.next_queue())
         }
     });
+    let commands: Vec<_> = raise_of(group).into_iter().chain(commands).collect();
     let outcomes = stream::iter(commands.iter().map(Proposed::shard).map(|proposed| group.propose(proposed)))
         .buffered(IN_FLIGHT_MAX)
         .collect::<Vec<_>>()

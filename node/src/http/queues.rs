@@ -2,14 +2,14 @@
 //! once.
 
 use super::exposition::{Exposition, Kind};
-use crate::api::{Api, GroupFigures, QueueFigures};
+use crate::api::{Api, GroupFigures, QueueFigures, UNROUTED};
 
 /// How many queues are reported by default: thousands would be too much for most scrapers.
 pub(super) const QUEUES_DEFAULT: usize = 20;
 
 /// Adds the metrics of queues, those with the longest backlog first.
 pub(super) async fn tell_of_queues(exposition: &mut Exposition, api: &Api, queues_max: usize) {
-    use Kind::{Counter, Gauge};
+    use Kind::Gauge;
     let queues = api.busiest_queues(queues_max).await;
     let mut by_queue = |name, help, value: fn(&QueueFigures) -> u64| {
         let samples = queues.iter().map(|queue| (vec![("queue", queue.name.clone())], value(queue)));
@@ -29,8 +29,14 @@ pub(super) async fn tell_of_queues(exposition: &mut Exposition, api: &Api, queue
         queue.bytes_max
     });
 
+    tell_of_groups(exposition, &queues);
+    tell_of_drops(exposition, api, &queues);
+}
+
+fn tell_of_groups(exposition: &mut Exposition, queues: &[QueueFigures]) {
+    use Kind::{Counter, Gauge};
     let mut by_group = |name, kind, help, value: fn(&GroupFigures) -> u64| {
-        exposition.family(name, kind, help, each_group(&queues, value));
+        exposition.family(name, kind, help, each_group(queues, value));
     };
     by_group("skein_group_unacked_messages", Gauge, "Messages that the group has not acked.", |group| {
         group.unacked_messages
@@ -59,6 +65,12 @@ pub(super) async fn tell_of_queues(exposition: &mut Exposition, api: &Api, queue
         "Messages that were given up and wait to be moved to the dead-letter queue.",
         |group| group.dead_letters_waiting,
     );
+    by_group(
+        "skein_group_parked_messages",
+        Gauge,
+        "Messages that exhausted their attempts, and are kept until they are redriven or their time is over.",
+        |group| group.parked_messages,
+    );
     by_group("skein_group_consumers", Gauge, "Consumers that are connected.", |group| group.consumers.into());
     by_group(
         "skein_group_dead_lettered_total",
@@ -73,8 +85,32 @@ pub(super) async fn tell_of_queues(exposition: &mut Exposition, api: &Api, queue
         "skein_group_oldest_unacked_age_seconds",
         Gauge,
         "Since when the oldest message that is not acked waits; 0 when all are.",
-        each_group(&queues, |group| group.oldest_unacked_age.unwrap_or_default().as_secs_f64()),
+        each_group(queues, |group| group.oldest_unacked_age.unwrap_or_default().as_secs_f64()),
     );
+}
+
+fn tell_of_drops(exposition: &mut Exposition, api: &Api, queues: &[QueueFigures]) {
+    let by_queue = queues.iter().flat_map(|queue| {
+        let drops = queue.drops.by_reason().filter(|(_, count)| *count > 0);
+        drops.map(|(reason, count)| {
+            (vec![("queue", queue.name.clone()), ("reason", reason.name().to_owned())], count)
+        })
+    });
+    exposition.family(
+        "skein_queue_dropped_total",
+        Kind::Counter,
+        "Messages that the queue dropped.",
+        by_queue,
+    );
+    // These are complete, however few queues are reported, and begin at 0, so that the first drop is an increase.
+    let by_shard = api.drops_by_shard().into_iter().flat_map(|(shard, drops)| {
+        let labels = move |reason: &str| vec![("shard", shard.to_string()), ("reason", reason.to_owned())];
+        drops.by_reason().map(move |(reason, count)| (labels(reason.name()), count))
+    });
+    let help = "Messages that the queues of the shard dropped.";
+    exposition.family("skein_shard_dropped_total", Kind::Counter, help, by_shard);
+    let help = "Messages that were published to a topic through this node, and that no queue wanted.";
+    exposition.single("skein_topic_unrouted_total", Kind::Counter, help, UNROUTED.total());
 }
 
 /// Returns a metric of each group, with its labels.

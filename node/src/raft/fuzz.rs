@@ -207,6 +207,7 @@ fn ask_queues(shard: &Shard) {
             );
             let _ = (group.deliverable().len(), group.returned_count(), group.untouched_from());
             let _ = (group.dead_lettered_total(), group.dropped_total());
+            assert_eq!(group.backlog_count(next) + group.parked_count(), group.unacked_count(next));
         }
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Every node has a [`ShardServer`] for each message shard. While its node leads, the server runs a delivery task
 //! ([`delivery`]) that owns the [`Dispatcher`](crate::dispatch::Dispatcher), one that moves dead letters
-//! ([`dead_letters`]), one that deletes unused queues ([`idle`]) and one that applies the filters of groups without
-//! consumers ([`sifter`]). All of them end with the leadership, and a new leader starts from the replicated state
-//! alone.
+//! ([`dead_letters`]), one that deletes unused queues ([`idle`]), one that applies the filters of groups without
+//! consumers ([`sifter`]) and one that watches parked and dropped messages ([`parking`]). All of them end with the
+//! leadership, and a new leader starts from the replicated state alone.
 
 mod bodies;
 pub mod dead_letters;
@@ -16,6 +16,7 @@ mod idle;
 mod leases;
 mod news;
 mod outbox;
+mod parking;
 mod server;
 mod sifter;
 mod stored;
@@ -30,4 +31,4 @@ pub use handle::{
 pub use leases::{LeaseToken, MalformedToken};
 pub use news::NewsReader;
 pub use outbox::{Outbox, OutboxItem};
-pub use server::{ShardServer, ShardServers};
+pub use server::{ShardServer, ShardServers, raise_of};

@@ -10,10 +10,10 @@ use super::{
     dead_letters::{self, Courier},
     delivery,
     handle::DeliveryHandle,
-    idle, sifter,
+    idle, parking, sifter,
 };
 use crate::{
-    broker::{Command, Outcome, Position},
+    broker::{Command, Outcome, Position, Shard},
     clock::Clock,
     log::Log,
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
@@ -81,6 +81,17 @@ impl ShardServer {
         }
     }
 
+    /// Makes sure that the shard applies the rules of the cluster's feature level.
+    ///
+    /// # Errors
+    /// When the command could not be replicated.
+    pub async fn ensure_feature_level(&self) -> Result<(), ProposeError> {
+        match raise_of(&self.group) {
+            Some(raise) => self.group.propose(Proposed::shard(&raise)).await.map(drop),
+            None => Ok(()),
+        }
+    }
+
     /// Serves whenever this node leads. Runs until aborted.
     async fn run(self: Arc<Self>, courier: Arc<dyn Courier>) {
         let mut leadership = self.group.leadership();
@@ -126,6 +137,9 @@ impl ShardServer {
             Arc::clone(courier),
             pending,
         ));
+        // The leaders before have reported what this node applied as a follower.
+        drop(self.group.replica().with_messages(Shard::take_losses));
+        let warden = tasks::spawn(parking::run(Arc::clone(&self.group), self.clock.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
@@ -136,6 +150,8 @@ impl ShardServer {
         mover.abort();
         janitor.abort();
         sifter.abort();
+        warden.abort();
+        parking::report(&self.group);
         if is_deposed {
             // Fails if the task has ended by itself.
             let _ = depose.send(());
@@ -145,6 +161,14 @@ impl ShardServer {
         self.group.replica().with_messages(|shard| shard.observe(false));
         tracing::info!(shard = %self.group.shard(), term = held.term, "stopped serving as leader");
     }
+}
+
+/// Returns the command that brings a shard to the cluster's feature level; `None` if it is there.
+#[must_use]
+pub fn raise_of(group: &RaftGroup) -> Option<Command> {
+    let level = group.feature_level();
+    let is_below = group.replica().with_messages(|shard| shard.feature_level() < level);
+    is_below.then_some(Command::RaiseFeatureLevel { level })
 }
 
 /// All message shards on this node.

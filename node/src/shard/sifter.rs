@@ -54,7 +54,8 @@ pub(super) fn unsifted(shard: &Shard, run: GroupRun, range: OffsetRange) -> Opti
     let queue = shard.queue(run.key.queue)?;
     let group = queue.group(run.key.group)?;
     let filter = Arc::clone(group.filter()?);
-    if group.settled_range_count() >= RANGES_MAX {
+    // Parked ranges, and the acked ones that they split, have a bound of their own.
+    if group.settled_range_count().saturating_sub(2 * group.parked_range_count()) >= RANGES_MAX {
         return None;
     }
     let first = group.open_in(range).next()?.first;

@@ -16,6 +16,7 @@ const EXAMPLES: &str = "\
 Examples:
   skein browse orders --from 100 --count 10 --json
   skein browse orders --from-time 10m --follow    the last ten minutes, then new messages
+  skein browse orders --parked                    messages that exhausted their attempts
   skein browse orders --filter 'key ~ orders.*.failed and header.region = eu'";
 
 #[derive(Debug, Args)]
@@ -40,6 +41,12 @@ pub(crate) struct BrowseArgs {
     /// Wait for new messages at the end of the queue.
     #[arg(long, short)]
     follow: bool,
+    /// Read only parked messages: those that exhausted their attempts.
+    #[arg(long, conflicts_with = "follow")]
+    parked: bool,
+    /// With --parked: only those of this consumer group [default: any group]
+    #[arg(long, requires = "parked")]
+    group: Option<String>,
 }
 
 pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> anyhow::Result<()> {
@@ -72,6 +79,9 @@ fn options(args: &BrowseArgs) -> BrowseOptions {
     }
     if let Some(count) = args.count {
         options = options.messages_max(count);
+    }
+    if args.parked {
+        options = options.parked_by(args.group.clone().unwrap_or_default());
     }
     if args.follow { options.follow() } else { options }
 }

@@ -10,7 +10,7 @@ use skein_client::{Client, Filter, GroupConsumer, Offset, Position};
 use crate::{
     args,
     output::{Output, table},
-    queue::{group_table, group_value},
+    queue::{group_table, group_value, parked_note},
 };
 
 const CREATE_EXAMPLES: &str = "\
@@ -161,7 +161,9 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
             value["consumers"] = group.consumers.iter().map(consumer_value).collect();
             output.result(&value, || {
                 let consumers = consumer_table(&group.consumers);
-                group_table(std::slice::from_ref(&group)) + &consumers
+                group_table(std::slice::from_ref(&group))
+                    + &consumers
+                    + &parked_note(&queue, std::slice::from_ref(&group))
             })?;
         }
         GroupCommand::Delete { queue, group } => {

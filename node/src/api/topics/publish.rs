@@ -141,6 +141,9 @@ impl TopicRouter {
                 Err(refused) => return Err(partly(refused)),
             }
         }
+        if unrouted > 0 {
+            super::UNROUTED.add(&self.topic, unrouted, self.api.clock.monotonic());
+        }
         let is_whole = confirmed.len() < 2;
         let is_found_again = is_whole || self.producer != 0;
         let queue_confirms = future::join_all(confirmed);

@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use skein_proto::ids::{Offset, ProducerId, Sequence};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{Offset, ProducerId, Sequence},
+};
 
 use super::Queue;
 use crate::{
@@ -110,8 +113,16 @@ impl Queue {
                 Some(Outcome::Published { first_offset: first, count, duplicate: true })
             }
             SequenceCheck::TooOld => Some(Outcome::SequenceTooOld),
-            SequenceCheck::Gap { expected } => Some(Outcome::SequenceGap { expected }),
+            SequenceCheck::Gap { expected } => Some(self.gap(id, sequence, expected)),
         }
+    }
+
+    /// Returns the outcome of a batch whose predecessor is unknown.
+    fn gap(&self, id: ProducerId, sequence: Sequence, expected: Sequence) -> Outcome {
+        let is_forgotten = self.feature_level >= FeatureLevel::SECOND
+            && sequence > Sequence::FIRST
+            && self.producers.may_have_forgotten(id);
+        if is_forgotten { Outcome::ProducerForgotten } else { Outcome::SequenceGap { expected } }
     }
 
     /// Appends those messages of a batch that are not here yet.
@@ -174,7 +185,7 @@ impl Queue {
         match self.producers.check_routed(id, sequence, follows, &places, elapsed_ms) {
             RoutedCheck::Store(missing) => Ok(missing),
             RoutedCheck::TooOld => Err(Outcome::SequenceTooOld),
-            RoutedCheck::Gap { expected } => Err(Outcome::SequenceGap { expected }),
+            RoutedCheck::Gap { expected } => Err(self.gap(id, sequence, expected)),
         }
     }
 

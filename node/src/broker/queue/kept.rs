@@ -1,8 +1,10 @@
 //! Decides what a queue keeps. It drops what all groups have acked, and what its limits do not allow.
 
+use skein_proto::features::FeatureLevel;
+
 use super::{
     super::{
-        Block, Overflow, Retention,
+        Block, DropCounts, DropReason, Overflow, Retention,
         group::{GiveUp, TakenBack},
         page::Sums,
     },
@@ -42,19 +44,25 @@ impl Queue {
 
     /// Drops what is too old or exceeds the limits.
     pub(in crate::broker) fn enforce_limits(&mut self, now_ms: u64) -> TakenBack {
-        let floor = self.too_old(now_ms).max(self.too_much());
+        let too_old = self.too_old(now_ms);
+        let floor = too_old.max(self.too_much());
         if floor <= self.length_floor {
             return TakenBack::default();
         }
         let dropped = OffsetRange::between(self.length_floor, floor);
-        self.length_floor = floor;
         let mut taken = TakenBack { dropped_below: Some(floor), ..TakenBack::default() };
+        if self.groups.is_empty() {
+            taken.loss.dropped = self.drops_without_groups(too_old.max(self.length_floor), floor);
+        }
+        self.length_floor = floor;
         let (give_up, next_offset) = (self.give_up_rule(now_ms), self.next_offset);
         for group in self.groups.values_mut() {
             match self.settings.retention {
-                Retention::Limits => group.drop_below(floor, next_offset),
+                Retention::Limits => group.drop_below(floor, next_offset, &mut taken.loss.dropped),
                 Retention::UntilAcked => {
                     taken.has_dead_letters = false;
+                    // Parked messages make room like all others.
+                    group.unpark(dropped, u64::MAX);
                     group.give_up(dropped, GiveUpReason::Overflow, next_offset, give_up, &mut taken);
                     if taken.has_dead_letters {
                         taken.dead_letter_groups.push(group.id());
@@ -75,18 +83,36 @@ impl Queue {
         taken
     }
 
+    /// Counts the messages from the length floor up to `floor`, of which those below `too_old` go for their age.
+    fn drops_without_groups(&self, too_old: Offset, floor: Offset) -> DropCounts {
+        let [all, young, left] =
+            [self.length_floor, too_old, floor].map(|from| self.sums_from(from).messages);
+        let mut drops = DropCounts::default();
+        if self.settings.retention == Retention::Limits {
+            drops.add(DropReason::Retention, all - left);
+        } else {
+            drops.add(DropReason::Expired, all - young);
+            drops.add(DropReason::Overflow, young - left);
+        }
+        drops
+    }
+
     /// Drops the dead letters that still wait, if there is no queue any more that they could be moved to.
-    pub(super) fn drop_unmovable(&mut self) {
+    pub(super) fn drop_unmovable(&mut self) -> DropCounts {
+        let mut drops = DropCounts::default();
         if self.settings.dead_letter_queue.is_none() {
             for group in self.groups.values_mut().filter(|group| group.dead_letter_count() > 0) {
-                group.drop_dead_letters(self.next_offset);
+                group.drop_dead_letters(self.next_offset, &mut drops);
                 self.changed_groups.insert(group.id());
             }
         }
+        drops
     }
 
     pub(super) fn give_up_rule(&self, now_ms: u64) -> GiveUp {
+        let parks = self.feature_level >= FeatureLevel::SECOND && !self.settings.drop_exhausted;
         GiveUp {
+            park_ms: parks.then_some(self.settings.park_ms),
             max_deliveries: self.settings.max_deliveries,
             has_dead_letter_queue: self.settings.dead_letter_queue.is_some(),
             now_ms,
@@ -99,11 +125,16 @@ impl Queue {
 
     /// Returns what counts towards the limits, by whole blocks. Fewer messages may count: see [`Queue::exact_count`].
     fn counted(&self) -> Sums {
-        let mut counted = self.blocks.sums_from(self.length_floor);
-        if let Some(block) = self.blocks.find(self.length_floor) {
-            counted.messages -= self.length_floor.since(block.first);
+        self.sums_from(self.length_floor)
+    }
+
+    /// Returns the kept messages from `from` on, and the bytes of their blocks.
+    fn sums_from(&self, from: Offset) -> Sums {
+        let mut sums = self.blocks.sums_from(from);
+        if let Some(block) = self.blocks.find(from) {
+            sums.messages -= from.since(block.first);
         }
-        counted
+        sums
     }
 
     /// Returns how many messages count towards the limit, while a block is kept until its last message is acked. `None`
@@ -115,7 +146,7 @@ impl Queue {
         let drops = self.settings.overflow == Overflow::DropOldest;
         let mut groups = self.groups();
         match (groups.next()?, groups.len()) {
-            (only, 0) if drops => Some(only.open_count(self.next_offset)),
+            (only, 0) if drops => Some(only.droppable_count(self.next_offset)),
             (only, 0) if only.acked_floor() >= self.length_floor => {
                 Some(only.unacked_count(self.next_offset))
             }
@@ -129,13 +160,15 @@ impl Queue {
 
     /// Returns the parts of `range` that count towards the limit: what some group has not acked. What a group gave up
     /// counts until it is in the dead-letter queue, but only if the queue refuses publishes. Dropping others in its
-    /// place would make no room.
+    /// place would make no room. Parked messages always count.
     fn counting_in(&self, range: OffsetRange) -> OffsetSet {
         match self.settings.overflow {
             Overflow::RejectPublish => {
                 self.groups.values().flat_map(|group| group.unacked_in(range)).collect()
             }
-            Overflow::DropOldest => self.groups.values().flat_map(|group| group.open_in(range)).collect(),
+            Overflow::DropOldest => {
+                self.groups.values().flat_map(|group| group.droppable_in(range)).collect()
+            }
         }
     }
 

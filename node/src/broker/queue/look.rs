@@ -41,7 +41,7 @@ impl Queue {
             has_grown: self.growth_to(newer).is_some(),
             is_done: self.is_done_with_moved(newer, group, now_ms),
             has_group: known.is_some(),
-            has_unacked: known.is_none_or(|group| group.unacked_count(self.next_offset()) > 0),
+            has_unacked: known.is_none_or(|group| group.backlog_count(self.next_offset()) > 0),
             groups: self.groups().map(|group| (group.name().to_owned(), filter(group))).collect(),
             counts_before: self.growths().map(|growth| growth.from).collect(),
         }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use skein_proto::features::FeatureLevel;
+
 use super::{
     super::{QueuePart, QueueRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill},
     Blocks, Group, OffsetRange, Queue, QueueId, RecentIds,
@@ -55,12 +57,13 @@ impl Queue {
         id: QueueId,
         record: QueueRecord,
         settings: Arc<Settings>,
+        feature_level: FeatureLevel,
     ) -> Result<Self, RestoreError> {
         if record.first_offset > record.next_offset || record.length_floor > record.next_offset {
             let key = RecordKey::Queue { queue: id, part: QueuePart::Head };
             return Err(RestoreError::Contradiction { key, what: "the queue begins after its end" });
         }
-        Ok(Self {
+        let mut queue = Self {
             first_offset: record.first_offset,
             next_offset: record.next_offset,
             blocks: Blocks::starting_at(record.next_block),
@@ -70,8 +73,11 @@ impl Queue {
             // Records of earlier versions have none.
             length_floor: record.length_floor.max(record.first_offset),
             is_retired: record.is_retired,
-            ..Self::new(id, record.name, settings, record.settings_revision, record.used_index)
-        })
+            drops: record.drops,
+            ..Self::new(id, record.name, settings, record.settings_revision, record.used_index, feature_level)
+        };
+        queue.producers.has_forgotten = record.has_forgotten_producers;
+        Ok(queue)
     }
 
     pub(in crate::broker) fn restore_part(
@@ -93,6 +99,9 @@ impl Queue {
                 }
                 if !group.has_true_floor() {
                     return Err(contradiction("the group has acked the message at its floor"));
+                }
+                if !group.has_true_parked() {
+                    return Err(contradiction("the group has parked a message that it is done with"));
                 }
                 self.groups.insert(id, group.into());
             }
@@ -158,7 +167,10 @@ impl Queue {
     }
 
     fn head(&self) -> Record {
+        let (drops, has_forgotten_producers) = self.saved_losses();
         Record::Queue(QueueRecord {
+            drops,
+            has_forgotten_producers,
             name: self.name.clone(),
             settings: Settings::clone(&self.settings),
             first_offset: self.first_offset,

@@ -74,6 +74,8 @@ impl Shard {
             match (key, record) {
                 (RecordKey::Shard, Record::Shard(record)) => {
                     shard.time = record.time;
+                    shard.raised_to = Some(record.feature_level);
+                    shard.drops = record.drops;
                     shard.replicated_index = record.replicated_index;
                     shard.closed_queues = ClosedQueues::restore(&record.closed_queues)
                         .map_err(|what| RestoreError::Contradiction { key, what })?;
@@ -81,7 +83,8 @@ impl Shard {
                 (RecordKey::Queue { queue, part: QueuePart::Head }, Record::Queue(record)) => {
                     message_counts.insert(queue, record.message_count);
                     let settings = shard.common_settings.share(&record.settings);
-                    shard.queues.insert(queue, Box::new(Queue::restore_head(queue, record, settings)?));
+                    let head = Queue::restore_head(queue, record, settings, shard.feature_level())?;
+                    shard.queues.insert(queue, Box::new(head));
                     shard.note_aging(queue);
                 }
                 (RecordKey::Queue { queue, part }, record) => {
@@ -97,6 +100,7 @@ impl Shard {
         for (queue, message_count) in shard.queues.values_mut().zip(message_counts.into_values()) {
             queue.finish_restore(message_count)?;
         }
+        shard.parking_queues = shard.queues().filter(|queue| queue.has_parked()).map(Queue::id).collect();
         if let Some(spill) = spill {
             // Drop the pages that were read for the checks.
             shard.spill(spill);
@@ -109,6 +113,8 @@ impl Shard {
             time: self.time,
             replicated_index: self.replicated_index,
             closed_queues: self.closed_queues.record(),
+            feature_level: self.feature_level(),
+            drops: self.saved_drops(),
         })
     }
 }

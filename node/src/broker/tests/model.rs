@@ -71,6 +71,9 @@ impl Model {
             | Command::Settle { queue, .. }
             | Command::Trim { queue }
             | Command::DeadLettersMoved { queue, .. } => queue,
+            Command::RaiseFeatureLevel { .. } | Command::Unpark { .. } => {
+                unreachable!("it models the first level")
+            }
             Command::PublishTogether { producer, parts } => {
                 return self.publish_together(index, *producer, parts);
             }

@@ -16,7 +16,7 @@ use super::{
 };
 use crate::broker::{
     BatchRun, BlockSpan, CatalogCommand, Command, EachMessage, EntryMeta, IdHash, Position, PublishPart,
-    Return, Routed,
+    Return, Routed, Unpark,
 };
 
 /// The tags of `EntryBody`'s fields. An entry is written field by field, since its commands are encoded one by one.
@@ -167,15 +167,8 @@ impl Proposed {
             }
             Command::CreateGroup { queue, name, start, filter } => {
                 let WirePosition { start, offset, time_ms } = (*start).into();
-                let name = name.clone();
-                WireCommand::CreateGroup(wire::CreateGroup {
-                    queue_id: queue.get(),
-                    name,
-                    start,
-                    offset,
-                    time_ms,
-                    filter: filter.clone().into(),
-                })
+                let (queue_id, name, filter) = (queue.get(), name.clone(), filter.clone().into());
+                WireCommand::CreateGroup(wire::CreateGroup { queue_id, name, start, offset, time_ms, filter })
             }
             Command::UpdateGroup { queue, group, filter } => {
                 let (queue_id, group_id) = (queue.get(), group.get());
@@ -202,12 +195,13 @@ impl Proposed {
                 })
             }
             Command::DeadLettersMoved { queue, group, up_to } => {
-                WireCommand::DeadLettersMoved(wire::DeadLettersMoved {
-                    queue_id: queue.get(),
-                    group_id: group.get(),
-                    up_to_sequence: up_to.get(),
-                })
+                let (queue_id, group_id, up_to_sequence) = (queue.get(), group.get(), up_to.get());
+                WireCommand::DeadLettersMoved(wire::DeadLettersMoved { queue_id, group_id, up_to_sequence })
             }
+            Command::RaiseFeatureLevel { level } => {
+                WireCommand::RaiseFeatureLevel(wire::RaiseFeatureLevel { feature_level: level.get() })
+            }
+            Command::Unpark { queue, unpark } => WireCommand::Unpark(unpark_to_wire(*queue, *unpark)),
         })
     }
 
@@ -347,21 +341,42 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
             queue: QueueId::new(command.queue_id),
             group: GroupId::new(command.group_id),
         },
-        WireCommand::Settle(command) => Command::Settle {
-            queue: QueueId::new(command.queue_id),
-            group: GroupId::new(command.group_id),
-            acks: command.acks.into_iter().map(range_from_wire).collect(),
-            returns: command.returns.into_iter().map(return_from_wire).collect::<Result<_, _>>()?,
-            expired: command.expired.into_iter().map(range_from_wire).collect(),
-            seek_count: command.seek_count,
-        },
+        WireCommand::Settle(command) => settle_from_wire(command)?,
         WireCommand::DeadLettersMoved(command) => Command::DeadLettersMoved {
             queue: QueueId::new(command.queue_id),
             group: GroupId::new(command.group_id),
             up_to: Sequence::new(command.up_to_sequence),
         },
+        WireCommand::RaiseFeatureLevel(command) => {
+            Command::RaiseFeatureLevel { level: FeatureLevel::new(command.feature_level) }
+        }
+        WireCommand::Unpark(command) => unpark_from_wire(command)?,
         _ => return Err(DecodeError::MixedCommands),
     })
+}
+
+fn settle_from_wire(command: wire::Settle) -> Result<Command, DecodeError> {
+    Ok(Command::Settle {
+        queue: QueueId::new(command.queue_id),
+        group: GroupId::new(command.group_id),
+        acks: command.acks.into_iter().map(range_from_wire).collect(),
+        returns: command.returns.into_iter().map(return_from_wire).collect::<Result<_, _>>()?,
+        expired: command.expired.into_iter().map(range_from_wire).collect(),
+        seek_count: command.seek_count,
+    })
+}
+
+fn unpark_to_wire(queue: QueueId, unpark: Unpark) -> wire::Unpark {
+    let Unpark { group, within, count_max, discard } = unpark;
+    let (group_id, within) = (group.map(GroupId::get), Some(range_to_wire(within)));
+    wire::Unpark { queue_id: queue.get(), group_id, within, count_max, discard }
+}
+
+fn unpark_from_wire(command: wire::Unpark) -> Result<Command, DecodeError> {
+    let wire::Unpark { queue_id, group_id, within, count_max, discard } = command;
+    let unpark =
+        Unpark { group: group_id.map(GroupId::new), within: required_range(within)?, count_max, discard };
+    Ok(Command::Unpark { queue: QueueId::new(queue_id), unpark })
 }
 
 /// Requires that all parts have the same producer, and that no queue comes twice.

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::broker::{
     Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterRun,
-    GiveUpReason, GivenUp, GroupRecord, Growth, IdsRecord, LogTime, PageRecord, ProducerRecord,
+    DropCounts, GiveUpReason, GivenUp, GroupRecord, Growth, IdsRecord, LogTime, PageRecord, ProducerRecord,
     PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch, ShardRecord,
 };
 
@@ -141,7 +141,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
     }
     let value = Bytes::copy_from_slice(value);
     let record = match key {
-        RecordKey::Shard => Record::Shard(shard_from_wire(Message::decode(value)?)),
+        RecordKey::Shard => Record::Shard(shard_from_wire(Message::decode(value)?)?),
         RecordKey::Queue { part: QueuePart::Head, .. } => {
             Record::Queue(queue_from_wire(Message::decode(value)?)?)
         }
@@ -256,10 +256,16 @@ fn shard_to_wire(record: &ShardRecord) -> wire::ShardRecord {
         leader_time_ms: Some(record.time.leader_ms),
         passed_ms: Some(record.time.passed_ms),
         passed_at_highest_ms: Some(record.time.passed_at_highest_ms),
+        feature_level: record.feature_level.stored(),
+        drops: drops_to_wire(record.drops),
     }
 }
 
-fn shard_from_wire(record: wire::ShardRecord) -> ShardRecord {
+fn shard_from_wire(record: wire::ShardRecord) -> Result<ShardRecord, DecodeError> {
+    let feature_level = FeatureLevel::new(record.feature_level);
+    if feature_level > FeatureLevel::NEWEST {
+        return Err(DecodeError::TooNew(feature_level));
+    }
     let closed_queues = record
         .closed_queues
         .into_iter()
@@ -273,7 +279,24 @@ fn shard_from_wire(record: wire::ShardRecord) -> ShardRecord {
         passed_at_highest_ms: record.passed_at_highest_ms.unwrap_or(highest_ms),
         elapsed_ms: record.elapsed_ms,
     };
-    ShardRecord { time, replicated_index: record.replicated_index, closed_queues: closed_queues.collect() }
+    Ok(ShardRecord {
+        time,
+        replicated_index: record.replicated_index,
+        closed_queues: closed_queues.collect(),
+        feature_level,
+        drops: drops_from_wire(record.drops)?,
+    })
+}
+
+fn drops_to_wire(drops: DropCounts) -> Vec<u64> {
+    if drops == DropCounts::default() { Vec::new() } else { drops.0.to_vec() }
+}
+
+fn drops_from_wire(counts: Vec<u64>) -> Result<DropCounts, DecodeError> {
+    if counts.is_empty() {
+        return Ok(DropCounts::default());
+    }
+    counts.try_into().map(DropCounts).map_err(|_| DecodeError::Missing("a count for each reason of drops"))
 }
 
 fn queue_to_wire(record: &QueueRecord) -> wire::QueueRecord {
@@ -291,6 +314,8 @@ fn queue_to_wire(record: &QueueRecord) -> wire::QueueRecord {
         is_retired: record.is_retired,
         first_id: record.first_id,
         growths: record.growths.iter().copied().map(growth_to_wire).collect(),
+        drops: drops_to_wire(record.drops),
+        has_forgotten_producers: record.has_forgotten_producers,
     }
 }
 
@@ -319,6 +344,8 @@ fn queue_from_wire(record: wire::QueueRecord) -> Result<QueueRecord, DecodeError
         is_retired: record.is_retired,
         first_id: record.first_id,
         growths: record.growths.into_iter().map(growth_from_wire).collect(),
+        drops: drops_from_wire(record.drops)?,
+        has_forgotten_producers: record.has_forgotten_producers,
     })
 }
 
@@ -341,7 +368,9 @@ fn group_to_wire(record: &GroupRecord) -> wire::GroupRecord {
         .into(),
         at_ms: run.given_up.at_ms,
     });
+    let parked = |&(range, at_ms): &(_, u64)| wire::ParkedRun { range: Some(range_to_wire(range)), at_ms };
     wire::GroupRecord {
+        parked: record.parked.iter().map(parked).collect(),
         name: record.name.clone(),
         acked_floor: record.acked_floor.get(),
         acked: record.acked.iter().copied().map(range_to_wire).collect(),
@@ -374,7 +403,9 @@ fn group_from_wire(record: wire::GroupRecord) -> Result<GroupRecord, DecodeError
         let given_up = GivenUp { attempts: run.attempts, reason, at_ms: run.at_ms };
         Ok(DeadLetterRun { first_sequence, range: required_range(run.range)?, given_up })
     });
+    let parked = record.parked.into_iter().map(|run| Ok((required_range(run.range)?, run.at_ms)));
     Ok(GroupRecord {
+        parked: parked.collect::<Result<_, DecodeError>>()?,
         acked_floor: Offset::new(record.acked_floor),
         acked: record.acked.into_iter().map(range_from_wire).collect(),
         returned: returned.collect::<Result<_, DecodeError>>()?,

@@ -1,6 +1,9 @@
 //! Encodes and decodes settings and properties, which both entries and records carry.
 
-use skein_proto::{limits::PARTITIONS_MAX, storage as wire};
+use skein_proto::{
+    limits::{PARK_MS_DEFAULT, PARTITIONS_MAX},
+    storage as wire,
+};
 
 use super::DecodeError;
 use crate::broker::{Backoff, Overflow, Properties, Retention, Settings};
@@ -34,6 +37,9 @@ pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
         order_by_key: settings.order_by_key,
         dedup_window_ms: settings.dedup_window_ms.unwrap_or_default(),
         partitions: settings.partitions,
+        // So default settings have the bytes of the first feature level.
+        park_ms: if settings.park_ms == PARK_MS_DEFAULT { 0 } else { settings.park_ms },
+        drop_exhausted: settings.drop_exhausted,
     }
 }
 
@@ -77,6 +83,8 @@ pub(super) fn settings_from_wire(settings: Option<wire::Settings>) -> Result<Set
         order_by_key: wire.order_by_key,
         dedup_window_ms: some(wire.dedup_window_ms),
         partitions: wire.partitions,
+        park_ms: some(wire.park_ms).unwrap_or(PARK_MS_DEFAULT),
+        drop_exhausted: wire.drop_exhausted,
         dead_letter_queue: (!wire.dead_letter_queue.is_empty()).then_some(wire.dead_letter_queue),
     })
 }

@@ -4,6 +4,7 @@ mod catalog;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};
+use skein_proto::features::FeatureLevel;
 use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
 
 use self::catalog::{catalog_command, keyed_catalog_record};
@@ -13,10 +14,10 @@ use super::{
 };
 use crate::{
     broker::{
-        Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterRun, EachMessage,
+        Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterRun, DropCounts, EachMessage,
         GiveUpReason, GivenUp, GroupRecord, Growth, IdHash, IdsRecord, LogTime, Overflow, PageRecord,
         Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey,
-        Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord,
+        Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord, Unpark,
     },
     offsets::OffsetRange,
 };
@@ -59,6 +60,8 @@ fn settings() -> impl Strategy<Value = Settings> {
                 order_by_key: choices.3,
                 dedup_window_ms,
                 partitions,
+                park_ms: max_age_ms.unwrap_or(Settings::default().park_ms),
+                drop_exhausted: multiplier % 4 == 0,
             }
         },
     )
@@ -103,6 +106,15 @@ fn head() -> impl Strategy<Value = EntryHead> {
         .prop_map(|(leader_time_ms, replicated_index)| EntryHead { leader_time_ms, replicated_index })
 }
 
+fn unpark() -> impl Strategy<Value = Command> {
+    (queue(), option::of(group()), range(), any::<(u64, bool)>()).prop_map(
+        |(queue, group, within, (count_max, discard))| Command::Unpark {
+            queue,
+            unpark: Unpark { group, within, count_max, discard },
+        },
+    )
+}
+
 /// A command, with the batch if it is a publish.
 fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
     let producer = option::of(
@@ -123,6 +135,8 @@ fn shard_command() -> impl Strategy<Value = (Command, Bytes)> {
         (queue(), any::<u64>()).prop_map(|(queue, used_index)| Command::RetireQueue { queue, used_index }),
         queue().prop_map(|queue| Command::ReviveQueue { queue }),
         queue().prop_map(|queue| Command::PurgeQueue { queue }),
+        Just(Command::RaiseFeatureLevel { level: FeatureLevel::SECOND }),
+        unpark(),
         (queue(), ".{0,9}", position(), filter())
             .prop_map(|(queue, name, start, filter)| Command::CreateGroup { queue, name, start, filter }),
         (queue(), group(), filter()).prop_map(|(queue, group, filter)| Command::UpdateGroup {
@@ -221,7 +235,9 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
     let shard = (any::<[u64; 6]>(), vec((queue(), queue()), 0..4)).prop_map(|(numbers, closed_queues)| {
         let [highest_ms, leader_ms, passed_ms, passed_at_highest_ms, elapsed_ms, replicated_index] = numbers;
         let time = LogTime { highest_ms, leader_ms, passed_ms, passed_at_highest_ms, elapsed_ms };
-        Record::Shard(ShardRecord { time, replicated_index, closed_queues })
+        let feature_level = FeatureLevel::new(1 + u32::from(elapsed_ms % 2 == 0));
+        let drops = DropCounts([leader_ms % 2, 0, 0, 0, 0, 0, passed_ms % 3]);
+        Record::Shard(ShardRecord { time, replicated_index, closed_queues, feature_level, drops })
     });
     let growth = any::<(u32, u32, u64)>().prop_map(|(from, to, at)| Growth { from, to, at: Offset::new(at) });
     let head = (".{0,9}", settings(), any::<[u64; 8]>(), group(), vec(growth, 0..3)).prop_map(
@@ -242,6 +258,8 @@ fn keyed_record() -> impl Strategy<Value = (RecordKey, Record)> {
                 is_retired: numbers[6] % 2 == 0,
                 first_id: numbers[7],
                 growths,
+                drops: DropCounts(std::array::from_fn(|reason| numbers[reason])),
+                has_forgotten_producers: numbers[7] % 2 == 0,
             })
         },
     );
@@ -276,6 +294,7 @@ fn group_record() -> impl Strategy<Value = Record> {
         |(name, acked, returned, dead_letters, (numbers, seek_count, filter))| {
             let [floor, next, dead_lettered_total, dropped_total] = numbers;
             Record::Group(GroupRecord {
+                parked: returned.iter().map(|(range, returned)| (*range, returned.not_before_ms)).collect(),
                 name,
                 acked_floor: Offset::new(floor),
                 acked,
@@ -334,9 +353,11 @@ proptest! {
         let proposals: Vec<_> = items.iter().map(|(command, batch)| proposed(command, batch)).collect();
         let payload = encode_entry(head, &proposals);
         let empty = encode_entry(head, &[]);
+        // An entry names its level unless that is the first: a tag and a small number.
+        let names_level = proposals.iter().any(|proposed| proposed.feature_level() > FeatureLevel::FIRST);
         prop_assert_eq!(
             payload.len(),
-            empty.len() + proposals.iter().map(Proposed::encoded_len).sum::<usize>()
+            empty.len() + 2 * usize::from(names_level) + proposals.iter().map(Proposed::encoded_len).sum::<usize>()
         );
         let entry = decode_entry(&payload).unwrap();
         prop_assert_eq!(entry.head, head);

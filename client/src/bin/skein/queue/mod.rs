@@ -1,5 +1,6 @@
 //! `skein queue`: create, update, list, show, delete, purge, redrive.
 
+mod parked;
 mod redrive;
 mod settings;
 mod view;
@@ -7,11 +8,15 @@ mod view;
 use anyhow::ensure;
 use clap::Subcommand;
 use serde_json::json;
-use skein_client::{Client, Setting};
+use skein_client::{Client, CreateOptions};
 use skein_proto::partitions;
 
-pub(crate) use self::view::{group_table, group_value};
-use self::{redrive::RedriveArgs, settings::SettingsArgs};
+pub(crate) use self::view::{group_table, group_value, parked_note};
+use self::{
+    parked::ParkedArgs,
+    redrive::RedriveArgs,
+    settings::{Cleared, SettingsArgs},
+};
 use crate::output::Output;
 
 const CREATE_EXAMPLES: &str = "\
@@ -45,7 +50,7 @@ pub(crate) enum QueueCommand {
         settings: SettingsArgs,
         /// Reset a setting, such as max-age, to its default; may be repeated.
         #[arg(long, value_name = "SETTING", value_parser = settings::setting)]
-        clear: Vec<Setting>,
+        clear: Vec<Cleared>,
     },
     /// List queues.
     List {
@@ -57,20 +62,22 @@ pub(crate) enum QueueCommand {
     Show { name: String },
     /// Delete a queue with its consumer groups and messages.
     Delete { name: String },
-    /// Delete all messages of a queue.
-    Purge { name: String },
-    /// Move dead letters back to the queues they came from.
+    /// Delete all messages of a queue, or its parked ones.
+    Purge {
+        name: String,
+        #[command(flatten)]
+        parked: ParkedArgs,
+    },
+    /// Deliver parked messages again, or move dead letters back to the queues they came from.
     Redrive(RedriveArgs),
 }
 
 pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output) -> anyhow::Result<()> {
     match command {
         QueueCommand::Create { name, settings, colocated_with } => {
-            let settings = settings.into_settings();
-            let created = match colocated_with {
-                Some(other) => client.create_colocated_queue(&name, settings, &other).await?,
-                None => client.create_queue(&name, settings).await?,
-            };
+            let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
+            let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
+            let created = client.create_queue_with(&name, settings.into_settings(), options).await?;
             output.result(&json!({ "queue": name, "created": created }), || match created {
                 true => format!("created {name}"),
                 false => format!("{name} exists already, with the same settings"),
@@ -108,7 +115,8 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
             client.delete_queue(&name).await?;
             output.result(&json!({ "queue": name, "deleted": true }), || format!("deleted {name}"))?;
         }
-        QueueCommand::Purge { name } => {
+        QueueCommand::Purge { name, parked } if parked.parked => parked.purge(client, &name, output).await?,
+        QueueCommand::Purge { name, .. } => {
             let purged = client.purge_queue(&name).await?;
             let value = json!({ "queue": name, "purged": purged });
             output.result(&value, || format!("deleted {purged} messages of {name}"))?;

@@ -1,10 +1,11 @@
-//! `skein queue redrive`: moves dead letters back to where they came from.
+//! `skein queue redrive`: moves dead letters back to where they came from, or delivers parked messages again.
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use serde_json::json;
 use skein_client::{Client, DeadLetterReason, Error, REDRIVE_GROUP, Reason, RedriveOptions};
 
+use super::parked::{ParkedArgs, only_parks};
 use crate::{
     args,
     output::{Output, progress_bar},
@@ -12,6 +13,7 @@ use crate::{
 
 const EXAMPLES: &str = "\
 Examples:
+  skein queue redrive orders --parked                      the parked messages of all groups
   skein queue redrive orders.dead                          all, to the queues they came from
   skein queue redrive orders.dead --count 1                one message, to see what happens
   skein queue redrive orders.dead --reason expired --to orders.late
@@ -23,17 +25,18 @@ group skein-redrive remains, and from then on the queue keeps dead letters until
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
 pub(crate) struct RedriveArgs {
-    /// The dead-letter queue.
-    #[arg(value_name = "DEAD_LETTER_QUEUE")]
+    /// The dead-letter queue, or the queue with parked messages.
     queue: String,
+    #[command(flatten)]
+    parked: ParkedArgs,
     /// Move messages to this queue instead of the ones they came from.
-    #[arg(long, value_name = "QUEUE")]
+    #[arg(long, value_name = "QUEUE", conflicts_with = "parked")]
     to: Option<String>,
     /// Move only messages with this header; may be repeated.
-    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = args::header)]
+    #[arg(long = "header", value_name = "NAME=VALUE", value_parser = args::header, conflicts_with = "parked")]
     headers: Vec<(String, String)>,
     /// Move only messages given up for this reason.
-    #[arg(long, value_enum)]
+    #[arg(long, value_enum, conflicts_with = "parked")]
     reason: Option<ReasonArg>,
     /// Move at most this many messages.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -53,6 +56,11 @@ enum ReasonArg {
 }
 
 pub(crate) async fn run(client: &Client, args: RedriveArgs, output: &Output) -> anyhow::Result<()> {
+    let is_plain = args.to.is_none() && args.headers.is_empty() && args.reason.is_none();
+    // Taken for a dead-letter queue, it would get a group that keeps every later message.
+    if args.parked.parked || is_plain && only_parks(client, &args.queue).await? {
+        return args.parked.redrive(client, &args.queue, args.count, output).await;
+    }
     let waiting_count = waiting_count(client, &args.queue).await?;
     let progress = progress_bar(Some(args.count.unwrap_or(u64::MAX).min(waiting_count)));
     let mut options = RedriveOptions::new();

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use skein_client::{Overflow, QueueSettings, QueueUpdate, Retention, Setting};
+use skein_client::{Overflow, Parking, QueueSettings, QueueUpdate, Retention, Setting};
 
 use crate::{args, output::span};
 
@@ -14,7 +14,8 @@ pub(crate) struct SettingsArgs {
     /// Give up on a message after this many deliveries [default: 20]
     #[arg(long, value_name = "COUNT", value_parser = args::set_count)]
     max_deliveries: Option<u32>,
-    /// Queue for messages that are given up; without one they are dropped.
+    /// Queue for messages that are given up; without one, those that exhaust their attempts are parked, and all others
+    /// dropped.
     #[arg(long, value_name = "QUEUE")]
     dead_letter_queue: Option<String>,
     /// How long a consumer may hold a message before it is redelivered [default: 30s]
@@ -67,6 +68,17 @@ pub(crate) struct SettingsArgs {
     /// only if the queue was created with partitions: use 1 if it may have to grow.
     #[arg(long, value_name = "COUNT", value_parser = args::set_count)]
     partitions: Option<u32>,
+    /// How long to keep a message that exhausts its attempts, for a redrive, if there is no dead-letter queue; off
+    /// drops it at once [default: 7d]
+    #[arg(long, value_name = "TIME|off", value_parser = parking)]
+    pub(super) parking: Option<Parking>,
+}
+
+/// A setting that is put back to its default.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Cleared {
+    Setting(Setting),
+    Parking,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -110,7 +122,7 @@ impl SettingsArgs {
     }
 
     /// Puts the settings in `clear` back to their defaults, and changes those that are given.
-    pub(crate) fn into_update(self, clear: &[Setting]) -> QueueUpdate {
+    pub(crate) fn into_update(self, clear: &[Cleared]) -> QueueUpdate {
         fn with<T>(
             update: QueueUpdate,
             value: Option<T>,
@@ -121,7 +133,11 @@ impl SettingsArgs {
                 None => update,
             }
         }
-        let update = clear.iter().copied().fold(QueueUpdate::new(), QueueUpdate::reset);
+        let update = clear.iter().fold(QueueUpdate::new(), |update, cleared| match *cleared {
+            Cleared::Setting(setting) => update.reset(setting),
+            Cleared::Parking => update.parking(Parking::default()),
+        });
+        let update = with(update, self.parking, QueueUpdate::parking);
         let update = with(update, self.max_deliveries, QueueUpdate::max_deliveries);
         let update = with(update, self.dead_letter_queue, QueueUpdate::dead_letter_queue);
         let update = with(update, self.lease, QueueUpdate::lease);
@@ -144,11 +160,28 @@ impl SettingsArgs {
 }
 
 /// Reads the name of a setting as it is written in its option.
-pub(crate) fn setting(text: &str) -> Result<Setting, String> {
+pub(crate) fn setting(text: &str) -> Result<Cleared, String> {
+    if text == "parking" {
+        return Ok(Cleared::Parking);
+    }
     let option = |setting: Setting| setting.name().replace('_', "-");
-    Setting::ALL.into_iter().find(|setting| option(*setting) == text).ok_or_else(|| {
-        format!("there is no such setting; use one of {}", Setting::ALL.map(option).join(", "))
+    Setting::ALL.into_iter().find(|setting| option(*setting) == text).map(Cleared::Setting).ok_or_else(|| {
+        format!("there is no such setting; use one of {}, parking", Setting::ALL.map(option).join(", "))
     })
+}
+
+fn parking(text: &str) -> Result<Parking, String> {
+    if text == "off" {
+        return Ok(Parking::Off);
+    }
+    args::set_duration(text).map(Parking::For).map_err(|error| format!("{error}; off turns parking off"))
+}
+
+pub(super) fn parking_text(parking: Parking) -> String {
+    match parking {
+        Parking::For(time) => span(time),
+        _ => "off".to_owned(),
+    }
 }
 
 /// Returns the name and value of each setting, for people.
@@ -352,6 +385,16 @@ mod tests {
     }
 
     #[test]
+    fn parking_is_a_time_or_off_or_cleared() {
+        let update = |value| Settings::parse_from(["skein", "--parking", value]).args.into_update(&[]);
+        assert_eq!(update("off"), QueueUpdate::new().parking(Parking::Off));
+        assert_eq!(update("2h"), QueueUpdate::new().parking(Parking::For(Duration::from_secs(7_200))));
+        let cleared = SettingsArgs::default().into_update(&[setting("parking").unwrap()]);
+        assert_eq!(cleared, QueueUpdate::new().parking(Parking::default()));
+        assert!(parking("never").unwrap_err().ends_with("off turns parking off"));
+    }
+
+    #[test]
     fn a_dedup_window_is_two_minutes_unless_its_length_is_given() {
         let window = |args: &[&str]| Settings::parse_from(args).args.into_settings().dedup_window;
         assert_eq!(window(&["skein"]), None);
@@ -384,6 +427,6 @@ mod tests {
             .order_by_key(order_by_key)
             .dedup_window(settings.dedup_window.unwrap())
             .partitions(settings.partitions.unwrap());
-        assert_eq!(all.into_update(&Setting::ALL), expected);
+        assert_eq!(all.into_update(&Setting::ALL.map(Cleared::Setting)), expected);
     }
 }

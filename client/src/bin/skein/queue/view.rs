@@ -1,9 +1,9 @@
 //! Formats queues and groups.
 
 use serde_json::{Value, json};
-use skein_client::{Group, NodeId, Queue};
+use skein_client::{Group, NodeId, Parking, Queue};
 
-use super::settings::{add_settings, settings_text};
+use super::settings::{add_settings, parking_text, settings_text};
 use crate::output::{age, table, unix_ms};
 
 /// Formats a table with one row for each group.
@@ -18,6 +18,7 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
         "RETURNED",
         "CONSUMERS",
         "ACKED UP TO",
+        "PARKED",
         "DEAD-LETTERED",
         "DROPPED",
         "FILTER",
@@ -33,6 +34,7 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
             group.returned_count.to_string(),
             group.consumer_count.to_string(),
             group.acked_floor.to_string(),
+            group.parked_count.to_string(),
             match group.dead_letters_waiting_count {
                 0 => group.dead_lettered_count.to_string(),
                 waiting => format!("{} (+{waiting})", group.dead_lettered_count),
@@ -50,6 +52,18 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
     table(&rows)
 }
 
+/// Says what can be done with parked messages, behind an empty line; nothing if there are none.
+pub(crate) fn parked_note(queue: &str, groups: &[Group]) -> String {
+    let Some(oldest) = groups.iter().filter_map(|group| group.oldest_parked_at).min() else {
+        return String::new();
+    };
+    format!(
+        "\n\nmessages are parked, the oldest for {}:\n  skein browse {queue} --parked\n  skein queue redrive {queue} \
+         --parked",
+        age(oldest)
+    )
+}
+
 pub(crate) fn group_value(group: &Group) -> Value {
     json!({
         "group": group.name,
@@ -62,6 +76,8 @@ pub(crate) fn group_value(group: &Group) -> Value {
         "returned_count": group.returned_count,
         "consumer_count": group.consumer_count,
         "dead_letters_waiting_count": group.dead_letters_waiting_count,
+        "parked_count": group.parked_count,
+        "oldest_parked_at_ms": group.oldest_parked_at.map(unix_ms),
         "dead_lettered_count": group.dead_lettered_count,
         "dropped_count": group.dropped_count,
         "filter": group.filter.as_ref().map(ToString::to_string),
@@ -102,12 +118,13 @@ pub(crate) fn queue_text(queue: &Queue, partitions: &[Queue]) -> String {
     }
     let state = state.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
     let settings = settings_text(&queue.settings).into_iter().map(|row| row.to_vec());
+    let settings = settings.chain([vec!["parking".to_owned(), parking_text(queue.parking)]]);
     let mut parts = vec![table(&state.chain(settings).collect::<Vec<_>>())];
     if !partitions.is_empty() {
         parts.push(queue_table(partitions));
     }
     if !queue.groups.is_empty() {
-        parts.push(group_table(&queue.groups));
+        parts.push(group_table(&queue.groups) + &parked_note(&queue.name, &queue.groups));
     }
     parts.join("\n\n")
 }
@@ -129,6 +146,10 @@ pub(crate) fn queue_value(queue: &Queue) -> Value {
         "groups": known(queue.groups.iter().map(group_value).collect()),
     });
     add_settings(&mut value, &queue.settings);
+    value["parking_ms"] = match queue.parking {
+        Parking::For(time) => u64::try_from(time.as_millis()).unwrap_or(u64::MAX).into(),
+        _ => Value::Null,
+    };
     value
 }
 

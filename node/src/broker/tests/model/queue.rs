@@ -107,6 +107,8 @@ impl ModelQueue {
             | Command::CloseQueue { .. }
             | Command::RetireQueue { .. }
             | Command::ReviveQueue { .. }
+            | Command::RaiseFeatureLevel { .. }
+            | Command::Unpark { .. }
             | Command::PublishTogether { .. } => unreachable!("done by the model"),
             Command::PurgeQueue { .. } => {
                 let messages = self.message_count();
