@@ -31,7 +31,7 @@ pub struct Delivery {
     pub message: Message,
     /// Its position in the queue.
     pub offset: Offset,
-    /// 1 on first delivery.
+    /// 1 on first delivery. Deliveries to a consumer that died before it evidently began the message do not count.
     pub attempt: u32,
     /// When it was published, by the clock of the leader at that time.
     pub published_at: SystemTime,
@@ -67,7 +67,8 @@ impl Delivery {
         self.settle(Settle::Ack)
     }
 
-    /// Gives the message back, to be delivered again after the queue's redelivery delay, or at once if it has none.
+    /// Gives the message back, to be delivered again after the queue's redelivery delay. If it has none: at once
+    /// after the first three attempts, and then after 100 ms, doubling up to a minute.
     pub fn nack(&self) -> Settled {
         self.settle(Settle::Nack { delay: None, attempt: self.attempt })
     }
@@ -144,7 +145,7 @@ impl DeliveryBatch {
         self.settle(Settle::Ack)
     }
 
-    /// Gives all messages back, to be delivered again after the queue's redelivery delay, or at once if it has none.
+    /// Gives all messages back, to be delivered again as after [`Delivery::nack`].
     pub fn nack(&self) -> Settled {
         self.settle(Settle::Nack { delay: None, attempt: self.attempt() })
     }

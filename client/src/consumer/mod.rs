@@ -148,7 +148,8 @@ fn process_name() -> String {
 /// its lease runs out. At least two thirds of the queue's lease are left when the message is taken;
 /// [`Delivery::extend`] and [`ConsumerBuilder::auto_extend`] prolong it. Messages that wait to be taken are kept for as
 /// long as that takes, so a slow consumer should have a small credit. Dropping a [`Delivery`] does nothing: its lease
-/// runs out, or ends with the consumer.
+/// runs out, or ends with the consumer. If the process dies, only the messages that it had evidently begun spend an
+/// attempt; others may come again with the same [`Delivery::attempt`].
 ///
 /// When the connection or the node is lost, the consumer subscribes again, keeps the messages that it holds, and sends
 /// the acks that wait. Messages that were delivered to another consumer meanwhile cannot be kept: if they were not

@@ -267,6 +267,10 @@ async fn unary_calls_do_what_streams_do() {
         let refused = client.settle("orders", "mail", settlement).await?;
         ensure!(refused.is_empty(), "{refused:?}");
         let again = client.receive("orders", "mail", 10, wait).await?;
+        // Otherwise message 1 would expire at about the same time as message 2, whose lease began again.
+        let one =
+            again.iter().find(|message| message.offset.get() == 1).context("given back, it is not there")?;
+        client.settle("orders", "mail", Settlement::new().ack(one.lease_token.clone())).await?;
         let again: BTreeSet<_> =
             again.iter().map(|message| (message.offset.get(), message.attempt)).collect();
         ensure!(again.contains(&(1, 2)), "given back, it is not there: {again:?}");

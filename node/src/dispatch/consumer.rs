@@ -1,10 +1,14 @@
 //! A consumer: its credit, and the leases that use it up.
 
-use std::{cmp, collections::BTreeMap, mem};
+use std::{
+    cmp,
+    collections::{BTreeMap, btree_map::Entry},
+    mem,
+};
 
 use skein_proto::ids::Offset;
 
-use super::{ConsumerId, Credit, GroupKey};
+use super::{ConsumerId, Credit, GroupKey, progress::Progress, suspects::Suspicion};
 use crate::offsets::OffsetRange;
 
 /// Adjacent leases are joined up to this many bytes. When part of a joined lease ends, the rest is counted as if all
@@ -24,6 +28,17 @@ pub(super) struct Consumer {
     pub(super) in_turn: bool,
     /// Its id on an earlier stream, or under an earlier leader.
     pub(super) before: Option<ConsumerId>,
+    pub(super) progress: Progress,
+    /// Whether it has reported, when it left, that it has looked at all that it still holds.
+    pub(super) has_seen_all: bool,
+    /// How many messages it held when it was first taken for dead.
+    pub(super) abandoned_count: u64,
+    /// While the isolation of suspects keeps it from taking messages: until when at most, by the steady clock.
+    pub(super) idle_until_ms: Option<u64>,
+    /// Whether that time has passed. Isolation then does not apply to it until it holds nothing.
+    pub(super) is_exempt: bool,
+    /// How many isolated messages it holds, by what speaks against them.
+    isolated: BTreeMap<Suspicion, u64>,
     leases: BTreeMap<Offset, Lease>,
     held_messages: u64,
     held_bytes: u64,
@@ -37,10 +52,16 @@ pub(super) struct Lease {
     pub(super) attempt: u32,
     /// The share of these messages in the bytes of their delivery. Shares always add up to the whole.
     pub(super) bytes: u64,
+    /// The place of the first message among the consumer's deliveries; the others follow.
+    pub(super) place: u64,
+    /// Whether the consumer has asked for less than the queue's lease. Its progress then does not renew it.
+    pub(super) is_cut_short: bool,
+    /// Why the messages are isolated, if they are.
+    pub(super) suspicion: Option<Suspicion>,
 }
 
 impl Consumer {
-    pub(super) const fn new(key: GroupKey, credit: Credit, priority: i32) -> Self {
+    pub(super) fn new(key: GroupKey, credit: Credit, priority: i32) -> Self {
         Self {
             key,
             credit,
@@ -48,6 +69,12 @@ impl Consumer {
             detached: false,
             in_turn: false,
             before: None,
+            progress: Progress::default(),
+            has_seen_all: false,
+            abandoned_count: 0,
+            idle_until_ms: None,
+            is_exempt: false,
+            isolated: BTreeMap::new(),
             leases: BTreeMap::new(),
             held_messages: 0,
             held_bytes: 0,
@@ -62,6 +89,18 @@ impl Consumer {
     pub(super) fn messages_left(&self) -> u32 {
         let held = u32::try_from(self.held_messages).unwrap_or(u32::MAX);
         self.credit.messages.saturating_sub(held)
+    }
+
+    /// Returns how many messages with this suspicion isolation lets it take. If none: what forbids it.
+    pub(super) fn room_beside(&self, offered: Option<Suspicion>) -> Result<u32, Suspicion> {
+        let strictest = self.isolated.keys().next().copied().into_iter().chain(offered).min();
+        let Some(strictest) = strictest.filter(|_| !self.is_exempt || self.holds_nothing()) else {
+            return Ok(u32::MAX);
+        };
+        match strictest.company_max.saturating_sub(u32::try_from(self.held_messages).unwrap_or(u32::MAX)) {
+            0 => Err(strictest),
+            room => Ok(room),
+        }
     }
 
     pub(super) const fn bytes_left(&self) -> u64 {
@@ -82,9 +121,33 @@ impl Consumer {
         self.leases.values().map(|lease| lease.range)
     }
 
+    /// Notes that it has stopped at the first message that it has not passed, of those that it holds or that have just
+    /// `ended`.
+    pub(super) fn note_stall(&mut self, ended: &[Lease]) {
+        let places = self.leases.values().chain(ended).map(|lease| lease.place);
+        let at = places.filter(|place| *place >= self.progress.passed_below()).min();
+        self.progress.stall_at(at);
+    }
+
+    /// Returns the lease for messages that are delivered next, which has yet to be granted.
+    pub(super) fn next_lease(
+        &mut self,
+        range: OffsetRange,
+        attempt: u32,
+        bytes: u64,
+        until_ms: u64,
+    ) -> Lease {
+        self.is_exempt &= !self.holds_nothing();
+        let place = self.progress.take_places(range.count);
+        Lease { range, until_ms, attempt, bytes, place, is_cut_short: false, suspicion: None }
+    }
+
     pub(super) fn grant(&mut self, lease: Lease) {
         self.held_messages += lease.range.count;
         self.held_bytes += lease.bytes;
+        if let Some(suspicion) = lease.suspicion {
+            *self.isolated.entry(suspicion).or_default() += lease.range.count;
+        }
         self.leases.insert(lease.range.first, lease);
     }
 
@@ -94,6 +157,10 @@ impl Consumer {
         let Some((_, before)) = self.leases.range_mut(..lease.range.first).next_back() else { return false };
         let joins = (before.range.end(), before.until_ms, before.attempt)
             == (lease.range.first, lease.until_ms, lease.attempt)
+            && before.end_place() == lease.place
+            && !self.progress.follows_stall(lease.place)
+            && !before.is_cut_short
+            && before.suspicion.or(lease.suspicion).is_none()
             && before.bytes.saturating_add(lease.bytes) <= JOINED_BYTES_MAX;
         if joins {
             before.range.count += lease.range.count;
@@ -109,6 +176,12 @@ impl Consumer {
         let lease = self.leases.remove(&first)?;
         self.held_messages -= lease.range.count;
         self.held_bytes -= lease.bytes;
+        if let Some(Entry::Occupied(mut count)) = lease.suspicion.map(|known| self.isolated.entry(known)) {
+            *count.get_mut() -= lease.range.count;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         Some(lease)
     }
 
@@ -138,6 +211,7 @@ impl Consumer {
     pub(super) fn end_all(&mut self) -> impl Iterator<Item = Lease> {
         self.held_messages = 0;
         self.held_bytes = 0;
+        self.isolated.clear();
         mem::take(&mut self.leases).into_values()
     }
 }
@@ -154,6 +228,11 @@ pub(super) struct EndedLease {
 }
 
 impl Lease {
+    /// Returns the place after its last message.
+    pub(super) const fn end_place(&self) -> u64 {
+        self.place + self.range.count
+    }
+
     /// Splits the lease at `offset`. The bytes are divided by the number of messages.
     fn split_at(self, offset: Offset) -> (Self, Self) {
         let (before, after) = self.range.split_at(offset);
@@ -161,7 +240,7 @@ impl Lease {
         let before_bytes = u64::try_from(share).expect("a share is at most the whole");
         (
             Self { range: before, bytes: before_bytes, ..self },
-            Self { range: after, bytes: self.bytes - before_bytes, ..self },
+            Self { range: after, bytes: self.bytes - before_bytes, place: self.place + before.count, ..self },
         )
     }
 }
@@ -173,7 +252,8 @@ mod tests {
     use super::*;
 
     fn lease(first: u64, bytes: u64) -> Lease {
-        Lease { range: OffsetRange::new(Offset::new(first), 1), until_ms: 30, attempt: 1, bytes }
+        let range = OffsetRange::new(Offset::new(first), 1);
+        Lease { range, until_ms: 30, attempt: 1, bytes, place: first, is_cut_short: false, suspicion: None }
     }
 
     #[test]
@@ -186,6 +266,7 @@ mod tests {
             lease(6, 10),
             Lease { until_ms: 31, ..lease(5, 10) },
             Lease { attempt: 2, ..lease(5, 10) },
+            Lease { place: 6, ..lease(5, 10) },
             lease(5, JOINED_BYTES_MAX - 9),
         ] {
             assert!(!consumer.grant_behind(other), "{other:?}");

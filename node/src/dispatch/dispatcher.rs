@@ -1,9 +1,11 @@
 //! Hands out messages, and keeps the leases on them.
 
+mod abandon;
 mod look;
 mod resume;
 mod settle;
 mod sift;
+mod waits;
 
 use std::{
     cmp::Reverse,
@@ -16,13 +18,13 @@ use skein_proto::{
 };
 
 pub use self::resume::Resumption;
-use self::settle::push_returned;
 use super::{
     AddConsumerError, ConsumerId, Credit, Delivery, Expired, GroupKey, GroupStart, Now, Ready, Returned,
     Rules, Stored,
     alarms::AlarmClock,
     consumer::Consumer,
     group::{Group, waiting_parts},
+    keys::{LOOKAHEAD_MESSAGES_MAX, LineMax},
     round::Round,
 };
 use crate::{
@@ -46,6 +48,15 @@ pub struct Dispatcher {
     released: Vec<GroupKey>,
     /// Groups that may have messages to sift, in turn. Some may have none any more, and are skipped.
     unsifted: VecDeque<GroupKey>,
+    /// Groups that had more messages to look at than one poll may.
+    unfinished: BTreeSet<GroupKey>,
+    /// Until when each group is paused, by the steady clock.
+    pauses: BTreeSet<(u64, GroupKey)>,
+    /// Until when the isolation of suspects may keep each consumer idle, by the steady clock.
+    idle_ends: BTreeSet<(u64, ConsumerId)>,
+    /// Consumers whose leases have expired, until [`Dispatcher::take_lapsed`] returns them.
+    lapsed: Vec<(ConsumerId, u64)>,
+    line_max: LineMax,
 }
 
 impl Dispatcher {
@@ -55,13 +66,19 @@ impl Dispatcher {
         Self::default()
     }
 
+    /// Creates a dispatcher that has few messages of each key in memory, so that small tests reach the limit.
+    #[cfg(test)]
+    pub(crate) fn with_short_lines() -> Self {
+        Self { line_max: LineMax(2), ..Self::default() }
+    }
+
     /// Starts to deliver for a group. A group that is known already is left as it is.
     #[expect(clippy::needless_pass_by_value, reason = "a start is made for one group and used once")]
     pub fn add_group(&mut self, key: GroupKey, start: GroupStart, stored: &dyn Stored) {
         if self.groups.contains_key(&key) {
             return;
         }
-        let mut group = Group::new(&start);
+        let mut group = Group::new(&start, self.line_max);
         for (range, &ready) in start.ready.iter() {
             let alarms = group.take_back(key.queue, range, ready, stored);
             self.alarms.set(key, alarms, stored);
@@ -97,10 +114,12 @@ impl Dispatcher {
         };
         self.work.remove(&key);
         self.holds.remove(&(group.held_back_until_ms, key));
+        self.pauses.remove(&(group.paused_until_ms, key));
         for id in &group.consumers {
             let Some(mut consumer) = self.consumers.remove(id) else {
                 continue;
             };
+            end_idling(&mut self.idle_ends, *id, &mut consumer);
             for lease in consumer.end_all() {
                 self.lease_ends.remove(&(lease.until_ms, *id, lease.range.first));
             }
@@ -223,14 +242,8 @@ impl Dispatcher {
             return Vec::new();
         };
         let key = consumer.key;
-        let mut returned = Vec::new();
-        for lease in consumer.end_all() {
-            self.lease_ends.remove(&(lease.until_ms, id, lease.range.first));
-            if let Some(group) = self.groups.get_mut(&key) {
-                group.give_back(lease.range);
-            }
-            push_returned(&mut returned, key, lease);
-        }
+        end_idling(&mut self.idle_ends, id, &mut consumer);
+        let returned = self.abandon_all(id, &mut consumer);
         if let Some(group) = self.groups.get_mut(&key) {
             group.consumers.remove(&id);
             group.attached_count -= usize::from(!consumer.detached);
@@ -311,9 +324,13 @@ impl Dispatcher {
     pub fn poll(&mut self, now: Now, stored: &dyn Stored, deliveries: &mut Vec<Delivery>) {
         self.release_due(now.wall_ms, stored);
         self.end_holds(now.steady_ms);
+        self.end_waits(now.steady_ms);
+        self.work.extend(std::mem::take(&mut self.unfinished));
+        let delivers =
+            |group: &&mut Group| group.held_back_until_ms == 0 && group.paused_until_ms <= now.steady_ms;
         while let Some(key) = self.work.pop_first() {
             self.line_up_to_sift(key);
-            if let Some(group) = self.groups.get_mut(&key).filter(|group| group.held_back_until_ms == 0) {
+            if let Some(group) = self.groups.get_mut(&key).filter(delivers) {
                 let mut round = Round {
                     key,
                     steady_ms: now.steady_ms,
@@ -322,8 +339,13 @@ impl Dispatcher {
                     consumers: &mut self.consumers,
                     alarms: &mut self.alarms,
                     lease_ends: &mut self.lease_ends,
+                    idle_ends: &mut self.idle_ends,
+                    look_budget: LOOKAHEAD_MESSAGES_MAX,
                 };
                 round.hand_out(deliveries);
+                if round.look_budget == 0 {
+                    self.unfinished.insert(key);
+                }
             }
         }
     }
@@ -336,7 +358,11 @@ impl Dispatcher {
         let hold = self.holds.first().map(|&(at_ms, _)| at_ms);
         let delay = self.alarms.delays.first().map(|&(at_ms, ..)| at_ms);
         let expiry = self.alarms.expiries.first().map(|&(at_ms, ..)| at_ms);
-        let steady = [lease_end, hold].into_iter().flatten().map(|at_ms| at_ms.saturating_sub(now.steady_ms));
+        let pause = self.pauses.first().map(|&(until_ms, _)| until_ms);
+        let idle_end = self.idle_ends.first().map(|&(until_ms, _)| until_ms);
+        let unfinished = self.unfinished.first().map(|_| now.steady_ms);
+        let steady = [lease_end, hold, pause, idle_end, unfinished].into_iter().flatten();
+        let steady = steady.map(|at_ms| at_ms.saturating_sub(now.steady_ms));
         let wall = [delay, expiry].into_iter().flatten().map(|at_ms| at_ms.saturating_sub(now.wall_ms));
         steady.chain(wall).min()
     }
@@ -359,7 +385,7 @@ impl Dispatcher {
             consumer.in_turn = true;
             group.turns.push_back(id, consumer.priority);
         }
-        if group.next_work().is_some() {
+        if group.next_work().is_some() || group.could_look_further() {
             self.work.insert(consumer.key);
         }
     }
@@ -417,6 +443,17 @@ impl Dispatcher {
         if self.consumers.get(&id).is_some_and(|consumer| consumer.detached && consumer.holds_nothing()) {
             self.remove_consumer(id);
         }
+    }
+}
+
+/// Notes that isolation no longer keeps a consumer idle, if it did.
+pub(super) fn end_idling(
+    idle_ends: &mut BTreeSet<(u64, ConsumerId)>,
+    id: ConsumerId,
+    consumer: &mut Consumer,
+) {
+    if let Some(until_ms) = consumer.idle_until_ms.take() {
+        idle_ends.remove(&(until_ms, id));
     }
 }
 

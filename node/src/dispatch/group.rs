@@ -8,8 +8,9 @@ use super::{
     ConsumerId, GroupKey, GroupStart, Ready, Rules, Stored, Waiting,
     alarms::Alarms,
     consumer::Consumer,
-    keys::{KeyLines, LOOKAHEAD_CLAIMED_MAX, LOOKAHEAD_MESSAGES_MAX},
+    keys::{KeyLines, LOOKAHEAD_CLAIMED_MAX, LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP, LineMax},
     lanes::Lanes,
+    suspects::Suspects,
     turns::Turns,
 };
 use crate::{
@@ -35,6 +36,9 @@ pub(super) struct Group {
     pub(super) next_offset: Offset,
     /// Nothing is delivered before this steady time.
     pub(super) held_back_until_ms: u64,
+    /// Nor before this one, for other reasons than a change of leader.
+    pub(super) paused_until_ms: u64,
+    pub(super) suspects: Suspects,
     /// Messages that have expired while the group is held back, or may have.
     pub(super) overdue: Vec<OffsetRange>,
     /// The consumers that have come back, by their former ids.
@@ -71,7 +75,7 @@ pub(super) struct Work {
 
 impl Group {
     /// Creates a group that has nothing to deliver yet but fresh messages.
-    pub(super) fn new(start: &GroupStart) -> Self {
+    pub(super) fn new(start: &GroupStart, line_max: LineMax) -> Self {
         Self {
             rules: start.rules,
             seek_count: start.seek_count,
@@ -81,11 +85,13 @@ impl Group {
             fresh_from: start.fresh_from,
             next_offset: start.next_offset.max(start.fresh_from),
             held_back_until_ms: start.held_back_until_ms,
+            paused_until_ms: 0,
+            suspects: Suspects::default(),
             overdue: Vec::new(),
             back: BTreeMap::new(),
             back_expected: 0,
             ready: Lanes::new(start.rules.lower_percent),
-            keys: KeyLines::default(),
+            keys: KeyLines::new(line_max),
             delayed: OffsetRuns::new(),
             leased: OffsetSet::new(),
             returning: OffsetSet::new(),
@@ -99,6 +105,11 @@ impl Group {
 
     pub(super) const fn rules(&self) -> Rules {
         self.rules
+    }
+
+    /// Returns how long a lease lasts that begins now.
+    pub(super) fn lease_ms(&self) -> u32 {
+        if is_planted(Bug::LeaseCutShort) { self.rules.lease_ms / 1_000 } else { self.rules.lease_ms }
     }
 
     /// Whether this consumer may take a turn. If only one is active, it waits until no other consumer holds anything
@@ -129,7 +140,7 @@ impl Group {
     /// Returns everything that can be delivered, if priorities alone decide what comes first.
     pub(super) fn by_priority(&self) -> Option<&Lanes> {
         let decides = self.ready.are_several() && !self.ready.are_shared() && !self.rules.by_key;
-        (decides && self.fresh_from >= self.next_offset).then_some(&self.ready)
+        (decides && self.suspects.is_empty() && self.fresh_from >= self.next_offset).then_some(&self.ready)
     }
 
     /// Notes that everything in [`Group::by_priority`] is being delivered.
@@ -147,9 +158,32 @@ impl Group {
         self.rules.by_key && self.fresh_from < self.next_offset
     }
 
+    /// Sorts some more messages, however many wait already: none of those can be delivered. Subtracts them from
+    /// `budget`.
+    pub(super) fn look_further(&mut self, queue: QueueId, stored: &dyn Stored, budget: &mut u64) -> Alarms {
+        // There may be a long stretch without messages, such as those that were published twice.
+        let kept = stored.next_kept(queue, self.fresh_from).unwrap_or(self.next_offset);
+        self.fresh_from = kept.clamp(self.fresh_from, self.next_offset);
+        *budget = budget.saturating_sub(LOOKAHEAD_STEP);
+        self.sort_ahead(queue, LOOKAHEAD_STEP, stored)
+    }
+
+    /// See [`KeyLines::refill`].
+    pub(super) fn refill_keys(&mut self, queue: QueueId, stored: &dyn Stored, budget: &mut u64) {
+        if self.keys.needs_refill() {
+            self.keys.refill(queue, stored, budget);
+        }
+    }
+
     /// Returns how many messages are deliverable now, or will be once those before them are settled.
     pub(super) fn ready_count(&self) -> u64 {
         self.ready.len() + self.keys.len() + self.next_offset.since(self.fresh_from)
+    }
+
+    /// Returns how many entries the order of keys takes in memory.
+    #[cfg(test)]
+    pub(super) fn key_entry_count(&self) -> usize {
+        self.keys.entry_count()
     }
 
     pub(super) const fn delayed_count(&self) -> u64 {
@@ -176,6 +210,7 @@ impl Group {
     pub(super) fn finish(&mut self, range: OffsetRange) {
         self.returning.remove(range);
         self.keys.finish(range);
+        self.suspects.clear(range);
     }
 
     /// Leases the messages that no consumer holds of a range that an earlier leader delivered, up to `count_max`.
@@ -219,8 +254,11 @@ impl Group {
     }
 
     /// Takes out the deliverable messages of a range, as if they had been delivered and were on their way back.
-    pub(super) fn take_out(&mut self, range: OffsetRange) -> Vec<Work> {
+    pub(super) fn take_out(&mut self, queue: QueueId, range: OffsetRange, stored: &dyn Stored) -> Vec<Work> {
         let range = self.reach(range);
+        for run in self.keys.take_backlog(range) {
+            waiting_parts(queue, run, true, stored).iter().for_each(|part| self.make_ready(part, 0));
+        }
         let work = |(range, attempts): (_, u32)| Work { range, attempt: attempts.saturating_add(1) };
         let taken: Vec<_> = self.sorted_in(range).map(work).collect();
         for work in &taken {
@@ -287,20 +325,30 @@ impl Group {
 
     /// Sorts the fresh messages, unless they may be delivered in order. If only keys matter, sorts no more than needed.
     pub(super) fn sort(&mut self, queue: QueueId, stored: &dyn Stored) -> Alarms {
-        self.sort_ahead(queue, LOOKAHEAD_MESSAGES_MAX, stored)
+        self.sort_ahead(queue, LOOKAHEAD_MESSAGES_MAX.saturating_sub(self.keys.len()), stored)
     }
 
     /// Sorts as far as an earlier leader may have, if consumers claim messages from there.
     pub(super) fn sort_for(&mut self, queue: QueueId, claimed: Offset, stored: &dyn Stored) -> Alarms {
-        if !self.rules.by_key || claimed < self.fresh_from {
+        if !self.rules.by_key {
             return Alarms::default();
         }
-        self.sort_ahead(queue, LOOKAHEAD_MESSAGES_MAX + LOOKAHEAD_CLAIMED_MAX, stored)
+        let ahead = claimed.get().saturating_add(1).saturating_sub(self.fresh_from.get());
+        let alarms = self.sort_ahead(queue, ahead.min(LOOKAHEAD_CLAIMED_MAX), stored);
+        self.refill_keys(queue, stored, &mut { LOOKAHEAD_CLAIMED_MAX });
+        alarms
     }
 
-    fn sort_ahead(&mut self, queue: QueueId, ahead_max: u64, stored: &dyn Stored) -> Alarms {
-        let room = ahead_max.saturating_sub(self.keys.len());
+    /// Sorts the fresh messages; if only keys matter, no more than `room`.
+    fn sort_ahead(&mut self, queue: QueueId, room: u64, stored: &dyn Stored) -> Alarms {
+        const FRESH: Ready = Ready { attempts: 0, not_before_ms: 0 };
         let mut alarms = Alarms::default();
+        if !stored.is_ordinary(queue) {
+            // Each message has to be watched for when it expires.
+            for run in self.keys.take_backlog(OffsetRange::between(Offset::ZERO, self.fresh_from)) {
+                self.place(queue, run, FRESH, stored, &mut alarms);
+            }
+        }
         let end = match (stored.is_ordinary(queue), self.rules.by_key) {
             (true, false) => self.fresh_from,
             (true, true) => self.next_offset.min(OffsetRange::new(self.fresh_from, room).end()),
@@ -309,7 +357,7 @@ impl Group {
         let fresh = OffsetRange::between(self.fresh_from, end);
         if !fresh.is_empty() {
             self.fresh_from = end;
-            self.place(queue, fresh, Ready { attempts: 0, not_before_ms: 0 }, stored, &mut alarms);
+            self.place(queue, fresh, FRESH, stored, &mut alarms);
         }
         alarms
     }
@@ -323,9 +371,10 @@ impl Group {
         let mut alarms = Alarms::default();
         let all = OffsetRange::between(Offset::ZERO, self.fresh_from);
         if is_resorted {
-            let waiting: Vec<_> = self.sorted_in(all).collect();
+            let mut waiting: Vec<_> = self.sorted_in(all).collect();
+            waiting.extend(self.keys.take_backlog(all).into_iter().map(|run| (run, 0)));
             self.ready.remove(all);
-            self.keys = KeyLines::default();
+            self.keys.clear();
             self.hold_up_keys(key, stored);
             for (range, attempts) in waiting {
                 self.place(queue, range, Ready { attempts, not_before_ms: 0 }, stored, &mut alarms);
@@ -382,9 +431,11 @@ impl Group {
         for &part in &delayed {
             self.keys.finish(part);
         }
+        let backlog = self.keys.take_backlog(range);
         let ready = self.ready.overlapping(range).into_iter().map(|(part, _)| part);
         let keyed = self.keys.overlapping(range).map(|(offset, _)| OffsetRange::new(offset, 1));
-        let expired = ready.chain(keyed).chain(delayed).collect();
+        let expired: Vec<_> = ready.chain(keyed).chain(backlog).chain(delayed).collect();
+        expired.iter().for_each(|part| self.suspects.clear(*part));
         self.ready.remove(range);
         self.keys.remove(range);
         self.delayed.remove(range);
@@ -412,11 +463,14 @@ impl Group {
         stored: &dyn Stored,
         alarms: &mut Alarms,
     ) {
+        let may_stay_in_backlog = ready.attempts == 0 && stored.is_ordinary(queue);
         for part in waiting_parts(queue, range, self.rules.by_key, stored) {
             let Waiting { range, deliver_at_ms, expires_at_ms, key_slot, .. } = part;
             let deliver_at_ms = if is_planted(Bug::DeliveredEarly) { 0 } else { deliver_at_ms };
             let not_before_ms = ready.not_before_ms.max(deliver_at_ms);
-            if not_before_ms == 0 {
+            if not_before_ms == 0 && key_slot != 0 && may_stay_in_backlog {
+                self.keys.offer(key_slot, range);
+            } else if not_before_ms == 0 {
                 self.make_ready(&part, ready.attempts);
             } else {
                 self.delayed.insert(range, Ready { not_before_ms, ..ready });

@@ -1,22 +1,43 @@
 //! The messages with keys that a group can deliver: one of each key at a time, in order.
+//!
+//! Only the first messages of each key are in its line. The others stay in the *backlog*, of which only ranges of
+//! offsets is in memory, so that other keys can be found behind any number of them.
+
+mod backlog;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
 use skein_proto::ids::Offset;
 
 use crate::{
-    offsets::OffsetRange,
+    offsets::{OffsetRange, OffsetSet},
     planted::{Bug, is_planted},
 };
 
-/// How many messages of a queue that is ordered by key are looked at ahead of those that are settled, unless they have
-/// to be watched anyway for when they are due or expire. If this many messages of a few keys wait, others wait behind
-/// them. Each takes some 60 bytes.
+/// How many messages are looked at before any consumer needs them, and in one poll. All lines share as many,
+/// unless messages have to be watched for when they are due or expire. Each takes some 60 bytes.
 pub(super) const LOOKAHEAD_MESSAGES_MAX: u64 = 100_000;
 
-/// How many more are looked at for consumers that claim messages from an earlier leader. That one may have looked
-/// further ahead, by what was out: usually no more than one message for each slot.
-pub(super) const LOOKAHEAD_CLAIMED_MAX: u64 = u16::MAX as u64;
+/// How many messages are looked at together for consumers that would be idle otherwise.
+pub(super) const LOOKAHEAD_STEP: u64 = 4_096;
+
+/// How many more are looked at for a consumer that claims messages from an earlier leader, which may have looked any
+/// distance ahead. It takes about a tenth of a second; what lies further on is delivered again.
+pub(super) const LOOKAHEAD_CLAIMED_MAX: u64 = 1_000_000;
+
+/// A line may have this many waiting messages however full the others are.
+const LINE_MIN: u64 = 2;
+
+/// The most messages that a line takes from the backlog.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct LineMax(pub(super) u64);
+
+impl Default for LineMax {
+    /// Enough that the backlog is read in stretches, and few enough that some hundred stuck keys leave room for others.
+    fn default() -> Self {
+        Self(256)
+    }
+}
 
 /// Messages in lines, one for each slot that keys fall into.
 #[derive(Debug, Default)]
@@ -27,6 +48,11 @@ pub(super) struct KeyLines {
     /// The first message of each line that nothing holds up, with its attempts.
     open: BTreeMap<Offset, u32>,
     waiting_count: u64,
+    /// Messages with keys that wait for their first attempt, and are in no line yet.
+    backlog: OffsetSet,
+    /// The lines whose next message may be in the backlog, by where they go on there.
+    starved: BTreeSet<(Offset, u16)>,
+    line_max: LineMax,
 }
 
 /// A message of a line.
@@ -49,12 +75,28 @@ struct Line {
     /// The messages that wait. Scheduled ones come in any order.
     waiting: BTreeSet<Offset>,
     out_count: u64,
+    /// The stretch of the backlog outside of which it has no messages.
+    backlog: Option<OffsetRange>,
 }
 
 impl KeyLines {
-    /// Returns how many messages wait in all lines.
+    pub(super) fn new(line_max: LineMax) -> Self {
+        Self { line_max, ..Self::default() }
+    }
+
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(self.line_max);
+    }
+
+    /// Returns how many messages wait, in lines or in the backlog.
     pub(super) const fn len(&self) -> u64 {
-        self.waiting_count
+        self.waiting_count + self.backlog.len()
+    }
+
+    /// Returns how many entries are in memory.
+    #[cfg(test)]
+    pub(super) fn entry_count(&self) -> usize {
+        self.messages.len() + self.backlog.range_count()
     }
 
     /// Returns the message that comes next, with its attempts.
@@ -62,7 +104,7 @@ impl KeyLines {
         self.open.first_key_value().map(|(&first, &attempts)| (first, attempts))
     }
 
-    /// Returns the messages of a range that wait, with their attempts.
+    /// Returns the messages of a range that wait in lines, with their attempts.
     pub(super) fn overlapping(&self, range: OffsetRange) -> impl Iterator<Item = (Offset, u32)> {
         self.messages.range(offsets(range)).filter_map(|(&offset, member)| match member.place {
             Place::Waits { attempts } => Some((offset, attempts)),
@@ -85,6 +127,45 @@ impl KeyLines {
                 line.waiting.insert(offset);
             });
         }
+    }
+
+    /// Adds messages that wait for their first attempt: to their line as far as it has room, and else to the backlog.
+    pub(super) fn offer(&mut self, slot: u16, range: OffsetRange) {
+        let backlog = self.lines.get(&slot).and_then(|line| line.backlog);
+        let is_behind = backlog.is_some_and(|span| span.first <= range.first);
+        let rest = if is_behind { range } else { self.take_in(slot, range) };
+        if rest.is_empty() {
+            return;
+        }
+        // They may have been out, and come back unseen.
+        self.finish(rest);
+        self.backlog.insert(rest);
+        let span = backlog.unwrap_or(rest);
+        let span = OffsetRange::between(span.first.min(rest.first), span.end().max(rest.end()));
+        self.change_line(slot, |line| line.backlog = Some(span));
+    }
+
+    /// Puts messages that wait for their first attempt into their line while it has room. Returns the rest.
+    fn take_in(&mut self, slot: u16, range: OffsetRange) -> OffsetRange {
+        let waiting = self.lines.get(&slot).map(|line| &line.waiting);
+        let length = waiting.map_or(0, BTreeSet::len) as u64;
+        let share = (LOOKAHEAD_MESSAGES_MAX / self.lines.len().max(1) as u64).min(self.line_max.0);
+        let shared_room =
+            share.saturating_sub(length).min(LOOKAHEAD_MESSAGES_MAX.saturating_sub(self.waiting_count));
+        // A line that is full of later messages cannot go on without this one.
+        let comes_first = waiting.and_then(BTreeSet::first).is_some_and(|first| range.first < *first);
+        let room = shared_room.max(LINE_MIN.saturating_sub(length)).max(comes_first.into());
+        let (taken, rest) = range.split_at(range.first.plus(room));
+        self.backlog.remove(taken);
+        self.insert(slot, taken, 0);
+        rest
+    }
+
+    /// Removes and returns the messages of a range that are in the backlog.
+    pub(super) fn take_backlog(&mut self, range: OffsetRange) -> Vec<OffsetRange> {
+        let taken = self.backlog.overlapping(range).collect();
+        self.backlog.remove(range);
+        taken
     }
 
     /// Makes messages hold up their line, whether they wait there or not.
@@ -124,6 +205,7 @@ impl KeyLines {
     /// Removes the messages of a range that wait.
     pub(super) fn remove(&mut self, range: OffsetRange) {
         self.forget_those(range, |place| matches!(place, Place::Waits { .. }));
+        self.backlog.remove(range);
     }
 
     fn forget_those(&mut self, range: OffsetRange, is_meant: impl Fn(Place) -> bool) {
@@ -154,11 +236,17 @@ impl KeyLines {
             Entry::Vacant(entry) => entry.insert_entry(Line::default()),
         };
         let line = entry.get_mut();
-        let before = line.open();
+        let (before, starved_before) = (line.open(), line.starves_from());
         change(line);
-        let after = line.open();
+        let (after, starved_after) = (line.open(), line.starves_from());
         if line.is_empty() {
             entry.remove();
+        }
+        if starved_before != starved_after {
+            if let Some(from) = starved_before {
+                self.starved.remove(&(from, slot));
+            }
+            self.starved.extend(starved_after.map(|from| (from, slot)));
         }
         if before == after {
             return;
@@ -177,11 +265,17 @@ impl KeyLines {
 impl Line {
     /// Returns the message that can be delivered.
     fn open(&self) -> Option<Offset> {
-        self.waiting.first().copied().filter(|_| self.out_count == 0)
+        self.waiting.first().copied().filter(|_| self.out_count == 0 && self.starves_from().is_none())
+    }
+
+    /// Returns from where on to search the backlog, if the message to deliver now may be there.
+    fn starves_from(&self) -> Option<Offset> {
+        let from = self.backlog?.first;
+        (self.out_count == 0 && self.waiting.first().is_none_or(|first| from < *first)).then_some(from)
     }
 
     fn is_empty(&self) -> bool {
-        self.waiting.is_empty() && self.out_count == 0
+        self.waiting.is_empty() && self.out_count == 0 && self.backlog.is_none()
     }
 }
 

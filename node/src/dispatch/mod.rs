@@ -9,7 +9,9 @@ mod dispatcher;
 mod group;
 mod keys;
 mod lanes;
+mod progress;
 mod round;
+mod suspects;
 #[cfg(test)]
 mod tests;
 mod turns;
@@ -130,6 +132,8 @@ pub struct Expired {
 pub struct Rules {
     /// How long a delivery lasts.
     pub lease_ms: u32,
+    /// After how many attempts a message is given up.
+    pub max_deliveries: u32,
     /// Whether only one consumer gets messages at a time.
     pub single_active: bool,
     /// The share of deliveries, in percent, that lower priorities get while there are higher ones; less than 100.
@@ -215,6 +219,8 @@ pub struct Delivery {
     pub attempt: u32,
     /// How many bytes they have.
     pub bytes: u64,
+    /// How many messages the consumer was delivered before these.
+    pub place: u64,
 }
 
 impl Delivery {
@@ -234,6 +240,16 @@ pub struct Returned {
     pub range: OffsetRange,
     /// The attempt that ended.
     pub attempt: u32,
+    /// Whether that attempt counts. It does not for messages that were only prefetched.
+    pub is_spent: bool,
+}
+
+impl Returned {
+    /// Returns how many attempts the messages have spent.
+    #[must_use]
+    pub const fn spent_attempts(&self) -> u32 {
+        if self.is_spent { self.attempt } else { self.attempt.saturating_sub(1) }
+    }
 }
 
 /// The result of a consumer's settlement of a range, part by part: the attempt that was settled, or why none was.

@@ -10,12 +10,10 @@ use super::{
     ConsumerId, Delivery, GroupKey, Stored,
     alarms::AlarmClock,
     consumer::{Consumer, Lease},
+    dispatcher::end_idling,
     group::{Group, Work},
 };
-use crate::{
-    offsets::OffsetRange,
-    planted::{Bug, is_planted},
-};
+use crate::offsets::OffsetRange;
 
 /// One group's turn in a poll.
 pub(super) struct Round<'a> {
@@ -26,6 +24,9 @@ pub(super) struct Round<'a> {
     pub(super) consumers: &'a mut BTreeMap<ConsumerId, Consumer>,
     pub(super) alarms: &'a mut AlarmClock,
     pub(super) lease_ends: &'a mut BTreeSet<(u64, ConsumerId, Offset)>,
+    pub(super) idle_ends: &'a mut BTreeSet<(u64, ConsumerId)>,
+    /// How many more messages may be looked at in search of keys that can go on. The shard is locked meanwhile.
+    pub(super) look_budget: u64,
 }
 
 impl Round<'_> {
@@ -33,7 +34,7 @@ impl Round<'_> {
         self.deal_all(deliveries);
         // Not computed again after each delivery: shares of what is left would become ever smaller.
         let mut share = fair_share(self.group);
-        // Consumers for which the next message is too large, while they hold others. Each gets another turn after the
+        // Consumers that cannot take the next message beside those that they hold. Each gets another turn after the
         // message went to another consumer.
         let mut passed = Vec::new();
         while let Some(work) = self.next_work() {
@@ -59,7 +60,7 @@ impl Round<'_> {
                     }
                     self.wait_for_turn(id);
                 }
-                Attempt::TooLarge => passed.push(id),
+                Attempt::NoRoom => passed.push(id),
                 Attempt::Missing => {
                     self.keep_turn(id);
                     // The queue was closed: the next events say so.
@@ -80,49 +81,53 @@ impl Round<'_> {
 
     /// Returns what to deliver next. Looks further ahead if necessary.
     fn next_work(&mut self) -> Option<Work> {
+        let queue = self.key.queue;
+        self.group.refill_keys(queue, self.stored, &mut self.look_budget);
         let mut work = self.group.next_work();
-        let mut looked_from = None;
-        // There may be a long stretch without messages, such as those that were published twice.
-        while work.is_none() && self.group.could_look_further() && looked_from != Some(self.group.fresh_from)
-        {
-            looked_from = Some(self.group.fresh_from);
-            self.alarms.set(self.key, self.group.sort(self.key.queue, self.stored), self.stored);
+        while work.is_none() && self.look_budget > 0 && self.group.could_look_further() && self.has_taker() {
+            let alarms = self.group.look_further(queue, self.stored, &mut self.look_budget);
+            self.alarms.set(self.key, alarms, self.stored);
             work = self.group.next_work();
         }
         work
+    }
+
+    fn has_taker(&self) -> bool {
+        let takes = |id, consumer: &Consumer| consumer.takes_more() && self.group.may_take(id, consumer);
+        self.group.turns.iter().any(|id| self.consumers.get(&id).is_some_and(|consumer| takes(id, consumer)))
     }
 
     fn deliver(&mut self, id: ConsumerId, work: Work, count_max: u32) -> Attempt {
         let until_ms = self.lease_end_ms();
         let consumer =
             self.consumers.get_mut(&id).expect("a consumer is looked up before it is delivered to");
-        let count_max = u32::try_from(work.range.count).unwrap_or(u32::MAX).min(count_max);
+        let (alike, suspicion) = self.group.suspects.first_alike(work.range);
+        let room = match consumer.room_beside(suspicion) {
+            Ok(room) => room,
+            Err(strictest) => {
+                let until_ms = consumer.idle_until_ms.get_or_insert(self.steady_ms + strictest.patience_ms());
+                self.idle_ends.insert((*until_ms, id));
+                return Attempt::NoRoom;
+            }
+        };
+        let count_max = u32::try_from(alike.count).unwrap_or(u32::MAX).min(count_max).min(room);
         let fit = self.stored.fit(self.key.queue, work.range.first, count_max, consumer.bytes_left());
         let Some((count, bytes)) = fit.filter(|&(count, _)| count > 0) else {
             return Attempt::Missing;
         };
         if bytes > consumer.bytes_left() && !consumer.holds_nothing() {
-            return Attempt::TooLarge;
+            return Attempt::NoRoom;
         }
         let range = OffsetRange::new(work.range.first, u64::from(count));
         self.group.lease(range);
-        let attempt = work.attempt;
-        grant(id, consumer, self.lease_ends, Lease { range, until_ms, attempt, bytes });
-        Attempt::Delivered(Delivery {
-            consumer: id,
-            key: self.key,
-            first: range.first,
-            count,
-            attempt,
-            bytes,
-        })
+        end_idling(self.idle_ends, id, consumer);
+        let lease = Lease { suspicion, ..consumer.next_lease(range, work.attempt, bytes, until_ms) };
+        Attempt::Delivered(grant(id, consumer, self.lease_ends, lease))
     }
 
     /// Returns when a lease ends that begins now.
     fn lease_end_ms(&self) -> u64 {
-        let lease_ms = self.group.rules().lease_ms;
-        let lease_ms = if is_planted(Bug::LeaseCutShort) { lease_ms / 1_000 } else { lease_ms };
-        self.steady_ms.saturating_add(u64::from(lease_ms))
+        self.steady_ms.saturating_add(u64::from(self.group.lease_ms()))
     }
 
     /// Gives a consumer the messages right behind one that it got, up to its share. If keys matter, each message is
@@ -169,19 +174,22 @@ fn grant(
     consumer: &mut Consumer,
     lease_ends: &mut BTreeSet<(u64, ConsumerId, Offset)>,
     lease: Lease,
-) {
+) -> Delivery {
     // Adjacent messages are mostly settled together.
     if !consumer.grant_behind(lease) {
         consumer.grant(lease);
         lease_ends.insert((lease.until_ms, id, lease.range.first));
     }
+    let Lease { range, attempt, bytes, place, .. } = lease;
+    let count = u32::try_from(range.count).expect("no larger than a block");
+    Delivery { consumer: id, key: consumer.key, first: range.first, count, attempt, bytes, place }
 }
 
 /// The result of offering messages to a consumer.
 enum Attempt {
     Delivered(Delivery),
-    /// The consumer holds other messages, and has too few bytes left for even one more.
-    TooLarge,
+    /// The consumer holds other messages, and has too few bytes left for even one more, or a suspect must be isolated.
+    NoRoom,
     /// The message is not kept.
     Missing,
 }

@@ -1,12 +1,14 @@
 //! The dispatcher against a model that knows the state of each message, and one scenario for each promise.
 
 mod alarms;
+mod backlog;
 mod groups;
 mod keys;
 mod model;
 mod returns;
 mod scenarios;
 mod sift;
+mod workers;
 
 use proptest::{collection::vec, prelude::*};
 use skein_proto::ids::{GroupId, Offset, QueueId};
@@ -20,7 +22,8 @@ use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 const QUEUE: QueueId = QueueId::new(1);
 const LEASE_MS: u32 = 50;
-const RULES: Rules = Rules { lease_ms: LEASE_MS, single_active: false, lower_percent: 0, by_key: false };
+const RULES: Rules =
+    Rules { lease_ms: LEASE_MS, max_deliveries: 20, single_active: false, lower_percent: 0, by_key: false };
 
 /// Messages per stored block.
 const BLOCK: u64 = 5;
@@ -118,7 +121,7 @@ enum Step {
     Ack(usize, OffsetRange),
     Nack(usize, OffsetRange),
     NackAll(usize, OffsetRange),
-    Extend(usize, OffsetRange, u64),
+    Extend(usize, OffsetRange, u32),
     Wait(u64),
     /// The wall clock is set forward.
     SetClock(u64),
@@ -143,11 +146,11 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (slot(), credit()).prop_map(|(slot, credit)| Step::SetCredit(slot, credit)),
         1 => slot().prop_map(Step::Detach),
         2 => (slot(), range()).prop_map(|(slot, seen)| Step::Leave(slot, seen)),
-        1 => slot().prop_map(Step::Remove),
+        2 => slot().prop_map(Step::Remove),
         5 => (slot(), range()).prop_map(|(slot, range)| Step::Ack(slot, range)),
         2 => (slot(), range()).prop_map(|(slot, range)| Step::Nack(slot, range)),
         1 => (slot(), range()).prop_map(|(slot, range)| Step::NackAll(slot, range)),
-        2 => (slot(), range(), 0..90_u64).prop_map(|(slot, range, ms)| Step::Extend(slot, range, ms)),
+        2 => (slot(), range(), 0..90_u32).prop_map(|(slot, range, ms)| Step::Extend(slot, range, ms)),
         3 => (0..40_u64).prop_map(Step::Wait),
         1 => (0..200_u64).prop_map(Step::SetClock),
         4 => (range(), prop::option::of(0..60_u64)).prop_map(|(range, delay)| Step::TakeBack(range, delay)),
@@ -163,9 +166,10 @@ proptest! {
         special in any::<bool>(),
         lower_percent in prop_oneof![Just(0), 0..=50_u32],
         by_key in any::<bool>(),
+        max_deliveries in 1..6_u32,
         steps in vec(step(), 1..80),
     ) {
-        let mut model = Model::new(special, Rules { lower_percent, by_key, ..RULES });
+        let mut model = Model::new(special, Rules { lower_percent, by_key, max_deliveries, ..RULES });
         for step in steps {
             model.step(step);
         }

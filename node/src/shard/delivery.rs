@@ -5,6 +5,7 @@
 //! replicated, the task ends, since it has ended leases that the other replicas do not know to have ended; its
 //! successor starts from the replicated state again.
 
+mod backoff;
 mod settle;
 mod sift;
 
@@ -66,6 +67,10 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 const OTHERS_GRACE_PART: u32 = 8;
 
 type SettleReply = oneshot::Sender<Result<Vec<Unsettled>, SettleError>>;
+
+/// A process that consumes several partitions or queues holds a lone suspect of each when one of them kills it. Each
+/// group therefore waits for a random time up to this when a consumer comes, so that the harmless ones get to go first.
+const SUSPECT_JITTER_MS: u64 = 200;
 
 /// The longest sleep when nothing is due, so that arithmetic on far-off deadlines needs no care.
 const IDLE_SLEEP_MAX: Duration = Duration::from_secs(60);
@@ -267,13 +272,16 @@ impl Deliverer {
             }
             Request::Subscribe(subscribe) => self.on_subscribe(subscribe),
             Request::SetCredit { consumer, credit } => self.dispatcher.set_credit(consumer, credit),
-            Request::Leave { consumer, seen, done } => {
+            Request::Leave { consumer, seen, is_reported, done } => {
                 let replica = Arc::clone(self.group.replica());
                 let seen = seen.into_iter().collect();
                 let key = self.dispatcher.group_of(consumer);
                 replica.with_messages(|shard| {
                     self.dispatcher.leave(consumer, &seen, &StoredMessages(shard));
                 });
+                if is_reported {
+                    self.dispatcher.note_seen(consumer);
+                }
                 if let Some(key) = key {
                     // The dispatcher may have forgotten the consumer by the time that its outbox is dropped.
                     self.news.leave(key, consumer, self.dispatcher.expected(key));
@@ -328,6 +336,9 @@ impl Deliverer {
                 JoinMode::ToStay { resume: Some(claim), .. } => self.resume(key, consumer, &claim),
                 _ => Resumed::default(),
             };
+            if name.is_some() && self.dispatcher.has_persistent_suspect(key) {
+                self.dispatcher.pause(key, self.now().steady_ms + random_u64() % SUSPECT_JITTER_MS);
+            }
             let (sender, outbox) = outbox(consumer, self.gone.clone());
             self.outboxes.insert(consumer, sender);
             let expected = self.dispatcher.expected(key);
@@ -385,6 +396,11 @@ impl Deliverer {
     async fn on_time(&mut self) {
         let now = self.now();
         let expired = self.dispatcher.expire(now.steady_ms);
+        for (consumer, below) in self.dispatcher.take_lapsed() {
+            if let Some(outbox) = self.outboxes.get(&consumer) {
+                outbox.lapse(below);
+            }
+        }
         if !expired.is_empty() {
             let group = Arc::clone(&self.group);
             self.return_all(expired, |key, attempt| {
@@ -435,7 +451,9 @@ impl Deliverer {
                 };
                 let Some(queue) = shard.queue(delivery.key.queue) else { continue };
                 let filter = queue.group(delivery.key.group).and_then(broker::Group::filter).cloned();
-                let leased_until = handed_out_at + Duration::from_millis(queue.settings().lease_ms.into());
+                let Some(outbox) = self.outboxes.get(&delivery.consumer) else { continue };
+                let lease = Duration::from_millis(queue.settings().lease_ms.into());
+                let leased_until = outbox.lease_end(&delivery, handed_out_at + lease);
                 let item = OutboxItem { delivery, slice, filter, leased_until };
                 if last.as_mut().is_none_or(|last| !last.join(&item)) {
                     self.push(last.replace(item));

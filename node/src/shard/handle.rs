@@ -195,6 +195,8 @@ pub(super) enum Request {
     Leave {
         consumer: ConsumerId,
         seen: Vec<OffsetRange>,
+        /// Whether the consumer says so itself. If not, `seen` is what it may have looked at.
+        is_reported: bool,
         done: oneshot::Sender<()>,
     },
     /// The consumer wants no more, but keeps what it holds.
@@ -261,8 +263,12 @@ impl DeliveryHandle {
 
     /// Hands nothing to a consumer any more, and gives others what it holds but has not looked at. Returns once done.
     pub async fn leave(&self, consumer: ConsumerId, seen: Vec<OffsetRange>) {
+        self.leave_with(consumer, seen, true).await;
+    }
+
+    async fn leave_with(&self, consumer: ConsumerId, seen: Vec<OffsetRange>, is_reported: bool) {
         let (done, left) = oneshot::channel();
-        self.send(Request::Leave { consumer, seen, done }).await;
+        self.send(Request::Leave { consumer, seen, is_reported, done }).await;
         // An error means that this node no longer leads, and that the leases are gone as well.
         let _ = left.await;
     }
@@ -272,7 +278,7 @@ impl DeliveryHandle {
     pub async fn leave_unseen(&self, consumer: ConsumerId, unseen: impl IntoIterator<Item = OffsetRange>) {
         let unseen: OffsetSet = unseen.into_iter().collect();
         let all = OffsetRange::between(Offset::ZERO, Offset::new(u64::MAX));
-        self.leave(consumer, unseen.gaps(all).collect()).await;
+        self.leave_with(consumer, unseen.gaps(all).collect(), false).await;
     }
 
     /// Settles messages of one group; returns those that could not be, once the rest is replicated.

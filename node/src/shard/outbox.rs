@@ -3,7 +3,13 @@
 //! An outbox holds what its consumer has leased, which its credit bounds. If the consumer's stream is so slow that
 //! leases end before their messages are sent, these are passed over. If it stalls, the outbox is dropped.
 
-use std::sync::Arc;
+use std::{
+    cmp,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+};
 
 use tokio::{sync::mpsc, time::Instant};
 
@@ -22,7 +28,31 @@ pub struct OutboxItem {
     /// The group's filter; `None` if it wants all messages.
     pub filter: Option<Arc<[u8]>>,
     /// When the lease ends that began with this delivery. The messages are then delivered again, perhaps here.
-    pub leased_until: Instant,
+    pub leased_until: LeaseEnd,
+}
+
+/// The end of a lease, to be compared with the present. A consumer's progress keeps moving it, so it lies in the future
+/// until the dispatcher has ended the lease.
+#[derive(Debug, Clone)]
+pub struct LeaseEnd {
+    /// When it ends unless it is renewed.
+    earliest: Instant,
+    /// See [`Delivery::place`].
+    place: u64,
+    lapsed_below: Arc<AtomicU64>,
+}
+
+impl PartialEq<Instant> for LeaseEnd {
+    fn eq(&self, now: &Instant) -> bool {
+        self.partial_cmp(now) == Some(cmp::Ordering::Equal)
+    }
+}
+
+impl PartialOrd<Instant> for LeaseEnd {
+    fn partial_cmp(&self, now: &Instant) -> Option<cmp::Ordering> {
+        let has_lapsed = self.place < self.lapsed_below.load(Ordering::Relaxed);
+        Some(if has_lapsed { self.earliest.cmp(now) } else { cmp::Ordering::Greater })
+    }
 }
 
 impl OutboxItem {
@@ -48,7 +78,11 @@ impl OutboxItem {
 }
 
 /// The delivery task's end of an outbox.
-pub(super) struct OutboxSender(mpsc::UnboundedSender<OutboxItem>);
+pub(super) struct OutboxSender {
+    items: mpsc::UnboundedSender<OutboxItem>,
+    /// The place after the last message whose lease has expired. Leases of unsent messages expire in order.
+    lapsed_below: Arc<AtomicU64>,
+}
 
 /// The consumer's end of an outbox. Dropping it, at whatever point, tells the delivery task that the consumer is gone
 /// and that what it holds is free.
@@ -63,13 +97,26 @@ pub(super) fn outbox(
     gone: mpsc::UnboundedSender<ConsumerId>,
 ) -> (OutboxSender, Outbox) {
     let (sender, items) = mpsc::unbounded_channel();
-    (OutboxSender(sender), Outbox { consumer, items, gone: Some(gone) })
+    (
+        OutboxSender { items: sender, lapsed_below: Arc::default() },
+        Outbox { consumer, items, gone: Some(gone) },
+    )
 }
 
 impl OutboxSender {
     pub(super) fn push(&self, item: OutboxItem) {
         // Fails if the outbox was just dropped: the delivery task then takes back what the consumer holds.
-        let _ = self.0.send(item);
+        let _ = self.items.send(item);
+    }
+
+    /// Returns the end of the lease that begins with a delivery, and lasts until `earliest` unless it is renewed.
+    pub(super) fn lease_end(&self, delivery: &Delivery, earliest: Instant) -> LeaseEnd {
+        LeaseEnd { earliest, place: delivery.place, lapsed_below: Arc::clone(&self.lapsed_below) }
+    }
+
+    /// Notes that the lease of the message before a place has expired.
+    pub(super) fn lapse(&self, below: u64) {
+        self.lapsed_below.fetch_max(below, Ordering::Relaxed);
     }
 }
 
@@ -114,7 +161,8 @@ mod tests {
     fn item(first: u64, position: u32) -> OutboxItem {
         let key = GroupKey { queue: QueueId::new(1), group: GroupId::new(1) };
         let (consumer, block_first) = (ConsumerId::new(1), Offset::new(first));
-        let delivery = Delivery { consumer, key, first: block_first, count: 1, attempt: 1, bytes: 10 };
+        let delivery =
+            Delivery { consumer, key, first: block_first, count: 1, attempt: 1, bytes: 10, place: first };
         let (published_at_ms, skip, take, block_count) = (5, 0, 1, 1);
         let slice = BlockSlice {
             index: 7,
@@ -126,7 +174,20 @@ mod tests {
             skip,
             take,
         };
-        OutboxItem { delivery, slice, filter: None, leased_until: Instant::now() }
+        let leased_until = LeaseEnd { earliest: Instant::now(), place: first, lapsed_below: Arc::default() };
+        OutboxItem { delivery, slice, filter: None, leased_until }
+    }
+
+    #[test]
+    fn an_unsent_message_is_passed_over_only_when_its_lease_has_really_ended() {
+        let (sender, _outbox) = outbox(ConsumerId::new(1), mpsc::unbounded_channel().0);
+        let earliest = Instant::now();
+        let end = sender.lease_end(&item(5, 0).delivery, earliest);
+        let later = earliest + std::time::Duration::from_secs(60);
+        sender.lapse(5);
+        assert!(end > later, "it was renewed");
+        sender.lapse(6);
+        assert!(end <= later);
     }
 
     #[test]

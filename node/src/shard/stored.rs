@@ -50,6 +50,7 @@ impl Stored for StoredMessages<'_> {
 pub(super) const fn rules(settings: &Settings) -> Rules {
     Rules {
         lease_ms: settings.lease_ms,
+        max_deliveries: settings.max_deliveries,
         single_active: settings.single_active_consumer,
         lower_percent: settings.lower_priority_percent,
         by_key: settings.order_by_key,

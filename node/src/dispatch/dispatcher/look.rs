@@ -55,6 +55,17 @@ impl Dispatcher {
         self.consumers.get(&id).map(Consumer::held)
     }
 
+    /// Whether the isolation of suspects keeps a consumer from taking messages.
+    #[cfg(test)]
+    pub(crate) fn is_kept_idle(&self, id: ConsumerId) -> bool {
+        self.consumers.get(&id).is_some_and(|consumer| consumer.idle_until_ms.is_some())
+    }
+
+    #[cfg(test)]
+    pub(in crate::dispatch) fn key_entry_count(&self, key: GroupKey) -> usize {
+        self.groups[&key].key_entry_count()
+    }
+
     #[cfg(test)]
     pub(in crate::dispatch) fn lease_ends_count(&self) -> usize {
         self.lease_ends.len()

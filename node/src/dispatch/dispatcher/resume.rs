@@ -4,7 +4,7 @@ use skein_proto::{ids::Offset, limits::GROUP_CONSUMERS_MAX};
 
 use super::{Dispatcher, kept_parts};
 use crate::{
-    dispatch::{Claim, ConsumerId, GroupKey, Now, Stored, consumer::Lease, group::Work},
+    dispatch::{Claim, ConsumerId, GroupKey, Now, Stored, group::Work},
     offsets::OffsetSet,
 };
 
@@ -62,7 +62,10 @@ impl Dispatcher {
             let left = most.saturating_sub(u32::try_from(consumer.held().0).unwrap_or(u32::MAX));
             for Work { range, attempt } in group.resume(range, left) {
                 for (part, bytes) in kept_parts(group, key.queue, range, stored) {
-                    consumer.grant(Lease { range: part, until_ms, attempt, bytes });
+                    let lease = consumer.next_lease(part, attempt, bytes, until_ms);
+                    consumer.grant(lease);
+                    // It lost its stream, not its life.
+                    group.suspects.clear(part);
                     self.lease_ends.insert((until_ms, id, part.first));
                     resumed.held.insert(part);
                 }

@@ -1,67 +1,65 @@
-//! Ends leases: their consumer settles them or leaves, or their time is over.
+//! Ends leases: their consumer settles them or leaves. What it settles shows its progress.
 
 use skein_proto::ids::Offset;
 
-use super::Dispatcher;
+use super::{Dispatcher, end_idling};
 use crate::{
     dispatch::{
-        ConsumerId, GroupKey, Ready, Refusal, Returned, Settlements, Stored,
-        consumer::{EndedLease, Lease},
+        ConsumerId, Ready, Refusal, Settlements, Stored,
+        consumer::{Consumer, EndedLease, Lease},
+        group::Group,
     },
     offsets::{OffsetRange, OffsetSet},
 };
 
 impl Dispatcher {
     /// Ends leases whose messages are done.
-    pub fn ack(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
-        self.settle(id, range, Settle::Finish)
+    pub fn ack(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
+        self.settle(id, range, Settle::Finish, steady_ms)
     }
 
     /// Ends leases whose messages the core has to take back.
-    pub fn nack(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
-        self.settle(id, range, Settle::Return)
+    pub fn nack(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
+        self.settle(id, range, Settle::Return, steady_ms)
     }
 
     /// Ends a consumer's leases like [`Dispatcher::nack`], and treats what could be delivered of the range as if the
     /// consumer had held that as well. Returns only what the core has to take back.
-    pub fn nack_all(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
+    pub fn nack_all(
+        &mut self,
+        id: ConsumerId,
+        range: OffsetRange,
+        steady_ms: u64,
+        stored: &dyn Stored,
+    ) -> Settlements {
         let key = self.group_of(id);
-        let group = key.and_then(|key| self.groups.get_mut(&key));
-        let waiting = group.map(|group| group.take_out(range)).unwrap_or_default();
+        let group = key.and_then(|key| Some((key.queue, self.groups.get_mut(&key)?)));
+        let waiting = group.map(|(queue, group)| group.take_out(queue, range, stored)).unwrap_or_default();
         // The next messages may be small enough for a consumer for which these were too large.
         self.work.extend(key);
-        let held = self.nack(id, range).into_iter().filter(|(_, result)| result.is_ok());
+        let leases = self.consumers.get(&id).into_iter().flat_map(Consumer::leases);
+        let held: Vec<_> =
+            leases.map(|lease| lease.intersect(range)).filter(|part| !part.is_empty()).collect();
+        let held = held.into_iter().flat_map(|part| self.nack(id, part, steady_ms));
         waiting.into_iter().map(|work| (work.range, Ok(work.attempt))).chain(held).collect()
     }
 
-    /// Sets when leases end, by the steady clock.
-    pub fn extend(&mut self, id: ConsumerId, range: OffsetRange, lease_until_ms: u64) -> Settlements {
-        self.settle(id, range, Settle::Extend { until_ms: lease_until_ms })
+    /// Makes leases end `lease_ms` from now.
+    pub fn extend(
+        &mut self,
+        id: ConsumerId,
+        range: OffsetRange,
+        lease_ms: u32,
+        steady_ms: u64,
+    ) -> Settlements {
+        self.settle(id, range, Settle::Extend { lease_ms }, steady_ms)
     }
 
-    /// Ends the leases whose time is over by the steady clock. Returns the messages, which the core has to take back.
-    pub fn expire(&mut self, steady_ms: u64) -> Vec<Returned> {
-        let mut returned = Vec::new();
-        while let Some(&(until_ms, id, first)) = self.lease_ends.first()
-            && until_ms <= steady_ms
-        {
-            self.lease_ends.pop_first();
-            let Some(consumer) = self.consumers.get_mut(&id) else {
-                continue;
-            };
-            let Some(lease) = consumer.end(first) else {
-                continue;
-            };
-            let key = consumer.key;
-            if let Some(group) = self.groups.get_mut(&key) {
-                group.give_back(lease.range);
-            }
-            push_returned(&mut returned, key, lease);
-            self.offer_turn(id);
-            self.offer_turn_to_active(key);
-            self.forget_if_done(id);
+    /// Notes that a consumer which has left has looked at all that it still holds, by its own report.
+    pub fn note_seen(&mut self, id: ConsumerId) {
+        if let Some(consumer) = self.consumers.get_mut(&id) {
+            consumer.has_seen_all = true;
         }
-        returned
     }
 
     /// Hands nothing to a consumer any more. It keeps the messages that it has seen, like a detached consumer. Others
@@ -97,7 +95,7 @@ impl Dispatcher {
         self.offer_turn_to_active(key);
     }
 
-    fn settle(&mut self, id: ConsumerId, range: OffsetRange, how: Settle) -> Settlements {
+    fn settle(&mut self, id: ConsumerId, range: OffsetRange, how: Settle, steady_ms: u64) -> Settlements {
         let mut settlements = Vec::new();
         let Some(consumer) = self.consumers.get_mut(&id) else {
             refuse(&mut settlements, range, range.end());
@@ -120,17 +118,30 @@ impl Dispatcher {
                     group.leased.remove(ended.range);
                     group.finish(ended.range);
                 }
-                Settle::Return => group.give_back(ended.range),
-                Settle::Extend { until_ms } => {
-                    self.lease_ends.insert((until_ms, id, ended.range.first));
-                    consumer.grant(Lease { until_ms, ..ended });
+                Settle::Return => {
+                    group.give_back(ended.range);
+                    group.suspects.clear(ended.range);
                 }
+                Settle::Extend { lease_ms } => {
+                    let until_ms = steady_ms + u64::from(lease_ms);
+                    let is_cut_short = lease_ms < group.rules().lease_ms;
+                    self.lease_ends.insert((until_ms, id, ended.range.first));
+                    consumer.grant(Lease { until_ms, is_cut_short, ..ended });
+                }
+            }
+            note_progress(consumer, group, ended.end_place(), how, steady_ms);
+            if !how.is_extension() {
+                end_idling(&mut self.idle_ends, id, consumer);
             }
             refuse(&mut settlements, OffsetRange::between(reached, ended.range.first), group.fresh_from);
             settlements.push((ended.range, Ok(ended.attempt)));
             reached = ended.range.end();
         }
         refuse(&mut settlements, OffsetRange::between(reached, range.end()), group.fresh_from);
+        if !how.is_extension() && settlements.iter().any(|(_, result)| *result == Err(Refusal::LeaseLost)) {
+            // It is working through deliveries whose leases have expired, and what it holds waits behind those.
+            consumer.progress.renew(consumer.progress.passed_below(), steady_ms, group.lease_ms());
+        }
         if group.rules().by_key {
             // The next messages of a key may be for another consumer, even if this one takes no more.
             self.work.insert(key);
@@ -147,7 +158,25 @@ impl Dispatcher {
 enum Settle {
     Finish,
     Return,
-    Extend { until_ms: u64 },
+    Extend { lease_ms: u32 },
+}
+
+impl Settle {
+    const fn is_extension(self) -> bool {
+        matches!(self, Self::Extend { .. })
+    }
+}
+
+/// Renews the leases that may have waited for the message before a place, which the consumer has settled or extended.
+fn note_progress(consumer: &mut Consumer, group: &Group, place: u64, how: Settle, steady_ms: u64) {
+    let progress = &mut consumer.progress;
+    // Extensions can go on for ever, and must not keep a forgotten message from expiring.
+    let from = if how.is_extension() { place.max(progress.passed_below()) } else { place };
+    progress.renew(from, steady_ms, group.lease_ms());
+    // With a filter, the node acks unwanted messages in the consumer's name, ahead of where that is.
+    if !how.is_extension() && !group.is_filtered {
+        progress.pass(place);
+    }
 }
 
 /// Adds why messages that a consumer does not hold cannot be settled.
@@ -158,15 +187,4 @@ fn refuse(settlements: &mut Settlements, range: OffsetRange, fresh_from: Offset)
             settlements.push((part, Err(refusal)));
         }
     }
-}
-
-pub(super) fn push_returned(returned: &mut Vec<Returned>, key: GroupKey, lease: Lease) {
-    let Lease { range, attempt, .. } = lease;
-    if let Some(last) = returned.last_mut()
-        && (last.key, last.attempt, last.range.end()) == (key, attempt, range.first)
-    {
-        last.range.count += range.count;
-        return;
-    }
-    returned.push(Returned { key, range, attempt });
 }

@@ -1,12 +1,15 @@
 //! Hands out at once everything that a group can deliver, if its consumers can take all of it. Priorities then do not
 //! decide who gets what, only what is sent first: each consumer gets adjacent messages, whatever their priorities,
-//! which are leased, acked and freed together.
+//! which are acked and freed together.
 
-use std::{cmp::Reverse, collections::VecDeque};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, VecDeque},
+};
 
 use super::{Round, fair_share, grant};
 use crate::{
-    dispatch::{ConsumerId, Delivery, consumer::Lease},
+    dispatch::{ConsumerId, Delivery},
     offsets::OffsetRange,
 };
 
@@ -27,22 +30,24 @@ impl Round<'_> {
         let share = u64::from(fair_share(self.group));
         self.group.take_all();
         let mut dealt = Vec::with_capacity(pieces.len());
+        let mut rooms = BTreeMap::new();
         while !pieces.is_empty()
             && let Some(id) = self.group.turns.pop_front()
         {
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             consumer.in_turn = false;
             if consumer.takes_more() && self.group.may_take(id, consumer) {
-                let count_max = share.min(u64::from(consumer.messages_left()));
-                self.deal_hand(id, count_max, &mut pieces, &mut dealt);
-                self.wait_for_turn(id);
+                let room = rooms.entry(id).or_insert(u64::from(consumer.messages_left()));
+                *room -= self.deal_hand(id, share.min(*room), &mut pieces, &mut dealt);
+                if *room > 0 {
+                    self.wait_for_turn(id);
+                }
             }
         }
         for Piece { range, attempts, priority, .. } in pieces {
             self.group.put_back(range, attempts, priority);
         }
-        dealt.sort_unstable_by_key(|&(priority, delivery)| (Reverse(priority), delivery.first));
-        deliveries.extend(dealt.into_iter().map(|(_, delivery)| delivery));
+        self.lease_all(dealt, deliveries);
     }
 
     /// Returns everything that can be delivered, by offset; `None` unless the consumers can take all of it. Each of
@@ -76,36 +81,42 @@ impl Round<'_> {
         Some(pieces.into())
     }
 
-    /// Gives a consumer the next messages, up to `count_max`.
+    /// Gives a consumer the next messages, up to `count_max`. Returns how many.
     fn deal_hand(
-        &mut self,
+        &self,
         id: ConsumerId,
         count_max: u64,
         pieces: &mut VecDeque<Piece>,
-        dealt: &mut Vec<(u8, Delivery)>,
-    ) {
-        let (key, until_ms) = (self.key, self.lease_end_ms());
-        let Some(consumer) = self.consumers.get_mut(&id) else { return };
+        dealt: &mut Vec<(ConsumerId, Piece)>,
+    ) -> u64 {
         let mut left = count_max;
         while left > 0
-            && let Some(piece) = pieces.pop_front()
+            && let Some(mut piece) = pieces.pop_front()
         {
-            let Piece { range, attempts, priority, bytes } = piece;
-            let attempt = attempts.saturating_add(1);
-            let (taken, rest) = range.split_at(range.first.plus(left));
-            let count = u32::try_from(taken.count).expect("no larger than a block");
-            let mut taken_bytes = bytes;
+            let (taken, rest) = piece.range.split_at(piece.range.first.plus(left));
             if !rest.is_empty() {
-                let fit = self.stored.fit(key.queue, taken.first, count, u64::MAX);
-                taken_bytes = fit.map_or(0, |(_, bytes)| bytes);
-                pieces.push_front(Piece { range: rest, bytes: bytes - taken_bytes, ..piece });
+                let count = u32::try_from(taken.count).expect("no larger than a block");
+                let fit = self.stored.fit(self.key.queue, taken.first, count, u64::MAX);
+                let bytes = fit.map_or(0, |(_, bytes)| bytes);
+                pieces.push_front(Piece { range: rest, bytes: piece.bytes - bytes, ..piece });
+                piece = Piece { range: taken, bytes, ..piece };
             }
             left -= taken.count;
-            self.group.leased.insert(taken);
-            let lease = Lease { range: taken, until_ms, attempt, bytes: taken_bytes };
-            grant(id, consumer, self.lease_ends, lease);
-            let first = taken.first;
-            dealt.push((priority, Delivery { consumer: id, key, first, count, attempt, bytes: taken_bytes }));
+            dealt.push((id, piece));
+        }
+        count_max - left
+    }
+
+    /// Leases messages in the order in which they are sent, which their consumers' progress is judged by.
+    fn lease_all(&mut self, mut dealt: Vec<(ConsumerId, Piece)>, deliveries: &mut Vec<Delivery>) {
+        let until_ms = self.lease_end_ms();
+        dealt.iter().for_each(|(_, piece)| self.group.leased.insert(piece.range));
+        dealt.sort_unstable_by_key(|(_, piece)| (Reverse(piece.priority), piece.range.first));
+        for (id, Piece { range, attempts, bytes, .. }) in dealt {
+            let consumer =
+                self.consumers.get_mut(&id).expect("a consumer is looked up before it is dealt to");
+            let lease = consumer.next_lease(range, attempts.saturating_add(1), bytes, until_ms);
+            deliveries.push(grant(id, consumer, self.lease_ends, lease));
         }
     }
 }

@@ -1,5 +1,6 @@
 //! A model of the dispatcher: every message of two groups of one queue, each in the state that it must be in.
 
+mod abandon;
 mod next;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,12 +18,20 @@ pub(super) struct Model {
     consumers: BTreeMap<ConsumerId, ModelConsumer>,
     slots: [Option<ConsumerId>; 6],
     next_consumer: u64,
+    records: abandon::Records,
 }
 
 struct ModelConsumer {
     group: usize,
     credit: Credit,
     detached: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum How {
+    Ack,
+    Nack,
+    Extend(u32),
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -45,10 +54,12 @@ enum State {
 }
 
 impl Model {
+    const START_MS: u64 = 1 << 40;
+
     /// The first group is new; the second was taken over from another leader.
     pub(super) fn new(special: bool, rules: Rules) -> Self {
         let stored = TestStored { special, ..scenarios::ALL_KEPT };
-        let mut dispatcher = Dispatcher::new();
+        let mut dispatcher = Dispatcher::with_short_lines();
         let mut states = [vec![State::Fresh; 12], vec![State::Fresh; 12]];
         let mut ready = OffsetRuns::new();
         for (offset, attempts, not_before_ms) in [(0, 0, 0), (2, 1, 0), (3, 3, 20), (4, 1, 30), (6, 1, 30)] {
@@ -74,7 +85,7 @@ impl Model {
         Self {
             dispatcher,
             // The clocks are far apart, so that taking one for the other is found out.
-            now: Now { wall_ms: 0, steady_ms: 1 << 40 },
+            now: Now { wall_ms: 0, steady_ms: Self::START_MS },
             stored,
             groups: states,
             rules,
@@ -82,6 +93,7 @@ impl Model {
             consumers,
             slots: [None; 6],
             next_consumer: 1,
+            records: abandon::Records::default(),
         }
     }
 
@@ -106,17 +118,13 @@ impl Model {
             }),
             Step::Leave(slot, seen) => self.leave(slot, seen),
             Step::Remove(slot) => self.remove(slot),
-            Step::Ack(slot, range) => self.settle(slot, range, Dispatcher::ack, |_| State::Gone),
-            Step::Nack(slot, range) => {
-                self.settle(slot, range, Dispatcher::nack, |attempt| State::Returning { attempt });
-            }
+            Step::Ack(slot, range) => self.settle(slot, range, How::Ack),
+            Step::Nack(slot, range) => self.settle(slot, range, How::Nack),
             Step::NackAll(slot, range) => self.nack_all(slot, range),
             Step::Extend(slot, range, ms) => {
-                let until_ms = self.now.steady_ms + ms;
                 let consumer = self.slots[slot].unwrap_or(ConsumerId::new(0));
                 let held = self.dispatcher.held(consumer);
-                let extend = |dispatcher: &mut Dispatcher, id, range| dispatcher.extend(id, range, until_ms);
-                self.settle(slot, range, extend, |attempt| State::Leased { consumer, until_ms, attempt });
+                self.settle(slot, range, How::Extend(ms));
                 assert_eq!(self.dispatcher.held(consumer), held, "splitting leases changed their bytes");
             }
             Step::Wait(ms) => {
@@ -144,11 +152,14 @@ impl Model {
             self.take_back(all, None);
             self.add(slot, Credit { messages: 10_000, bytes: 1 << 40 });
         }
-        let rounds = if self.rules.by_key { self.groups[0].len() } else { 1 };
-        for _ in 0..rounds {
+        // Of each key, and of some suspects, there is only one message at a time.
+        for _ in 0..self.groups[0].len() {
             self.poll();
             for slot in 0..self.slots.len() {
-                self.settle(slot, all, Dispatcher::ack, |_| State::Gone);
+                self.settle(slot, all, How::Ack);
+            }
+            if self.groups.iter().flatten().all(|state| *state == State::Gone) {
+                break;
             }
         }
         for state in self.groups.iter().flatten() {
@@ -200,14 +211,14 @@ impl Model {
     fn remove(&mut self, slot: usize) {
         let Some(id) = self.slots[slot].take() else { return };
         let returned = self.dispatcher.remove_consumer(id);
-        self.end_leases(&returned, |consumer, _| consumer == id);
+        assert_eq!(listed(&returned), self.abandon(id, true));
         self.consumers.remove(&id);
     }
 
     fn expire(&mut self) {
-        let steady_ms = self.now.steady_ms;
-        let returned = self.dispatcher.expire(steady_ms);
-        self.end_leases(&returned, |_, until_ms| until_ms <= steady_ms);
+        let returned = self.dispatcher.expire(self.now.steady_ms);
+        let ids: Vec<_> = self.consumers.keys().copied().collect();
+        assert_eq!(listed(&returned), ids.into_iter().flat_map(|id| self.abandon(id, false)).collect());
     }
 
     fn wait(&mut self, ms: u64) {
@@ -215,45 +226,23 @@ impl Model {
         self.now.steady_ms += ms;
     }
 
-    /// Checks that exactly the leases for which `ends` is true were returned.
-    fn end_leases(&mut self, returned: &[Returned], ends: impl Fn(ConsumerId, u64) -> bool) {
-        let mut listed = BTreeMap::new();
-        for &Returned { key, range, attempt } in returned {
-            for offset in range.first.get()..range.end().get() {
-                assert_eq!(listed.insert((key.group.get() as usize, offset as usize), attempt), None);
-            }
-        }
-        for (group, states) in self.groups.iter_mut().enumerate() {
-            for (offset, state) in states.iter_mut().enumerate() {
-                if let State::Leased { consumer, until_ms, attempt } = *state
-                    && ends(consumer, until_ms)
-                {
-                    assert_eq!(listed.remove(&(group, offset)), Some(attempt));
-                    *state = State::Returning { attempt };
-                }
-            }
-        }
-        assert!(listed.is_empty(), "{listed:?} was not leased");
-    }
-
-    fn settle(
-        &mut self,
-        slot: usize,
-        range: OffsetRange,
-        call: impl Fn(&mut Dispatcher, ConsumerId, OffsetRange) -> super::super::Settlements,
-        becomes: impl Fn(u32) -> State,
-    ) {
+    fn settle(&mut self, slot: usize, range: OffsetRange, how: How) {
         let Some(id) = self.slots[slot] else { return };
-        let settlements = call(&mut self.dispatcher, id, range);
+        let steady_ms = self.now.steady_ms;
+        let settlements = match how {
+            How::Ack => self.dispatcher.ack(id, range, steady_ms),
+            How::Nack => self.dispatcher.nack(id, range, steady_ms),
+            How::Extend(lease_ms) => self.dispatcher.extend(id, range, lease_ms, steady_ms),
+        };
         let group = slot % 2;
         let known = self.dispatcher.held(id).is_some() || self.holds(id) > 0;
-        let mut reached = range.first;
+        let (mut reached, mut late) = (range.first, false);
         for (part, result) in settlements {
             assert_eq!(part.first, reached, "the parts do not make up the whole");
             reached = part.end();
             for offset in part.first.get()..part.end().get().min(500) {
-                let state = self.groups[group].get_mut(offset as usize);
-                let expected = match state.as_deref() {
+                let state = self.groups[group].get(offset as usize);
+                let expected = match state {
                     Some(&State::Leased { consumer, attempt, .. }) if consumer == id => Ok(attempt),
                     None | Some(State::Fresh) if known => Err(Refusal::NotDelivered),
                     _ => Err(Refusal::LeaseLost),
@@ -265,12 +254,27 @@ impl Model {
                 let sorted = is_sorted && state.is_some() && expected == Err(Refusal::NotDelivered);
                 let expected = if purged || sorted { Err(Refusal::LeaseLost) } else { expected };
                 assert_eq!(result, expected, "at {offset}");
-                if let (Ok(attempt), Some(state)) = (result, state) {
-                    *state = becomes(attempt);
+                let (Ok(attempt), message) = (result, (group, offset as usize)) else { continue };
+                self.groups[group][message.1] = match how {
+                    How::Ack => State::Gone,
+                    How::Nack => State::Returning { attempt },
+                    How::Extend(ms) => {
+                        State::Leased { consumer: id, until_ms: steady_ms + u64::from(ms), attempt }
+                    }
+                };
+                match how {
+                    How::Ack | How::Nack => self.note_settled(id, message),
+                    How::Extend(lease_ms) => self.note_extended(id, message, lease_ms),
                 }
+            }
+            if result == Err(Refusal::LeaseLost) && !matches!(how, How::Extend(_)) {
+                late = true;
             }
         }
         assert_eq!(reached, range.end());
+        if late {
+            self.note_late(id);
+        }
     }
 
     /// Checks that exactly what the consumer holds and what could be delivered is returned.
@@ -278,7 +282,14 @@ impl Model {
         // Only a poll makes messages deliverable whose time has come.
         self.poll();
         let Some(id) = self.slots[slot].filter(|id| self.dispatcher.held(*id).is_some()) else { return };
-        let returned: OffsetRuns<_> = self.dispatcher.nack_all(id, range).into_iter().collect();
+        let returned: OffsetRuns<_> =
+            self.dispatcher.nack_all(id, range, self.now.steady_ms, &self.stored).into_iter().collect();
+        for offset in range.first.get() as usize..range.end().get() as usize {
+            if matches!(self.groups[slot % 2].get(offset), Some(State::Leased { consumer, .. }) if *consumer == id)
+            {
+                self.note_settled(id, (slot % 2, offset));
+            }
+        }
         self.reach(slot % 2, range);
         let states = (0..range.end().get()).zip(&mut self.groups[slot % 2]);
         for (offset, state) in states.skip(range.first.get() as usize) {
@@ -307,7 +318,9 @@ impl Model {
     }
 
     fn take_back(&mut self, range: OffsetRange, delay_ms: Option<u64>) {
-        let not_before_ms = delay_ms.map_or(0, |delay_ms| self.now.wall_ms + delay_ms);
+        let delayed_until_ms = delay_ms.map_or(0, |delay_ms| self.now.wall_ms + delay_ms);
+        // Only an attempt that was spent is followed by a delay.
+        let not_before_ms = |attempt| if attempt > 0 { delayed_until_ms } else { 0 };
         for (group, states) in self.groups.iter_mut().enumerate() {
             // Adjacent messages come back together.
             let mut returned = OffsetRuns::new();
@@ -318,13 +331,13 @@ impl Model {
                 if offset < self.stored.first {
                     *state = State::Gone;
                 } else if range.contains(Offset::new(offset)) {
-                    *state = State::Ready { attempts: attempt, not_before_ms };
+                    *state = State::Ready { attempts: attempt, not_before_ms: not_before_ms(attempt) };
                     returned.insert(range_of(offset, 1), attempt);
                 }
             }
             for (range, &attempt) in returned.iter() {
                 let key = key(group as u32);
-                self.dispatcher.handle_returned(key, range, attempt, not_before_ms, &self.stored);
+                self.dispatcher.handle_returned(key, range, attempt, not_before_ms(attempt), &self.stored);
             }
         }
     }
@@ -390,7 +403,7 @@ impl Model {
     }
 
     fn deliver(&mut self, delivery: Delivery) {
-        let Delivery { consumer: id, key, first, count, attempt, bytes } = delivery;
+        let Delivery { consumer: id, key, first, count, attempt, bytes, place } = delivery;
         let group = key.group.get() as usize;
         let consumer = &self.consumers[&id];
         assert!(consumer.group == group && !consumer.detached);
@@ -399,6 +412,7 @@ impl Model {
         for offset in first.get()..first.get() + u64::from(count) {
             assert_eq!(self.next_work(group), Some((offset, attempt)));
             self.note_share(group, offset);
+            assert_eq!(self.note_delivered(id, (group, offset as usize)), place + offset - first.get());
             let until_ms = self.now.steady_ms + u64::from(LEASE_MS);
             self.groups[group][offset as usize] = State::Leased { consumer: id, until_ms, attempt };
         }
@@ -439,7 +453,8 @@ impl Model {
             }
             let (messages, bytes) = self.dispatcher.held(id).unwrap();
             let takes = messages < u64::from(consumer.credit.messages)
-                && (messages == 0 || bytes + TestStored::size(offset) <= consumer.credit.bytes);
+                && (messages == 0 || bytes + TestStored::size(offset) <= consumer.credit.bytes)
+                && self.has_room(id, (group, offset as usize));
             assert!(!takes, "{id:?} could take {offset}");
         }
     }
@@ -497,4 +512,15 @@ impl Model {
             );
         }
     }
+}
+
+/// Returns each message that came back, by group and offset, with its attempt and whether that is spent.
+fn listed(returned: &[Returned]) -> BTreeMap<(usize, usize), (u32, bool)> {
+    let mut listed = BTreeMap::new();
+    for &Returned { key, range, attempt, is_spent } in returned {
+        for offset in range.first.get()..range.end().get() {
+            assert_eq!(listed.insert((key.group.get() as usize, offset as usize), (attempt, is_spent)), None);
+        }
+    }
+    listed
 }

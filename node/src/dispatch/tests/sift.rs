@@ -58,7 +58,7 @@ fn consumers_come_across_what_their_group_does_not_want_themselves() {
     assert_eq!(sift(&mut dispatcher, range_of(0, 10), &[range_of(1, 3)]), [range_of(2, 2)]);
     assert_eq!(next(&mut dispatcher), None, "it is there");
     let returned = dispatcher.remove_consumer(id(1));
-    assert_eq!(returned, [Returned { key: key(1), range: range_of(0, 2), attempt: 1 }]);
+    assert_eq!(returned, [scenarios::returned(0, 1, true), scenarios::returned(1, 1, false)]);
     dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_KEPT);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
     assert_eq!(sift(&mut dispatcher, range_of(0, 20), &[range_of(1, 1)]), [range_of(1, 1)]);
@@ -77,7 +77,7 @@ fn a_message_that_a_consumer_holds_on_to_holds_up_no_others() {
     assert_eq!(next(&mut dispatcher), None);
 
     let returned = dispatcher.expire(u64::from(LEASE_MS));
-    assert_eq!(returned, [Returned { key: key(1), range: range_of(0, 1), attempt: 1 }]);
+    assert_eq!(returned, [scenarios::returned(0, 1, true)]);
     dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_KEPT);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
     assert_eq!(sift(&mut dispatcher, range_of(0, 5), &[range_of(0, 1)]), [range_of(0, 1)]);

@@ -8,12 +8,14 @@ use super::{
     super::{
         ended::{Ended, later},
         handle::{SettleError, SettleItem, SettleKind, Unsettled},
+        stored::StoredMessages,
     },
     Deliverer, SettleReply, Turn,
+    backoff::{Wait, wait_after_nack},
 };
 use crate::{
     broker::{Command, Outcome, Return, Shard},
-    dispatch::{Expired, GroupKey, Refusal, Returned},
+    dispatch::{Expired, GroupKey, Now, Refusal, Returned},
     planted::{Bug, is_planted},
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     telemetry::TRACES,
@@ -46,12 +48,16 @@ impl Deliverer {
                 continue;
             }
             let parts = match kind {
-                SettleKind::Ack => self.dispatcher.ack(consumer, range),
-                SettleKind::Nack { .. } | SettleKind::Reject => self.dispatcher.nack(consumer, range),
-                SettleKind::NackAll { .. } => self.dispatcher.nack_all(consumer, range),
+                SettleKind::Ack => self.dispatcher.ack(consumer, range, now.steady_ms),
+                SettleKind::Nack { .. } | SettleKind::Reject => {
+                    self.dispatcher.nack(consumer, range, now.steady_ms)
+                }
+                SettleKind::NackAll { .. } => self.group.replica().with_messages(|shard| {
+                    self.dispatcher.nack_all(consumer, range, now.steady_ms, &StoredMessages(shard))
+                }),
                 SettleKind::Extend { lease_ms } => {
                     let lease_ms = if lease_ms == 0 { self.lease_ms(key) } else { lease_ms };
-                    self.dispatcher.extend(consumer, range, now.steady_ms + u64::from(lease_ms))
+                    self.dispatcher.extend(consumer, range, lease_ms, now.steady_ms)
                 }
             };
             for (range, part) in parts {
@@ -59,10 +65,13 @@ impl Deliverer {
                     (Err(refusal), _) => unsettled.push(Unsettled { consumer, range, refusal }),
                     (Ok(_), SettleKind::Ack) => {
                         TRACES.ack(key.queue, range.first..range.end());
-                        ended.acks.push(range);
+                        match ended.acks.last_mut() {
+                            Some(last) if last.end() == range.first => last.count += range.count,
+                            _ => ended.acks.push(range),
+                        }
                     }
                     (Ok(attempt), SettleKind::Nack { delay_ms } | SettleKind::NackAll { delay_ms }) => {
-                        let delay_ms = delay_ms.unwrap_or_else(|| self.redelivery_delay_ms(key, attempt));
+                        let delay_ms = delay_ms.unwrap_or_else(|| self.back_off(key, attempt, now));
                         let not_before_ms = later(now.wall_ms, delay_ms);
                         ended.returns.push(Return { range, attempt, not_before_ms, rejected: false });
                     }
@@ -91,9 +100,11 @@ impl Deliverer {
         not_before_ms: impl Fn(GroupKey, u32) -> u64,
     ) {
         let mut by_group: BTreeMap<GroupKey, Ended> = BTreeMap::new();
-        for Returned { key, range, attempt } in returned {
-            let not_before_ms = not_before_ms(key, attempt);
-            let back = Return { range, attempt, not_before_ms, rejected: false };
+        for back in returned {
+            let Returned { key, range, attempt, is_spent } = back;
+            let not_before_ms = if is_spent { not_before_ms(key, attempt) } else { 0 };
+            // Also those that spend no attempt go through the log, so that they do not overtake the others.
+            let back = Return { range, attempt: back.spent_attempts(), not_before_ms, rejected: false };
             by_group.entry(key).or_default().returns.push(back);
         }
         for (key, ended) in by_group {
@@ -111,8 +122,17 @@ impl Deliverer {
         }
     }
 
-    pub(super) fn redelivery_delay_ms(&self, key: GroupKey, attempt: u32) -> u32 {
-        redelivery_delay_ms(&self.group, key, attempt)
+    /// Returns the delay of messages that were nacked without one, or pauses their group instead.
+    fn back_off(&mut self, key: GroupKey, attempt: u32, now: Now) -> u32 {
+        let wait = |shard: &mut Shard| Some(wait_after_nack(shard.queue(key.queue)?.settings(), attempt));
+        match self.group.replica().with_messages(wait) {
+            Some(Wait::Message { delay_ms }) => delay_ms,
+            Some(Wait::Group { pause_ms }) => {
+                self.dispatcher.pause(key, now.steady_ms + u64::from(pause_ms));
+                0
+            }
+            None => 0,
+        }
     }
 
     pub(super) fn lease_ms(&self, key: GroupKey) -> u32 {
@@ -167,7 +187,7 @@ impl Deliverer {
     }
 }
 
-/// Returns how long a message that came back waits before the queue delivers it again.
+/// Returns how long a message waits whose lease has expired. There is no default backoff: a lease has passed already.
 pub(super) fn redelivery_delay_ms(group: &RaftGroup, key: GroupKey, attempt: u32) -> u32 {
     let redelivery =
         group.replica().with_messages(|shard| Some(shard.queue(key.queue)?.settings().redelivery));

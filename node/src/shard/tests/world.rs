@@ -42,6 +42,8 @@ pub(super) struct World {
     model: Model,
     holds: [Hold; 2],
     clients: [Client; 4],
+    /// Until when the last settlement of each consumer may have renewed its leases, by the steady clock.
+    renewed_until_ms: BTreeMap<ConsumerId, u64>,
     last_consumer: u64,
     revision: u64,
 }
@@ -75,7 +77,7 @@ impl World {
     pub(super) fn new(settings: Settings) -> Self {
         let mut world = Self {
             core: Shard::new(),
-            dispatcher: Dispatcher::new(),
+            dispatcher: Dispatcher::with_short_lines(),
             // The clocks are far apart, so that taking one for the other is found out.
             now: Now { wall_ms: 1_000, steady_ms: 1 << 40 },
             last_index: 0,
@@ -83,6 +85,7 @@ impl World {
             model: Model::new(settings.clone()),
             holds: [Hold::default(), Hold::default()],
             clients: [(); 4].map(|()| Client::default()),
+            renewed_until_ms: BTreeMap::new(),
             last_consumer: 0,
             revision: 1,
         };
@@ -227,7 +230,7 @@ impl World {
         commands.iter().for_each(|command| self.model.apply(self.now.wall_ms, command));
         self.core = Shard::restore(self.core.records()).expect("what a state saves can be restored");
         self.core.observe(true);
-        self.dispatcher = Dispatcher::new();
+        self.dispatcher = Dispatcher::with_short_lines();
         let until_ms = self.now.steady_ms + HOLD_BACK_MS;
         follow_all(&mut self.dispatcher, &self.core, until_ms);
         for (hold, group) in self.holds.iter_mut().zip(&mut self.model.groups) {
@@ -299,9 +302,10 @@ impl World {
         }
         let mut ended = Ended::default();
         for range in settled.iter() {
+            self.renewed_until_ms.insert(id, self.now.steady_ms + u64::from(LEASE_MS));
             let parts = match end {
-                End::Ack => self.dispatcher.ack(id, range),
-                End::Nack { .. } | End::Reject => self.dispatcher.nack(id, range),
+                End::Ack => self.dispatcher.ack(id, range, self.now.steady_ms),
+                End::Nack { .. } | End::Reject => self.dispatcher.nack(id, range, self.now.steady_ms),
             };
             for (part, result) in parts {
                 self.check_settled(group, id, part, result.ok());

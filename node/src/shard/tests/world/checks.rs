@@ -44,8 +44,8 @@ impl World {
         }
     }
 
-    /// Checks that exactly the messages were returned whose consumer and end of lease `ends` names, and returns them to
-    /// the log.
+    /// Checks that exactly the messages were returned whose consumer and end of lease `ends` names, but for leases that
+    /// may have been renewed, and returns them to the log. The dispatcher's own model knows which ones are.
     pub(super) fn return_all(
         &mut self,
         returned: &[Returned],
@@ -64,16 +64,17 @@ impl World {
             }
             let back = Return {
                 range: back.range,
-                attempt: back.attempt,
-                not_before_ms: not_before_ms(back.attempt),
+                attempt: back.spent_attempts(),
+                not_before_ms: if back.is_spent { not_before_ms(back.attempt) } else { 0 },
                 rejected: false,
             };
             self.send_ended(number, Ended { returns: vec![back], ..Ended::default() }, None);
         }
         let left = self.model.groups.iter().flat_map(|group| group.at_work.values());
         for at_work in left {
-            let is_left =
-                matches!(*at_work, AtWork::With { consumer, until_ms, .. } if ends(consumer, until_ms));
+            let renewed = |consumer| self.renewed_until_ms.get(&consumer).copied().unwrap_or(0);
+            let is_left = matches!(*at_work, AtWork::With { consumer, until_ms, .. }
+                if ends(consumer, until_ms.max(renewed(consumer))));
             assert!(!is_left, "{at_work:?} did not end");
         }
     }
@@ -157,7 +158,10 @@ impl World {
                     unreachable!()
                 };
                 assert_eq!(delivery.attempt, attempts + 1, "group {number}, message {offset}");
-                assert!(self.takes(number, delivery.consumer), "group {number}, message {offset}");
+                // A message that is dropped on its way back need not be waited for.
+                let is_open =
+                    |offset: usize| matches!(self.model.groups[number].fates[offset], Fate::Open { .. });
+                assert!(self.takes(number, delivery.consumer, is_open), "group {number}, message {offset}");
                 delivered[number].push(offset);
                 let until_ms = self.now.steady_ms + u64::from(LEASE_MS);
                 let lease = AtWork::With { consumer: delivery.consumer, attempt: delivery.attempt, until_ms };
@@ -178,7 +182,8 @@ impl World {
     fn check_left_over(&self, number: usize, delivered: &[usize], left: &[usize]) {
         let consumers = self.clients.iter().skip(number).step_by(2).filter_map(|client| client.id);
         for id in consumers {
-            assert!(left.is_empty() || !self.takes(number, id), "{id:?} could take one of {left:?}");
+            let takes = self.takes(number, id, |_| true) && !self.dispatcher.is_kept_idle(id);
+            assert!(left.is_empty() || !takes, "{id:?} could take one of {left:?}");
         }
         let priority = |offset: usize| self.model.messages[offset].properties.priority;
         let is_new =
@@ -194,14 +199,16 @@ impl World {
         }
     }
 
-    /// Whether a consumer may take another message.
-    fn takes(&self, number: usize, id: ConsumerId) -> bool {
+    /// Whether a consumer may take another message, if an active one waits for those returns that are `awaited`.
+    fn takes(&self, number: usize, id: ConsumerId, awaited: impl Fn(usize) -> bool) -> bool {
         let slot = self.clients.iter().position(|client| client.id == Some(id)).unwrap();
         let held: Vec<_> = self.model.groups[number].holders().collect();
         let own = held.iter().filter(|consumer| **consumer == id).count();
         let ids = self.clients.iter().skip(number).step_by(2).filter_map(|client| client.id);
-        let is_any_returning =
-            self.model.groups[number].at_work.values().any(|at_work| matches!(at_work, AtWork::Returning));
+        let is_any_returning = self.model.groups[number]
+            .at_work
+            .iter()
+            .any(|(offset, at_work)| *at_work == AtWork::Returning && awaited(*offset));
         let is_active = !self.model.settings.single_active_consumer
             || (ids.min() == Some(id) && own == held.len() && !is_any_returning);
         own < CREDITS[slot] as usize && is_active

@@ -1,0 +1,81 @@
+//! Messages that consumers held when they died. One of them may be a poison message, so they are retried in ever
+//! smaller company until it is alone.
+
+use crate::offsets::{OffsetRange, OffsetRuns};
+
+/// Each further death divides a suspect's company by this. A poison message among a thousand is alone after four
+/// deaths, while consumers that die twice for other reasons still get 125 messages at a time.
+const COMPANY_DIVISOR: u64 = 8;
+
+/// How long isolation may keep a consumer idle that settles nothing: it may hold a message for good. This doubles with
+/// each further death, so that a message that takes long to kill is alone in the end as well.
+const PATIENCE_MS: u64 = 1_000;
+const PATIENCE_DOUBLINGS_MAX: u32 = 12;
+
+/// What speaks against a message. The strictest is the least.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Suspicion {
+    /// The most messages that a consumer may hold while this is one of them.
+    pub(super) company_max: u32,
+    /// How many consumers died while they held it.
+    pub(super) deaths: u32,
+}
+
+/// The suspects of one group. A new leader knows of none.
+#[derive(Debug, Default)]
+pub(super) struct Suspects(OffsetRuns<Suspicion>);
+
+impl Suspicion {
+    /// Most deaths have nothing to do with messages, so the first one slows nothing down.
+    const FIRST: Self = Self { company_max: u32::MAX, deaths: 1 };
+
+    pub(super) fn patience_ms(self) -> u64 {
+        PATIENCE_MS << self.deaths.saturating_sub(2).min(PATIENCE_DOUBLINGS_MAX)
+    }
+}
+
+impl Suspects {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
+    /// Whether some message keeps being there when consumers die, even in isolation.
+    pub(super) fn has_persistent(&self) -> bool {
+        self.0.iter().any(|(_, suspicion)| suspicion.company_max == 1 && suspicion.deaths > 2)
+    }
+
+    /// Returns the first messages of a range that are treated alike, and how they are isolated, if they are.
+    pub(super) fn first_alike(&self, range: OffsetRange) -> (OffsetRange, Option<Suspicion>) {
+        match self.0.overlapping(range).next() {
+            None => (range, None),
+            Some((run, _)) if run.first > range.first => (range.split_at(run.first).0, None),
+            Some((run, &suspicion)) => (run, (suspicion != Suspicion::FIRST).then_some(suspicion)),
+        }
+    }
+
+    /// Notes that a consumer died with these messages among `held_count`.
+    pub(super) fn add(&mut self, range: OffsetRange, held_count: u64) {
+        let company = u32::try_from(held_count / COMPANY_DIVISOR).unwrap_or(u32::MAX).max(1);
+        let again = |(run, known): (OffsetRange, &Suspicion)| {
+            let (company_max, deaths) = (known.company_max.min(company), known.deaths.saturating_add(1));
+            (run, Suspicion { company_max, deaths })
+        };
+        let known: Vec<_> = self.0.overlapping(range).map(again).collect();
+        self.0.insert(range, Suspicion::FIRST);
+        known.into_iter().for_each(|(run, suspicion)| self.0.insert(run, suspicion));
+    }
+
+    /// Lets the likeliest suspect of a death come alone, unless that was its first and it has attempts to spare.
+    pub(super) fn single_out(&mut self, message: OffsetRange, is_nearly_exhausted: bool) {
+        if let Some((_, &suspicion)) = self.0.get(message.first)
+            && (suspicion.deaths > 1 || is_nearly_exhausted)
+        {
+            self.0.insert(message, Suspicion { company_max: 1, ..suspicion });
+        }
+    }
+
+    /// Forgets messages that are gone, or that a consumer has survived.
+    pub(super) fn clear(&mut self, range: OffsetRange) {
+        self.0.remove(range);
+    }
+}

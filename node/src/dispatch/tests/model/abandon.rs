@@ -1,0 +1,143 @@
+//! What becomes of messages that their consumer does not settle: whose leases are renewed, which spend an attempt, and
+//! which are isolated. Message by message, and without the dispatcher's shortcuts.
+
+use std::collections::BTreeMap;
+
+use super::{super::*, Model, State};
+
+/// A group's number, and an offset.
+type Message = (usize, usize);
+
+#[derive(Default)]
+pub(super) struct Records {
+    ways: BTreeMap<ConsumerId, Way>,
+    /// The latest delivery of each message.
+    latest: BTreeMap<Message, Latest>,
+    /// How many consumers each suspect has seen die, and the most that one may hold with it.
+    suspects: BTreeMap<Message, (u32, u64)>,
+}
+
+#[derive(Default)]
+struct Way {
+    delivered: u64,
+    passed_below: u64,
+    stalled_at: Option<u64>,
+    stalled_below: u64,
+    abandoned_count: u64,
+}
+
+#[derive(Clone, Copy)]
+struct Latest {
+    place: u64,
+    is_cut_short: bool,
+    company_max: u64,
+}
+
+impl Model {
+    /// Returns the place of a message that is being delivered.
+    pub(super) fn note_delivered(&mut self, id: ConsumerId, message: Message) -> u64 {
+        // After a second, a consumer may have run out of patience.
+        assert!(self.has_room(id, message) || self.now.steady_ms >= Self::START_MS + 1_000, "it is isolated");
+        let company_max = self.company_max(message);
+        let way = self.records.ways.entry(id).or_default();
+        self.records
+            .latest
+            .insert(message, Latest { place: way.delivered, is_cut_short: false, company_max });
+        way.delivered += 1;
+        way.delivered - 1
+    }
+
+    /// Whether isolation lets a consumer take a message.
+    pub(super) fn has_room(&self, id: ConsumerId, message: Message) -> bool {
+        let held = self.held_by(id);
+        let limits = held.iter().map(|held| self.records.latest[held].company_max);
+        limits.chain([self.company_max(message)]).all(|company_max| (held.len() as u64) < company_max)
+    }
+
+    /// Notes that a consumer has acked or nacked a message.
+    pub(super) fn note_settled(&mut self, id: ConsumerId, message: Message) {
+        let behind = self.records.latest[&message].place + 1;
+        let way = self.records.ways.entry(id).or_default();
+        way.passed_below = way.passed_below.max(behind);
+        self.records.suspects.remove(&message);
+        self.renew(id, behind);
+    }
+
+    pub(super) fn note_extended(&mut self, id: ConsumerId, message: Message, lease_ms: u32) {
+        let latest = self.records.latest.get_mut(&message).unwrap();
+        latest.is_cut_short = lease_ms < LEASE_MS;
+        let behind = latest.place + 1;
+        self.renew(id, behind.max(self.records.ways[&id].passed_below));
+    }
+
+    /// Notes that a consumer has acked or nacked a message that it no longer holds.
+    pub(super) fn note_late(&mut self, id: ConsumerId) {
+        self.renew(id, self.records.ways.get(&id).map_or(0, |way| way.passed_below));
+    }
+
+    /// Ends the leases of a consumer: all if it is gone, and else those whose time is over. Returns the messages with
+    /// their attempts, and whether these are spent.
+    pub(super) fn abandon(&mut self, id: ConsumerId, is_gone: bool) -> BTreeMap<Message, (u32, bool)> {
+        let held = self.held_by(id);
+        let ending = held.iter().filter_map(|&message| match self.groups[message.0][message.1] {
+            State::Leased { until_ms, attempt, .. } if is_gone || until_ms <= self.now.steady_ms => {
+                Some((message, attempt, self.records.latest[&message].place))
+            }
+            _ => None,
+        });
+        let ending: Vec<_> = ending.collect();
+        let Some(oldest) = ending.iter().map(|&(.., place)| place).min() else { return BTreeMap::new() };
+        let may_be_dead = is_gone || self.consumers[&id].detached;
+        let Records { ways, latest, suspects } = &mut self.records;
+        let way = ways.get_mut(&id).unwrap();
+        if is_gone || ending.iter().any(|&(.., place)| place >= way.passed_below.max(way.stalled_below)) {
+            let places = held.iter().map(|message| latest[message].place);
+            way.stalled_at = places.filter(|place| *place >= way.passed_below).min();
+            way.stalled_below = way.delivered;
+        }
+        if may_be_dead {
+            way.abandoned_count = way.abandoned_count.max(held.len() as u64);
+        }
+        let (is_alone, max_deliveries) = (way.abandoned_count == 1, self.rules.max_deliveries);
+        let mut ended = BTreeMap::new();
+        for (message, attempt, place) in ending {
+            let is_begun = place < way.passed_below || way.stalled_at == Some(place) || is_alone;
+            if may_be_dead {
+                let again =
+                    |&(deaths, max): &(u32, u64)| (deaths + 1, max.min(way.abandoned_count / 8).max(1));
+                let (deaths, company_max) = suspects.get(&message).map_or((1, u64::MAX), again);
+                let is_prime = is_begun && place == oldest && (deaths > 1 || attempt + 1 >= max_deliveries);
+                suspects.insert(message, (deaths, if is_prime { 1 } else { company_max }));
+            } else if is_begun {
+                suspects.remove(&message);
+            }
+            let is_spent = is_begun && (!may_be_dead || is_alone || attempt < max_deliveries);
+            self.groups[message.0][message.1] = State::Returning { attempt: attempt - u32::from(!is_spent) };
+            ended.insert(message, (attempt, is_spent));
+        }
+        ended
+    }
+
+    fn company_max(&self, message: Message) -> u64 {
+        self.records.suspects.get(&message).map_or(u64::MAX, |&(_, company_max)| company_max)
+    }
+
+    fn renew(&mut self, id: ConsumerId, from: u64) {
+        for message in self.held_by(id) {
+            let Latest { place, is_cut_short, .. } = self.records.latest[&message];
+            if let State::Leased { until_ms, .. } = &mut self.groups[message.0][message.1]
+                && place >= from
+                && !is_cut_short
+            {
+                *until_ms = (*until_ms).max(self.now.steady_ms + u64::from(LEASE_MS));
+            }
+        }
+    }
+
+    fn held_by(&self, id: ConsumerId) -> Vec<Message> {
+        let groups = self.groups.iter().enumerate();
+        let all = groups.flat_map(|(group, states)| (0..states.len()).map(move |offset| (group, offset)));
+        let is_held = |state| matches!(state, State::Leased { consumer, .. } if consumer == id);
+        all.filter(|&(group, offset)| is_held(self.groups[group][offset])).collect()
+    }
+}
