@@ -11,13 +11,14 @@ use skein_proto::{
     partitions,
 };
 use tokio::time::{self, Instant};
-use tonic::{Code, transport::Channel};
+use tonic::Code;
 
 use crate::{
     client::{Client, Repeat},
     error::{Cause, Error, MalformedMessage, reason_of},
     message::{EncodableMessage, Message},
     retry::Backoff,
+    routing::Channel,
     wire_time::{duration_ms, wall_time},
 };
 

@@ -11,7 +11,7 @@ use tokio::{
     task::JoinHandle,
     time::{self, Instant},
 };
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 use crate::{
     config::{ClientBuilder, Servers, Timeouts},
@@ -19,7 +19,7 @@ use crate::{
     error::{Cause, ConnectError, Error},
     producer::ProducerBuilder,
     retry::Backoff,
-    routing::{Router, WATCHED_NODES},
+    routing::{Channel, Router, WATCHED_NODES},
     topology::Topology,
 };
 

@@ -23,14 +23,14 @@ use tokio::{
     sync::watch,
     time::{self, Instant},
 };
-use tonic::{Request, transport::Channel};
+use tonic::Request;
 
-pub(crate) use self::watcher::WATCHED_NODES;
 use self::{
     bootstrap::Answer,
     connection::Connection,
     pool::{HEAD_START, Pool},
 };
+pub(crate) use self::{connection::Channel, watcher::WATCHED_NODES};
 use crate::{
     config::{Servers, Timeouts},
     error::{Cause, ConnectError},

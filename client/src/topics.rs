@@ -5,7 +5,6 @@ use skein_proto::{
     ids::ShardId,
     limits,
 };
-use tonic::transport::Channel;
 
 use crate::{
     calls::Sending,
@@ -13,6 +12,7 @@ use crate::{
     error::Error,
     filter::Filter,
     message::Message,
+    routing::Channel,
 };
 
 /// A name to publish messages to. It passes each message on to the queues that are bound to it and want it.

@@ -18,6 +18,7 @@ use std::{
 use futures::future::{BoxFuture, FutureExt as _};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use skein_proto::{
+    CLUSTER_ID_METADATA,
     broker::{GetClusterRequest, cluster_client::ClusterClient},
     ids::NodeId,
     limits,
@@ -28,8 +29,11 @@ use tokio::{
     time,
 };
 use tonic::{
+    Request, Status,
     codegen::Service,
-    transport::{Channel, Endpoint, Uri},
+    metadata::AsciiMetadataValue,
+    service::{Interceptor, interceptor::InterceptedService},
+    transport::{self, Endpoint, Uri},
 };
 
 use crate::{
@@ -42,6 +46,22 @@ use crate::{
 /// answer. Finds machines that vanish without closing their connections.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// What calls are made on. Each names the cluster that it is meant for: a proxy that speaks HTTP/2 may send it to
+/// another node than the one that answered first.
+pub(crate) type Channel = InterceptedService<transport::Channel, ClusterMark>;
+
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterMark(Option<AsciiMetadataValue>);
+
+impl Interceptor for ClusterMark {
+    fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
+        if let Some(cluster_id) = &self.0 {
+            request.metadata_mut().insert(CLUSTER_ID_METADATA, cluster_id.clone());
+        }
+        Ok(request)
+    }
+}
 
 /// A connection on which a node has answered.
 #[derive(Debug, Clone)]
@@ -78,6 +98,7 @@ impl Connection {
             .map_err(|_| Cause::no_answer(address))?
             .map_err(|status| Cause::of_node(address, &status))?;
         let view = answer.into_inner().topology.unwrap_or_default();
+        let channel = Channel::new(channel, ClusterMark(view.cluster_id.parse().ok()));
         let node = NodeId::new(view.answering_node_id);
         Ok((Self { address: address.to_owned(), node, channel, is_closed }, view.into()))
     }
@@ -90,7 +111,8 @@ impl Connection {
 /// Returns a channel on which every call fails with `cause`, without leaving this machine.
 pub(super) fn to_nowhere(cause: Cause) -> Channel {
     let never = DialOnce { tcp: None, afterwards: cause, is_closed: Arc::default() };
-    Endpoint::from_static("http://nowhere.invalid").connect_with_connector_lazy(never)
+    let channel = Endpoint::from_static("http://nowhere.invalid").connect_with_connector_lazy(never);
+    Channel::new(channel, ClusterMark(None))
 }
 
 /// A connector that keeps a channel from reconnecting by itself.

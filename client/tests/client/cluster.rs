@@ -9,7 +9,7 @@ use std::{
 use futures::{Stream, StreamExt};
 use skein_client::Client;
 use skein_proto::{
-    REASON_TRAILER,
+    CLUSTER_ID_METADATA, REASON_TRAILER,
     broker::{self, Reason, cluster_server, queues_server, topics_server},
     limits,
     node::{self, broker_server},
@@ -20,7 +20,10 @@ use tokio::{
     sync::{Notify, watch},
 };
 use tokio_stream::wrappers::{TcpListenerStream, WatchStream};
-use tonic::{Code, Request, Response, Status, metadata::MetadataMap, transport::Server};
+use tonic::{
+    Code, Request, Response, Status, metadata::MetadataMap, service::interceptor::InterceptedService,
+    transport::Server,
+};
 
 pub(crate) const SHARD: u32 = 1;
 
@@ -62,6 +65,8 @@ pub(crate) struct State {
     pub(crate) seek_refusals: Vec<Status>,
     /// How many of the next unary calls fail with UNAVAILABLE after they were carried out.
     pub(crate) answers_lost: u32,
+    /// The clusters that calls have named; `None` for a call that named none. Leaves out the service `Cluster`.
+    pub(crate) named_clusters: BTreeSet<Option<String>>,
 }
 
 #[derive(Default)]
@@ -238,10 +243,16 @@ async fn serve(node: Node, listener: std::net::TcpListener) {
         stream.set_nodelay(true)?;
         Ok::<_, std::io::Error>(stream)
     });
+    let shared = Arc::clone(&node.shared);
+    let note = move |request: Request<()>| {
+        let named = request.metadata().get(CLUSTER_ID_METADATA).map(|id| id.to_str().unwrap().to_owned());
+        shared.state().named_clusters.insert(named);
+        Ok(request)
+    };
     let server = Server::builder()
-        .add_service(broker)
-        .add_service(queues_server::QueuesServer::new(node.clone()))
-        .add_service(topics_server::TopicsServer::new(node.clone()))
+        .add_service(InterceptedService::new(broker, note.clone()))
+        .add_service(queues_server::QueuesServer::with_interceptor(node.clone(), note.clone()))
+        .add_service(topics_server::TopicsServer::with_interceptor(node.clone(), note))
         .add_service(cluster_server::ClusterServer::new(node));
     server.serve_with_incoming(incoming).await.unwrap();
 }

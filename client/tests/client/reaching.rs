@@ -62,6 +62,7 @@ async fn advertised_addresses_at_which_another_cluster_listens_are_not_used() {
     assert_eq!(meant.shared.state().queues["orders"].bodies(), ["one", "two"]);
     client.delete_queue("orders").await.unwrap();
     assert!(meant.shared.state().queues.is_empty() && is_untouched(&other));
+    assert_eq!(meant.shared.state().named_clusters, [Some("test".to_owned())].into());
 }
 
 #[tokio::test]
