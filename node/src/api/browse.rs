@@ -12,7 +12,14 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
-use super::{Api, filter::Filter, fit, groups, names::QueueRef, status, wanted::Wanted};
+use super::{
+    Api,
+    filter::{self, Filter},
+    fit, groups,
+    names::QueueRef,
+    status,
+    wanted::Wanted,
+};
 use crate::{
     batch::{self, Fields},
     broker::{Outcome, Position},
@@ -32,6 +39,8 @@ impl Api {
         queue: QueueRef,
         request: BrowseRequest,
     ) -> Result<BoxStream<'static, Result<BrowseResponse, Status>>, Status> {
+        // Refuses the wildcards of other brokers, as in the filters of groups.
+        filter::encode(request.filter.as_ref())?;
         let filter = request.filter.as_ref().map(Filter::new).transpose()?;
         let (start, from_time_ms) = start(&request)?;
         if self.is_to_come(from_time_ms) && !request.follow {
