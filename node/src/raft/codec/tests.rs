@@ -493,3 +493,27 @@ fn batches_for_several_queues_come_back_and_lie_where_they_are_said_to() {
     let payload = encode_entry(head, &[Proposed::publish_together(None, twice.to_vec())]);
     assert_eq!(decode_entry(&payload), Err(DecodeError::BatchRuns));
 }
+
+#[test]
+fn an_entry_names_the_level_that_it_needs_and_is_refused_above_the_newest() {
+    use skein_proto::features::FeatureLevel;
+
+    use crate::broker::NodeCommand;
+
+    let head = EntryHead { leader_time_ms: 1, replicated_index: 1 };
+    let of_nodes = |command| Proposed::catalog(&CatalogCommand::Node(command));
+    let plain = || of_nodes(NodeCommand::SetReplicas { replicas: 3 });
+    let raise = |level| of_nodes(NodeCommand::RaiseFeatureLevel { level, nodes: [].into() });
+    let named = |commands: &[Proposed]| {
+        let body: skein_proto::storage::EntryBody =
+            prost::Message::decode(encode_entry(head, commands)).unwrap();
+        body.feature_level
+    };
+    assert_eq!(named(&[plain()]), 0, "the first release wrote no level");
+    assert_eq!(named(&[plain(), raise(FeatureLevel::SECOND)]), 2);
+    assert_eq!(raise(FeatureLevel::SECOND).cluster_level_needed(), FeatureLevel::FIRST);
+
+    assert!(decode_entry(&encode_entry(head, &[raise(FeatureLevel::NEWEST)])).is_ok());
+    let later = FeatureLevel::new(FeatureLevel::NEWEST.get() + 1);
+    assert_eq!(decode_entry(&encode_entry(head, &[plain(), raise(later)])), Err(DecodeError::TooNew(later)));
+}
