@@ -183,3 +183,18 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} gives messages up."
+
+      - alert: SkeinMessagesParked
+        expr: max by (job, queue, group) (last_over_time(skein_group_parked_messages[1m])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} has {{ $value }} parked messages, which are dropped unless redriven."
+
+      - alert: SkeinMessagesDropped
+        # Also covers queues without groups, and those that are not reported. Retention drops by design.
+        expr: >-
+          max by (job, shard, reason) (last_over_time(skein_shard_dropped_total{reason!="retention"}[1m]))
+          > min by (job, shard, reason) (min_over_time(skein_shard_dropped_total[15m]))
+        labels: {severity: warning}
+        annotations:
+          summary: "Queues of shard {{ $labels.shard }} drop messages ({{ $labels.reason }}); its leader's log names them."
