@@ -32,7 +32,7 @@ pub struct QueueSettings {
     /// How long a consumer may hold a message before it is delivered again. Default: 30 s; at most a day.
     pub lease: Option<Duration>,
     /// How long a message that came back waits before it is delivered again, unless its consumer named a delay.
-    /// Default: no delay; at most a day.
+    /// At most a day. By default nacks back off from the fourth attempt on: 100 ms, growing up to a minute.
     pub redelivery_delay: Option<Duration>,
     /// The longest that the redelivery delay may grow to. Default: an hour; at most a day.
     pub redelivery_delay_max: Option<Duration>,

@@ -5,6 +5,7 @@ use std::fmt;
 
 use crate::repository::Repository;
 
+mod guarantees;
 mod layers;
 mod links;
 mod ratchet;
@@ -48,6 +49,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Finding> {
         }
     }
     links::check(repository, &mut findings);
+    guarantees::check(repository, &mut findings);
     let mut findings = ratchet::forgive(findings, &ratchet::EXCEPTIONS);
     findings.sort();
     // One line may name the same module twice.

@@ -21,7 +21,7 @@ pub(crate) struct SettingsArgs {
     /// How long a consumer may hold a message before it is redelivered [default: 30s]
     #[arg(long, value_name = "TIME", value_parser = args::set_duration)]
     lease: Option<Duration>,
-    /// How long a returned message waits before it is redelivered [default: 0s]
+    /// How long a returned message waits before it is redelivered [default: nacks back off after three attempts]
     #[arg(long, value_name = "TIME", value_parser = args::set_duration)]
     redelivery_delay: Option<Duration>,
     /// The longest the redelivery delay may grow to [default: 1h]
