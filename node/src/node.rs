@@ -232,7 +232,7 @@ impl Node {
         let watches = Watches { disk: disk_watch, stopping: stopping_watch };
         let controllers = Controllers { owner: &owner, local, identity, failures: failure_sender };
         let api = build_api(&config, controllers, &groups, &log, connections, transport, watches);
-        let http_state = http::HttpState::new(Arc::clone(&api), log.clone(), clients.clone());
+        let http_state = http::HttpState::new(Arc::clone(&api), log.clone()).waiting_for(clients.clone());
         servers.push(tasks::spawn(serve_http(http_listener, http_state, closed_watch)));
         let (sightings, has_joined) = (api.sightings.clone(), owner.has_joined());
         tasks::spawn(async move {

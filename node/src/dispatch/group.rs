@@ -254,11 +254,8 @@ impl Group {
     }
 
     /// Takes out the deliverable messages of a range, as if they had been delivered and were on their way back.
-    pub(super) fn take_out(&mut self, queue: QueueId, range: OffsetRange, stored: &dyn Stored) -> Vec<Work> {
+    pub(super) fn take_out(&mut self, range: OffsetRange) -> Vec<Work> {
         let range = self.reach(range);
-        for run in self.keys.take_backlog(range) {
-            waiting_parts(queue, run, true, stored).iter().for_each(|part| self.make_ready(part, 0));
-        }
         let work = |(range, attempts): (_, u32)| Work { range, attempt: attempts.saturating_add(1) };
         let taken: Vec<_> = self.sorted_in(range).map(work).collect();
         for work in &taken {
@@ -269,6 +266,14 @@ impl Group {
             self.returning.insert(work.range);
         }
         taken
+    }
+
+    /// Sorts the messages of a range that wait in the backlog of their keys, so that they can be taken out.
+    pub(super) fn ready_backlog(&mut self, queue: QueueId, range: OffsetRange, stored: &dyn Stored) {
+        let range = self.reach(range);
+        for run in self.keys.take_backlog(range) {
+            waiting_parts(queue, run, true, stored).iter().for_each(|part| self.make_ready(part, 0));
+        }
     }
 
     /// Treats fresh messages up to the end of a range like those that came back, so that some can be taken out of the

@@ -24,7 +24,7 @@ pub struct HttpState {
     pub api: Arc<Api>,
     /// The node's log.
     pub log: Log,
-    clients: ApiSlot,
+    clients: Option<ApiSlot>,
     /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
     has_caught_up: Arc<AtomicBool>,
 }
@@ -32,8 +32,14 @@ pub struct HttpState {
 impl HttpState {
     /// Returns the state of a node that has just started.
     #[must_use]
-    pub fn new(api: Arc<Api>, log: Log, clients: ApiSlot) -> Self {
-        Self { api, log, clients, has_caught_up: Arc::default() }
+    pub fn new(api: Arc<Api>, log: Log) -> Self {
+        Self { api, log, clients: None, has_caught_up: Arc::default() }
+    }
+
+    /// Makes the node ready only once it answers clients.
+    #[must_use]
+    pub fn waiting_for(self, clients: ApiSlot) -> Self {
+        Self { clients: Some(clients), ..self }
     }
 }
 
@@ -93,7 +99,7 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
         }
         has_caught_up.store(true, Ordering::Relaxed);
     }
-    if !clients.is_open() {
+    if clients.as_ref().is_some_and(|clients| !clients.is_open()) {
         return Some("the node is starting".to_owned());
     }
     let disk = *api.disk.borrow();

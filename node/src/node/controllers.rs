@@ -89,7 +89,8 @@ fn attend(
     failures: mpsc::UnboundedSender<NodeFailure>,
 ) -> watch::Receiver<Sightings> {
     let Identity { node, version, .. } = identity.borrow().clone();
-    let (sightings, sightings_watch) = watch::channel(Sightings::of_none_but(node, version));
+    let (sightings, sightings_watch) =
+        watch::channel(Sightings { versions: [(node, version)].into(), ..Sightings::of_none_but(node) });
     let (deaths, dead) = mpsc::channel(DEATHS_MAX);
     let (dismissals, mut dismissed) = mpsc::channel(1);
     let presence = Presence {

@@ -126,12 +126,8 @@ pub struct Presence {
 impl Sightings {
     /// Returns the sightings before any other node was heard.
     #[must_use]
-    pub fn of_none_but(node: NodeId, version: NodeVersion) -> Self {
-        Self {
-            reachable: BTreeSet::from([node]),
-            versions: BTreeMap::from([(node, version)]),
-            ..Self::default()
-        }
+    pub fn of_none_but(node: NodeId) -> Self {
+        Self { reachable: BTreeSet::from([node]), ..Self::default() }
     }
 }
 

@@ -14,38 +14,46 @@ use crate::{
 
 impl Dispatcher {
     /// Ends leases whose messages are done.
-    pub fn ack(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
+    pub fn ack_at(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
         self.settle(id, range, Settle::Finish, steady_ms)
     }
 
     /// Ends leases whose messages the core has to take back.
-    pub fn nack(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
+    pub fn nack_at(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
         self.settle(id, range, Settle::Return, steady_ms)
     }
 
-    /// Ends a consumer's leases like [`Dispatcher::nack`], and treats what could be delivered of the range as if the
-    /// consumer had held that as well. Returns only what the core has to take back.
-    pub fn nack_all(
+    /// Ends a consumer's leases like [`Dispatcher::nack_at`], and treats what could be delivered of the range as if
+    /// the consumer had held that as well. Returns only what the core has to take back.
+    pub fn nack_all_at(
         &mut self,
         id: ConsumerId,
         range: OffsetRange,
         steady_ms: u64,
         stored: &dyn Stored,
     ) -> Settlements {
+        if let Some((key, group)) = self.group_of(id).and_then(|key| Some((key, self.groups.get_mut(&key)?)))
+        {
+            group.ready_backlog(key.queue, range, stored);
+        }
+        self.nack_sorted(id, range, steady_ms)
+    }
+
+    fn nack_sorted(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
         let key = self.group_of(id);
-        let group = key.and_then(|key| Some((key.queue, self.groups.get_mut(&key)?)));
-        let waiting = group.map(|(queue, group)| group.take_out(queue, range, stored)).unwrap_or_default();
+        let group = key.and_then(|key| self.groups.get_mut(&key));
+        let waiting = group.map(|group| group.take_out(range)).unwrap_or_default();
         // The next messages may be small enough for a consumer for which these were too large.
         self.work.extend(key);
         let leases = self.consumers.get(&id).into_iter().flat_map(Consumer::leases);
         let held: Vec<_> =
             leases.map(|lease| lease.intersect(range)).filter(|part| !part.is_empty()).collect();
-        let held = held.into_iter().flat_map(|part| self.nack(id, part, steady_ms));
+        let held = held.into_iter().flat_map(|part| self.nack_at(id, part, steady_ms));
         waiting.into_iter().map(|work| (work.range, Ok(work.attempt))).chain(held).collect()
     }
 
     /// Makes leases end `lease_ms` from now.
-    pub fn extend(
+    pub fn extend_by(
         &mut self,
         id: ConsumerId,
         range: OffsetRange,
@@ -53,6 +61,31 @@ impl Dispatcher {
         steady_ms: u64,
     ) -> Settlements {
         self.settle(id, range, Settle::Extend { lease_ms }, steady_ms)
+    }
+
+    /// Like [`Dispatcher::ack_at`], without renewing other leases.
+    #[deprecated(since = "0.2.0", note = "use `ack_at`")]
+    pub fn ack(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
+        self.ack_at(id, range, 0)
+    }
+
+    /// Like [`Dispatcher::nack_at`], without renewing other leases.
+    #[deprecated(since = "0.2.0", note = "use `nack_at`")]
+    pub fn nack(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
+        self.nack_at(id, range, 0)
+    }
+
+    /// Like [`Dispatcher::nack_all_at`], but leaves out what waits in the backlog of a stuck key.
+    #[deprecated(since = "0.2.0", note = "use `nack_all_at`")]
+    pub fn nack_all(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
+        self.nack_sorted(id, range, 0)
+    }
+
+    /// Sets when leases end, by the steady clock.
+    #[deprecated(since = "0.2.0", note = "use `extend_by`")]
+    pub fn extend(&mut self, id: ConsumerId, range: OffsetRange, lease_until_ms: u64) -> Settlements {
+        let lease_ms = u32::try_from(lease_until_ms).unwrap_or(u32::MAX);
+        self.extend_by(id, range, lease_ms, lease_until_ms - u64::from(lease_ms))
     }
 
     /// Notes that a consumer which has left has looked at all that it still holds, by its own report.

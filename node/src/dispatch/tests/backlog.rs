@@ -79,7 +79,7 @@ impl Run {
                 return acked;
             }
             for offset in done {
-                self.dispatcher.ack(id(1), range_of(offset, 1), 0);
+                self.dispatcher.ack_at(id(1), range_of(offset, 1), 0);
                 acked += 1;
             }
         }

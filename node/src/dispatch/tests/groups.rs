@@ -33,7 +33,7 @@ fn a_higher_priority_takes_all_it_can_before_the_others_get_any() {
     assert_eq!(shares, [14, 3, 3]);
     assert!(delivered.iter().all(|delivery| delivery.consumer != id(1) || delivery.first.get() >= 6));
     // When they have room again, they get the next messages first.
-    dispatcher.ack(id(2), range_of(0, 3), 0);
+    dispatcher.ack_at(id(2), range_of(0, 3), 0);
     dispatcher.handle_appended(QUEUE, Offset::new(22), &ALL_KEPT);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 20, 2, 1)]);
 }
@@ -49,14 +49,14 @@ fn only_one_consumer_is_active_and_the_next_waits_for_what_it_holds() {
     add(&mut dispatcher, 1, 4, 0);
     add(&mut dispatcher, 2, 100, 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 4, 1)]);
-    dispatcher.ack(id(1), range_of(0, 2), 0);
+    dispatcher.ack_at(id(1), range_of(0, 2), 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 4, 1, 1), (1, 5, 1, 1)]);
     // The first consumer takes no more, but keeps what it holds: the next one would overtake it.
     dispatcher.detach(id(1));
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
-    dispatcher.ack(id(1), range_of(2, 3), 0);
+    dispatcher.ack_at(id(1), range_of(2, 3), 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
-    dispatcher.ack(id(1), range_of(5, 1), 0);
+    dispatcher.ack_at(id(1), range_of(5, 1), 0);
     assert_eq!(count_for(&poll(&mut dispatcher, 0), 2), 14);
 }
 
@@ -75,7 +75,7 @@ fn an_active_consumer_that_is_gone_or_outranked_is_followed() {
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 0, 2, 2)]);
     add(&mut dispatcher, 4, 2, 1);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
-    dispatcher.ack(id(2), range_of(0, 1), 0);
+    dispatcher.ack_at(id(2), range_of(0, 1), 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
     assert_eq!(dispatcher.expire(u64::from(LEASE_MS)).len(), 1);
     assert_eq!(brief(&poll(&mut dispatcher, u64::from(LEASE_MS))), []);
@@ -92,11 +92,11 @@ fn an_active_consumer_does_not_wait_for_what_never_comes_back() {
     let mut dispatcher = dispatcher(true);
     add(&mut dispatcher, 1, 2, 0);
     poll(&mut dispatcher, 0);
-    dispatcher.nack(id(1), range_of(0, 2), 0);
+    dispatcher.nack_at(id(1), range_of(0, 2), 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
     dispatcher.handle_given_up(key(1), range_of(0, 2));
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 2, 2, 1)]);
-    dispatcher.nack(id(1), range_of(2, 2), 0);
+    dispatcher.nack_at(id(1), range_of(2, 2), 0);
     dispatcher.handle_purged(QUEUE, Offset::new(4));
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 4, 1, 1), (1, 5, 1, 1)]);
 }
@@ -106,7 +106,7 @@ fn what_is_left_of_delayed_messages_comes_when_it_is_due() {
     let mut dispatcher = dispatcher(false);
     add(&mut dispatcher, 1, 20, 0);
     poll(&mut dispatcher, 0);
-    dispatcher.nack(id(1), range_of(0, 10), 0);
+    dispatcher.nack_at(id(1), range_of(0, 10), 0);
     dispatcher.handle_returned(key(1), range_of(0, 10), 1, 30, &ALL_KEPT);
     // The oldest messages are purged, and some in the middle wait longer.
     dispatcher.handle_purged(QUEUE, Offset::new(3));
@@ -194,7 +194,7 @@ fn a_group_that_is_moved_begins_anew_without_consumers() {
         GroupStart { fresh_from: Offset::new(18), next_offset: Offset::new(20), seek_count: 1, ..NEW };
     dispatcher.add_group(key(1), start, &ALL_KEPT);
     assert_eq!(dispatcher.seek_count(key(1)), 1);
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 4), 0), [(range_of(0, 4), Err(Refusal::LeaseLost))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 4), 0), [(range_of(0, 4), Err(Refusal::LeaseLost))]);
     add(&mut dispatcher, 2, 4, 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 18, 2, 1)]);
 }
@@ -228,7 +228,7 @@ fn what_a_consumer_may_still_hold_does_not_expire() {
     let expired = dispatcher.take_expired(at(350), &special);
     assert_eq!(expired, [Expired { key: key(1), range: range_of(7, 1) }]);
     // The message comes back, and has waited too long.
-    dispatcher.nack(id(1), range_of(3, 1), 0);
+    dispatcher.nack_at(id(1), range_of(3, 1), 0);
     dispatcher.handle_returned(key(1), range_of(3, 1), 1, 0, &special);
     let expired = dispatcher.take_expired(at(2_000), &special);
     assert_eq!(expired, [Expired { key: key(1), range: range_of(3, 1) }]);

@@ -34,7 +34,7 @@ fn of_each_key_one_message_is_out_at_a_time() {
     let delivered = poll(&mut dispatcher, 0);
     assert_eq!(offsets(&delivered), [0, 1, 2, 4, 6, 8, 9]);
     let holder = delivered.iter().find(|delivery| delivery.first.get() == 4).unwrap().consumer;
-    dispatcher.ack(holder, range_of(4, 1), 0);
+    dispatcher.ack_at(holder, range_of(4, 1), 0);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [5]);
 }
 
@@ -73,7 +73,7 @@ fn an_ack_of_who_takes_no_more_lets_others_go_on() {
     let delivered = poll(&mut dispatcher, 0);
     let holder = delivered.iter().find(|delivery| delivery.first.get() == 2).unwrap().consumer;
     dispatcher.detach(holder);
-    dispatcher.ack(holder, range_of(2, 1), 0);
+    dispatcher.ack_at(holder, range_of(2, 1), 0);
     let next = poll(&mut dispatcher, 0);
     assert_eq!(offsets(&next), [3]);
     assert_ne!(next[0].consumer, holder);
@@ -84,7 +84,7 @@ fn what_comes_back_is_waited_for() {
     let mut dispatcher = dispatcher(4);
     poll(&mut dispatcher, 0);
     let both = [id(1), id(2)];
-    let nacked = both.map(|consumer| dispatcher.nack(consumer, range_of(2, 1), 0));
+    let nacked = both.map(|consumer| dispatcher.nack_at(consumer, range_of(2, 1), 0));
     assert!(nacked.concat().contains(&(range_of(2, 1), Ok(1))));
     assert!(poll(&mut dispatcher, 0).is_empty(), "it is on its way back");
     dispatcher.handle_returned(key(1), range_of(2, 1), 1, 30, &ALL_KEPT);
@@ -123,7 +123,7 @@ fn the_order_of_keys_can_be_asked_for_later_and_be_given_up() {
     dispatcher.change_queue(QUEUE, BY_KEY, &ALL_KEPT);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [8, 9], "the keys of all others are out");
     for consumer in 1..=2 {
-        dispatcher.ack(id(consumer), range_of(2, 2), 0);
+        dispatcher.ack_at(id(consumer), range_of(2, 2), 0);
     }
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [10]);
 }
@@ -149,7 +149,7 @@ fn a_long_backlog_is_looked_at_little_by_little() {
     {
         delivered += count;
         for consumer in 1..=2 {
-            dispatcher.ack(id(consumer), range_of(0, COUNT), 0);
+            dispatcher.ack_at(id(consumer), range_of(0, COUNT), 0);
         }
     }
     assert_eq!(delivered, COUNT);

@@ -230,9 +230,9 @@ impl Model {
         let Some(id) = self.slots[slot] else { return };
         let steady_ms = self.now.steady_ms;
         let settlements = match how {
-            How::Ack => self.dispatcher.ack(id, range, steady_ms),
-            How::Nack => self.dispatcher.nack(id, range, steady_ms),
-            How::Extend(lease_ms) => self.dispatcher.extend(id, range, lease_ms, steady_ms),
+            How::Ack => self.dispatcher.ack_at(id, range, steady_ms),
+            How::Nack => self.dispatcher.nack_at(id, range, steady_ms),
+            How::Extend(lease_ms) => self.dispatcher.extend_by(id, range, lease_ms, steady_ms),
         };
         let group = slot % 2;
         let known = self.dispatcher.held(id).is_some() || self.holds(id) > 0;
@@ -283,7 +283,7 @@ impl Model {
         self.poll();
         let Some(id) = self.slots[slot].filter(|id| self.dispatcher.held(*id).is_some()) else { return };
         let returned: OffsetRuns<_> =
-            self.dispatcher.nack_all(id, range, self.now.steady_ms, &self.stored).into_iter().collect();
+            self.dispatcher.nack_all_at(id, range, self.now.steady_ms, &self.stored).into_iter().collect();
         for offset in range.first.get() as usize..range.end().get() as usize {
             if matches!(self.groups[slot % 2].get(offset), Some(State::Leased { consumer, .. }) if *consumer == id)
             {

@@ -38,13 +38,13 @@ fn what_was_returned_in_an_earlier_attempt_is_left_to_the_one_who_has_it_now() {
         // The return of the last message has not reached the old leader, and has to be sent again.
         let all = [range_of(0, 5)];
         assert_eq!(resume(&mut dispatcher, 1, &all, &all, 1), [range_of(4, 1)]);
-        assert_eq!(dispatcher.nack(id(1), range_of(4, 1), 0), [(range_of(4, 1), Ok(1))]);
+        assert_eq!(dispatcher.nack_at(id(1), range_of(4, 1), 0), [(range_of(4, 1), Ok(1))]);
 
         // The other consumer got them in the second attempt, and has returned one of them. That did not arrive either.
         let both = [range_of(0, 1), range_of(2, 1)];
         assert_eq!(resume(&mut dispatcher, 2, &both, &both[1..], 2), both);
-        assert_eq!(dispatcher.ack(id(2), both[0], 0), [(both[0], Ok(2))]);
-        assert_eq!(dispatcher.nack(id(2), both[1], 0), [(both[1], Ok(2))]);
+        assert_eq!(dispatcher.ack_at(id(2), both[0], 0), [(both[0], Ok(2))]);
+        assert_eq!(dispatcher.nack_at(id(2), both[1], 0), [(both[1], Ok(2))]);
     }
 }
 
@@ -73,7 +73,7 @@ fn what_is_returned_with_all_others_is_out_of_the_way_and_counts_as_one_delivery
         }
         assert_eq!(brief(&poll(&mut dispatcher, 0)).len(), 2);
         let held = dispatcher.held(id(2));
-        let returned = dispatcher.nack_all(id(1), range_of(0, 10), 0, &ALL_KEPT);
+        let returned = dispatcher.nack_all_at(id(1), range_of(0, 10), 0, &ALL_KEPT);
         assert!(returned.iter().all(|(_, result)| *result == Ok(1)), "{returned:?}");
         let returned: OffsetSet = returned.into_iter().map(|(range, _)| range).collect();
         assert_eq!((returned.len(), dispatcher.held(id(2))), (9, held), "another consumer holds one");

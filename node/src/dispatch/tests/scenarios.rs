@@ -91,7 +91,7 @@ fn a_new_leader_waits_for_those_who_hold_messages() {
     assert_eq!(brief(&poll(&mut dispatcher, 349)), []);
     assert_eq!(brief(&poll(&mut dispatcher, 350)), [(1, 12, 3, 1), (2, 15, 3, 1)]);
     assert_eq!(
-        dispatcher.ack(id(1), range_of(3, 9), 0),
+        dispatcher.ack_at(id(1), range_of(3, 9), 0),
         [(range_of(3, 2), Ok(1)), (range_of(5, 5), Ok(1)), (range_of(10, 2), Ok(1))]
     );
 }
@@ -131,7 +131,7 @@ fn a_consumer_that_comes_back_to_the_same_leader_takes_over_from_itself() {
     let claim = claim(&[range_of(1, 3)], 0, id(1));
     let resumed = dispatcher.resume(id(3), &claim, at(0), 250, &ALL_KEPT);
     assert_eq!(resumed.held.iter().collect::<Vec<_>>(), [range_of(1, 2)], "the rest is held by another one");
-    assert_eq!(dispatcher.ack(id(1), range_of(1, 1), 0), [(range_of(1, 1), Err(Refusal::LeaseLost))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(1, 1), 0), [(range_of(1, 1), Err(Refusal::LeaseLost))]);
     // What the consumer did not claim is delivered again, in the same attempt.
     assert!(brief(&poll(&mut dispatcher, 0)).contains(&(3, 0, 1, 1)));
 }
@@ -186,7 +186,7 @@ fn who_leaves_gives_back_what_it_has_not_seen_as_if_it_had_never_come() {
     let mut dispatcher = dispatcher(10);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 5, 1), (1, 5, 5, 1)]);
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 2), 0), [(range_of(0, 2), Ok(1))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 2), 0), [(range_of(0, 2), Ok(1))]);
     dispatcher.leave(id(1), &[range_of(0, 4)].into_iter().collect(), &ALL_KEPT);
     dispatcher.add_consumer(key(1), id(2), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 4, 1, 1), (2, 5, 5, 1)]);
@@ -241,7 +241,7 @@ fn what_is_settled_or_returned_later_or_not_there_cannot_be_resumed() {
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     let claimed = [range_of(0, u64::from(u32::MAX))];
     assert_eq!(resume(&mut dispatcher, 1, &claimed, 0), [range_of(0, 1), range_of(4, 2)]);
-    assert_eq!(dispatcher.nack(id(1), range_of(0, 1), 0), [(range_of(0, 1), Ok(3))]);
+    assert_eq!(dispatcher.nack_at(id(1), range_of(0, 1), 0), [(range_of(0, 1), Ok(3))]);
 }
 
 pub(super) fn poll(dispatcher: &mut Dispatcher, now_ms: u64) -> Vec<Delivery> {
@@ -280,12 +280,12 @@ fn what_came_back_goes_first_and_not_too_early() {
     let mut dispatcher = dispatcher(4);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 3, bytes: 1_000 }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 3, 1)]);
-    assert_eq!(dispatcher.nack(id(1), range_of(0, 2), 0), [(range_of(0, 2), Ok(1))]);
+    assert_eq!(dispatcher.nack_at(id(1), range_of(0, 2), 0), [(range_of(0, 2), Ok(1))]);
     dispatcher.handle_returned(key(1), range_of(1, 1), 1, 0, &ALL_KEPT);
     dispatcher.handle_returned(key(1), range_of(0, 1), 1, 40, &ALL_KEPT);
     assert_eq!(brief(&poll(&mut dispatcher, 1)), [(1, 1, 1, 2), (1, 3, 1, 1)]);
     assert_eq!(dispatcher.due_in_ms(at(0)), Some(40));
-    dispatcher.ack(id(1), range_of(3, 1), 0);
+    dispatcher.ack_at(id(1), range_of(3, 1), 0);
     assert_eq!(poll(&mut dispatcher, 39), []);
     assert_eq!(brief(&poll(&mut dispatcher, 40)), [(1, 0, 1, 2)]);
 }
@@ -295,16 +295,16 @@ fn refusals_say_why() {
     let mut dispatcher = dispatcher(20);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 4, bytes: 1_000 }, 0).unwrap();
     poll(&mut dispatcher, 0);
-    dispatcher.ack(id(1), range_of(1, 1), 0);
+    dispatcher.ack_at(id(1), range_of(1, 1), 0);
     let expected = [
         (range_of(0, 1), Ok(1)),
         (range_of(1, 1), Err(Refusal::LeaseLost)),
         (range_of(2, 2), Ok(1)),
         (range_of(4, 16), Err(Refusal::NotDelivered)),
     ];
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 20), 0), expected);
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 0), 0), []);
-    assert_eq!(dispatcher.ack(id(9), range_of(0, 2), 0), [(range_of(0, 2), Err(Refusal::LeaseLost))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 20), 0), expected);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 0), 0), []);
+    assert_eq!(dispatcher.ack_at(id(9), range_of(0, 2), 0), [(range_of(0, 2), Err(Refusal::LeaseLost))]);
 }
 
 #[test]
@@ -312,11 +312,11 @@ fn leases_end_and_can_be_extended() {
     let mut dispatcher = dispatcher(4);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     poll(&mut dispatcher, 0);
-    assert_eq!(dispatcher.extend(id(1), range_of(1, 2), 80, 0), [(range_of(1, 2), Ok(1))]);
+    assert_eq!(dispatcher.extend_by(id(1), range_of(1, 2), 80, 0), [(range_of(1, 2), Ok(1))]);
     assert_eq!(dispatcher.expire(49), []);
     assert_eq!(dispatcher.expire(50), [returned(0, 1, true), returned(3, 1, false)]);
     assert_eq!(dispatcher.due_in_ms(at(0)), Some(80));
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 1), 0), [(range_of(0, 1), Err(Refusal::LeaseLost))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 1), 0), [(range_of(0, 1), Err(Refusal::LeaseLost))]);
     assert_eq!(dispatcher.expire(80), [returned(1, 2, false)]);
     assert_eq!(dispatcher.due_in_ms(at(0)), None);
 }
@@ -328,7 +328,7 @@ fn a_detached_consumer_keeps_its_leases_until_the_last_ends() {
     poll(&mut dispatcher, 0);
     dispatcher.detach(id(1));
     assert_eq!(dispatcher.counts(key(1)), GroupCounts { leased: 2, consumers: 0, ready: 2, delayed: 0 });
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 1), 0), [(range_of(0, 1), Ok(1))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 1), 0), [(range_of(0, 1), Ok(1))]);
     assert_eq!(poll(&mut dispatcher, 1), []);
     assert_eq!(dispatcher.expire(50).len(), 1);
     assert_eq!(dispatcher.held(id(1)), None);
@@ -346,7 +346,7 @@ fn a_consumer_belongs_to_its_group_until_it_is_forgotten() {
     poll(&mut dispatcher, 0);
     dispatcher.detach(id(1));
     assert_eq!(dispatcher.group_of(id(1)), Some(key(1)), "it still holds leases");
-    dispatcher.ack(id(1), range_of(0, 4), 0);
+    dispatcher.ack_at(id(1), range_of(0, 4), 0);
     assert_eq!(dispatcher.group_of(id(1)), None);
     dispatcher.add_consumer(key(1), id(2), PLENTY, 0).unwrap();
     dispatcher.remove_group(key(1));
@@ -370,7 +370,7 @@ fn a_consumer_that_leaves_gives_back_what_it_held() {
     let mut dispatcher = dispatcher(12);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     poll(&mut dispatcher, 0);
-    dispatcher.ack(id(1), range_of(2, 1), 0);
+    dispatcher.ack_at(id(1), range_of(2, 1), 0);
     // It has passed two messages, and is at the fourth.
     let expected = [returned(0, 2, true), returned(3, 1, true), returned(4, 8, false)];
     assert_eq!(dispatcher.remove_consumer(id(1)), expected);
@@ -401,7 +401,7 @@ fn a_forgotten_group_takes_its_consumers_along() {
     assert_eq!((dispatcher.due_in_ms(at(0)), dispatcher.counts(key(1))), (None, GroupCounts::default()));
     assert_eq!(dispatcher.add_consumer(key(1), id(1), PLENTY, 0), Err(AddConsumerError::NoGroup));
     assert_eq!(dispatcher.remove_group(key(1)), []);
-    assert_eq!(dispatcher.ack(id(1), range_of(0, 1), 0), [(range_of(0, 1), Err(Refusal::LeaseLost))]);
+    assert_eq!(dispatcher.ack_at(id(1), range_of(0, 1), 0), [(range_of(0, 1), Err(Refusal::LeaseLost))]);
 }
 
 /// Like [`TestStored`], but the core lacks these messages from message 2 on, and may not know the queue at all.
@@ -437,7 +437,7 @@ fn what_the_core_has_freed_stops_nobody() {
     let mut dispatcher = dispatcher(10);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 4, bytes: 1_000 }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 4, 1)]);
-    dispatcher.nack(id(1), range_of(0, 4), 0);
+    dispatcher.nack_at(id(1), range_of(0, 4), 0);
     dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_KEPT);
     dispatcher.handle_returned(key(1), range_of(2, 1), 1, 40, &ALL_KEPT);
     dispatcher.handle_returned(key(1), range_of(3, 1), 1, 0, &ALL_KEPT);
@@ -447,7 +447,7 @@ fn what_the_core_has_freed_stops_nobody() {
     let left = GroupCounts { leased: 4, consumers: 1, ready: 3, delayed: 0 };
     assert_eq!(dispatcher.counts(key(1)), left);
     // Messages that were never delivered are skipped as well, even beyond the end that is known here.
-    dispatcher.ack(id(1), range_of(3, 4), 0);
+    dispatcher.ack_at(id(1), range_of(3, 4), 0);
     let mut deliveries = Vec::new();
     dispatcher.poll(at(1), &TestStored { first: 12, ..ALL_KEPT }, &mut deliveries);
     assert_eq!((deliveries.len(), dispatcher.counts(key(1)).ready), (0, 0));

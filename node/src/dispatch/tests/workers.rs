@@ -42,7 +42,7 @@ impl Run {
     }
 
     fn ack(&mut self, consumer: ConsumerId, offset: u64) {
-        let settled = self.dispatcher.ack(consumer, range_of(offset, 1), self.now_ms);
+        let settled = self.dispatcher.ack_at(consumer, range_of(offset, 1), self.now_ms);
         assert!(settled[0].1.is_ok(), "{offset}: {settled:?}");
         self.acked.insert(range_of(offset, 1));
     }
@@ -149,7 +149,7 @@ fn a_consumer_that_holds_a_suspect_for_good_is_kept_idle_for_a_while_only() {
     }
     let consumer = run.join();
     assert_eq!(run.take(), [0]);
-    run.dispatcher.extend(consumer, range_of(0, 1), 60_000, 0);
+    run.dispatcher.extend_by(consumer, range_of(0, 1), 60_000, 0);
     assert_eq!(run.dispatcher.due_in_ms(at(0)), Some(1_000));
     run.wait(999);
     assert!(run.take().is_empty());
@@ -159,7 +159,7 @@ fn a_consumer_that_holds_a_suspect_for_good_is_kept_idle_for_a_while_only() {
     run.die(consumer);
     run.join();
     assert_eq!(run.take(), [0]);
-    run.dispatcher.extend(id(run.last_consumer), range_of(0, 1), 60_000, run.now_ms);
+    run.dispatcher.extend_by(id(run.last_consumer), range_of(0, 1), 60_000, run.now_ms);
     assert_eq!(run.dispatcher.due_in_ms(at(run.now_ms)), Some(2_000));
     assert!(run.dispatcher.has_persistent_suspect(key(1)));
 }
@@ -204,7 +204,7 @@ fn extending_the_current_message_keeps_those_behind_it_but_none_that_was_passed(
     run.take();
     run.ack(consumer, 2);
     for _ in 0..10 {
-        run.dispatcher.extend(consumer, range_of(0, 1), LEASE_MS, run.now_ms);
+        run.dispatcher.extend_by(consumer, range_of(0, 1), LEASE_MS, run.now_ms);
         run.wait(u64::from(LEASE_MS) - 1);
     }
     assert_eq!(run.spent, BTreeMap::from([(1, 1)]));
@@ -228,7 +228,7 @@ fn a_paused_group_goes_on_with_what_came_back() {
     let mut run = Run::new(1, 20);
     let consumer = run.join();
     run.take();
-    run.dispatcher.nack(consumer, range_of(0, 1), 0);
+    run.dispatcher.nack_at(consumer, range_of(0, 1), 0);
     run.dispatcher.pause(key(1), 30);
     run.dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_KEPT);
     run.dispatcher.handle_appended(QUEUE, Offset::new(2), &ALL_KEPT);

@@ -48,16 +48,16 @@ impl Deliverer {
                 continue;
             }
             let parts = match kind {
-                SettleKind::Ack => self.dispatcher.ack(consumer, range, now.steady_ms),
+                SettleKind::Ack => self.dispatcher.ack_at(consumer, range, now.steady_ms),
                 SettleKind::Nack { .. } | SettleKind::Reject => {
-                    self.dispatcher.nack(consumer, range, now.steady_ms)
+                    self.dispatcher.nack_at(consumer, range, now.steady_ms)
                 }
                 SettleKind::NackAll { .. } => self.group.replica().with_messages(|shard| {
-                    self.dispatcher.nack_all(consumer, range, now.steady_ms, &StoredMessages(shard))
+                    self.dispatcher.nack_all_at(consumer, range, now.steady_ms, &StoredMessages(shard))
                 }),
                 SettleKind::Extend { lease_ms } => {
                     let lease_ms = if lease_ms == 0 { self.lease_ms(key) } else { lease_ms };
-                    self.dispatcher.extend(consumer, range, lease_ms, now.steady_ms)
+                    self.dispatcher.extend_by(consumer, range, lease_ms, now.steady_ms)
                 }
             };
             for (range, part) in parts {

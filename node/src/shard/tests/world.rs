@@ -304,8 +304,8 @@ impl World {
         for range in settled.iter() {
             self.renewed_until_ms.insert(id, self.now.steady_ms + u64::from(LEASE_MS));
             let parts = match end {
-                End::Ack => self.dispatcher.ack(id, range, self.now.steady_ms),
-                End::Nack { .. } | End::Reject => self.dispatcher.nack(id, range, self.now.steady_ms),
+                End::Ack => self.dispatcher.ack_at(id, range, self.now.steady_ms),
+                End::Nack { .. } | End::Reject => self.dispatcher.nack_at(id, range, self.now.steady_ms),
             };
             for (part, result) in parts {
                 self.check_settled(group, id, part, result.ok());
