@@ -24,7 +24,7 @@ pub(super) fn scope_of(reason: Reason) -> Scope {
         | Reason::MalformedMessage
         | Reason::InvalidProperty => Scope::Batch,
         Reason::NotRouted => Scope::Routing,
-        Reason::SequenceGap | Reason::SequenceTooOld => Scope::Sequences,
+        Reason::SequenceGap | Reason::SequenceTooOld | Reason::ProducerForgotten => Scope::Sequences,
         Reason::QueueFull => Scope::Room,
         _ => Scope::Queue,
     }
