@@ -122,7 +122,7 @@ async fn questions_are_answered(python: &Python, cluster: &Cluster) -> Result<()
     let mut answers = 0;
     for line in printed.lines() {
         if let [left, "times", right, "is", product] = line.split_whitespace().collect::<Vec<_>>()[..] {
-            ensure!(left.parse::<u32>()? * right.parse::<u32>()? == product.parse()?, "{line}");
+            ensure!(left.parse::<u32>()? * right.parse::<u32>()? == product.parse::<u32>()?, "{line}");
             answers += 1;
         }
     }

@@ -166,7 +166,7 @@ async fn a_replica_that_differs_from_its_quorum_stops_serving_and_is_rebuilt() {
         let dir = cluster.data_dir(VICTIM)?;
         tamper(&dir, SHARD, |tree| {
             falsify(tree, GROUP_KEY, |group: &mut GroupRecord| {
-                group.acked.push(OffsetRange { first: 1, count: 1 })
+                group.acked.push(OffsetRange { first: 1, count: 1 });
             })
         })?;
         tamper(&dir, CATALOG, |tree| {

@@ -76,10 +76,13 @@ pub(crate) struct CommandLine {
     pub(crate) servers: Vec<String>,
 }
 
-/// What a consumer has printed: for each body, which is a number, where it lies (partition and offset).
+/// A partition and an offset.
+type Place = (Option<u64>, Option<u64>);
+
+/// What a consumer has printed: for each body, which is a number, where it lies.
 #[derive(Default)]
 struct Delivered {
-    places: BTreeMap<u64, BTreeSet<(Option<u64>, Option<u64>)>>,
+    places: BTreeMap<u64, BTreeSet<Place>>,
     count: usize,
 }
 
