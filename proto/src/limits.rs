@@ -24,7 +24,7 @@ pub const NAME_BYTES_MAX: usize = 200;
 /// The most unconfirmed batches of a producer. A node remembers this many outcomes for each producer.
 pub const PRODUCER_BATCHES_IN_FLIGHT_MAX: usize = 64;
 
-/// The most settlements of one stream that wait for their answer.
+/// How many settlements of one stream may wait for their answer, whatever their size, before backpressure sets in.
 pub const SETTLES_IN_FLIGHT_MAX: usize = 256;
 
 /// The most ranges of messages that a consumer resumes. Each is a range of messages that it holds; only unusual

@@ -16,8 +16,8 @@ use skein_cluster_tests::{
     wait,
 };
 use skein_proto::broker::{
-    ConsumeRequest, ConsumeResponse, OffsetRange, StreamSettle, Subscribe, broker_client::BrokerClient,
-    consume_request::Request,
+    ConsumeRequest, ConsumeResponse, Credit, OffsetRange, StreamSettle, Subscribe,
+    broker_client::BrokerClient, consume_request::Request,
 };
 use tokio::{
     sync::mpsc,
@@ -45,10 +45,14 @@ struct PlainWorker {
 
 impl PlainWorker {
     async fn start(scenario: &Scenario) -> Result<Self> {
+        Self::with_credit(scenario, None).await
+    }
+
+    async fn with_credit(scenario: &Scenario, credit: Option<Credit>) -> Result<Self> {
         let address = format!("http://{}", scenario.cluster.grpc_address(1)?);
         let (requests, stream) = mpsc::unbounded_channel();
         let subscribe =
-            Subscribe { queue: QUEUE.to_owned(), group: GROUP.to_owned(), ..Subscribe::default() };
+            Subscribe { queue: QUEUE.to_owned(), group: GROUP.to_owned(), credit, ..Subscribe::default() };
         requests.send(ConsumeRequest { request: Some(Request::Subscribe(subscribe)) })?;
         let mut broker = BrokerClient::connect(address).await?;
         let responses = broker.consume(UnboundedReceiverStream::new(stream)).await?.into_inner();
@@ -260,6 +264,44 @@ async fn jobs_that_wait_in_a_stream_do_not_expire_while_their_worker_acks() {
         }
         check_runs(&runs)?;
         ends_with_dead_letters(&client, &[]).await
+    })
+    .await;
+}
+
+/// The messages fill all buffers on the way, and the worker reads nothing for longer than a stalled one may.
+#[tokio::test]
+async fn acks_count_while_their_worker_is_too_busy_to_read() {
+    scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
+        const COUNT: u32 = 16_000;
+        const SLOW: u32 = 600;
+        let client =
+            fill(scenario, QueueSettings { lease: Some(2 * LEASE), ..QueueSettings::default() }, 1).await?;
+        for _ in 0..COUNT / 2_000 {
+            client.send(QUEUE, vec![Message::new(vec![b'x'; 500]); 2_000]).await?;
+        }
+        let credit = Credit { messages: 2 * COUNT, bytes: 16 << 20 };
+        let mut worker = PlainWorker::with_credit(scenario, Some(credit)).await?;
+        for job in 0..=COUNT {
+            let (offset, attempt) = worker.next().await?;
+            ensure!(
+                (offset, attempt) == (job.into(), 1),
+                "job {offset} came as job {job}, in attempt {attempt}"
+            );
+            if job < SLOW {
+                time::sleep(JOB).await;
+            }
+            worker.ack(offset)?;
+        }
+        let reading = async {
+            loop {
+                worker.read().await?;
+                ensure!(worker.prefetched.is_empty(), "{:?} came again", worker.prefetched.front());
+            }
+        };
+        tokio::select! {
+            failed = reading => failed,
+            ended = ends_with_dead_letters(&client, &[]) => ended,
+        }
     })
     .await;
 }

@@ -4,15 +4,12 @@
 //! the other sends deliveries and answers. Bodies are read here and not by the shard's delivery task, so that cold
 //! reads for one consumer delay no other.
 
+mod answers;
 mod wire;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use futures::{
-    StreamExt as _,
-    future::BoxFuture,
-    stream::{BoxStream, FuturesOrdered},
-};
+use futures::{StreamExt as _, stream::BoxStream};
 use skein_proto::{
     limits,
     node::{
@@ -25,7 +22,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 pub(super) use self::wire::{DURATION_MS_MAX, check_duration, check_settle_count, returned};
-use self::wire::{check_credit, claim, range_requests, ranges, run_request, settle_items, settle_result};
+use self::{
+    answers::{Answers, Settling},
+    wire::{check_credit, claim, range_requests, ranges, run_request, settle_items},
+};
 use super::{
     Api, fit,
     names::{self, QueueRef},
@@ -37,15 +37,15 @@ use super::{
 use crate::{
     broker::{Outcome, Position},
     dispatch::{ConsumerId, Credit, GroupKey},
-    shard::{DeliveryHandle, JoinMode, NewsReader, Outbox, OutboxItem, SettleError, Subscription, Unsettled},
+    shard::{DeliveryHandle, JoinMode, NewsReader, Outbox, OutboxItem, Subscription},
     tasks,
 };
 
 /// The credit of a consumer that names none.
 const CREDIT_DEFAULT: Credit = Credit { messages: 1_000, bytes: 8 << 20 };
 
-/// A consumer that reads nothing for the time of a lease has stalled, within these bounds: a lease may be shorter than
-/// a pause of the network, or too long to tell anything about a client.
+/// A consumer that neither reads nor settles for the time of a lease has stalled, within these bounds: a lease may be
+/// shorter than a pause of the network, or too long to tell anything about a client.
 const STALLED_MIN: Duration = Duration::from_secs(5);
 const STALLED_MAX: Duration = Duration::from_secs(60);
 
@@ -59,7 +59,6 @@ const RESPONSES_MAX: usize = 4;
 const ITEMS_PER_TURN: usize = 512;
 
 type Responses = mpsc::Sender<Result<ConsumeResponse, Status>>;
-type Settling = BoxFuture<'static, (u64, Result<Vec<Unsettled>, SettleError>)>;
 
 impl Api {
     /// Adds a consumer to a group of a queue whose shard this node leads. Creates the group if there is none.
@@ -174,9 +173,10 @@ impl Api {
             stopping: self.stopping.clone(),
             more_partitions,
             news,
+            answers: Answers::new(settled),
         };
         let taker = Taker { delivery, key, consumer, settling };
-        tasks::spawn(sender.run(subscription, reader, settled));
+        tasks::spawn(sender.run(subscription, reader));
         tasks::spawn(taker.run(inbound));
         Ok(())
     }
@@ -240,19 +240,15 @@ struct Sender {
     stopping: tokio::sync::watch::Receiver<bool>,
     more_partitions: MorePartitions,
     news: NewsReader,
+    answers: Answers,
 }
 
 impl Sender {
-    async fn run(
-        mut self,
-        mut subscription: Subscription,
-        mut reader: WantedReader,
-        settled: mpsc::Receiver<Result<Settling, Status>>,
-    ) {
+    async fn run(mut self, mut subscription: Subscription, mut reader: WantedReader) {
         let (mut stopping, gone) = (self.stopping.clone(), self.responses.clone());
         let sending = async {
             tokio::select! {
-                end = self.send_all(subscription.outbox(), &mut reader, settled) => end,
+                end = self.send_all(subscription.outbox(), &mut reader) => end,
                 () = gone.closed() => None,
             }
         };
@@ -266,31 +262,22 @@ impl Sender {
     }
 
     /// Returns why the stream ends; `None` if the client ended it.
-    async fn send_all(
-        &mut self,
-        outbox: &mut Outbox,
-        reader: &mut WantedReader,
-        mut settled: mpsc::Receiver<Result<Settling, Status>>,
-    ) -> Option<Status> {
+    async fn send_all(&mut self, outbox: &mut Outbox, reader: &mut WantedReader) -> Option<Status> {
         let mut items = Vec::new();
-        let mut settling = FuturesOrdered::new();
-        let mut client_is_there = true;
-        while client_is_there || !settling.is_empty() {
+        loop {
             let mut response = ConsumeResponse::default();
+            response.settled.extend(self.answers.pop());
+            if response.settled.is_empty() {
+                let refusal = self.answers.take_refusal();
+                if refusal.is_some() || self.answers.is_done() {
+                    return refusal;
+                }
+            }
+            let client_is_there = self.answers.is_client_there();
             tokio::select! {
                 biased;
-                Some(result) = settling.next(), if !settling.is_empty() => response.settled.push(settle_result(result)),
-                next = settled.recv(), if client_is_there => match next {
-                    Some(Ok(next)) => {
-                        settling.push_back(next);
-                        continue;
-                    }
-                    Some(Err(refused)) => return Some(refused),
-                    None => {
-                        client_is_there = false;
-                        continue;
-                    }
-                },
+                () = std::future::ready(()), if !response.settled.is_empty() => {}
+                () = self.answers.advance() => continue,
                 // Polled before the deliveries, which may be ready at any time.
                 news = self.news.next() => {
                     response.group_consumers = news.consumers;
@@ -307,13 +294,12 @@ impl Sender {
                 return end;
             }
         }
-        None
     }
 
     /// Sends a response with the items' messages added, or as many responses as their bytes need. If an item cannot be
     /// read, leaves those after it in `items`.
     async fn send(
-        &self,
+        &mut self,
         mut response: ConsumeResponse,
         items: &mut Vec<OutboxItem>,
         reader: &mut WantedReader,
@@ -357,11 +343,16 @@ impl Sender {
         self.send_one(response).await
     }
 
-    async fn send_one(&self, response: ConsumeResponse) -> Result<(), Option<Status>> {
-        match tokio::time::timeout(self.stalled_after, self.responses.send(Ok(response))).await {
-            Ok(Ok(())) => Ok(()),
-            Ok(Err(_)) => Err(None),
-            Err(_) => Err(Some(status::stalled())),
+    /// Goes on taking settlements while it waits for the client to read.
+    async fn send_one(&mut self, response: ConsumeResponse) -> Result<(), Option<Status>> {
+        let mut sending = std::pin::pin!(self.responses.send(Ok(response)));
+        loop {
+            tokio::select! {
+                biased;
+                sent = &mut sending => return sent.map_err(|_| None),
+                () = self.answers.advance() => {}
+                () = tokio::time::sleep(self.stalled_after) => return Err(Some(status::stalled())),
+            }
         }
     }
 }
