@@ -4,9 +4,9 @@ use std::{fs, path::Path, process::Command, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use prost::Message as _;
-use skein_client::{Position, QueueSettings};
+use skein_client::{Client, Position, QueueSettings, ShardId};
 use skein_cluster_tests::{
-    by_hand::{send, stored_bodies, take_bodies},
+    by_hand::{hand_over, send, stored_bodies, take_bodies},
     checkpoints,
     cluster::{Cluster, READY_LIMIT, Setup},
     faults::files::{copy_files, files_in},
@@ -88,7 +88,7 @@ fn dump_complaint(data_dir: &Path) -> Result<String> {
 /// Makes the victim lead, and checks that it knows the queue, the group and the messages.
 async fn the_victim_is_right(scenario: &Scenario) -> Result<()> {
     scenario.cluster.make_leader(QUEUE, VICTIM).await?;
-    let client = skein_client::Client::connect([scenario.cluster.grpc_address(VICTIM)?.to_string()]).await?;
+    let client = Client::connect([scenario.cluster.grpc_address(VICTIM)?.to_string()]).await?;
     ensure!(client.get_group(QUEUE, GROUP).await?.unacked_count == 3, "it has lost messages");
     let mut consumer = client.consumer(QUEUE, GROUP).build().await?;
     ensure!(take_bodies(&mut consumer, BODIES.len()).await? == BODIES, "it has other messages");
@@ -173,8 +173,8 @@ async fn a_replica_that_differs_from_its_quorum_stops_serving_and_is_rebuilt() {
             falsify(tree, CATALOG_QUEUE_KEY, |queue: &mut CatalogQueueRecord| queue.name = "odres".to_owned())
         })?;
         cluster.heal().await?;
-        // One of its wrong replicas leads.
-        cluster.make_leader(QUEUE, VICTIM).await?;
+        // One of its wrong replicas leads. Its catalog does not know the queue by name.
+        hand_over(&Client::connect(cluster.addresses()).await?, ShardId::new(SHARD), VICTIM).await?;
         for (count, shard_id) in (1..).zip([SHARD, CATALOG]) {
             checkpoints::ask_for_mark(cluster, shard_id).await?;
             wait_metric(cluster, VICTIM, "skein_state_digests_mismatched_total", count).await?;

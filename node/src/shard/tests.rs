@@ -118,3 +118,24 @@ proptest! {
         world.drain();
     }
 }
+
+#[test]
+fn an_active_consumer_goes_on_when_messages_on_their_way_back_are_purged() {
+    for (count, retention) in (1..4).flat_map(|n| [(n, Retention::UntilAcked), (n, Retention::Limits)]) {
+        let run = BatchRun { count, length: 10 * count, properties: Properties::default(), delay_ms: 0 };
+        let mut world = World::new(Settings {
+            retention,
+            max_deliveries: 1,
+            lease_ms: LEASE_MS,
+            single_active_consumer: true,
+            ..Settings::default()
+        });
+        let publish = || Step::Publish(vec![run]);
+        let held = [Step::Join(0), publish(), Step::Replicate(1), Step::Deliver];
+        let returning = [Step::Purge, Step::Wait(u64::from(LEASE_MS)), publish(), Step::Deliver];
+        for step in held.into_iter().chain(returning).chain([Step::Replicate(2), Step::Deliver]) {
+            world.step(step);
+        }
+        world.drain();
+    }
+}
