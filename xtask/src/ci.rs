@@ -21,6 +21,9 @@ struct Step {
 /// its changes and not by the draw. To search for bugs, use `chaos`, or `cargo test`, which draws a new seed each time.
 const SEED: (&str, &str) = ("SKEIN_SEED", "1");
 
+/// Likewise for property tests.
+const PROPTEST_SEED: (&str, &str) = ("PROPTEST_RNG_SEED", "1");
+
 /// The step that runs the node which the tests have built. `cargo run` would compile it again, with other features.
 const DEMO: &str = "demo";
 
@@ -74,7 +77,7 @@ const STEPS: [Step; 10] = [
         arguments: &["doc", "--locked", "--workspace", "--no-deps", "--document-private-items"],
         variables: &[("RUSTDOCFLAGS", "-D warnings")],
     },
-    Step { name: "test", arguments: &["test", "--locked", "--workspace"], variables: &[SEED] },
+    Step { name: "test", arguments: &["test", "--locked", "--workspace"], variables: &[SEED, PROPTEST_SEED] },
     Step {
         // The build that cluster tests make, so there is nothing to do, unless they were given another node.
         name: "node",
