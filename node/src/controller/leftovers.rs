@@ -17,9 +17,9 @@ pub async fn let_go_of_leftovers(groups: Arc<RaftGroups>, transport: Arc<dyn Tra
         ticks.tick().await;
         // A node that leaves the cluster keeps its replica of the catalog, from which it learns that it has left.
         let left_over =
-            groups.iter().filter(|group| group.shard() != ShardId::CATALOG && group.is_left_over());
+            groups.iter().filter(|group| group.shard() != ShardId::CATALOG && group.has_removed_replica());
         for group in left_over {
-            if group.let_go(transport.as_ref()).await {
+            if group.gc_removed_replica(transport.as_ref()).await {
                 tracing::info!(shard = %group.shard(), "let go of a replica that was taken away");
             }
         }

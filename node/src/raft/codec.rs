@@ -1,8 +1,10 @@
 //! Entries and checkpoint records as bytes. The only user of the generated storage types.
 
 mod catalog;
+pub(super) mod digest;
 mod entry;
 mod level;
+pub(super) mod metadata;
 mod nodes;
 mod record;
 mod settings;

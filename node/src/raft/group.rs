@@ -1,30 +1,16 @@
-//! One raft group on this node: its handle for proposing, reading, and answering peers.
+//! One raft group on this node: wires its parts, and offers them to the rest of the node.
 
-mod beat;
 mod opening;
-mod peers;
-mod purge;
-mod recovery;
-mod stragglers;
-
-use beat::LeaderHeard;
-pub use peers::NeedsSnapshot;
-use purge::Purging;
-pub(super) use recovery::recover_all;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{
-        Arc, Mutex, PoisonError,
-        atomic::{AtomicBool, AtomicU64},
-    },
+    collections::BTreeSet,
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 
-use openraft::{
-    BasicNode, RaftMetrics, ReadPolicy,
-    async_runtime::watch::WatchReceiver as _,
-    errors::{InitializeError, RaftError},
+use futures::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream},
 };
 use skein_proto::{
     features::FeatureLevel,
@@ -33,277 +19,220 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{
-    candidacy::Candidacy,
+    adapter::{handle::RaftHandle, self_vote::SelfVote},
     codec::Proposed,
-    hearsay::Heard,
-    leadership::{LeaderChanges, Leadership, LeadershipWatch},
-    network::{Network, Transport},
-    pages::PageMemory,
-    pause::{Pause, pause},
-    proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer},
-    repair::Repairs,
-    replica::Replica,
-    snapshot::{Pacer, Receiver, Saved},
-    types::{Raft, TypeConfig},
+    election::{
+        eligibility::Eligibility,
+        leader_hints::LeaderHints,
+        leadership::LeadershipWatch,
+        recovery::Recovery,
+        ticker::Ticker,
+        transfer::{LeadershipTransfer, TransferError},
+    },
+    error::{GroupError, GroupFailure},
+    membership::{MembershipChanges, MembershipError, replica_removal::ReplicaRemoval},
+    replication::{
+        follower::{Follower, LeaderContact, NeedsSnapshot},
+        network::Network,
+        pause::pause,
+        progress::{FollowerLag, Progress},
+        proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer},
+        purge::Purger,
+    },
+    snapshot::{ReceiveError, SnapshotReceiver, Throttle},
+    state::{damage::Repairs, replica::Replica, store::ShardStore},
+    timers::Timers,
+    topology::{LeaderChanges, Leadership, ReplicaSet},
+    transport::Transport,
+    wire::{
+        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
+        SnapshotPiece, TransferRequest, VoteRequest, VoteResponse,
+    },
 };
 use crate::{
-    checkpoint::Checkpoint,
     clock::Clock,
     free_space::DiskState,
-    log::{Log, Lost},
     tasks,
     telemetry::{Histogram, TraceId},
 };
 
-/// How long a proposal waits for a majority to answer a new leader: they have just voted for it.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long a proposal waits for a quorum to acknowledge a new leader, for which it has just voted.
+const QUORUM_WAIT_MAX: Duration = Duration::from_secs(1);
+/// How long to wait until this replica has applied the leader's read index.
+const APPLY_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// Timers of a group.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Timers {
-    /// How often a leader tells idle followers that it is there.
-    pub heartbeat: Duration,
-    /// The shortest silence after which a follower stands for election.
-    pub election_min: Duration,
-    /// The longest silence after which a follower stands for election.
-    pub election_max: Duration,
-}
-
-impl Timers {
-    /// How long a leader may count on the followers that answered it: they elect no other leader meanwhile.
-    #[must_use]
-    pub fn lease(self) -> Duration {
-        self.election_max / 2
-    }
-
-    /// The least that a follower waits in addition to the lease. openraft takes the lease itself for the most.
-    fn beyond_lease_min(self) -> Duration {
-        self.election_min.saturating_sub(self.lease()).max(self.heartbeat + Duration::from_millis(1))
-    }
-}
-
-/// A group failed for good: its storage broke or it met a bug. The node must stop.
-#[derive(Debug, thiserror::Error)]
-#[error("shard {shard} stopped: {reason}")]
-pub struct GroupFailure {
-    /// The shard.
-    pub shard: ShardId,
-    /// openraft's reason.
-    pub reason: String,
-}
-
-/// Why a group could not be started.
-#[derive(Debug, thiserror::Error)]
-pub enum GroupError {
-    /// openraft refuses the timers.
-    #[error("the raft timers are refused: {0}")]
-    Config(String),
-    /// The group stopped.
-    #[error(transparent)]
-    Failed(#[from] GroupFailure),
-    /// The group cannot be opened without an entry that no node has.
-    #[error(
-        "entry {index} of shard {shard} is damaged, no other node has it, and node {node} cannot start without it. \
-         Replace this node: run `skein cluster replace {node}`, and start a new one with an empty data_dir, \
-         --join-token and the token that the command prints"
-    )]
-    EntryLost {
-        /// This node.
-        node: NodeId,
-        /// The shard.
-        shard: ShardId,
-        /// The entry.
-        index: u64,
-    },
-    /// The checkpoint is older than the beginning of the log, so the state cannot be made again.
-    #[error(
-        "the checkpoint of shard {shard} is missing or too old, what came after it is no longer in the log, and node \
-         {node} knows no other node to rebuild it from. Restore the data directory. If the cluster has other nodes, \
-         replace this one instead: run `skein cluster replace {node}`"
-    )]
-    StateLost {
-        /// This node.
-        node: NodeId,
-        /// The shard.
-        shard: ShardId,
-    },
-}
-
-/// The parts of a group.
-pub(super) struct GroupParts {
+/// Everything that one group needs.
+pub(super) struct GroupDeps {
     pub node: NodeId,
     pub timers: Timers,
-    pub log: Log,
-    pub replica: Arc<Replica>,
+    pub store: ShardStore,
     /// This node's replica of the catalog.
     pub catalog: Arc<Replica>,
-    pub checkpoint: Checkpoint,
-    pub memory: Arc<PageMemory>,
-    pub pacer: Arc<Pacer>,
+    pub throttle: Arc<Throttle>,
     pub transport: Arc<dyn Transport>,
     pub clock: Clock,
     pub disk: watch::Receiver<DiskState>,
     pub confirm_times: Arc<Histogram>,
-    pub repairs: Repairs,
     /// Updated whenever the shard's leader changes.
     pub leader_changes: watch::Sender<LeaderChanges>,
     pub failures: mpsc::UnboundedSender<GroupFailure>,
 }
 
-/// How far a follower is behind in a shard's log.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct FollowerLag {
-    /// The follower.
-    pub node: NodeId,
-    /// The number of entries that it lacks.
-    pub entries: u64,
-    /// The approximate size of those entries in the log, in bytes.
-    pub bytes: u64,
-}
-
 /// Handle to one raft group.
 pub struct RaftGroup {
-    node: NodeId,
-    shard: ShardId,
-    raft: Raft,
-    saved: Saved,
+    pub(super) handle: Arc<RaftHandle>,
     catalog: Arc<Replica>,
     proposals: mpsc::Sender<Proposal>,
-    pause: Pause,
-    leadership: watch::Receiver<Leadership>,
-    /// The announcement of a leader on another node. Used while this node has no replica.
-    heard: watch::Sender<Option<Heard>>,
-    replicated_index: Arc<AtomicU64>,
-    purging: Purging,
-    receiver: Arc<Receiver>,
-    /// Set while this node is discarding its replica, and takes no entries.
-    letting_go: Arc<AtomicBool>,
-    repairs: Repairs,
-    leader_heard: LeaderHeard,
-    /// What this replica may have lost with the log's last write, until it has recovered.
-    lost: watch::Sender<Option<Lost>>,
-    /// Whether the node lets this replica stand for election, if the replica is fit for that.
-    may_stand: Mutex<bool>,
-    clock: Clock,
-    failures: mpsc::UnboundedSender<GroupFailure>,
-    /// How long a leader may count on the followers that answered it.
-    pub(super) lease: Duration,
+    follower: Follower,
+    pub(super) progress: Progress,
+    pub(super) purger: Purger,
+    pub(super) receiver: Arc<SnapshotReceiver>,
+    pub(super) hints: LeaderHints,
+    pub(super) ticker: Ticker,
+    pub(super) eligibility: Arc<Eligibility>,
+    pub(super) transfer: Arc<LeadershipTransfer>,
+    membership: MembershipChanges,
+    removal: ReplicaRemoval,
 }
 
+/// Starting and stopping.
 impl RaftGroup {
-    pub(super) async fn start(parts: GroupParts) -> Result<Self, GroupError> {
-        let GroupParts { node, timers, log, replica, checkpoint, memory, transport, clock, repairs, .. } =
-            parts;
-        let (confirm_times, failures, leader_changes) =
-            (parts.confirm_times, parts.failures, parts.leader_changes);
-        let shard = replica.shard();
-        let saved = Saved { checkpoint, replica, log, memory, pacer: parts.pacer, repairs: repairs.clone() };
+    pub(super) async fn start(deps: GroupDeps) -> Result<Self, GroupError> {
+        let GroupDeps { node, timers, store, transport, clock, failures, .. } = &deps;
+        let (node, shard, lease) = (*node, store.replica.shard(), timers.lease());
         let (quiet, quiet_watch) = watch::channel(false);
-        let purging = Purging::new();
-        let candidacy = Candidacy::new(clock.clone(), timers.beyond_lease_min());
-        let network = Network::new(Arc::clone(&transport), shard, quiet_watch, purging.given_up(), candidacy);
-        let raft = opening::open(node, timers, &saved, &network).await?;
+        let (abandoned, abandoned_watch) = watch::channel(BTreeSet::new());
+        let self_vote = SelfVote::new(clock.clone(), timers.beyond_lease_min());
+        let throttle = Arc::clone(&deps.throttle);
+        let network =
+            Network::new(Arc::clone(transport), shard, throttle, quiet_watch, abandoned_watch, self_vote);
+        let raft = opening::open(node, *timers, store, &network).await?;
 
-        let replicated_index = Arc::new(AtomicU64::new(0));
+        let (leadership_sender, leadership) = watch::channel(Leadership { term: 0, leader: None });
+        let handle = RaftHandle {
+            node,
+            shard,
+            raft: raft.clone(),
+            store: store.clone(),
+            clock: clock.clone(),
+            lease,
+            leadership,
+            failures: failures.clone(),
+        };
+        let group = Self::assemble(Arc::new(handle), abandoned, &deps);
+        let watch = LeadershipWatch {
+            node,
+            shard,
+            raft,
+            replica: deps.store.replica,
+            clock: deps.clock,
+            lease,
+            quiet,
+            transport: deps.transport,
+            hint: group.hints.subscribe(),
+            leader_changes: deps.leader_changes,
+        };
+        tasks::spawn(watch.run(leadership_sender, deps.failures));
+        Ok(group)
+    }
+
+    /// Makes the parts that work on a running openraft instance, and starts the proposer.
+    fn assemble(
+        shared: Arc<RaftHandle>,
+        abandoned: watch::Sender<BTreeSet<NodeId>>,
+        deps: &GroupDeps,
+    ) -> Self {
+        let handle = || Arc::clone(&shared);
+        let RaftHandle { raft, store, clock, leadership, failures, .. } = &*shared;
+        let progress = Progress::new(handle());
         let (proposals, mailbox) = mpsc::channel(MAILBOX_MAX);
         let (pause, pause_watch) = pause();
-        let (leadership_sender, leadership) = watch::channel(Leadership { term: 0, leader: None });
         let proposer = Proposer::new(
             raft.clone(),
             leadership.clone(),
             clock.clone(),
-            confirm_times,
-            Arc::clone(&replicated_index),
+            Arc::clone(&deps.confirm_times),
+            progress.replicated_index(),
             pause_watch,
         );
         tasks::spawn(proposer.run(mailbox));
-        let lease = timers.lease();
-        let heard = watch::Sender::new(None);
-        let watch = LeadershipWatch {
-            node,
-            shard,
-            raft: raft.clone(),
-            replica: Arc::clone(&saved.replica),
-            clock: clock.clone(),
-            lease,
-            quiet,
-            transport,
-            heard: heard.subscribe(),
-            leader_changes,
-        };
-        tasks::spawn(watch.run(leadership_sender, failures.clone()));
-        let receiver =
-            Receiver::new(saved.clone(), raft.clone(), clock.clone(), parts.disk, failures.clone());
-        let lost = watch::Sender::new(saved.log.lost_write().and_then(|lost| lost.of(shard)));
-        Ok(Self {
-            node,
-            shard,
-            raft,
-            saved,
-            catalog: parts.catalog,
-            proposals,
+
+        let receiver = SnapshotReceiver::new(
+            store.clone(),
+            raft.clone(),
+            clock.clone(),
+            deps.disk.clone(),
+            failures.clone(),
+        );
+        let hints = LeaderHints::new(handle());
+        let eligibility = Arc::new(Eligibility::new(handle()));
+        let transfer = Arc::new(LeadershipTransfer {
+            handle: handle(),
+            progress: progress.clone(),
+            eligibility: Arc::clone(&eligibility),
             pause,
-            leadership,
-            heard,
-            replicated_index,
-            purging,
+        });
+        let leader_contact = LeaderContact::new(clock.clone());
+        let is_being_removed = Arc::<AtomicBool>::default();
+        Self {
+            catalog: Arc::clone(&deps.catalog),
+            proposals,
+            follower: Follower {
+                handle: handle(),
+                lost: eligibility.lost(),
+                is_being_removed: Arc::clone(&is_being_removed),
+                leader_contact: leader_contact.clone(),
+            },
+            purger: Purger::new(handle(), progress.clone(), abandoned),
+            ticker: Ticker { handle: handle(), leader_contact },
+            membership: MembershipChanges { handle: handle(), progress: progress.clone() },
+            removal: ReplicaRemoval {
+                handle: handle(),
+                hints: hints.clone(),
+                transfer: Arc::clone(&transfer),
+                receiver: Arc::clone(&receiver),
+                is_being_removed,
+            },
+            progress,
             receiver,
-            letting_go: Arc::default(),
-            repairs,
-            leader_heard: LeaderHeard::new(clock.clone()),
-            lost,
-            may_stand: Mutex::new(false),
-            clock,
-            failures,
-            lease,
-        })
+            hints,
+            eligibility,
+            transfer,
+            handle: shared,
+        }
     }
 
-    /// This node.
+    pub(super) fn recovery(&self) -> Recovery {
+        Recovery {
+            handle: Arc::clone(&self.handle),
+            eligibility: Arc::clone(&self.eligibility),
+            hints: self.hints.clone(),
+        }
+    }
+
+    /// Stops the group.
+    pub async fn shutdown(&self) {
+        // Fails only if the group has stopped before.
+        let _ = self.handle.raft.shutdown().await;
+    }
+}
+
+/// The local replica.
+impl RaftGroup {
     pub(super) fn node(&self) -> NodeId {
-        self.node
-    }
-
-    /// The node's clock.
-    pub(super) fn clock(&self) -> &Clock {
-        &self.clock
-    }
-
-    /// openraft's handle.
-    pub(super) fn raft(&self) -> &Raft {
-        &self.raft
-    }
-
-    /// The announcement of the shard's leader to nodes without a replica.
-    pub(super) fn heard(&self) -> &watch::Sender<Option<Heard>> {
-        &self.heard
-    }
-
-    /// The receiver of snapshots.
-    pub(super) fn receiver(&self) -> &Arc<Receiver> {
-        &self.receiver
-    }
-
-    /// While this is set, the group takes no entries.
-    pub(super) fn letting_go(&self) -> &AtomicBool {
-        &self.letting_go
-    }
-
-    /// Makes the group's proposer wait.
-    pub(super) fn pause(&self) -> &Pause {
-        &self.pause
+        self.handle.node
     }
 
     /// The shard.
     #[must_use]
     pub fn shard(&self) -> ShardId {
-        self.shard
+        self.handle.shard
     }
 
     /// The shard's state on this node.
     #[must_use]
     pub fn replica(&self) -> &Arc<Replica> {
-        &self.saved.replica
+        self.handle.replica()
     }
 
     /// The cluster's feature level, as far as this node knows. Commands that need a higher one are refused.
@@ -312,18 +241,55 @@ impl RaftGroup {
         self.catalog.feature_level()
     }
 
-    /// The shard's leader, now and whenever it changes.
+    /// The index of the newest entry in this replica's log, committed or not; 0 if there is none.
     #[must_use]
-    pub fn leadership(&self) -> watch::Receiver<Leadership> {
-        self.leadership.clone()
+    pub fn last_log_index(&self) -> u64 {
+        self.handle.last_log_index()
     }
 
-    /// Whether this node leads, as far as it knows.
+    /// The newest entry that this replica knows to be committed.
     #[must_use]
-    pub fn is_leader(&self) -> bool {
-        self.leadership.borrow().leader == Some(self.node)
+    pub fn committed_index(&self) -> Option<u64> {
+        self.handle.metrics().local_committed.map(|id| id.index())
     }
 
+    /// Saves a checkpoint if anything was applied since the last one. Returns false if that is not possible now,
+    /// because the checkpoint is being sent to another node and must stay as it is.
+    ///
+    /// # Errors
+    /// When the group has failed.
+    pub async fn checkpoint(&self) -> Result<bool, GroupFailure> {
+        self.handle.checkpoint().await
+    }
+
+    /// The number of snapshots that this replica has installed since the node started.
+    #[must_use]
+    pub fn snapshots_installed(&self) -> u64 {
+        self.receiver.installed_count()
+    }
+
+    /// The damaged entries of this node.
+    #[must_use]
+    pub fn repairs(&self) -> &Repairs {
+        &self.handle.store.repairs
+    }
+
+    /// Whether this replica may have lost entries or a vote that it acknowledged, and has not recovered them yet.
+    #[must_use]
+    pub fn is_recovering(&self) -> bool {
+        self.eligibility.is_recovering()
+    }
+
+    /// Whether this replica has discarded its state, or is about to, and waits for a snapshot.
+    #[must_use]
+    pub fn is_rebuilding(&self) -> bool {
+        *self.replica().is_wrong().borrow()
+            || (self.replica().is_rebuilding() && !self.hints.excludes_this_node())
+    }
+}
+
+/// Proposals and linearizable reads.
+impl RaftGroup {
     /// Queues a command to be proposed, in the order of calls, and returns a channel for its outcome. Waits while the
     /// proposer's mailbox is full. `permit` is held until the outcome is known.
     pub async fn propose_later(
@@ -358,165 +324,34 @@ impl RaftGroup {
     /// # Errors
     /// See [`ProposeError`], which tells "was not proposed" from "unknown".
     pub async fn propose(&self, proposed: Proposed) -> Result<CommandOutcome, ProposeError> {
-        // If nobody answers, openraft refuses the proposal.
-        let _ = tokio::time::timeout(ANSWER_WAIT_MAX, self.wait_answered()).await;
+        // Without a quorum, openraft refuses the proposal.
+        let _ = tokio::time::timeout(QUORUM_WAIT_MAX, self.handle.wait_for_quorum()).await;
         let outcome = self.propose_later(proposed, None).await;
         outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
     }
 
-    /// If this node has just begun to lead, waits until a majority has answered it. openraft refuses proposals until
-    /// then.
-    async fn wait_answered(&self) {
-        let mut metrics = self.raft.metrics();
-        loop {
-            let is_answered = {
-                let metrics = metrics.borrow_watched();
-                metrics.last_quorum_acked.is_some() || metrics.membership_config.voter_ids().count() <= 1
-            };
-            if is_answered || !self.is_leader() || metrics.changed().await.is_err() {
-                return;
-            }
-        }
-    }
-
-    /// Confirms with a majority that this node leads, and waits until its state holds everything confirmed before the
+    /// Confirms with a quorum that this node leads, and waits until its state holds everything confirmed before the
     /// call. Returns false if it does not lead.
     pub async fn confirm_leadership(&self) -> bool {
-        self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
-    }
-
-    /// The index of the newest entry in this replica's log, committed or not; 0 if there is none.
-    #[must_use]
-    pub fn last_log_index(&self) -> u64 {
-        self.metrics().last_log_index.unwrap_or_default()
+        self.handle.confirm_leadership().await
     }
 
     /// Returns an index that a reader must have applied to see everything confirmed before the call. `None` if this
     /// node does not lead.
     pub async fn read_index(&self) -> Option<u64> {
-        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
-        Some(linearizer.read_log_id().index())
+        self.handle.read_index().await
     }
 
-    /// Forms the group with these members. Does nothing if the group was formed before.
-    ///
-    /// # Errors
-    /// When the group has failed.
-    pub async fn initialize(&self, members: &BTreeSet<NodeId>) -> Result<(), GroupFailure> {
-        // Without addresses, which founders may write differently: all of them must begin with the same entry.
-        let members: BTreeMap<u64, BasicNode> =
-            members.iter().map(|id| (id.get(), BasicNode::default())).collect();
-        match self.raft.initialize(members).await {
-            Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => Ok(()),
-            Err(error) => Err(GroupFailure { shard: self.shard, reason: error.to_string() }),
-        }
-    }
-
-    /// The number of snapshots that this replica has installed since the node started.
-    #[must_use]
-    pub fn snapshots_installed(&self) -> u64 {
-        self.receiver.installed_count()
-    }
-
-    /// The damaged entries of this node.
-    #[must_use]
-    pub fn repairs(&self) -> &Repairs {
-        &self.repairs
-    }
-
-    /// Stops this replica from leading and from standing for election, because its log is damaged.
-    pub(super) async fn step_back(&self) {
-        self.set_may_stand(Some(false));
-        if self.is_leader()
-            && let Some(to) = self.hand_over_at_once().await
-        {
-            tracing::warn!(shard = %self.shard, %to, "handed leadership over: this node's log is damaged");
-        }
-    }
-
-    /// Lets this replica stand for election again, once it is fit to lead.
-    pub(super) fn step_forward(&self) {
-        self.set_may_stand(Some(true));
-    }
-
-    /// Tells openraft whether to stand for election, after the replica's fitness has changed.
-    pub(super) fn update_candidacy(&self) {
-        self.set_may_stand(None);
-    }
-
-    fn set_may_stand(&self, may_stand: Option<bool>) {
-        // Held throughout, so that openraft is left with the newest answer.
-        let mut known = self.may_stand.lock().unwrap_or_else(PoisonError::into_inner);
-        *known = may_stand.unwrap_or(*known);
-        self.raft.runtime_config().elect(*known && self.is_whole());
-    }
-
-    /// Whether this replica has all that it has acknowledged, and a state that can be trusted.
-    fn is_whole(&self) -> bool {
-        !self.is_recovering() && !self.replica().is_rebuilding() && !*self.replica().is_wrong().borrow()
-    }
-
-    /// The newest entry that this replica knows to be committed.
-    #[must_use]
-    pub fn committed_index(&self) -> Option<u64> {
-        self.metrics().local_committed.map(|id| id.index())
-    }
-
-    /// Saves a checkpoint if anything was applied since the last one. Returns false if that is not possible now,
-    /// because the checkpoint is being sent to another node and must stay as it is.
-    ///
-    /// # Errors
-    /// When the group has failed.
-    pub async fn checkpoint(&self) -> Result<bool, GroupFailure> {
-        let applied = self.metrics().last_applied;
-        let is_saved = applied.is_none() || applied == self.metrics().snapshot;
-        let Some(_changing) = self.saved.checkpoint.try_change() else { return Ok(is_saved) };
-        if is_saved {
-            // Pages may have been read again since the checkpoint was saved.
-            self.saved.spill();
-            return Ok(true);
-        }
-        self.raft.trigger().snapshot().await.map_err(|fatal| self.failure(&fatal))?;
-        let mut progress = self.raft.metrics();
-        while progress.borrow_watched().snapshot < applied {
-            progress.changed().await.map_err(|_| GroupFailure {
-                shard: self.shard,
-                reason: "it ended while a checkpoint was being saved".to_owned(),
-            })?;
-        }
-        Ok(true)
-    }
-
-    /// The approximate number of bytes in the shard's log after an entry.
-    pub(super) fn log_bytes_after(&self, index: u64) -> u64 {
-        self.saved.log.bytes_after(self.shard, index)
-    }
-
-    /// How far each other replica is behind, as far as this node knows. Empty if this node does not lead.
-    #[must_use]
-    pub fn follower_lags(&self) -> Vec<FollowerLag> {
-        let metrics = self.metrics();
-        let Some(followers) = &metrics.replication else { return Vec::new() };
-        let end = metrics.last_log_index.map_or(0, |index| index + 1);
-        let lag = |replica| {
-            let reached = followers.get(&replica).and_then(Option::as_ref).map_or(0, |id| id.index() + 1);
-            let (node, entries) = (NodeId::new(replica), end.saturating_sub(reached));
-            let bytes = if entries == 0 { 0 } else { self.log_bytes_after(reached.saturating_sub(1)) };
-            FollowerLag { node, entries, bytes }
+    /// Waits until this replica has everything that was confirmed before the call, according to its leader. Returns
+    /// false if the leader does not answer, or if this replica is far behind.
+    pub async fn catch_up(&self, transport: &dyn Transport) -> bool {
+        let Some(leader) = self.handle.leadership.borrow().leader else { return false };
+        let index = match leader == self.node() {
+            true => self.read_index().await,
+            false => transport.read_index(leader, self.shard()).await.ok(),
         };
-        replica_ids(&metrics).filter(|replica| *replica != self.node.get()).map(lag).collect()
-    }
-
-    /// Ids of the shard's voters.
-    #[must_use]
-    pub fn voters(&self) -> Vec<NodeId> {
-        self.raft.voter_ids().map(NodeId::new).collect()
-    }
-
-    /// Stops the group.
-    pub async fn shutdown(&self) {
-        // Fails only if the group has stopped before.
-        let _ = self.raft.shutdown().await;
+        let Some(index) = index else { return false };
+        tokio::time::timeout(APPLY_WAIT_MAX, self.replica().wait_applied(index)).await.is_ok()
     }
 
     async fn submit(
@@ -540,17 +375,245 @@ impl RaftGroup {
         }
         outcome
     }
+}
 
-    fn metrics(&self) -> RaftMetrics<TypeConfig> {
-        self.raft.metrics().borrow_watched().clone()
+/// Replication.
+impl RaftGroup {
+    /// Takes a stream of appends from a leader and answers each in order. Ends after a refusal.
+    ///
+    /// # Errors
+    /// See [`NeedsSnapshot`]. The leader then drops what it was about to send.
+    pub fn handle_append<S>(&self, requests: S) -> BoxStream<'static, Result<AppendResult, NeedsSnapshot>>
+    where
+        S: Stream<Item = AppendRequest> + Send + 'static,
+    {
+        self.follower.handle_append(requests)
     }
 
-    fn failure(&self, fatal: &openraft::errors::Fatal<TypeConfig>) -> GroupFailure {
-        GroupFailure { shard: self.shard, reason: fatal.to_string() }
+    /// Answers a single append, usually a heartbeat, which does not wait for fsync. `None` if there is no answer.
+    pub async fn handle_append_one(&self, request: AppendRequest) -> Option<AppendResult> {
+        self.follower.handle_append_one(request).await
+    }
+
+    /// Receives a snapshot from the shard's leader, and answers its pieces.
+    pub fn receive_snapshot(
+        &self,
+        begin: SnapshotBegin,
+        pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
+    ) -> impl Stream<Item = Result<SnapshotAnswer, ReceiveError>> + Send + use<> {
+        match self.eligibility.may_have_lost_vote() {
+            true => stream::iter([Err(ReceiveError::Recovering)]).left_stream(),
+            false => self.receiver.receive(begin, pieces).right_stream(),
+        }
+    }
+
+    /// How far each other replica is behind, as far as this node knows. Empty if this node does not lead.
+    #[must_use]
+    pub fn follower_lags(&self) -> Vec<FollowerLag> {
+        self.progress.follower_lags()
+    }
+
+    /// The followers that have nearly all of the log and answer heartbeats within the lease; only a leader knows them.
+    /// A replica that answers too late would not get answers in time either, if it led.
+    #[must_use]
+    pub fn caught_up(&self) -> BTreeSet<NodeId> {
+        self.progress.caught_up()
+    }
+
+    /// Whether this node's replica counts, and has nearly all of the log, as the shard's leader says.
+    #[must_use]
+    pub fn has_caught_up(&self) -> bool {
+        self.hints.has_caught_up()
+    }
+
+    /// As leader, notes how much of the log every replica has on disk. The next entry tells the others.
+    pub fn update_replicated_index(&self) {
+        self.progress.update_replicated_index();
+    }
+
+    /// As leader, writes an empty entry, which tells every replica how much of the log all of them have on disk. The
+    /// replicas of a shard without writes would otherwise never learn it, and the shard's last entries would pin the
+    /// log, which all shards share.
+    ///
+    /// # Errors
+    /// When the group has failed.
+    pub async fn tell_replicated_index(&self, leader_time_ms: u64) -> Result<(), GroupFailure> {
+        self.progress.tell_replicated_index(leader_time_ms).await
     }
 }
 
-/// The ids of all nodes that have a replica, or are getting one.
-fn replica_ids(metrics: &RaftMetrics<TypeConfig>) -> impl Iterator<Item = u64> {
-    metrics.membership_config.nodes().map(|(id, _)| *id)
+/// Elections and leadership transfer.
+impl RaftGroup {
+    /// The shard's leader, now and whenever it changes.
+    #[must_use]
+    pub fn leadership(&self) -> watch::Receiver<Leadership> {
+        self.handle.leadership.clone()
+    }
+
+    /// Whether this node leads, as far as it knows.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.handle.is_leader()
+    }
+
+    /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.
+    pub async fn handle_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
+        self.eligibility.handle_vote(request).await
+    }
+
+    /// Takes over at a leader's request, or makes way for the node that will. Refuses to take over if it may not lead.
+    /// Returns whether it complied.
+    pub async fn handle_transfer(&self, request: TransferRequest) -> bool {
+        self.eligibility.handle_transfer(request).await
+    }
+
+    /// Returns this replica's vote and the end of its log. `None` if it may not lead, or if the group has stopped.
+    pub async fn replica_status(&self) -> Option<ReplicaStatus> {
+        self.eligibility.status().await
+    }
+
+    /// Returns those of the given nodes that answer that their replica is eligible to lead.
+    pub async fn fit_among(&self, nodes: &BTreeSet<NodeId>, transport: &dyn Transport) -> BTreeSet<NodeId> {
+        self.transfer.fit_among(nodes, transport).await
+    }
+
+    /// Transfers leadership to a replica, and waits until it leads. Returns the term in which it does.
+    ///
+    /// # Errors
+    /// See [`TransferError`]. [`RaftGroup::leadership`] tells which node leads then.
+    pub async fn transfer_to(&self, to: NodeId, transport: &dyn Transport) -> Result<u64, TransferError> {
+        self.transfer.transfer_to(to, transport).await
+    }
+
+    /// Transfers leadership to the best follower, if this node leads and there is one; to one of the `spared` only if
+    /// no other has caught up. Waits until another node leads, and returns the node that was asked.
+    pub async fn hand_over(&self, spared: &BTreeSet<NodeId>) -> Option<NodeId> {
+        self.transfer.hand_over(spared).await
+    }
+}
+
+/// Membership.
+impl RaftGroup {
+    /// Forms the group with these members. Does nothing if the group was formed before.
+    ///
+    /// # Errors
+    /// When the group has failed.
+    pub async fn initialize(&self, members: &BTreeSet<NodeId>) -> Result<(), GroupFailure> {
+        self.membership.initialize(members).await
+    }
+
+    /// Ids of the shard's voters.
+    #[must_use]
+    pub fn voters(&self) -> Vec<NodeId> {
+        self.handle.voters()
+    }
+
+    /// The nodes that have a replica, as far as this node knows: the newest change may not be committed yet.
+    #[must_use]
+    pub fn replica_set(&self) -> ReplicaSet {
+        self.handle.replica_set()
+    }
+
+    /// The nodes that have a replica, according to this node's replica or, without one, to the shard's leader.
+    #[must_use]
+    pub fn known_replicas(&self) -> ReplicaSet {
+        self.hints.known_replicas()
+    }
+
+    /// The voters and learners of the committed membership, by a linearizable read. `None` if there is no leader to
+    /// ask, or while the membership is being changed.
+    pub async fn agreed_replicas(&self, transport: &dyn Transport) -> Option<BTreeSet<NodeId>> {
+        self.removal.agreed_replicas(transport).await
+    }
+
+    /// Whether this node has a replica, as far as it knows. A replica does not count while it arrives as a snapshot.
+    #[must_use]
+    pub fn is_here(&self) -> bool {
+        self.hints.has_replica()
+    }
+
+    /// Adds a node as a learner.
+    ///
+    /// # Errors
+    /// See [`MembershipError`].
+    pub async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), MembershipError> {
+        self.membership.add_learner(node, address).await
+    }
+
+    /// Removes a learner.
+    ///
+    /// # Errors
+    /// See [`MembershipError`].
+    pub async fn drop_learner(&self, node: NodeId) -> Result<(), MembershipError> {
+        self.membership.drop_learner(node).await
+    }
+
+    /// Makes these nodes the voters. Other voters lose their replicas, except that of the catalog.
+    ///
+    /// # Errors
+    /// See [`MembershipError`].
+    pub async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
+        self.membership.set_voters(voters).await
+    }
+
+    /// Makes sure that a learner can catch up with a snapshot from this node. The leader must call this until it has.
+    ///
+    /// # Errors
+    /// See [`MembershipError`].
+    pub async fn renew_snapshot(&self) -> Result<(), MembershipError> {
+        self.membership.renew_snapshot().await
+    }
+
+    /// As leader, works towards a snapshot from after an entry, for a replica that is being rebuilt.
+    ///
+    /// # Errors
+    /// When the group has failed.
+    pub async fn renew_snapshot_after(&self, index: u64) -> Result<(), GroupFailure> {
+        self.membership.renew_snapshot_after(index).await
+    }
+
+    /// Returns the shard's position, if this node leads and a quorum has just confirmed that. `None` otherwise, while
+    /// the membership is being changed, and if `asking_term` is later than this leader's, which then steps down.
+    pub async fn leader_status(&self, asking_term: u64) -> Option<LeaderStatus> {
+        self.removal.leader_status(asking_term).await
+    }
+
+    /// Whether this node still has data of a replica that the shard's leader says was removed.
+    #[must_use]
+    pub fn has_removed_replica(&self) -> bool {
+        self.removal.is_garbage()
+    }
+
+    /// Discards this node's data of the shard, if its replica was removed. Returns false if the caller should retry.
+    pub async fn gc_removed_replica(&self, transport: &dyn Transport) -> bool {
+        self.removal.remove(transport).await
+    }
+}
+
+/// Deprecated names.
+impl RaftGroup {
+    /// Deprecated name of [`replica_status`](Self::replica_status).
+    #[deprecated(note = "use `replica_status`")]
+    pub async fn standing(&self) -> Option<ReplicaStatus> {
+        self.replica_status().await
+    }
+
+    /// Deprecated name of [`leader_status`](Self::leader_status).
+    #[deprecated(note = "use `leader_status`")]
+    pub async fn standpoint(&self, asking_term: u64) -> Option<LeaderStatus> {
+        self.leader_status(asking_term).await
+    }
+
+    /// Deprecated name of [`has_removed_replica`](Self::has_removed_replica).
+    #[deprecated(note = "use `has_removed_replica`")]
+    #[must_use]
+    pub fn is_left_over(&self) -> bool {
+        self.has_removed_replica()
+    }
+
+    /// Deprecated name of [`gc_removed_replica`](Self::gc_removed_replica).
+    #[deprecated(note = "use `gc_removed_replica`")]
+    pub async fn let_go(&self, transport: &dyn Transport) -> bool {
+        self.gc_removed_replica(transport).await
+    }
 }

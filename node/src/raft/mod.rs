@@ -1,67 +1,95 @@
 //! The only user of openraft: groups that agree on commands, keep them in the node's log, and apply them.
 //!
-//! The path of a command: [`RaftGroup::propose_later`] → [`proposer`] gathers queued commands into one entry → openraft
-//! appends the entry ([`log_store`]) and sends it to the followers ([`network`]) → once it is on disk on a majority,
-//! [`state_machine`] applies it to the [`Replica`] on every node → the proposer delivers the outcomes.
+//! The path of a command: [`RaftGroup::propose_later`] → [`replication::proposer`] batches queued commands into one
+//! entry → openraft appends the entry ([`adapter::log_store`]) and sends it to the followers
+//! ([`replication::network`]) → once a quorum has fsynced it, [`adapter::state_machine`] applies it to the [`Replica`]
+//! on every node → the proposer delivers the outcomes.
 //!
-//! openraft's types do not leave this module, and nothing here knows protobuf services or sockets: peers are reached
-//! through [`Transport`], in the plain types of [`wire`].
+//! Each module names only those below it, and `cargo xtask tidy` refuses a cycle:
+//!
+//! | module | job |
+//! |---|---|
+//! | [`failover`] | elects new leaders for a dead node's shards without waiting for timeouts |
+//! | [`registry`] | opens, holds and closes all groups of the node |
+//! | [`maintenance`] | checkpoints, compaction, scrubbing, repair, comparing and rebuilding replicas |
+//! | [`group`] | wires one shard's parts, and is their public face |
+//! | [`membership`] | adds and removes replicas |
+//! | [`election`] | who leads, who may lead, leadership transfer, recovery from a lost write |
+//! | [`replication`] | proposing, sending and taking entries, followers' progress, purging |
+//! | [`snapshot`] | sends and receives snapshots |
+//! | [`adapter`] | openraft's storage traits, and the handle to a running instance |
+//! | [`state`] | a replica's state, in memory and in its checkpoint |
+//! | [`codec`] | entries and records as bytes |
+//! | [`transport`], [`wire`] | calls to peers, and their messages |
+//! | [`error`], [`timers`], [`topology`], [`types`] | plain types |
+//!
+//! openraft's types do not leave this module, and nothing here knows protobuf services or sockets.
 
-mod candidacy;
+mod adapter;
 pub mod codec;
-mod comparison;
-mod digest;
-#[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzz;
+mod election;
+mod error;
+mod failover;
 mod group;
-mod groups;
-mod hearsay;
-mod leadership;
-mod letting_go;
-mod load;
-mod log_store;
+mod maintenance;
 mod membership;
-mod network;
-mod offline;
-mod pages;
-mod pause;
-mod proposer;
-mod rebuild;
-mod records;
-mod repair;
-mod replica;
-mod scrub;
+mod registry;
+mod replication;
 mod snapshot;
-mod space;
-mod spares;
-mod startup;
-mod state_machine;
-mod succession;
-#[cfg(test)]
-mod suite;
-#[cfg(test)]
+mod state;
+#[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod testing;
-mod transfer;
+mod timers;
+mod topology;
+mod transport;
 mod types;
 pub mod wire;
 
 pub use codec::Proposed;
-pub use comparison::Comparisons;
-pub use group::{FollowerLag, GroupError, GroupFailure, NeedsSnapshot, RaftGroup, Timers};
-pub use groups::{GroupsParts, OpenGroupsError, RaftGroups, UpkeepFailure};
-pub use hearsay::Led;
-pub use leadership::{LeaderChanges, Leadership};
-pub use load::LoadError;
-pub use membership::{MembershipError, ReplicaSet};
-pub use network::{
+pub use election::{leader_hints::LeaderAnnouncement, transfer::TransferError};
+pub use error::{GroupError, GroupFailure};
+pub use failover::FastFailover;
+pub use group::RaftGroup;
+pub use maintenance::{
+    MaintenanceError,
+    comparison::Comparisons,
+    repair::{MayBeReplaced, RepairSource},
+    scrub::Scrubbing,
+};
+pub use membership::MembershipError;
+pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps};
+pub use replication::{
+    follower::NeedsSnapshot,
+    progress::FollowerLag,
+    proposer::{CommandOutcome, ProposeError},
+};
+pub use snapshot::ReceiveError;
+pub use state::{
+    damage::Repairs,
+    load::LoadError,
+    offline::{SavedStates, SavedStatesError},
+    pages::PageMemory,
+    replica::Replica,
+};
+#[cfg(any(test, feature = "fuzzing"))]
+pub(crate) use testing::fuzz;
+pub use timers::Timers;
+pub use topology::{LeaderChanges, Leadership, ReplicaSet};
+pub use transport::{
     AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
 };
-pub use offline::{SavedStates, SavedStatesError};
-pub use pages::PageMemory;
-pub use proposer::{CommandOutcome, ProposeError};
-pub use repair::{MayBeReplaced, RepairSource, Repairs};
-pub use replica::Replica;
-pub use scrub::Scrubbing;
-pub use snapshot::ReceiveError;
-pub use succession::Succession;
-pub use transfer::TransferError;
+
+/// Deprecated name of [`MaintenanceError`]. Not a type alias, through which variants could not be imported.
+pub use maintenance::MaintenanceError as UpkeepFailure;
+
+/// Deprecated name of [`RegistryDeps`].
+#[deprecated(note = "use `RegistryDeps`")]
+pub type GroupsParts = RegistryDeps;
+
+/// Deprecated name of [`LeaderAnnouncement`].
+#[deprecated(note = "use `LeaderAnnouncement`")]
+pub type Led = LeaderAnnouncement;
+
+/// Deprecated name of [`FastFailover`].
+#[deprecated(note = "use `FastFailover`")]
+pub type Succession = FastFailover;

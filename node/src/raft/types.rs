@@ -5,7 +5,7 @@ use std::fmt;
 use bytes::Bytes;
 use openraft::{EntryPayload, RaftTypeConfig, Vote, alias, impls::leader_id_std::LeaderId};
 
-use super::state_machine::{Outcomes, StateMachine};
+use crate::broker::{CatalogOutcome, Outcome};
 
 /// The type configuration of every raft group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -34,13 +34,12 @@ impl RaftTypeConfig for TypeConfig {
     type ErrorSource = openraft::AnyError;
 }
 
-pub(super) type Raft = openraft::Raft<TypeConfig, StateMachine>;
-pub(super) type RaftEntry = alias::EntryOf<TypeConfig>;
-pub(super) type RaftVote = alias::VoteOf<TypeConfig>;
-pub(super) type RaftLogId = alias::LogIdOf<TypeConfig>;
-pub(super) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
-pub(super) type Membership = openraft::Membership<u64, openraft::BasicNode>;
-pub(super) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
+pub(crate) type RaftEntry = alias::EntryOf<TypeConfig>;
+pub(crate) type RaftVote = alias::VoteOf<TypeConfig>;
+pub(crate) type RaftLogId = alias::LogIdOf<TypeConfig>;
+pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
+pub(crate) type Membership = openraft::Membership<u64, openraft::BasicNode>;
+pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 
 /// The body of a normal entry, encoded by [`super::codec`]. Cheap to clone: openraft clones it for every follower.
 #[derive(Clone, PartialEq, Eq)]
@@ -56,4 +55,15 @@ impl fmt::Display for Body {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
+}
+
+/// The outcomes of an entry's commands, in the order of the commands.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Outcomes {
+    /// The entry carried no commands.
+    None,
+    /// The outcomes of a message shard's commands.
+    Shard(Vec<Outcome>),
+    /// The outcomes of the catalog's commands.
+    Catalog(Vec<CatalogOutcome>),
 }

@@ -1,16 +1,10 @@
 //! The messages between raft groups, in plain types: openraft's types stay inside `raft`, protobuf's inside `peer`.
 
 use bytes::Bytes;
-use openraft::{
-    alias,
-    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult, TransferLeaderRequest},
-};
+use openraft::alias;
 use skein_proto::ids::{NodeId, ShardId};
 
-use super::{
-    records,
-    types::{RaftLogId, RaftVote, TypeConfig},
-};
+use super::types::{RaftLogId, RaftVote, TypeConfig};
 use crate::log::{Entry, EntryId, KeptEntry};
 
 /// A record of a checkpoint.
@@ -81,12 +75,16 @@ pub struct VoteResponse {
 
 /// Where a replica stands: what decides whether it can win an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Standing {
+pub struct ReplicaStatus {
     /// The highest vote that the replica knows.
     pub vote: Vote,
     /// The end of the replica's log.
     pub last: Option<EntryId>,
 }
+
+/// Deprecated name of [`ReplicaStatus`].
+#[deprecated(note = "use `ReplicaStatus`")]
+pub type Standing = ReplicaStatus;
 
 /// The digest of a replica's state after an entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -101,12 +99,16 @@ pub struct StateDigest {
 
 /// A shard's position, according to its leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Standpoint {
+pub struct LeaderStatus {
     /// The leader's vote.
     pub vote: Vote,
     /// The last entry that the leader has applied, and which nodes have a replica as of that entry; encoded.
     pub position: Bytes,
 }
+
+/// Deprecated name of [`LeaderStatus`].
+#[deprecated(note = "use `LeaderStatus`")]
+pub type Standpoint = LeaderStatus;
 
 /// A leader's request to a follower to take over.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -181,106 +183,10 @@ impl From<Vote> for RaftVote {
     }
 }
 
-pub(super) fn entry_id(id: &RaftLogId) -> EntryId {
+pub(crate) fn entry_id(id: &RaftLogId) -> EntryId {
     EntryId { term: id.committed_leader_id().term, index: id.index() }
 }
 
-pub(super) fn log_id(id: EntryId) -> RaftLogId {
+pub(crate) fn log_id(id: EntryId) -> RaftLogId {
     RaftLogId::new(alias::CommittedLeaderIdOf::<TypeConfig>::new(id.term), id.index)
-}
-
-impl AppendRequest {
-    pub(super) fn from_raft(shard: ShardId, request: AppendEntriesRequest<TypeConfig>) -> Self {
-        Self {
-            shard,
-            vote: request.vote.into(),
-            previous: request.prev_log_id.as_ref().map(entry_id),
-            leader_commit: request.leader_commit.as_ref().map(entry_id),
-            entries: request.entries.into_iter().map(records::entry_to_log).collect(),
-        }
-    }
-
-    pub(super) fn into_raft(self) -> Result<AppendEntriesRequest<TypeConfig>, records::RecordError> {
-        Ok(AppendEntriesRequest {
-            vote: self.vote.into(),
-            prev_log_id: self.previous.map(log_id),
-            leader_commit: self.leader_commit.map(log_id),
-            entries: self.entries.into_iter().map(records::entry_from_log).collect::<Result<_, _>>()?,
-        })
-    }
-}
-
-impl AppendResult {
-    pub(super) fn from_raft(result: &StreamAppendResult<TypeConfig>) -> Self {
-        match result {
-            Ok(matched) => Self::Matched(matched.as_ref().map(entry_id)),
-            Err(StreamAppendError::Conflict(id)) => Self::Conflict(entry_id(id)),
-            Err(StreamAppendError::HigherVote(vote)) => Self::HigherVote((*vote).into()),
-        }
-    }
-
-    pub(super) fn into_raft(self) -> StreamAppendResult<TypeConfig> {
-        match self {
-            Self::Matched(id) => Ok(id.map(log_id)),
-            Self::Conflict(id) => Err(StreamAppendError::Conflict(log_id(id))),
-            Self::HigherVote(vote) => Err(StreamAppendError::HigherVote(vote.into())),
-        }
-    }
-}
-
-impl VoteRequest {
-    pub(super) fn from_raft(
-        shard: ShardId,
-        request: &openraft::raft::VoteRequest<TypeConfig>,
-        pre_vote: bool,
-    ) -> Self {
-        Self {
-            shard,
-            vote: request.vote.into(),
-            last: request.last_log_id.as_ref().map(entry_id),
-            leadership_transfer: request.leadership_transfer,
-            pre_vote,
-        }
-    }
-
-    pub(super) fn into_raft(self) -> openraft::raft::VoteRequest<TypeConfig> {
-        openraft::raft::VoteRequest {
-            vote: self.vote.into(),
-            last_log_id: self.last.map(log_id),
-            leadership_transfer: self.leadership_transfer,
-        }
-    }
-}
-
-impl VoteResponse {
-    pub(super) fn from_raft(response: &openraft::raft::VoteResponse<TypeConfig>) -> Self {
-        Self {
-            vote: response.vote.into(),
-            granted: response.vote_granted,
-            last: response.last_log_id.as_ref().map(entry_id),
-        }
-    }
-
-    pub(super) fn into_raft(self) -> openraft::raft::VoteResponse<TypeConfig> {
-        openraft::raft::VoteResponse {
-            vote: self.vote.into(),
-            vote_granted: self.granted,
-            last_log_id: self.last.map(log_id),
-        }
-    }
-}
-
-impl TransferRequest {
-    pub(super) fn from_raft(shard: ShardId, request: &TransferLeaderRequest<TypeConfig>) -> Self {
-        Self {
-            shard,
-            from: (*request.from_leader()).into(),
-            to: NodeId::new(*request.to_node_id()),
-            last: request.last_log_id().map(entry_id),
-        }
-    }
-
-    pub(super) fn into_raft(self) -> TransferLeaderRequest<TypeConfig> {
-        TransferLeaderRequest::new(self.from.into(), self.to.get(), self.last.map(log_id))
-    }
 }

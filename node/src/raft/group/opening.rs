@@ -5,32 +5,38 @@ use std::sync::Arc;
 use openraft::{Config, SnapshotPolicy};
 use skein_proto::ids::{NodeId, ShardId};
 
-use super::{GroupError, GroupFailure, Timers};
 use crate::{
     clock::millis,
     raft::{
-        log_store::LogStore, network::Network, snapshot::Saved, state_machine::StateMachine, types::Raft,
+        adapter::{
+            log_store::LogStore,
+            state_machine::{Raft, StateMachine},
+        },
+        error::{GroupError, GroupFailure},
+        replication::network::Network,
+        state::store::ShardStore,
+        timers::Timers,
     },
 };
 
 /// Starts openraft, which applies what is known to be committed and reads the rest of the log. If other replicas have
 /// other entries in place of one that is damaged, openraft starts without the entries that were replaced.
-pub(super) async fn open(
+pub(crate) async fn open(
     node: NodeId,
     timers: Timers,
-    saved: &Saved,
+    store: &ShardStore,
     network: &Network,
 ) -> Result<Raft, GroupError> {
-    let Saved { replica, log, repairs, .. } = saved;
+    let ShardStore { replica, log, repairs, .. } = store;
     let shard = replica.shard();
     let config = Arc::new(raft_config(shard, timers)?);
     loop {
-        let store = LogStore::new(node, network.candidacy(), log.clone(), shard, repairs.clone());
-        let store = if replica.is_rebuilding() { store.without_replay() } else { store };
-        let waits_in_vain = store.waits_in_vain();
-        let machine = StateMachine::new(saved.clone());
+        let log_store = LogStore::new(node, network.self_vote(), log.clone(), shard, repairs.clone());
+        let log_store = if replica.is_rebuilding() { log_store.without_replay() } else { log_store };
+        let waits_in_vain = log_store.waits_in_vain();
+        let machine = StateMachine::new(store.clone());
         let index = tokio::select! {
-            raft = Raft::new(node.get(), Arc::clone(&config), network.clone(), store, machine) => {
+            raft = Raft::new(node.get(), Arc::clone(&config), network.clone(), log_store, machine) => {
                 return raft.map_err(|fatal| GroupFailure { shard, reason: fatal.to_string() }.into());
             }
             index = waits_in_vain => index,

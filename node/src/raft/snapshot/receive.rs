@@ -17,18 +17,19 @@ use openraft::{async_runtime::watch::WatchReceiver as _, storage::Snapshot};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Saved, SnapshotData};
 use crate::{
     checkpoint::{CheckpointError, Staged, StoredRecord},
     clock::{Clock, millis},
     free_space::DiskState,
     log::{KeptEntry, LogFailure},
     raft::{
-        digest::Tally,
-        group::GroupFailure,
-        records::{self, Position, RecordError},
-        state_machine::snapshot_meta,
-        types::Raft,
+        adapter::state_machine::{Raft, snapshot_meta},
+        codec::{
+            digest::Tally,
+            metadata::{self, Position, RecordError},
+        },
+        error::GroupFailure,
+        state::store::{ShardStore, SnapshotData},
         wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
     },
     tasks,
@@ -93,8 +94,8 @@ pub enum ReceiveError {
 }
 
 /// Receives a shard's snapshots, one at a time.
-pub(in crate::raft) struct Receiver {
-    saved: Saved,
+pub(crate) struct SnapshotReceiver {
+    store: ShardStore,
     raft: Raft,
     clock: Clock,
     disk: watch::Receiver<DiskState>,
@@ -111,16 +112,16 @@ pub(in crate::raft) struct Receiver {
     installed_count: AtomicU64,
 }
 
-impl Receiver {
-    pub(in crate::raft) fn new(
-        saved: Saved,
+impl SnapshotReceiver {
+    pub(crate) fn new(
+        store: ShardStore,
         raft: Raft,
         clock: Clock,
         disk: watch::Receiver<DiskState>,
         failures: mpsc::UnboundedSender<GroupFailure>,
     ) -> Arc<Self> {
         Arc::new(Self {
-            saved,
+            store,
             raft,
             clock,
             disk,
@@ -133,37 +134,31 @@ impl Receiver {
         })
     }
 
-    /// The shard's data.
-    #[cfg(test)]
-    pub(in crate::raft) fn saved(&self) -> &Saved {
-        &self.saved
-    }
-
     /// The number of snapshots installed since the node started.
-    pub(in crate::raft) fn installed_count(&self) -> u64 {
+    pub(crate) fn installed_count(&self) -> u64 {
         self.installed_count.load(Ordering::Relaxed)
     }
 
     /// Whether the log holds entries of a snapshot that may yet be installed. They must be kept, although the state
     /// does not know them.
-    pub(in crate::raft) fn has_staged(&self) -> bool {
+    pub(crate) fn has_staged(&self) -> bool {
         self.turn.try_lock().is_err() || self.can_be_resumed()
     }
 
     /// The number of snapshots that have begun to arrive since the node started.
-    pub(in crate::raft) fn begun_count(&self) -> u64 {
+    pub(crate) fn begun_count(&self) -> u64 {
         self.begun_count.load(Ordering::Acquire)
     }
 
     /// Keeps snapshots from beginning while the guard lives. `None` if one is staged, or if another one has begun since
     /// [`begun_count`](Self::begun_count) returned `begun_count`.
-    pub(in crate::raft) fn hold_off(&self, begun_count: u64) -> Option<OwnedMutexGuard<()>> {
+    pub(crate) fn hold_off(&self, begun_count: u64) -> Option<OwnedMutexGuard<()>> {
         let turn = Arc::clone(&self.turn).try_lock_owned().ok()?;
         (self.begun_count() == begun_count && !self.can_be_resumed()).then_some(turn)
     }
 
     /// Receives a snapshot, and answers its pieces.
-    pub(in crate::raft) fn receive(
+    pub(crate) fn receive(
         self: &Arc<Self>,
         begin: SnapshotBegin,
         pieces: BoxStream<'static, Result<SnapshotPiece, String>>,
@@ -207,8 +202,8 @@ impl Receiver {
             self.staged_index.store(0, Ordering::Release);
         }
         self.begun_count.fetch_add(1, Ordering::AcqRel);
-        let position = records::decode_position(&begin.position)?;
-        let replica = &self.saved.replica;
+        let position = metadata::decode_position(&begin.position)?;
+        let replica = &self.store.replica;
         if replica.is_hollow()
             && position.applied.map(|id| id.index) <= replica.applied().0.map(|id| id.index)
         {
@@ -233,45 +228,41 @@ impl Receiver {
     }
 
     /// Discards the state and leaves the replica empty, at this position. Returns false if it knows of something newer.
-    pub(in crate::raft) async fn let_go(
-        &self,
-        vote: Vote,
-        position: &Position,
-    ) -> Result<bool, ReceiveError> {
+    pub(crate) async fn install_empty(&self, vote: Vote, position: &Position) -> Result<bool, ReceiveError> {
         if self.higher_vote(vote).is_some() {
             return Ok(false);
         }
         let turn = Arc::clone(&self.turn).lock_owned().await;
         let staged = self.stage().await?;
         self.install(staged, position, vote, turn).await?;
-        Ok(self.saved.replica.is_hollow())
+        Ok(self.store.replica.is_hollow())
     }
 
     /// Discards a state that is wrong: first on disk, so that no restart brings it back.
-    pub(in crate::raft) async fn discard(&self) -> Result<(), ReceiveError> {
+    pub(crate) async fn discard(&self) -> Result<(), ReceiveError> {
         let _turn = self.turn.lock().await;
-        let changing = self.saved.checkpoint.change().await;
-        let position = Position::rebuilding(self.saved.replica.applied().0);
-        self.saved.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
-        let saved = self.saved.clone();
+        let changing = self.store.checkpoint.change().await;
+        let position = Position::rebuilding(self.store.replica.applied().0);
+        self.store.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
+        let store = self.store.clone();
         self.write(move || {
-            let empty = saved.checkpoint.stage()?;
-            empty.finish(&records::encode_position(&position))?;
-            saved.checkpoint.adopt(empty, &changing)?;
-            saved.replica.discard();
-            saved.checkpoint.clear_other()
+            let empty = store.checkpoint.stage()?;
+            empty.finish(&metadata::encode_position(&position))?;
+            store.checkpoint.adopt(empty, &changing)?;
+            store.replica.discard();
+            store.checkpoint.clear_other()
         })
         .await
     }
 
     async fn stage(&self) -> Result<Staged, ReceiveError> {
-        let checkpoint = self.saved.checkpoint.clone();
+        let checkpoint = self.store.checkpoint.clone();
         self.write(move || checkpoint.stage()).await
     }
 
     /// Frees the space of the state that was replaced, or of the one that came but was not installed.
     async fn clear_other_state(&self) -> Result<(), ReceiveError> {
-        let checkpoint = self.saved.checkpoint.clone();
+        let checkpoint = self.store.checkpoint.clone();
         self.write(move || checkpoint.clear_other()).await
     }
 
@@ -287,7 +278,7 @@ impl Receiver {
             let source = std::error::Error::source(error).map(|source| format!(": {source}"));
             let reason = format!("{error}{}", source.unwrap_or_default());
             // Nobody listens once the node is stopping.
-            let _ = self.failures.send(GroupFailure { shard: self.saved.replica.shard(), reason });
+            let _ = self.failures.send(GroupFailure { shard: self.store.replica.shard(), reason });
         }
         Ok(written?)
     }
@@ -301,12 +292,12 @@ impl Receiver {
         vote: Vote,
         turn: OwnedMutexGuard<()>,
     ) -> Result<Vote, ReceiveError> {
-        let encoded = records::encode_position(position);
+        let encoded = metadata::encode_position(position);
         let staged = self.write(move || staged.finish(&encoded).map(|()| staged)).await?;
         self.wait_applied().await;
         // The right to change the checkpoint is awaited here, and not by the worker that installs the snapshot: a
         // checkpoint that is being saved waits for that same worker.
-        let changing = self.saved.checkpoint.change().await;
+        let changing = self.store.checkpoint.change().await;
         let snapshot = SnapshotData::Received(staged, changing);
         let snapshot = Snapshot { meta: snapshot_meta(position), snapshot };
         let installed = self.raft.install_full_snapshot(vote.into(), snapshot).await;
@@ -317,7 +308,7 @@ impl Receiver {
         };
         // openraft answers at once if it has no use for the snapshot, although the entries that it has instead may not
         // be on disk yet.
-        self.saved.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
+        self.store.wait_durable().await.map_err(|_| ReceiveError::Stopped)?;
         self.clear_other_state().await?;
         self.forget_staged(turn);
         Ok(response.vote.into())
@@ -332,7 +323,7 @@ impl Receiver {
         let mut staged = self.stage().await?;
         let (mut entries_seen, mut records_seen) = (0, 0);
         let mut begun = Vec::new();
-        let mut room = Room::default();
+        let mut budget = DiskBudget::default();
         let mut tally = Tally::default();
         while let Some(piece) = pieces.next().await {
             match piece.map_err(ReceiveError::Broken)? {
@@ -350,8 +341,8 @@ impl Receiver {
                     let records = whole(std::mem::take(&mut begun), records);
                     records.iter().for_each(|(key, value)| tally.add(key, value));
                     let bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
-                    let spare_bytes = self.saved.log.stats().spare_bytes;
-                    room.take(bytes as u64, *self.disk.borrow(), spare_bytes)?;
+                    let spare_bytes = self.store.log.stats().spare_bytes;
+                    budget.take(bytes as u64, *self.disk.borrow(), spare_bytes)?;
                     staged = self.write(move || staged.add(&records).map(|()| staged)).await?;
                 }
                 SnapshotPiece::End { entry_count, record_count }
@@ -375,7 +366,7 @@ impl Receiver {
     /// Writes the entries that no earlier snapshot has brought. Returns the last entry's index when all are durable.
     async fn keep(&self, entries: Vec<KeptEntry>) -> Result<u64, ReceiveError> {
         let last = last_index(&entries, self.resume_index())?;
-        let (log, shard) = (self.saved.log.clone(), self.saved.replica.shard());
+        let (log, shard) = (self.store.log.clone(), self.store.replica.shard());
         let lacking = tasks::spawn_blocking(move || log.not_kept(shard, entries)).await;
         let lacking = lacking.expect("reading the log does not panic");
         if !lacking.is_empty() {
@@ -384,7 +375,7 @@ impl Receiver {
                 return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
             }
             let (done, durable) = oneshot::channel();
-            self.saved.log.keep(shard, &lacking, Box::new(move |result| drop(done.send(result))));
+            self.store.log.keep(shard, &lacking, Box::new(move |result| drop(done.send(result))));
             durable.await.map_err(|_| ReceiveError::Stopped)??;
         }
         self.brought_at_ms.store(self.now_ms().max(1), Ordering::Release);
@@ -429,14 +420,14 @@ impl Receiver {
 
 /// How much of the disk the records of a snapshot have taken. Unlike entries, they are no use until the last has come.
 #[derive(Debug, Default)]
-struct Room {
+struct DiskBudget {
     taken_bytes: u64,
     /// What was taken since the last look at the disk, and what that look said.
     unseen_bytes: u64,
     seen: DiskState,
 }
 
-impl Room {
+impl DiskBudget {
     /// Takes room for records, unless that would use up what snapshots have to leave free.
     fn take(&mut self, bytes: u64, disk: DiskState, spare_bytes: u64) -> Result<(), ReceiveError> {
         if disk != self.seen {
@@ -446,8 +437,8 @@ impl Room {
         self.unseen_bytes += bytes * RECORD_COPIES;
         // Only the log can use its spare segments.
         let free_bytes = disk.free_bytes.saturating_sub(spare_bytes).saturating_sub(self.unseen_bytes);
-        let has_room = DiskState { free_bytes, ..disk }.takes_snapshots();
-        if has_room || self.taken_bytes <= RECORDS_BYTES_FREE {
+        let fits = DiskState { free_bytes, ..disk }.takes_snapshots();
+        if fits || self.taken_bytes <= RECORDS_BYTES_FREE {
             return Ok(());
         }
         Err(ReceiveError::NoRoom { free_bytes })
@@ -455,7 +446,7 @@ impl Room {
 }
 
 /// Returns the index of the last of these entries, which must rise and come after `before`.
-pub(in crate::raft) fn last_index(entries: &[KeptEntry], before: u64) -> Result<u64, ReceiveError> {
+pub(crate) fn last_index(entries: &[KeptEntry], before: u64) -> Result<u64, ReceiveError> {
     let rises = entries.is_sorted_by(|one, next| one.index < next.index);
     let Some(last) = entries.last().map(|entry| entry.index).filter(|_| rises) else {
         return Err(ReceiveError::NotWhole("entries are not in order"));
@@ -467,7 +458,7 @@ pub(in crate::raft) fn last_index(entries: &[KeptEntry], before: u64) -> Result<
 }
 
 /// Completes the value of the first record, of which `begun` has the part that came before.
-pub(in crate::raft) fn whole(mut begun: Vec<u8>, mut records: Vec<StoredRecord>) -> Vec<StoredRecord> {
+pub(crate) fn whole(mut begun: Vec<u8>, mut records: Vec<StoredRecord>) -> Vec<StoredRecord> {
     if let Some((_, value)) = records.first_mut().filter(|_| !begun.is_empty()) {
         begun.append(value);
         *value = begun;

@@ -7,17 +7,22 @@ use futures::StreamExt as _;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::mpsc;
 
-use super::{PIECE_BYTES, Pacer, Saved, SnapshotData};
+use super::{PIECE_BYTES, Throttle};
 use crate::{
     broker::LivePart,
     checkpoint::CheckpointError,
     log::{KeptEntry, Part, Parts, ReadError},
     planted::{Bug, is_planted},
     raft::{
-        digest::{Digest, Tally},
-        load,
-        network::{SnapshotAnswers, SnapshotPieces, Transport, TransportError},
-        records::{self, Position, RecordError},
+        codec::{
+            digest::{Digest, Tally},
+            metadata::{self, Position, RecordError},
+        },
+        state::{
+            load,
+            store::{ShardStore, SnapshotData},
+        },
+        transport::{SnapshotAnswers, SnapshotPieces, Transport, TransportError},
         wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
     },
     tasks,
@@ -37,7 +42,7 @@ const INSTALL_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// Why a snapshot did not arrive.
 #[derive(Debug, thiserror::Error)]
-pub(in crate::raft) enum SendError {
+pub(crate) enum SendError {
     /// The call to the receiver failed.
     #[error(transparent)]
     Transport(#[from] TransportError),
@@ -71,17 +76,17 @@ pub(in crate::raft) enum SendError {
 
 impl SendError {
     /// Whether the receiver cannot be reached. Other parts of the node report that already.
-    pub(in crate::raft) fn is_unreachable(&self) -> bool {
+    pub(crate) fn is_unreachable(&self) -> bool {
         matches!(self, Self::Transport(TransportError::Unreachable { .. }))
     }
 
     /// Whether everything went well, but the state is still to come, with another snapshot.
-    pub(in crate::raft) fn is_outdated(&self) -> bool {
+    pub(crate) fn is_outdated(&self) -> bool {
         matches!(self, Self::Outdated)
     }
 
     /// Whether the receiver's disk is nearly full.
-    pub(in crate::raft) fn is_for_want_of_room(&self) -> bool {
+    pub(crate) fn is_disk_full(&self) -> bool {
         matches!(self, Self::Transport(TransportError::NoRoom { .. }))
     }
 }
@@ -92,44 +97,58 @@ impl From<RecordError> for SendError {
     }
 }
 
-impl SnapshotData {
+/// Sends a shard's snapshot to one replica.
+pub(crate) struct SnapshotSender {
+    pub store: ShardStore,
+    pub throttle: Arc<Throttle>,
+}
+
+impl SnapshotSender {
+    /// Makes a sender for the snapshot that openraft wants sent.
+    pub(crate) fn new(snapshot: SnapshotData, throttle: Arc<Throttle>) -> Result<Self, SendError> {
+        match snapshot {
+            SnapshotData::Local(store) => Ok(Self { store, throttle }),
+            SnapshotData::Received(..) => {
+                Err(SendError::NoCheckpoint("it was received and is not installed yet".to_owned()))
+            }
+        }
+    }
+
     /// Sends the checkpoint as it is now. It may be newer than when the snapshot was made. Returns the receiver's vote.
     ///
     /// If entries are still being sent when `held_enough` is done, only they are sent, and the checkpoint is released.
     /// The next snapshot goes on after them.
-    pub(in crate::raft) async fn send(
+    pub(crate) async fn send(
         self,
         transport: &dyn Transport,
         to: NodeId,
         vote: Vote,
         held_enough: impl Future<Output = ()> + Send,
     ) -> Result<Vote, SendError> {
-        let Self::Saved(saved) = self else {
-            return Err(SendError::NoCheckpoint("it was received and is not installed yet".to_owned()));
-        };
+        let store = &self.store;
         // While this is held, no checkpoint is saved, so no later entries are purged: the receiver will need them next.
-        let held = saved.checkpoint.hold().await;
-        let position = saved.checkpoint.position()?;
+        let held = store.checkpoint.hold().await;
+        let position = store.checkpoint.position()?;
         let position = position.ok_or_else(|| SendError::NoCheckpoint("none was saved yet".to_owned()))?;
-        let Position { applied, digest, is_rebuilding, .. } = records::decode_position(&position)?;
+        let Position { applied, digest, is_rebuilding, .. } = metadata::decode_position(&position)?;
         if is_rebuilding {
             return Err(SendError::NoCheckpoint("this replica is being rebuilt".to_owned()));
         }
         let last = applied.map_or(0, |applied| applied.index);
         let (pieces, outgoing) = mpsc::channel(PIECES_IN_FLIGHT_MAX);
-        let begin = SnapshotBegin { shard: saved.replica.shard(), vote, position: position.into() };
+        let begin = SnapshotBegin { shard: store.replica.shard(), vote, position: position.into() };
         // Cannot fail: the channel is empty, and its receiver is here.
         let _ = pieces.try_send(SnapshotPiece::Begin(begin));
         let answers = transport.snapshot(to, SnapshotPieces::new(outgoing)).await?;
-        let pacer = Arc::clone(&saved.pacer);
-        let mut call = Call { to, pacer, pieces, answers, unanswered: 0, entry_count: 0, record_count: 0 };
+        let throttle = Arc::clone(&self.throttle);
+        let mut call = Call { to, throttle, pieces, answers, unanswered: 0, entry_count: 0, record_count: 0 };
         let staged = match call.answer(ANSWER_WAIT_MAX).await? {
             SnapshotAnswer::Staged { index } => index,
             SnapshotAnswer::Installed(vote) => return Ok(vote),
         };
-        tracing::info!(shard = %saved.replica.shard(), %to, last, from = staged + 1, "sending a snapshot");
+        tracing::info!(shard = %store.replica.shard(), %to, last, from = staged + 1, "sending a snapshot");
         let is_outdated = {
-            let mut entries = pin!(saved.send_entries(&mut call, staged + 1..last + 1));
+            let mut entries = pin!(self.send_entries(&mut call, staged + 1..last + 1));
             tokio::select! {
                 biased;
                 () = held_enough => {
@@ -144,20 +163,19 @@ impl SnapshotData {
             call.leave_off().await;
             return Err(SendError::Outdated);
         }
-        saved.send_records(&mut call, digest).await?;
+        self.send_records(&mut call, digest).await?;
         call.finish().await
     }
-}
 
-impl Saved {
     async fn send_entries(&self, call: &mut Call, entries: Range<u64>) -> Result<(), SendError> {
         let mut next = entries.start;
         let mut piece = Vec::new();
         let mut bytes = 0;
-        while let Some(first) = self.replica.next_live_index(next).filter(|first| *first < entries.end) {
+        while let Some(first) = self.store.replica.next_live_index(next).filter(|first| *first < entries.end)
+        {
             let range = first..entries.end.min(first + LIVE_ENTRIES_MAX);
             next = range.end;
-            let mut wanted = by_entry(self.replica.live_parts(range));
+            let mut wanted = by_entry(self.store.replica.live_parts(range));
             while let Some((&index, _)) = wanted.first_key_value() {
                 for entry in self.read(index, &mut wanted).await? {
                     if is_planted(Bug::SnapshotLacks) && entry.index.is_multiple_of(4) {
@@ -186,10 +204,10 @@ impl Saved {
         index: u64,
         wanted: &mut BTreeMap<u64, Vec<LivePart>>,
     ) -> Result<Vec<KeptEntry>, SendError> {
-        let shard = self.replica.shard();
+        let shard = self.store.replica.shard();
         let mut repaired = None;
         loop {
-            let (log, list) = (self.log.clone(), std::mem::take(wanted));
+            let (log, list) = (self.store.log.clone(), std::mem::take(wanted));
             let read = tasks::spawn_blocking(move || (read_live(&log, shard, index, &list), list));
             let (read, list) = read.await.expect("reading the log does not panic");
             *wanted = list;
@@ -200,7 +218,7 @@ impl Saved {
                 }
                 Err(unreadable) => unreadable,
             };
-            let needed = self.replica.live_parts(unreadable..unreadable + 1);
+            let needed = self.store.replica.live_parts(unreadable..unreadable + 1);
             if wanted.get(&unreadable) != Some(&needed) {
                 // What has lost its last reader since may be gone, and is no damage.
                 wanted.remove(&unreadable);
@@ -209,12 +227,12 @@ impl Saved {
                 }
                 return Ok(Vec::new());
             }
-            self.repairs.report(shard, unreadable);
-            if self.repairs.wait(shard, unreadable).await && repaired != Some(unreadable) {
+            self.store.repairs.report(shard, unreadable);
+            if self.store.repairs.wait(shard, unreadable).await && repaired != Some(unreadable) {
                 repaired = Some(unreadable);
                 continue;
             }
-            if !self.repairs.is_lost(shard, unreadable) {
+            if !self.store.repairs.is_lost(shard, unreadable) {
                 return Err(error.into());
             }
             tracing::warn!(%shard, index = unreadable, "a snapshot lacks an entry that no replica has any more");
@@ -228,13 +246,13 @@ impl Saved {
         let mut tally = Tally::default();
         let mut after: Option<Vec<u8>> = None;
         loop {
-            let checkpoint = self.checkpoint.clone();
+            let checkpoint = self.store.checkpoint.clone();
             let read = tasks::spawn_blocking(move || checkpoint.read_after(after.as_deref(), PIECE_BYTES));
             let mut records = read.await.expect("reading the checkpoint does not panic")?;
             let Some((key, _)) = records.last() else {
-                return load::verify(self.replica.shard(), tally, digest).map_err(|damage| {
+                return load::verify(self.store.replica.shard(), tally, digest).map_err(|damage| {
                     tracing::error!(%damage, "this replica stops serving and is rebuilt");
-                    self.replica.declare_wrong();
+                    self.store.replica.declare_wrong();
                     SendError::NoCheckpoint(damage.to_string())
                 });
             };
@@ -316,7 +334,7 @@ fn bytes_of(piece: &SnapshotPiece) -> usize {
 /// The stream to the receiver.
 struct Call {
     to: NodeId,
-    pacer: Arc<Pacer>,
+    throttle: Arc<Throttle>,
     pieces: mpsc::Sender<SnapshotPiece>,
     answers: SnapshotAnswers,
     unanswered: usize,
@@ -336,7 +354,7 @@ impl Call {
     }
 
     async fn send(&mut self, piece: SnapshotPiece) -> Result<(), SendError> {
-        self.pacer.pass(bytes_of(&piece)).await;
+        self.throttle.pass(bytes_of(&piece)).await;
         match tokio::time::timeout(ANSWER_WAIT_MAX, self.pieces.send(piece)).await {
             Ok(Ok(())) => Ok(()),
             // The receiver has ended the stream. The reason is the last answer.
@@ -382,9 +400,12 @@ mod tests {
         checkpoint::Checkpoints,
         clock::Clock,
         raft::{
-            pages::PageMemory,
-            repair::{Repairer, Repairs},
-            replica::{Machine, Replica},
+            maintenance::repair::Repairer,
+            state::{
+                damage::Repairs,
+                pages::PageMemory,
+                replica::{Machine, Replica},
+            },
             testing::{
                 damaged::{DAMAGED, SHARD, entries, log, whole_entry},
                 peers::FakePeers,
@@ -405,14 +426,14 @@ mod tests {
         repairer.add_replica(&replica);
         tasks::spawn(Arc::new(repairer).run());
         let checkpoint = Checkpoints::open(dir.path()).unwrap().shard(SHARD).unwrap();
-        let (memory, pacer) = (PageMemory::new(0), Arc::new(Pacer::new(0, Clock::real())));
-        let saved = Saved { checkpoint, replica, log, memory, pacer, repairs };
+        let store = ShardStore { checkpoint, replica, log, memory: PageMemory::new(0), repairs };
+        let sender = SnapshotSender { store, throttle: Arc::new(Throttle::new(0, Clock::real())) };
 
-        let mut wanted = by_entry(saved.replica.live_parts(0..9));
+        let mut wanted = by_entry(sender.store.replica.live_parts(0..9));
         assert_eq!(wanted.keys().copied().collect::<Vec<_>>(), [2, 3]);
         let mut found = Vec::new();
         while let Some((&index, _)) = wanted.first_key_value() {
-            found.extend(saved.read(index, &mut wanted).await.unwrap());
+            found.extend(sender.read(index, &mut wanted).await.unwrap());
         }
         found.into_iter().map(|entry| entry.index).collect()
     }

@@ -4,38 +4,39 @@ use std::{path::Path, sync::Arc};
 
 use skein_proto::ids::ShardId;
 
+use super::fuzz::seeds;
 use crate::{
     disk::{Disk as _, faulty::FaultyDisk},
     log::{Entry, EntryId, KeptEntry, Log, LogOptions, Parts},
-    raft::{fuzz::seeds, records},
+    raft::codec::metadata,
 };
 
 /// The shard.
-pub(in crate::raft) const SHARD: ShardId = ShardId::new(1);
+pub(crate) const SHARD: ShardId = ShardId::new(1);
 
 /// The entry that is damaged. It has messages.
-pub(in crate::raft) const DAMAGED: u64 = 2;
+pub(crate) const DAMAGED: u64 = 2;
 
 /// Returns the shard's entries, all of term 1.
-pub(in crate::raft) fn entries() -> Vec<Entry> {
+pub(crate) fn entries() -> Vec<Entry> {
     let payloads = [bytes::Bytes::new()].into_iter().chain(seeds::shard_entries());
     (0..).zip(payloads).map(|(index, payload)| Entry { index, term: 1, payload }).collect()
 }
 
 /// Returns the damaged entry as it was.
-pub(in crate::raft) fn whole_entry() -> KeptEntry {
+pub(crate) fn whole_entry() -> KeptEntry {
     let Entry { index, term, payload } = entries().swap_remove(DAMAGED as usize);
     KeptEntry { index, term, parts: Parts::whole(payload) }
 }
 
 /// Returns a log with these entries. They are known to be committed up to `committed`, and [`DAMAGED`] is damaged.
-pub(in crate::raft) fn log(committed: u64) -> Log {
+pub(crate) fn log(committed: u64) -> Log {
     let disk = FaultyDisk::new(1);
     let dir = Path::new("log");
     let open = || Log::open(Arc::new(disk.clone()), dir, LogOptions::default(), drop).unwrap();
     let log = open();
-    log.save_vote(SHARD, records::encode_vote(seeds::vote()), Box::new(drop));
-    log.save_committed(SHARD, records::encode_log_id(EntryId { term: 1, index: committed }));
+    log.save_vote(SHARD, metadata::encode_vote(seeds::vote()), Box::new(drop));
+    log.save_committed(SHARD, metadata::encode_log_id(EntryId { term: 1, index: committed }));
     for entry in entries() {
         // Written one after the other: damage can be told from a torn write only if something was written after it.
         let (done, durable) = std::sync::mpsc::channel();

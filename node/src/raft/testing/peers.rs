@@ -8,21 +8,22 @@ use skein_proto::ids::{NodeId, ShardId};
 use crate::{
     log::KeptEntry,
     raft::{
-        network::{
+        transport::{
             AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
         },
         wire::{
-            AppendRequest, AppendResult, Standing, Standpoint, TransferRequest, VoteRequest, VoteResponse,
+            AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, TransferRequest, VoteRequest,
+            VoteResponse,
         },
     },
 };
 
 /// Answers the pieces of a snapshot.
-pub(in crate::raft) type TakeSnapshot = Box<dyn Fn(SnapshotPieces) -> SnapshotAnswers + Send + Sync>;
+pub(crate) type TakeSnapshot = Box<dyn Fn(SnapshotPieces) -> SnapshotAnswers + Send + Sync>;
 
 /// Two peers that have these entries, and answer nothing else but snapshots and requests for votes.
 #[derive(Default)]
-pub(in crate::raft) struct FakePeers {
+pub(crate) struct FakePeers {
     pub entries: Mutex<Vec<KeptEntry>>,
     pub take_snapshot: Option<TakeSnapshot>,
     pub vote: Option<VoteResponse>,
@@ -30,7 +31,7 @@ pub(in crate::raft) struct FakePeers {
 
 impl FakePeers {
     /// Returns peers that take no snapshots.
-    pub(in crate::raft) fn with_entries(entries: Vec<KeptEntry>) -> Self {
+    pub(crate) fn with_entries(entries: Vec<KeptEntry>) -> Self {
         Self { entries: entries.into(), ..Self::default() }
     }
 }
@@ -83,7 +84,7 @@ impl Transport for FakePeers {
         &self,
         to: NodeId,
         _: Vec<ShardId>,
-    ) -> BoxFuture<'static, Result<Vec<(ShardId, Standing)>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Vec<(ShardId, ReplicaStatus)>, TransportError>> {
         unreachable(to)
     }
 
@@ -126,7 +127,7 @@ impl Transport for FakePeers {
         to: NodeId,
         _: ShardId,
         _: u64,
-    ) -> BoxFuture<'static, Result<Standpoint, TransportError>> {
+    ) -> BoxFuture<'static, Result<LeaderStatus, TransportError>> {
         unreachable(to)
     }
 

@@ -12,10 +12,11 @@ use crate::{
     log::{Log, LogOptions},
     raft::{
         RaftGroup, RaftGroups,
-        fuzz::seeds,
-        network::{SnapshotPieces, TransportError},
-        snapshot::send::SendError,
-        testing::{Alone, BATCH_BYTES, QUEUE, SHARD, parts, peers::FakePeers, send, snapshot, stored},
+        snapshot::{SnapshotSender, Throttle, send::SendError},
+        testing::{
+            Alone, BATCH_BYTES, QUEUE, SHARD, fuzz::seeds, parts, peers::FakePeers, send, snapshot, stored,
+        },
+        transport::{SnapshotPieces, TransportError},
     },
 };
 
@@ -44,17 +45,18 @@ fn passing_on(group: &Arc<RaftGroup>, from: Checkpoint) -> FakePeers {
 async fn entries_that_take_long_hold_no_checkpoint_and_the_state_follows() {
     let (from, to) = (Alone::start(None).await, Alone::start(None).await);
     send(from.group(), snapshot()).await.unwrap();
-    let saved = from.group().receiver().saved.clone();
-    let peers = passing_on(to.group(), saved.checkpoint.clone());
+    let store = from.group().receiver.store.clone();
+    let peers = passing_on(to.group(), store.checkpoint.clone());
     let pass_on = async |held_enough: BoxFuture<'static, ()>| {
-        let snapshot = SnapshotData::Saved(saved.clone());
+        let snapshot =
+            SnapshotSender { store: store.clone(), throttle: Arc::new(Throttle::new(0, Clock::real())) };
         snapshot.send(&peers, NodeId::new(2), seeds::vote(), held_enough).await
     };
     // The second time, the entries are there already. They must count all the same, or the state would never follow.
     for round in 1..3 {
         let outdated = pass_on(future::ready(()).boxed()).await.unwrap_err();
         assert!(matches!(outdated, SendError::Outdated), "{outdated}");
-        assert_eq!(to.group().receiver().resume_index(), 2);
+        assert_eq!(to.group().receiver.resume_index(), 2);
         assert_eq!(to.group().snapshots_installed(), round - 1);
         let before = to.log.stats().bytes_written;
         pass_on(future::pending().boxed()).await.unwrap();
@@ -83,7 +85,7 @@ async fn a_snapshot_ends_where_the_disk_is_nearly_full_and_goes_on_when_there_is
     let refused = send(node.group(), snapshot()).await.unwrap_err();
     assert!(matches!(refused, ReceiveError::NoRoom { free_bytes: 399 }), "{refused}");
     assert!(node.log.stats().bytes_written - before < BATCH_BYTES as u64);
-    assert!(!node.group().receiver().has_staged());
+    assert!(!node.group().receiver.has_staged());
     node.disk.send_replace(low(400));
     send(node.group(), snapshot()).await.unwrap();
     // Entries that are already here need no room.
@@ -95,22 +97,22 @@ async fn a_snapshot_ends_where_the_disk_is_nearly_full_and_goes_on_when_there_is
 fn records_leave_the_room_that_snapshots_have_to_leave() {
     const MIB: u64 = 1 << 20;
     let disk = |free_mib: u64| DiskState { free_bytes: free_mib * MIB, mark_bytes: 200 * MIB, is_low: false };
-    let mut room = Room::default();
+    let mut budget = DiskBudget::default();
     for _ in 0..5 {
-        room.take(5 * MIB, disk(150), 0).unwrap();
+        budget.take(5 * MIB, disk(150), 0).unwrap();
     }
-    assert!(room.take(MIB, disk(150), 0).is_err(), "100 MiB must stay free, and each byte counts twice");
-    room.take(MIB, disk(151), 0).unwrap();
-    assert!(room.take(MIB, disk(152), 51 * MIB).is_err(), "spare segments are no room for records");
-    Room::default().take(MIB, disk(0), 0).unwrap();
+    assert!(budget.take(MIB, disk(150), 0).is_err(), "100 MiB must stay free, and each byte counts twice");
+    budget.take(MIB, disk(151), 0).unwrap();
+    assert!(budget.take(MIB, disk(152), 51 * MIB).is_err(), "spare segments are no room for records");
+    DiskBudget::default().take(MIB, disk(0), 0).unwrap();
 }
 
 #[tokio::test]
 async fn what_is_being_installed_is_protected_however_long_that_takes() {
     let node = Alone::start(None).await;
     let group = Arc::clone(node.group());
-    let held = group.receiver().saved.checkpoint.hold().await;
-    let receiver = Arc::clone(group.receiver());
+    let held = group.receiver.store.checkpoint.hold().await;
+    let receiver = Arc::clone(&group.receiver);
     let sent = tasks::spawn(async move { send(&group, snapshot()).await });
     while !receiver.can_be_resumed() {
         tokio::task::yield_now().await;

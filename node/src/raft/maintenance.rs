@@ -1,0 +1,176 @@
+//! Background work on all groups of a node: checkpoints, purging and compaction, and finding and repairing damage.
+//! This file schedules the periodic part.
+
+mod compaction;
+pub(super) mod comparison;
+mod pace;
+pub(super) mod rebuild;
+pub(super) mod repair;
+pub(super) mod scrub;
+mod segment_pool;
+
+use std::{convert::Infallible, sync::Arc, time::Duration};
+
+use tokio::sync::watch;
+
+use self::compaction::{Compactor, Pressure};
+use super::{error::GroupFailure, group::RaftGroup, state::damage::Repairs};
+use crate::{
+    clock::{Clock, millis},
+    free_space::DiskState,
+    log::{Log, LogFailure},
+};
+
+/// A checkpoint is saved after this many bytes of applied entries. A restart replays at most about that many.
+const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;
+/// A checkpoint is saved after this long, if anything was applied.
+const CHECKPOINT_EVERY: Duration = Duration::from_secs(30);
+/// The log is compacted when it has grown by this many segments, for whichever shards.
+const COMPACT_EVERY_SEGMENTS: u64 = 4;
+/// The log is compacted at least this often. Every shard with new entries is then checkpointed.
+const COMPACT_EVERY: Duration = CHECKPOINT_EVERY;
+/// While the disk is low, the log is compacted this often: publishers wait for it.
+const COMPACT_EVERY_WHEN_LOW: Duration = Duration::from_secs(2);
+/// Leaders send the replicated index when the log has grown by this much since the last time. More often would free no
+/// segment.
+const TELL_BYTES: u64 = 1 << 20;
+/// How often the replicas of a shard are compared, if its state has changed. That costs each a checkpoint.
+const COMPARE_EVERY: Duration = CHECKPOINT_EVERY;
+/// How often the scheduler checks what is due.
+const TICK: Duration = Duration::from_millis(500);
+
+/// Why maintenance has stopped. The node must stop.
+#[derive(Debug, thiserror::Error)]
+pub enum MaintenanceError {
+    /// A group stopped.
+    #[error(transparent)]
+    Group(#[from] GroupFailure),
+    /// The log could not be written.
+    #[error(transparent)]
+    Log(#[from] LogFailure),
+}
+
+/// Schedules checkpoints, digest marks and compaction.
+pub(super) struct Scheduler {
+    groups: Vec<Arc<RaftGroup>>,
+    log: Log,
+    lag_bytes_max: u64,
+    clock: Clock,
+    disk: watch::Receiver<DiskState>,
+    compactor: Compactor,
+    last_compaction: LogGrowth,
+    /// How much the log has grown since the replicated indexes were last sent.
+    untold_bytes: u64,
+}
+
+/// A moment, and how much had been written to the log by then.
+#[derive(Clone, Copy)]
+struct LogGrowth {
+    at: Duration,
+    /// Without what compaction wrote again.
+    log_bytes: u64,
+}
+
+impl Scheduler {
+    pub(super) fn new(
+        groups: Vec<Arc<RaftGroup>>,
+        log: Log,
+        repairs: Repairs,
+        lag_bytes_max: u64,
+        clock: Clock,
+        disk: watch::Receiver<DiskState>,
+    ) -> Self {
+        let (compactor, last_compaction) =
+            (Compactor::new(log.clone(), repairs), LogGrowth::now(&log, &clock));
+        Self { groups, log, lag_bytes_max, clock, disk, compactor, last_compaction, untold_bytes: 0 }
+    }
+
+    /// Runs for as long as it is polled.
+    pub(super) async fn run(mut self) -> Result<Infallible, MaintenanceError> {
+        let mut ticks = tokio::time::interval(TICK);
+        ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let (mut sync_count, mut marked_at) = (0, self.last_compaction.at);
+        loop {
+            ticks.tick().await;
+            let syncs_now = self.log.stats().sync_count;
+            if std::mem::replace(&mut sync_count, syncs_now) == syncs_now {
+                // Damage to a write that another one follows cannot be mistaken for a torn write.
+                self.log.flush_committed();
+            }
+            if self.clock.monotonic() >= marked_at + COMPARE_EVERY {
+                marked_at = self.clock.monotonic();
+                for group in self.groups.iter().filter(|group| group.is_leader()) {
+                    group.progress.write_mark().await?;
+                }
+            }
+            self.checkpoint_if_due().await?;
+            self.compact_if_due().await?;
+        }
+    }
+
+    async fn checkpoint_if_due(&self) -> Result<(), GroupFailure> {
+        for group in &self.groups {
+            group.update_replicated_index();
+            let replica = group.replica();
+            if replica.bytes_since_checkpoint() >= CHECKPOINT_EVERY_BYTES || replica.has_unsaved_mark() {
+                group.checkpoint().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn compact_if_due(&mut self) -> Result<(), MaintenanceError> {
+        let now = LogGrowth::now(&self.log, &self.clock);
+        let grown_bytes = now.log_bytes - self.last_compaction.log_bytes;
+        let growth_max_bytes = COMPACT_EVERY_SEGMENTS * self.log.segment_bytes();
+        let elapsed = now.at - self.last_compaction.at;
+        let disk = *self.disk.borrow();
+        let every = if disk.is_low { COMPACT_EVERY_WHEN_LOW } else { COMPACT_EVERY };
+        let is_due = grown_bytes >= growth_max_bytes || self.compactor.has_more() || elapsed >= every;
+        if !is_due {
+            return Ok(());
+        }
+        self.last_compaction = now;
+        self.untold_bytes += grown_bytes;
+        if self.untold_bytes >= TELL_BYTES {
+            self.untold_bytes = 0;
+            for group in self.groups.iter().filter(|group| group.is_leader()) {
+                group.tell_replicated_index(self.clock.wall_ms()).await?;
+            }
+        }
+        // By how much the log would grow in the usual interval, at this rate.
+        let growth_bytes = grown_bytes * millis(COMPACT_EVERY) / millis(elapsed).max(1);
+        self.log.limit_spares(segment_pool::worth_keeping(growth_bytes, self.log.segment_bytes(), disk));
+        let pressure = match (disk.is_low, growth_bytes >= growth_max_bytes) {
+            (true, _) => Pressure::Disk,
+            (false, true) => Pressure::Writes,
+            (false, false) => Pressure::None,
+        };
+        self.compactor.begin(&self.groups, pressure).await;
+        self.compactor.checkpoint(&self.groups).await?;
+        self.purge().await?;
+        Ok(self.compactor.finish(&self.groups).await?)
+    }
+
+    /// Purges the log, but keeps entries for lagging followers, as long as those entries lie in the newest part of the
+    /// log. The limit applies to the log and not to the entries that a follower lacks, because a few entries of one
+    /// shard pin whole segments.
+    ///
+    /// While the disk is low, keeps none: a follower that lacks purged entries gets a snapshot, and publishers must not
+    /// wait until its node is back.
+    async fn purge(&self) -> Result<(), GroupFailure> {
+        let lag_bytes = if self.disk.borrow().is_low { 0 } else { self.lag_bytes_max };
+        let kept = self.log.oldest_within(lag_bytes);
+        for group in &self.groups {
+            group.purger.purge(kept).await?;
+        }
+        Ok(())
+    }
+}
+
+impl LogGrowth {
+    fn now(log: &Log, clock: &Clock) -> Self {
+        let stats = log.stats();
+        Self { at: clock.monotonic(), log_bytes: stats.bytes_written - stats.bytes_rewritten }
+    }
+}

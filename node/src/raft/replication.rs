@@ -1,0 +1,10 @@
+//! Log replication: proposing entries, sending them to followers, taking them from a leader, and purging them.
+
+pub(super) mod follower;
+mod lagging_followers;
+mod match_index_hint;
+pub(super) mod network;
+pub(super) mod pause;
+pub(super) mod progress;
+pub(super) mod proposer;
+pub(super) mod purge;

@@ -1,0 +1,84 @@
+//! Finds the followers that keep the log from being purged and fall further and further behind.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use skein_proto::ids::NodeId;
+
+/// A follower that lacks more than is kept for it is given up if it lacks no less after this time. One that gains on
+/// the log is waited for: it will catch up, and with less effort than a snapshot takes.
+const PATIENCE: Duration = Duration::from_secs(30);
+
+/// Followers that are still being sent entries which should be purged.
+#[derive(Debug, Default)]
+pub(crate) struct LaggingFollowers(BTreeMap<NodeId, Noted>);
+
+/// What a follower lacked.
+#[derive(Debug, Clone, Copy)]
+struct Noted {
+    at: Duration,
+    bytes: u64,
+    /// What it lacked when it was last looked at, which was later.
+    last_bytes: u64,
+}
+
+impl LaggingFollowers {
+    /// Takes note of what these followers lack now, in bytes, and forgets all others. Returns those to be given up.
+    pub(crate) fn note(&mut self, now: Duration, lacking: &BTreeMap<NodeId, u64>) -> BTreeSet<NodeId> {
+        self.0.retain(|node, _| lacking.contains_key(node));
+        let mut abandoned = BTreeSet::new();
+        for (&node, &bytes) in lacking {
+            let fresh = Noted { at: now, bytes, last_bytes: bytes };
+            let noted = self.0.entry(node).or_insert(fresh);
+            let is_over = now.saturating_sub(noted.at) >= PATIENCE;
+            // It may have stood still for a while, and be catching up now.
+            let gains = bytes < noted.last_bytes;
+            noted.last_bytes = bytes;
+            if is_over && bytes < noted.bytes {
+                *noted = fresh;
+            } else if is_over && !gains {
+                *noted = fresh;
+                abandoned.insert(node);
+            }
+        }
+        abandoned
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns when a follower is given up that lacks this many bytes at these seconds; `None` for when it is within
+    /// the limit.
+    fn abandoned(lacking: &[(u64, Option<u64>)]) -> Vec<u64> {
+        let mut lagging = LaggingFollowers::default();
+        let is_abandoned = |(at_s, bytes): &&(u64, Option<u64>)| {
+            let lacking = bytes.map(|bytes| (NodeId::new(2), bytes)).into_iter().collect();
+            !lagging.note(Duration::from_secs(*at_s), &lacking).is_empty()
+        };
+        lacking.iter().filter(is_abandoned).map(|(at_s, _)| *at_s).collect()
+    }
+
+    #[test]
+    fn who_falls_further_behind_is_given_up_and_who_gains_is_waited_for() {
+        assert_eq!(abandoned(&[(0, Some(50)), (29, Some(90)), (31, Some(90)), (40, Some(99))]), [31]);
+        assert_eq!(abandoned(&[(0, Some(90)), (20, Some(99)), (31, Some(89)), (62, Some(88))]), [0; 0]);
+    }
+
+    #[test]
+    fn who_stood_still_and_catches_up_now_is_waited_for() {
+        assert_eq!(abandoned(&[(0, Some(50)), (29, Some(99)), (31, Some(90)), (40, Some(70))]), [0; 0]);
+        assert_eq!(abandoned(&[(0, Some(50)), (29, Some(99)), (31, Some(90)), (40, Some(95))]), [40]);
+    }
+
+    #[test]
+    fn who_was_within_the_limit_in_between_has_all_the_time_again() {
+        assert_eq!(
+            abandoned(&[(0, Some(50)), (20, None), (31, Some(60)), (60, Some(70)), (61, Some(70))]),
+            [61]
+        );
+    }
+}

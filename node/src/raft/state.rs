@@ -1,0 +1,8 @@
+//! A replica's state on this node: in memory, in its checkpoint, and which of its entries are corrupt.
+
+pub(super) mod damage;
+pub(super) mod load;
+pub(super) mod offline;
+pub(super) mod pages;
+pub(super) mod replica;
+pub(super) mod store;

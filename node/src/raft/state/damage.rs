@@ -1,0 +1,160 @@
+//! Tracks the damaged entries of this node's log. Readers report them here, and wait for their repair.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use skein_proto::ids::ShardId;
+use tokio::sync::{Notify, watch};
+
+use crate::log::Log;
+
+/// How long a reader waits for a repair before it is told of the damage.
+const REPAIR_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The state of a damaged entry.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Damage {
+    /// A peer may have it.
+    Pending,
+    /// No other replica has it either.
+    Lost,
+    /// It was never committed: from entry `first` on, other replicas have committed other entries.
+    Replaced { first: u64 },
+}
+
+/// The damaged entries of this node. Cheap to clone.
+#[derive(Clone, Default)]
+pub struct Repairs {
+    inner: Arc<Inner>,
+}
+
+#[derive(Default)]
+struct Inner {
+    damaged: Mutex<BTreeMap<(ShardId, u64), Damage>>,
+    /// Notified when there is something new to repair.
+    work: Notify,
+    /// Counts the damaged entries that were repaired, found to be lost, or no longer needed.
+    settled: watch::Sender<u64>,
+    repaired_count: AtomicU64,
+}
+
+/// The numbers of damaged, lost and repaired entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct RepairCounts {
+    /// Entries that are damaged now.
+    pub damaged: usize,
+    /// Damaged entries that no replica has.
+    pub lost: usize,
+    /// Entries repaired since the node started.
+    pub repaired_total: u64,
+}
+
+impl Repairs {
+    /// Notes that an entry is damaged. It is repaired in the background.
+    pub fn report(&self, shard: ShardId, index: u64) {
+        let mut damaged = self.lock();
+        if damaged.contains_key(&(shard, index)) {
+            return;
+        }
+        damaged.insert((shard, index), Damage::Pending);
+        drop(damaged);
+        tracing::error!(%shard, index, "an entry in this node's log is damaged; it is fetched from the other replicas");
+        self.inner.work.notify_one();
+    }
+
+    /// Waits up to [`REPAIR_WAIT_MAX`] until the entry is repaired or known to be lost. Returns whether it is repaired.
+    pub async fn wait(&self, shard: ShardId, index: u64) -> bool {
+        let mut settled = self.inner.settled.subscribe();
+        let repaired = settled.wait_for(|_| self.lock().get(&(shard, index)) != Some(&Damage::Pending));
+        // An error is impossible: the sender lives as long as `self`.
+        let waited = tokio::time::timeout(REPAIR_WAIT_MAX, repaired).await.is_ok();
+        waited && !self.lock().contains_key(&(shard, index))
+    }
+
+    /// Whether the shard's replica on this node has damage that may yet be repaired.
+    #[must_use]
+    pub fn is_unfit(&self, shard: ShardId) -> bool {
+        self.lock().iter().any(|((damaged, _), damage)| *damaged == shard && *damage == Damage::Pending)
+    }
+
+    /// Returns the numbers of damaged, lost and repaired entries.
+    #[must_use]
+    pub fn counts(&self) -> RepairCounts {
+        let damaged = self.lock();
+        let lost = damaged.values().filter(|damage| **damage == Damage::Lost).count();
+        let repaired_total = self.inner.repaired_count.load(Ordering::Relaxed);
+        RepairCounts { damaged: damaged.len(), lost, repaired_total }
+    }
+
+    /// Whether the entry is damaged and, as far as is known, no other replica has it either.
+    #[must_use]
+    pub fn is_lost(&self, shard: ShardId, index: u64) -> bool {
+        self.lock().get(&(shard, index)) == Some(&Damage::Lost)
+    }
+
+    /// Whether nothing more is done to repair the entry, at least for now.
+    pub(in crate::raft) fn is_given_up(&self, shard: ShardId, index: u64) -> bool {
+        self.lock().get(&(shard, index)).is_some_and(|damage| *damage != Damage::Pending)
+    }
+
+    pub(in crate::raft) fn pending(&self) -> Vec<(ShardId, u64)> {
+        self.entries(|damage| damage == Damage::Pending)
+    }
+
+    pub(in crate::raft) fn given_up(&self) -> Vec<(ShardId, u64)> {
+        self.entries(|damage| damage != Damage::Pending)
+    }
+
+    fn entries(&self, is_wanted: impl Fn(Damage) -> bool) -> Vec<(ShardId, u64)> {
+        let damaged = self.lock();
+        damaged.iter().filter(|(_, damage)| is_wanted(**damage)).map(|(entry, _)| *entry).collect()
+    }
+
+    /// Notes what became of a damaged entry: `None` if it is repaired or no longer needed. Returns its state before.
+    pub(in crate::raft) fn settle(&self, entry: (ShardId, u64), outcome: Option<Damage>) -> Option<Damage> {
+        let mut damaged = self.lock();
+        let before = match outcome {
+            Some(damage) => damaged.insert(entry, damage),
+            None => damaged.remove(&entry),
+        };
+        drop(damaged);
+        self.inner.settled.send_modify(|count| *count += 1);
+        before
+    }
+
+    /// Drops a damaged entry from the log, and all after it, if it was replaced. Returns whether it was.
+    pub(in crate::raft) fn drop_replaced(&self, log: &Log, shard: ShardId, index: u64) -> bool {
+        let damage = self.lock().get(&(shard, index)).copied();
+        let Some(Damage::Replaced { first }) = damage else { return false };
+        tracing::warn!(
+            %shard, index, first,
+            "a damaged entry was never committed: other replicas have other entries from `first` on; those of this \
+             node are dropped"
+        );
+        log.truncate_after(shard, first.checked_sub(1));
+        self.lock().retain(|(of, at), _| *of != shard || *at < first);
+        self.inner.settled.send_modify(|count| *count += 1);
+        true
+    }
+
+    /// Counts a repair, and wakes the readers that wait for the entry.
+    pub(in crate::raft) fn settle_repaired(&self, entry: (ShardId, u64)) {
+        self.settle(entry, None);
+        self.inner.repaired_count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Waits until new damage is reported.
+    pub(in crate::raft) async fn reported(&self) {
+        self.inner.work.notified().await;
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<(ShardId, u64), Damage>> {
+        self.inner.damaged.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

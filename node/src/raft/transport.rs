@@ -1,0 +1,180 @@
+//! The calls that raft groups make to their peers. `peer` implements them.
+
+pub(super) mod appends;
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::wire::{
+    AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotPiece, StateDigest,
+    TransferRequest, VoteRequest, VoteResponse,
+};
+use crate::log::KeptEntry;
+
+pub use appends::AppendRequests;
+
+/// Why a call to a peer failed.
+#[derive(Debug, thiserror::Error)]
+pub enum TransportError {
+    /// The peer cannot be reached. Trying again at once is of no use.
+    #[error("node {node} cannot be reached: {reason}")]
+    Unreachable {
+        /// The peer.
+        node: NodeId,
+        /// The connection's error.
+        reason: String,
+    },
+    /// The peer has no room for what it was sent.
+    #[error("node {node} has no room: {reason}")]
+    NoRoom {
+        /// The peer.
+        node: NodeId,
+        /// The peer's reason.
+        reason: String,
+    },
+    /// The call broke on its way.
+    #[error("the call to node {node} failed: {reason}")]
+    Broken {
+        /// The peer.
+        node: NodeId,
+        /// The connection's error.
+        reason: String,
+    },
+}
+
+/// The answers to a stream of appends, in the order of the requests.
+pub type AppendResults = BoxStream<'static, Result<AppendResult, TransportError>>;
+
+/// A snapshot on its way to a replica.
+pub struct SnapshotPieces(ReceiverStream<SnapshotPiece>);
+
+impl SnapshotPieces {
+    pub(in crate::raft) fn new(pieces: mpsc::Receiver<SnapshotPiece>) -> Self {
+        Self(ReceiverStream::new(pieces))
+    }
+}
+
+impl Stream for SnapshotPieces {
+    type Item = SnapshotPiece;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<SnapshotPiece>> {
+        self.0.poll_next_unpin(context)
+    }
+}
+
+/// The answers to a snapshot's pieces.
+pub type SnapshotAnswers = BoxStream<'static, Result<SnapshotAnswer, TransportError>>;
+
+/// Calls to peers.
+///
+/// 1. `append` sends requests in order on one stream and yields answers in the same order. Any number may be in flight.
+/// 2. `append` ends the answers after an error.
+/// 3. Calls that get no answer end by themselves, with an error, within the transport's own time limit.
+pub trait Transport: Send + Sync + 'static {
+    /// The nodes of the cluster, which may include this one.
+    fn peers(&self) -> Vec<NodeId>;
+
+    /// When a peer was last heard, by the monotonic clock. Peers say every half second that they are there.
+    fn heard_at(&self, node: NodeId) -> Option<Duration>;
+
+    /// Waits until a peer is heard again.
+    fn hear(&self, node: NodeId) -> BoxFuture<'static, ()>;
+
+    /// Opens a stream of appends to a peer.
+    fn append(
+        &self,
+        to: NodeId,
+        requests: AppendRequests,
+    ) -> BoxFuture<'static, Result<AppendResults, TransportError>>;
+
+    /// Sends one append, usually a heartbeat, and waits for its answer.
+    fn append_one(
+        &self,
+        to: NodeId,
+        request: AppendRequest,
+    ) -> BoxFuture<'static, Result<AppendResult, TransportError>>;
+
+    /// Asks a peer for its vote.
+    fn vote(
+        &self,
+        to: NodeId,
+        request: VoteRequest,
+    ) -> BoxFuture<'static, Result<VoteResponse, TransportError>>;
+
+    /// Asks a peer where its replicas of these shards stand. The answer leaves out replicas that may not lead.
+    fn standings(
+        &self,
+        to: NodeId,
+        shards: Vec<ShardId>,
+    ) -> BoxFuture<'static, Result<Vec<(ShardId, ReplicaStatus)>, TransportError>>;
+
+    /// Sends a snapshot to a peer, on a connection that nothing else waits for.
+    fn snapshot(
+        &self,
+        to: NodeId,
+        pieces: SnapshotPieces,
+    ) -> BoxFuture<'static, Result<SnapshotAnswers, TransportError>>;
+
+    /// Asks a peer for what it still has of a committed entry; `None` if it has nothing, or nothing intact.
+    /// `committed_term` is the entry's term if this node knows the entry to be committed, which the peer may not know.
+    fn fetch_entry(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        index: u64,
+        committed_term: Option<u64>,
+    ) -> BoxFuture<'static, Result<Option<KeptEntry>, TransportError>>;
+
+    /// Asks a peer to take over as leader.
+    fn transfer_leader(
+        &self,
+        to: NodeId,
+        request: TransferRequest,
+    ) -> BoxFuture<'static, Result<(), TransportError>>;
+
+    /// Asks a shard's leader for an index that a reader must have applied.
+    fn read_index(&self, to: NodeId, shard: ShardId) -> BoxFuture<'static, Result<u64, TransportError>>;
+
+    /// Asks a shard's leader where it stands.
+    fn standpoint(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        asking_term: u64,
+    ) -> BoxFuture<'static, Result<LeaderStatus, TransportError>>;
+
+    /// Waits until a peer's replica of a shard has applied an entry.
+    fn wait_applied(
+        &self,
+        to: NodeId,
+        shard: ShardId,
+        index: u64,
+    ) -> BoxFuture<'static, Result<(), TransportError>>;
+
+    /// Asks a peer for the newest digests of its replicas of these shards. By default it has none.
+    fn digests(
+        &self,
+        _to: NodeId,
+        _shards: Vec<ShardId>,
+    ) -> BoxFuture<'static, Result<Vec<StateDigest>, TransportError>> {
+        Box::pin(std::future::ready(Ok(Vec::new())))
+    }
+
+    /// Asks a shard's leader for a snapshot from after an entry. By default its next checkpoint is waited for.
+    fn renew_snapshot(
+        &self,
+        _to: NodeId,
+        _shard: ShardId,
+        _after_index: u64,
+    ) -> BoxFuture<'static, Result<(), TransportError>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+}
