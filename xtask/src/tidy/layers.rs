@@ -1,23 +1,25 @@
 //! Checks which module of the node may name which, and which files may name the crates that are kept behind one door.
+//! One level further down, [`cycles`] checks that modules do not name each other in a circle.
 
-use super::{
-    Finding,
-    source::{Source, word_positions},
-};
+mod cycles;
+mod paths;
+
+pub(super) use self::cycles::check as check_cycles;
+use super::{Finding, source::Source};
 
 /// One module directly below `node/src` and the modules it may name.
 struct Layer {
     module: &'static str,
     below: &'static [&'static str],
-    /// Whether it may also name the modules of [`AMBIENT`].
+    /// Whether it may also name those modules of [`AMBIENT`] that are below it.
     ambient: bool,
 }
 
 /// The modules that everything except the deterministic core may use.
-const AMBIENT: [&str; 5] = ["clock", "planted", "random", "tasks", "telemetry"];
+const AMBIENT: [&str; 6] = ["clock", "env", "planted", "random", "tasks", "telemetry"];
 
 /// All modules, from the top down. Dependencies point down only.
-const LAYERS: [Layer; 28] = [
+const LAYERS: [Layer; 32] = [
     layer("main", &["program"]),
     // One file for each subcommand.
     layer("program", &["node", "config", "raft", "log", "checkpoint", "disk"]),
@@ -28,27 +30,37 @@ const LAYERS: [Layer; 28] = [
     layer(
         "node",
         &[
-            "api",
             "http",
+            "api",
+            "listener",
+            "service",
             "controller",
             "formation",
+            "bootstrap",
             "joining",
             "datadir",
             "config",
             "peer",
             "shard",
             "raft",
+            "broker",
             "log",
             "checkpoint",
             "disk",
             "free_space",
         ],
     ),
-    layer("http", &["api", "shard", "raft", "log"]),
-    layer("api", &["peer", "shard", "raft", "broker", "dispatch", "offsets", "batch", "free_space"]),
+    layer("http", &["api", "service", "shard", "raft", "log"]),
+    // Only deprecated re-exports.
+    layer("api", &["listener", "service"]),
+    // One module for each protocol: framing, and the mapping of errors.
+    layer("listener", &["service", "peer"]),
+    layer("service", &["peer", "shard", "raft", "broker", "dispatch", "offsets", "batch", "free_space"]),
     layer("controller", &["shard", "peer", "raft", "broker", "free_space"]),
-    layer("formation", &["datadir", "config", "peer"]),
-    layer("joining", &["datadir", "config"]),
+    // The deprecated name of `bootstrap`.
+    layer("formation", &["bootstrap", "datadir", "config", "peer"]),
+    layer("bootstrap", &["datadir", "config", "peer"]),
+    layer("joining", &["datadir", "config", "peer"]),
     layer("datadir", &["disk"]),
     layer("config", &["peer", "raft", "broker", "disk"]),
     layer("peer", &["raft", "broker", "log", "free_space"]),
@@ -59,6 +71,7 @@ const LAYERS: [Layer; 28] = [
     layer("log", &["disk"]),
     layer("checkpoint", &[]),
     layer("free_space", &["disk"]),
+    layer("env", &["disk"]),
     layer("disk", &[]),
     layer("telemetry", &[]),
     // Deterministic: no time, randomness or tasks.
@@ -74,20 +87,50 @@ const LAYERS: [Layer; 28] = [
 
 /// A path that only some files of the node may name.
 struct Door {
+    /// A crate stands for its companions too: `tonic` for `tonic_health`.
     path: &'static str,
     /// The files that may name it, as prefixes of paths below `node/src`.
     open_to: &'static [&'static str],
 }
 
-const DOORS: [Door; 6] = [
+const DOORS: [Door; 7] = [
     Door { path: "openraft", open_to: &["raft/"] },
     Door { path: "sled", open_to: &["checkpoint/", "checkpoint.rs"] },
-    Door { path: "skein_proto::storage", open_to: &["raft/codec", "raft/records"] },
-    Door { path: "skein_proto::peer", open_to: &["peer/", "formation.rs", "node/services.rs"] },
-    Door { path: "skein_proto::node", open_to: &["api/", "joining.rs", "node/services.rs"] },
+    Door { path: "skein_proto::storage", open_to: &["raft/codec"] },
+    Door {
+        path: "skein_proto::peer",
+        open_to: &["peer/", "bootstrap.rs", "formation.rs", "node/services.rs"],
+    },
+    Door {
+        path: "skein_proto::node",
+        open_to: &["service", "listener", "api", "joining.rs", "node/services.rs"],
+    },
+    // gRPC is one protocol among others: its listener, the peer protocol, start-up, and the connector below them.
+    Door {
+        path: "tonic",
+        open_to: &[
+            "listener/grpc",
+            "peer/",
+            "node.rs",
+            "node/",
+            "bootstrap.rs",
+            "formation.rs",
+            "joining.rs",
+            "env/net/tcp.rs",
+        ],
+    },
     // Only `dev` and `demo` drive nodes through the client.
     Door { path: "skein_client", open_to: &["program/"] },
 ];
+
+impl Door {
+    fn guards(&self, named: &str) -> bool {
+        let is_crate = !self.path.contains("::");
+        named.strip_prefix(self.path).is_some_and(|rest| {
+            rest.is_empty() || rest.starts_with("::") || (is_crate && rest.starts_with('_'))
+        })
+    }
+}
 
 const fn layer(module: &'static str, below: &'static [&'static str]) -> Layer {
     Layer { module, below, ambient: true }
@@ -100,10 +143,14 @@ pub(super) fn check(source: &Source<'_>, findings: &mut Vec<Finding>) {
     };
     let module = inner.split('/').next().unwrap_or(inner).trim_end_matches(".rs");
 
-    for (line, named) in named_paths(&source.code) {
+    let is_root = |word: &str| {
+        word == "skein_node" || word == "skein_proto" || DOORS.iter().any(|door| door.guards(word))
+    };
+    for paths::Named { line, path: named, .. } in
+        paths::named(&source.code, &paths::module_of(inner), is_root)
+    {
         for door in &DOORS {
-            let through = named == door.path || named.starts_with(&format!("{}::", door.path));
-            if through && !door.open_to.iter().any(|open| inner.starts_with(open)) {
+            if door.guards(&named) && !door.open_to.iter().any(|open| inner.starts_with(open)) {
                 let what = format!("only {} may name `{}`", door.open_to.join(" and "), door.path);
                 findings.push(Finding::new(path, line, "layers", what));
             }
@@ -126,60 +173,10 @@ pub(super) fn check(source: &Source<'_>, findings: &mut Vec<Finding>) {
 }
 
 fn may_name(module: &str, other: &str) -> bool {
-    LAYERS
-        .iter()
-        .find(|layer| layer.module == module)
-        .is_some_and(|layer| layer.below.contains(&other) || (layer.ambient && AMBIENT.contains(&other)))
-}
-
-/// Returns every path in the code that may lead to a door or a module, with its line. `a::{b, c::d}` gives both `a::b`
-/// and `a::c::d`.
-fn named_paths(code: &str) -> Vec<(usize, String)> {
-    let roots = ["crate", "skein_node", "skein_proto", "skein_client", "openraft", "sled"];
-    let mut paths = Vec::new();
-    for root in roots {
-        for at in word_positions(code, root) {
-            // This is the middle of another path, such as `self::sled`, or a field.
-            if code[..at].ends_with("::") || code[..at].ends_with('.') || code[..at].ends_with('$') {
-                continue;
-            }
-            let line = 1 + code[..at].matches('\n').count();
-            expand(&code[at..], "", line, &mut paths);
-        }
-    }
-    paths
-}
-
-/// Reads one path, and the paths in its braces, from the start of `code`. Returns the code after it.
-fn expand<'a>(code: &'a str, prefix: &str, line: usize, paths: &mut Vec<(usize, String)>) -> &'a str {
-    let word_end = code.find(|char: char| !char.is_alphanumeric() && char != '_').unwrap_or(code.len());
-    let path = format!("{prefix}{}", &code[..word_end]);
-    let rest = &code[word_end..];
-    let Some(inside) = rest.strip_prefix("::") else {
-        paths.push((line, path));
-        return rest;
-    };
-    let Some(mut list) = inside.strip_prefix('{') else {
-        if inside.starts_with(|char: char| char.is_alphabetic() || char == '_') {
-            return expand(inside, &format!("{path}::"), line, paths);
-        }
-        paths.push((line, path));
-        return inside;
-    };
-    let mut line = line;
-    loop {
-        let item = list.trim_start_matches([',', ' ', '\n', '\r', '\t', '*']);
-        line += list[..list.len() - item.len()].matches('\n').count();
-        if item.is_empty() || item.starts_with('}') {
-            return item.strip_prefix('}').unwrap_or(item);
-        }
-        let after = expand(item, &format!("{path}::"), line, paths);
-        line += item[..item.len() - after.len()].matches('\n').count();
-        // Skips `as other_name`, up to the end of the item.
-        let skipped = after.find([',', '}']).unwrap_or(after.len());
-        line += after[..skipped].matches('\n').count();
-        list = &after[skipped..];
-    }
+    let mut from_here = LAYERS.iter().skip_while(|layer| layer.module != module);
+    let Some(layer) = from_here.next() else { return false };
+    let is_below = from_here.any(|below| below.module == other);
+    is_below && (layer.below.contains(&other) || (layer.ambient && AMBIENT.contains(&other)))
 }
 
 #[cfg(test)]
@@ -190,8 +187,8 @@ mod tests {
     #[test]
     fn finds_a_path_that_points_up() {
         let cases = [
-            ("node/src/api/publish.rs", "use crate::shard::Shards;", vec![]),
-            ("node/src/api/publish.rs", "use crate::log::Log;", vec!["2:layers"]),
+            ("node/src/service/publish.rs", "use crate::shard::Shards;", vec![]),
+            ("node/src/service/publish.rs", "use crate::log::Log;", vec!["2:layers"]),
             ("node/src/log/writer.rs", "use crate::{clock::Clock, disk::Disk};", vec![]),
             (
                 "node/src/log/writer.rs",
@@ -203,6 +200,12 @@ mod tests {
             ("node/src/dispatch/mod.rs", "use crate::broker::Event;", vec!["2:layers"]),
             ("node/src/main.rs", "use skein_node::{program, raft};", vec!["2:layers"]),
             ("node/src/http/mod.rs", "// crate::raft in prose", vec![]),
+            ("node/src/log/mod.rs", "use super::raft::Vote;", vec!["2:layers"]),
+            ("node/src/log/writer.rs", "use super::raft::Vote;", vec![]),
+            ("node/src/listener/grpc/publish.rs", "use crate::{env::Env, service::Service};", vec![]),
+            ("node/src/listener/grpc/publish.rs", "use crate::raft::RaftGroup;", vec!["2:layers"]),
+            ("node/src/service/publish.rs", "use crate::listener::grpc;", vec!["2:layers"]),
+            ("node/src/disk/mod.rs", "use crate::env::Env;", vec!["2:layers"]),
             ("node/src/surprise.rs", "", vec!["1:layers"]),
             ("client/src/api.rs", "use crate::raft::Groups;", vec![]),
         ];
@@ -214,7 +217,7 @@ mod tests {
     #[test]
     fn finds_a_path_past_a_closed_door() {
         let cases = [
-            ("node/src/raft/network.rs", "use openraft::Raft;", vec![]),
+            ("node/src/raft/group.rs", "use openraft::Raft;", vec![]),
             ("node/src/shard.rs", "use openraft::Raft;", vec!["2:layers"]),
             ("node/src/checkpoint/mod.rs", "use sled::Db;", vec![]),
             ("node/src/log/mod.rs", "fn a(db: &sled::Db) {}", vec!["2:layers"]),
@@ -224,9 +227,16 @@ mod tests {
                 "use skein_proto::{ids::NodeId, storage::EntryBody};",
                 vec!["2:layers"],
             ),
-            ("node/src/api/mod.rs", "use skein_proto::{node as wire, peer};", vec!["2:layers"]),
+            ("node/src/service/mod.rs", "use skein_proto::{node as wire, peer};", vec!["2:layers"]),
             ("node/src/http/mod.rs", "use skein_proto::node::Topology;", vec!["2:layers"]),
             ("node/src/shard.rs", "use skein_proto::ids::NodeId;", vec![]),
+            ("node/src/listener/grpc/status.rs", "use tonic::Status;", vec![]),
+            ("node/src/peer/service.rs", "#[tonic::async_trait]", vec![]),
+            ("node/src/listener/amqp.rs", "use tonic::Status;", vec!["2:layers"]),
+            ("node/src/service/error.rs", "fn a(_: tonic::Code) {}", vec!["2:layers"]),
+            ("node/src/service/error.rs", "use ::tonic::Code;", vec!["2:layers"]),
+            ("node/src/http/mod.rs", "use tonic_health::ServingStatus;", vec!["2:layers"]),
+            ("node/src/http/mod.rs", "fn a() { monotonic(); let sled_bytes = 0; }", vec![]),
         ];
         for (path, line, findings) in cases {
             assert_eq!(check_one(path, &format!("//! A.\n{line}\n")), findings, "{path}: {line}");

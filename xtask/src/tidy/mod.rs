@@ -48,6 +48,7 @@ pub(crate) fn check(repository: &Repository) -> Vec<Finding> {
             layers::check(&source, &mut findings);
         }
     }
+    layers::check_cycles(repository, &mut findings);
     links::check(repository, &mut findings);
     guarantees::check(repository, &mut findings);
     let mut findings = ratchet::forgive(findings, &ratchet::EXCEPTIONS);
