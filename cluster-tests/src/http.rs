@@ -1,19 +1,18 @@
-//! Sends single GET requests to a node, without an HTTP library.
+//! Sends single GET requests to a node.
 
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use tokio::{
-    io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
-    time,
-};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper_util::{client::legacy::Client, rt::TokioExecutor};
+use tokio::time;
 
 /// An answer comes within this time.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 
 /// The most bytes of an answer: more than a node has to say about 256 shards.
-const ANSWER_BYTES_MAX: u64 = 1 << 20;
+const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// Returns the status of a GET.
 ///
@@ -45,28 +44,29 @@ pub async fn metric(address: SocketAddr, name: &str) -> Result<u64> {
     value.trim().parse().with_context(|| format!("{name} is {value}"))
 }
 
-/// Returns the status of a GET, and the whole answer.
+/// Returns the status of a GET, and the body of the answer.
 ///
 /// # Errors
 /// When there is no answer.
 pub async fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
     let get = async {
-        let mut stream = TcpStream::connect(address).await?;
-        let request = format!("GET {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\n\r\n");
-        stream.write_all(request.as_bytes()).await?;
-        let mut answer = Vec::new();
-        stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer).await?;
-        anyhow::Ok(answer)
+        let client =
+            Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build_http::<Empty<Bytes>>();
+        let answer = client.get(format!("http://{address}{path}").parse()?).await?;
+        let status = answer.status().as_u16();
+        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+        let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
     };
-    let answer = time::timeout(ANSWER_LIMIT, get).await.context("no answer")??;
-    let answer = String::from_utf8_lossy(&answer).into_owned();
-    let status = answer.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).context("not HTTP/1.1")?;
-    Ok((status.parse()?, answer))
+    time::timeout(ANSWER_LIMIT, get).await.context("no answer")?
 }
 
 #[cfg(test)]
 mod tests {
-    use tokio::net::TcpListener;
+    use tokio::{
+        io::{AsyncReadExt as _, AsyncWriteExt as _},
+        net::TcpListener,
+    };
 
     use super::*;
 
@@ -88,6 +88,13 @@ mod tests {
     async fn reads_the_status_of_an_answer() {
         let address = answering("HTTP/1.1 503 Service Unavailable\r\ncontent-length: 0\r\n\r\n").await;
         assert_eq!(status(address, "/readyz").await.unwrap(), 503);
+    }
+
+    #[tokio::test]
+    async fn joins_the_chunks_of_a_body() {
+        const TEXT: &str =
+            "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n0\r\n\r\n";
+        assert_eq!(get(answering(TEXT).await, "/readyz").await.unwrap(), (200, "ready".to_owned()));
     }
 
     #[tokio::test]

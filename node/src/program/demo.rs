@@ -313,13 +313,8 @@ fn verdict(ledger: &Ledger, kills: u64) -> Verdict {
 }
 
 fn parse_duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
-    let number: u64 = number.parse().map_err(|_| format!("{text:?} is no duration; write 5s or 800ms"))?;
-    match unit {
-        "s" if number > 0 => Ok(Duration::from_secs(number)),
-        "ms" if number > 0 => Ok(Duration::from_millis(number)),
-        _ => Err(format!("{text:?} is no duration; write 5s or 800ms")),
-    }
+    let duration = humantime::parse_duration(text).ok().filter(|duration| !duration.is_zero());
+    duration.ok_or_else(|| format!("{text:?} is no duration above zero; write 5s, 800ms or 1m30s"))
 }
 
 #[cfg(test)]
@@ -330,7 +325,10 @@ mod tests {
     fn durations_are_read_or_refused() {
         assert_eq!(parse_duration("5s"), Ok(Duration::from_secs(5)));
         assert_eq!(parse_duration("800ms"), Ok(Duration::from_millis(800)));
-        for wrong in ["", "5", "s", "0s", "5m", "-1s", "1.5s"] {
+        assert_eq!(parse_duration("007s"), Ok(Duration::from_secs(7)));
+        assert_eq!(parse_duration("1m30s"), Ok(Duration::from_secs(90)));
+        assert_eq!(parse_duration("1.5s"), Ok(Duration::from_millis(1_500)));
+        for wrong in ["", "0", "5", "s", "0s", "0ms", "-1s"] {
             assert!(parse_duration(wrong).is_err(), "{wrong:?}");
         }
     }

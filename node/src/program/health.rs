@@ -1,46 +1,36 @@
 //! `skein-node health`: asks a running node how it is, where there is no other HTTP client, as in a container.
 
-use std::{
-    io::{Read as _, Write as _},
-    net::{SocketAddr, TcpStream, ToSocketAddrs as _},
-    time::Duration,
-};
+use std::time::Duration;
 
-use anyhow::{Context as _, bail, ensure};
+use anyhow::{Context as _, bail};
+use axum::http::{StatusCode, Uri};
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper_util::{
+    client::legacy::{Client, Error as ClientError},
+    rt::TokioExecutor,
+};
 
 /// A node on the same machine answers in a thousandth of this. Probes give up later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// More than a node's answer about 256 shards takes.
-const ANSWER_BYTES_MAX: u64 = 64 << 10;
+const ANSWER_BYTES_MAX: usize = 64 << 10;
 
 /// What `skein-node health` takes.
 #[derive(clap::Args)]
 pub struct HealthOptions {
     /// What to ask: /readyz (every shard has a leader, the disk has room, and the node is not stopping) or /livez (the
     /// node answers), at listen.http.
-    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7201/readyz", value_parser = Question::parse)]
-    url: Question,
+    #[arg(long, value_name = "URL", default_value = "http://127.0.0.1:7201/readyz", value_parser = parse_url)]
+    url: Uri,
 }
 
-/// The parts of a URL.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Question {
-    host_and_port: String,
-    path: String,
-}
-
-impl Question {
-    fn parse(url: &str) -> Result<Self, String> {
-        let expected = "write http://host:port/readyz";
-        let rest = url.strip_prefix("http://").ok_or(expected)?;
-        let (host_and_port, path) = rest.split_once('/').ok_or(expected)?;
-        let (host, port) = host_and_port.rsplit_once(':').ok_or(expected)?;
-        if host.is_empty() || port.parse::<u16>().is_err() || path.chars().any(char::is_whitespace) {
-            return Err(expected.to_owned());
-        }
-        Ok(Self { host_and_port: host_and_port.to_owned(), path: format!("/{path}") })
-    }
+fn parse_url(text: &str) -> Result<Uri, String> {
+    let has_path = text.strip_prefix("http://").is_some_and(|rest| rest.contains('/'));
+    let is_whole =
+        |url: &Uri| has_path && url.port().is_some() && url.host().is_some_and(|host| !host.is_empty());
+    text.parse().ok().filter(is_whole).ok_or_else(|| "write http://host:port/readyz".to_owned())
 }
 
 /// Asks a node and prints what it says.
@@ -53,53 +43,48 @@ pub fn health(options: &HealthOptions) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn ask(Question { host_and_port, path }: &Question) -> anyhow::Result<String> {
-    let answer = get(host_and_port, path).with_context(|| {
-        format!(
-            "no node answers at {host_and_port}; it is down, still starting, or has another listen.http than --url \
-             says"
-        )
+fn ask(url: &Uri) -> anyhow::Result<String> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
+    let runtime = runtime.context("the async runtime does not start")?;
+    let answer = runtime.block_on(async { tokio::time::timeout(ANSWER_TIMEOUT, get(url)).await? });
+    // A name lookup that hangs is not waited for.
+    runtime.shutdown_background();
+    let (address, path) = (url.authority().context("the URL has no host")?, url.path());
+    let (status, body) = answer.map_err(|error| {
+        // The client's own errors after it has connected: what came back, if anything, is not HTTP.
+        let advice = if error.downcast_ref::<ClientError>().is_some_and(|error| !error.is_connect()) {
+            format!("what answers at {address} is no node, or it closed the connection; check that --url has listen.http")
+        } else {
+            format!(
+                "no node answers at {address}; it is down, still starting, or has another listen.http than --url says"
+            )
+        };
+        error.context(advice)
     })?;
-    let not_http = || format!("what answers at {host_and_port} is no node; write its listen.http into --url");
-    let (head, body) = answer.split_once("\r\n\r\n").with_context(not_http)?;
-    let status = head.strip_prefix("HTTP/1.1 ").and_then(|rest| rest.get(..3)).with_context(not_http)?;
+    let body = String::from_utf8_lossy(&body);
     let body = body.trim();
     match status {
-        "200" => Ok(body.to_owned()),
-        "503" => bail!("the node is not ready: {body}"),
-        "404" => bail!("the node knows no {path}; ask for /readyz or /livez"),
-        _ => bail!("the node answers {status} to {path}: {body}"),
+        StatusCode::OK => Ok(body.to_owned()),
+        StatusCode::SERVICE_UNAVAILABLE => bail!("the node is not ready: {body}"),
+        StatusCode::NOT_FOUND => bail!("the node knows no {path}; ask for /readyz or /livez"),
+        _ => bail!("the node answers {} to {path}: {body}", status.as_u16()),
     }
 }
 
-fn get(host_and_port: &str, path: &str) -> anyhow::Result<String> {
-    let addresses: Vec<_> = host_and_port.to_socket_addrs()?.collect();
-    let mut stream = connect(&addresses)?;
-    stream.set_read_timeout(Some(ANSWER_TIMEOUT))?;
-    stream.set_write_timeout(Some(ANSWER_TIMEOUT))?;
-    let request = format!("GET {path} HTTP/1.1\r\nhost: {host_and_port}\r\nconnection: close\r\n\r\n");
-    stream.write_all(request.as_bytes())?;
-    let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer)?;
-    ensure!(!answer.is_empty(), "it closed the connection");
-    Ok(String::from_utf8_lossy(&answer).into_owned())
-}
-
-/// Connects to the first address that takes connections: `localhost` has two.
-fn connect(addresses: &[SocketAddr]) -> anyhow::Result<TcpStream> {
-    let mut refused = None;
-    for address in addresses {
-        match TcpStream::connect_timeout(address, ANSWER_TIMEOUT) {
-            Ok(stream) => return Ok(stream),
-            Err(error) => refused = Some(error),
-        }
-    }
-    Err(refused.map_or_else(|| anyhow::anyhow!("the name has no address"), Into::into))
+async fn get(url: &Uri) -> anyhow::Result<(StatusCode, Bytes)> {
+    let client = Client::builder(TokioExecutor::new()).build_http::<Empty<Bytes>>();
+    let answer = client.get(url.clone()).await?;
+    let status = answer.status();
+    let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+    Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::{
+        io::{Read as _, Write as _},
+        net::TcpListener,
+    };
 
     use super::*;
     use crate::tasks;
@@ -116,7 +101,7 @@ mod tests {
             stream.write_all(answer.as_bytes()).unwrap();
         })
         .unwrap();
-        let said = ask(&Question::parse(&url).unwrap()).map_err(|error| format!("{error:#}"));
+        let said = ask(&parse_url(&url).unwrap()).map_err(|error| format!("{error:#}"));
         answering.join().unwrap();
         said
     }
@@ -134,18 +119,18 @@ mod tests {
     #[test]
     fn a_node_that_is_down_is_not_well() {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let said = ask(&Question::parse(&format!("http://{address}/livez")).unwrap()).unwrap_err();
+        let said = ask(&parse_url(&format!("http://{address}/livez")).unwrap()).unwrap_err();
         assert!(said.to_string().starts_with(&format!("no node answers at {address}; it is down")), "{said}");
     }
 
     #[test]
     fn a_url_has_a_host_a_port_and_a_path() {
-        let question = Question { host_and_port: "[::1]:7201".to_owned(), path: "/livez".to_owned() };
-        assert_eq!(Question::parse("http://[::1]:7201/livez").unwrap(), question);
+        let url = parse_url("http://[::1]:7201/livez").unwrap();
+        assert_eq!((url.host(), url.port_u16(), url.path()), (Some("[::1]"), Some(7201), "/livez"));
         for url in
             ["", "127.0.0.1:7201/readyz", "https://a:1/readyz", "http://a/readyz", "http://a:1", "http://:1/"]
         {
-            assert_eq!(Question::parse(url).unwrap_err(), "write http://host:port/readyz", "{url}");
+            assert_eq!(parse_url(url).unwrap_err(), "write http://host:port/readyz", "{url}");
         }
     }
 }
