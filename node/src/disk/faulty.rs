@@ -3,7 +3,7 @@
 mod contents;
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     io,
     path::{Path, PathBuf},
     sync::{Arc, Barrier, Mutex, MutexGuard, PoisonError},
@@ -39,7 +39,7 @@ struct Twin {
     /// Counts restarts. File handles from before a restart no longer work.
     boot: u64,
     has_power: bool,
-    is_locked: bool,
+    locked_dirs: BTreeSet<PathBuf>,
     change_count: u64,
     faults: BTreeMap<u64, Fault>,
     /// From which change on a write or sync is slow, and where it waits.
@@ -122,7 +122,7 @@ impl FaultyDisk {
         twin.lose_what_is_not_durable();
         twin.boot += 1;
         twin.has_power = true;
-        twin.is_locked = false;
+        twin.locked_dirs.clear();
         twin.has_failed = false;
         twin.faults.clear();
     }
@@ -266,13 +266,13 @@ impl Disk for FaultyDisk {
         self.lock().powered()
     }
 
-    fn lock_dir(&self, _dir: &Path) -> io::Result<Option<DirLock>> {
+    fn lock_dir(&self, dir: &Path) -> io::Result<Option<DirLock>> {
         let mut twin = self.lock();
         twin.powered()?;
-        if std::mem::replace(&mut twin.is_locked, true) {
+        if !twin.locked_dirs.insert(dir.to_owned()) {
             return Ok(None);
         }
-        Ok(Some(DirLock::new(HeldLock { disk: self.clone(), boot: twin.boot })))
+        Ok(Some(DirLock::new(HeldLock { disk: self.clone(), dir: dir.to_owned(), boot: twin.boot })))
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
@@ -360,6 +360,7 @@ impl Disk for FaultyDisk {
 
 struct HeldLock {
     disk: FaultyDisk,
+    dir: PathBuf,
     boot: u64,
 }
 
@@ -367,7 +368,7 @@ impl Drop for HeldLock {
     fn drop(&mut self) {
         let mut twin = self.disk.lock();
         if twin.boot == self.boot {
-            twin.is_locked = false;
+            twin.locked_dirs.remove(&self.dir);
         }
     }
 }
@@ -447,6 +448,15 @@ impl DiskFile for FaultyFile {
                 Ok(())
             }
         }
+    }
+
+    fn write_cached(&self, bytes: &[u8]) -> io::Result<()> {
+        let (mut twin, fault) = self.begin_change()?;
+        if let Some(fault) = fault {
+            return Err(error_of(fault));
+        }
+        twin.files[self.id].write(bytes, 0);
+        Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {

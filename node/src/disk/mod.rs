@@ -1,4 +1,4 @@
-//! The file system as the log needs it: small enough that a faulty twin can stand in for it.
+//! The file system as the log and the identity files need it: small enough that a faulty twin can stand in for it.
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod faulty;
@@ -8,7 +8,7 @@ mod text;
 use std::{fmt, io, path::Path, sync::Arc};
 
 pub use real::RealDisk;
-pub use text::{read_text, replace_text};
+pub use text::{read_text, read_text_from, replace_text};
 
 /// Offsets, lengths and buffer addresses of writes to a file opened with [`Access::Write`] must be multiples of this.
 /// It is the page size of the machines we run on, and no smaller than the logical block of any disk in use.

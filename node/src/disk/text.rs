@@ -1,14 +1,10 @@
-//! Small text files, such as a configuration, which are read and replaced as a whole.
+//! Small text files, such as a node's identity, which are read and replaced as a whole.
 
-use std::{
-    fs::{self, File},
-    io::{self, Write as _},
-    path::Path,
-};
+use std::{fs, io, path::Path};
 
-use super::Disk;
+use super::{Access, Disk, WRITE_ALIGNMENT_BYTES};
 
-/// Reads a text file.
+/// Reads a text file of the real file system, such as the configuration before a node is started.
 ///
 /// # Errors
 /// Whatever the file system reports, and text that is not UTF-8.
@@ -17,16 +13,66 @@ pub fn read_text(path: &Path) -> io::Result<String> {
     fs::read_to_string(path)
 }
 
+/// Reads a text file of a disk.
+///
+/// # Errors
+/// Whatever the disk reports, and text that is not UTF-8.
+pub fn read_text_from(disk: &dyn Disk, path: &Path) -> io::Result<String> {
+    let file = disk.open(path, Access::Read)?;
+    let mut bytes = vec![0; usize::try_from(file.bytes()?).map_err(io::Error::other)?];
+    file.read_at(&mut bytes, 0)?;
+    String::from_utf8(bytes).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
+}
+
 /// Replaces a text file durably: after a loss of power it has either the old text or the new one.
 ///
 /// # Errors
-/// Whatever the file system reports. It is then unknown which of the two texts is on disk.
-#[allow(clippy::disallowed_methods, reason = "this module is where files are touched")]
+/// Whatever the disk reports. It is then unknown which of the two texts is on disk.
 pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
-    let mut file = File::create(&new)?;
-    file.write_all(text.as_bytes())?;
-    file.sync_all()?;
+    // An attempt that was interrupted may have left it.
+    match disk.remove(&new) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+    // A disk takes only aligned blocks, so the text is padded, and the padding is cut off again.
+    let padded_bytes = text.len().max(1).next_multiple_of(WRITE_ALIGNMENT_BYTES);
+    let mut buffer = vec![0; padded_bytes + WRITE_ALIGNMENT_BYTES];
+    let start = buffer.as_ptr().addr().wrapping_neg() % WRITE_ALIGNMENT_BYTES;
+    let padded = &mut buffer[start..start + padded_bytes];
+    padded[..text.len()].copy_from_slice(text.as_bytes());
+    disk.create(&new, padded_bytes as u64)?;
+    let file = disk.open(&new, Access::Write { direct: false })?;
+    file.write_at(padded, 0)?;
+    disk.shorten(&new, text.len() as u64)?;
+    // fdatasync covers the length too.
+    file.sync_data()?;
     disk.rename(&new, &dir.join(name))?;
     disk.sync_dir(dir)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::disk::faulty::{Fault, FaultyDisk};
+
+    #[test]
+    fn a_loss_of_power_at_any_step_leaves_the_old_text_or_the_new_one() {
+        let (dir, new) = (Path::new("data"), "new ".repeat(2_000));
+        let read = |disk: &FaultyDisk| read_text_from(disk, &dir.join("file")).unwrap();
+        let mut interrupted = 0;
+        for (seed, step) in (0..8).flat_map(|seed| (0..10).map(move |step| (seed, step))) {
+            let disk = FaultyDisk::new(seed);
+            replace_text(&disk, dir, "file", "old").unwrap();
+            disk.inject(step, Fault::PowerLoss);
+            let is_replaced = replace_text(&disk, dir, "file", &new).is_ok();
+            interrupted += u32::from(!is_replaced);
+            disk.restart();
+            let found = read(&disk);
+            assert!(found == new || (found == "old" && !is_replaced), "seed {seed}, step {step}");
+            replace_text(&disk, dir, "file", "next").unwrap();
+            assert_eq!(read(&disk), "next");
+        }
+        assert!((1..80).contains(&interrupted), "the steps cover the whole replacement");
+    }
 }
