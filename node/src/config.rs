@@ -1,6 +1,7 @@
 //! A node's configuration: one TOML file, read once, checked once.
 
 mod file;
+mod node_config;
 mod raft;
 
 use std::{
@@ -12,6 +13,7 @@ use std::{
 use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
+pub use self::node_config::{NodeConfig, PeerPortError};
 use crate::{
     broker::NodeAddresses,
     disk,
@@ -50,7 +52,8 @@ pub enum ConfigError {
     },
 }
 
-/// A checked configuration. See `deploy/node.example.toml` for what each field means.
+/// A checked configuration, without the settings of [`NodeConfig`]. See `deploy/node.example.toml` for what each field
+/// means.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
     /// Which of `members` this node is. `None` if it joins a running cluster.
@@ -59,7 +62,7 @@ pub struct Config {
     pub advertised: NodeAddresses,
     /// The directory in which this node keeps everything.
     pub data_dir: PathBuf,
-    /// Where gRPC listens.
+    /// Where gRPC listens: for clients and, unless they have [a listener of their own](NodeConfig::listen_peer), peers.
     pub listen_grpc: SocketAddr,
     /// Where HTTP listens.
     pub listen_http: SocketAddr,
@@ -121,24 +124,34 @@ impl Config {
     /// # Errors
     /// See [`ConfigError`].
     pub fn load(path: &Path, given: Option<NodeId>) -> Result<Self, ConfigError> {
-        let text = disk::read_text(path)
-            .map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })?;
-        Self::parse(path, &text, given)
+        Self::parse(path, &read(path)?, given)
     }
 
     /// Checks a configuration's text; `path` is for messages.
     ///
     /// # Errors
-    /// See [`ConfigError`].
+    /// See [`ConfigError`]. A setting that only [`NodeConfig`] can hold is refused, so that it is not lost.
     pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
-        let file: File = toml::from_str(text)
-            .map_err(|source| ConfigError::Malformed { path: path.to_owned(), source: Box::new(source) })?;
-        file.check(given).map_err(|Contradiction { at, message }| ConfigError::Contradiction {
-            path: path.to_owned(),
-            line: 1 + text[..at.start].matches('\n').count(),
-            message,
-        })
+        parse_with(path, text, |file| file.check_base_only(given))
     }
+}
+
+fn read(path: &Path) -> Result<String, ConfigError> {
+    disk::read_text(path).map_err(|source| ConfigError::Unreadable { path: path.to_owned(), source })
+}
+
+fn parse_with<T>(
+    path: &Path,
+    text: &str,
+    check: impl FnOnce(File) -> Result<T, Contradiction>,
+) -> Result<T, ConfigError> {
+    let file: File = toml::from_str(text)
+        .map_err(|source| ConfigError::Malformed { path: path.to_owned(), source: Box::new(source) })?;
+    check(file).map_err(|Contradiction { at, message }| ConfigError::Contradiction {
+        path: path.to_owned(),
+        line: 1 + text[..at.start].matches('\n').count(),
+        message,
+    })
 }
 
 #[cfg(test)]
@@ -255,6 +268,48 @@ members = [
         let nowhere = joins.replace("new:7201", "new");
         assert!(parse(&nowhere).unwrap_err().contains("\"new\" is not an address"));
         assert_eq!(parse(GOOD).unwrap().advertised.grpc, "127.0.0.1:7101");
+    }
+
+    fn parse_all(text: &str) -> Result<NodeConfig, String> {
+        NodeConfig::parse(Path::new("node.toml"), text, None).map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn a_peer_port_must_be_where_peers_are_sent_and_clients_are_not() {
+        let with = |peer: &str, own: &str| {
+            let text = GOOD.replace("[cluster]", &format!("peer = \"{peer}\"\n[cluster]"));
+            text.replace("node_id = 1, grpc = \"127.0.0.1:7101\"", &format!("node_id = 1, {own}"))
+        };
+        let both = r#"grpc = "a:7301", clients = "a:7101""#;
+        let two_ports = with("127.0.0.1:7301", both);
+        assert_eq!(parse_all(&two_ports).unwrap().listen_peer(), "127.0.0.1:7301".parse().ok());
+        assert_eq!(parse_all(GOOD).unwrap(), parse(GOOD).unwrap().into());
+        assert!(parse(&two_ports).unwrap_err().contains("node.toml:7: listen.peer needs NodeConfig"));
+        parse_all(&with("127.0.0.2:7101", r#"grpc = "b:7101", clients = "a:7101""#))
+            .expect("another interface");
+        parse_all(&with("0.0.0.0:7301", r#"grpc = "a:1", clients = "a:2""#)).expect("translated ports");
+
+        let refusals = [
+            ("127.0.0.1:7101", both, "listen.peer has the same port as listen.grpc"),
+            ("0.0.0.0:7201", both, "listen.peer has the same port as listen.http"),
+            ("7301", both, "listen.peer is \"7301\", which is no address"),
+            ("127.0.0.1:7301", r#"grpc = "a:7101""#, "peers would be sent to a:7101"),
+            ("127.0.0.1:7301", r#"grpc = "a:7101", clients = "a:7301""#, "peers would be sent to a:7101"),
+            ("127.0.0.1:7301", r#"grpc = "a:1""#, "clients would be sent there, to a:1; in node 1 of"),
+            ("127.0.0.1:7301", r#"grpc = "a:7301", clients = "b:7301""#, "clients would be sent there"),
+        ];
+        for (peer, own, expected) in refusals {
+            let refused = parse_all(&with(peer, own)).unwrap_err();
+            assert!(refused.starts_with("node.toml:7: ") && refused.contains(expected), "{refused}");
+        }
+    }
+
+    #[test]
+    fn the_limit_of_connections_is_optional() {
+        let with = |count| format!("{GOOD}[limits]\nconnections_max = {count}");
+        assert_eq!(parse_all(&with(100)).unwrap().connections_max, Some(100));
+        assert_eq!(parse_all(&with(0)).unwrap().connections_max, None);
+        assert!(parse(&with(100)).unwrap_err().contains("limits.connections_max needs NodeConfig"));
     }
 
     #[test]

@@ -15,7 +15,7 @@ use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 use crate::{
     disk::{self, DirLock, Disk},
-    random::random_name,
+    random::Random,
 };
 
 /// The file that says which node the directory belongs to.
@@ -23,6 +23,10 @@ const IDENTITY_FILE: &str = "node.json";
 
 /// The file with the name under which the directory joins a cluster.
 const NAME_FILE: &str = "joining.json";
+
+/// The directories of the log and of the checkpoints.
+const LOG_DIR: &str = "log";
+const CHECKPOINT_DIR: &str = "checkpoint";
 
 /// The version of the directory's layout. A node refuses a version that it does not know.
 const FORMAT: u32 = 2;
@@ -48,7 +52,7 @@ struct IdentityFile {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     feature_level: Option<u32>,
     #[serde(flatten)]
-    owner: Owner,
+    owner: NodeIdentity,
     /// Covers the other fields: a changed id could make the node pass for another one. The first release writes none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     checksum: Option<u32>,
@@ -63,7 +67,7 @@ fn checksum_of(text: &str) -> serde_json::Result<u32> {
 
 /// The node and the cluster that a directory belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Owner {
+pub struct NodeIdentity {
     node_id: u64,
     /// The id that the configuration had for the node when it joined a running cluster, which gave it another one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -78,7 +82,7 @@ pub struct Owner {
     pub cluster_id: String,
     /// The number of message shards in the cluster.
     pub shards: u32,
-    /// Whether every node has joined; see [`crate::formation`].
+    /// Whether every node has joined; see [`crate::bootstrap`].
     pub formed: bool,
     /// Ids of the nodes that form the cluster, as long as this node may have groups to form with them. Empty after
     /// that, and in directories of older versions, which did not record them and whose groups are formed.
@@ -88,6 +92,10 @@ pub struct Owner {
     #[serde(default)]
     pub has_log: bool,
 }
+
+/// The former name of [`NodeIdentity`].
+#[deprecated(note = "use `NodeIdentity`")]
+pub type Owner = NodeIdentity;
 
 /// Why a data directory is refused.
 #[derive(Debug, thiserror::Error)]
@@ -204,12 +212,16 @@ impl DataDir {
         Ok(Self { dir: dir.to_owned(), disk, feature_level: AtomicU32::default(), _lock: lock })
     }
 
-    /// Returns the directory's owner. `None` for a fresh directory.
+    /// Returns the identity of the directory's node. `None` for a fresh directory.
     ///
     /// # Errors
     /// If the directory belongs to another node, or its owner cannot be read.
-    pub fn owner(&self, node: Option<NodeId>, shard_count: u32) -> Result<Option<Owner>, DataDirError> {
-        let Some(owner) = self.read_owner()? else { return Ok(None) };
+    pub fn owner(
+        &self,
+        node: Option<NodeId>,
+        shard_count: u32,
+    ) -> Result<Option<NodeIdentity>, DataDirError> {
+        let Some(owner) = self.read_identity()? else { return Ok(None) };
         let dir = self.dir.clone();
         if owner.removed {
             return Err(DataDirError::Removed { dir, node: owner.node_id });
@@ -226,7 +238,7 @@ impl DataDir {
         Ok(Some(owner))
     }
 
-    fn read_owner(&self) -> Result<Option<Owner>, DataDirError> {
+    fn read_identity(&self) -> Result<Option<NodeIdentity>, DataDirError> {
         let file = self.dir.join(IDENTITY_FILE);
         let Some(text) = self.read(&file, "read node.json in it")? else { return Ok(None) };
         let unreadable = |source| DataDirError::Unreadable { file: file.clone(), source };
@@ -257,8 +269,8 @@ impl DataDir {
     /// # Errors
     /// When the file system fails, or the directory has no owner.
     pub fn raise_feature_level(&self, level: FeatureLevel) -> Result<(), DataDirError> {
-        let owner = self.read_owner()?.ok_or_else(|| DataDirError::NotEmpty { dir: self.dir.clone() })?;
-        self.write_owner(&owner, level.max(self.feature_level()))
+        let owner = self.read_identity()?.ok_or_else(|| DataDirError::NotEmpty { dir: self.dir.clone() })?;
+        self.write_identity(&owner, level.max(self.feature_level()))
     }
 
     /// Returns the name under which this directory joins a cluster. It is drawn once: after one directory has joined
@@ -267,20 +279,30 @@ impl DataDir {
     /// # Errors
     /// If the file system fails, or the directory has a log or a checkpoint.
     pub fn name(&self) -> Result<String, DataDirError> {
-        if self.log().exists() || self.checkpoint().exists() {
+        self.name_from(&Random::real())
+    }
+
+    /// Like [`name`](Self::name), with this source of randomness.
+    ///
+    /// # Errors
+    /// See [`name`](Self::name).
+    pub fn name_from(&self, random: &Random) -> Result<String, DataDirError> {
+        let unlisted = |source| DataDirError::Io { dir: self.dir.clone(), doing: "list it", source };
+        let entries = self.disk.list(&self.dir).map_err(unlisted)?;
+        if entries.iter().any(|entry| [LOG_DIR, CHECKPOINT_DIR].contains(&entry.as_str())) {
             return Err(DataDirError::NotEmpty { dir: self.dir.clone() });
         }
         let file = self.dir.join(NAME_FILE);
         if let Some(text) = self.read(&file, "read joining.json in it")? {
             return serde_json::from_str(&text).map_err(|source| DataDirError::Unreadable { file, source });
         }
-        let name = random_name();
+        let name = random.name();
         self.write(NAME_FILE, &format!("{name:?}\n"), "write joining.json in it")?;
         Ok(name)
     }
 
     fn read(&self, file: &Path, doing: &'static str) -> Result<Option<String>, DataDirError> {
-        match disk::read_text(file) {
+        match disk::read_text_from(self.disk.as_ref(), file) {
             Ok(text) => Ok(Some(text)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(source) => Err(DataDirError::Io { dir: self.dir.clone(), doing, source }),
@@ -295,20 +317,20 @@ impl DataDir {
         })
     }
 
-    /// Records the directory's owner, durably.
+    /// Records the identity of the directory's node, durably.
     ///
     /// # Errors
     /// When the file system fails.
-    pub fn claim(&self, owner: &Owner) -> Result<(), DataDirError> {
-        self.write_owner(owner, self.feature_level())
+    pub fn claim(&self, owner: &NodeIdentity) -> Result<(), DataDirError> {
+        self.write_identity(owner, self.feature_level())
     }
 
-    fn write_owner(&self, owner: &Owner, level: FeatureLevel) -> Result<(), DataDirError> {
+    fn write_identity(&self, owner: &NodeIdentity, level: FeatureLevel) -> Result<(), DataDirError> {
         let feature_level = (level > FeatureLevel::FIRST).then_some(level.get());
         let format = if feature_level.is_some() { FORMAT } else { FORMAT_AT_FIRST_LEVEL };
         let mut file = IdentityFile { format, feature_level, owner: owner.clone(), checksum: None };
         file.checksum = serde_json::to_string(&file).and_then(|text| checksum_of(&text)).ok();
-        let text = serde_json::to_string_pretty(&file).expect("an owner is plain data");
+        let text = serde_json::to_string_pretty(&file).expect("an identity is plain data");
         self.write(IDENTITY_FILE, &text, "write node.json in it")?;
         self.feature_level.store(level.get(), Ordering::Relaxed);
         Ok(())
@@ -317,17 +339,17 @@ impl DataDir {
     /// Returns the log's directory.
     #[must_use]
     pub fn log(&self) -> PathBuf {
-        self.dir.join("log")
+        self.dir.join(LOG_DIR)
     }
 
     /// Returns the directory of the checkpoints.
     #[must_use]
     pub fn checkpoint(&self) -> PathBuf {
-        self.dir.join("checkpoint")
+        self.dir.join(CHECKPOINT_DIR)
     }
 }
 
-impl Owner {
+impl NodeIdentity {
     /// Returns the record of a node whose cluster is being formed by `founders`.
     #[must_use]
     pub fn new(node: NodeId, cluster_id: String, shards: u32, founders: BTreeSet<u64>) -> Self {
@@ -393,7 +415,7 @@ mod tests {
         assert_eq!(held.owner(one, 8).unwrap(), None);
         assert!(matches!(DataDir::open(dir.path(), Arc::clone(&disk)), Err(DataDirError::InUse { .. })));
 
-        let owner = Owner::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1, 2, 3].into());
+        let owner = NodeIdentity::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1, 2, 3].into());
         held.claim(&owner).unwrap();
         drop(held);
         let again = DataDir::open(dir.path(), disk).unwrap();
@@ -407,7 +429,7 @@ mod tests {
     fn no_flipped_bit_gives_a_directory_another_owner() {
         let dir = tempfile::tempdir().unwrap();
         let held = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
-        let owner = Owner::joined(NodeId::new(4), None, "c0ffee".to_owned(), 8);
+        let owner = NodeIdentity::joined(NodeId::new(4), None, "c0ffee".to_owned(), 8);
         held.claim(&owner).unwrap();
         let text = disk::read_text(&dir.path().join(IDENTITY_FILE)).unwrap();
         for at in 0..text.len() {
@@ -437,7 +459,7 @@ mod tests {
             serde_json::from_str::<serde_json::Value>(&text).unwrap()["format"].clone()
         };
         let (one, owner) =
-            (Some(NodeId::new(1)), Owner::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1].into()));
+            (Some(NodeId::new(1)), NodeIdentity::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1].into()));
         let held = open();
         held.claim(&owner).unwrap();
         assert_eq!(format(), 1, "the first release opens it");
@@ -462,7 +484,7 @@ mod tests {
         std::fs::create_dir(held.log()).unwrap();
         assert!(matches!(held.name(), Err(DataDirError::NotEmpty { .. })));
         let configured = Some(NodeId::new(3));
-        let owner = Owner::joined(NodeId::new(4), configured, "c0ffee".to_owned(), 8);
+        let owner = NodeIdentity::joined(NodeId::new(4), configured, "c0ffee".to_owned(), 8);
         held.claim(&owner).unwrap();
         // The configuration may have another number of shards: the cluster told the node its own.
         assert_eq!(held.owner(configured, 9).unwrap(), Some(owner.clone()));

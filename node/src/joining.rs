@@ -1,7 +1,7 @@
 //! Joins a cluster that others have formed, with an empty data directory and the token from an invitation. The cluster
 //! gives the node an id that no node had before, and brings it up to date.
 //!
-//! The directory gets a name before the cluster is asked. A node that did not hear the answer asks again under the same
+//! The directory gets a name before the cluster is asked. A node that did not get the answer asks again under the same
 //! name, and gets the same id; a directory that was lost cannot come back under its node's id.
 
 use std::time::Duration;
@@ -15,17 +15,19 @@ use tonic::{Code, transport::Endpoint};
 
 use crate::{
     config::Config,
-    datadir::{DataDir, DataDirError, Owner},
+    datadir::{DataDir, DataDirError, NodeIdentity},
+    env::Env,
+    peer::dial,
 };
 
 /// How long to wait for a node's answer before asking the next one.
-const ANSWER_WAIT_MAX: Duration = Duration::from_secs(5);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The pause before all nodes are asked again.
-const ASK_AGAIN_AFTER: Duration = Duration::from_millis(500);
+const RETRY_AFTER: Duration = Duration::from_millis(500);
 
 /// How many rounds pass between two log lines that say that no node lets this one in.
-const REMIND_EVERY: u32 = 20;
+const LOG_EVERY: u32 = 20;
 
 /// Why a node cannot join.
 #[derive(Debug, thiserror::Error)]
@@ -49,7 +51,24 @@ pub enum JoinError {
 ///
 /// # Errors
 /// See [`JoinError`].
-pub async fn join(config: &Config, token: Option<&str>, dir: &DataDir) -> Result<Option<Owner>, JoinError> {
+pub async fn join(
+    config: &Config,
+    token: Option<&str>,
+    dir: &DataDir,
+) -> Result<Option<NodeIdentity>, JoinError> {
+    join_in(&Env::real(), config, token, dir).await
+}
+
+/// Like [`join`], in this environment.
+///
+/// # Errors
+/// See [`JoinError`].
+pub async fn join_in(
+    env: &Env,
+    config: &Config,
+    token: Option<&str>,
+    dir: &DataDir,
+) -> Result<Option<NodeIdentity>, JoinError> {
     if let Some(owner) = dir.owner(config.node, config.shard_count)? {
         return Ok(Some(owner));
     }
@@ -58,21 +77,25 @@ pub async fn join(config: &Config, token: Option<&str>, dir: &DataDir) -> Result
     };
     let request = JoinNodeRequest {
         join_token: token.to_owned(),
-        directory: dir.name()?,
+        directory: dir.name_from(env.random())?,
         grpc_address: config.advertised.grpc.clone(),
         http_address: config.advertised.http.clone(),
         client_address: config.advertised.clients.clone(),
         feature_level: FeatureLevel::NEWEST.get(),
     };
-    let JoinNodeResponse { node_id, cluster_id, shard_count } = ask_all(config, &request).await?;
+    let JoinNodeResponse { node_id, cluster_id, shard_count } = ask_all(env, config, &request).await?;
     tracing::info!(node = node_id, cluster_id, "joined the cluster");
-    let owner = Owner::joined(NodeId::new(node_id), config.node, cluster_id, shard_count);
+    let owner = NodeIdentity::joined(NodeId::new(node_id), config.node, cluster_id, shard_count);
     dir.claim(&owner)?;
     Ok(Some(owner))
 }
 
 /// Asks one member after the other, until one lets this node in or refuses it for good.
-async fn ask_all(config: &Config, request: &JoinNodeRequest) -> Result<JoinNodeResponse, JoinError> {
+async fn ask_all(
+    env: &Env,
+    config: &Config,
+    request: &JoinNodeRequest,
+) -> Result<JoinNodeResponse, JoinError> {
     let others: Vec<_> = config
         .members
         .values()
@@ -82,7 +105,7 @@ async fn ask_all(config: &Config, request: &JoinNodeRequest) -> Result<JoinNodeR
     for round in 0_u32.. {
         let mut last = "cluster.members lists no other node".to_owned();
         for address in &others {
-            match ask(address, request.clone()).await {
+            match ask(env, address, request.clone()).await {
                 Ok(response) => return Ok(response),
                 Err(status) if is_final(status.code()) => {
                     return Err(JoinError::Refused(status.message().to_owned()));
@@ -90,19 +113,18 @@ async fn ask_all(config: &Config, request: &JoinNodeRequest) -> Result<JoinNodeR
                 Err(status) => last = format!("{address}: {}", status.message()),
             }
         }
-        if round % REMIND_EVERY == 0 {
-            tracing::info!(reason = last, "nobody lets this node in yet; asking again");
+        if round % LOG_EVERY == 0 {
+            tracing::info!(reason = last, "no member has admitted this node yet; retrying");
         }
-        tokio::time::sleep(ASK_AGAIN_AFTER).await;
+        tokio::time::sleep(RETRY_AFTER).await;
     }
     unreachable!("members are asked until one answers")
 }
 
-async fn ask(address: &str, request: JoinNodeRequest) -> Result<JoinNodeResponse, tonic::Status> {
+async fn ask(env: &Env, address: &str, request: JoinNodeRequest) -> Result<JoinNodeResponse, tonic::Status> {
     let unavailable = |error: tonic::transport::Error| tonic::Status::unavailable(error.to_string());
     let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(unavailable)?;
-    let endpoint = endpoint.connect_timeout(ANSWER_WAIT_MAX).timeout(ANSWER_WAIT_MAX);
-    let channel = endpoint.connect().await.map_err(unavailable)?;
+    let channel = dial(env.network(), &endpoint.timeout(CALL_TIMEOUT), CALL_TIMEOUT);
     Ok(ClusterClient::new(channel).join_node(request).await?.into_inner())
 }
 

@@ -8,6 +8,7 @@
 
 pub mod api;
 pub mod batch;
+pub mod bootstrap;
 pub mod broker;
 pub mod checkpoint;
 pub mod clock;
@@ -16,6 +17,7 @@ pub mod controller;
 pub mod datadir;
 pub mod disk;
 pub mod dispatch;
+pub mod env;
 pub mod formation;
 pub mod free_space;
 #[cfg(any(test, feature = "fuzzing"))]

@@ -1,15 +1,20 @@
 //! Starts and stops a node: the only place where its parts are wired together and taken apart.
 //!
-//! Starting: data directory → cluster joined, if it exists → gRPC listener (answers Hello) → cluster formed or found →
-//! log → raft groups → shards → API → HTTP. Stopping: streams end with a hint → leaders move → groups stop → log
-//! closes.
+//! Starting: data directory → cluster joined, if it exists → gRPC listeners (answer Hello) → cluster bootstrapped or
+//! found → log → raft groups → shards → API → HTTP. Stopping: streams end with a hint → leaders move → listeners close
+//! → groups stop → controllers stop → log closes.
 
-mod accepting;
+mod acceptor;
+mod connection;
+mod connection_limit;
 mod controllers;
-mod forming;
+mod initial_groups;
 mod level;
+mod listeners;
 mod local;
 mod services;
+#[cfg(test)]
+mod tests;
 
 use std::{
     path::PathBuf,
@@ -18,47 +23,37 @@ use std::{
 };
 
 use skein_proto::{features::FeatureLevel, ids::NodeId};
-use tokio::{
-    net::TcpListener,
-    sync::{mpsc, watch},
-};
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
-    accepting::{Acceptor, Places},
     controllers::Controllers,
+    listeners::Listeners,
     local::LocalNode,
-    services::{open_to_clients, routes, serve_grpc, wait_true},
+    services::{open_to_clients, services},
 };
 use crate::{
     api::{Admission, Api, ApiCourier, ApiSlot, RoutingTables, Unwritten},
-    clock::Clock,
-    config::Config,
+    bootstrap::{self, BootstrapError},
+    config::{Config, NodeConfig},
     controller::introduce,
-    datadir::{DataDir, DataDirError, Owner},
-    disk::{Disk, RealDisk},
-    formation::{self, FormationError},
+    datadir::{DataDir, DataDirError, NodeIdentity},
+    env::Env,
     free_space::{self, DiskState},
     http,
     joining::{self, JoinError},
     log::{Log, LogFailure, LogOptions, OpenError},
-    peer::{Connections, Identity, Incoming, Members, PeerService, PeerTransport, Sightings},
+    peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport},
     raft::{
-        GroupFailure, GroupsParts, OpenGroupsError, RaftGroups, RepairSource, Repairs, Transport,
-        UpkeepFailure,
+        GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
+        Transport,
     },
     shard::{ShardServers, dead_letters::Courier},
-    tasks,
+    tasks::{self, TaskGroup},
 };
-
-/// How long to wait for connections to close at the end: their streams have been told by then.
-const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
 
 /// What a leader may have sent to a follower before the first of it is on disk there: 64 requests of 1 MiB.
 const FOLLOWED_BYTES_MAX: u64 = 64 << 20;
-
-/// The most connections to the HTTP listener. Probes and monitoring need few, and get through however many clients
-/// there are.
-const HTTP_CONNECTIONS_MAX: usize = 128;
 
 /// Why a node could not start.
 #[derive(Debug, thiserror::Error)]
@@ -79,9 +74,9 @@ pub enum StartError {
     /// A member's address is malformed.
     #[error("an address in cluster.members is malformed")]
     Address(#[from] tonic::transport::Error),
-    /// The cluster cannot be formed.
+    /// The cluster cannot be bootstrapped.
     #[error(transparent)]
-    Formation(#[from] FormationError),
+    Formation(#[from] BootstrapError),
     /// The node cannot join a cluster.
     #[error(transparent)]
     Join(#[from] JoinError),
@@ -137,7 +132,7 @@ pub enum NodeFailure {
     Group(#[from] GroupFailure),
     /// The upkeep of the groups failed.
     #[error(transparent)]
-    Upkeep(#[from] UpkeepFailure),
+    Upkeep(#[from] MaintenanceError),
     /// The node was removed from the cluster.
     #[error(
         "this node was removed from the cluster, as node {by} says; its data_dir is of no use any more and can be \
@@ -163,16 +158,18 @@ pub enum NodeFailure {
 
 /// A running node.
 pub struct Node {
-    config: Config,
-    owner: Owner,
+    drain: Duration,
+    owner: NodeIdentity,
     identity: watch::Receiver<Identity>,
     groups: Arc<RaftGroups>,
     log: Log,
-    sightings: watch::Receiver<Sightings>,
-    stopping: watch::Sender<bool>,
-    closed: watch::Sender<bool>,
+    api: Arc<Api>,
+    /// Dropping it tells the API to end its streams.
+    serving: DropGuard,
+    listeners: Listeners,
+    /// The controllers, and what else runs until the groups have stopped.
+    background: TaskGroup,
     failures: mpsc::UnboundedReceiver<NodeFailure>,
-    servers: Vec<tokio::task::JoinHandle<()>>,
     dir: DataDir,
 }
 
@@ -183,69 +180,81 @@ impl Node {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: Config, token: Option<&str>) -> Result<Self, StartError> {
-        let disk: Arc<dyn Disk> = Arc::new(RealDisk);
-        let dir = DataDir::open(&config.data_dir, Arc::clone(&disk))?;
-        let grpc_listener = listen("listen.grpc", config.listen_grpc).await?;
-        let http_listener = listen("listen.http", config.listen_http).await?;
-        let local = LocalNode::new(&config, joining::join(&config, token, &dir).await?);
-        let (identity, identity_watch) = watch::channel(local.identity(&config, dir.feature_level()));
-        let connections = Arc::new(Connections::new(local.members.clone(), identity_watch.clone())?);
-        let (closed, closed_watch) = watch::channel(false);
+        Self::start_in(Env::real(), config, token).await
+    }
+
+    /// Like [`start`](Self::start), with the clock, the randomness, the disk and the network of `env`.
+    ///
+    /// # Errors
+    /// See [`StartError`].
+    pub async fn start_in(
+        env: Env,
+        config: impl Into<NodeConfig>,
+        token: Option<&str>,
+    ) -> Result<Self, StartError> {
+        let node_config = config.into();
+        let config = &node_config.base;
+        let dir = DataDir::open(&config.data_dir, Arc::clone(env.disk()))?;
+        let (grpc_ports, http_port) = listeners::bind(&env, &node_config).await?;
+        let local = LocalNode::new(config, joining::join_in(&env, config, token, &dir).await?);
+        let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
+        let connections = Connections::new_in(env.clone(), local.members.clone(), identity_watch.clone());
+        let connections = Arc::new(connections?);
+        let (listeners, background) = (Listeners::default(), TaskGroup::default());
         let (repair_source, slot) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
-        let incoming = Incoming { identity: identity_watch.clone() };
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
-        let peers = PeerService::new(
+        let peers = PeerService::with_token(
             identity_watch.clone(),
             Arc::clone(&repair_source),
             Arc::clone(&slot),
             disk_watch.clone(),
-            closed_watch.clone(),
-            Clock::real(),
+            listeners.closed(),
+            env.clock().clone(),
         );
         let clients = ApiSlot::default();
-        let (routes, health) = routes(peers, incoming, &clients, &connections).await;
-        let grpc = Acceptor::new(grpc_listener, Places::within_file_limit());
-        let mut servers = vec![tasks::spawn(serve_grpc(grpc, routes, closed_watch.clone()))];
+        let (services, health) = services(peers, &identity_watch, &clients, &connections).await;
+        listeners.serve_grpc(grpc_ports, &services);
 
         let mut owner = match local.owner.clone() {
             Some(owner) if owner.has_joined() => owner,
-            owner => formation::join(&config, local.node, owner, &dir, &connections, &identity).await?,
+            owner => bootstrap::join(config, local.node, owner, &dir, &connections, &identity).await?,
         };
-        let (failure_sender, failures) = mpsc::unbounded_channel();
+        let (failed, failures) = mpsc::unbounded_channel();
         let is_founding = !owner.has_log && !owner.has_joined();
-        let log = open_log(&config, &dir, &mut owner, Arc::clone(&disk), failure_sender.clone())?;
+        let log = open_log(&env, config, &dir, &mut owner, failed.clone())?;
         let repairs = Repairs::default();
         // Neither this nor setting `slot` below can fail: both are set only here. This one comes first, since peers may
         // need it to open their groups.
         let _ = repair_source.set(RepairSource::new(&log, &repairs));
-        tasks::spawn(watch_disk(&config, disk, &log, disk_state));
+        background.spawn(watch_disk(&env, config, &log, disk_state));
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
         let peers = Peers { transport: &transport, connections: &connections, members: &local.members };
-        let failed = failure_sender.clone();
-        let parts = groups_parts(&config, &owner, &log, repairs, peers, disk_watch.clone(), failed);
+        let parts = registry_deps(config, &owner, &log, repairs, peers, disk_watch.clone(), failed.clone());
         let groups = Arc::new(RaftGroups::open(parts, &dir.checkpoint()).await?);
         check_level(&groups)?;
+        local.check_joined_addresses(&node_config, &groups)?;
         let _ = slot.set(Arc::clone(&groups));
-        forming::form_own(&owner, &groups).await?;
+        initial_groups::form_own(&owner, &groups).await?;
 
-        let (stopping, stopping_watch) = watch::channel(false);
-        let watches = Watches { disk: disk_watch, stopping: stopping_watch };
-        let controllers = Controllers { owner: &owner, local, identity, failures: failure_sender };
-        let api = build_api(&config, controllers, &groups, &log, connections, transport, watches);
+        let stopping = CancellationToken::new();
+        let watches = Watches { disk: disk_watch, stopping: flag_of(stopping.clone()) };
+        let controllers =
+            Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
+        let api = build_api(config, controllers, &groups, &log, connections, transport, watches);
         let http_state = http::HttpState::new(Arc::clone(&api), log.clone()).waiting_for(clients.clone());
-        servers.push(tasks::spawn(serve_http(http_listener, http_state, closed_watch)));
-        let (sightings, has_joined) = (api.sightings.clone(), owner.has_joined());
-        tasks::spawn(async move {
+        listeners.serve_http(http_port, http_state);
+        let (opened, has_joined) = (Arc::clone(&api), owner.has_joined());
+        background.spawn(async move {
             if is_founding {
-                level::wait_first_raise(Arc::clone(&api)).await;
+                level::wait_first_raise(Arc::clone(&opened)).await;
             }
-            open_to_clients(api, has_joined, clients, health).await;
+            open_to_clients(opened, has_joined, clients, health).await;
         });
-        tracing::info!(
-            node = %owner.node(), grpc = %config.listen_grpc, http = %config.listen_http, "the node takes calls"
-        );
-        let identity = identity_watch;
-        Ok(Self { config, owner, identity, groups, log, sightings, stopping, closed, failures, servers, dir })
+        let (grpc, http) = (config.listen_grpc, config.listen_http);
+        let peer = node_config.listen_peer().map(tracing::field::display);
+        tracing::info!(node = %owner.node(), %grpc, peer, %http, "the node takes calls");
+        let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
+        Ok(Self { drain, owner, identity, groups, log, api, serving, listeners, background, failures, dir })
     }
 
     /// Waits until the node fails. Never returns while it is well.
@@ -254,7 +263,7 @@ impl Node {
         let failure = tokio::select! {
             Some(failure) = self.failures.recv() => failure,
             failure = groups.upkeep() => failure.into(),
-            failure = forming::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
+            failure = initial_groups::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
             never = level::record(&self.dir, self.identity.clone()) => never,
         };
         if let NodeFailure::Removed { .. } = failure
@@ -268,46 +277,45 @@ impl Node {
 
     /// Stops gracefully: ends streams with a hint, hands leadership over, stops the groups, and closes the log.
     pub async fn stop(self) {
-        self.stopping.send_replace(true);
-        self.hand_over().await;
-        self.closed.send_replace(true);
-        for server in self.servers {
-            let mut server = server;
-            if tokio::time::timeout(CLOSE_WAIT_MAX, &mut server).await.is_err() {
-                server.abort();
-            }
-        }
-        self.groups.shutdown().await;
-        let log = self.log;
+        let Self { drain, groups, log, api, serving, listeners, background, .. } = self;
+        drop(serving);
+        // Streams are to end because the node stops, not because their leader moves. An error means the same as true.
+        let _ = api.stopping.clone().wait_for(|stopping| *stopping).await;
+        let health = api.sightings.borrow().clone();
+        hand_over(&groups, &health, drain).await;
+        listeners.close().await;
+        groups.shutdown().await;
+        background.shutdown().await;
         // Flushing blocks, so it has a thread of its own. Only a panic in there could make it fail.
         let _ = tasks::spawn_blocking(move || log.close()).await;
         tracing::info!("the node has stopped");
     }
+}
 
-    async fn hand_over(&self) {
-        let led: Vec<_> = self.groups.iter().filter(|group| group.is_leader()).collect();
-        // These would refuse publishes, or hand leadership on at once.
-        let spared = &self.groups.drained_or_leaving() | &self.sightings.borrow().low_on_disk;
-        let moves = led.iter().map(|group| async {
-            let Some(to) = group.hand_over(&spared).await else { return };
-            tracing::info!(shard = %group.shard(), %to, "handed leadership over");
-        });
-        if tokio::time::timeout(self.config.drain, futures::future::join_all(moves)).await.is_err() {
-            tracing::warn!(after = ?self.config.drain, "some shards were not taken over in time; \
-            stopping all the same");
-        }
+/// Hands the leadership of this node's shards to other nodes, for no longer than `drain`.
+async fn hand_over(groups: &RaftGroups, health: &PeerHealth, drain: Duration) {
+    let led: Vec<_> = groups.iter().filter(|group| group.is_leader()).collect();
+    // These would refuse publishes, or hand leadership on at once.
+    let spared = &groups.drained_or_leaving() | &health.low_on_disk;
+    let moves = led.iter().map(|group| async {
+        let Some(to) = group.hand_over(&spared).await else { return };
+        tracing::info!(shard = %group.shard(), %to, "handed leadership over");
+    });
+    if tokio::time::timeout(drain, futures::future::join_all(moves)).await.is_err() {
+        tracing::warn!(after = ?drain, "some shards were not taken over in time; stopping all the same");
     }
 }
 
-async fn listen(field: &'static str, address: std::net::SocketAddr) -> Result<TcpListener, StartError> {
-    TcpListener::bind(address).await.map_err(|source| StartError::Listen { field, address, source })
-}
-
-async fn serve_http(listener: TcpListener, state: http::HttpState, closed: watch::Receiver<bool>) {
-    let acceptor = Acceptor::new(listener, Places::new(HTTP_CONNECTIONS_MAX));
-    if let Err(error) = http::serve(acceptor, state, wait_true(closed)).await {
-        tracing::error!(%error, "the HTTP listener failed");
-    }
+/// Returns a flag that turns true when the token is cancelled.
+fn flag_of(token: CancellationToken) -> watch::Receiver<bool> {
+    let (flag, watched) = watch::channel(false);
+    tasks::spawn(async move {
+        token.cancelled().await;
+        flag.send_replace(true);
+        // Watchers take a dropped sender for a change, again and again.
+        flag.closed().await;
+    });
+    watched
 }
 
 fn check_level(groups: &RaftGroups) -> Result<(), StartError> {
@@ -317,13 +325,13 @@ fn check_level(groups: &RaftGroups) -> Result<(), StartError> {
 
 /// Opens the log, or creates one in a directory that has never had any.
 fn open_log(
+    env: &Env,
     config: &Config,
     dir: &DataDir,
-    owner: &mut Owner,
-    disk: Arc<dyn Disk>,
+    owner: &mut NodeIdentity,
     failures: mpsc::UnboundedSender<NodeFailure>,
 ) -> Result<Log, StartError> {
-    let path = dir.log();
+    let (disk, path) = (Arc::clone(env.disk()), dir.log());
     let unreadable = |source| OpenError::Io { path: path.clone(), action: "list", source };
     if owner.has_log && !Log::is_in(disk.as_ref(), &path).map_err(unreadable)? {
         return Err(StartError::LostLog { dir: path, node: owner.node() });
@@ -346,13 +354,13 @@ fn open_log(
 
 /// Watches the disk's room until there are no more listeners.
 fn watch_disk(
+    env: &Env,
     config: &Config,
-    disk: Arc<dyn Disk>,
     log: &Log,
     state: watch::Sender<DiskState>,
 ) -> impl Future<Output = ()> + use<> {
     let watched = free_space::Watched {
-        disk,
+        disk: Arc::clone(env.disk()),
         dir: config.data_dir.clone(),
         disk_low_bytes: config.limits.disk_low_bytes,
         segment_bytes: config.log.segment_bytes,
@@ -370,22 +378,22 @@ struct Peers<'a> {
 }
 
 /// Returns what the raft groups need. Their failures are passed on to `failures`.
-fn groups_parts(
+fn registry_deps(
     config: &Config,
-    owner: &Owner,
+    owner: &NodeIdentity,
     log: &Log,
     repairs: Repairs,
     peers: Peers<'_>,
     disk: watch::Receiver<DiskState>,
     failures: mpsc::UnboundedSender<NodeFailure>,
-) -> GroupsParts {
+) -> RegistryDeps {
     let (group_failures, mut group_failure) = mpsc::unbounded_channel();
     tasks::spawn(async move {
         while let Some(failure) = group_failure.recv().await {
             let _ = failures.send(NodeFailure::Group(failure));
         }
     });
-    GroupsParts {
+    RegistryDeps {
         node: owner.node(),
         shard_count: owner.shards,
         timers: config.timers,
@@ -397,7 +405,7 @@ fn groups_parts(
         repairs,
         transport: Arc::clone(peers.transport),
         on_catalog: Box::new(introduce(peers.connections, peers.members)),
-        clock: Clock::real(),
+        clock: peers.connections.env().clock().clone(),
         disk,
         failures: group_failures,
     }
@@ -418,7 +426,7 @@ fn build_api(
     transport: Arc<dyn Transport>,
     watches: Watches,
 ) -> Arc<Api> {
-    let clock = Clock::real();
+    let clock = connections.env().clock().clone();
     let shards = Arc::new(ShardServers::new(groups, log, &clock, config.grace));
     let owner = controllers.owner.clone();
     let (sightings, activities) = controllers.start(groups, &connections, &transport, &clock, &watches.disk);

@@ -3,6 +3,7 @@
 use std::{future::Future, thread};
 
 use tokio::task::JoinHandle;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
 /// Starts a task whose end, for whatever reason, concerns only its owner.
 #[allow(clippy::disallowed_methods, reason = "the one place that spawns")]
@@ -34,4 +35,67 @@ where
     T: Send + 'static,
 {
     tokio::task::spawn_blocking(body)
+}
+
+/// Tasks that are stopped and awaited together. Dropping the group cancels its token.
+#[derive(Debug, Default)]
+pub struct TaskGroup {
+    token: CancellationToken,
+    tracker: TaskTracker,
+}
+
+impl TaskGroup {
+    /// Returns the token that is cancelled when the group shuts down.
+    #[must_use]
+    pub const fn token(&self) -> &CancellationToken {
+        &self.token
+    }
+
+    /// Starts a task that is dropped, wherever it waits, when the group shuts down.
+    pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
+        self.tracker.spawn(self.token.child_token().run_until_cancelled_owned(future));
+    }
+
+    /// Starts a task that watches the [`token`](Self::token) and ends by itself.
+    pub fn spawn_graceful(&self, future: impl Future<Output = ()> + Send + 'static) {
+        self.tracker.spawn(future);
+    }
+
+    /// Cancels the token, and waits until all tasks have ended.
+    pub async fn shutdown(&self) {
+        self.token.cancel();
+        self.tracker.close();
+        self.tracker.wait().await;
+    }
+}
+
+impl Drop for TaskGroup {
+    fn drop(&mut self) {
+        self.token.cancel();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::sync::oneshot::{self, error::TryRecvError};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn shutdown_drops_plain_tasks_and_waits_for_graceful_ones() {
+        let group = TaskGroup::default();
+        let ((held, mut dropped), (finish, mut finished)) = (oneshot::channel::<()>(), oneshot::channel());
+        group.spawn(async move {
+            let _held = held;
+            std::future::pending::<()>().await;
+        });
+        let token = group.token().clone();
+        group.spawn_graceful(async move {
+            token.cancelled().await;
+            tokio::task::yield_now().await;
+            finish.send(()).unwrap();
+        });
+        group.shutdown().await;
+        assert_eq!((dropped.try_recv(), finished.try_recv()), (Err(TryRecvError::Closed), Ok(())));
+    }
 }

@@ -26,6 +26,7 @@ mod network;
 mod parking;
 mod partitions;
 mod placement;
+mod ports;
 mod power_loss;
 mod queue_partitions;
 mod reaching;

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
-use super::{Config, Limits, LogConfig, raft::RaftFile};
+use super::{Config, Limits, LogConfig, NodeConfig, raft::RaftFile};
 use crate::{
     broker::NodeAddresses,
     peer::{Members, is_host_and_port},
@@ -46,6 +46,7 @@ pub(super) struct File {
 struct ListenFile {
     grpc: Spanned<String>,
     http: Spanned<String>,
+    peer: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]
@@ -80,6 +81,7 @@ struct LimitsFile {
     in_flight_bytes_max: Spanned<u32>,
     message_bytes_max: Spanned<usize>,
     disk_low_bytes: Spanned<u64>,
+    connections_max: Spanned<usize>,
 }
 
 #[derive(Deserialize)]
@@ -124,6 +126,7 @@ impl Default for LimitsFile {
             in_flight_bytes_max: unwritten(256 << 20),
             message_bytes_max: unwritten(limits::MESSAGE_BYTES_MAX_DEFAULT),
             disk_low_bytes: unwritten(0),
+            connections_max: unwritten(0),
         }
     }
 }
@@ -165,7 +168,29 @@ pub(super) fn refuse<T, R>(value: &Spanned<T>, message: impl Into<String>) -> Re
 
 impl File {
     /// Checks the file. `given` is the id that the node was started with, if any; the file may leave it out.
-    pub(super) fn check(self, given: Option<NodeId>) -> Result<Config, Contradiction> {
+    pub(super) fn check_all(mut self, given: Option<NodeId>) -> Result<NodeConfig, Contradiction> {
+        let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
+        let mut config = NodeConfig::from(self.check_base(given)?);
+        config.connections_max = (connections_max > 0).then_some(connections_max);
+        let Some(peer) = peer else { return Ok(config) };
+        config
+            .with_listen_peer(address("listen.peer", &peer)?)
+            .or_else(|error| refuse(&peer, error.to_string()))
+    }
+
+    /// Checks a file that must have no settings beyond those of [`Config`].
+    pub(super) fn check_base_only(self, given: Option<NodeId>) -> Result<Config, Contradiction> {
+        let message = |field| format!("{field} needs NodeConfig and Node::start_in; Config cannot hold it");
+        if let Some(peer) = &self.listen.peer {
+            return refuse(peer, message("listen.peer"));
+        }
+        if *self.limits.connections_max.get_ref() > 0 {
+            return refuse(&self.limits.connections_max, message("limits.connections_max"));
+        }
+        self.check_base(given)
+    }
+
+    fn check_base(self, given: Option<NodeId>) -> Result<Config, Contradiction> {
         let members = self.cluster.check_members()?;
         let is_listed = given.is_some_and(|given| members.contains_key(&given));
         let (node, advertised) = match &self.advertise {

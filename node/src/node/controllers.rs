@@ -8,11 +8,11 @@ use super::{NodeFailure, local::LocalNode};
 use crate::{
     clock::Clock,
     controller::{self, Activities, LeaderBalance, LevelKeeper, ReachableSince, ReplicaKeeper, RosterKeeper},
-    datadir::Owner,
+    datadir::NodeIdentity,
     free_space::DiskState,
-    peer::{Connections, Dismissal, Identity, Presence, Sightings},
-    raft::{RaftGroups, Succession, Transport},
-    tasks,
+    peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth},
+    raft::{FastFailover, RaftGroups, Transport},
+    tasks::TaskGroup,
 };
 
 /// The most dead nodes whose shards wait for new leaders.
@@ -20,14 +20,16 @@ const DEATHS_MAX: usize = 16;
 
 /// What the controllers need, besides the groups and the connections.
 pub(super) struct Controllers<'a> {
-    pub(super) owner: &'a Owner,
+    pub(super) owner: &'a NodeIdentity,
     pub(super) local: LocalNode,
     pub(super) identity: watch::Sender<Identity>,
     pub(super) failures: mpsc::UnboundedSender<NodeFailure>,
+    /// The group that they run in.
+    pub(super) tasks: &'a TaskGroup,
 }
 
 impl Controllers<'_> {
-    /// Starts the controllers. Returns what this node sees of the others, and what is being done about replicas.
+    /// Starts the controllers. Returns the health of the other nodes, and what is being done about replicas.
     pub(super) fn start(
         self,
         groups: &Arc<RaftGroups>,
@@ -35,10 +37,10 @@ impl Controllers<'_> {
         transport: &Arc<dyn Transport>,
         clock: &Clock,
         disk: &watch::Receiver<DiskState>,
-    ) -> (watch::Receiver<Sightings>, watch::Receiver<Activities>) {
-        let node = self.owner.node();
+    ) -> (watch::Receiver<PeerHealth>, watch::Receiver<Activities>) {
+        let (node, tasks) = (self.owner.node(), self.tasks);
         let (activities, activities_watch) = watch::channel(Activities::new());
-        tasks::spawn(controller::reconcile_queues(Arc::clone(groups), clock.clone()));
+        tasks.spawn(controller::reconcile_queues(Arc::clone(groups), clock.clone()));
         let roster = RosterKeeper {
             groups: Arc::clone(groups),
             connections: Arc::clone(connections),
@@ -47,53 +49,62 @@ impl Controllers<'_> {
             is_founder: !self.owner.has_joined(),
             configured: self.local.members,
         };
-        tasks::spawn(roster.run());
-        let sightings = attend(&self.identity, groups, connections, transport, clock, self.failures);
+        tasks.spawn(roster.run());
+        let health = start_failure_detector(
+            tasks,
+            &self.identity,
+            groups,
+            connections,
+            transport,
+            clock,
+            self.failures,
+        );
         let level =
-            LevelKeeper { groups: Arc::clone(groups), sightings: sightings.clone(), identity: self.identity };
-        tasks::spawn(level.run());
-        let steady = ReachableSince::follow(sightings.clone(), clock.clone());
+            LevelKeeper { groups: Arc::clone(groups), sightings: health.clone(), identity: self.identity };
+        tasks.spawn(level.run());
+        let steady = ReachableSince::follow(health.clone(), clock.clone());
         let replicas = ReplicaKeeper {
             node,
             groups: Arc::clone(groups),
             transport: Arc::clone(transport),
             shard_count: self.owner.shards,
             steady: steady.clone(),
-            sightings: sightings.clone(),
+            sightings: health.clone(),
             activities,
         };
-        tasks::spawn(replicas.run());
-        tasks::spawn(controller::let_go_of_leftovers(Arc::clone(groups), Arc::clone(transport)));
+        tasks.spawn(replicas.run());
+        tasks.spawn(controller::let_go_of_leftovers(Arc::clone(groups), Arc::clone(transport)));
         let balance = LeaderBalance {
             node,
             groups: Arc::clone(groups),
             transport: Arc::clone(transport),
             steady,
             disk: disk.clone(),
-            sightings: sightings.clone(),
+            sightings: health.clone(),
             clock: clock.clone(),
         };
-        tasks::spawn(balance.run());
-        (sightings, activities_watch)
+        tasks.spawn(balance.run());
+        (health, activities_watch)
     }
 }
 
 /// Watches the other nodes, and finds new leaders for the shards of those that die. Reports a failure if another node
 /// says that this one was removed, or is too old.
-fn attend(
+fn start_failure_detector(
+    tasks: &TaskGroup,
     identity: &watch::Sender<Identity>,
     groups: &Arc<RaftGroups>,
     connections: &Arc<Connections>,
     transport: &Arc<dyn Transport>,
     clock: &Clock,
     failures: mpsc::UnboundedSender<NodeFailure>,
-) -> watch::Receiver<Sightings> {
+) -> watch::Receiver<PeerHealth> {
     let Identity { node, version, .. } = identity.borrow().clone();
-    let (sightings, sightings_watch) =
-        watch::channel(Sightings { versions: [(node, version)].into(), ..Sightings::of_none_but(node) });
+    let (sightings, health_watch) =
+        watch::channel(PeerHealth { versions: [(node, version)].into(), ..PeerHealth::only(node) });
     let (deaths, dead) = mpsc::channel(DEATHS_MAX);
     let (dismissals, mut dismissed) = mpsc::channel(1);
-    let presence = Presence {
+    let detector = FailureDetector {
         node,
         connections: Arc::clone(connections),
         clock: clock.clone(),
@@ -103,9 +114,9 @@ fn attend(
         dismissals,
         identity: identity.clone(),
     };
-    tasks::spawn(presence.attend());
-    tasks::spawn(Succession::new(node, Arc::clone(groups), Arc::clone(transport)).run(dead));
-    tasks::spawn(async move {
+    tasks.spawn(detector.run());
+    tasks.spawn(FastFailover::new(node, Arc::clone(groups), Arc::clone(transport)).run(dead));
+    tasks.spawn(async move {
         let failure = match dismissed.recv().await {
             Some(Dismissal::Removed { by }) => NodeFailure::Removed { by },
             Some(Dismissal::TooOld { by, level }) => NodeFailure::TooOld { by, level },
@@ -114,5 +125,5 @@ fn attend(
         // The receiver is gone if the node is already stopping.
         let _ = failures.send(failure);
     });
-    sightings_watch
+    health_watch
 }

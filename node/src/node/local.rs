@@ -4,24 +4,26 @@
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 use crate::{
-    config::Config,
-    datadir::Owner,
+    config::{Config, NodeConfig},
+    datadir::NodeIdentity,
+    joining::JoinError,
     peer::{Identity, Members, NodeVersion},
+    raft::RaftGroups,
 };
 
 /// Which node this is when it starts.
 pub(super) struct LocalNode {
     pub(super) node: NodeId,
     /// `None` if the node has yet to form its cluster.
-    pub(super) owner: Option<Owner>,
+    pub(super) owner: Option<NodeIdentity>,
     /// The nodes that it knows before the catalog names more.
     pub(super) members: Members,
 }
 
 impl LocalNode {
-    pub(super) fn new(config: &Config, owner: Option<Owner>) -> Self {
+    pub(super) fn new(config: &Config, owner: Option<NodeIdentity>) -> Self {
         let mut members = config.members.clone();
-        let joined = owner.as_ref().filter(|owner| owner.has_joined()).map(Owner::node);
+        let joined = owner.as_ref().filter(|owner| owner.has_joined()).map(NodeIdentity::node);
         if let Some(node) = joined {
             // The configuration may list this node's address under the id of the node whose place it took.
             members.retain(|_, member| member.grpc != config.advertised.grpc);
@@ -29,6 +31,37 @@ impl LocalNode {
         }
         let node = joined.or(config.node).expect("a node that did not join is configured with an id");
         Self { node, owner, members }
+    }
+
+    /// Checks the listeners against the addresses that the node joined with: the catalog keeps those, whatever the
+    /// configuration advertises later.
+    pub(super) fn check_joined_addresses(
+        &self,
+        config: &NodeConfig,
+        groups: &RaftGroups,
+    ) -> Result<(), JoinError> {
+        if config.listen_peer().is_none() || !self.owner.as_ref().is_some_and(NodeIdentity::has_joined) {
+            return Ok(());
+        }
+        let known = groups.catalog().replica().with_catalog(|catalog| {
+            catalog.nodes().find(|(id, _)| *id == self.node).map(|(_, node)| node.addresses.clone())
+        });
+        // An invited node has no addresses, and this replica may not have seen it join yet.
+        let Some(known) = known.filter(|known| !known.grpc.is_empty()) else { return Ok(()) };
+        if config.is_client_port(&known.grpc) {
+            return Err(JoinError::Refused(format!(
+                "it joined as {}, where peers keep calling it, and that is the port of listen.grpc; give listen.peer \
+                 that port and listen.grpc another one, or replace the node",
+                known.grpc
+            )));
+        }
+        if known.clients == known.grpc {
+            tracing::warn!(
+                address = known.clients,
+                "clients are still sent to the peer port, with which this node joined; replace the node to change that"
+            );
+        }
+        Ok(())
     }
 
     pub(super) fn identity(&self, config: &Config, cluster_level: FeatureLevel) -> Identity {

@@ -1,5 +1,6 @@
-//! The gRPC listener and its services.
+//! The gRPC services, and the server that runs them on a listener.
 
+mod gate;
 mod relay;
 
 use std::{sync::Arc, time::Duration};
@@ -14,6 +15,7 @@ use skein_proto::{
     peer::peer_server::PeerServer,
 };
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::{
     Request, Status,
     metadata::MetadataValue,
@@ -22,11 +24,12 @@ use tonic::{
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use self::relay::Relay;
-use super::accepting::Acceptor;
+use self::{gate::Gate, relay::Relay};
+use super::acceptor::Acceptor;
 use crate::{
     api::{Api, ApiSlot, BrokerService, ClusterService, QueuesService, TopicsService},
-    peer::{Connections, Identity, Incoming, PeerService},
+    env::net::ListenerRole,
+    peer::{Connections, Identity, IdentityCheck, PeerService},
 };
 
 /// The most HTTP/2 streams of one connection: enough for a client with many producers and consumers, few enough that
@@ -45,13 +48,24 @@ const HEALTH_OF: [&str; 5] = [
     "skein.broker.v1.Cluster",
 ];
 
+/// The reason that a client is given when the node has no slot for its connection.
+const BUSY: Reason = Reason::Busy;
+
+/// The gRPC services of a node.
+pub(super) struct Services {
+    public: Routes,
+    /// The peer service too. Nodes that join, and nodes of the first release, call the public services of their peers.
+    all: Routes,
+    identity_check: IdentityCheck,
+}
+
 /// Returns the services of the node, and what reports their health. Those for clients answer once `clients` is open.
-pub(super) async fn routes(
+pub(super) async fn services(
     peers: PeerService,
-    incoming: Incoming,
+    identity: &watch::Receiver<Identity>,
     clients: &ApiSlot,
     connections: &Arc<Connections>,
-) -> (Routes, HealthReporter) {
+) -> (Services, HealthReporter) {
     let (reporter, health) = tonic_health::server::health_reporter();
     // A new reporter says SERVING.
     set_health(&reporter, ServingStatus::NotServing).await;
@@ -63,7 +77,7 @@ pub(super) async fn routes(
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     let cluster = Relay {
         local: ClusterServer::new(ClusterService(clients.clone())),
-        node: incoming.identity.borrow().node,
+        node: identity.borrow().node,
         connections: Arc::clone(connections),
     };
     let reflection = || {
@@ -72,9 +86,8 @@ pub(super) async fn routes(
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let valid = "the compiled schema is a valid descriptor set";
-    let guard = SameCluster(incoming.identity.clone());
-    let routes = Routes::new(InterceptedService::new(peers, incoming))
-        .add_service(InterceptedService::new(broker, guard.clone()))
+    let guard = SameCluster(identity.clone());
+    let public = Routes::new(InterceptedService::new(broker, guard.clone()))
         .add_service(QueuesServer::with_interceptor(QueuesService(clients.clone()), guard.clone()))
         .add_service(TopicsServer::with_interceptor(TopicsService(clients.clone()), guard.clone()))
         .add_service(InterceptedService::new(cluster, guard))
@@ -82,7 +95,9 @@ pub(super) async fn routes(
         // Many tools know only this version.
         .add_service(reflection().build_v1alpha().expect(valid))
         .add_service(health);
-    (routes, reporter)
+    let identity_check = IdentityCheck { identity: identity.clone() };
+    let all = public.clone().add_service(InterceptedService::new(peers, identity_check.clone()));
+    (Services { public, all, identity_check }, reporter)
 }
 
 /// Lets calls pass that name this node's cluster, or none.
@@ -128,25 +143,31 @@ async fn set_health(reporter: &HealthReporter, status: ServingStatus) {
     }
 }
 
-pub(super) async fn serve_grpc(acceptor: Acceptor, routes: Routes, closed: watch::Receiver<bool>) {
-    let served = Server::builder()
-        .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .max_frame_size(FRAME_BYTES_MAX)
-        .max_concurrent_streams(CONNECTION_STREAMS_MAX)
-        .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
-        .http2_keepalive_timeout(Some(KEEPALIVE_EVERY))
-        .add_routes(routes)
-        .serve_with_incoming_shutdown(acceptor.into_stream(), wait_true(closed))
-        .await;
-    if let Err(error) = served {
-        tracing::error!(%error, "the gRPC listener failed");
+impl Services {
+    /// Serves a listener until `closed` is cancelled and its connections have ended.
+    pub(super) fn serve(
+        &self,
+        acceptor: Acceptor,
+        role: ListenerRole,
+        closed: CancellationToken,
+    ) -> impl Future<Output = ()> + use<> {
+        let routes = if role == ListenerRole::Clients { &self.public } else { &self.all };
+        let gate = Gate { routes: routes.clone().prepare(), role, peers: self.identity_check.clone() };
+        let server = Server::builder()
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(FRAME_BYTES_MAX)
+            .max_concurrent_streams(CONNECTION_STREAMS_MAX)
+            .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
+            .http2_keepalive_timeout(Some(KEEPALIVE_EVERY));
+        async move {
+            let served =
+                server.serve_with_incoming_shutdown(gate, acceptor.into_stream(), closed.cancelled_owned());
+            if let Err(error) = served.await {
+                tracing::error!(%error, ?role, "a gRPC listener failed");
+            }
+        }
     }
-}
-
-pub(super) async fn wait_true(mut flag: watch::Receiver<bool>) {
-    // An error means that the node is gone, which is as good as true.
-    let _ = flag.wait_for(|flag| *flag).await;
 }
 
 /// Opens the node to clients, and reports its health from then on. A node that joined a running cluster waits until its
@@ -167,4 +188,74 @@ pub(super) async fn open_to_clients(
     }
     clients.open(Arc::clone(&api));
     report_health(&api, &health).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use futures::future;
+    use skein_proto::{
+        features::FeatureLevel,
+        ids::NodeId,
+        peer::{HelloRequest, peer_client::PeerClient},
+    };
+    use tokio::sync::mpsc;
+    use tonic::{body::Body, codegen::http, transport::Endpoint};
+
+    use super::*;
+    use crate::{
+        env::net::{
+            ConnectionInfo, Network,
+            memory::{MemoryNetwork, REMOTE_ADDR},
+        },
+        node::connection_limit::{ConnectionLimit, Slots},
+        peer::{Members, NodeVersion, dial},
+        tasks,
+    };
+
+    #[tokio::test]
+    async fn a_handler_knows_its_connection_and_can_close_it() {
+        // The only handler shows its request, and never answers.
+        let (seen, mut requests) = mpsc::unbounded_channel();
+        let handler = move |request: axum::extract::Request| {
+            seen.send(Request::from_http(request.map(drop))).unwrap();
+            future::pending::<Result<http::Response<Body>, Infallible>>()
+        };
+        let routes = Routes::from(axum::Router::new().fallback(handler));
+        let identity = Identity {
+            node: NodeId::new(1),
+            cluster_id: None,
+            formed: false,
+            shard_count: 1,
+            members: Members::new(),
+            roster: None,
+            version: NodeVersion::own(false),
+            cluster_level: FeatureLevel::FIRST,
+        };
+        let identity_check = IdentityCheck { identity: watch::Sender::new(identity).subscribe() };
+        let services = Services { public: Routes::default(), all: routes, identity_check };
+        let network: Arc<dyn Network> = Arc::new(MemoryNetwork::default());
+        let listener = network.listen(([127, 0, 0, 1], 7).into()).await.unwrap();
+        let acceptor =
+            Acceptor::new(listener, Slots::new([ConnectionLimit::new(2)]), CancellationToken::new());
+        tasks::spawn(services.serve(acceptor, ListenerRole::Shared, CancellationToken::new()));
+
+        let mut call = async || {
+            let channel = dial(&network, &Endpoint::from_static("http://127.0.0.1:7"), KEEPALIVE_EVERY);
+            let answer =
+                tasks::spawn(async { PeerClient::new(channel).hello(HelloRequest::default()).await });
+            let request = requests.recv().await.unwrap();
+            assert_eq!(request.remote_addr(), Some(REMOTE_ADDR));
+            assert_eq!(request.extensions().get(), Some(&ListenerRole::Shared));
+            (request.extensions().get::<ConnectionInfo>().unwrap().closed.clone(), answer)
+        };
+        let ((evicted, evicted_answer), (other, other_answer)) = (call().await, call().await);
+        evicted.cancel();
+        assert!(evicted_answer.await.unwrap().is_err());
+        assert!(!other.is_cancelled() && !other_answer.is_finished());
+        // The client hangs up.
+        other_answer.abort();
+        other.cancelled().await;
+    }
 }

@@ -17,8 +17,8 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::{Identity, credentials::Outgoing};
-use crate::broker::NodeAddresses;
+use super::{Identity, dial, identity_check::IdentityStamp, probe};
+use crate::{broker::NodeAddresses, env::Env};
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -32,15 +32,16 @@ pub type Members = BTreeMap<NodeId, NodeAddresses>;
 
 /// Connections to every other node.
 pub struct Connections {
+    env: Env,
     identity: watch::Receiver<Identity>,
     members: watch::Sender<Members>,
     peers: RwLock<BTreeMap<NodeId, PeerChannels>>,
-    /// When each node last gave a sign of life, by the monotonic clock.
+    /// When the last heartbeat of each node arrived, by the monotonic clock.
     heard_at: watch::Sender<BTreeMap<NodeId, Duration>>,
 }
 
 /// A client for calls to a peer, which marks each call with the node that it is meant for.
-pub type Peer = PeerClient<InterceptedService<Channel, Outgoing>>;
+pub type Peer = PeerClient<InterceptedService<Channel, IdentityStamp>>;
 
 #[derive(Clone)]
 struct PeerChannels {
@@ -60,12 +61,35 @@ impl Connections {
         members: Members,
         identity: watch::Receiver<Identity>,
     ) -> Result<Self, tonic::transport::Error> {
+        Self::new_in(Env::real(), members, identity)
+    }
+
+    /// Like [`new`](Self::new), on the network of this environment.
+    ///
+    /// # Errors
+    /// See [`new`](Self::new).
+    pub fn new_in(
+        env: Env,
+        members: Members,
+        identity: watch::Receiver<Identity>,
+    ) -> Result<Self, tonic::transport::Error> {
         let peers = members
             .iter()
-            .map(|(id, member)| Ok((*id, PeerChannels::new(&member.grpc)?)))
+            .map(|(id, member)| Ok((*id, PeerChannels::new(&env, &member.grpc)?)))
             .collect::<Result<_, tonic::transport::Error>>()?;
         let members = watch::Sender::new(members);
-        Ok(Self { identity, members, peers: RwLock::new(peers), heard_at: watch::Sender::default() })
+        Ok(Self { env, identity, members, peers: RwLock::new(peers), heard_at: watch::Sender::default() })
+    }
+
+    /// Returns the environment of the node.
+    #[must_use]
+    pub const fn env(&self) -> &Env {
+        &self.env
+    }
+
+    /// Whether something accepts a connection at `host:port` in time. It need not be a member.
+    pub async fn is_listening(&self, address: &str, within: Duration) -> bool {
+        probe::connect(self.env.network().as_ref(), address, within).await.is_some()
     }
 
     /// Returns the nodes of the cluster, now and whenever they change.
@@ -81,9 +105,9 @@ impl Connections {
             if let Some(known) = peers.get(id).filter(|known| known.address == member.grpc) {
                 return Some((*id, known.clone()));
             }
-            let made = PeerChannels::new(&member.grpc);
+            let made = PeerChannels::new(&self.env, &member.grpc);
             if let Err(error) = &made {
-                tracing::error!(node = %id, address = member.grpc, %error, "a node has no address to be reached at");
+                tracing::error!(node = %id, address = member.grpc, %error, "the address of a node is malformed");
             }
             Some((*id, made.ok()?))
         };
@@ -97,14 +121,14 @@ impl Connections {
         });
     }
 
-    /// Returns when a node last gave a sign of life, by the monotonic clock.
+    /// Returns when the last heartbeat of a node arrived, by the monotonic clock.
     #[must_use]
     pub fn heard_at(&self, node: NodeId) -> Option<Duration> {
         self.heard_at.borrow().get(&node).copied()
     }
 
-    /// Waits for a node's next sign of life.
-    pub(super) fn hear(&self, node: NodeId) -> impl Future<Output = ()> + Send + use<> {
+    /// Waits for a node's next heartbeat.
+    pub(super) fn next_heartbeat(&self, node: NodeId) -> impl Future<Output = ()> + Send + use<> {
         let before = self.heard_at(node);
         let mut heard_at = self.heard_at.subscribe();
         async move {
@@ -117,7 +141,7 @@ impl Connections {
         }
     }
 
-    pub(super) fn note_heard(&self, node: NodeId, at: Duration) {
+    pub(super) fn record_heartbeat(&self, node: NodeId, at: Duration) {
         self.heard_at.send_modify(|heard_at| {
             heard_at.insert(node, at);
         });
@@ -139,6 +163,13 @@ impl Connections {
         Some(self.client(target, self.channels(target)?.bulk, false))
     }
 
+    /// Returns a client on the connection for forwarded calls, which raft does not share. `None` if the node is not
+    /// known.
+    #[must_use]
+    pub fn forwarding(&self, target: NodeId) -> Option<Peer> {
+        Some(self.client(target, self.channels(target)?.clients, false))
+    }
+
     /// Returns a client that a peer answers even if it is too old for the cluster: for asking who it is.
     pub(super) fn peer_at_any_level(&self, target: NodeId) -> Option<Peer> {
         Some(self.client(target, self.channels(target)?.raft, true))
@@ -150,7 +181,7 @@ impl Connections {
     }
 
     fn client(&self, target: NodeId, channel: Channel, at_any_level: bool) -> Peer {
-        let outgoing = Outgoing { identity: self.identity.clone(), target, at_any_level };
+        let outgoing = IdentityStamp { identity: self.identity.clone(), target, at_any_level };
         PeerClient::with_interceptor(channel, outgoing).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
     }
 
@@ -162,8 +193,8 @@ impl Connections {
 }
 
 impl PeerChannels {
-    fn new(address: &str) -> Result<Self, tonic::transport::Error> {
-        let channel = || channel(address);
+    fn new(env: &Env, address: &str) -> Result<Self, tonic::transport::Error> {
+        let channel = || channel(env, address);
         Ok(Self { address: address.to_owned(), raft: channel()?, bulk: channel()?, clients: channel()? })
     }
 }
@@ -174,14 +205,12 @@ pub fn is_host_and_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-fn channel(address: &str) -> Result<Channel, tonic::transport::Error> {
-    Ok(Endpoint::from_shared(format!("http://{address}"))?
-        .connect_timeout(CONNECT_TIMEOUT)
-        .tcp_nodelay(true)
+fn channel(env: &Env, address: &str) -> Result<Channel, tonic::transport::Error> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))?
         .http2_keep_alive_interval(KEEPALIVE_EVERY)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
-        .connect_lazy())
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
+    Ok(dial(env.network(), &endpoint, CONNECT_TIMEOUT))
 }

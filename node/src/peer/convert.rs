@@ -11,7 +11,7 @@ use crate::{
     broker::PartitionLook,
     log::{Entry, EntryId},
     raft::{
-        Led, ReplicaSet,
+        LeaderAnnouncement, ReplicaSet,
         wire::{AppendRequest, AppendResult, Standing, TransferRequest, Vote, VoteRequest, VoteResponse},
     },
 };
@@ -152,7 +152,7 @@ pub(super) fn transfer_from_proto(
     })
 }
 
-pub(super) fn led_to_proto(led: Led) -> peer::LedShard {
+pub(super) fn led_to_proto(led: LeaderAnnouncement) -> peer::LedShard {
     let ids = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(NodeId::get).collect();
     let ReplicaSet { voters, learners, old_voters, is_changing } = led.replicas;
     let replicas = peer::ReplicaSet {
@@ -169,7 +169,7 @@ pub(super) fn led_to_proto(led: Led) -> peer::LedShard {
     }
 }
 
-pub(super) fn led_from_proto(led: peer::LedShard) -> Led {
+pub(super) fn led_from_proto(led: peer::LedShard) -> LeaderAnnouncement {
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId::new).collect();
     let peer::ReplicaSet { voter_node_ids, learner_node_ids, old_voter_node_ids, is_changing } =
         led.replicas.unwrap_or_default();
@@ -180,7 +180,7 @@ pub(super) fn led_from_proto(led: peer::LedShard) -> Led {
         is_changing,
     };
     let caught_up = ids(led.caught_up_node_ids);
-    Led { shard: ShardId::new(led.shard_id), term: led.term, replicas, caught_up }
+    LeaderAnnouncement { shard: ShardId::new(led.shard_id), term: led.term, replicas, caught_up }
 }
 
 pub(super) fn look_to_proto(look: PartitionLook) -> peer::PartitionLook {

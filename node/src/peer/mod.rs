@@ -5,11 +5,12 @@
 
 mod connections;
 mod convert;
-mod credentials;
+mod dial;
+mod failure_detector;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod heartbeats;
-mod presence;
+mod identity_check;
 mod probe;
 mod queues;
 mod service;
@@ -18,8 +19,25 @@ mod transport;
 mod versions;
 
 pub use connections::{Connections, Members, Peer, is_host_and_port};
-pub use credentials::{Incoming, says_removed, says_too_old};
-pub use presence::{Dismissal, Presence, Sightings};
-pub use service::{Identity, PeerService, Roster};
+pub(crate) use dial::dial;
+pub use failure_detector::{Dismissal, FailureDetector, PeerHealth};
+pub use identity_check::{IdentityCheck, says_removed, says_too_old};
+pub use service::{Identity, MemberList, PeerService};
 pub use transport::PeerTransport;
 pub use versions::{LevelSurvey, NodeVersion};
+
+/// The former name of [`FailureDetector`].
+#[deprecated(note = "use `FailureDetector`")]
+pub type Presence = FailureDetector;
+
+/// The former name of [`PeerHealth`].
+#[deprecated(note = "use `PeerHealth`")]
+pub type Sightings = PeerHealth;
+
+/// The former name of [`MemberList`].
+#[deprecated(note = "use `MemberList`")]
+pub type Roster = MemberList;
+
+/// The former name of [`IdentityCheck`].
+#[deprecated(note = "use `IdentityCheck`")]
+pub type Incoming = IdentityCheck;

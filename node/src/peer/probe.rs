@@ -7,9 +7,10 @@ use std::time::Duration;
 
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
-    net::TcpStream,
     time,
 };
+
+use crate::env::net::{Network, Socket};
 
 /// What an HTTP/2 client sends first: the connection preface, and a SETTINGS frame without settings.
 const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -20,6 +21,9 @@ const FRAME_TYPE_AT: usize = 3;
 
 /// The type of the frame that an HTTP/2 server sends first.
 const SETTINGS: u8 = 4;
+
+/// The network divides its timeout among the addresses of a name, so it is given more than a probe waits in all.
+const NETWORK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// What a probe found.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,13 +37,22 @@ pub(super) enum Probed {
 }
 
 /// Returns a connection to an address, if one is accepted in time.
-pub(super) async fn connect(address: &str, within: Duration) -> Option<TcpStream> {
-    time::timeout(within, TcpStream::connect(address)).await.ok()?.ok()
+pub(super) async fn connect(
+    network: &dyn Network,
+    address: &str,
+    within: Duration,
+) -> Option<Box<dyn Socket>> {
+    time::timeout(within, network.connect(address, within.max(NETWORK_TIMEOUT_MIN))).await.ok()?.ok()
 }
 
 /// Probes an address. The kernel accepts a connection at once; a greeting needs the process, which may be busy.
-pub(super) async fn probe(address: &str, accepted_within: Duration, greeted_within: Duration) -> Probed {
-    let Some(mut connection) = connect(address, accepted_within).await else { return Probed::Gone };
+pub(super) async fn probe(
+    network: &dyn Network,
+    address: &str,
+    accepted_within: Duration,
+    greeted_within: Duration,
+) -> Probed {
+    let Some(mut connection) = connect(network, address, accepted_within).await else { return Probed::Gone };
     let mut header = [0; FRAME_HEADER_BYTES];
     let greeted = async {
         connection.write_all(CLIENT_PREFACE).await?;
@@ -59,9 +72,11 @@ mod tests {
     use tonic::{service::Routes, transport::Server};
 
     use super::*;
+    use crate::env::net::{Tcp, memory::MemoryNetwork};
 
     const LIMIT: Duration = Duration::from_secs(10);
 
+    #[expect(clippy::disallowed_methods, reason = "plays the other end, with options of TCP")]
     async fn listener() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
@@ -78,15 +93,26 @@ mod tests {
             server.add_routes(Routes::default()).serve_with_incoming(TcpListenerStream::new(listener)).await
         };
         tokio::select! {
-            probed = probe(&address, accepted_within, LIMIT) => assert_eq!(probed, Probed::Alive),
+            probed = probe(&Tcp, &address, accepted_within, LIMIT) => assert_eq!(probed, Probed::Alive),
             ended = late => panic!("the server ended: {ended:?}"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_refusal_is_known_at_once_and_silence_only_after_the_timeout() {
+        let network = MemoryNetwork::default();
+        network.silence("silent:1");
+        for (address, takes) in [("refuses:1", Duration::ZERO), ("silent:1", LIMIT)] {
+            let began = time::Instant::now();
+            assert_eq!(probe(&network, address, LIMIT, LIMIT).await, Probed::Gone);
+            assert_eq!(began.elapsed(), takes, "{address}");
         }
     }
 
     #[tokio::test]
     async fn a_frozen_process_is_not_gone() {
         let (_accepts_nothing, address) = listener().await;
-        assert_eq!(probe(&address, LIMIT, Duration::from_millis(50)).await, Probed::Silent);
+        assert_eq!(probe(&Tcp, &address, LIMIT, Duration::from_millis(50)).await, Probed::Silent);
     }
 
     #[tokio::test]
@@ -101,7 +127,7 @@ mod tests {
                     connection.set_zero_linger().unwrap();
                 }
             };
-            let (probed, ()) = tokio::join!(probe(&address, LIMIT, LIMIT), relay);
+            let (probed, ()) = tokio::join!(probe(&Tcp, &address, LIMIT, LIMIT), relay);
             assert_eq!(probed, Probed::Gone, "{last_word:?} {resets}");
         }
     }

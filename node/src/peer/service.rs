@@ -18,9 +18,13 @@ use skein_proto::{
     },
 };
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::{Members, NodeVersion, convert, credentials, heartbeats, presence::BEAT_EVERY, snapshots};
+use super::{
+    Members, NodeVersion, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats, identity_check,
+    snapshots,
+};
 use crate::{
     clock::Clock,
     free_space::DiskState,
@@ -45,7 +49,7 @@ pub struct Identity {
     /// The nodes that formed the cluster, as this node is configured.
     pub members: Members,
     /// The nodes of the cluster, once its catalog lists them.
-    pub roster: Option<Roster>,
+    pub roster: Option<MemberList>,
     /// What this node reports about its software.
     pub version: NodeVersion,
     /// The highest feature level that the cluster is known to have reached. The catalog's replica may lag behind it.
@@ -54,7 +58,7 @@ pub struct Identity {
 
 /// The nodes that the cluster has or had, as its catalog says.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Roster {
+pub struct MemberList {
     /// The nodes that the cluster has or has invited.
     pub nodes: BTreeSet<NodeId>,
     /// The id that the next node gets. A node with a lower id that is not in `nodes` was removed.
@@ -65,7 +69,7 @@ impl Identity {
     /// Whether a node was removed from the cluster, as far as this one knows.
     #[must_use]
     pub fn has_removed(&self, node: NodeId) -> bool {
-        self.roster.as_ref().is_some_and(|roster| node < roster.next && !roster.nodes.contains(&node))
+        self.roster.as_ref().is_some_and(|members| node < members.next && !members.nodes.contains(&node))
     }
 
     /// Notes that the cluster has reached a feature level. Returns whether that is news.
@@ -84,29 +88,50 @@ pub struct PeerService {
     repair_source: Arc<OnceLock<RepairSource>>,
     groups: Arc<OnceLock<Arc<RaftGroups>>>,
     disk: watch::Receiver<DiskState>,
-    closed: watch::Receiver<bool>,
+    closed: CancellationToken,
     clock: Clock,
 }
 
 impl PeerService {
-    /// Reports `identity` and `disk`, and answers for `repair_source` and `groups` once they are set, until the node
-    /// has `closed`.
+    /// Reports `identity` and `disk`, and answers for `repair_source` and `groups` once they are set. Its streams end
+    /// when `closed` is cancelled.
     #[must_use]
-    pub fn new(
+    pub fn with_token(
         identity: watch::Receiver<Identity>,
         repair_source: Arc<OnceLock<RepairSource>>,
         groups: Arc<OnceLock<Arc<RaftGroups>>>,
         disk: watch::Receiver<DiskState>,
-        closed: watch::Receiver<bool>,
+        closed: CancellationToken,
         clock: Clock,
     ) -> Self {
         Self { identity, repair_source, groups, disk, closed, clock }
     }
 
+    /// Like [`with_token`](Self::with_token), until `closed` turns true. Must run within a tokio runtime.
+    #[must_use]
+    #[deprecated(note = "use `with_token`")]
+    pub fn new(
+        identity: watch::Receiver<Identity>,
+        repair_source: Arc<OnceLock<RepairSource>>,
+        groups: Arc<OnceLock<Arc<RaftGroups>>>,
+        disk: watch::Receiver<DiskState>,
+        mut closed: watch::Receiver<bool>,
+        clock: Clock,
+    ) -> Self {
+        let token = CancellationToken::new();
+        let cancel = token.clone().drop_guard();
+        tasks::spawn(async move {
+            // An error means that the node is gone, which is as good as closed.
+            drop(closed.wait_for(|closed| *closed).await);
+            drop(cancel);
+        });
+        Self::with_token(identity, repair_source, groups, disk, token, clock)
+    }
+
     /// Resolves when the node closes, or is gone. Leaders do not end their streams before that.
     fn until_closed(&self) -> BoxFuture<'static, ()> {
-        let mut closed = self.closed.clone();
-        async move { drop(closed.wait_for(|closed| *closed).await) }.boxed()
+        // Each poll locks the token, so each stream has one of its own.
+        self.closed.child_token().cancelled_owned().boxed()
     }
 
     async fn append_one(self, request: AppendRequest) -> Option<AppendResponse> {
@@ -160,12 +185,12 @@ impl Peer for PeerService {
     async fn attend(&self, request: Request<AttendRequest>) -> Result<Response<Self::AttendStream>, Status> {
         // A node that cannot answer for its replicas yet must not be counted on.
         let groups = self.groups.get().ok_or_else(starting)?;
-        let source = credentials::source(&request);
-        let mut ticks = tokio::time::interval(BEAT_EVERY);
+        let source = identity_check::source(&request);
+        let mut ticks = tokio::time::interval(HEARTBEAT_INTERVAL);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (groups, leaders) = (Arc::clone(groups), groups.leader_changes());
         let listening = (ticks, self.disk.clone(), leaders);
-        let beats =
+        let heartbeats =
             stream::unfold((groups, listening), |(groups, (mut ticks, mut disk, mut leaders))| async {
                 tokio::select! {
                     _ = ticks.tick() => {}
@@ -176,30 +201,30 @@ impl Peer for PeerService {
                 }
                 let low_on_disk = disk.borrow_and_update().is_low;
                 let led = groups.led().into_iter().map(convert::led_to_proto).collect();
-                let beat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
-                Some((beat, (groups, (ticks, disk, leaders))))
+                let heartbeat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
+                Some((heartbeat, (groups, (ticks, disk, leaders))))
             });
         let identity = self.identity.clone();
-        let beats = beats.map(move |beat| {
+        let heartbeats = heartbeats.map(move |heartbeat| {
             let identity = identity.borrow();
             let (version, level) = (Some(identity.version.to_proto()), identity.cluster_level);
-            Ok(AttendResponse { version, cluster_feature_level: level.stored(), ..beat })
+            Ok(AttendResponse { version, cluster_feature_level: level.stored(), ..heartbeat })
         });
         let (closed, until_closed) = (self.closed.clone(), self.until_closed());
         let mut identity = self.identity.clone();
-        // An error means that the node is gone, which ends the beats as well. A removed peer learns of it when it asks
-        // again.
+        // An error means that the node is gone, which ends the heartbeats as well. A removed peer learns of it when it
+        // asks again.
         let ended = async move {
             tokio::select! {
                 () = until_closed => {}
                 _ = identity.wait_for(|identity| source.is_some_and(|node| identity.has_removed(node))) => {}
             }
         };
-        let last_word = stream::once(async move {
-            closed.borrow().then_some(Ok(AttendResponse { leaving: true, ..AttendResponse::default() }))
+        let goodbye = stream::once(async move {
+            closed.is_cancelled().then_some(Ok(AttendResponse { leaving: true, ..AttendResponse::default() }))
         });
-        let last_word = last_word.filter_map(std::future::ready);
-        Ok(Response::new(beats.take_until(ended.boxed()).chain(last_word).boxed()))
+        let goodbye = goodbye.filter_map(std::future::ready);
+        Ok(Response::new(heartbeats.take_until(ended.boxed()).chain(goodbye).boxed()))
     }
 
     async fn standings(

@@ -109,7 +109,7 @@ impl Transport for PeerTransport {
     }
 
     fn hear(&self, node: NodeId) -> BoxFuture<'static, ()> {
-        self.connections.hear(node).boxed()
+        self.connections.next_heartbeat(node).boxed()
     }
 
     fn append(

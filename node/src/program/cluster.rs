@@ -97,7 +97,7 @@ impl LocalCluster {
         }
         let temporary = dir.is_none();
         let dir = dir.map_or_else(
-            || std::env::temp_dir().join(format!("skein-{:016x}", crate::random::random_u64())),
+            || std::env::temp_dir().join(format!("skein-{:016x}", crate::random::Random::real().u64())),
             Path::to_owned,
         );
         fs::create_dir_all(&dir).with_context(|| format!("{} cannot be made", dir.display()))?;

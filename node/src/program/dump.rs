@@ -137,7 +137,7 @@ fn lock(disk: &dyn Disk, dir: &Path, names: &[String]) -> anyhow::Result<Option<
 
 /// Reads the checkpoints from a copy, since the store writes when it is opened.
 fn saved_states(dir: &Path, inspection: &Inspection) -> anyhow::Result<SavedStates> {
-    let copy = std::env::temp_dir().join(format!("skein-dump-{:016x}", crate::random::random_u64()));
+    let copy = std::env::temp_dir().join(format!("skein-dump-{:016x}", crate::random::Random::real().u64()));
     let store = dir.join("checkpoint");
     // A node that finds no store begins with an empty one.
     let copied = store.try_exists().and_then(|exists| if exists { copy_dir(&store, &copy) } else { Ok(()) });

@@ -2,7 +2,7 @@
 
 mod client_ports;
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{net::ToSocketAddrs as _, path::PathBuf, process::ExitCode};
 
 use anyhow::{Context as _, bail};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -13,7 +13,8 @@ use self::client_ports::ClientPort;
 use super::teardown::DeferredTeardown;
 use crate::{
     checkpoint::Checkpoints,
-    config::Config,
+    config::NodeConfig,
+    env::Env,
     node::{Node, NodeFailure, StartError},
     tasks,
 };
@@ -56,6 +57,9 @@ pub struct RunOptions {
     /// are published elsewhere. An empty port replaces nothing.
     #[arg(long, value_name = "ID=PORT,...", env = "SKEIN_CLIENT_PORTS", value_delimiter = ',')]
     client_ports: Vec<ClientPort>,
+    /// Overrides listen.peer: where other nodes connect, apart from clients. An empty address overrides nothing.
+    #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_PEER")]
+    listen_peer: Option<String>,
 }
 
 fn node_id(text: &str) -> Result<NodeId, String> {
@@ -69,19 +73,15 @@ fn node_id(text: &str) -> Result<NodeId, String> {
 /// # Errors
 /// When the configuration or the data directory is refused, and when the node fails while it runs.
 pub fn run(options: &RunOptions) -> anyhow::Result<()> {
-    let mut config = Config::load(&options.config, options.node_id)?;
-    if let Some(given) = options.auto_raise_feature_level {
-        config.auto_raise_feature_level = given;
-    }
-    options.client_ports.iter().for_each(|port| port.apply(&mut config, options.node_id));
+    let config = configure(options)?;
     abort_on_panic();
     raise_file_limit();
-    let teardown = config.defer_teardown.then(DeferredTeardown::start);
+    let teardown = config.base.defer_teardown.then(DeferredTeardown::start);
     if let Some(Err(error)) = &teardown {
         tracing::warn!(%error, "runtime.defer_teardown does not work here; peers will notice a crash a little later");
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(config.threads)
+        .worker_threads(config.base.threads)
         .enable_all()
         .build()
         .context("the async runtime does not start")?;
@@ -91,6 +91,24 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     // Background reads, such as the scrub's, are not awaited: nothing depends on them.
     runtime.shutdown_background();
     ended
+}
+
+/// Reads the configuration, and applies the flags that override it.
+fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
+    let mut config = NodeConfig::load(&options.config, options.node_id)?;
+    if let Some(given) = options.auto_raise_feature_level {
+        config.base.auto_raise_feature_level = given;
+    }
+    options.client_ports.iter().for_each(|port| port.apply(&mut config.base, options.node_id));
+    let Some(given) = options.listen_peer.as_deref().filter(|given| !given.is_empty()) else {
+        // Checked again, since the clients' port may have changed.
+        let Some(peer) = config.listen_peer() else { return Ok(config) };
+        return config.with_listen_peer(peer).context("--client-ports or SKEIN_CLIENT_PORTS is refused");
+    };
+    let refused = || format!("--listen-peer or SKEIN_LISTEN_PEER, {given:?}, is refused");
+    let peer = given.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
+    let peer = peer.context("write host:port, such as 127.0.0.1:7301").with_context(refused)?;
+    config.with_listen_peer(peer).with_context(refused)
 }
 
 /// Raises the limit of open files. A node has a file open for each segment of its log, and a connection for each
@@ -124,7 +142,7 @@ fn abort_on_panic() {
     }));
 }
 
-async fn run_node(config: Config, join_token: Option<&str>) -> anyhow::Result<()> {
+async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be handled")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be handled")?;
     let mut told = async move || {
@@ -134,7 +152,7 @@ async fn run_node(config: Config, join_token: Option<&str>) -> anyhow::Result<()
         }
     };
     let mut node = tokio::select! {
-        started = Node::start(config, join_token) => started?,
+        started = Node::start_in(Env::real(), config, join_token) => started?,
         () = told() => return Ok(()),
     };
     tokio::select! {

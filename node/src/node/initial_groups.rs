@@ -1,4 +1,4 @@
-//! Forms the raft groups of a new cluster. Each founder forms its share of them, and then leads those.
+//! Initialises the raft groups of a new cluster. Each founder forms its share of them, and then leads those.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,7 +10,7 @@ use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{
     controller::placed_at_first,
-    datadir::{DataDir, Owner},
+    datadir::{DataDir, NodeIdentity},
     raft::{GroupFailure, RaftGroups},
 };
 
@@ -19,7 +19,7 @@ use crate::{
 const FOUNDER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// Forms the groups that are this node's to form, if it may have any. Those that were formed before stay as they are.
-pub(super) async fn form_own(owner: &Owner, groups: &RaftGroups) -> Result<(), GroupFailure> {
+pub(super) async fn form_own(owner: &NodeIdentity, groups: &RaftGroups) -> Result<(), GroupFailure> {
     for (shard, nodes) in founded(owner) {
         if let Some(group) = groups.get(shard).filter(|_| founder_of(shard, &nodes) == Some(owner.node())) {
             group.initialize(&nodes).await?;
@@ -30,7 +30,7 @@ pub(super) async fn form_own(owner: &Owner, groups: &RaftGroups) -> Result<(), G
 
 /// Forms the groups that their founders do not form, and notes in the directory when all have had a leader. Returns
 /// only if a group fails.
-pub(super) async fn form_rest(dir: &DataDir, owner: &mut Owner, groups: &RaftGroups) -> GroupFailure {
+pub(super) async fn form_rest(dir: &DataDir, owner: &mut NodeIdentity, groups: &RaftGroups) -> GroupFailure {
     let node = owner.node();
     let founded = founded(owner);
     let formed = founded.iter().map(async |(shard, nodes)| {
@@ -65,7 +65,7 @@ pub(super) async fn form_rest(dir: &DataDir, owner: &mut Owner, groups: &RaftGro
 
 /// Returns the groups that this node and others form, each with the nodes that should have a replica. None are left
 /// once all were formed.
-fn founded(owner: &Owner) -> BTreeMap<ShardId, BTreeSet<NodeId>> {
+fn founded(owner: &NodeIdentity) -> BTreeMap<ShardId, BTreeSet<NodeId>> {
     match owner.founders.is_empty() {
         true => BTreeMap::new(),
         false => placed_at_first(owner.founders.iter().copied().map(NodeId::new), owner.shards),
@@ -85,7 +85,7 @@ mod tests {
     #[test]
     fn founders_share_the_groups_and_agree_on_them() {
         let founders: BTreeSet<u64> = (1..=5).collect();
-        let owner = |node| Owner::new(NodeId::new(node), "c0ffee".to_owned(), 16, founders.clone());
+        let owner = |node| NodeIdentity::new(NodeId::new(node), "c0ffee".to_owned(), 16, founders.clone());
         let placed = founded(&owner(1));
         assert!(placed.len() == 17 && (2..=5).all(|node| founded(&owner(node)) == placed));
         let leaders: BTreeSet<_> = placed.iter().map(|(shard, nodes)| founder_of(*shard, nodes)).collect();
@@ -94,8 +94,8 @@ mod tests {
 
     #[test]
     fn a_node_whose_groups_are_formed_forms_no_more() {
-        let done = Owner::new(NodeId::new(2), "c0ffee".to_owned(), 16, BTreeSet::new());
-        let joined = Owner::joined(NodeId::new(6), Some(NodeId::new(2)), "c0ffee".to_owned(), 16);
+        let done = NodeIdentity::new(NodeId::new(2), "c0ffee".to_owned(), 16, BTreeSet::new());
+        let joined = NodeIdentity::joined(NodeId::new(6), Some(NodeId::new(2)), "c0ffee".to_owned(), 16);
         assert!(founded(&done).is_empty() && founded(&joined).is_empty());
     }
 }

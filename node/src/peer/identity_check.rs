@@ -1,4 +1,5 @@
 //! Marks every call between nodes with the cluster it belongs to and the node it is meant for, and refuses stray calls.
+//! This guards against mistakes, and is no authentication: any caller can set these headers.
 //!
 //! Addresses get reused and moved. Entries from another cluster's leader, or an answer counted for the wrong node,
 //! would cost confirmed messages. So would a replica that applies entries of a feature level that it does not support:
@@ -6,7 +7,7 @@
 
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::watch;
-use tonic::{Request, Status, metadata::MetadataValue, service::Interceptor};
+use tonic::{Request, Status, codegen::http::HeaderMap, metadata::MetadataValue, service::Interceptor};
 
 use super::Identity;
 use crate::planted::{Bug, is_planted};
@@ -30,7 +31,7 @@ const REMOVED: &str = "skein-node-removed";
 
 /// Marks calls to one node with the ids of both nodes and, once this node belongs to a cluster, with the cluster's.
 #[derive(Clone)]
-pub struct Outgoing {
+pub struct IdentityStamp {
     /// Who this node is.
     pub(super) identity: watch::Receiver<Identity>,
     /// The node that it calls.
@@ -42,12 +43,24 @@ pub struct Outgoing {
 /// Refuses calls that are marked for another cluster or node, calls from removed nodes, and calls between this node
 /// and the cluster if either is too old for the other.
 #[derive(Clone)]
-pub struct Incoming {
+pub struct IdentityCheck {
     /// Who this node is.
     pub identity: watch::Receiver<Identity>,
 }
 
-impl Interceptor for Outgoing {
+impl IdentityCheck {
+    /// Whether a call names its sender, this node and, once there is one, this node's cluster, as calls of peers do.
+    pub(crate) fn is_from_peer(&self, headers: &HeaderMap) -> bool {
+        let identity = self.identity.borrow();
+        let text = |key| headers.get(key).and_then(|value| value.to_str().ok());
+        let target = text(TARGET).map(|target| target.split_once(WITH_LEVEL).map_or(target, |(id, _)| id));
+        text(SOURCE).is_some()
+            && target == Some(&identity.node.to_string())
+            && identity.cluster_id.as_deref().is_none_or(|ours| text(CLUSTER) == Some(ours))
+    }
+}
+
+impl Interceptor for IdentityStamp {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
         let cluster_id = self.identity.borrow().cluster_id.clone();
         if let Some(cluster_id) = cluster_id {
@@ -68,7 +81,7 @@ impl Interceptor for Outgoing {
     }
 }
 
-impl Interceptor for Incoming {
+impl Interceptor for IdentityCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
         let identity = self.identity.borrow();
         let text = |key| request.metadata().get(key).and_then(|value| value.to_str().ok());
@@ -152,7 +165,7 @@ fn removed(node: NodeId) -> Status {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::peer::{Members, NodeVersion, service::Roster};
+    use crate::peer::{Members, NodeVersion, service::MemberList};
 
     fn identity(node: u64, cluster_id: Option<&str>) -> watch::Receiver<Identity> {
         let identity = Identity {
@@ -168,8 +181,8 @@ mod tests {
         watch::Sender::new(identity).subscribe()
     }
 
-    fn outgoing(identity: watch::Receiver<Identity>, target: u64) -> Outgoing {
-        Outgoing { identity, target: NodeId::new(target), at_any_level: false }
+    fn outgoing(identity: watch::Receiver<Identity>, target: u64) -> IdentityStamp {
+        IdentityStamp { identity, target: NodeId::new(target), at_any_level: false }
     }
 
     /// Returns a node that supports one level, and knows that its cluster has another one.
@@ -183,7 +196,7 @@ mod tests {
     /// Whether node 2 of cluster `theirs` takes a call that a node of cluster `ours` means for node `target`.
     fn is_taken(ours: Option<&str>, target: u64, theirs: Option<&str>) -> bool {
         let mut outgoing = outgoing(identity(1, ours), target);
-        let mut incoming = Incoming { identity: identity(2, theirs) };
+        let mut incoming = IdentityCheck { identity: identity(2, theirs) };
         incoming.call(outgoing.call(Request::new(())).unwrap()).is_ok()
     }
 
@@ -198,9 +211,22 @@ mod tests {
     }
 
     #[test]
+    fn a_call_is_from_a_peer_only_if_it_names_this_node_and_its_cluster() {
+        let check = IdentityCheck { identity: at_levels(2, 2, 2) };
+        let is_from_peer = |from, target| {
+            let request = outgoing(from, target).call(Request::new(())).unwrap();
+            check.is_from_peer(&request.metadata().clone().into_headers())
+        };
+        assert!(is_from_peer(identity(1, Some("flock")), 2) && is_from_peer(at_levels(1, 2, 2), 2));
+        assert!(!is_from_peer(identity(1, Some("flock")), 3));
+        assert!(!is_from_peer(identity(1, Some("gaggle")), 2) && !is_from_peer(identity(1, None), 2));
+        assert!(!check.is_from_peer(&HeaderMap::new()));
+    }
+
+    #[test]
     fn a_node_that_is_too_old_neither_calls_nor_is_called() {
         let call =
-            |from, to| Incoming { identity: to }.call(outgoing(from, 2).call(Request::new(())).unwrap());
+            |from, to| IdentityCheck { identity: to }.call(outgoing(from, 2).call(Request::new(())).unwrap());
         assert!(call(at_levels(1, 2, 2), at_levels(2, 3, 2)).is_ok());
         assert!(call(at_levels(1, 3, 2), at_levels(2, 2, 1)).is_ok());
         let refused = call(at_levels(1, 2, 2), at_levels(2, 3, 3)).unwrap_err();
@@ -213,20 +239,20 @@ mod tests {
 
     #[test]
     fn the_first_release_finds_its_id_in_a_call_only_at_the_first_level() {
-        let target = |mut outgoing: Outgoing| {
+        let target = |mut outgoing: IdentityStamp| {
             outgoing.call(Request::new(())).unwrap().metadata().get(TARGET).unwrap().clone()
         };
         assert_eq!(target(outgoing(at_levels(1, 2, 1), 2)), "2");
         assert_eq!(target(outgoing(at_levels(1, 2, 2), 2)), "2 with feature level 2");
-        assert_eq!(target(Outgoing { at_any_level: true, ..outgoing(at_levels(1, 2, 2), 2) }), "2");
+        assert_eq!(target(IdentityStamp { at_any_level: true, ..outgoing(at_levels(1, 2, 2), 2) }), "2");
     }
 
     #[test]
     fn who_was_removed_is_told_so_and_who_is_not_known_yet_is_not() {
         let flock = identity(2, Some("flock"));
         let mut known = flock.borrow().clone();
-        known.roster = Some(Roster { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });
-        let mut incoming = Incoming { identity: watch::Sender::new(known).subscribe() };
+        known.roster = Some(MemberList { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });
+        let mut incoming = IdentityCheck { identity: watch::Sender::new(known).subscribe() };
         let mut call = |from: u64| {
             let mut outgoing = outgoing(identity(from, Some("flock")), 2);
             incoming.call(outgoing.call(Request::new(())).unwrap())

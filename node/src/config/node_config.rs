@@ -1,0 +1,98 @@
+//! All settings of a node, and the checks that its ports fit the addresses at which it is reached.
+
+use std::{net::SocketAddr, path::Path};
+
+use skein_proto::ids::NodeId;
+
+use super::{Config, ConfigError};
+
+/// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
+/// settings go here.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct NodeConfig {
+    /// Most of the settings.
+    pub base: Config,
+    /// The most connections of clients. `None` leaves it to the limit of open files.
+    pub connections_max: Option<usize>,
+    listen_peer: Option<SocketAddr>,
+}
+
+/// Why an address is refused as `listen.peer`. The message says what to write instead.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct PeerPortError(String);
+
+impl From<Config> for NodeConfig {
+    fn from(base: Config) -> Self {
+        Self { base, connections_max: None, listen_peer: None }
+    }
+}
+
+impl NodeConfig {
+    /// Reads and checks a file. `given` is the id that the node was started with, if any; the file may leave it out.
+    ///
+    /// # Errors
+    /// See [`ConfigError`].
+    pub fn load(path: &Path, given: Option<NodeId>) -> Result<Self, ConfigError> {
+        Self::parse(path, &super::read(path)?, given)
+    }
+
+    /// Checks a configuration's text; `path` is for messages.
+    ///
+    /// # Errors
+    /// See [`ConfigError`].
+    pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
+        super::parse_with(path, text, |file| file.check_all(given))
+    }
+
+    /// Returns where peers connect. `None` if they share `listen_grpc` with clients.
+    #[must_use]
+    pub const fn listen_peer(&self) -> Option<SocketAddr> {
+        self.listen_peer
+    }
+
+    /// Gives peers a listener of their own.
+    ///
+    /// # Errors
+    /// When another listener has the port, or the advertised addresses would send clients or peers to the wrong one.
+    pub fn with_listen_peer(self, peer: SocketAddr) -> Result<Self, PeerPortError> {
+        let config = Self { listen_peer: Some(peer), ..self };
+        let Config { listen_grpc, listen_http, advertised, node, .. } = &config.base;
+        for (field, other) in [("listen.grpc", listen_grpc), ("listen.http", listen_http)] {
+            let is_any = peer.ip().is_unspecified() || other.ip().is_unspecified();
+            if peer.port() == other.port() && peer.port() != 0 && (is_any || peer.ip() == other.ip()) {
+                return Err(PeerPortError(format!(
+                    "listen.peer has the same port as {field}; write another one"
+                )));
+            }
+        }
+        let entry =
+            node.map_or_else(|| "[advertise]".to_owned(), |node| format!("node {node} of cluster.members"));
+        let (grpc, clients) = (&advertised.grpc, &advertised.clients);
+        if config.is_client_port(grpc) {
+            return Err(PeerPortError(format!(
+                "listen.peer is {peer}, but peers would be sent to {grpc}, the port of listen.grpc; in {entry}, write \
+                 the address of listen.peer as grpc, and that of listen.grpc as clients"
+            )));
+        }
+        if clients == grpc || has_port_of(clients, peer, *listen_grpc) {
+            return Err(PeerPortError(format!(
+                "listen.peer is {peer}, and clients would be sent there, to {clients}; in {entry}, write the address \
+                 of listen.grpc as clients"
+            )));
+        }
+        Ok(config)
+    }
+
+    /// Whether `host:port`, as an address of this node, has the port that serves no peers.
+    pub(crate) fn is_client_port(&self, address: &str) -> bool {
+        self.listen_peer.is_some_and(|peer| has_port_of(address, self.base.listen_grpc, peer))
+    }
+}
+
+/// Whether `host:port` has the port of one listener, and not that of the other. Hosts are not compared: they may be
+/// names, or be translated on the way.
+fn has_port_of(address: &str, listener: SocketAddr, other: SocketAddr) -> bool {
+    let port = address.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+    port == Some(listener.port()) && port != Some(other.port())
+}

@@ -1,0 +1,66 @@
+//! The environment that a node is started in: its clock, randomness, disk and network.
+//!
+//! A running node reaches the outside world through its [`Env`] alone, so that tests can run real nodes in one process.
+//! Three things bypass it:
+//!
+//! - sled opens the files of the checkpoints by itself, in the real file system;
+//! - openraft draws its election jitter from the thread's random generator;
+//! - timers and deadlines are tokio's, and follow tokio's clock.
+
+pub mod net;
+
+use std::sync::Arc;
+
+use self::net::{Network, Tcp};
+use crate::{
+    clock::Clock,
+    disk::{Disk, RealDisk},
+    random::Random,
+};
+
+/// A node's clock, randomness, disk and network. Cheap to clone.
+#[derive(Clone)]
+pub struct Env {
+    clock: Clock,
+    random: Random,
+    disk: Arc<dyn Disk>,
+    network: Arc<dyn Network>,
+}
+
+impl Env {
+    /// Returns the operating system's.
+    #[must_use]
+    pub fn real() -> Self {
+        Self::new(Clock::real(), Random::real(), Arc::new(RealDisk), Arc::new(Tcp))
+    }
+
+    /// Returns an environment of these parts.
+    #[must_use]
+    pub fn new(clock: Clock, random: Random, disk: Arc<dyn Disk>, network: Arc<dyn Network>) -> Self {
+        Self { clock, random, disk, network }
+    }
+
+    /// Returns the clock.
+    #[must_use]
+    pub const fn clock(&self) -> &Clock {
+        &self.clock
+    }
+
+    /// Returns the source of random numbers.
+    #[must_use]
+    pub const fn random(&self) -> &Random {
+        &self.random
+    }
+
+    /// Returns the file system.
+    #[must_use]
+    pub const fn disk(&self) -> &Arc<dyn Disk> {
+        &self.disk
+    }
+
+    /// Returns the network.
+    #[must_use]
+    pub const fn network(&self) -> &Arc<dyn Network> {
+        &self.network
+    }
+}

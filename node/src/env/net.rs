@@ -1,0 +1,64 @@
+//! The network as a node needs it: listening, connecting, and byte streams. gRPC and HTTP run on top of it.
+
+#[cfg(test)]
+pub(crate) mod memory;
+mod tcp;
+
+use std::{io, net::SocketAddr, time::Duration};
+
+use futures::future::BoxFuture;
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_util::sync::CancellationToken;
+
+pub use self::tcp::Tcp;
+
+/// A network of reliable, ordered byte streams.
+pub trait Network: Send + Sync + 'static {
+    /// Listens at an address until the listener is dropped.
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>>;
+
+    /// Connects to `host:port`. The host may be a name, whose lookup does not count against the timeout.
+    ///
+    /// Failover depends on two errors being kept apart. [`io::ErrorKind::ConnectionRefused`] comes without delay, and
+    /// means that nothing listens there. [`io::ErrorKind::TimedOut`] comes after `timeout`, and means silence.
+    fn connect<'a>(
+        &'a self,
+        address: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Socket>>>;
+}
+
+/// Accepts the connections to one address.
+pub trait Listener: Send + 'static {
+    /// Returns the next connection and its remote address. Dropping the future loses no connection.
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>>;
+
+    /// Returns the address that is listened at.
+    fn local_addr(&self) -> SocketAddr;
+}
+
+/// One end of a connection. Dropping it closes the connection.
+pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
+    /// Makes dropping the socket reset the connection, and discard what the other end has not taken yet.
+    fn reset_on_drop(&self);
+}
+
+/// The connection that a request came on. It is in the extensions of every gRPC request.
+#[derive(Debug, Clone)]
+pub struct ConnectionInfo {
+    /// The address of the other end.
+    pub remote_addr: SocketAddr,
+    /// Cancelled when the connection ends. Cancelling it resets the connection at once, with all its streams.
+    pub closed: CancellationToken,
+}
+
+/// Whom a gRPC listener serves. It is in the extensions of every gRPC request.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ListenerRole {
+    /// `listen.grpc` of a node that has `listen.peer`: no peer calls here.
+    Clients,
+    /// `listen.peer`.
+    Peers,
+    /// `listen.grpc` of a node without `listen.peer`: clients and peers cannot be told apart.
+    Shared,
+}

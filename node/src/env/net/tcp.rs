@@ -1,0 +1,95 @@
+//! The operating system's network.
+#![allow(clippy::disallowed_methods, reason = "the one place that opens sockets")]
+
+use std::{error::Error, io, iter, net::SocketAddr, time::Duration};
+
+use futures::{FutureExt as _, future::BoxFuture};
+use hyper_util::client::legacy::connect::HttpConnector;
+use tokio::net::{TcpListener, TcpStream};
+use tonic::codegen::{Service as _, http::Uri};
+
+use super::{Listener, Network, Socket};
+
+/// TCP, without Nagle's algorithm: small answers must not wait for larger ones.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Tcp;
+
+struct Bound {
+    listener: TcpListener,
+    address: SocketAddr,
+}
+
+impl Network for Tcp {
+    fn listen(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
+        async move {
+            let listener = TcpListener::bind(address).await?;
+            Ok(Box::new(Bound { address: listener.local_addr()?, listener }) as Box<dyn Listener>)
+        }
+        .boxed()
+    }
+
+    fn connect<'a>(
+        &'a self,
+        address: &'a str,
+        timeout: Duration,
+    ) -> BoxFuture<'a, io::Result<Box<dyn Socket>>> {
+        async move {
+            let uri = Uri::try_from(format!("http://{address}"))
+                .map_err(|error| io::Error::new(io::ErrorKind::InvalidInput, error))?;
+            // It tries all addresses of a name within the timeout, IPv6 and IPv4 side by side.
+            let mut connector = HttpConnector::new();
+            connector.set_nodelay(true);
+            connector.set_connect_timeout(Some(timeout));
+            let stream = connector.call(uri).await.map_err(|error| io::Error::new(kind_of(&error), error))?;
+            Ok(Box::new(stream.into_inner()) as Box<dyn Socket>)
+        }
+        .boxed()
+    }
+}
+
+/// Returns the kind of the I/O error that caused an error.
+fn kind_of(error: &(dyn Error + 'static)) -> io::ErrorKind {
+    let mut causes = iter::successors(Some(error), |&error| error.source());
+    causes.find_map(|cause| cause.downcast_ref::<io::Error>()).map_or(io::ErrorKind::Other, io::Error::kind)
+}
+
+impl Listener for Bound {
+    fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>> {
+        async {
+            let (stream, remote_addr) = self.listener.accept().await?;
+            // A connection that is closed already says so when it is read.
+            let _ = stream.set_nodelay(true);
+            Ok((Box::new(stream) as Box<dyn Socket>, remote_addr))
+        }
+        .boxed()
+    }
+
+    fn local_addr(&self) -> SocketAddr {
+        self.address
+    }
+}
+
+impl Socket for TcpStream {
+    fn reset_on_drop(&self) {
+        // If this fails, the connection is closed in the usual way.
+        let _ = self.set_zero_linger();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_connection_is_accepted_while_the_listener_lives_and_refused_afterwards() {
+        let limit = Duration::from_secs(10);
+        // Not 127.0.0.1, where another test may be given the port once it is free.
+        let mut listener = Tcp.listen(([127, 0, 0, 77], 0).into()).await.unwrap();
+        let address = listener.local_addr().to_string();
+        let _socket = Tcp.connect(&address, limit).await.unwrap();
+        assert!(listener.accept().await.unwrap().1.ip().is_loopback());
+        drop(listener);
+        let refused = Tcp.connect(&address, limit).await.err().unwrap();
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    }
+}

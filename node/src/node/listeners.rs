@@ -1,0 +1,131 @@
+//! The node's listeners: their ports, their shares of the open files, and their shutdown.
+
+use std::{net::SocketAddr, time::Duration};
+
+use rustix::process::{Resource, getrlimit};
+use tokio_util::sync::CancellationToken;
+
+use super::{
+    StartError,
+    acceptor::Acceptor,
+    connection_limit::{ConnectionLimit, Slots},
+    services::Services,
+};
+use crate::{
+    config::NodeConfig,
+    env::{
+        Env,
+        net::{Listener, ListenerRole},
+    },
+    http::{self, HttpState},
+    tasks::TaskGroup,
+};
+
+/// How long to wait for connections to close at the end: their streams have been told by then.
+const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Clients may take this part of the files that the process may open. The log and the checkpoints cannot go on without
+/// files, and the node would have to end.
+const CLIENTS_PART: usize = 2;
+
+/// Each pool of connections for peers may take this part of the files, within the bounds below.
+const PEERS_PART: usize = 32;
+
+/// Three connections from each of six peers.
+const PEER_CONNECTIONS_MIN: usize = 18;
+
+/// Enough also for probes, for nodes that join, and for connections of restarted peers that have yet to time out.
+const PEER_CONNECTIONS_MAX: usize = 64;
+
+/// The most connections to the HTTP listener. Probes and monitoring need few, and get through however many clients
+/// there are.
+const HTTP_CONNECTIONS_MAX: usize = 128;
+
+/// The listeners of a node. Dropping them stops them from accepting.
+#[derive(Default)]
+pub(super) struct Listeners {
+    tasks: TaskGroup,
+    /// Resets every connection that is still open.
+    close_all: CancellationToken,
+}
+
+/// The gRPC ports, bound and not served yet.
+pub(super) struct GrpcPorts {
+    clients: Box<dyn Listener>,
+    peers: Option<Box<dyn Listener>>,
+    connections_max: Option<usize>,
+}
+
+/// Binds all ports, so that one that is taken shows before the node does anything. The second value is for HTTP.
+pub(super) async fn bind(
+    env: &Env,
+    config: &NodeConfig,
+) -> Result<(GrpcPorts, Box<dyn Listener>), StartError> {
+    let clients = listen(env, "listen.grpc", config.base.listen_grpc).await?;
+    let peers = match config.listen_peer() {
+        Some(address) => Some(listen(env, "listen.peer", address).await?),
+        None => None,
+    };
+    let http = listen(env, "listen.http", config.base.listen_http).await?;
+    Ok((GrpcPorts { clients, peers, connections_max: config.connections_max }, http))
+}
+
+async fn listen(
+    env: &Env,
+    field: &'static str,
+    address: SocketAddr,
+) -> Result<Box<dyn Listener>, StartError> {
+    env.network().listen(address).await.map_err(|source| StartError::Listen { field, address, source })
+}
+
+impl Listeners {
+    /// Returns the token that is cancelled when the listeners close.
+    pub(super) fn closed(&self) -> CancellationToken {
+        self.tasks.token().clone()
+    }
+
+    pub(super) fn serve_grpc(&self, ports: GrpcPorts, services: &Services) {
+        let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
+        let files = files.unwrap_or(usize::MAX);
+        let clients_max = ports.connections_max.unwrap_or(usize::MAX).min(files / CLIENTS_PART);
+        if ports.connections_max.is_some_and(|configured| configured > clients_max) {
+            tracing::warn!(
+                connections_max = clients_max,
+                "limits.connections_max is lowered to half the limit of open files; raise that (ulimit -Hn)"
+            );
+        }
+        let clients = ConnectionLimit::new(clients_max);
+        let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
+        let serve = |listener, role, slots| {
+            let acceptor = Acceptor::new(listener, slots, self.close_all.clone());
+            self.tasks.spawn_graceful(services.serve(acceptor, role, self.closed()));
+        };
+        let Some(peer_port) = ports.peers else {
+            return serve(
+                ports.clients,
+                ListenerRole::Shared,
+                Slots::new([clients]).with_peer_reserve(peers_max),
+            );
+        };
+        serve(ports.clients, ListenerRole::Clients, Slots::new([clients.clone()]));
+        // While a cluster moves from one port to two, its clients still come here, and count against their limit.
+        let slots = Slots::new([ConnectionLimit::new(peers_max), clients]).with_peer_reserve(peers_max);
+        serve(peer_port, ListenerRole::Peers, slots);
+    }
+
+    pub(super) fn serve_http(&self, listener: Box<dyn Listener>, state: HttpState) {
+        let slots = Slots::new([ConnectionLimit::new(HTTP_CONNECTIONS_MAX)]);
+        let (acceptor, closed) = (Acceptor::new(listener, slots, self.close_all.clone()), self.closed());
+        self.tasks.spawn_graceful(async move {
+            if let Err(error) = http::serve(acceptor, state, closed.cancelled_owned()).await {
+                tracing::error!(%error, "the HTTP listener failed");
+            }
+        });
+    }
+
+    /// Stops accepting, gives connections a moment to end, and resets those that do not.
+    pub(super) async fn close(self) {
+        let _ = tokio::time::timeout(CLOSE_WAIT_MAX, self.tasks.shutdown()).await;
+        self.close_all.cancel();
+    }
+}
