@@ -9,7 +9,7 @@ use std::{
 use skein_proto::{
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
-    peer::peer_client::PeerClient,
+    peer::{forwarding_client::ForwardingClient, peer_client::PeerClient},
 };
 use tokio::sync::watch;
 use tonic::{
@@ -165,9 +165,12 @@ impl Connections {
 
     /// Returns a client on the connection for forwarded calls, which raft does not share. `None` if the node is not
     /// known.
-    #[must_use]
-    pub fn forwarding(&self, target: NodeId) -> Option<Peer> {
-        Some(self.client(target, self.channels(target)?.clients, false))
+    pub(super) fn forwarding(
+        &self,
+        target: NodeId,
+    ) -> Option<ForwardingClient<InterceptedService<Channel, IdentityStamp>>> {
+        let stamp = IdentityStamp { identity: self.identity.clone(), target, at_any_level: false };
+        Some(ForwardingClient::with_interceptor(self.channels(target)?.clients, stamp))
     }
 
     /// Returns a client that a peer answers even if it is too old for the cluster: for asking who it is.

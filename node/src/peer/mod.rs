@@ -7,6 +7,7 @@ mod connections;
 mod convert;
 mod dial;
 mod failure_detector;
+pub mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod heartbeats;

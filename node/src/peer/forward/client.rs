@@ -1,0 +1,197 @@
+//! The forwarding node's end: keeps a link for each leader and shard, and opens calls on them.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::{
+    FutureExt as _, StreamExt as _,
+    future::{BoxFuture, Shared},
+    stream::BoxStream,
+};
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    peer::ForwardFrames,
+};
+use tokio::time::{self, Instant};
+use tonic::{Code, Streaming};
+
+use super::{
+    FRAMES_BYTES_MAX,
+    call::{CallHeader, ForwardError, Received},
+    legacy,
+    link::{CallReceiver, CallSender, Link, Role},
+};
+use crate::{peer::Connections, tasks};
+
+/// How long a leader may take to accept a link.
+const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);
+
+/// How long a node that knows no links is not asked for one again.
+const LEGACY_FOR: Duration = Duration::from_secs(1);
+
+/// The bytes of a client's requests that may wait for credit. They cross the link together, in one round trip.
+const REQUEST_BACKLOG_BYTES_MAX: u64 = 256 << 10;
+
+/// Forwards calls to other nodes.
+pub struct Forwarder {
+    connections: Arc<Connections>,
+    paths: Mutex<BTreeMap<(NodeId, ShardId), Connecting>>,
+}
+
+/// The latest attempt to open a link, and then its result.
+type Connecting = Shared<BoxFuture<'static, Path>>;
+
+/// How a leader is reached.
+#[derive(Clone)]
+enum Path {
+    Link(Link),
+    Legacy { until: Instant },
+    Unreachable,
+}
+
+/// The leader's side of a call. Dropping it cancels the call.
+pub struct Replies(Source);
+
+enum Source {
+    Link(CallReceiver),
+    Legacy(Box<Streaming<Bytes>>),
+}
+
+impl Forwarder {
+    /// Creates a forwarder, which opens links on first use.
+    #[must_use]
+    pub fn new(connections: Arc<Connections>) -> Self {
+        Self { connections, paths: Mutex::default() }
+    }
+
+    /// Opens a call with its first message. `rest` is read as fast as the leader takes it.
+    ///
+    /// # Errors
+    /// See [`ForwardError`].
+    pub async fn call(
+        &self,
+        (node, shard): (NodeId, ShardId),
+        header: CallHeader,
+        first: Bytes,
+        rest: Option<BoxStream<'static, Bytes>>,
+    ) -> Result<Replies, ForwardError> {
+        match self.path(node, shard).await {
+            Path::Link(link) => {
+                let (sender, receiver) = link.open(header, first).ok_or(ForwardError::Unreachable)?;
+                if let Some(rest) = rest {
+                    tasks::spawn(pump(rest, sender));
+                }
+                Ok(Replies(Source::Link(receiver)))
+            }
+            Path::Legacy { .. } => {
+                let channel = self.connections.clients(node).ok_or(ForwardError::Unreachable)?;
+                let replies = Box::pin(legacy::call(channel, &header, first, rest)).await?;
+                Ok(Replies(Source::Legacy(Box::new(replies))))
+            }
+            Path::Unreachable => Err(ForwardError::Unreachable),
+        }
+    }
+
+    /// All calls that find no link wait for the same attempt to open one.
+    fn path(&self, node: NodeId, shard: ShardId) -> Connecting {
+        let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(path) = paths.get(&(node, shard)).filter(|path| path.peek().is_none_or(Path::is_usable)) {
+            return path.clone();
+        }
+        let path = connect(Arc::clone(&self.connections), node).boxed().shared();
+        // Goes on without its callers, so that later ones find a current result.
+        tasks::spawn(path.clone());
+        paths.insert((node, shard), path.clone());
+        path
+    }
+}
+
+impl Path {
+    fn is_usable(&self) -> bool {
+        match self {
+            Self::Link(link) => link.is_open(),
+            Self::Legacy { until } => Instant::now() < *until,
+            Self::Unreachable => false,
+        }
+    }
+}
+
+async fn connect(connections: Arc<Connections>, node: NodeId) -> Path {
+    let Some(client) = connections.forwarding(node) else { return Path::Unreachable };
+    let mut client = client.max_decoding_message_size(FRAMES_BYTES_MAX);
+    let link = Link::new(Role::Caller);
+    let path = match time::timeout(CONNECT_WAIT_MAX, client.forward(link.frames())).await {
+        Ok(Ok(frames)) => {
+            tasks::spawn(read(link.clone(), frames.into_inner()));
+            return Path::Link(link);
+        }
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            Path::Legacy { until: Instant::now() + LEGACY_FOR }
+        }
+        Ok(Err(_)) | Err(_) => Path::Unreachable,
+    };
+    link.close("it was not accepted");
+    path
+}
+
+async fn read(link: Link, mut frames: Streaming<ForwardFrames>) {
+    let why = loop {
+        match frames.message().await.map(|frames| frames.map(|frames| link.receive(frames))) {
+            Ok(Some(Ok(_))) => {}
+            Ok(Some(Err(error))) => break error.to_string(),
+            Ok(None) => break "the leader closed it".to_owned(),
+            Err(status) => break status.message().to_owned(),
+        }
+    };
+    link.close(&why);
+}
+
+/// Runs apart from the replies: a client that reads nothing can still ack.
+async fn pump(mut requests: BoxStream<'static, Bytes>, sender: CallSender) {
+    let pumping = async {
+        while let Some(request) = requests.next().await {
+            sender.send(request);
+            sender.ready(REQUEST_BACKLOG_BYTES_MAX).await;
+        }
+    };
+    tokio::select! {
+        biased;
+        () = sender.closed() => {}
+        () = pumping => {}
+    }
+}
+
+impl Replies {
+    /// Waits until the leader has accepted a streaming call.
+    ///
+    /// # Errors
+    /// When it refuses the call.
+    pub async fn accepted(&mut self) -> Result<(), ForwardError> {
+        match &mut self.0 {
+            Source::Link(receiver) => receiver.accepted().await,
+            Source::Legacy(_) => Ok(()),
+        }
+    }
+
+    /// Waits for what comes next.
+    ///
+    /// # Errors
+    /// When the call has failed, after the messages that came before.
+    pub async fn next(&mut self) -> Result<Received, ForwardError> {
+        match &mut self.0 {
+            Source::Link(receiver) => receiver.next().await,
+            Source::Legacy(replies) => legacy::next(replies).await,
+        }
+    }
+
+    /// Lets the leader send what it has announced.
+    pub fn grant(&self) {
+        if let Source::Link(receiver) = &self.0 {
+            receiver.grant();
+        }
+    }
+}

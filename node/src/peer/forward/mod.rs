@@ -1,0 +1,24 @@
+//! Forwards clients' calls to the leader of their shard, as opaque messages.
+//!
+//! All calls from one node to one shard share a link: one gRPC stream that both ends always read. Each call has credit
+//! of its own in both directions, so a client that stops reading stops only itself.
+
+mod call;
+mod client;
+mod legacy;
+mod link;
+mod server;
+#[cfg(test)]
+mod tests;
+mod window;
+
+pub use self::{
+    call::{CallHeader, Failure, ForwardError, Received},
+    client::{Forwarder, Replies},
+    link::{CallReceiver, CallSender},
+    server::{ForwardHandler, ForwardService, IncomingCall},
+};
+use skein_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+
+/// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.
+pub const FRAMES_BYTES_MAX: usize = GRPC_MESSAGE_BYTES_MAX + (1 << 20);
