@@ -13,7 +13,7 @@ use std::{
 use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
-pub use self::node_config::{NodeConfig, PeerPortError};
+pub use self::node_config::{NodeConfig, PeerPortError, ServiceLimits};
 use crate::{
     broker::NodeAddresses,
     disk,
@@ -302,6 +302,16 @@ members = [
             let refused = parse_all(&with(peer, own)).unwrap_err();
             assert!(refused.starts_with("node.toml:7: ") && refused.contains(expected), "{refused}");
         }
+    }
+
+    #[test]
+    fn the_limits_of_the_service_have_defaults_and_floors() {
+        let with =
+            |line: &str| parse_all(&format!("{GOOD}[limits]\n{line}")).map(|config| config.service_limits);
+        let limits = with("streams_max = 100").unwrap();
+        assert_eq!((limits.streams_max, limits.delivery_bytes_max), (100, 256 << 20));
+        assert!(with("streams_max = 0").unwrap_err().contains("limits.streams_max must be at least 2"));
+        assert!(with("delivery_bytes_max = 1000").unwrap_err().contains("must be at least 16777216"));
     }
 
     #[test]

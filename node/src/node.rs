@@ -1,7 +1,7 @@
 //! Starts and stops a node: the only place where its parts are wired together and taken apart.
 //!
 //! Starting: data directory → cluster joined, if it exists → gRPC listeners (answer Hello) → cluster bootstrapped or
-//! found → log → raft groups → shards → API → HTTP. Stopping: streams end with a hint → leaders move → listeners close
+//! found → log → raft groups → shards → service → HTTP. Stopping: streams end with a hint → leaders move → listeners close
 //! → groups stop → controllers stop → log closes.
 
 mod acceptor;
@@ -33,7 +33,6 @@ use self::{
     services::{open_to_clients, services},
 };
 use crate::{
-    api::{Admission, Api, ApiCourier, ApiSlot, RoutingTables, Unwritten},
     bootstrap::{self, BootstrapError},
     config::{Config, NodeConfig},
     controller::introduce,
@@ -48,6 +47,7 @@ use crate::{
         GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
         Transport,
     },
+    service::{Admission, NodeHandles, RoutingTables, Service, ServiceSlot, WriteBacklog},
     shard::{ShardServers, dead_letters::Courier},
     tasks::{self, TaskGroup},
 };
@@ -163,8 +163,8 @@ pub struct Node {
     identity: watch::Receiver<Identity>,
     groups: Arc<RaftGroups>,
     log: Log,
-    api: Arc<Api>,
-    /// Dropping it tells the API to end its streams.
+    handles: Arc<NodeHandles>,
+    /// Dropping it tells the service to end its streams.
     serving: DropGuard,
     listeners: Listeners,
     /// The controllers, and what else runs until the groups have stopped.
@@ -211,8 +211,9 @@ impl Node {
             listeners.closed(),
             env.clock().clone(),
         );
-        let clients = ApiSlot::default();
-        let (services, health) = services(peers, &identity_watch, &clients, &connections).await;
+        let clients = ServiceSlot::default();
+        let (services, health) =
+            services(peers, &identity_watch, &clients, node_config.service_limits, listeners.closed()).await;
         listeners.serve_grpc(grpc_ports, &services);
 
         let mut owner = match local.owner.clone() {
@@ -240,21 +241,35 @@ impl Node {
         let watches = Watches { disk: disk_watch, stopping: flag_of(stopping.clone()) };
         let controllers =
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
-        let api = build_api(config, controllers, &groups, &log, connections, transport, watches);
-        let http_state = http::HttpState::new(Arc::clone(&api), log.clone()).waiting_for(clients.clone());
+        let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
+        let service = Arc::new(Service::new(Arc::clone(&handles), node_config.service_limits));
+        handles.shards.start(&(Arc::clone(&service) as Arc<dyn Courier>));
+        let http_state = http::HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(clients.clone());
         listeners.serve_http(http_port, http_state);
-        let (opened, has_joined) = (Arc::clone(&api), owner.has_joined());
+        let (opened, has_joined) = (Arc::clone(&handles), owner.has_joined());
         background.spawn(async move {
             if is_founding {
                 level::wait_first_raise(Arc::clone(&opened)).await;
             }
-            open_to_clients(opened, has_joined, clients, health).await;
+            open_to_clients(service, opened, has_joined, clients, health).await;
         });
         let (grpc, http) = (config.listen_grpc, config.listen_http);
         let peer = node_config.listen_peer().map(tracing::field::display);
         tracing::info!(node = %owner.node(), %grpc, peer, %http, "the node takes calls");
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
-        Ok(Self { drain, owner, identity, groups, log, api, serving, listeners, background, failures, dir })
+        Ok(Self {
+            drain,
+            owner,
+            identity,
+            groups,
+            log,
+            handles,
+            serving,
+            listeners,
+            background,
+            failures,
+            dir,
+        })
     }
 
     /// Waits until the node fails. Never returns while it is well.
@@ -277,11 +292,11 @@ impl Node {
 
     /// Stops gracefully: ends streams with a hint, hands leadership over, stops the groups, and closes the log.
     pub async fn stop(self) {
-        let Self { drain, groups, log, api, serving, listeners, background, .. } = self;
+        let Self { drain, groups, log, handles, serving, listeners, background, .. } = self;
         drop(serving);
         // Streams are to end because the node stops, not because their leader moves. An error means the same as true.
-        let _ = api.stopping.clone().wait_for(|stopping| *stopping).await;
-        let health = api.sightings.borrow().clone();
+        let _ = handles.stopping.clone().wait_for(|stopping| *stopping).await;
+        let health = handles.sightings.borrow().clone();
         hand_over(&groups, &health, drain).await;
         listeners.close().await;
         groups.shutdown().await;
@@ -411,13 +426,13 @@ fn registry_deps(
     }
 }
 
-/// The states that the API watches.
+/// The states that the service watches.
 struct Watches {
     disk: watch::Receiver<DiskState>,
     stopping: watch::Receiver<bool>,
 }
 
-fn build_api(
+fn build_handles(
     config: &Config,
     controllers: Controllers<'_>,
     groups: &Arc<RaftGroups>,
@@ -425,7 +440,7 @@ fn build_api(
     connections: Arc<Connections>,
     transport: Arc<dyn Transport>,
     watches: Watches,
-) -> Arc<Api> {
+) -> Arc<NodeHandles> {
     let clock = connections.env().clock().clone();
     let shards = Arc::new(ShardServers::new(groups, log, &clock, config.grace));
     let owner = controllers.owner.clone();
@@ -434,27 +449,24 @@ fn build_api(
     // What this node takes as a follower waits as well, and is no reason to refuse what it leads.
     let followed_bytes_max = u64::from(owner.shards) * FOLLOWED_BYTES_MAX;
     let bytes_max = u64::from(in_flight_bytes_max) + followed_bytes_max;
-    let unwritten = Unwritten { bytes: log.waiting_bytes(), bytes_max };
-    let api = Arc::new(Api {
+    let write_backlog = WriteBacklog { bytes: log.waiting_bytes(), bytes_max };
+    Arc::new(NodeHandles {
         node: owner.node(),
         cluster_id: owner.cluster_id,
         shard_count: owner.shards,
         groups: Arc::clone(groups),
-        shards: Arc::clone(&shards),
+        shards,
         connections,
         transport,
         sightings,
         activities,
         disk: watches.disk,
-        admission: Admission::new(in_flight_bytes_max, unwritten),
-        passing_on: Admission::new(in_flight_bytes_max, Unwritten::default()),
+        admission: Admission::new(in_flight_bytes_max, write_backlog),
+        passing_on: Admission::new(in_flight_bytes_max, WriteBacklog::default()),
         clock,
         routing_tables: RoutingTables::default(),
         creating_groups_of_older: tokio::sync::Mutex::default(),
         message_bytes_max: config.limits.message_bytes_max,
         stopping: watches.stopping,
-    });
-    let courier: Arc<dyn Courier> = Arc::new(ApiCourier(Arc::clone(&api)));
-    shards.start(&courier);
-    api
+    })
 }

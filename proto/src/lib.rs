@@ -69,5 +69,8 @@ pub const REASON_TRAILER: &str = "skein-reason";
 /// The metadata in which a call names the cluster that it is meant for. Nodes of other clusters refuse the call.
 pub const CLUSTER_ID_METADATA: &str = "skein-cluster-id";
 
+/// The metadata in which `Publish` and `Consume` say who handles a change of leader: `client`, the default, or `node`.
+pub const FAILOVER_METADATA: &str = "skein-failover";
+
 /// The metadata in which `GetCluster` names the node whose view is wanted. Any other node passes the call on to it.
 pub const ASKED_NODE_METADATA: &str = "skein-asked-node-id";

@@ -13,7 +13,7 @@ use serde::Deserialize;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
-use super::{Config, Limits, LogConfig, NodeConfig, raft::RaftFile};
+use super::{Config, Limits, LogConfig, NodeConfig, ServiceLimits, raft::RaftFile};
 use crate::{
     broker::NodeAddresses,
     peer::{Members, is_host_and_port},
@@ -82,6 +82,8 @@ struct LimitsFile {
     message_bytes_max: Spanned<usize>,
     disk_low_bytes: Spanned<u64>,
     connections_max: Spanned<usize>,
+    streams_max: Option<Spanned<usize>>,
+    delivery_bytes_max: Option<Spanned<usize>>,
 }
 
 #[derive(Deserialize)]
@@ -120,6 +122,29 @@ fn shards_default() -> Spanned<u32> {
     unwritten(8)
 }
 
+impl LimitsFile {
+    fn check_service_limits(&self) -> Result<ServiceLimits, Contradiction> {
+        let at_least = |field: &str, given: Option<&Spanned<usize>>, min: usize, default: usize| match given {
+            Some(given) if *given.get_ref() < min => {
+                refuse(given, format!("limits.{field} must be at least {min}"))
+            }
+            given => Ok(given.map_or(default, |given| *given.get_ref())),
+        };
+        let default = ServiceLimits::default();
+        // Several of the largest responses must fit.
+        let delivery_bytes_min = 4 * limits::RESPONSE_BYTES_MAX;
+        Ok(ServiceLimits {
+            streams_max: at_least("streams_max", self.streams_max.as_ref(), 2, default.streams_max)?,
+            delivery_bytes_max: at_least(
+                "delivery_bytes_max",
+                self.delivery_bytes_max.as_ref(),
+                delivery_bytes_min,
+                default.delivery_bytes_max,
+            )?,
+        })
+    }
+}
+
 impl Default for LimitsFile {
     fn default() -> Self {
         Self {
@@ -127,6 +152,8 @@ impl Default for LimitsFile {
             message_bytes_max: unwritten(limits::MESSAGE_BYTES_MAX_DEFAULT),
             disk_low_bytes: unwritten(0),
             connections_max: unwritten(0),
+            streams_max: None,
+            delivery_bytes_max: None,
         }
     }
 }
@@ -170,7 +197,9 @@ impl File {
     /// Checks the file. `given` is the id that the node was started with, if any; the file may leave it out.
     pub(super) fn check_all(mut self, given: Option<NodeId>) -> Result<NodeConfig, Contradiction> {
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
+        let service_limits = self.limits.check_service_limits()?;
         let mut config = NodeConfig::from(self.check_base(given)?);
+        config.service_limits = service_limits;
         config.connections_max = (connections_max > 0).then_some(connections_max);
         let Some(peer) = peer else { return Ok(config) };
         config
@@ -186,6 +215,9 @@ impl File {
         }
         if *self.limits.connections_max.get_ref() > 0 {
             return refuse(&self.limits.connections_max, message("limits.connections_max"));
+        }
+        if let Some(limit) = self.limits.streams_max.as_ref().or(self.limits.delivery_bytes_max.as_ref()) {
+            return refuse(limit, message("this limit"));
         }
         self.check_base(given)
     }

@@ -14,7 +14,25 @@ pub struct NodeConfig {
     pub base: Config,
     /// The most connections of clients. `None` leaves it to the limit of open files.
     pub connections_max: Option<usize>,
+    /// The limits for streams and deliveries.
+    pub service_limits: ServiceLimits,
     listen_peer: Option<SocketAddr>,
+}
+
+/// The node-wide limits for clients.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ServiceLimits {
+    /// The most bytes of messages on their way to consumers.
+    pub delivery_bytes_max: usize,
+    /// The most open streams and long polls. One connection may have half of them.
+    pub streams_max: usize,
+}
+
+impl Default for ServiceLimits {
+    fn default() -> Self {
+        Self { delivery_bytes_max: 256 << 20, streams_max: 1 << 16 }
+    }
 }
 
 /// Why an address is refused as `listen.peer`. The message says what to write instead.
@@ -24,7 +42,7 @@ pub struct PeerPortError(String);
 
 impl From<Config> for NodeConfig {
     fn from(base: Config) -> Self {
-        Self { base, connections_max: None, listen_peer: None }
+        Self { base, connections_max: None, service_limits: ServiceLimits::default(), listen_peer: None }
     }
 }
 

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use skein_proto::features::FeatureLevel;
 use tokio::{sync::watch, time};
 
-use crate::{api::Api, datadir::DataDir, peer::Identity};
+use crate::{datadir::DataDir, peer::Identity, service::NodeHandles};
 
 /// How long a new cluster may take to elect the catalog's leader before its nodes answer clients all the same.
 const FOUNDED_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -18,14 +18,15 @@ const REPORTS_WAIT_MAX: Duration = Duration::from_secs(5);
 const RECORD_AGAIN_AFTER: Duration = Duration::from_secs(5);
 
 /// Waits until a cluster that was just formed has the newest level, or is not going to get it by itself.
-pub(super) async fn wait_first_raise(api: Arc<Api>) {
-    let catalog = api.groups.catalog();
-    let (mut applied, mut sightings) = (catalog.replica().applied_index(), api.sightings.clone());
-    let founded = async { while api.level_survey().nodes().is_empty() && applied.changed().await.is_ok() {} };
+pub(super) async fn wait_first_raise(handles: Arc<NodeHandles>) {
+    let catalog = handles.groups.catalog();
+    let (mut applied, mut sightings) = (catalog.replica().applied_index(), handles.sightings.clone());
+    let founded =
+        async { while handles.level_survey().nodes().is_empty() && applied.changed().await.is_ok() {} };
     let _ = time::timeout(FOUNDED_WAIT_MAX, founded).await;
     let decided = async {
         loop {
-            let survey = api.level_survey();
+            let survey = handles.level_survey();
             if survey.current >= FeatureLevel::NEWEST || survey.needs_operator(FeatureLevel::NEWEST) {
                 return;
             }
@@ -38,7 +39,7 @@ pub(super) async fn wait_first_raise(api: Arc<Api>) {
         }
     };
     let _ = time::timeout(REPORTS_WAIT_MAX, decided).await;
-    let survey = api.level_survey();
+    let survey = handles.level_survey();
     if let Some(waits_for) = survey.waits_for() {
         tracing::warn!(level = %survey.current, waits_for, "the new cluster lacks the newest feature level");
     }

@@ -1,40 +1,34 @@
 //! The gRPC services, and the server that runs them on a listener.
 
 mod gate;
-mod relay;
 
 use std::{sync::Arc, time::Duration};
 
 use skein_proto::{
-    CLUSTER_ID_METADATA, DESCRIPTORS, REASON_TRAILER,
+    DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
-    node::{
-        Reason, broker_server::BrokerServer, cluster_server::ClusterServer, queues_server::QueuesServer,
-        topics_server::TopicsServer,
-    },
-    peer::peer_server::PeerServer,
+    node::Reason,
+    peer::{forwarding_server::ForwardingServer, peer_server::PeerServer},
 };
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{
-    Request, Status,
-    metadata::MetadataValue,
-    service::{Interceptor, Routes, interceptor::InterceptedService},
+    service::{Routes, interceptor::InterceptedService},
     transport::Server,
 };
 use tonic_health::{ServingStatus, server::HealthReporter};
 
-use self::{gate::Gate, relay::Relay};
+use self::gate::Gate;
 use super::acceptor::Acceptor;
 use crate::{
-    api::{Api, ApiSlot, BrokerService, ClusterService, QueuesService, TopicsService},
     env::net::ListenerRole,
-    peer::{Connections, Identity, IdentityCheck, PeerService},
+    listener::grpc,
+    peer::{
+        Identity, IdentityCheck, PeerService,
+        forward::{FRAMES_BYTES_MAX, ForwardService},
+    },
+    service::{NodeHandles, Service, ServiceLimits, ServiceSlot},
 };
-
-/// The most HTTP/2 streams of one connection: enough for a client with many producers and consumers, few enough that
-/// one connection cannot fill the node's memory with them.
-const CONNECTION_STREAMS_MAX: u32 = 1_024;
 
 /// How often to check that a silent connection is still alive.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);
@@ -54,17 +48,19 @@ const BUSY: Reason = Reason::Busy;
 /// The gRPC services of a node.
 pub(super) struct Services {
     public: Routes,
-    /// The peer service too. Nodes that join, and nodes of the first release, call the public services of their peers.
+    /// The peer services too. Nodes that join, and nodes of the first release, call the public services of their peers.
     all: Routes,
     identity_check: IdentityCheck,
+    http2_streams_max: u32,
 }
 
 /// Returns the services of the node, and what reports their health. Those for clients answer once `clients` is open.
 pub(super) async fn services(
     peers: PeerService,
     identity: &watch::Receiver<Identity>,
-    clients: &ApiSlot,
-    connections: &Arc<Connections>,
+    clients: &ServiceSlot,
+    limits: ServiceLimits,
+    closed: CancellationToken,
 ) -> (Services, HealthReporter) {
     let (reporter, health) = tonic_health::server::health_reporter();
     // A new reporter says SERVING.
@@ -72,61 +68,31 @@ pub(super) async fn services(
     let peers = PeerServer::new(peers)
         .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-    let broker = BrokerServer::new(BrokerService(clients.clone()))
-        .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-    let cluster = Relay {
-        local: ClusterServer::new(ClusterService(clients.clone())),
-        node: identity.borrow().node,
-        connections: Arc::clone(connections),
-    };
+    let forwarding = ForwardingServer::new(ForwardService::new(Arc::new(clients.clone()), closed))
+        .max_decoding_message_size(FRAMES_BYTES_MAX);
     let reflection = || {
         tonic_reflection::server::Builder::configure()
             .register_encoded_file_descriptor_set(DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
     let valid = "the compiled schema is a valid descriptor set";
-    let guard = SameCluster(identity.clone());
-    let public = Routes::new(InterceptedService::new(broker, guard.clone()))
-        .add_service(QueuesServer::with_interceptor(QueuesService(clients.clone()), guard.clone()))
-        .add_service(TopicsServer::with_interceptor(TopicsService(clients.clone()), guard.clone()))
-        .add_service(InterceptedService::new(cluster, guard))
+    let public = grpc::routes(clients, identity.clone())
         .add_service(reflection().build_v1().expect(valid))
         // Many tools know only this version.
         .add_service(reflection().build_v1alpha().expect(valid))
         .add_service(health);
     let identity_check = IdentityCheck { identity: identity.clone() };
-    let all = public.clone().add_service(InterceptedService::new(peers, identity_check.clone()));
-    (Services { public, all, identity_check }, reporter)
-}
-
-/// Lets calls pass that name this node's cluster, or none.
-#[derive(Clone)]
-struct SameCluster(watch::Receiver<Identity>);
-
-impl Interceptor for SameCluster {
-    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let identity = self.0.borrow();
-        // A node without a cluster serves no call anyway.
-        let Some(ours) = identity.cluster_id.as_deref() else { return Ok(request) };
-        if request.metadata().get_all(CLUSTER_ID_METADATA).iter().all(|theirs| theirs == ours) {
-            return Ok(request);
-        }
-        let mut refused = Status::failed_precondition(format!(
-            "node {} belongs to cluster {ours}, and the call names another one in {CLUSTER_ID_METADATA}; nothing was \
-             done. Check where the address leads",
-            identity.node
-        ));
-        let reason = MetadataValue::from_static(Reason::WrongCluster.as_str_name());
-        refused.metadata_mut().insert(REASON_TRAILER, reason);
-        Err(refused)
-    }
+    let all = public
+        .clone()
+        .add_service(InterceptedService::new(peers, identity_check.clone()))
+        .add_service(InterceptedService::new(forwarding, identity_check.clone()));
+    (Services { public, all, identity_check, http2_streams_max: grpc::http2_streams_max(limits) }, reporter)
 }
 
 /// Keeps `grpc.health.v1` up to date: the node serves while the catalog has a leader and the node is not stopping.
-async fn report_health(api: &Api, reporter: &HealthReporter) {
-    let mut leadership = api.groups.catalog().leadership();
-    let mut stopping = api.stopping.clone();
+async fn report_health(handles: &NodeHandles, reporter: &HealthReporter) {
+    let mut leadership = handles.groups.catalog().leadership();
+    let mut stopping = handles.stopping.clone();
     loop {
         let serving = leadership.borrow_and_update().leader.is_some() && !*stopping.borrow_and_update();
         set_health(reporter, if serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
@@ -157,7 +123,7 @@ impl Services {
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX)
-            .max_concurrent_streams(CONNECTION_STREAMS_MAX)
+            .max_concurrent_streams(self.http2_streams_max)
             .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
             .http2_keepalive_timeout(Some(KEEPALIVE_EVERY));
         async move {
@@ -171,23 +137,25 @@ impl Services {
 }
 
 /// Opens the node to clients, and reports its health from then on. A node that joined a running cluster waits until its
-/// catalog lists it: before that, it would deny queues that it has not heard of.
+/// catalog lists it: before that, it would deny queues that it does not know yet.
 pub(super) async fn open_to_clients(
-    api: Arc<Api>,
+    service: Arc<Service>,
+    handles: Arc<NodeHandles>,
     has_joined: bool,
-    clients: ApiSlot,
+    clients: ServiceSlot,
     health: HealthReporter,
 ) {
-    let catalog = api.groups.catalog().replica();
+    let catalog = handles.groups.catalog().replica();
     let mut applied = catalog.applied_index();
-    while has_joined && !catalog.with_catalog(|catalog| catalog.nodes().any(|(node, _)| node == api.node)) {
+    while has_joined && !catalog.with_catalog(|catalog| catalog.nodes().any(|(node, _)| node == handles.node))
+    {
         // An error means that the node is stopping.
         if applied.changed().await.is_err() {
             return;
         }
     }
-    clients.open(Arc::clone(&api));
-    report_health(&api, &health).await;
+    clients.open_with(service);
+    report_health(&handles, &health).await;
 }
 
 #[cfg(test)]
@@ -201,7 +169,7 @@ mod tests {
         peer::{HelloRequest, peer_client::PeerClient},
     };
     use tokio::sync::mpsc;
-    use tonic::{body::Body, codegen::http, transport::Endpoint};
+    use tonic::{Request, body::Body, codegen::http, transport::Endpoint};
 
     use super::*;
     use crate::{
@@ -234,7 +202,8 @@ mod tests {
             cluster_level: FeatureLevel::FIRST,
         };
         let identity_check = IdentityCheck { identity: watch::Sender::new(identity).subscribe() };
-        let services = Services { public: Routes::default(), all: routes, identity_check };
+        let services =
+            Services { public: Routes::default(), all: routes, identity_check, http2_streams_max: 8 };
         let network: Arc<dyn Network> = Arc::new(MemoryNetwork::default());
         let listener = network.listen(([127, 0, 0, 1], 7).into()).await.unwrap();
         let acceptor =

@@ -185,3 +185,18 @@ async fn the_same_seed_gives_the_same_cluster_id() {
     let (first, again, other) = tokio::join!(cluster_id(1), cluster_id(1), cluster_id(2));
     assert!(first == again && first != other, "{first}, {again}, {other}");
 }
+
+#[tokio::test]
+async fn a_node_joins_over_the_network_that_it_is_given() {
+    let world = World::new(1);
+    let (founder, _) = world.start(1, 1, None).await;
+    let invited = until_ok(async || {
+        ClusterClient::new(world.channel(1)).add_node(skein_proto::broker::AddNodeRequest::default()).await
+    });
+    let token = invited.await.into_inner().join_token;
+    let (joined, disk) = world.start(2, 1, Some(&token)).await;
+    assert_eq!(world.cluster_id(2).await, world.cluster_id(1).await);
+    let name = disk.contents(&world.data_dir(2).join("joining.json"));
+    assert_eq!(name, format!("{:?}\n", Random::seeded(3).name()).into_bytes());
+    tokio::join!(founder.stop(), joined.stop());
+}

@@ -7,6 +7,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use skein_proto::ids::{Offset, QueueId, ShardId};
+use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::{
     batch,
@@ -26,6 +27,9 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 /// entries are larger than a read.
 const READS_MAX: usize = 16;
 
+/// The most reads from disk at once for a shard. Each holds whole entries, and thousands of streams may want the same.
+const CONCURRENT_READS_MAX: usize = 8;
+
 /// A batch smaller than this that came from disk is copied. Otherwise it would keep everything that was read with it in
 /// memory while it waits to be sent.
 const COPIED_BYTES_MAX: usize = READ_AHEAD_BYTES / 4;
@@ -36,6 +40,7 @@ pub struct Bodies {
     log: Log,
     group: Arc<RaftGroup>,
     reads: Arc<Mutex<VecDeque<Read>>>,
+    read_slots: Arc<Semaphore>,
 }
 
 /// Entries that were read from disk together, by index.
@@ -82,7 +87,7 @@ pub enum BodyError {
 
 impl Bodies {
     pub(super) fn new(log: Log, group: Arc<RaftGroup>) -> Self {
-        Self { log, group, reads: Arc::default() }
+        Self { log, group, reads: Arc::default(), read_slots: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)) }
     }
 
     /// Creates a reader for one stream, which remembers the entries that it read last.
@@ -98,16 +103,16 @@ impl Bodies {
 
     /// Returns the entry at `index` and some of those after it, from disk, unless they were read lately.
     async fn read_entries(&self, index: u64) -> Result<Read, BodyError> {
-        let recent = self.with_reads(|reads| {
-            let place = reads.iter().position(|read| place_of(read, index).is_some())?;
-            let read = reads.remove(place)?;
-            reads.push_front(Arc::clone(&read));
-            Some(read)
-        });
-        if let Some(read) = recent {
+        if let Some(read) = self.recent(index) {
             return Ok(read);
         }
-        let read = self.read(index, move |log, shard| log.read_kept(shard, index, READ_AHEAD_BYTES)).await?;
+        let slot = self.read_slots.acquire().await.ok();
+        // Another stream may have read them meanwhile.
+        if let Some(read) = self.recent(index) {
+            return Ok(read);
+        }
+        let read =
+            self.read(index, slot, move |log, shard| log.read_kept(shard, index, READ_AHEAD_BYTES)).await?;
         let read = Arc::new(read);
         self.with_reads(|reads| {
             reads.push_front(Arc::clone(&read));
@@ -116,19 +121,30 @@ impl Bodies {
         Ok(read)
     }
 
+    fn recent(&self, index: u64) -> Option<Read> {
+        self.with_reads(|reads| {
+            let place = reads.iter().position(|read| place_of(read, index).is_some())?;
+            let read = reads.remove(place)?;
+            reads.push_front(Arc::clone(&read));
+            Some(read)
+        })
+    }
+
     fn with_reads<T>(&self, act: impl FnOnce(&mut VecDeque<Read>) -> T) -> T {
         act(&mut self.reads.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     /// Reads one block, wherever it lies.
     async fn read_part(&self, part: Part) -> Result<Bytes, BodyError> {
-        self.read(part.index, move |log, shard| log.read_part(shard, part)).await
+        let slot = self.read_slots.acquire().await.ok();
+        self.read(part.index, slot, move |log, shard| log.read_part(shard, part)).await
     }
 
     /// Reads on a thread that may block. Damaged entries are repaired from another replica, and read again.
     async fn read<T: Send + 'static>(
         &self,
         index: u64,
+        mut slot: Option<SemaphorePermit<'_>>,
         read: impl Fn(&Log, ShardId) -> Result<T, ReadError> + Clone + Send + 'static,
     ) -> Result<T, BodyError> {
         let shard = self.group.shard();
@@ -136,6 +152,8 @@ impl Bodies {
         loop {
             let (log, read) = (self.log.clone(), read.clone());
             let result = tasks::spawn_blocking(move || read(&log, shard)).await;
+            // Waiting for a repair must not hold up other reads.
+            drop(slot.take());
             let error = match result.expect("reading the log does not panic") {
                 Ok(found) => return Ok(found),
                 Err(ReadError::Purged { .. } | ReadError::NotFound { .. }) => {
@@ -171,6 +189,17 @@ impl BodyReader {
         self.bodies.is_lost(index)
     }
 
+    /// Returns the size of the entries that it keeps from its last read from disk.
+    #[must_use]
+    pub fn read_ahead_bytes(&self) -> usize {
+        self.ahead.iter().map(|entry| entry.parts.bytes()).sum()
+    }
+
+    /// Forgets those entries.
+    pub fn drop_read_ahead(&mut self) {
+        self.ahead = Arc::default();
+    }
+
     /// Reads the batch that a slice names, in its wire form.
     ///
     /// # Errors
@@ -192,7 +221,9 @@ impl BodyReader {
         }
         let skip =
             if is_planted(Bug::NeighbourDelivered) { slice.skip.saturating_sub(1) } else { slice.skip };
-        batch::cut(&block, skip, slice.take).ok_or(BodyError::Mismatch { shard, index })
+        let cut = batch::cut(&block, skip, slice.take).ok_or(BodyError::Mismatch { shard, index })?;
+        let pins_disk_read = cut.len() < block.len() / 4 && place_of(&self.ahead, index).is_some();
+        Ok(if pins_disk_read { Bytes::copy_from_slice(&cut) } else { cut })
     }
 
     /// Reads what is left of a slice that is gone as a whole, because some of its blocks are not kept any more. Returns

@@ -26,8 +26,8 @@ use crate::{
     node::{connection::Accepted, connection_limit::Reservation},
 };
 
-/// How the paths of the peer service begin.
-const PEER_SERVICE: &str = "/skein.peer.v1.Peer/";
+/// How the paths of the peer services begin.
+const PEER_SERVICE: &str = "/skein.peer.v1.";
 
 /// The call of a node that is no peer yet.
 const JOIN_NODE: &str = "/skein.broker.v1.Cluster/JoinNode";

@@ -1,0 +1,47 @@
+//! The names that the service layer and the gRPC listener had in the first release.
+
+use std::sync::Arc;
+
+use futures::future::BoxFuture;
+use skein_proto::ids::QueueId;
+
+pub use crate::{
+    listener::grpc::{BrokerService, ClusterService, QueuesService, TopicsService},
+    service::{
+        Activities, Admission, GroupStats as GroupFigures, NodeHandles as Api, QueueStats as QueueFigures,
+        RoutingTables, ServiceSlot as ApiSlot, UNROUTED, WriteBacklog as Unwritten,
+    },
+};
+use crate::{
+    service::{Service, ServiceLimits},
+    shard::dead_letters::{Courier, CourierError, Letters, Wants},
+};
+
+/// Makes the calls of shards. [`Service`] does that by itself.
+pub struct ApiCourier(pub Arc<Api>);
+
+#[allow(deprecated, reason = "the module implements its own deprecated type")]
+impl ApiCourier {
+    fn service(&self) -> Service {
+        Service::new(Arc::clone(&self.0), ServiceLimits::default())
+    }
+}
+
+#[allow(deprecated, reason = "the module implements its own deprecated type")]
+impl Courier for ApiCourier {
+    fn publish(&self, queue: String, letters: Letters) -> BoxFuture<'static, Result<(), CourierError>> {
+        self.service().publish(queue, letters)
+    }
+
+    fn filter(&self, kept: &[u8]) -> Wants {
+        self.service().filter(kept)
+    }
+
+    fn is_needed(&self, queue: &str) -> bool {
+        self.service().is_needed(queue)
+    }
+
+    fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), CourierError>> {
+        self.service().delete(name, queue)
+    }
+}

@@ -1,0 +1,76 @@
+//! Skein's own protocol: the gRPC package `skein.broker.v1`.
+
+mod admin;
+mod broker;
+mod delivery_body;
+mod request;
+mod status;
+
+use skein_proto::{
+    CLUSTER_ID_METADATA,
+    limits::GRPC_MESSAGE_BYTES_MAX,
+    node::{
+        Reason, broker_server::BrokerServer, cluster_server::ClusterServer, queues_server::QueuesServer,
+        topics_server::TopicsServer,
+    },
+};
+use tokio::sync::watch;
+use tonic::{
+    Request, Status,
+    service::{Interceptor, Routes, interceptor::InterceptedService},
+};
+
+use self::delivery_body::WithDeliveryBodies;
+pub use self::{
+    admin::{ClusterService, QueuesService, TopicsService},
+    broker::BrokerService,
+};
+use crate::{
+    peer::Identity,
+    service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit},
+};
+
+/// The HTTP/2 streams of a connection that are kept for short calls.
+const SHORT_CALLS_MAX: u32 = 1_024;
+
+/// Returns the services for clients. They answer once `slot` is open.
+#[must_use]
+pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes {
+    let broker = BrokerServer::new(BrokerService(slot.clone()))
+        .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+    let guard = SameCluster(identity);
+    Routes::new(InterceptedService::new(WithDeliveryBodies(broker), guard.clone()))
+        .add_service(QueuesServer::with_interceptor(QueuesService(slot.clone()), guard.clone()))
+        .add_service(TopicsServer::with_interceptor(TopicsService(slot.clone()), guard.clone()))
+        .add_service(ClusterServer::with_interceptor(ClusterService(slot.clone()), guard))
+}
+
+/// Returns the most HTTP/2 streams of one connection. A client would wait silently for one more, so this lies above the
+/// limit at which the service refuses a stream with a reason.
+#[must_use]
+pub fn http2_streams_max(limits: ServiceLimits) -> u32 {
+    let streams_max = u32::try_from(StreamLimit::per_connection(limits.streams_max)).unwrap_or(u32::MAX);
+    streams_max.saturating_add(SHORT_CALLS_MAX)
+}
+
+/// Lets calls pass that name this node's cluster, or none.
+#[derive(Clone)]
+struct SameCluster(watch::Receiver<Identity>);
+
+impl Interceptor for SameCluster {
+    fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
+        let identity = self.0.borrow();
+        // A node without a cluster serves no call anyway.
+        let Some(ours) = identity.cluster_id.as_deref() else { return Ok(request) };
+        if request.metadata().get_all(CLUSTER_ID_METADATA).iter().all(|theirs| theirs == ours) {
+            return Ok(request);
+        }
+        let message = format!(
+            "node {} belongs to cluster {ours}, and the call names another one in {CLUSTER_ID_METADATA}; nothing was \
+             done. Check where the address leads",
+            identity.node
+        );
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::WrongCluster, message).into())
+    }
+}

@@ -1,0 +1,4 @@
+//! The protocols that clients speak. A listener does framing and error mapping, and holds no broker logic: that is in
+//! [`crate::service`].
+
+pub mod grpc;

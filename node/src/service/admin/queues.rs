@@ -1,0 +1,419 @@
+//! Creating, changing, listing and deleting queues.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future;
+use skein_proto::{
+    ids::QueueId,
+    node::{
+        CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
+        GetQueueResponse, ListQueuesRequest, ListQueuesResponse, PurgeQueueRequest, PurgeQueueResponse,
+        Queue as QueueInfo, Reason, UpdateQueueRequest, UpdateQueueResponse,
+    },
+    partitions,
+};
+
+use super::{catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
+use crate::{
+    broker::{CatalogCommand, CatalogOutcome, Command, Outcome, Settings},
+    service::{
+        Error, ErrorKind, NodeHandles, Origin, RequestContext, errors,
+        partition::{self, Expansion},
+        resolver::{self, Destination, QueueRef, Resolver},
+        response_size,
+        router::Router,
+        shards::LocalShards,
+    },
+};
+
+/// How often a change of settings is attempted while other callers change the same queue.
+const UPDATES_MAX: u32 = 8;
+
+/// How long creating or changing a queue waits for its shard to open it: longer than an election takes after a node has
+/// died, and shorter than clients wait for a node's answer (3.3 s in `skein-client`, 1.6 s in `skein`), so that they
+/// learn what is wrong.
+const OPEN_WAIT_MAX: Duration = Duration::from_millis(1_300);
+
+/// The calls that manage queues. Cheap to clone.
+#[derive(Clone)]
+pub struct QueueAdmin {
+    handles: Arc<NodeHandles>,
+    resolver: Resolver,
+    router: Router,
+    shards: LocalShards,
+    expansion: Expansion,
+    catalog: CatalogWriter,
+    view: ClusterView,
+}
+
+impl QueueAdmin {
+    pub(in crate::service) fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        expansion: &Expansion,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(handles),
+            resolver: Resolver::new(handles),
+            router: router.clone(),
+            shards: LocalShards::new(handles),
+            expansion: expansion.clone(),
+            catalog: CatalogWriter::new(handles),
+            view: ClusterView::new(handles, router),
+        }
+    }
+
+    /// Creates a queue, unless it exists with the same settings.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn create(
+        &self,
+        context: &RequestContext,
+        request: CreateQueueRequest,
+    ) -> Result<CreateQueueResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.create_queue(context, request)).await
+    }
+
+    /// Changes a queue's settings.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn update(
+        &self,
+        context: &RequestContext,
+        request: UpdateQueueRequest,
+    ) -> Result<UpdateQueueResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.update_queue(context, request)).await
+    }
+
+    /// Deletes a queue with its messages.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn delete(
+        &self,
+        context: &RequestContext,
+        request: DeleteQueueRequest,
+    ) -> Result<DeleteQueueResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.delete_queue(request)).await
+    }
+
+    /// Lists one page of queues.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn list(
+        &self,
+        context: &RequestContext,
+        request: ListQueuesRequest,
+    ) -> Result<ListQueuesResponse, Error> {
+        Ok(self.view.list(context, &request).await)
+    }
+
+    /// Describes a queue. If its shard has no leader, returns what this node knows, which may be stale.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn get(
+        &self,
+        context: &RequestContext,
+        request: GetQueueRequest,
+    ) -> Result<GetQueueResponse, Error> {
+        self.router.on_partitions(request, |request| self.get_or_stale(context, request)).await
+    }
+
+    /// Deletes a queue's messages.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn purge(
+        &self,
+        context: &RequestContext,
+        request: PurgeQueueRequest,
+    ) -> Result<PurgeQueueResponse, Error> {
+        let local = |queue, request| async move { self.purge_queue(&queue, request).await };
+        self.router.on_partitions(request, |request| self.router.on_queue(context, request, local)).await
+    }
+
+    async fn get_or_stale(
+        &self,
+        context: &RequestContext,
+        request: GetQueueRequest,
+    ) -> Result<GetQueueResponse, Error> {
+        let name = request.name.clone();
+        let local = |queue, _| async move { self.get_queue(&queue).await };
+        self.router.on_queue(context, request, local).await.or_else(|refused| {
+            let may_be_stale = refused.reason() == Some(Reason::NoLeader) && context.origin != Origin::Peer;
+            let known = may_be_stale.then(|| self.resolver.known_queue(&name)).flatten().ok_or(refused)?;
+            let mut queue = QueueInfo { leader_node_id: 0, ..self.view.local.describe_replica(&known) };
+            response_size::queue(&mut queue);
+            Ok(GetQueueResponse { queue: Some(queue) })
+        })
+    }
+
+    /// Creates a queue. This node leads the catalog.
+    async fn create_queue(
+        &self,
+        context: &RequestContext,
+        request: CreateQueueRequest,
+    ) -> Result<CreateQueueResponse, Error> {
+        resolver::check_queue_name(&request.name)?;
+        let given = request.settings.unwrap_or_default();
+        let names_parking = given.park_ms != 0 || given.drop_exhausted;
+        let mut settings = settings::check(&request.name, given)?;
+        if let Some(existing) = self.known_parts(&request.name).first().filter(|_| !names_parking) {
+            // Clients that know nothing of parking declare their queues at each start, whatever an operator has set.
+            settings.park_ms = existing.settings.park_ms;
+            settings.drop_exhausted = existing.settings.drop_exhausted;
+        }
+        let colocated_with = request.colocated_with;
+        if !colocated_with.is_empty() && settings.partitions > 0 {
+            let message = "colocated_with and partitions do not go together: partitions are in different shards; leave \
+                           one of them out";
+            return Err(errors::invalid_setting(message));
+        }
+        let command = CatalogCommand::CreateQueue {
+            name: request.name.clone(),
+            settings: settings.clone(),
+            shard_count: self.handles.shard_count,
+            colocated_with: Some(colocated_with.clone()).filter(|other| !other.is_empty()),
+        };
+        let created = match self.catalog.propose(&command).await? {
+            CatalogOutcome::Created { .. } => true,
+            CatalogOutcome::Exists { shard, .. } => {
+                let other = self.resolver.known_queue(&colocated_with);
+                if let Some(other) = other.filter(|other| other.shard != shard) {
+                    return Err(errors::exists_in_other_shard(
+                        &request.name,
+                        shard,
+                        &other.name,
+                        other.shard,
+                    ));
+                }
+                false
+            }
+            CatalogOutcome::NotFound => {
+                return Err(match self.resolver.known_partitions(&colocated_with) {
+                    Some(partitions) => errors::is_partitioned(&colocated_with, partitions),
+                    None => errors::queue_not_found(&colocated_with),
+                });
+            }
+            outcome => return Err(self.refused_by_catalog(&outcome, &request.name, &settings)),
+        };
+        Ok(CreateQueueResponse { queue: Some(self.wait_all_open(context, &request.name).await?), created })
+    }
+
+    /// Changes a queue's settings. This node leads the catalog.
+    async fn update_queue(
+        &self,
+        context: &RequestContext,
+        request: UpdateQueueRequest,
+    ) -> Result<UpdateQueueResponse, Error> {
+        resolver::check_queue_name(&request.name)?;
+        let name = request.name;
+        let given = request.settings.unwrap_or_default();
+        for _ in 0..UPDATES_MAX {
+            let expected = match self.known_parts(&name).into_iter().next() {
+                Some(first) => first.settings,
+                None => return Err(errors::queue_not_found(&name)),
+            };
+            let merged = settings::merge(settings::to_wire(&expected), &given, &request.update_fields)?;
+            let settings = settings::check(&name, merged)?;
+            let command = CatalogCommand::UpdateQueue {
+                name: name.clone(),
+                expected: Settings::clone(&expected),
+                settings: settings.clone(),
+                shard_count: self.handles.shard_count,
+            };
+            match self.catalog.propose(&command).await? {
+                CatalogOutcome::Updated { .. } => {
+                    return Ok(UpdateQueueResponse {
+                        queue: Some(self.wait_all_open(context, &name).await?),
+                    });
+                }
+                // Another caller changed them meanwhile. Its changes must stay, except to the settings that this call
+                // names.
+                CatalogOutcome::NotAsExpected => {}
+                CatalogOutcome::NotFound => return Err(errors::queue_not_found(&name)),
+                outcome => return Err(self.refused_by_catalog(&outcome, &name, &settings)),
+            }
+        }
+        let message =
+            format!("others keep changing the settings of queue {name:?}; nothing was changed, try again");
+        Err(Error::new(ErrorKind::Aborted, Reason::Busy, message))
+    }
+
+    /// Deletes a queue. This node leads the catalog.
+    async fn delete_queue(&self, request: DeleteQueueRequest) -> Result<DeleteQueueResponse, Error> {
+        resolver::check_queue_name(&request.name)?;
+        let queue = (request.queue_id != 0).then(|| QueueId::new(request.queue_id));
+        let catalog = self.handles.groups.catalog().replica();
+        let was_bound = catalog.with_catalog(|catalog| catalog.is_bound(&request.name));
+        let parts = self.known_parts(&request.name);
+        let command = CatalogCommand::DeleteQueue { name: request.name.clone(), queue };
+        match self.catalog.propose(&command).await? {
+            CatalogOutcome::Deleted { .. } => {
+                if was_bound {
+                    self.catalog.propagate().await;
+                }
+                // A queue of the same name may be created next, in another shard. Until this one is closed, publishers
+                // that do not know that would still publish here.
+                let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
+                tokio::time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
+                Ok(DeleteQueueResponse {})
+            }
+            CatalogOutcome::NotFound => Err(match self.resolver.known_destination(&request.name) {
+                Some(Destination::Topic) => errors::is_a_topic(&request.name),
+                _ => errors::no_queue_to_delete(&request.name),
+            }),
+            CatalogOutcome::IsPartition { of } => Err(errors::is_a_partition(&request.name, &of)),
+            CatalogOutcome::InUseByTopic { by } => {
+                let name = request.name;
+                let message = format!(
+                    "queue {name:?} is the alternate queue of topic {by:?}; take it away there first \
+                     (skein topic update {by} --no-alternate), or delete that topic"
+                );
+                Err(Error::new(ErrorKind::FailedPrecondition, Reason::QueueInUse, message))
+            }
+            CatalogOutcome::InUse { by } => {
+                let name = request.name;
+                let message = format!(
+                    "queue {name:?} is the dead-letter queue of {by:?}; take it away there first \
+                    (skein queue update {by} --clear dead-letter-queue), or delete that one"
+                );
+                Err(Error::new(ErrorKind::FailedPrecondition, Reason::QueueInUse, message))
+            }
+            outcome => unreachable!("deleting a queue came out as {outcome:?}"),
+        }
+    }
+
+    /// Describes a queue whose shard this node leads.
+    async fn get_queue(&self, queue: &QueueRef) -> Result<GetQueueResponse, Error> {
+        // Once a quorum has confirmed that this node leads, its state has everything that was confirmed before.
+        self.shards.delivery(queue.shard).await?;
+        let mut described = self.view.local.describe(queue).await;
+        response_size::queue(&mut described);
+        Ok(GetQueueResponse { queue: Some(described) })
+    }
+
+    /// Deletes the messages of a queue whose shard this node leads.
+    async fn purge_queue(&self, queue: &QueueRef, _: PurgeQueueRequest) -> Result<PurgeQueueResponse, Error> {
+        self.expansion.ensure_open(queue).await?;
+        match self.shards.propose(queue, Command::PurgeQueue { queue: queue.id }).await? {
+            Outcome::Purged { messages } => Ok(PurgeQueueResponse { purged_messages: messages }),
+            outcome => Err(errors::from_outcome(&outcome, &queue.name)),
+        }
+    }
+
+    /// Returns the queue of this name, or its partitions; empty if there is none.
+    fn known_parts(&self, name: &str) -> Vec<QueueRef> {
+        let names = match self.resolver.known_partitions(name) {
+            Some(count) => (0..count).map(|partition| partitions::name(name, partition)).collect(),
+            None => vec![name.to_owned()],
+        };
+        names.iter().filter_map(|name| self.resolver.known_queue(name)).collect()
+    }
+
+    /// Waits until a queue and all its partitions are open with the settings in this node's catalog, and describes it.
+    /// Fails if the queue has been deleted since.
+    async fn wait_all_open(&self, context: &RequestContext, name: &str) -> Result<QueueInfo, Error> {
+        let parts = self.known_parts(name);
+        future::try_join_all(parts.iter().map(|part| self.wait_open(part))).await?;
+        let described = match &parts[..] {
+            [queue] if queue.name == name => Some(self.view.describe(context, queue).await),
+            parts => {
+                let described =
+                    future::join_all(parts.iter().map(|part| self.view.describe(context, part))).await;
+                partition::describe(name, described.into_iter())
+            }
+        };
+        let mut described = described.ok_or_else(|| errors::queue_not_found(name))?;
+        response_size::queue(&mut described);
+        Ok(described)
+    }
+
+    /// Waits until the queue is open with its settings.
+    async fn wait_open(&self, queue: &QueueRef) -> Result<(), Error> {
+        let opened = self.catalog.wait_open(queue);
+        tokio::time::timeout(OPEN_WAIT_MAX, opened).await.map_err(|_| {
+            let message = format!(
+                "queue {:?} is created or changed, but shard {} has no leader, or one that is cut off from the \
+                 catalog's; the change takes effect by itself once there is one, or see which nodes are unreachable \
+                 (skein cluster status)",
+                queue.name, queue.shard
+            );
+            Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
+        })
+    }
+
+    fn refused_by_catalog(&self, outcome: &CatalogOutcome, name: &str, asked: &Settings) -> Error {
+        let dead_letter_queue = asked.dead_letter_queue.as_deref().unwrap_or_default();
+        match outcome {
+            CatalogOutcome::ExistsDifferent { settings: existing, .. } => Error::new(
+                ErrorKind::AlreadyExists,
+                Reason::QueueExists,
+                format!(
+                    "queue {name:?} exists with other settings: {}; use those, or change them (skein queue update \
+                     {name})",
+                    settings::differences(existing, asked)
+                ),
+            ),
+            CatalogOutcome::NameTaken => {
+                let message = format!("{name:?} is the name of a topic; give the queue another one");
+                Error::new(ErrorKind::AlreadyExists, Reason::TopicExists, message)
+            }
+            CatalogOutcome::DeadLetterQueueNotFound if self.resolver.is_topic_here(dead_letter_queue) => {
+                Error::new(
+                    ErrorKind::NotFound,
+                    Reason::QueueNotFound,
+                    format!(
+                        "dead_letter_queue {dead_letter_queue:?} is a topic, and dead letters are kept in a queue; \
+                         name one, such as one that is bound to it"
+                    ),
+                )
+            }
+            CatalogOutcome::DeadLetterQueueNotFound => Error::new(
+                ErrorKind::NotFound,
+                Reason::QueueNotFound,
+                format!("dead_letter_queue {dead_letter_queue:?} does not exist; create it first"),
+            ),
+            CatalogOutcome::IsPartition { of } => errors::is_a_partition(name, of),
+            CatalogOutcome::PartitionNameTaken { name: taken } => {
+                let message = format!(
+                    "{name:?} cannot have {} partitions: a queue or topic is called {taken:?}; delete that one, or \
+                     have fewer",
+                    asked.partitions
+                );
+                Error::new(ErrorKind::AlreadyExists, Reason::QueueExists, message)
+            }
+            CatalogOutcome::PartitionsOnlyRise { partitions: 0 } => {
+                let message = format!(
+                    "queue {name:?} was created without partitions and cannot get any, since its publishers do not \
+                     choose one by key; create another queue with partitions (1 is enough for it to grow later), \
+                     and publish and consume there"
+                );
+                errors::invalid_setting(message)
+            }
+            CatalogOutcome::PartitionsOnlyRise { partitions } => {
+                let message = format!(
+                    "queue {name:?} has {partitions} partitions, and can only have more; give at least as many"
+                );
+                errors::invalid_setting(message)
+            }
+            CatalogOutcome::DeadLetterQueueCycle => errors::invalid_setting(format!(
+                "dead_letter_queue {dead_letter_queue:?} would send messages back to {name:?}; name one \
+                that does not"
+            )),
+            outcome => unreachable!("creating or changing a queue came out as {outcome:?}"),
+        }
+    }
+}
+
+fn still_open(name: &str) -> Error {
+    let message = format!(
+        "queue {name:?} is deleted, but its shard has no leader, or one that is cut off from the catalog's: \
+         until the shard has closed it, do not create another queue of this name (skein cluster status tells more)"
+    );
+    Error::new(ErrorKind::Unavailable, Reason::StillOpen, message)
+}

@@ -1,0 +1,295 @@
+//! Creates, changes and binds topics.
+
+use std::sync::Arc;
+
+use skein_proto::node::{
+    BindRequest, BindResponse, Binding as BindingInfo, CreateTopicRequest, CreateTopicResponse,
+    DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
+    ListTopicsResponse, Reason, Topic as TopicInfo, UnbindRequest, UnbindResponse, UpdateTopicRequest,
+    UpdateTopicResponse,
+};
+
+use super::catalog_writer::CatalogWriter;
+use crate::{
+    broker::{Catalog, CatalogCommand, CatalogOutcome, Topic},
+    service::{
+        Error, ErrorKind, NodeHandles, RequestContext, errors, filter,
+        publish::entry_shard,
+        resolver::{self, Resolver},
+        response_size,
+        router::Router,
+    },
+};
+
+/// The default and the largest number of topics in one page of a list.
+const PAGE: u32 = 100;
+const PAGE_MAX: u32 = 1_000;
+
+/// A page ends with the topic that brings the number of bindings to this.
+const PAGE_BINDINGS_MAX: usize = 1_000;
+
+/// The calls that manage topics.
+pub struct TopicAdmin {
+    handles: Arc<NodeHandles>,
+    resolver: Resolver,
+    router: Router,
+    catalog: CatalogWriter,
+}
+
+impl TopicAdmin {
+    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+        let (resolver, catalog) = (Resolver::new(handles), CatalogWriter::new(handles));
+        Self { handles: Arc::clone(handles), resolver, router: router.clone(), catalog }
+    }
+
+    /// Creates a topic, unless it exists with the same alternate queue.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn create(
+        &self,
+        context: &RequestContext,
+        request: CreateTopicRequest,
+    ) -> Result<CreateTopicResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.create_topic(request)).await
+    }
+
+    /// Changes a topic's alternate queue.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn update(
+        &self,
+        context: &RequestContext,
+        request: UpdateTopicRequest,
+    ) -> Result<UpdateTopicResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.update_topic(request)).await
+    }
+
+    /// Deletes a topic with its bindings.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn delete(
+        &self,
+        context: &RequestContext,
+        request: DeleteTopicRequest,
+    ) -> Result<DeleteTopicResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.delete_topic(request)).await
+    }
+
+    /// Binds a queue to a topic.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn bind(&self, context: &RequestContext, request: BindRequest) -> Result<BindResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.add_binding(request)).await
+    }
+
+    /// Removes a binding.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn unbind(
+        &self,
+        context: &RequestContext,
+        request: UnbindRequest,
+    ) -> Result<UnbindResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.remove_binding(request)).await
+    }
+
+    /// Describes a topic.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn get(
+        &self,
+        context: &RequestContext,
+        request: GetTopicRequest,
+    ) -> Result<GetTopicResponse, Error> {
+        context.until_deadline(self.get_topic(&request)).await
+    }
+
+    /// Lists one page of topics.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn list(
+        &self,
+        context: &RequestContext,
+        request: ListTopicsRequest,
+    ) -> Result<ListTopicsResponse, Error> {
+        context.until_deadline(async { Ok(self.list_topics(&request)) }).await
+    }
+
+    /// Creates a topic. This node leads the catalog.
+    async fn create_topic(&self, request: CreateTopicRequest) -> Result<CreateTopicResponse, Error> {
+        let CreateTopicRequest { name, alternate_queue } = request;
+        resolver::check_topic_name(&name)?;
+        let alternate = some(&alternate_queue);
+        let command = CatalogCommand::CreateTopic { name: name.clone(), alternate: alternate.clone() };
+        let created = match self.catalog.propose(&command).await? {
+            CatalogOutcome::TopicCreated => true,
+            CatalogOutcome::TopicExists { alternate: existing } if existing == alternate => false,
+            CatalogOutcome::TopicExists { alternate: existing } => {
+                let with = |queue: Option<String>| match queue {
+                    Some(queue) => format!("with the alternate queue {queue:?}"),
+                    None => "without an alternate queue".to_owned(),
+                };
+                let message = format!(
+                    "topic {name:?} exists {}, and was to be created {}; use it as it is, or change it (skein topic \
+                     update {name})",
+                    with(existing),
+                    with(alternate)
+                );
+                return Err(Error::new(ErrorKind::AlreadyExists, Reason::TopicExists, message));
+            }
+            outcome => return Err(self.topic_refused(&outcome, &name, &alternate_queue)),
+        };
+        self.catalog.propagate().await;
+        Ok(CreateTopicResponse { topic: Some(self.describe_topic(&name)?), created })
+    }
+
+    /// Changes the alternate queue of a topic. This node leads the catalog.
+    async fn update_topic(&self, request: UpdateTopicRequest) -> Result<UpdateTopicResponse, Error> {
+        let UpdateTopicRequest { name, alternate_queue } = request;
+        resolver::check_topic_name(&name)?;
+        let command = CatalogCommand::UpdateTopic { name: name.clone(), alternate: some(&alternate_queue) };
+        match self.catalog.propose(&command).await? {
+            CatalogOutcome::TopicChanged => {}
+            outcome => return Err(self.topic_refused(&outcome, &name, &alternate_queue)),
+        }
+        self.catalog.propagate().await;
+        Ok(UpdateTopicResponse { topic: Some(self.describe_topic(&name)?) })
+    }
+
+    /// Deletes a topic. This node leads the catalog.
+    async fn delete_topic(&self, request: DeleteTopicRequest) -> Result<DeleteTopicResponse, Error> {
+        let name = request.name;
+        resolver::check_topic_name(&name)?;
+        match self.catalog.propose(&CatalogCommand::DeleteTopic { name: name.clone() }).await? {
+            CatalogOutcome::TopicDeleted => {
+                self.catalog.propagate().await;
+                Ok(DeleteTopicResponse {})
+            }
+            outcome => Err(self.topic_refused(&outcome, &name, "")),
+        }
+    }
+
+    /// Binds a queue to a topic. This node leads the catalog.
+    async fn add_binding(&self, request: BindRequest) -> Result<BindResponse, Error> {
+        let BindRequest { topic, queue, filter } = request;
+        check_names(&topic, &queue)?;
+        let filter = filter::encode(filter.as_ref())?;
+        let command = CatalogCommand::Bind { topic: topic.clone(), queue: queue.clone(), filter };
+        Ok(BindResponse { changed: self.change_bindings(&command, &topic, &queue).await? })
+    }
+
+    /// Removes a binding. This node leads the catalog.
+    async fn remove_binding(&self, request: UnbindRequest) -> Result<UnbindResponse, Error> {
+        let UnbindRequest { topic, queue, filter } = request;
+        check_names(&topic, &queue)?;
+        let filter = filter::encode_kept(filter.as_ref())?;
+        let command = CatalogCommand::Unbind { topic: topic.clone(), queue: queue.clone(), filter };
+        Ok(UnbindResponse { changed: self.change_bindings(&command, &topic, &queue).await? })
+    }
+
+    async fn change_bindings(
+        &self,
+        command: &CatalogCommand,
+        topic: &str,
+        queue: &str,
+    ) -> Result<bool, Error> {
+        let changed = match self.catalog.propose(command).await? {
+            CatalogOutcome::TopicChanged => true,
+            CatalogOutcome::TopicUnchanged => false,
+            outcome => return Err(self.topic_refused(&outcome, topic, queue)),
+        };
+        self.catalog.propagate().await;
+        Ok(changed)
+    }
+
+    /// Describes a topic as this node knows it.
+    async fn get_topic(&self, request: &GetTopicRequest) -> Result<GetTopicResponse, Error> {
+        resolver::check_topic_name(&request.name)?;
+        if let Ok(topic) = self.describe_topic(&request.name) {
+            return Ok(GetTopicResponse { topic: Some(topic) });
+        }
+        let knows_all = self.resolver.catch_up_catalog().await;
+        match self.describe_topic(&request.name) {
+            Err(_) if !knows_all => Err(errors::catalog_behind(&request.name)),
+            described => Ok(GetTopicResponse { topic: Some(described?) }),
+        }
+    }
+
+    /// Lists topics as this node knows them.
+    fn list_topics(&self, request: &ListTopicsRequest) -> ListTopicsResponse {
+        let asked = if request.page_size == 0 { PAGE } else { request.page_size.min(PAGE_MAX) };
+        let mut page = ListTopicsResponse::default();
+        let mut bindings = 0;
+        self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            let named = catalog.topics_after(&request.after);
+            for topic in named.filter(|topic| topic.name.starts_with(&request.prefix)) {
+                if page.topics.len() >= asked as usize || bindings >= PAGE_BINDINGS_MAX {
+                    page.more = true;
+                    return;
+                }
+                bindings += topic.bindings.len();
+                page.topics.push(self.topic_info(catalog, topic));
+            }
+        });
+        page.more |= response_size::page(&mut page.topics);
+        page
+    }
+
+    fn describe_topic(&self, name: &str) -> Result<TopicInfo, Error> {
+        let catalog = self.handles.groups.catalog().replica();
+        let described = catalog.with_catalog(|catalog| Some(self.topic_info(catalog, catalog.topic(name)?)));
+        described.ok_or_else(|| errors::topic_not_found(name))
+    }
+
+    fn topic_info(&self, catalog: &Catalog, topic: &Topic) -> TopicInfo {
+        let name = |queue| catalog.target_name(queue).unwrap_or_default().to_owned();
+        let bindings = topic.bindings.iter().map(|binding| BindingInfo {
+            queue: name(binding.queue),
+            filter: filter::decode(&binding.filter).filter(|_| !binding.filter.is_empty()),
+        });
+        TopicInfo {
+            name: topic.name.clone(),
+            alternate_queue: topic.alternate.map(name).unwrap_or_default(),
+            bindings: bindings.collect(),
+            shard_id: entry_shard(&topic.name, self.handles.shard_count).get(),
+        }
+    }
+
+    fn topic_refused(&self, outcome: &CatalogOutcome, topic: &str, queue: &str) -> Error {
+        match outcome {
+            CatalogOutcome::TopicNotFound => errors::topic_not_found(topic),
+            CatalogOutcome::NotFound if self.resolver.is_topic_here(queue) => errors::is_a_topic(queue),
+            CatalogOutcome::NotFound => errors::queue_not_found(queue),
+            CatalogOutcome::IsPartition { of } => errors::is_a_partition(queue, of),
+            CatalogOutcome::NameTaken => {
+                let message = format!("{topic:?} is the name of a queue; give the topic another one");
+                Error::new(ErrorKind::AlreadyExists, Reason::TopicExists, message)
+            }
+            CatalogOutcome::TooManyBindings => {
+                let max = skein_proto::limits::TOPIC_BINDINGS_MAX;
+                let message = format!(
+                    "topic {topic:?} has as many bindings as it may: {max}, or 2 MiB of filters; take some away, or \
+                     use another topic"
+                );
+                Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message)
+            }
+            outcome => unreachable!("changing a topic came out as {outcome:?}"),
+        }
+    }
+}
+
+fn check_names(topic: &str, queue: &str) -> Result<(), Error> {
+    resolver::check_topic_name(topic)?;
+    resolver::check_queue_name(queue)
+}
+
+fn some(name: &str) -> Option<String> {
+    (!name.is_empty()).then(|| name.to_owned())
+}

@@ -1,0 +1,230 @@
+//! What a consumer holds and has settled, so that the node can resume it with the next leader.
+
+use std::{collections::VecDeque, mem};
+
+use skein_proto::{
+    ids::Offset,
+    limits,
+    node::{
+        DeliveryBatch, GroupRun, OffsetRange as RangeRequest, Resume, Returned, StreamExtend, StreamNack,
+        StreamSettle, Subscribed,
+    },
+};
+
+use super::wire::range_requests;
+use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
+
+/// The most ranges in unanswered settlements. Beyond them, the client's requests wait.
+const UNANSWERED_RANGES_MAX: usize = limits::RESUME_RANGES_MAX / 4;
+
+/// The most ranges that are remembered as held. A client may never settle a message whose lease has expired. With the
+/// unanswered ones, they fit a [`Resume`].
+const HELD_RANGES_MAX: usize = limits::RESUME_RANGES_MAX / 2;
+
+/// The state of one consumer.
+#[derive(Default)]
+pub(super) struct Ledger {
+    /// The attempt of each message that the client has not settled.
+    held: OffsetRuns<u32>,
+    unanswered: VecDeque<Unanswered>,
+    unanswered_ranges: usize,
+    /// From the last subscription; `None` before the first.
+    identity: Option<(u64, Option<GroupRun>)>,
+    group_consumers: u32,
+}
+
+struct Unanswered {
+    settle: StreamSettle,
+    /// The attempts in which the nacked messages were received.
+    attempts: OffsetRuns<u32>,
+    ranges: usize,
+}
+
+impl Ledger {
+    pub(super) const fn has_subscribed(&self) -> bool {
+        self.identity.is_some()
+    }
+
+    pub(super) const fn has_room(&self) -> bool {
+        self.unanswered_ranges < UNANSWERED_RANGES_MAX
+    }
+
+    pub(super) fn is_answered(&self) -> bool {
+        self.unanswered.is_empty()
+    }
+
+    pub(super) const fn on_group_consumers(&mut self, count: u32) {
+        if count > 0 {
+            self.group_consumers = count;
+        }
+    }
+
+    pub(super) fn on_delivery(&mut self, delivery: &DeliveryBatch) {
+        let range = OffsetRange::new(Offset::new(delivery.first_offset), delivery.count.into());
+        self.held.insert(range, delivery.attempt);
+        while self.held.run_count() > HELD_RANGES_MAX {
+            self.held.take_first(u64::MAX);
+        }
+        // The nack has been carried out. Sent again, it would end this delivery.
+        for earlier in self.unanswered.iter_mut().filter(|_| delivery.attempt > 1) {
+            earlier.attempts.remove(range);
+        }
+    }
+
+    pub(super) fn on_settle(&mut self, settle: &StreamSettle) {
+        let mut attempts = OffsetRuns::new();
+        for range in settle.nacks.iter().filter(|nack| !nack.reject).map(|nack| range_of(nack.offsets)) {
+            self.held
+                .overlapping(range)
+                .for_each(|(part, attempt)| attempts.insert(part.intersect(range), *attempt));
+        }
+        settled_by(settle).for_each(|range| self.held.remove(range));
+        let ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
+        self.unanswered_ranges += ranges;
+        self.unanswered.push_back(Unanswered { settle: settle.clone(), attempts, ranges });
+    }
+
+    /// Notes the answer to the oldest settlement.
+    pub(super) fn on_answer(&mut self) {
+        self.unanswered_ranges -= self.unanswered.pop_front().map_or(0, |answered| answered.ranges);
+    }
+
+    /// Returns what to claim from the next leader; `None` before the first subscription.
+    pub(super) fn claim(&self) -> Option<Resume> {
+        let (consumer_id, run) = self.identity?;
+        let mut held: OffsetSet = self.held.iter().map(|(range, _)| range).collect();
+        let mut returned = Vec::new();
+        for Unanswered { settle, attempts, .. } in &self.unanswered {
+            let rejects = settle.nacks.iter().filter(|nack| nack.reject).map(|nack| nack.offsets);
+            settle
+                .acks
+                .iter()
+                .copied()
+                .map(Some)
+                .chain(rejects)
+                .for_each(|range| held.insert(range_of(range)));
+            for (range, &attempt) in attempts.iter() {
+                held.insert(range);
+                returned.extend(
+                    range_requests(range).map(|offsets| Returned { offsets: Some(offsets), attempt }),
+                );
+            }
+        }
+        returned.truncate(limits::RESUME_RANGES_MAX);
+        let held = held.iter().flat_map(range_requests).take(limits::RESUME_RANGES_MAX).collect();
+        Some(Resume { held, group_consumers: self.group_consumers, consumer_id, run, returned })
+    }
+
+    /// Takes a leader's answer to the claim, and returns the settlements to send again. Each is sent, even if nothing is
+    /// left of it, so that the client gets its answers in order. The leader itself reports what is lost.
+    pub(super) fn on_subscribed(&mut self, subscribed: &Subscribed) -> Vec<StreamSettle> {
+        let set = |ranges: &[RangeRequest]| {
+            ranges.iter().map(|range| range_of(Some(*range))).collect::<OffsetSet>()
+        };
+        let (resumed, acked) = (set(&subscribed.resumed), set(&subscribed.settled));
+        let ended: OffsetSet = acked.iter().chain(set(&subscribed.given_up).iter()).collect();
+        if self.identity.replace((subscribed.consumer_id, subscribed.run)).is_none() {
+            // The client has resumed by itself, and the attempts are unknown.
+            self.held = resumed.iter().map(|range| (range, 0)).collect();
+        }
+        let lost: Vec<_> = self.held.iter().flat_map(|(range, _)| resumed.gaps(range)).collect();
+        lost.into_iter().for_each(|range| self.held.remove(range));
+        let without =
+            |range, done: &OffsetSet| done.gaps(range_of(range)).flat_map(range_requests).collect::<Vec<_>>();
+        let repeat = |Unanswered { settle, attempts, .. }: &mut Unanswered| {
+            let StreamSettle { acks, nacks, extends, .. } =
+                mem::replace(settle, StreamSettle { settle_id: settle.settle_id, ..StreamSettle::default() });
+            settle.acks.extend(acks.into_iter().flat_map(|ack| without(Some(ack), &acked)));
+            for nack in nacks {
+                let range = range_of(nack.offsets);
+                // A returned message that is not resumed is delivered again anyway.
+                let open = attempts.overlapping(range).flat_map(|(part, _)| {
+                    let part = part.intersect(range);
+                    resumed.overlapping(part).flat_map(move |held| range_requests(held.intersect(part)))
+                });
+                let parts = if nack.reject { without(nack.offsets, &ended) } else { open.collect() };
+                settle
+                    .nacks
+                    .extend(parts.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack }));
+            }
+            for extend in extends {
+                let parts = without(extend.offsets, &ended).into_iter();
+                settle.extends.extend(parts.map(|offsets| StreamExtend { offsets: Some(offsets), ..extend }));
+            }
+            settle.clone()
+        };
+        self.unanswered.iter_mut().map(repeat).collect()
+    }
+}
+
+fn range_of(range: Option<RangeRequest>) -> OffsetRange {
+    let RangeRequest { first, count } = range.unwrap_or_default();
+    OffsetRange::new(Offset::new(first), count.into())
+}
+
+fn settled_by(settle: &StreamSettle) -> impl Iterator<Item = OffsetRange> {
+    settle.acks.iter().copied().map(Some).chain(settle.nacks.iter().map(|nack| nack.offsets)).map(range_of)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(first: u64, count: u32) -> RangeRequest {
+        RangeRequest { first, count }
+    }
+
+    fn nack(first: u64, reject: bool) -> StreamNack {
+        StreamNack { offsets: Some(range(first, 1)), delay_ms: None, reject }
+    }
+
+    fn delivery(first_offset: u64, count: u32, attempt: u32) -> DeliveryBatch {
+        DeliveryBatch { first_offset, count, attempt, ..DeliveryBatch::default() }
+    }
+
+    /// Holds 0 to 9. Has an answer for the ack of 0, and none for: acks of 1 and 2, nacks of 3 and 4, rejects of 5 and 6.
+    fn busy() -> Ledger {
+        let mut ledger = Ledger::default();
+        assert_eq!(ledger.claim(), None);
+        ledger.on_subscribed(&Subscribed { consumer_id: 7, ..Subscribed::default() });
+        ledger.on_delivery(&delivery(0, 10, 1));
+        ledger.on_settle(&StreamSettle { settle_id: 1, acks: vec![range(0, 1)], ..StreamSettle::default() });
+        let nacks = vec![nack(3, false), nack(4, false), nack(5, true), nack(6, true)];
+        ledger.on_settle(&StreamSettle { settle_id: 2, acks: vec![range(1, 2)], nacks, extends: Vec::new() });
+        ledger.on_answer();
+        ledger
+    }
+
+    #[test]
+    fn the_claim_covers_what_is_held_or_unanswered() {
+        let claim = busy().claim().unwrap();
+        assert_eq!((claim.held, claim.consumer_id), (vec![range(1, 9)], 7));
+        assert_eq!(claim.returned, [Returned { offsets: Some(range(3, 2)), attempt: 1 }]);
+    }
+
+    #[test]
+    fn only_what_the_last_leader_has_not_carried_out_is_sent_again() {
+        let mut ledger = busy();
+        let again = ledger.on_subscribed(&Subscribed {
+            settled: vec![range(1, 1)],
+            given_up: vec![range(5, 1)],
+            resumed: vec![range(2, 1), range(4, 1), range(6, 3)],
+            ..Subscribed::default()
+        });
+        let nacks = vec![nack(4, false), nack(6, true)];
+        assert_eq!(
+            again,
+            [StreamSettle { settle_id: 2, acks: vec![range(2, 1)], nacks, extends: Vec::new() }]
+        );
+        ledger.on_answer();
+        assert_eq!(ledger.claim().unwrap().held, [range(7, 2)], "9 was not resumed");
+    }
+
+    #[test]
+    fn a_nack_is_not_repeated_for_a_later_delivery() {
+        let mut ledger = busy();
+        ledger.on_delivery(&delivery(3, 1, 2));
+        let again = ledger.on_subscribed(&Subscribed { resumed: vec![range(1, 9)], ..Subscribed::default() });
+        assert_eq!(again[0].nacks, [nack(4, false), nack(5, true), nack(6, true)]);
+    }
+}

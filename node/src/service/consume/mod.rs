@@ -1,0 +1,223 @@
+//! Delivering, settling and fetching messages, through any node.
+
+mod answers;
+mod browse;
+mod budgeted_reader;
+mod filtered_reader;
+mod ledger;
+mod partitioned;
+mod receive;
+mod resuming;
+mod sender;
+mod session;
+mod subscriptions;
+mod wire;
+
+use std::sync::Arc;
+
+use skein_proto::{
+    limits,
+    node::{
+        BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, ReceiveRequest, ReceiveResponse,
+        SettleRequest, SettleResponse, Subscribe, consume_request::Request as Inbound,
+    },
+};
+
+pub(super) use self::wire::{DURATION_MS_MAX, check_duration};
+use self::{partitioned::AllPartitions, session::Session, subscriptions::Subscriptions};
+use super::{
+    Charged, DeliveryBudget, Error, GroupAdmin, NodeHandles, Origin, RequestContext, Requests, Responses,
+    StreamLimit,
+    forwarding::{BROWSE, CONSUME},
+    partition::Expansion,
+    resolver::{self, Resolver},
+    router::{Route, Router},
+    shards::LocalShards,
+};
+
+/// The calls of consumers. Cheap to clone.
+#[derive(Clone)]
+pub struct Consuming(Arc<Parts>);
+
+struct Parts {
+    router: Router,
+    groups: GroupAdmin,
+    streams: StreamLimit,
+    local: Arc<Subscriptions>,
+}
+
+impl Consuming {
+    pub(super) fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        expansion: &Expansion,
+        groups: &GroupAdmin,
+        streams: &StreamLimit,
+        budget: &DeliveryBudget,
+    ) -> Self {
+        let local = Arc::new(Subscriptions {
+            handles: Arc::clone(handles),
+            resolver: Resolver::new(handles),
+            shards: LocalShards::new(handles),
+            expansion: expansion.clone(),
+            budget: budget.clone(),
+        });
+        Self(Arc::new(Parts {
+            router: router.clone(),
+            groups: groups.clone(),
+            streams: streams.clone(),
+            local,
+        }))
+    }
+
+    /// Joins a consumer group, and streams deliveries and the answers to `requests`. A change of leader ends the stream.
+    ///
+    /// # Errors
+    /// When the stream cannot be opened.
+    pub async fn consume(
+        &self,
+        context: &RequestContext,
+        subscribe: Subscribe,
+        requests: Requests<ConsumeRequest>,
+    ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
+        let permit = self.0.streams.admit(context)?;
+        Ok(permit.hold_for(Box::pin(self.open(context, subscribe, requests)).await?))
+    }
+
+    /// Like [`Self::consume`], for clients that cannot fail over by themselves. This node reclaims the consumer's leases
+    /// from the next leader, and repeats unanswered settlements: the client only sees a pause.
+    ///
+    /// # Errors
+    /// When the stream cannot be opened.
+    pub async fn consume_across_leaders(
+        &self,
+        context: &RequestContext,
+        subscribe: Subscribe,
+        requests: Requests<ConsumeRequest>,
+    ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
+        let permit = self.0.streams.admit(context)?;
+        Ok(permit.hold_for(Box::pin(resuming::start(self, context, subscribe, requests)).await?))
+    }
+
+    /// Fetches messages from a position on, without consuming them.
+    ///
+    /// # Errors
+    /// When the stream cannot be opened.
+    pub async fn browse(
+        &self,
+        context: &RequestContext,
+        request: BrowseRequest,
+    ) -> Result<Responses<Charged<BrowseResponse>>, Error> {
+        let Parts { router, streams, local, .. } = &*self.0;
+        let permit = streams.admit(context)?;
+        let queue = local.resolver.find_queue(&request.queue).await?;
+        let responses = match router.route(context, queue.shard).await? {
+            Route::Local => browse::open(local, context, queue, request).await?,
+            Route::Remote(leader) => {
+                leader.stream_deliveries(context, BROWSE, (request, None), &local.budget).await?
+            }
+        };
+        Ok(permit.hold_for(responses))
+    }
+
+    /// Takes messages under lease tokens, waiting for some if the request says so.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn receive(
+        &self,
+        context: &RequestContext,
+        request: ReceiveRequest,
+    ) -> Result<Charged<ReceiveResponse>, Error> {
+        let _permit = (request.wait_ms > 0).then(|| self.0.streams.admit(context)).transpose()?;
+        let receiving = async {
+            match self.0.local.resolver.partition_names(&request.queue).await {
+                Some(_) => Box::pin(self.all_partitions(context).receive(request)).await,
+                None => self.receive_from_queue(context, request).await,
+            }
+        };
+        context.until_deadline(Box::pin(receiving)).await
+    }
+
+    /// Acks, returns or extends messages by their lease tokens.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn settle(
+        &self,
+        context: &RequestContext,
+        request: SettleRequest,
+    ) -> Result<SettleResponse, Error> {
+        match self.0.local.resolver.partition_names(&request.queue).await {
+            Some(_) => Box::pin(self.all_partitions(context).settle(request)).await,
+            None => self.settle_with_queue(context, request).await,
+        }
+    }
+
+    async fn open(
+        &self,
+        context: &RequestContext,
+        mut subscribe: Subscribe,
+        inbound: Requests<ConsumeRequest>,
+    ) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
+        let Parts { router, local, .. } = &*self.0;
+        // A node that forwards the call has done this.
+        if context.origin != Origin::Peer {
+            name_consumer(&mut subscribe.name, context);
+        }
+        resolver::check_group_name(&subscribe.group)?;
+        let queue = local.resolver.find_queue(&subscribe.queue).await?;
+        match router.route(context, queue.shard).await? {
+            Route::Local => {
+                Session {
+                    subscriptions: Arc::clone(local),
+                    context: context.clone(),
+                    queue,
+                    subscribe,
+                    inbound,
+                }
+                .open()
+                .await
+            }
+            Route::Remote(leader) => {
+                let first = ConsumeRequest { request: Some(Inbound::Subscribe(subscribe)) };
+                leader.stream_deliveries(context, CONSUME, (first, Some(inbound)), &local.budget).await
+            }
+        }
+    }
+
+    async fn receive_from_queue(
+        &self,
+        context: &RequestContext,
+        request: ReceiveRequest,
+    ) -> Result<Charged<ReceiveResponse>, Error> {
+        let Parts { router, local, .. } = &*self.0;
+        let queue = local.resolver.find_queue(&request.queue).await?;
+        match router.route(context, queue.shard).await? {
+            Route::Local => local.receive(context, &queue, request).await,
+            Route::Remote(leader) => leader.call_for_deliveries(context, request, &local.budget).await,
+        }
+    }
+
+    async fn settle_with_queue(
+        &self,
+        context: &RequestContext,
+        request: SettleRequest,
+    ) -> Result<SettleResponse, Error> {
+        let local = |queue, request| async move { self.0.local.settle(&queue, request).await };
+        self.0.router.on_queue(context, request, local).await
+    }
+
+    fn all_partitions<'a>(&'a self, context: &'a RequestContext) -> AllPartitions<'a> {
+        AllPartitions { consuming: self, node: &self.0.local, context }
+    }
+}
+
+/// Adds where a consumer connects from to its name, which people see in their terminals.
+fn name_consumer(name: &mut String, context: &RequestContext) {
+    name.retain(|c| !c.is_control());
+    name.truncate(name.floor_char_boundary(limits::NAME_BYTES_MAX));
+    if let Some(from) = context.remote_addr {
+        *name = if name.is_empty() { from.to_string() } else { format!("{name}@{}", from.ip()) };
+    }
+}

@@ -1,0 +1,196 @@
+//! Carries a consumer across leader changes. This node subscribes again, reclaims the consumer's leases, and repeats
+//! the settlements that got no answer.
+
+use std::collections::VecDeque;
+
+use futures::{StreamExt as _, TryStreamExt as _};
+use skein_proto::node::{
+    ConsumeRequest, ConsumeResponse, Credit, Leave, SettleFailure, Subscribe, consume_request::Request,
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{Consuming, ledger::Ledger};
+use crate::{
+    service::{
+        Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
+        stream::Responder,
+    },
+    tasks,
+};
+
+/// The most requests queued for the leader.
+const REQUESTS_MAX: usize = 16;
+
+struct Subscriber {
+    consuming: Consuming,
+    context: RequestContext,
+    /// With the client's latest credit.
+    subscribe: Subscribe,
+    leave: Option<Leave>,
+    /// `None` once the client has ended its side.
+    client: Option<Requests<ConsumeRequest>>,
+    ledger: Ledger,
+    failover: Failover,
+}
+
+/// One stream to one leader.
+struct Upstream {
+    /// `None` once this side has ended.
+    requests: Option<mpsc::Sender<ConsumeRequest>>,
+    unsent: VecDeque<ConsumeRequest>,
+    responses: Responses<Charged<ConsumeResponse>>,
+    /// Whether the leader has yet to answer the claim.
+    is_resuming: bool,
+}
+
+pub(super) async fn start(
+    consuming: &Consuming,
+    context: &RequestContext,
+    subscribe: Subscribe,
+    requests: Requests<ConsumeRequest>,
+) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
+    let mut subscriber = Subscriber {
+        consuming: consuming.clone(),
+        context: context.clone(),
+        subscribe,
+        leave: None,
+        client: Some(requests),
+        ledger: Ledger::default(),
+        failover: Failover::new(consuming.0.local.handles.stopping.clone()),
+    };
+    let upstream = subscriber.connect().await?;
+    let (responder, responses) = Responder::new();
+    tasks::spawn(subscriber.run(upstream, responder));
+    Ok(responses)
+}
+
+impl Subscriber {
+    async fn run(mut self, mut upstream: Upstream, mut responder: Responder<Charged<ConsumeResponse>>) {
+        let gone = responder.closed();
+        let carrying = async {
+            while let Err(error) = self.relay(upstream, &mut responder).await {
+                if self.client.is_none()
+                    && self.ledger.is_answered()
+                    && error.kind() == ErrorKind::Unavailable
+                {
+                    break;
+                }
+                self.failover.pause_after(error).await?;
+                upstream = Box::pin(self.connect()).await?;
+            }
+            Ok(())
+        };
+        let ended = tokio::select! {
+            ended = carrying => ended,
+            () = gone => return,
+        };
+        if let Err(error) = ended {
+            responder.fail(error);
+        }
+    }
+
+    /// Subscribes, waiting for a leader if necessary.
+    async fn connect(&mut self) -> Result<Upstream, Error> {
+        let mut subscribe = self.subscribe.clone();
+        subscribe.resume = self.ledger.claim().or(subscribe.resume);
+        if self.leave.is_some() || self.client.is_none() {
+            subscribe.credit = Some(Credit::default());
+        }
+        loop {
+            let (requests, outbound) = mpsc::channel(REQUESTS_MAX);
+            match self
+                .consuming
+                .open(&self.context, subscribe.clone(), ReceiverStream::new(outbound).boxed())
+                .await
+            {
+                Ok(responses) => {
+                    let is_resuming = self.ledger.has_subscribed();
+                    return Ok(Upstream {
+                        requests: Some(requests),
+                        unsent: VecDeque::new(),
+                        responses,
+                        is_resuming,
+                    });
+                }
+                Err(error) => self.failover.pause_after(error).await?,
+            }
+        }
+    }
+
+    /// Passes requests up and responses down until the stream ends. Requests flow also while the client does not read.
+    async fn relay(
+        &mut self,
+        mut upstream: Upstream,
+        responder: &mut Responder<Charged<ConsumeResponse>>,
+    ) -> Result<(), Error> {
+        loop {
+            let Upstream { requests, unsent, responses, is_resuming } = &mut upstream;
+            if self.client.is_none() && unsent.is_empty() && !*is_resuming {
+                *requests = None;
+            }
+            let takes_requests = unsent.is_empty() && !*is_resuming && self.ledger.has_room();
+            let response = async {
+                // The claim is answered whether or not the client reads.
+                if !*is_resuming {
+                    responder.demand().await;
+                }
+                responses.try_next().await
+            };
+            let sent = async {
+                let place = requests.as_ref().filter(|_| !unsent.is_empty())?.reserve().await.ok()?;
+                place.send(unsent.pop_front()?);
+                Some(())
+            };
+            let request = async { Some(self.client.as_mut().filter(|_| takes_requests)?.next().await) };
+            tokio::select! {
+                biased;
+                Some(()) = sent => {}
+                response = response => {
+                    let Some(mut response) = response? else { return Ok(()) };
+                    let went_on = self.on_response(&mut response.response, &mut upstream);
+                    responder.send(response);
+                    went_on?;
+                }
+                Some(request) = request => self.on_request(request, &mut upstream),
+            }
+        }
+    }
+
+    fn on_request(&mut self, request: Option<ConsumeRequest>, upstream: &mut Upstream) {
+        let Some(request) = request else {
+            self.client = None;
+            return;
+        };
+        match &request.request {
+            Some(Request::Settle(settle)) => self.ledger.on_settle(settle),
+            Some(Request::Credit(credit)) => self.subscribe.credit = Some(*credit),
+            Some(Request::Leave(leave)) => self.leave = Some(leave.clone()),
+            // The leader refuses it.
+            Some(Request::Subscribe(_)) | None => {}
+        }
+        upstream.unsent.push_back(request);
+    }
+
+    /// Notes a response, and takes out what would tell the client of a change of leader.
+    fn on_response(&mut self, response: &mut ConsumeResponse, upstream: &mut Upstream) -> Result<(), Error> {
+        self.failover.recovered();
+        self.ledger.on_group_consumers(response.group_consumers);
+        if let Some(subscribed) = &response.subscribed {
+            let settlements = self.ledger.on_subscribed(subscribed).into_iter().map(Request::Settle);
+            if std::mem::take(&mut upstream.is_resuming) {
+                let again = settlements.chain(self.leave.clone().map(Request::Leave));
+                upstream.unsent.extend(again.map(|request| ConsumeRequest { request: Some(request) }));
+                response.lease_ms = subscribed.lease_ms;
+                response.subscribed = None;
+            }
+        }
+        // A failure without offsets says that the leader is gone, and stands for the whole settlement.
+        let is_lost = |failures: &[SettleFailure]| failures.iter().any(|failure| failure.offsets.is_none());
+        let lost_from = response.settled.iter().position(|answer| is_lost(&answer.failures));
+        response.settled.truncate(lost_from.unwrap_or(usize::MAX));
+        response.settled.iter().for_each(|_| self.ledger.on_answer());
+        response.deliveries.iter().for_each(|delivery| self.ledger.on_delivery(delivery));
+        lost_from.map_or(Ok(()), |_| Err(errors::leader_moved()))
+    }
+}

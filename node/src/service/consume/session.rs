@@ -1,0 +1,178 @@
+//! A consume stream on the leader: deliveries out, acks in.
+//!
+//! A stream has two tasks, so that a client that is slow to read can still settle: one receives the client's requests,
+//! and a [`Sender`] sends deliveries and answers.
+
+use std::sync::Arc;
+
+use futures::StreamExt as _;
+use skein_proto::{
+    limits,
+    node::{
+        ConsumeRequest, ConsumeResponse, Credit as CreditRequest, Leave, Subscribe, Subscribed,
+        consume_request::Request as Inbound,
+    },
+};
+use tokio::sync::mpsc;
+
+use super::{
+    answers::{Answers, Settling},
+    sender::{Sender, stalled_after},
+    subscriptions::Subscriptions,
+    wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
+};
+use crate::{
+    dispatch::{ConsumerId, GroupKey},
+    service::{
+        Charged, Error, RequestContext, Requests, Responses, errors, partition::PartitionCount,
+        resolver::QueueRef, stream::Responder,
+    },
+    shard::{DeliveryHandle, JoinMode},
+    tasks,
+};
+
+/// A stream that has not joined its group yet.
+pub(super) struct Session {
+    pub subscriptions: Arc<Subscriptions>,
+    pub context: RequestContext,
+    pub queue: QueueRef,
+    pub subscribe: Subscribe,
+    pub inbound: Requests<ConsumeRequest>,
+}
+
+impl Session {
+    /// Serves the stream, for a queue whose shard this node leads.
+    pub(super) async fn open(mut self) -> Result<Responses<Charged<ConsumeResponse>>, Error> {
+        let (mut responder, responses) = Responder::new();
+        // A consumer learns of the group's run when it begins. If the group was moved since, it is refused.
+        let has_begun = self.subscribe.resume.as_ref().is_some_and(|resume| resume.run.is_some());
+        if has_begun || self.queue.older_partitions().is_empty() {
+            tasks::spawn(self.join().await?.run(responder));
+            return Ok(responses);
+        }
+        // Shows the client at once that the node has taken the stream.
+        responder.send(Charged::free(ConsumeResponse::default()));
+        tasks::spawn(async move {
+            let mut stopping = self.subscriptions.handles.stopping.clone();
+            tokio::select! {
+                () = self.subscriptions.expansion.wait_for_older_partitions(&self.queue, &self.subscribe.group) => {}
+                () = responder.closed() => return,
+                () = left(&mut self.inbound, &mut self.subscribe.credit) => return,
+                () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => {
+                    return responder.fail(errors::shutting_down());
+                }
+            }
+            match self.join().await {
+                Ok(sender) => drop(tasks::spawn(sender.run(responder))),
+                Err(refused) => responder.fail(refused),
+            }
+        });
+        Ok(responses)
+    }
+
+    /// Joins the group, and begins to take the client's requests.
+    async fn join(self) -> Result<Sender, Error> {
+        let Self { subscriptions, context, queue, subscribe, inbound } = self;
+        let credit = subscribe.credit.map_or(Ok(CREDIT_DEFAULT), check_credit)?;
+        let resume = subscribe.resume.map(claim).transpose()?;
+        let Subscribe { group, priority, name, .. } = subscribe;
+        let mode = JoinMode::ToStay { priority, resume, name };
+        let (key, delivery, subscription) = subscriptions.subscribe(&queue, &group, credit, mode).await?;
+        let updates = subscription.news().expect("it has come to stay");
+        let consumer = subscription.consumer();
+        let partitions = PartitionCount::of(&subscriptions.resolver, &queue);
+        let resumed = subscription.resumed();
+        let first = ConsumeResponse {
+            partitions: partitions.known,
+            group_consumers: updates.told().consumers,
+            subscribed: Some(Subscribed {
+                shard_id: queue.shard.get(),
+                lease_ms: updates.told().lease_ms,
+                resumed: resumed.held.iter().flat_map(range_requests).collect(),
+                settled: resumed.settled.iter().flat_map(range_requests).collect(),
+                given_up: resumed.given_up.iter().flat_map(range_requests).collect(),
+                consumer_id: consumer.get(),
+                run: Some(run_request(subscription.run())),
+            }),
+            ..ConsumeResponse::default()
+        };
+        let (settling, settled) = mpsc::channel(limits::SETTLES_IN_FLIGHT_MAX);
+        let reader = subscriptions.reader(&queue, key, delivery.clone())?;
+        tasks::spawn(Receiver { delivery, key, consumer, settling }.run(inbound));
+        Ok(Sender {
+            subscriptions,
+            context,
+            subscription,
+            reader,
+            stalled_after: stalled_after(queue.settings.lease_ms),
+            partitions,
+            updates,
+            answers: Answers::new(settled),
+            next: first,
+            items: Vec::new(),
+            items_bytes: 0,
+        })
+    }
+}
+
+/// Receives the client's requests. When it ends, for whatever reason, the channel to the sender closes, which ends the
+/// sender as well.
+struct Receiver {
+    delivery: DeliveryHandle,
+    key: GroupKey,
+    consumer: ConsumerId,
+    settling: mpsc::Sender<Result<Settling, Error>>,
+}
+
+impl Receiver {
+    async fn run(self, mut inbound: Requests<ConsumeRequest>) {
+        loop {
+            // Reserve a place first, so that no more settlements are taken from a client that reads no answers.
+            let Ok(place) = self.settling.reserve().await else { return };
+            let request = tokio::select! {
+                request = inbound.next() => request,
+                () = self.settling.closed() => return,
+            };
+            match request {
+                Some(ConsumeRequest { request: Some(Inbound::Settle(settle)) }) => {
+                    let settle_id = settle.settle_id;
+                    match settle_items(self.consumer, settle) {
+                        Ok(items) => {
+                            let outcome = self.delivery.settle_later(self.key, items).await;
+                            place.send(Ok(Box::pin(async move { (settle_id, outcome.await) })));
+                        }
+                        Err(refused) => return place.send(Err(refused)),
+                    }
+                }
+                Some(ConsumeRequest { request: Some(Inbound::Credit(credit)) }) => {
+                    match check_credit(credit) {
+                        Ok(credit) => self.delivery.set_credit(self.consumer, credit).await,
+                        Err(refused) => return place.send(Err(refused)),
+                    }
+                }
+                Some(ConsumeRequest { request: Some(Inbound::Leave(Leave { seen })) }) => {
+                    match ranges("leave.seen", seen) {
+                        Ok(seen) => self.delivery.leave(self.consumer, seen).await,
+                        Err(refused) => return place.send(Err(refused)),
+                    }
+                }
+                Some(_) => {
+                    let message = "a consume stream subscribes once; credit, settlements and a leave follow";
+                    return place.send(Err(errors::wrong_first_message(message)));
+                }
+                None => return,
+            }
+        }
+    }
+}
+
+/// Waits until a client that has no messages yet leaves or ends its stream. Notes if it changes its credit.
+async fn left(inbound: &mut Requests<ConsumeRequest>, credit: &mut Option<CreditRequest>) {
+    while let Some(ConsumeRequest { request }) = inbound.next().await {
+        match request {
+            Some(Inbound::Credit(changed)) => *credit = Some(changed),
+            Some(Inbound::Leave(_)) => return,
+            _ => {}
+        }
+    }
+}

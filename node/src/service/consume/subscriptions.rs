@@ -1,0 +1,71 @@
+//! Adds consumers to the groups of the queues that this node leads.
+
+use std::sync::Arc;
+
+use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
+use crate::{
+    broker::{Outcome, Position},
+    dispatch::{Credit, GroupKey},
+    service::{
+        DeliveryBudget, Error, NodeHandles, errors,
+        partition::Expansion,
+        resolver::{self, QueueRef, Resolver},
+        shards::LocalShards,
+    },
+    shard::{DeliveryHandle, JoinMode, Subscription},
+};
+
+/// The leader's part of consuming.
+pub(super) struct Subscriptions {
+    pub handles: Arc<NodeHandles>,
+    pub resolver: Resolver,
+    pub shards: LocalShards,
+    pub expansion: Expansion,
+    pub budget: DeliveryBudget,
+}
+
+impl Subscriptions {
+    /// Adds a consumer to a group of a queue whose shard this node leads. Creates the group if there is none.
+    pub(super) async fn subscribe(
+        &self,
+        queue: &QueueRef,
+        group_name: &str,
+        credit: Credit,
+        mode: JoinMode,
+    ) -> Result<(GroupKey, DeliveryHandle, Subscription), Error> {
+        resolver::check_group_name(group_name)?;
+        self.expansion.ensure_open(queue).await?;
+        let delivery = self.shards.delivery(queue.shard).await?;
+        // The controller does this as well, but a message may exhaust its attempts sooner.
+        self.shards.server(queue.shard)?.ensure_feature_level().await.map_err(errors::from_propose)?;
+        let group = if mode.was_there() {
+            // Consumers that were in a deleted group must not bring it back.
+            self.shards.find_group(queue, group_name)?
+        } else {
+            let made =
+                self.shards.server(queue.shard)?.ensure_group(queue.id, group_name, Position::First).await;
+            match made.map_err(errors::from_propose)? {
+                Outcome::GroupCreated { group, .. } => group,
+                outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
+            }
+        };
+        let key = GroupKey { queue: queue.id, group };
+        let subscription = delivery
+            .subscribe(key, credit, mode)
+            .await
+            .map_err(|error| errors::from_subscribe(error, &queue.name, group_name))?;
+        Ok((key, delivery, subscription))
+    }
+
+    /// Returns a reader for the messages of one consumer.
+    pub(super) fn reader(
+        &self,
+        queue: &QueueRef,
+        key: GroupKey,
+        delivery: DeliveryHandle,
+    ) -> Result<FilteredReader, Error> {
+        let server = self.shards.server(queue.shard)?;
+        let bodies = BudgetedReader::new(server.bodies().reader(), self.budget.clone());
+        Ok(FilteredReader::new(key, Arc::clone(server.group().replica()), delivery, bodies))
+    }
+}

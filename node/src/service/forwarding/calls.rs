@@ -1,0 +1,74 @@
+//! The calls that can be forwarded, under the names that they have on the wire.
+
+use prost::Message;
+use skein_proto::node;
+
+pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
+pub(in crate::service) const CONSUME: &str = "Broker/Consume";
+pub(in crate::service) const BROWSE: &str = "Broker/Browse";
+
+/// The request of a unary call.
+pub(in crate::service) trait Call: Message + Default {
+    const METHOD: &'static str;
+    type Response: Message + Default;
+}
+
+/// A call that the leader of one queue serves.
+pub(in crate::service) trait QueueCall: Call {
+    fn queue(&self) -> &str;
+
+    /// Returns the same call for another queue, such as a partition.
+    fn for_queue(&self, queue: String) -> Self;
+}
+
+macro_rules! calls {
+    ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
+        impl Call for node::$request {
+            const METHOD: &'static str = $method;
+            type Response = node::$response;
+        }
+
+        $(impl QueueCall for node::$request {
+            fn queue(&self) -> &str {
+                &self.$queue
+            }
+
+            fn for_queue(&self, queue: String) -> Self {
+                let mut call = self.clone();
+                call.$queue = queue;
+                call
+            }
+        })?
+    )*};
+}
+
+calls! {
+    "Broker/Send": SendRequest => SendResponse by queue;
+    "Broker/Receive": ReceiveRequest => ReceiveResponse by queue;
+    "Broker/Settle": SettleRequest => SettleResponse by queue;
+    "Queues/CreateQueue": CreateQueueRequest => CreateQueueResponse;
+    "Queues/UpdateQueue": UpdateQueueRequest => UpdateQueueResponse;
+    "Queues/DeleteQueue": DeleteQueueRequest => DeleteQueueResponse;
+    "Queues/ListQueues": ListQueuesRequest => ListQueuesResponse;
+    "Queues/GetQueue": GetQueueRequest => GetQueueResponse by name;
+    "Queues/PurgeQueue": PurgeQueueRequest => PurgeQueueResponse by name;
+    "Queues/CreateGroup": CreateGroupRequest => CreateGroupResponse by queue;
+    "Queues/UpdateGroup": UpdateGroupRequest => UpdateGroupResponse by queue;
+    "Queues/SeekGroup": SeekGroupRequest => SeekGroupResponse by queue;
+    "Queues/DeleteGroup": DeleteGroupRequest => DeleteGroupResponse by queue;
+    "Queues/GetGroup": GetGroupRequest => GetGroupResponse by queue;
+    "Queues/Unpark": UnparkRequest => UnparkResponse by queue;
+    "Topics/CreateTopic": CreateTopicRequest => CreateTopicResponse;
+    "Topics/UpdateTopic": UpdateTopicRequest => UpdateTopicResponse;
+    "Topics/DeleteTopic": DeleteTopicRequest => DeleteTopicResponse;
+    "Topics/Bind": BindRequest => BindResponse;
+    "Topics/Unbind": UnbindRequest => UnbindResponse;
+    "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
+    "Cluster/AddNode": AddNodeRequest => AddNodeResponse;
+    "Cluster/JoinNode": JoinNodeRequest => JoinNodeResponse;
+    "Cluster/RemoveNode": RemoveNodeRequest => RemoveNodeResponse;
+    "Cluster/DrainNode": DrainNodeRequest => DrainNodeResponse;
+    "Cluster/SetReplicas": SetReplicasRequest => SetReplicasResponse;
+    "Cluster/RaiseFeatureLevel": RaiseFeatureLevelRequest => RaiseFeatureLevelResponse;
+    "Cluster/TransferLeader": TransferLeaderRequest => TransferLeaderResponse;
+}

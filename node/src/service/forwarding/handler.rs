@@ -1,0 +1,190 @@
+//! Serves the calls that other nodes forward, through the same entry points as those of clients.
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use prost::Message;
+use skein_proto::node::{
+    self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{BROWSE, CONSUME, Call, PUBLISH};
+use crate::{
+    peer::forward::{CallHeader, CallReceiver, CallSender, ForwardHandler, IncomingCall},
+    service::{
+        Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
+        ServiceSlot, errors,
+    },
+    tasks,
+};
+
+impl ForwardHandler for ServiceSlot {
+    fn serve(&self, call: IncomingCall) {
+        tasks::spawn(serve(self.clone(), call));
+    }
+}
+
+async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut replies }: IncomingCall) {
+    let evict = CancellationToken::new();
+    let context = context_of(&header, evict.clone());
+    let serving = async {
+        let service = slot.service()?;
+        let first = requests.message().await.ok_or_else(|| malformed("it has no request"))?;
+        let call = Forwarded { service, context: &context, replies: &replies };
+        call.start(&header, first, requests)?.await
+    };
+    let outcome = tokio::select! {
+        biased;
+        () = replies.closed() => return,
+        () = evict.cancelled() => {
+            replies.discard();
+            Err(errors::evicted())
+        }
+        outcome = serving => outcome,
+    };
+    replies.set_outcome(outcome.map_err(Into::into));
+}
+
+fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
+    let principal =
+        header.principal.as_deref().map_or(Principal::Anonymous, |name| Principal::User(name.into()));
+    let client = RequestContext::client(principal, header.remote_addr).with_timeout(header.timeout);
+    RequestContext { origin: Origin::Peer, evict: Some(evict), ..client }
+}
+
+/// One forwarded call.
+#[derive(Clone, Copy)]
+struct Forwarded<'a> {
+    service: &'a Service,
+    context: &'a RequestContext,
+    replies: &'a CallSender,
+}
+
+/// Boxed for each method, so that a waiting call is not as large as the largest one.
+type Serving<'a> = BoxFuture<'a, Result<(), Error>>;
+
+impl<'a> Forwarded<'a> {
+    fn start(self, header: &CallHeader, first: Bytes, rest: CallReceiver) -> Result<Serving<'a>, Error> {
+        let Self { service, context, .. } = self;
+        Ok(match header.method.as_str() {
+            PUBLISH => {
+                let PublishRequest { request: Some(Open(open)) } = decode(first)? else {
+                    return Err(malformed("it does not begin with open"));
+                };
+                let opened = service.publishing().publish(context, open, decoded(rest));
+                self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
+            }
+            CONSUME => {
+                let ConsumeRequest { request: Some(Subscribe(subscribe)) } = decode(first)? else {
+                    return Err(malformed("it does not begin with subscribe"));
+                };
+                self.stream(service.consuming().consume(context, subscribe, decoded(rest)))
+            }
+            BROWSE => self.stream(service.consuming().browse(context, decode(first)?)),
+            node::ReceiveRequest::METHOD => self.answer(service.consuming().receive(context, decode(first)?)),
+            node::SendRequest::METHOD if header.dead_letter => {
+                self.unary(service.publishing().send_dead_letters(context, decode(first)?))
+            }
+            method => return self.start_unary(method, first),
+        })
+    }
+
+    fn start_unary(self, method: &str, request: Bytes) -> Result<Serving<'a>, Error> {
+        macro_rules! dispatch {
+            ($($request:ident => $part:ident.$call:ident,)*) => {
+                match method {
+                    $(node::$request::METHOD => Ok(self.unary(self.service.$part().$call(self.context, decode(request)?))),)*
+                    _ => Err(errors::unknown_method(method)),
+                }
+            };
+        }
+        dispatch! {
+            SendRequest => publishing.send,
+            SettleRequest => consuming.settle,
+            CreateQueueRequest => queues.create,
+            UpdateQueueRequest => queues.update,
+            DeleteQueueRequest => queues.delete,
+            ListQueuesRequest => queues.list,
+            GetQueueRequest => queues.get,
+            PurgeQueueRequest => queues.purge,
+            CreateGroupRequest => groups.create,
+            UpdateGroupRequest => groups.update,
+            SeekGroupRequest => groups.seek,
+            DeleteGroupRequest => groups.delete,
+            GetGroupRequest => groups.get,
+            UnparkRequest => groups.unpark,
+            CreateTopicRequest => topics.create,
+            UpdateTopicRequest => topics.update,
+            DeleteTopicRequest => topics.delete,
+            BindRequest => topics.bind,
+            UnbindRequest => topics.unbind,
+            GetClusterRequest => cluster.get,
+            TransferLeaderRequest => cluster.transfer_leader,
+            AddNodeRequest => nodes.add,
+            JoinNodeRequest => nodes.join,
+            RemoveNodeRequest => nodes.remove,
+            DrainNodeRequest => nodes.drain,
+            SetReplicasRequest => nodes.set_replicas,
+            RaiseFeatureLevelRequest => nodes.raise_feature_level,
+        }
+    }
+
+    fn unary<A: Message + 'static>(
+        self,
+        call: impl Future<Output = Result<A, Error>> + Send + 'a,
+    ) -> Serving<'a> {
+        self.answer(call.map(|answer| answer.map(Charged::free)))
+    }
+
+    fn answer<A: Message + 'static>(
+        self,
+        call: impl Future<Output = Result<Charged<A>, Error>> + Send + 'a,
+    ) -> Serving<'a> {
+        async move {
+            self.reply(call.await?).await;
+            Ok(())
+        }
+        .boxed()
+    }
+
+    fn stream<A: Message + 'static>(
+        self,
+        open: impl Future<Output = Result<Responses<Charged<A>>, Error>> + Send + 'a,
+    ) -> Serving<'a> {
+        // Opening needs far more memory than the open stream.
+        let open = open.boxed();
+        async move {
+            let mut responses = open.await?;
+            self.replies.accept();
+            while let Some(response) = responses.next().await {
+                self.reply(response?).await;
+            }
+            Ok(())
+        }
+        .boxed()
+    }
+
+    /// Resolves once the link has taken the response: that is the backpressure of the client at the other node.
+    fn reply<A: Message>(
+        self,
+        Charged { response, charge }: Charged<A>,
+    ) -> impl Future<Output = ()> + use<'a, A> {
+        self.replies.send(charge.attach(response.encode_to_vec()));
+        self.replies.ready(0)
+    }
+}
+
+fn decode<Q: Message + Default>(request: Bytes) -> Result<Q, Error> {
+    Q::decode(request).map_err(|error| malformed(&error.to_string()))
+}
+
+/// The forwarding node has decoded each request before, so one that cannot be decoded just ends the stream.
+fn decoded<Q: Message + Default + 'static>(requests: CallReceiver) -> Requests<Q> {
+    let next =
+        |mut requests: CallReceiver| async move { Some((decode(requests.message().await?).ok()?, requests)) };
+    stream::unfold(requests, next).fuse().boxed()
+}
+
+fn malformed(why: &str) -> Error {
+    Error::without_reason(ErrorKind::Internal, format!("a forwarded call is malformed: {why}"))
+}

@@ -1,0 +1,82 @@
+//! The parts of a running node that the service is made of.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::sync::watch;
+
+use super::{Admission, RoutingTables};
+use crate::{
+    clock::Clock,
+    free_space::DiskState,
+    peer::{Connections, LevelSurvey, PeerHealth},
+    raft::{RaftGroups, Transport},
+    shard::ShardServers,
+};
+
+/// What is being done about the replicas of shards, in words.
+pub type Activities = BTreeMap<ShardId, String>;
+
+/// The parts of a running node, for the service and for metrics.
+pub struct NodeHandles {
+    /// This node.
+    pub node: NodeId,
+    /// The id of its cluster.
+    pub cluster_id: String,
+    /// The number of message shards in the cluster.
+    pub shard_count: u32,
+    /// The raft groups on this node.
+    pub groups: Arc<RaftGroups>,
+    /// The message shards on this node.
+    pub shards: Arc<ShardServers>,
+    /// The other nodes.
+    pub connections: Arc<Connections>,
+    /// Raft calls to the other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// The health of the other nodes.
+    pub sightings: watch::Receiver<PeerHealth>,
+    /// What this node does about the replicas of the shards that it leads.
+    pub activities: watch::Receiver<Activities>,
+    /// The state of this node's disk.
+    pub disk: watch::Receiver<DiskState>,
+    /// The budget of bytes in flight.
+    pub admission: Admission,
+    /// The budget of bytes that topics forward to other nodes. Apart from the other budget: nodes that forward
+    /// messages to each other would otherwise wait for each other.
+    pub passing_on: Admission,
+    /// The node's clock.
+    pub clock: Clock,
+    /// Which queues get which messages of topics.
+    pub routing_tables: RoutingTables,
+    /// Held while a partition that was added later is given the groups of the older ones.
+    pub creating_groups_of_older: tokio::sync::Mutex<()>,
+    /// The largest message that is accepted, encoded, in bytes.
+    pub message_bytes_max: usize,
+    /// Turns true when the node stops: streams then end.
+    pub stopping: watch::Receiver<bool>,
+}
+
+impl NodeHandles {
+    /// Whether this node has a replica of a shard, or should have one, as far as it knows. Before it knows the
+    /// cluster's nodes, that is every shard.
+    #[must_use]
+    pub fn is_wanted_here(&self, shard: ShardId) -> bool {
+        let is_wanted = |nodes: &BTreeSet<NodeId>| nodes.is_empty() || nodes.contains(&self.node);
+        let is_here = self.groups.get(shard).is_some_and(|group| group.is_here());
+        is_here || self.groups.placement().get(&shard).is_none_or(is_wanted)
+    }
+
+    /// Returns the cluster's feature level, and what its nodes report to this one.
+    pub(crate) fn level_survey(&self) -> LevelSurvey {
+        let reports = self.sightings.borrow().versions.clone();
+        self.groups.catalog().replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports))
+    }
+
+    /// Returns how many replicas each shard should have, if there are that many nodes.
+    pub(crate) fn shard_replicas(&self) -> u32 {
+        self.groups.catalog().replica().with_catalog(|catalog| catalog.shard_replicas())
+    }
+}

@@ -1,0 +1,140 @@
+//! Merges the answers of all partitions into one for their queue.
+
+use std::collections::BTreeMap;
+
+use skein_proto::node::{
+    CreateGroupResponse, GetGroupResponse, GetQueueResponse, Group as GroupInfo, GroupConsumer,
+    PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse, UpdateGroupResponse,
+};
+
+use crate::service::{Error, errors, response_size};
+
+/// The most consumers in one answer, so that clients can decode it.
+const CONSUMERS_LISTED_MAX: usize = 10_000;
+
+/// An answer for a partitioned queue that is combined from the answers of its partitions.
+pub(in crate::service) trait Merge: Sized {
+    /// Whether it answers a call that changes something.
+    const IS_CHANGE: bool = true;
+
+    fn merge(queue: &str, answers: Vec<Self>) -> Self;
+
+    /// Returns the error to report when a partition refuses a call. If partitions before it have made the change, the
+    /// error must not claim that nothing was done.
+    fn refused(partition: &str, refused: Error, before: &[Self]) -> Error {
+        if Self::IS_CHANGE && !before.is_empty() { errors::partly_done(partition, refused) } else { refused }
+    }
+}
+
+impl Merge for GetQueueResponse {
+    const IS_CHANGE: bool = false;
+
+    fn merge(queue: &str, answers: Vec<Self>) -> Self {
+        Self { queue: describe(queue, answers.into_iter().filter_map(|answer| answer.queue)) }
+    }
+}
+
+impl Merge for PurgeQueueResponse {
+    fn merge(_: &str, answers: Vec<Self>) -> Self {
+        Self { purged_messages: answers.iter().map(|answer| answer.purged_messages).sum() }
+    }
+}
+
+impl Merge for CreateGroupResponse {
+    fn merge(_: &str, answers: Vec<Self>) -> Self {
+        Self { created: answers.iter().any(|answer| answer.created) }
+    }
+}
+
+impl Merge for UpdateGroupResponse {
+    fn merge(_: &str, answers: Vec<Self>) -> Self {
+        Self { group: answers.into_iter().filter_map(|answer| answer.group).reduce(added) }
+    }
+}
+
+impl Merge for GetGroupResponse {
+    const IS_CHANGE: bool = false;
+
+    fn merge(_: &str, answers: Vec<Self>) -> Self {
+        let (groups, consumers): (Vec<_>, Vec<_>) =
+            answers.into_iter().map(|answer| (answer.group, answer.consumers)).unzip();
+        let mut by_name: BTreeMap<String, GroupConsumer> = BTreeMap::new();
+        for consumer in consumers.into_iter().flatten() {
+            let sum = by_name
+                .entry(consumer.name.clone())
+                .or_insert_with(|| GroupConsumer { leased_messages: 0, ..consumer.clone() });
+            sum.leased_messages += consumer.leased_messages;
+        }
+        Self {
+            group: groups.into_iter().flatten().reduce(added),
+            consumers: by_name.into_values().take(CONSUMERS_LISTED_MAX).collect(),
+        }
+    }
+}
+
+impl Merge for SeekGroupResponse {
+    fn merge(_: &str, _: Vec<Self>) -> Self {
+        Self { offset: 0 }
+    }
+}
+
+/// Describes a partitioned queue from its partitions.
+pub(in crate::service) fn describe(
+    queue: &str,
+    partitions: impl Iterator<Item = QueueInfo>,
+) -> Option<QueueInfo> {
+    let mut settings = None;
+    let mut counts = QueueCounts::default();
+    let mut are_known = true;
+    let mut groups: BTreeMap<String, GroupInfo> = BTreeMap::new();
+    for partition in partitions {
+        settings = settings.or(partition.settings);
+        are_known &= partition.counts.is_some();
+        let QueueCounts { messages, bytes, groups: of_partition, .. } = partition.counts.unwrap_or_default();
+        counts.messages += messages;
+        counts.bytes += bytes;
+        for group in of_partition {
+            let sum = match groups.remove(&group.name) {
+                Some(sum) => added(sum, group),
+                None => GroupInfo { acked_floor: 0, ..group },
+            };
+            groups.insert(sum.name.clone(), sum);
+        }
+    }
+    counts.groups = groups.into_values().collect();
+    let mut whole = QueueInfo {
+        name: queue.to_owned(),
+        settings: Some(settings?),
+        // Counts of only some partitions would be taken for those of all.
+        counts: are_known.then_some(counts),
+        ..QueueInfo::default()
+    };
+    response_size::queue(&mut whole);
+    Some(whole)
+}
+
+/// Adds up a group's stats from two partitions. They have no common floor.
+fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
+    let oldest =
+        |times_ms: [u64; 2]| times_ms.into_iter().filter(|at_ms| *at_ms != 0).min().unwrap_or_default();
+    GroupInfo {
+        name: one.name,
+        acked_floor: 0,
+        unacked_messages: one.unacked_messages + other.unacked_messages,
+        leased_messages: one.leased_messages + other.leased_messages,
+        consumers: one.consumers + other.consumers,
+        dead_letters_waiting: one.dead_letters_waiting + other.dead_letters_waiting,
+        returned_messages: one.returned_messages + other.returned_messages,
+        dead_lettered_total: one.dead_lettered_total + other.dead_lettered_total,
+        dropped_total: one.dropped_total + other.dropped_total,
+        unacked_bytes: one.unacked_bytes + other.unacked_bytes,
+        oldest_unacked_at_ms: oldest([one.oldest_unacked_at_ms, other.oldest_unacked_at_ms]),
+        parked_messages: one.parked_messages + other.parked_messages,
+        oldest_parked_at_ms: oldest([one.oldest_parked_at_ms, other.oldest_parked_at_ms]),
+        filter_omitted: (one.filter_omitted || other.filter_omitted)
+            && one.filter.is_none()
+            && other.filter.is_none(),
+        filter: one.filter.or(other.filter),
+        delayed_messages: one.delayed_messages + other.delayed_messages,
+    }
+}

@@ -1,0 +1,207 @@
+//! Checks, admits and proposes batches for the queues that this node leads.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+use skein_proto::{
+    ids::{ProducerId, Sequence},
+    limits,
+    node::{Confirm, Reason, Routed, RoutedBatch, SendRequest, SendResponse},
+};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
+
+use crate::{
+    batch::{self, Checked, Fields, MessageLimits},
+    broker::{self, BatchRun, EachMessage, IdHash, Outcome},
+    clock::Clock,
+    offsets::OffsetSet,
+    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
+    service::{
+        Admission, Error, ErrorKind, NodeHandles, admission::DiskWatermark, errors, partition::Expansion,
+        resolver::QueueRef, shards::LocalShards,
+    },
+    telemetry::TRACES,
+};
+
+/// A batch to store.
+pub(in crate::service) struct Submission {
+    pub producer: u64,
+    pub sequence: u64,
+    pub batch: Bytes,
+    /// Which part of a larger batch it is; `None` for a batch that was published to this very queue.
+    pub routed: Option<Routed>,
+    /// How many partitions its publisher spreads messages over; 0 if it does not.
+    pub partitions: u32,
+    /// Whether its messages are stored whatever their ids.
+    pub ignores_ids: bool,
+    pub message_bytes_max: usize,
+}
+
+/// The leader's part of publishing.
+pub(in crate::service) struct QueueWriter {
+    shards: LocalShards,
+    expansion: Expansion,
+    clock: Clock,
+    pub admission: Admission,
+    pub watermark: DiskWatermark,
+    /// The largest message that clients may publish.
+    pub message_bytes_max: usize,
+}
+
+impl QueueWriter {
+    pub(in crate::service) fn new(handles: &NodeHandles, expansion: &Expansion) -> Self {
+        Self {
+            shards: LocalShards::new(handles),
+            expansion: expansion.clone(),
+            clock: handles.clock.clone(),
+            admission: handles.admission.clone(),
+            watermark: DiskWatermark::new(handles),
+            message_bytes_max: handles.message_bytes_max,
+        }
+    }
+
+    /// Makes a queue ready for a publisher that knows of so many partitions, and returns its shard's group.
+    pub(in crate::service) async fn prepare(
+        &self,
+        queue: &QueueRef,
+        partitions: u32,
+    ) -> Result<&Arc<RaftGroup>, Error> {
+        self.expansion.ensure_open(queue).await?;
+        self.expansion.check_partitions(queue, partitions)?;
+        self.shards.group(queue.shard)
+    }
+
+    /// Publishes one batch to a queue whose shard this node leads.
+    pub(in crate::service) async fn send(
+        &self,
+        queue: &QueueRef,
+        request: SendRequest,
+        message_bytes_max: usize,
+    ) -> Result<SendResponse, Error> {
+        let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
+        let ignores_ids = request.ignore_message_ids;
+        let group = self.prepare(queue, partitions).await?;
+        let submission =
+            Submission { producer, sequence, batch, routed, partitions, ignores_ids, message_bytes_max };
+        let pending = self.submit(group, queue, submission).await?;
+        let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
+        let confirm = confirm(sequence, outcome, &queue.name)?;
+        Ok(SendResponse { confirm: Some(confirm), also: Vec::new() })
+    }
+
+    /// Returns the limits for the messages of a batch. They are checked one by one if their ids count. Takes the
+    /// batch's permit, so that the queue's settings are read after the wait for it, during which they may change.
+    pub(in crate::service) fn message_limits(
+        &self,
+        _admitted: &OwnedSemaphorePermit,
+        group: &RaftGroup,
+        queue: &QueueRef,
+        bytes_max: usize,
+        ignores_ids: bool,
+    ) -> MessageLimits {
+        let (by_key, dedups) = group.replica().with_messages(|shard| {
+            let settings = shard.queue(queue.id).map(broker::Queue::settings);
+            settings.map_or((false, false), |queue| (queue.order_by_key, queue.dedup_window_ms.is_some()))
+        });
+        let deliver_at_ms_max = self.clock.wall_ms() + limits::DELAY_MS_MAX;
+        MessageLimits { bytes_max, deliver_at_ms_max, by_key, one_by_one: dedups && !ignores_ids }
+    }
+
+    /// Checks and admits a batch, and proposes it.
+    pub(in crate::service) async fn submit(
+        &self,
+        group: &RaftGroup,
+        queue: &QueueRef,
+        submission: Submission,
+    ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
+        let Submission { producer, sequence, batch, routed, partitions, ignores_ids, message_bytes_max } =
+            submission;
+        // Messages that topics route are kept track of one by one.
+        let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
+        let bytes = batch.len() + routed_count * size_of::<EachMessage>();
+        let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
+        let mut message_limits = self.message_limits(&permit, group, queue, message_bytes_max, ignores_ids);
+        let dedups = message_limits.one_by_one;
+        message_limits.one_by_one |= routed.is_some();
+        let one_by_one = message_limits.one_by_one;
+        let Checked { count, runs } = batch::check(&batch, &message_limits).map_err(errors::from_batch)?;
+        self.watermark.admit(group)?;
+        let producer = (producer != 0).then(|| (ProducerId::new(producer), Sequence::new(sequence)));
+        let take_trace = |batch: &Bytes| TRACES.take(queue.shard, (queue.id, &queue.name), batch.len());
+        if !one_by_one {
+            let trace = take_trace(&batch);
+            let publish = Proposed::publish(queue.id, producer, count, batch, &runs, partitions);
+            return Ok(group.propose_followed(publish, permit, trace).await);
+        }
+        let follows = |routed: &Routed| (routed.follows != 0).then(|| Sequence::new(routed.follows));
+        let origin = routed.as_ref().map(|routed| broker::Routed { follows: follows(routed) });
+        let places = routed.map_or_else(|| (0..count).collect(), |routed| routed.places);
+        let messages = each_message(&places, &runs, &batch, dedups)?;
+        let trace = take_trace(&batch);
+        let publish = Proposed::publish_each(queue.id, producer, batch, &messages, origin, partitions);
+        Ok(group.propose_followed(publish, permit, trace).await)
+    }
+}
+
+/// Returns which messages of a producer's newest batches a queue has got through a topic.
+pub(in crate::service) fn routed_by(group: &RaftGroup, queue: &QueueRef, producer: u64) -> Vec<RoutedBatch> {
+    group.replica().with_messages(|shard| {
+        let Some(queue) = shard.queue(queue.id) else { return Vec::new() };
+        let batch = |(sequence, places): (Sequence, &OffsetSet)| {
+            let places = places.iter().flat_map(|range| range.first.get()..range.end().get());
+            // No batch has more messages than a u32 counts.
+            let places = places.filter_map(|place| u32::try_from(place).ok()).collect();
+            RoutedBatch { sequence: sequence.get(), places }
+        };
+        queue.routed_by(ProducerId::new(producer)).map(batch).collect()
+    })
+}
+
+/// Turns the outcome of a batch into the confirm for its publisher.
+pub(in crate::service) fn confirm(
+    sequence: u64,
+    outcome: Result<CommandOutcome, ProposeError>,
+    queue: &str,
+) -> Result<Confirm, Error> {
+    match outcome.map_err(errors::from_propose)? {
+        CommandOutcome::Shard(Outcome::Published { first_offset, count, duplicate }) => {
+            Ok(Confirm { sequence, first_offset: first_offset.get(), count, duplicate, ..Confirm::default() })
+        }
+        CommandOutcome::Shard(outcome) => Err(errors::from_outcome(&outcome, queue)),
+        CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
+    }
+}
+
+/// Returns each message of a batch with its place in the batch that was published, and with its id if ids count.
+fn each_message(
+    places: &[u32],
+    runs: &[BatchRun],
+    batch: &[u8],
+    with_ids: bool,
+) -> Result<Vec<EachMessage>, Error> {
+    // Queues remember the places, so there must not be ever more of them.
+    let is_possible = places.last().is_none_or(|last| (*last as usize) < limits::BATCH_MESSAGES_MAX);
+    if places.len() != runs.len() || !is_possible || !places.is_sorted_by(|before, after| before < after) {
+        let message = "the places of a routed batch are not one for each message, rising, within a batch";
+        return Err(Error::new(ErrorKind::InvalidArgument, Reason::MalformedMessage, message));
+    }
+    let mut messages = batch::encoded_messages(batch);
+    let each = places.iter().zip(runs).map(|(&place, run)| {
+        let BatchRun { length, properties, delay_ms, .. } = *run;
+        let id = messages.next().filter(|_| with_ids).and_then(|(_, message)| id_of(message));
+        EachMessage { place, length, properties, delay_ms, id }
+    });
+    Ok(each.collect())
+}
+
+/// Returns the hash that stands for the id of a message, if it has one.
+fn id_of(message: &[u8]) -> Option<IdHash> {
+    let id = Fields::of(message).message_id();
+    if id.is_empty() {
+        return None;
+    }
+    let hash = Sha256::digest(id);
+    let half = hash.first_chunk().expect("a SHA-256 has 32 bytes");
+    Some(IdHash(*half))
+}

@@ -1,0 +1,232 @@
+//! Carries a publisher across leader changes. This node acts as an idempotent producer: it keeps each batch until it is
+//! confirmed, and sends it again under the same sequence.
+
+use std::collections::VecDeque;
+
+use futures::{
+    StreamExt as _, TryStreamExt as _,
+    stream::{self, BoxStream},
+};
+use skein_proto::{
+    limits::PRODUCER_BATCHES_IN_FLIGHT_MAX,
+    node::{
+        Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Reason,
+        publish_request::Request as Outbound,
+    },
+};
+use tokio::sync::{OwnedSemaphorePermit, mpsc};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+
+use super::{
+    Publishing,
+    session::{self, Confirms},
+};
+use crate::{
+    service::{Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover},
+    tasks,
+};
+
+/// The client's batches, each with its share of the node's budget.
+type Admitted = BoxStream<'static, Result<(PublishBatch, OwnedSemaphorePermit), Error>>;
+
+struct Publisher {
+    publishing: Publishing,
+    context: RequestContext,
+    open: PublishOpen,
+    /// Whether this node chose the producer id and counts the batches, because the client has none.
+    owns_producer: bool,
+    is_topic: bool,
+    last_sequence: u64,
+    unconfirmed: VecDeque<Unconfirmed>,
+    /// Set once the client sends no more: with the refusal of its next batch, if that is why.
+    end: Option<Result<(), Error>>,
+    failover: Failover,
+}
+
+struct Unconfirmed {
+    batch: PublishBatch,
+    client_sequence: u64,
+    /// Whether it was in flight when a stream broke.
+    may_be_stored: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+/// One stream to one leader.
+struct Upstream {
+    /// Bounded by the unconfirmed batches.
+    batches: mpsc::UnboundedSender<PublishRequest>,
+    responses: Responses<PublishResponse>,
+}
+
+pub(super) async fn start(
+    publishing: &Publishing,
+    context: &RequestContext,
+    open: PublishOpen,
+    batches: Requests<PublishRequest>,
+) -> Result<Responses<PublishResponse>, Error> {
+    let mut publisher = Publisher {
+        publishing: publishing.clone(),
+        context: context.clone(),
+        owns_producer: open.producer_id == 0,
+        open,
+        is_topic: false,
+        last_sequence: 0,
+        unconfirmed: VecDeque::new(),
+        end: None,
+        failover: Failover::new(publishing.0.handles.stopping.clone()),
+    };
+    if publisher.owns_producer {
+        publisher.renew_producer();
+    }
+    let (upstream, opened) = publisher.connect().await?;
+    publisher.failover.recovered();
+    let (confirms, responses) = session::respond(opened);
+    tasks::spawn(publisher.run(upstream, admitted(batches, publishing.0.retained.clone()), confirms));
+    Ok(responses)
+}
+
+fn admitted(batches: Requests<PublishRequest>, budget: Admission) -> Admitted {
+    let next = |(mut batches, budget): (Requests<PublishRequest>, Admission)| async move {
+        let Some(batch) = session::next_batch(&mut batches).await? else { return Ok(None) };
+        let permit = budget.admit(batch.batch.len()).await.map_err(errors::from_over_budget)?;
+        Ok(Some(((batch, permit), (batches, budget))))
+    };
+    stream::try_unfold((batches, budget), next).boxed()
+}
+
+impl Publisher {
+    async fn run(mut self, mut upstream: Upstream, mut batches: Admitted, confirms: Confirms) {
+        let carrying = async {
+            while let Err(error) = self.relay(&mut upstream, &mut batches, &confirms).await {
+                upstream = Box::pin(self.reconnect(error)).await.map_err(|error| self.final_error(error))?;
+            }
+            self.end.take().unwrap_or(Ok(()))
+        };
+        tokio::select! {
+            ended = carrying => if let Err(error) = ended {
+                // Fails when the client is gone.
+                let _ = confirms.send(Err(error)).await;
+            },
+            () = confirms.closed() => {}
+        }
+    }
+
+    /// Passes batches up and confirms down, until the client's last batch is confirmed or the stream fails.
+    async fn relay(
+        &mut self,
+        upstream: &mut Upstream,
+        batches: &mut Admitted,
+        confirms: &Confirms,
+    ) -> Result<(), Error> {
+        while self.end.is_none() || !self.unconfirmed.is_empty() {
+            let has_room = self.end.is_none() && self.unconfirmed.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX;
+            tokio::select! {
+                biased;
+                response = upstream.responses.try_next() => {
+                    let mut response = response?.ok_or_else(errors::leader_moved)?;
+                    response.confirms.iter_mut().for_each(|confirm| self.confirm(confirm));
+                    let _ = confirms.send(Ok(response)).await;
+                }
+                batch = batches.try_next(), if has_room => match batch {
+                    Ok(Some((batch, permit))) => upstream.send(self.retain(batch, permit)),
+                    end => self.end = Some(end.map(drop)),
+                },
+            }
+        }
+        Ok(())
+    }
+
+    fn retain(&mut self, mut batch: PublishBatch, permit: OwnedSemaphorePermit) -> PublishBatch {
+        let client_sequence = batch.sequence;
+        if self.owns_producer {
+            self.last_sequence += 1;
+            batch.sequence = self.last_sequence;
+        }
+        let kept =
+            Unconfirmed { batch: batch.clone(), client_sequence, may_be_stored: false, _permit: permit };
+        self.unconfirmed.push_back(kept);
+        batch
+    }
+
+    fn confirm(&mut self, confirm: &mut Confirm) {
+        self.failover.recovered();
+        if let Some(batch) = self.unconfirmed.pop_front() {
+            confirm.sequence = batch.client_sequence;
+            // The client has not sent it twice.
+            confirm.duplicate &= !self.owns_producer;
+        }
+    }
+
+    async fn reconnect(&mut self, error: Error) -> Result<Upstream, Error> {
+        let is_forgotten = self.owns_producer && error.reason() == Some(Reason::ProducerForgotten);
+        // Other queues of a topic may have the batches, and would store them again under a new id.
+        if is_forgotten && !self.has_unknown_outcome() && !self.is_topic {
+            self.renew_producer();
+        } else {
+            if error.kind() == ErrorKind::Unavailable {
+                self.unconfirmed.iter_mut().for_each(|batch| batch.may_be_stored = true);
+            }
+            self.failover.pause_after(error).await?;
+        }
+        let (upstream, _) = self.connect().await?;
+        if self.unconfirmed.is_empty() {
+            self.failover.recovered();
+        }
+        Ok(upstream)
+    }
+
+    /// Opens a stream, waiting for a leader if necessary, and sends what is unconfirmed.
+    async fn connect(&mut self) -> Result<(Upstream, PublishOpened), Error> {
+        loop {
+            let (batches, outbound) = mpsc::unbounded_channel();
+            let opening = self.publishing.open(
+                &self.context,
+                self.open.clone(),
+                UnboundedReceiverStream::new(outbound).boxed(),
+            );
+            let opened = async {
+                let mut responses = opening.await?;
+                let first = responses.try_next().await?.ok_or_else(errors::leader_moved)?;
+                Ok((Upstream { batches, responses }, first.opened.unwrap_or_default()))
+            };
+            match opened.await {
+                Ok((upstream, opened)) => {
+                    self.is_topic = opened.is_topic;
+                    self.unconfirmed.iter().for_each(|kept| upstream.send(kept.batch.clone()));
+                    return Ok((upstream, opened));
+                }
+                Err(error) => self.failover.pause_after(error).await?,
+            }
+        }
+    }
+
+    /// Goes on under a new producer id, from the first sequence.
+    fn renew_producer(&mut self) {
+        self.open.producer_id = self.publishing.0.handles.connections.env().random().u64().max(1);
+        self.last_sequence = 0;
+        for kept in &mut self.unconfirmed {
+            self.last_sequence += 1;
+            kept.batch.sequence = self.last_sequence;
+        }
+    }
+
+    fn has_unknown_outcome(&self) -> bool {
+        self.unconfirmed.iter().any(|batch| batch.may_be_stored)
+    }
+
+    /// A refusal by the next leader must not suggest that the last one stored nothing.
+    fn final_error(&self, error: Error) -> Error {
+        if !self.has_unknown_outcome() {
+            return error;
+        }
+        let message = format!("the leader changed, and unconfirmed batches may be stored or not: {error}");
+        Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
+    }
+}
+
+impl Upstream {
+    fn send(&self, batch: PublishBatch) {
+        // If the stream has ended, its responses say why.
+        let _ = self.batches.send(PublishRequest { request: Some(Outbound::Batch(batch)) });
+    }
+}

@@ -1,0 +1,224 @@
+//! A publish stream on the leader: batches in, confirms out, in order.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use bytes::Bytes;
+use futures::StreamExt as _;
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    limits,
+    node::{
+        Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Routed,
+        publish_request::Request as Inbound,
+    },
+};
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::queue_writer::{QueueWriter, Submission, confirm, routed_by};
+use crate::{
+    raft::{CommandOutcome, ProposeError, RaftGroup},
+    service::{Error, NodeHandles, Requests, Responses, errors, resolver::QueueRef},
+    tasks,
+};
+
+/// The most responses queued for a client that has not read them yet. Further confirms gather in the next response.
+const RESPONSES_MAX: usize = 16;
+
+/// The most confirms in one response.
+const CONFIRMS_PER_RESPONSE_MAX: usize = limits::PRODUCER_BATCHES_IN_FLIGHT_MAX;
+
+/// Sends the responses of a publish stream.
+pub(super) type Confirms = mpsc::Sender<Result<PublishResponse, Error>>;
+
+/// A batch on its way, or why the stream ends here.
+enum Pending {
+    Batch { sequence: u64, outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>> },
+    Refused(Error),
+}
+
+/// One open publish stream.
+pub(super) struct Session {
+    node: NodeId,
+    stopping: watch::Receiver<bool>,
+    writer: Arc<QueueWriter>,
+    group: Arc<RaftGroup>,
+    queue: QueueRef,
+    producer: u64,
+    partitions: u32,
+}
+
+impl Session {
+    /// Serves a publish stream for a queue whose shard this node leads.
+    pub(super) async fn open(
+        handles: &NodeHandles,
+        writer: &Arc<QueueWriter>,
+        queue: QueueRef,
+        open: PublishOpen,
+        inbound: Requests<PublishRequest>,
+    ) -> Result<Responses<PublishResponse>, Error> {
+        let PublishOpen { producer_id: producer, partitions, .. } = open;
+        let group = Arc::clone(writer.prepare(&queue, partitions).await?);
+        // Check before the client sends its batches, which would be refused again and again.
+        writer.watermark.admit(&group)?;
+        let routed = if partitions == 0 { Vec::new() } else { routed_by(&group, &queue, producer) };
+        let (responses, stream) =
+            respond(PublishOpened { routed, ..opened(queue.shard, writer.message_bytes_max) });
+        let (pending, waiting) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
+        tasks::spawn(answer(queue.name.clone(), waiting, responses));
+        let (node, stopping, writer) = (handles.node, handles.stopping.clone(), Arc::clone(writer));
+        tasks::spawn(
+            Self { node, stopping, writer, group, queue, producer, partitions }.take(inbound, pending),
+        );
+        Ok(stream)
+    }
+
+    /// Takes batches until the client ends the stream, one is refused, or this node stops leading.
+    async fn take(self, mut inbound: Requests<PublishRequest>, pending: mpsc::Sender<Pending>) {
+        let refused = tokio::select! {
+            refused = self.take_batches(&mut inbound, &pending) => refused,
+            refused = self.must_end() => Some(refused),
+            // The answering task has refused a batch, or its client is gone.
+            () = pending.closed() => None,
+        };
+        if let Some(error) = refused {
+            // Fails when the client is gone.
+            let _ = pending.send(Pending::Refused(error)).await;
+        }
+    }
+
+    async fn take_batches(
+        &self,
+        inbound: &mut Requests<PublishRequest>,
+        pending: &mpsc::Sender<Pending>,
+    ) -> Option<Error> {
+        loop {
+            // Reserve a place first, so that no more batches are taken from a client that reads no confirms.
+            let place = pending.reserve().await.ok()?;
+            let PublishBatch { sequence, batch, routed } = match next_batch(inbound).await {
+                Ok(batch) => batch?,
+                Err(refused) => return Some(refused),
+            };
+            match self.submit(sequence, batch, routed).await {
+                Ok(outcome) => place.send(Pending::Batch { sequence, outcome }),
+                Err(refused) => return Some(refused),
+            }
+        }
+    }
+
+    async fn submit(
+        &self,
+        sequence: u64,
+        batch: Bytes,
+        routed: Option<Routed>,
+    ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
+        let message_bytes_max = self.writer.message_bytes_max;
+        let Self { producer, partitions, .. } = *self;
+        let ignores_ids = false;
+        let submission =
+            Submission { producer, sequence, batch, routed, partitions, ignores_ids, message_bytes_max };
+        self.writer.submit(&self.group, &self.queue, submission).await
+    }
+
+    async fn must_end(&self) -> Error {
+        let mut leadership = self.group.leadership();
+        let mut stopping = self.stopping.clone();
+        let node = self.node;
+        tokio::select! {
+            _ = leadership.wait_for(|now| now.leader != Some(node)) => errors::leader_moved(),
+            _ = stopping.wait_for(|stopping| *stopping) => errors::shutting_down(),
+        }
+    }
+}
+
+/// Returns the next batch of a stream; `None` if the client has ended it.
+pub(in crate::service) async fn next_batch(
+    inbound: &mut Requests<PublishRequest>,
+) -> Result<Option<PublishBatch>, Error> {
+    match inbound.next().await {
+        Some(PublishRequest { request: Some(Inbound::Batch(batch)) }) => Ok(Some(batch)),
+        Some(_) => {
+            let message = "a publish stream opens once; what follows are batches";
+            Err(errors::wrong_first_message(message))
+        }
+        None => Ok(None),
+    }
+}
+
+/// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
+async fn answer(queue: String, mut waiting: mpsc::Receiver<Pending>, responses: Confirms) {
+    let mut pending = VecDeque::new();
+    loop {
+        if pending.is_empty() {
+            match waiting.recv().await {
+                Some(next) => pending.push_back(next),
+                None => return,
+            }
+        }
+        while pending.len() < limits::PRODUCER_BATCHES_IN_FLIGHT_MAX
+            && let Ok(next) = waiting.try_recv()
+        {
+            pending.push_back(next);
+        }
+        let mut confirms = Vec::new();
+        let refused = gather(&queue, &mut pending, &mut confirms).await;
+        if !confirms.is_empty()
+            && responses.send(Ok(PublishResponse { opened: None, confirms })).await.is_err()
+        {
+            return;
+        }
+        if let Some(error) = refused {
+            let _ = responses.send(Err(error)).await;
+            return;
+        }
+    }
+}
+
+/// Waits for the first pending batch and takes those behind it that are done. Returns why the stream ends, if it does.
+async fn gather(queue: &str, pending: &mut VecDeque<Pending>, confirms: &mut Vec<Confirm>) -> Option<Error> {
+    while let Some(next) = pending.pop_front() {
+        let (sequence, mut outcome) = match next {
+            Pending::Batch { sequence, outcome } => (sequence, outcome),
+            Pending::Refused(error) => return Some(error),
+        };
+        let result = match outcome.try_recv() {
+            Ok(result) => result,
+            Err(oneshot::error::TryRecvError::Closed) => Err(ProposeError::OutcomeUnknown),
+            Err(oneshot::error::TryRecvError::Empty) if confirms.is_empty() => {
+                outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
+            }
+            Err(oneshot::error::TryRecvError::Empty) => {
+                pending.push_front(Pending::Batch { sequence, outcome });
+                return None;
+            }
+        };
+        match confirm(sequence, result, queue) {
+            Ok(confirm) => confirms.push(confirm),
+            Err(error) => return Some(error),
+        }
+        if confirms.len() == CONFIRMS_PER_RESPONSE_MAX {
+            return None;
+        }
+    }
+    None
+}
+
+/// Returns the limits that the first response of a stream tells.
+pub(super) fn opened(shard: ShardId, message_bytes_max: usize) -> PublishOpened {
+    PublishOpened {
+        shard_id: shard.get(),
+        message_bytes_max: message_bytes_max as u64,
+        batch_bytes_max: limits::BATCH_BYTES_MAX as u64,
+        batch_messages_max: limits::BATCH_MESSAGES_MAX as u32,
+        is_topic: false,
+        routed: Vec::new(),
+    }
+}
+
+/// Creates the responses of a publish stream, with the first one already in it.
+pub(super) fn respond(opened: PublishOpened) -> (Confirms, Responses<PublishResponse>) {
+    let (responses, stream) = mpsc::channel(RESPONSES_MAX);
+    // Cannot fail: the channel is empty and its receiver is here.
+    let _ = responses.try_send(Ok(PublishResponse { opened: Some(opened), confirms: Vec::new() }));
+    (responses, ReceiverStream::new(stream).boxed())
+}

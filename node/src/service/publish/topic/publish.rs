@@ -1,0 +1,303 @@
+//! Publishing to a topic: each batch goes to the queues that want any of it, and is confirmed when all of them have it.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, future};
+use sha2::{Digest as _, Sha256};
+use skein_proto::{
+    ids::{ProducerId, QueueId},
+    limits,
+    node::{
+        Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Reason,
+        SendRequest, SendResponse,
+    },
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{
+    entry_shard,
+    fan_out::FanOut,
+    queue_sink::QueueSink,
+    routing::RoutingTable,
+    target::{Confirmed, Connector},
+};
+use crate::{
+    batch::{self, Checked, MessageLimits},
+    service::{
+        Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
+        partition::EXPANSIONS_MAX,
+        publish::{
+            queue_writer::QueueWriter,
+            session::{self, Confirms},
+        },
+        resolver::Resolver,
+        router::Router,
+    },
+    tasks,
+};
+
+/// Publishes to topics. Any node can do so.
+pub(in crate::service::publish) struct TopicPublisher {
+    pub handles: Arc<NodeHandles>,
+    pub router: Router,
+    pub writer: Arc<QueueWriter>,
+}
+
+/// Routes one producer's batches to the queues of a topic.
+struct TopicSession {
+    handles: Arc<NodeHandles>,
+    connector: Arc<Connector>,
+    topic: String,
+    producer: u64,
+    mandatory: bool,
+    sinks: BTreeMap<QueueId, QueueSink>,
+    /// The revision of the routing table that was used last.
+    revision: u64,
+}
+
+impl TopicPublisher {
+    /// Publishes one batch.
+    pub(in crate::service::publish) async fn send(
+        &self,
+        context: &RequestContext,
+        request: SendRequest,
+    ) -> Result<SendResponse, Error> {
+        let SendRequest { queue: topic, producer_id, sequence, batch, mandatory, .. } = request;
+        for _ in 1..EXPANSIONS_MAX {
+            let mut session = self.session(context, topic.clone(), producer_id, mandatory);
+            match session.route(sequence, batch.clone()).await?.await {
+                Err(error) if error.reason() == Some(Reason::PartitionsChanged) => {
+                    Resolver::new(&self.handles).catch_up_catalog().await;
+                }
+                confirm => return Ok(SendResponse { confirm: Some(confirm?), also: Vec::new() }),
+            }
+        }
+        Err(errors::partly_stored(&errors::partitions_changed(&topic)))
+    }
+
+    /// Serves a publish stream.
+    pub(in crate::service::publish) fn publish(
+        &self,
+        context: &RequestContext,
+        open: PublishOpen,
+        inbound: Requests<PublishRequest>,
+    ) -> Responses<PublishResponse> {
+        let opened = session::opened(
+            entry_shard(&open.queue, self.handles.shard_count),
+            self.handles.message_bytes_max,
+        );
+        let (responses, stream) = session::respond(PublishOpened { is_topic: true, ..opened });
+        let (pending, waiting) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
+        tasks::spawn(answer(waiting, responses));
+        tasks::spawn(
+            self.session(context, open.queue, open.producer_id, open.mandatory).take(inbound, pending),
+        );
+        stream
+    }
+
+    fn session(
+        &self,
+        context: &RequestContext,
+        topic: String,
+        producer: u64,
+        mandatory: bool,
+    ) -> TopicSession {
+        let connector = Arc::new(Connector {
+            context: context.delegated(),
+            router: self.router.clone(),
+            writer: Arc::clone(&self.writer),
+            forwarded: self.handles.passing_on.clone(),
+        });
+        let handles = Arc::clone(&self.handles);
+        TopicSession { handles, connector, topic, producer, mandatory, sinks: BTreeMap::new(), revision: 0 }
+    }
+}
+
+impl TopicSession {
+    /// Takes batches until the client ends the stream, one is refused, or the node stops.
+    async fn take(mut self, mut inbound: Requests<PublishRequest>, pending: mpsc::Sender<Confirmed>) {
+        let mut stopping = self.handles.stopping.clone();
+        let refused = tokio::select! {
+            refused = self.take_batches(&mut inbound, &pending) => refused,
+            _ = stopping.wait_for(|stopping| *stopping) => Some(errors::shutting_down()),
+            () = pending.closed() => None,
+        };
+        if let Some(error) = refused {
+            // Fails when the client is gone.
+            let _ = pending.send(future::ready(Err(error)).boxed()).await;
+        }
+    }
+
+    async fn take_batches(
+        &mut self,
+        inbound: &mut Requests<PublishRequest>,
+        pending: &mpsc::Sender<Confirmed>,
+    ) -> Option<Error> {
+        loop {
+            // Reserve a place first, so that no more batches are taken from a client that reads no confirms.
+            let place = pending.reserve().await.ok()?;
+            let PublishBatch { sequence, batch, .. } = match session::next_batch(inbound).await {
+                Ok(batch) => batch?,
+                Err(refused) => return Some(refused),
+            };
+            match self.route(sequence, batch).await {
+                Ok(confirmed) => place.send(confirmed),
+                Err(refused) => return Some(refused),
+            }
+        }
+    }
+
+    /// Sends a batch to the queues that want any of it, and returns a future of its confirm. Batches reach each queue
+    /// in the order of the calls.
+    async fn route(&mut self, sequence: u64, batch: Bytes) -> Result<Confirmed, Error> {
+        let deliver_at_ms_max = self.handles.clock.wall_ms() + limits::DELAY_MS_MAX;
+        let limits =
+            MessageLimits { deliver_at_ms_max, ..MessageLimits::up_to(self.handles.message_bytes_max) };
+        let Checked { count, .. } = batch::check(&batch, &limits).map_err(errors::from_batch)?;
+        if self.producer != 0 && sequence == 0 {
+            return Err(errors::no_sequence());
+        }
+        let table = self.table()?;
+        let fan_out = FanOut::of(batch, &table);
+        let unrouted = fan_out.unrouted;
+        if self.mandatory && unrouted > 0 {
+            return Err(self.not_routed(unrouted));
+        }
+        let mut confirmed = Vec::with_capacity(fan_out.places.len());
+        for (&queue, places) in &fan_out.places {
+            // `None` if the queue was deleted a moment ago, with its bindings.
+            let sent = match self.sink(queue).await {
+                Ok(Some(sink)) => sink.send(sequence, &fan_out, places, &mut confirmed).await,
+                Ok(None) => Ok(()),
+                Err(refused) => Err(refused),
+            };
+            match sent {
+                Ok(()) => {}
+                Err(refused) if confirmed.is_empty() => return Err(refused),
+                Err(refused) => return Err(partly(refused)),
+            }
+        }
+        if unrouted > 0 {
+            super::UNROUTED.add(&self.topic, unrouted, self.handles.clock.monotonic());
+        }
+        let is_whole = confirmed.len() < 2;
+        let is_found_again = is_whole || self.producer != 0;
+        let queue_confirms = future::join_all(confirmed);
+        let confirm = async move {
+            let confirms = queue_confirms.await.into_iter().collect::<Result<Vec<_>, Error>>();
+            let confirms = confirms.map_err(|refused| match refused.reason() {
+                // If the batch is sent again, it is spread over all partitions that there are, except for the messages
+                // that some of them have already.
+                Some(Reason::PartitionsChanged) if is_found_again => refused,
+                _ if is_whole => refused,
+                _ => partly(refused),
+            })?;
+            let duplicate = !confirms.is_empty() && confirms.iter().all(|confirm| confirm.duplicate);
+            let routed_copies = confirms.iter().map(|confirm| confirm.routed_copies).sum();
+            Ok(Confirm {
+                sequence,
+                count,
+                duplicate,
+                routed_copies,
+                unrouted_messages: unrouted,
+                first_offset: 0,
+            })
+        };
+        Ok(confirm.boxed())
+    }
+
+    /// Returns the sink of a queue; `None` if the queue does not exist any more.
+    async fn sink(&mut self, queue: QueueId) -> Result<Option<&mut QueueSink>, Error> {
+        if !self.sinks.contains_key(&queue) {
+            let Some(sink) =
+                QueueSink::open(&self.handles.groups, &self.connector, queue, self.producer_at()).await?
+            else {
+                return Ok(None);
+            };
+            self.sinks.insert(queue, sink);
+        }
+        Ok(self.sinks.get_mut(&queue))
+    }
+
+    /// Returns the producer id to use with the topic's queues. It is different for each topic, so that a producer that
+    /// publishes to several topics, or to a queue as well, has separate sequences in each of them. 0 if the producer
+    /// asks for no deduplication. It depends on the topic's name and not on its id: what was published before the topic
+    /// was deleted and created again may be sent again after that.
+    fn producer_at(&self) -> u64 {
+        let topic = Sha256::digest(&self.topic);
+        let topic = u64::from_le_bytes(*topic.first_chunk().expect("a SHA-256 has 32 bytes"));
+        match self.producer {
+            0 => 0,
+            producer => ProducerId::mixed([producer, topic]).get(),
+        }
+    }
+
+    /// Returns how the topic routes now. Drops the sinks of queues that get nothing any more.
+    fn table(&mut self) -> Result<Arc<RoutingTable>, Error> {
+        let catalog = self.handles.groups.catalog().replica();
+        let table = catalog.with_catalog(|catalog| self.handles.routing_tables.get(catalog, &self.topic));
+        let table = table.ok_or_else(|| errors::topic_not_found(&self.topic))?;
+        if table.revision() != self.revision {
+            self.revision = table.revision();
+            self.sinks.retain(|queue, _| table.names(*queue));
+        }
+        Ok(table)
+    }
+
+    fn not_routed(&self, unrouted: u32) -> Error {
+        let message = format!(
+            "topic {:?} has no binding and no alternate queue for {unrouted} of the messages, and the publisher asked \
+             to be told; nothing of the batch was stored. Bind a queue (skein topic bind {} QUEUE), name an alternate \
+             queue, or publish without mandatory",
+            self.topic, self.topic
+        );
+        Error::new(ErrorKind::FailedPrecondition, Reason::NotRouted, message)
+    }
+}
+
+/// Translates the refusal of one queue when others may have their share. A temporary refusal must not suggest that
+/// nothing was stored. Any other, such as that the queue is full, keeps its reason.
+fn partly(refused: Error) -> Error {
+    match refused.reason() {
+        Some(
+            Reason::NoLeader
+            | Reason::NotLeader
+            | Reason::OverBudget
+            | Reason::DiskFull
+            | Reason::ShuttingDown
+            | Reason::Busy
+            | Reason::PartitionsChanged,
+        ) => errors::partly_stored(&refused),
+        _ => refused.with_unknown_effect(),
+    }
+}
+
+/// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
+async fn answer(waiting: mpsc::Receiver<Confirmed>, responses: Confirms) {
+    let max = limits::PRODUCER_BATCHES_IN_FLIGHT_MAX;
+    let mut outcomes = ReceiverStream::new(waiting).buffered(max).ready_chunks(max);
+    while let Some(chunk) = outcomes.next().await {
+        let mut confirms = Vec::with_capacity(chunk.len());
+        let mut refused = None;
+        for outcome in chunk {
+            match outcome {
+                Ok(confirm) if refused.is_none() => confirms.push(confirm),
+                Ok(_) => {}
+                Err(error) if error.reason() == Some(Reason::PartitionsChanged) => {
+                    refused = refused.or_else(|| Some(errors::partly_stored(&error)));
+                }
+                Err(error) => refused = refused.or(Some(error)),
+            }
+        }
+        let response = PublishResponse { opened: None, confirms };
+        if !response.confirms.is_empty() && responses.send(Ok(response)).await.is_err() {
+            return;
+        }
+        if let Some(error) = refused {
+            let _ = responses.send(Err(error)).await;
+            return;
+        }
+    }
+}

@@ -1,0 +1,199 @@
+//! Turns names into ids by this node's catalog, which first catches up with its leader if it does not know a name.
+
+use std::{sync::Arc, time::Duration};
+
+use skein_proto::{
+    ids::{NodeId, QueueId, ShardId},
+    limits, partitions,
+};
+
+use tokio::sync::watch;
+
+use super::{Error, NodeHandles, errors};
+use crate::{
+    broker::{CatalogQueue, Settings},
+    raft::{self, RaftGroups, Transport},
+};
+
+/// How long a lookup waits for this node's catalog to catch up with its leader's.
+const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+
+/// A queue as the catalog knows it.
+#[derive(Debug, Clone)]
+pub(super) struct QueueRef {
+    pub name: String,
+    pub id: QueueId,
+    pub shard: ShardId,
+    pub settings: Arc<Settings>,
+    /// The catalog's revision when the queue got its settings.
+    pub settings_revision: u64,
+    /// For a partition: how many there were before it was added; 0 for those that were there from the beginning.
+    pub partitions_before: u32,
+}
+
+/// What messages are published to.
+pub(super) enum Destination {
+    Queue(QueueRef),
+    Topic,
+}
+
+impl QueueRef {
+    pub(super) fn new(name: &str, queue: &CatalogQueue) -> Self {
+        Self {
+            name: name.to_owned(),
+            id: queue.queue,
+            shard: queue.shard,
+            settings: Arc::clone(&queue.settings),
+            settings_revision: queue.settings_revision,
+            partitions_before: queue.partitions_before,
+        }
+    }
+
+    /// Returns the names of the partitions that were there before this one, and whose keys it may have taken over.
+    pub(super) fn older_partitions(&self) -> Vec<String> {
+        let Some((whole, _)) = self.as_partition() else { return Vec::new() };
+        (0..self.partitions_before).map(|older| partitions::name(whole, older)).collect()
+    }
+
+    /// Returns the queue that this is a partition of, and the partition's number; `None` if it is no partition.
+    pub(super) fn as_partition(&self) -> Option<(&str, u32)> {
+        partitions::parse(&self.name).filter(|_| self.settings.partitions > 0)
+    }
+}
+
+/// Looks names up. Cheap to clone.
+#[derive(Clone)]
+pub(super) struct Resolver {
+    node: NodeId,
+    groups: Arc<RaftGroups>,
+    transport: Arc<dyn Transport>,
+}
+
+impl Resolver {
+    pub(super) fn new(handles: &NodeHandles) -> Self {
+        Self {
+            node: handles.node,
+            groups: Arc::clone(&handles.groups),
+            transport: Arc::clone(&handles.transport),
+        }
+    }
+
+    /// Looks up a queue that must exist.
+    pub(super) async fn find_queue(&self, name: &str) -> Result<QueueRef, Error> {
+        check_queue_name(name)?;
+        if let Some(queue) = self.known_queue(name) {
+            return Ok(queue);
+        }
+        let knows_all = self.catch_up_catalog().await;
+        self.known_queue(name).ok_or_else(|| {
+            match (self.known_partitions(name), self.known_destination(name)) {
+                (Some(partitions), _) => errors::is_partitioned(name, partitions),
+                (None, Some(Destination::Topic)) => errors::is_a_topic(name),
+                _ if knows_all => errors::queue_not_found(name),
+                _ => errors::catalog_behind(name),
+            }
+        })
+    }
+
+    /// Looks up the queue or topic that messages should be published to, which must exist.
+    pub(super) async fn find_destination(&self, name: &str) -> Result<Destination, Error> {
+        check_queue_name(name)?;
+        if let Some(known) = self.known_destination(name) {
+            return Ok(known);
+        }
+        let knows_all = self.catch_up_catalog().await;
+        self.known_destination(name).ok_or_else(|| match self.known_partitions(name) {
+            Some(partitions) => errors::is_partitioned(name, partitions),
+            None if knows_all => errors::destination_not_found(name),
+            None => errors::catalog_behind(name),
+        })
+    }
+
+    pub(super) fn known_destination(&self, name: &str) -> Option<Destination> {
+        if let Some(queue) = self.known_queue(name) {
+            return Some(Destination::Queue(queue));
+        }
+        let catalog = self.groups.catalog().replica();
+        catalog.with_catalog(|catalog| catalog.topic(name).map(|_| Destination::Topic))
+    }
+
+    /// Whether a topic has this name, according to this node's catalog.
+    pub(super) fn is_topic_here(&self, name: &str) -> bool {
+        matches!(self.known_destination(name), Some(Destination::Topic))
+    }
+
+    /// Looks up a queue in this node's catalog.
+    pub(super) fn known_queue(&self, name: &str) -> Option<QueueRef> {
+        let catalog = self.groups.catalog().replica();
+        catalog.with_catalog(|catalog| Some(QueueRef::new(name, catalog.queue(name)?)))
+    }
+
+    /// Waits for a while until this node's catalog has everything that was confirmed before the call. Returns whether
+    /// it does: then what is not in it does not exist.
+    pub(super) async fn catch_up_catalog(&self) -> bool {
+        let catch_up = async {
+            let catalog = self.groups.catalog();
+            let index = self.read_index(catalog).await?;
+            catalog.replica().wait_applied(index).await;
+            Some(())
+        };
+        // Without a leader to ask, what this node knows is the best answer there is.
+        matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))
+    }
+
+    /// Returns how far a replica here must have applied its log to have everything that was confirmed before the call,
+    /// according to its group's leader. `None` if there is no leader to ask.
+    pub(super) async fn read_index(&self, group: &raft::RaftGroup) -> Option<u64> {
+        let leader = group.leadership().borrow().leader?;
+        if leader == self.node {
+            return group.read_index().await;
+        }
+        self.transport.read_index(leader, group.shard()).await.ok()
+    }
+
+    /// Returns the names of a queue's partitions; `None` if it has none.
+    pub(super) async fn partition_names(&self, queue: &str) -> Option<Vec<String>> {
+        if self.known_destination(queue).is_none() && self.known_partitions(queue).is_none() {
+            self.catch_up_catalog().await;
+        }
+        let count = self.known_partitions(queue)?;
+        Some((0..count).map(|partition| partitions::name(queue, partition)).collect())
+    }
+
+    /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none.
+    pub(super) fn known_partitions(&self, queue: &str) -> Option<u32> {
+        self.groups.catalog().replica().with_catalog(|catalog| catalog.partitions(queue))
+    }
+
+    /// Returns how many partitions there are of the queue that this partition belongs to; 0 if it is no partition.
+    pub(super) fn partitions_with(&self, queue: &QueueRef) -> u32 {
+        queue.as_partition().and_then(|(whole, _)| self.known_partitions(whole)).unwrap_or_default()
+    }
+
+    /// Returns the names of a queue's partitions, including all that were added before the call.
+    pub(super) async fn current_partition_names(&self, queue: &str) -> Vec<String> {
+        self.catch_up_catalog().await;
+        self.partition_names(queue).await.unwrap_or_default()
+    }
+
+    /// Follows how far this node's catalog has got.
+    pub(super) fn catalog_changes(&self) -> watch::Receiver<u64> {
+        self.groups.catalog().replica().applied_index()
+    }
+}
+
+pub(super) fn check_queue_name(name: &str) -> Result<(), Error> {
+    check_name("queue", name)
+}
+
+pub(super) fn check_topic_name(name: &str) -> Result<(), Error> {
+    check_name("topic", name)
+}
+
+pub(super) fn check_group_name(name: &str) -> Result<(), Error> {
+    check_name("group", name)
+}
+
+fn check_name(kind: &str, name: &str) -> Result<(), Error> {
+    if limits::is_valid_name(name) { Ok(()) } else { Err(errors::invalid_name(kind, name)) }
+}
