@@ -7,6 +7,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use tokio::time;
+use tonic::codegen::http::HeaderValue;
 
 /// An answer comes within this time.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
@@ -44,7 +45,7 @@ pub async fn metric(address: SocketAddr, name: &str) -> Result<u64> {
     value.trim().parse().with_context(|| format!("{name} is {value}"))
 }
 
-/// Returns the status of a GET, and the body of the answer.
+/// Returns the status of a GET, and the whole answer: status line, headers and body.
 ///
 /// # Errors
 /// When there is no answer.
@@ -53,10 +54,14 @@ pub async fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
         let client =
             Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build_http::<Empty<Bytes>>();
         let answer = client.get(format!("http://{address}{path}").parse()?).await?;
-        let status = answer.status().as_u16();
+        let status = answer.status();
+        let header = |(name, value): (_, &HeaderValue)| {
+            format!("{name}: {}\r\n", String::from_utf8_lossy(value.as_bytes()))
+        };
+        let headers: String = answer.headers().iter().map(header).collect();
         let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
         let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
-        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+        Ok((status.as_u16(), format!("HTTP/1.1 {status}\r\n{headers}\r\n{}", String::from_utf8_lossy(&body))))
     };
     time::timeout(ANSWER_LIMIT, get).await.context("no answer")?
 }
@@ -94,7 +99,8 @@ mod tests {
     async fn joins_the_chunks_of_a_body() {
         const TEXT: &str =
             "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n2\r\nre\r\n3\r\nady\r\n0\r\n\r\n";
-        assert_eq!(get(answering(TEXT).await, "/readyz").await.unwrap(), (200, "ready".to_owned()));
+        let (status, text) = get(answering(TEXT).await, "/readyz").await.unwrap();
+        assert_eq!((status, &*text), (200, "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nready"));
     }
 
     #[tokio::test]
