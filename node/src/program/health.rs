@@ -53,7 +53,7 @@ fn ask(url: &Uri) -> anyhow::Result<String> {
     let (status, body) = answer.map_err(|error| {
         // The client's own errors after it has connected: what came back, if anything, is not HTTP.
         let advice = if error.downcast_ref::<ClientError>().is_some_and(|error| !error.is_connect()) {
-            format!("what answers at {address} is no node, or it closed the connection; check that --url has listen.http")
+            format!("what answers at {address} is no node, or it closed the connection; give --url its listen.http")
         } else {
             format!(
                 "no node answers at {address}; it is down, still starting, or has another listen.http than --url says"
