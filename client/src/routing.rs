@@ -9,7 +9,7 @@ mod watcher;
 use std::{
     collections::{BTreeMap, BTreeSet},
     pin::pin,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
@@ -20,7 +20,7 @@ use skein_proto::{
     ids::{NodeId, ShardId},
 };
 use tokio::{
-    sync::watch,
+    sync::{OwnedSemaphorePermit, Semaphore, watch},
     time::{self, Instant},
 };
 use tonic::Request;
@@ -43,6 +43,10 @@ const PASSED_ON_WITHIN: Duration = Duration::from_secs(1);
 /// The most queues whose shard is remembered. Beyond that all are forgotten; a lookup costs one round trip.
 const QUEUES_REMEMBERED_MAX: usize = 4_096;
 
+/// The most consume streams of one shard that wait for their first response. Thousands that open at once, as after a
+/// failover, would all exceed [`PASSED_ON_WITHIN`] and start over together.
+const OPENING_STREAMS_MAX: usize = 512;
+
 /// Knows the route to every shard.
 #[derive(Debug)]
 pub(crate) struct Router {
@@ -51,6 +55,8 @@ pub(crate) struct Router {
     topology: watch::Sender<Topology>,
     pool: Pool,
     shards: Mutex<BTreeMap<String, ShardId>>,
+    /// For each shard by itself, so that a leader that hangs delays no other shard.
+    opening: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
     /// The nodes that are watched.
     watched: Mutex<BTreeSet<NodeId>>,
 }
@@ -101,7 +107,8 @@ impl Router {
         for (server, answer) in servers.given.iter().zip(answers) {
             pool.record(server, answer.map(|(connection, _)| connection), asked_at);
         }
-        Self { servers, timeouts, topology, pool, shards: Mutex::default(), watched: Mutex::default() }
+        let (shards, opening, watched) = Default::default();
+        Self { servers, timeouts, topology, pool, shards, opening, watched }
     }
 
     /// Returns a receiver that is notified of every change of nodes and leaders, and of every new connection.
@@ -135,6 +142,13 @@ impl Router {
                 (!has_head_start).then(|| self.in_turn(failures, attempt, None))
             }
         }
+    }
+
+    /// Waits until another stream to `shard` may be opened. The permit is to be dropped at its first response.
+    pub(crate) async fn opening_permit(&self, shard: ShardId) -> OwnedSemaphorePermit {
+        let new = || Arc::new(Semaphore::new(OPENING_STREAMS_MAX));
+        let opening = Arc::clone(lock(&self.opening).entry(shard).or_insert_with(new));
+        opening.acquire_owned().await.expect("it is never closed")
     }
 
     /// Returns where to send a call after `attempt` failures: like a stream if it is for a shard, else to any node.
@@ -418,5 +432,18 @@ mod tests {
         router.learn(GIVEN, later).unwrap();
         assert!(changes.has_changed().unwrap());
         assert_eq!(route(&router, 0, 1).unwrap(), "node:3");
+    }
+
+    #[tokio::test]
+    async fn streams_of_one_shard_open_in_waves_and_delay_no_other_shard() {
+        use futures::FutureExt as _;
+
+        let router = router_with(Some(2), &[2]);
+        let permit = |shard| tokio::task::unconstrained(router.opening_permit(shard)).now_or_never();
+        let mut opening: Vec<_> = (0..2 * OPENING_STREAMS_MAX).map_while(|_| permit(SHARD)).collect();
+        assert_eq!(opening.len(), OPENING_STREAMS_MAX);
+        assert!(permit(ShardId::new(2)).is_some());
+        opening.pop();
+        assert!(permit(SHARD).is_some());
     }
 }

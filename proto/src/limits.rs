@@ -37,8 +37,12 @@ pub const SETTLE_RANGES_MAX: usize = 16_384;
 /// The most messages a consumer may hold unsettled. Bounds what a node keeps for a consumer that does not read.
 pub const CREDIT_MESSAGES_MAX: u32 = 1 << 17;
 
-/// The most consumers of one group.
-pub const GROUP_CONSUMERS_MAX: usize = 1_024;
+/// The most consumers of one group, waiting `Receive` calls included. Bounds memory only: the work for a message does
+/// not depend on their number.
+pub const GROUP_CONSUMERS_MAX: usize = 32_768;
+
+/// The most consumers that the description of a group lists. With the longest names, they fit a response.
+pub const GROUP_CONSUMERS_LISTED_MAX: usize = 10_000;
 
 /// The most groups of one queue.
 pub const QUEUE_GROUPS_MAX: usize = 1_024;
@@ -72,6 +76,8 @@ pub const CONNECTION_WINDOW_BYTES: u32 = 4 * STREAM_WINDOW_BYTES;
 pub const FRAME_BYTES_MAX: u32 = 1 << 20;
 
 const _: () = assert!(MESSAGE_BYTES_MAX_DEFAULT <= MESSAGE_BYTES_MAX_CEILING);
+// Beside its name, a listed consumer has an address and two numbers.
+const _: () = assert!(GROUP_CONSUMERS_LISTED_MAX * (NAME_BYTES_MAX + 100) < RESPONSE_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX < GRPC_MESSAGE_BYTES_MAX);
 
 /// Whether a queue or group may have this name: 1 to [`NAME_BYTES_MAX`] of `a-z A-Z 0-9 . _ - :` or `/`, beginning with

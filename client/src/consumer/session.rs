@@ -141,8 +141,9 @@ impl Session {
                 Err(error) => return unavailable(&format!("the partition is not found yet: {error}")),
             }
         }
-        self.topology.mark_unchanged();
         let router = self.client.router();
+        let mut opening_permit = Some(router.opening_permit(self.shard).await);
+        self.topology.mark_unchanged();
         let Some(route) = router.route(self.shard, self.backoff.attempt(), FORWARD_FROM) else {
             return unavailable("the shard has no leader now");
         };
@@ -165,8 +166,8 @@ impl Session {
                 },
             }
         };
-        let mut is_open = false;
         loop {
+            let is_open = opening_permit.is_none();
             // Move to the leader only when that causes no message to be delivered again.
             if has_shorter_way && self.shared.lock().holds_nothing() {
                 return self.moved();
@@ -174,7 +175,7 @@ impl Session {
             tokio::select! {
                 response = responses.message() => match response {
                     Ok(Some(response)) => {
-                        is_open = true;
+                        opening_permit = None;
                         self.on_response(response);
                     }
                     Ok(None) => return unavailable("the node ended the stream"),

@@ -8,7 +8,7 @@ use std::{
 
 use skein_proto::ids::Offset;
 
-use super::{ConsumerId, Credit, GroupKey, progress::Progress, suspects::Suspicion};
+use super::{ConsumerId, Credit, GroupKey, progress::Progress, round_robin::Slot, suspects::Suspicion};
 use crate::offsets::OffsetRange;
 
 /// Adjacent leases are joined up to this many bytes. When part of a joined lease ends, the rest is counted as if all
@@ -24,8 +24,8 @@ pub(super) struct Consumer {
     pub(super) priority: i32,
     /// Whether it takes no more messages. It is then forgotten when its last lease ends.
     pub(super) detached: bool,
-    /// Whether it stands in its group's order of turns.
-    pub(super) in_turn: bool,
+    /// Where it is in its group's round robin, which alone sets this.
+    pub(super) slot: Option<Slot>,
     /// Its id on an earlier stream, or under an earlier leader.
     pub(super) before: Option<ConsumerId>,
     pub(super) progress: Progress,
@@ -67,7 +67,7 @@ impl Consumer {
             credit,
             priority,
             detached: false,
-            in_turn: false,
+            slot: None,
             before: None,
             progress: Progress::default(),
             has_seen_all: false,

@@ -215,12 +215,12 @@ impl Dispatcher {
         let comes_back = before != ConsumerId::NOBODY && self.consumers.get(&before).is_some_and(is_there);
         let places = GROUP_CONSUMERS_MAX + usize::from(comes_back);
         let group = self.groups.get_mut(&key).ok_or(AddConsumerError::NoGroup)?;
-        if group.attached_count >= places {
+        if group.attached.len() >= places {
             return Err(AddConsumerError::TooMany);
         }
         let previous = self.consumers.insert(id, Consumer::new(key, credit, priority));
         assert!(previous.is_none(), "a consumer id was used twice");
-        group.attached_count += 1;
+        group.attached.insert((Reverse(priority), id));
         group.has_begun = true;
         group.consumers.insert(id);
         self.choose_active(key);
@@ -246,15 +246,13 @@ impl Dispatcher {
         let returned = self.abandon_all(id, &mut consumer);
         if let Some(group) = self.groups.get_mut(&key) {
             group.consumers.remove(&id);
-            group.attached_count -= usize::from(!consumer.detached);
+            group.attached.remove(&(Reverse(consumer.priority), id));
             if let Some(before) = consumer.before
                 && group.back.get(&before) == Some(&id)
             {
                 group.back.remove(&before);
             }
-            if consumer.in_turn {
-                group.turns.remove(id, consumer.priority);
-            }
+            group.round_robin.remove(id, &mut consumer);
         }
         self.choose_active(key);
         self.work.insert(key);
@@ -270,10 +268,8 @@ impl Dispatcher {
         if !consumer.detached {
             consumer.detached = true;
             if let Some(group) = self.groups.get_mut(&consumer.key) {
-                group.attached_count -= 1;
-                if std::mem::take(&mut consumer.in_turn) {
-                    group.turns.remove(id, consumer.priority);
-                }
+                group.attached.remove(&(Reverse(consumer.priority), id));
+                group.round_robin.remove(id, consumer);
             }
             let key = consumer.key;
             self.choose_active(key);
@@ -367,24 +363,19 @@ impl Dispatcher {
         steady.chain(wall).min()
     }
 
-    /// Puts a consumer that can take messages at the end of its group's turns.
+    /// Gives a consumer a turn if it can take messages, and takes its turn away if not. To be called whenever its
+    /// credit or what it holds has changed: that may unblock it.
     fn offer_turn(&mut self, id: ConsumerId) {
         let Some(consumer) = self.consumers.get_mut(&id) else {
             return;
         };
-        if !consumer.takes_more() {
-            return;
-        }
         let Some(group) = self.groups.get_mut(&consumer.key) else {
             return;
         };
-        if !group.may_take(id, consumer) {
-            return;
+        if !consumer.takes_more() || !group.may_take(id, consumer) {
+            return group.round_robin.remove(id, consumer);
         }
-        if !consumer.in_turn {
-            consumer.in_turn = true;
-            group.turns.push_back(id, consumer.priority);
-        }
+        group.round_robin.push_back(id, consumer);
         if group.next_work().is_some() || group.could_look_further() {
             self.work.insert(consumer.key);
         }
@@ -394,12 +385,10 @@ impl Dispatcher {
     /// of those the one that came first.
     fn choose_active(&mut self, key: GroupKey) {
         let Some(group) = self.groups.get_mut(&key) else { return };
-        group.active = None;
-        if group.rules().single_active {
-            let attached = group.consumers.iter().filter_map(|id| Some((*id, self.consumers.get(id)?)));
-            let attached = attached.filter(|(_, consumer)| !consumer.detached);
-            let first = attached.min_by_key(|&(id, consumer)| (Reverse(consumer.priority), id));
-            group.active = first.map(|(id, _)| id);
+        let first = group.attached.first().filter(|_| group.rules().single_active);
+        let active = first.map(|&(_, id)| id);
+        if let Some(former) = std::mem::replace(&mut group.active, active) {
+            self.offer_turn(former);
         }
         self.offer_turn_to_active(key);
     }

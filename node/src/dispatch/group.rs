@@ -1,6 +1,9 @@
 //! A consumer group as its dispatcher sees it: what can be delivered, and whose turn it is.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet},
+};
 
 use skein_proto::ids::{Offset, QueueId};
 
@@ -10,8 +13,8 @@ use super::{
     consumer::Consumer,
     keys::{KeyLines, LOOKAHEAD_CLAIMED_MAX, LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP, LineMax},
     lanes::Lanes,
+    round_robin::RoundRobin,
     suspects::Suspects,
-    turns::Turns,
 };
 use crate::{
     offsets::{OffsetRange, OffsetRuns, OffsetSet},
@@ -55,10 +58,10 @@ pub(super) struct Group {
     returning: OffsetSet,
     /// All consumers, including those that only keep leases.
     pub(super) consumers: BTreeSet<ConsumerId>,
-    /// How many of the consumers take messages.
-    pub(super) attached_count: usize,
-    /// The consumers that may take messages. May contain some that cannot, which are skipped.
-    pub(super) turns: Turns,
+    /// The consumers that take messages: the highest priority first, and then the oldest.
+    pub(super) attached: BTreeSet<(Reverse<i32>, ConsumerId)>,
+    /// The consumers with credit. May contain a few that cannot take messages, which are skipped.
+    pub(super) round_robin: RoundRobin,
     /// The consumer that takes messages, if only one may.
     pub(super) active: Option<ConsumerId>,
     /// Whether consumers have come.
@@ -96,8 +99,8 @@ impl Group {
             leased: OffsetSet::new(),
             returning: OffsetSet::new(),
             consumers: BTreeSet::new(),
-            attached_count: 0,
-            turns: Turns::default(),
+            attached: BTreeSet::new(),
+            round_robin: RoundRobin::default(),
             active: None,
             has_begun: false,
         }
@@ -294,7 +297,7 @@ impl Group {
 
     /// Returns where there may be messages that the group does not want, and that no consumer comes across.
     pub(super) fn unsifted(&self) -> OffsetRange {
-        let is_left_alone = self.attached_count == 0 && self.held_back_until_ms == 0;
+        let is_left_alone = self.attached.is_empty() && self.held_back_until_ms == 0;
         let end = if self.is_filtered && is_left_alone { self.reachable_end() } else { Offset::ZERO };
         OffsetRange::between(self.sifted.first_gap(Offset::ZERO), end)
     }

@@ -11,10 +11,10 @@ mod keys;
 mod lanes;
 mod progress;
 mod round;
+mod round_robin;
 mod suspects;
 #[cfg(test)]
 mod tests;
-mod turns;
 
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
@@ -40,7 +40,9 @@ impl GroupKey {
 }
 
 /// A consumer, by a number that the caller gives it and never uses again.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, Eq)]
+// Tests count comparisons, as a measure of work.
+#[cfg_attr(not(test), derive(PartialEq, PartialOrd, Ord))]
 pub struct ConsumerId(u64);
 
 impl ConsumerId {

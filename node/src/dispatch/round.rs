@@ -12,6 +12,7 @@ use super::{
     consumer::{Consumer, Lease},
     dispatcher::end_idling,
     group::{Group, Work},
+    round_robin::{Blocked, Requirement},
 };
 use crate::offsets::OffsetRange;
 
@@ -34,33 +35,24 @@ impl Round<'_> {
         self.deal_all(deliveries);
         // Not computed again after each delivery: shares of what is left would become ever smaller.
         let mut share = fair_share(self.group);
-        // Consumers that cannot take the next message beside those that they hold. Each gets another turn after the
-        // message went to another consumer.
-        let mut passed = Vec::new();
         while let Some(work) = self.next_work() {
-            let Some(id) = self.group.turns.pop_front() else {
+            let Some((id, messages_left)) = self.next_consumer(Some(work)) else {
                 break;
             };
-            let Some(consumer) = self.consumers.get_mut(&id) else {
-                continue;
-            };
-            consumer.in_turn = false;
-            if !consumer.takes_more() || !self.group.may_take(id, consumer) {
-                continue;
-            }
-            let count_max = share.min(consumer.messages_left());
-            match self.deliver(id, work, count_max) {
+            match self.deliver(id, work, share.min(messages_left)) {
                 Attempt::Delivered(delivery) => {
                     deliveries.push(delivery);
-                    if passed.is_empty() {
+                    // A blocked consumer may be entitled to the next message.
+                    if !self.group.round_robin.has_blocked() {
                         self.deliver_those_behind(delivery, share, deliveries);
-                    }
-                    for id in passed.drain(..) {
-                        self.wait_for_turn(id);
                     }
                     self.wait_for_turn(id);
                 }
-                Attempt::NoRoom => passed.push(id),
+                Attempt::Blocked(blocked) => {
+                    if let Some(consumer) = self.consumers.get_mut(&id) {
+                        self.group.round_robin.block(id, consumer, blocked);
+                    }
+                }
                 Attempt::Missing => {
                     self.keep_turn(id);
                     // The queue was closed: the next events say so.
@@ -74,8 +66,25 @@ impl Round<'_> {
                 }
             }
         }
-        for id in passed {
-            self.wait_for_turn(id);
+    }
+
+    /// Takes the next consumer that may take messages out of the round robin; a blocked one only if `work` may fit.
+    /// Also returns how many messages it has credit for.
+    fn next_consumer(&mut self, work: Option<Work>) -> Option<(ConsumerId, u32)> {
+        let requirement = work.filter(|_| self.group.round_robin.has_blocked()).map(|work| {
+            let (_, suspicion) = self.group.suspects.first_alike(work.range);
+            Requirement {
+                bytes: self.stored.fit(self.key.queue, work.range.first, 1, 0).map_or(0, |(_, bytes)| bytes),
+                held_max: suspicion.map_or(u32::MAX, |suspicion| suspicion.company_max),
+            }
+        });
+        loop {
+            let id = self.group.round_robin.next(requirement)?;
+            let consumer = self.consumers.get_mut(&id).expect("a consumer leaves the round robin first");
+            self.group.round_robin.remove(id, consumer);
+            if consumer.takes_more() && self.group.may_take(id, consumer) {
+                return Some((id, consumer.messages_left()));
+            }
         }
     }
 
@@ -94,7 +103,8 @@ impl Round<'_> {
 
     fn has_taker(&self) -> bool {
         let takes = |id, consumer: &Consumer| consumer.takes_more() && self.group.may_take(id, consumer);
-        self.group.turns.iter().any(|id| self.consumers.get(&id).is_some_and(|consumer| takes(id, consumer)))
+        let round_robin = &self.group.round_robin;
+        round_robin.has_blocked() || round_robin.ready().any(|id| takes(id, &self.consumers[&id]))
     }
 
     fn deliver(&mut self, id: ConsumerId, work: Work, count_max: u32) -> Attempt {
@@ -107,7 +117,9 @@ impl Round<'_> {
             Err(strictest) => {
                 let until_ms = consumer.idle_until_ms.get_or_insert(self.steady_ms + strictest.patience_ms());
                 self.idle_ends.insert((*until_ms, id));
-                return Attempt::NoRoom;
+                let held =
+                    u32::try_from(consumer.held().0).ok().filter(|_| consumer.room_beside(None).is_ok());
+                return Attempt::Blocked(Blocked::Isolation { held: held.unwrap_or(u32::MAX) });
             }
         };
         let count_max = u32::try_from(alike.count).unwrap_or(u32::MAX).min(count_max).min(room);
@@ -116,7 +128,7 @@ impl Round<'_> {
             return Attempt::Missing;
         };
         if bytes > consumer.bytes_left() && !consumer.holds_nothing() {
-            return Attempt::NoRoom;
+            return Attempt::Blocked(Blocked::Bytes { left: consumer.bytes_left() });
         }
         let range = OffsetRange::new(work.range.first, u64::from(count));
         self.group.lease(range);
@@ -154,8 +166,7 @@ impl Round<'_> {
     /// Puts a consumer that took nothing back at the front of the turns.
     fn keep_turn(&mut self, id: ConsumerId) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
-            consumer.in_turn = true;
-            self.group.turns.push_front(id, consumer.priority);
+            self.group.round_robin.push_front(id, consumer);
         }
     }
 
@@ -163,8 +174,7 @@ impl Round<'_> {
         if let Some(consumer) = self.consumers.get_mut(&id)
             && consumer.takes_more()
         {
-            consumer.in_turn = true;
-            self.group.turns.push_back(id, consumer.priority);
+            self.group.round_robin.push_back(id, consumer);
         }
     }
 }
@@ -188,15 +198,14 @@ fn grant(
 /// The result of offering messages to a consumer.
 enum Attempt {
     Delivered(Delivery),
-    /// The consumer holds other messages, and has too few bytes left for even one more, or a suspect must be isolated.
-    NoRoom,
+    Blocked(Blocked),
     /// The message is not kept.
     Missing,
 }
 
 /// Returns how many messages a consumer gets at a time, so that something is left for the others.
 fn fair_share(group: &Group) -> u32 {
-    let takers = group.turns.sharer_count().max(1);
+    let takers = group.round_robin.sharer_count().max(1);
     let share = group.ready_count().div_ceil(takers as u64);
     u32::try_from(share).unwrap_or(u32::MAX)
 }

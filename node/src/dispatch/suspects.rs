@@ -1,7 +1,7 @@
 //! Messages that consumers held when they died. One of them may be a poison message, so they are retried in ever
 //! smaller company until it is alone.
 
-use crate::offsets::{OffsetRange, OffsetRuns};
+use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 /// Each further death divides a suspect's company by this. A poison message among a thousand is alone after four
 /// deaths, while consumers that die twice for other reasons still get 125 messages at a time.
@@ -23,7 +23,11 @@ pub(super) struct Suspicion {
 
 /// The suspects of one group. A new leader knows of none.
 #[derive(Debug, Default)]
-pub(super) struct Suspects(OffsetRuns<Suspicion>);
+pub(super) struct Suspects {
+    all: OffsetRuns<Suspicion>,
+    /// Those that keep being there when consumers die, even in isolation. Each consumer that joins asks for them.
+    persistent: OffsetSet,
+}
 
 impl Suspicion {
     /// Most deaths have nothing to do with messages, so the first one slows nothing down.
@@ -36,17 +40,17 @@ impl Suspicion {
 
 impl Suspects {
     pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.all.is_empty()
     }
 
     /// Whether some message keeps being there when consumers die, even in isolation.
     pub(super) fn has_persistent(&self) -> bool {
-        self.0.iter().any(|(_, suspicion)| suspicion.company_max == 1 && suspicion.deaths > 2)
+        !self.persistent.is_empty()
     }
 
     /// Returns the first messages of a range that are treated alike, and how they are isolated, if they are.
     pub(super) fn first_alike(&self, range: OffsetRange) -> (OffsetRange, Option<Suspicion>) {
-        match self.0.overlapping(range).next() {
+        match self.all.overlapping(range).next() {
             None => (range, None),
             Some((run, _)) if run.first > range.first => (range.split_at(run.first).0, None),
             Some((run, &suspicion)) => (run, (suspicion != Suspicion::FIRST).then_some(suspicion)),
@@ -60,22 +64,31 @@ impl Suspects {
             let (company_max, deaths) = (known.company_max.min(company), known.deaths.saturating_add(1));
             (run, Suspicion { company_max, deaths })
         };
-        let known: Vec<_> = self.0.overlapping(range).map(again).collect();
-        self.0.insert(range, Suspicion::FIRST);
-        known.into_iter().for_each(|(run, suspicion)| self.0.insert(run, suspicion));
+        let known: Vec<_> = self.all.overlapping(range).map(again).collect();
+        self.all.insert(range, Suspicion::FIRST);
+        known.into_iter().for_each(|(run, suspicion)| self.raise(run, suspicion));
     }
 
     /// Lets the likeliest suspect of a death come alone, unless that was its first and it has attempts to spare.
     pub(super) fn single_out(&mut self, message: OffsetRange, is_nearly_exhausted: bool) {
-        if let Some((_, &suspicion)) = self.0.get(message.first)
+        if let Some((_, &suspicion)) = self.all.get(message.first)
             && (suspicion.deaths > 1 || is_nearly_exhausted)
         {
-            self.0.insert(message, Suspicion { company_max: 1, ..suspicion });
+            self.raise(message, Suspicion { company_max: 1, ..suspicion });
         }
     }
 
     /// Forgets messages that are gone, or that a consumer has survived.
     pub(super) fn clear(&mut self, range: OffsetRange) {
-        self.0.remove(range);
+        self.all.remove(range);
+        self.persistent.remove(range);
+    }
+
+    /// Suspicion only grows, until it is cleared.
+    fn raise(&mut self, range: OffsetRange, suspicion: Suspicion) {
+        self.all.insert(range, suspicion);
+        if suspicion.company_max == 1 && suspicion.deaths > 2 {
+            self.persistent.insert(range);
+        }
     }
 }

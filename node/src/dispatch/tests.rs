@@ -6,6 +6,7 @@ mod groups;
 mod keys;
 mod model;
 mod returns;
+mod scale;
 mod scenarios;
 mod sift;
 mod workers;

@@ -20,7 +20,7 @@ use futures::{
     future::{BoxFuture, ready},
     stream::FuturesOrdered,
 };
-use skein_proto::ids::QueueId;
+use skein_proto::{ids::QueueId, limits::GROUP_CONSUMERS_LISTED_MAX};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
@@ -28,14 +28,15 @@ use tokio::{
 
 use self::settle::{Settling, answer, redelivery_delay_ms};
 use super::{
+    departures::Departures,
     ended::later,
     follow::{Consequences, follow, follow_all},
+    group_updates::GroupMembers,
     handle::{
         DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Request, Resumed, SettleError, Subscribe,
         SubscribeError, Subscribed, Unsettled,
     },
     idle::{IdleQueues, Unused},
-    news::News,
     outbox::{OutboxItem, OutboxSender, outbox},
     sifter::Unsifted,
     stored::StoredMessages,
@@ -50,7 +51,7 @@ use crate::{
     telemetry::TRACES,
 };
 
-/// The most requests queued for the delivery task.
+/// The most requests queued for the delivery task. Further callers wait in order, so any number of consumers fit.
 const MAILBOX_MAX: usize = 1_024;
 
 /// The most requests handled before messages are handed out again.
@@ -65,6 +66,9 @@ const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 /// Once one consumer has come back, a new leader waits for the others for this part of the grace: all lost their
 /// streams at the same time.
 const OTHERS_GRACE_PART: u32 = 8;
+
+/// How many consumers can be expected to come back in that time. Larger groups get several parts.
+const CONSUMERS_PER_GRACE_PART: u32 = 1_024;
 
 type SettleReply = oneshot::Sender<Result<Vec<Unsettled>, SettleError>>;
 
@@ -89,10 +93,9 @@ pub(super) struct Deliverer {
     grace: Duration,
     dispatcher: Dispatcher,
     outboxes: BTreeMap<ConsumerId, OutboxSender>,
-    news: News,
+    members: GroupMembers,
     next_consumer: u64,
-    gone: mpsc::UnboundedSender<ConsumerId>,
-    gone_receiver: mpsc::UnboundedReceiver<ConsumerId>,
+    departures: Departures,
     /// The settlements that are being replicated, in order, and the requests that wait for them.
     settling: FuturesOrdered<BoxFuture<'static, Turn>>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
@@ -120,15 +123,13 @@ pub(super) fn start(
     deposed: oneshot::Receiver<()>,
 ) -> (DeliveryHandle, tokio::task::JoinHandle<()>) {
     let (requests, mailbox) = mpsc::channel(MAILBOX_MAX);
-    let (gone, gone_receiver) = mpsc::unbounded_channel();
     let deliverer = Deliverer {
         dispatcher: Dispatcher::new(),
         outboxes: BTreeMap::new(),
-        news: News::default(),
+        members: GroupMembers::default(),
         // Starts at a random number, so that a token of an earlier task names no consumer here.
         next_consumer: (random_u64() >> 1).max(1),
-        gone,
-        gone_receiver,
+        departures: Departures::new(),
         settling: FuturesOrdered::new(),
         resuming: BTreeSet::new(),
         dead_letters,
@@ -172,14 +173,19 @@ impl Deliverer {
                         break;
                     }
                 }
-                Some(consumer) = self.gone_receiver.recv() => self.on_gone(consumer).await,
+                () = self.departures.noticed() => {}
                 _ = applied.changed() => {}
                 () = tokio::time::sleep(sleep) => {}
             }
             applied.mark_unchanged();
             self.on_events();
+            let handled_count = requests.len();
             for request in requests.drain(..) {
                 self.on_request(request).await;
+            }
+            let departed = self.departures.take_due(handled_count, || mailbox.len());
+            if !departed.is_empty() {
+                self.on_departed(departed).await;
             }
             self.on_time().await;
             self.deliver(&mut deliveries).await;
@@ -243,12 +249,12 @@ impl Deliverer {
             Event::QueueOpened { queue } => {
                 self.next_trim_ms = Some(0);
                 if let Some(settings) = shard.queue(queue).map(broker::Queue::settings) {
-                    self.news.change_lease(queue, settings.lease_ms);
+                    self.members.change_lease(queue, settings.lease_ms);
                 }
             }
-            Event::QueueClosed { queue } => self.news.end_all(queue),
+            Event::QueueClosed { queue } => self.members.end_all(queue),
             Event::GroupMoved { queue, group } | Event::GroupDeleted { queue, group } => {
-                self.news.end(GroupKey { queue, group });
+                self.members.end(GroupKey { queue, group });
             }
             _ => {}
         }
@@ -284,7 +290,7 @@ impl Deliverer {
                 }
                 if let Some(key) = key {
                     // The dispatcher may have forgotten the consumer by the time that its outbox is dropped.
-                    self.news.leave(key, consumer, self.dispatcher.expected(key));
+                    self.members.leave(key, consumer, self.dispatcher.expected(key));
                 }
                 let _ = done.send(());
             }
@@ -297,11 +303,11 @@ impl Deliverer {
             Request::NextUnsifted { reply } => self.sifter = Some(reply),
             Request::Sifted { sifted, unwanted, reply } => self.on_sifted(&sifted, &unwanted, reply).await,
             Request::Consumers { key, reply } => {
-                let of_group = self.news.consumers(key).filter_map(|(id, name)| {
+                let of_group = self.members.consumers(key).filter_map(|(id, name)| {
                     let (leased_messages, priority) = self.dispatcher.consumer(id)?;
                     Some(GroupConsumer { name: name.to_owned(), leased_messages, priority })
                 });
-                let _ = reply.send(of_group.collect());
+                let _ = reply.send(of_group.take(GROUP_CONSUMERS_LISTED_MAX).collect());
             }
             Request::Counts { key, reply } => {
                 let counts = self.dispatcher.counts(key);
@@ -339,12 +345,12 @@ impl Deliverer {
             if name.is_some() && self.dispatcher.has_persistent_suspect(key) {
                 self.dispatcher.pause(key, self.now().steady_ms + random_u64() % SUSPECT_JITTER_MS);
             }
-            let (sender, outbox) = outbox(consumer, self.gone.clone());
+            let (sender, outbox) = outbox(consumer, self.departures.sender());
             self.outboxes.insert(consumer, sender);
             let expected = self.dispatcher.expected(key);
             let lease_ms = self.lease_ms(key);
-            let news = name.map(|name| self.news.join(key, (consumer, name), expected, lease_ms));
-            Subscribed { consumer, run, outbox, resumed, news }
+            let updates = name.map(|name| self.members.join(key, (consumer, name), expected, lease_ms));
+            Subscribed { consumer, run, outbox, resumed, updates }
         });
         // If the caller is gone, the outbox is dropped, here or there, which reports the consumer as gone.
         let _ = reply.send(subscribed);
@@ -361,7 +367,7 @@ impl Deliverer {
 
     fn resume(&mut self, key: GroupKey, consumer: ConsumerId, claim: &Claim) -> Resumed {
         let now = self.now();
-        let others_until_ms = now.steady_ms + millis(self.grace / OTHERS_GRACE_PART);
+        let others_until_ms = now.steady_ms + millis(rejoin_wait(self.grace, claim.group_consumers));
         let replica = Arc::clone(self.group.replica());
         replica.with_messages(|shard| {
             let group = shard.queue(key.queue).and_then(|queue| queue.group(key.group));
@@ -376,19 +382,20 @@ impl Deliverer {
             for former in former {
                 // No client listens on the lost stream.
                 self.outboxes.remove(&former);
-                self.news.leave(key, former, self.dispatcher.expected(key));
+                self.members.leave(key, former, self.dispatcher.expected(key));
             }
             Resumed { held, settled, given_up }
         })
     }
 
-    /// Takes back the messages of a consumer that has dropped its outbox.
-    async fn on_gone(&mut self, consumer: ConsumerId) {
-        self.outboxes.remove(&consumer);
-        let key = self.dispatcher.group_of(consumer);
-        let returned = self.dispatcher.remove_consumer(consumer);
-        if let Some(key) = key {
-            self.news.leave(key, consumer, self.dispatcher.expected(key));
+    /// Takes back the messages of consumers that have dropped their outboxes.
+    async fn on_departed(&mut self, departed: Vec<ConsumerId>) {
+        let mut returned = Vec::new();
+        for consumer in departed {
+            self.outboxes.remove(&consumer);
+            let Some(key) = self.dispatcher.group_of(consumer) else { continue };
+            returned.extend(self.dispatcher.remove_consumer(consumer));
+            self.members.leave(key, consumer, self.dispatcher.expected(key));
         }
         self.return_all(returned, |_, _| 0).await;
     }
@@ -463,7 +470,7 @@ impl Deliverer {
             expired
         });
         for key in self.dispatcher.take_released() {
-            self.news.wait_for_nobody(key);
+            self.members.end_grace(key);
         }
         // Not done above: spans are written as they end, and no consumer should wait for that.
         for delivery in deliveries.drain(..) {
@@ -489,5 +496,21 @@ impl Deliverer {
 
     fn now(&self) -> Now {
         Now { wall_ms: self.clock.wall_ms(), steady_ms: millis(self.clock.monotonic()) }
+    }
+}
+
+/// Returns how long a new leader waits for the other consumers of a group, once one has come back.
+fn rejoin_wait(grace: Duration, group_consumers: u32) -> Duration {
+    grace / OTHERS_GRACE_PART * group_consumers.div_ceil(CONSUMERS_PER_GRACE_PART).clamp(1, OTHERS_GRACE_PART)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn large_groups_have_longer_to_come_back_up_to_the_whole_grace() {
+        let wait_ms = |consumers| millis(rejoin_wait(Duration::from_secs(2), consumers));
+        assert_eq!([0, 1_024, 1_025, 20_000, u32::MAX].map(wait_ms), [250, 250, 500, 2_000, 2_000]);
     }
 }

@@ -3,7 +3,7 @@
 use skein_proto::ids::Offset;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{news::NewsReader, outbox::Outbox, sifter::Unsifted};
+use super::{group_updates::GroupUpdates, outbox::Outbox, sifter::Unsifted};
 use crate::{
     dispatch::{AddConsumerError, Claim, ConsumerId, Credit, GroupKey, GroupRun, Refusal},
     offsets::{OffsetRange, OffsetSet},
@@ -173,7 +173,7 @@ pub(super) struct Subscribed {
     pub(super) outbox: Outbox,
     pub(super) resumed: Resumed,
     /// `None` for a consumer that takes messages only once.
-    pub(super) news: Option<NewsReader>,
+    pub(super) updates: Option<GroupUpdates>,
 }
 
 /// A request to add a consumer.
@@ -312,7 +312,8 @@ impl DeliveryHandle {
         answer.await.unwrap_or_default()
     }
 
-    /// Returns the consumers that are connected to a group.
+    /// Returns the consumers that are connected to a group: the oldest, up to
+    /// [`GROUP_CONSUMERS_LISTED_MAX`](skein_proto::limits::GROUP_CONSUMERS_LISTED_MAX).
     pub async fn consumers(&self, key: GroupKey) -> Vec<GroupConsumer> {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Consumers { key, reply }).await;
@@ -360,11 +361,17 @@ impl Subscription {
         &self.subscribed.resumed
     }
 
-    /// Returns what the consumer is told of its group, now and on every change; `None` for one that takes messages only
-    /// once.
+    /// Returns the updates of the group's size and lease time; `None` for a consumer that takes messages only once.
     #[must_use]
-    pub fn news(&self) -> Option<NewsReader> {
-        self.subscribed.news.clone()
+    pub fn group_updates(&self) -> Option<GroupUpdates> {
+        self.subscribed.updates.clone()
+    }
+
+    /// The former name of [`Subscription::group_updates`].
+    #[deprecated(since = "0.2.0", note = "use `group_updates`")]
+    #[must_use]
+    pub fn news(&self) -> Option<GroupUpdates> {
+        self.group_updates()
     }
 
     /// Returns the outbox with the messages that were handed to the consumer.

@@ -9,12 +9,13 @@
 mod bodies;
 pub mod dead_letters;
 mod delivery;
+mod departures;
 mod ended;
 mod follow;
+mod group_updates;
 mod handle;
 mod idle;
 mod leases;
-mod news;
 mod outbox;
 mod parking;
 mod server;
@@ -24,11 +25,15 @@ mod stored;
 mod tests;
 
 pub use bodies::{Bodies, BodyError, BodyReader};
+pub use group_updates::{GroupUpdate, GroupUpdates};
 pub use handle::{
     DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Resumed, SettleError, SettleItem, SettleKind,
     SubscribeError, Subscription, Unsettled,
 };
 pub use leases::{LeaseToken, MalformedToken};
-pub use news::NewsReader;
 pub use outbox::{Outbox, OutboxItem};
 pub use server::{ShardServer, ShardServers, raise_of};
+
+/// The former name of [`GroupUpdates`].
+#[deprecated(since = "0.2.0", note = "use `GroupUpdates`")]
+pub type NewsReader = GroupUpdates;

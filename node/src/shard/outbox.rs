@@ -5,10 +5,12 @@
 
 use std::{
     cmp,
+    collections::VecDeque,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicU64, Ordering},
     },
+    task::{Poll, Waker},
 };
 
 use tokio::{sync::mpsc, time::Instant};
@@ -17,6 +19,9 @@ use crate::{
     broker::BlockSlice,
     dispatch::{ConsumerId, Delivery},
 };
+
+/// An outbox that has grown beyond this many items gives its memory back when it is emptied.
+const IDLE_CAPACITY_MAX: usize = 16;
 
 /// One delivery, and where its messages lie.
 #[derive(Debug, Clone)]
@@ -77,9 +82,48 @@ impl OutboxItem {
     }
 }
 
+/// What the two ends of an outbox share. Not a tokio channel, which allocates 32 items up front: some 5 KiB for each
+/// idle consumer.
+#[derive(Default)]
+struct Shared(Mutex<State>);
+
+#[derive(Default)]
+struct State {
+    items: VecDeque<OutboxItem>,
+    receiver: Option<Waker>,
+    /// Whether the delivery task's end is gone.
+    is_closed: bool,
+}
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Changes the state, and wakes the receiver.
+    fn change(&self, change: impl FnOnce(&mut State)) {
+        let mut state = self.lock();
+        change(&mut state);
+        let receiver = state.receiver.take();
+        drop(state);
+        receiver.into_iter().for_each(Waker::wake);
+    }
+}
+
+impl State {
+    fn take(&mut self, items: &mut Vec<OutboxItem>, items_max: usize) -> usize {
+        let count = self.items.len().min(items_max);
+        items.extend(self.items.drain(..count));
+        if self.items.is_empty() && self.items.capacity() > IDLE_CAPACITY_MAX {
+            self.items = VecDeque::new();
+        }
+        count
+    }
+}
+
 /// The delivery task's end of an outbox.
 pub(super) struct OutboxSender {
-    items: mpsc::UnboundedSender<OutboxItem>,
+    shared: Arc<Shared>,
     /// The place after the last message whose lease has expired. Leases of unsent messages expire in order.
     lapsed_below: Arc<AtomicU64>,
 }
@@ -88,7 +132,7 @@ pub(super) struct OutboxSender {
 /// and that what it holds is free.
 pub struct Outbox {
     consumer: ConsumerId,
-    items: mpsc::UnboundedReceiver<OutboxItem>,
+    shared: Arc<Shared>,
     gone: Option<mpsc::UnboundedSender<ConsumerId>>,
 }
 
@@ -96,17 +140,16 @@ pub(super) fn outbox(
     consumer: ConsumerId,
     gone: mpsc::UnboundedSender<ConsumerId>,
 ) -> (OutboxSender, Outbox) {
-    let (sender, items) = mpsc::unbounded_channel();
+    let shared = Arc::<Shared>::default();
     (
-        OutboxSender { items: sender, lapsed_below: Arc::default() },
-        Outbox { consumer, items, gone: Some(gone) },
+        OutboxSender { shared: Arc::clone(&shared), lapsed_below: Arc::default() },
+        Outbox { consumer, shared, gone: Some(gone) },
     )
 }
 
 impl OutboxSender {
     pub(super) fn push(&self, item: OutboxItem) {
-        // Fails if the outbox was just dropped: the delivery task then takes back what the consumer holds.
-        let _ = self.items.send(item);
+        self.shared.change(|state| state.items.push_back(item));
     }
 
     /// Returns the end of the lease that begins with a delivery, and lasts until `earliest` unless it is renewed.
@@ -120,19 +163,31 @@ impl OutboxSender {
     }
 }
 
+impl Drop for OutboxSender {
+    fn drop(&mut self) {
+        self.shared.change(|state| state.is_closed = true);
+    }
+}
+
 impl Outbox {
     /// Waits for deliveries and takes up to `items_max` of what is there into `items`. Returns how many; 0 when the
     /// shard's leader has stopped serving.
     pub async fn receive(&mut self, items: &mut Vec<OutboxItem>, items_max: usize) -> usize {
-        self.items.recv_many(items, items_max).await
+        let received = std::future::poll_fn(|cx| {
+            let mut state = self.shared.lock();
+            if state.items.is_empty() && !state.is_closed && items_max > 0 {
+                state.receiver = Some(cx.waker().clone());
+                return Poll::Pending;
+            }
+            Poll::Ready(state.take(items, items_max))
+        });
+        // A stream that always finds deliveries must still let other tasks run.
+        tokio::task::coop::cooperative(received).await
     }
 
     /// Takes one delivery that waits right now. Returns false if there is none.
     pub fn take_waiting(&mut self, items: &mut Vec<OutboxItem>) -> bool {
-        let taken = self.items.try_recv();
-        let any = taken.is_ok();
-        items.extend(taken);
-        any
+        self.shared.lock().take(items, 1) > 0
     }
 
     /// From here on, what was handed out stays leased when the outbox is dropped.
@@ -216,6 +271,25 @@ mod tests {
             assert!(!joined.clone().join(&other), "{other:?}");
         }
         assert!(joined.join(&item(3, 130)));
+    }
+
+    #[tokio::test]
+    async fn an_outbox_delivers_in_order_to_its_end_and_keeps_no_memory_when_idle() {
+        let (sender, mut outbox) = outbox(ConsumerId::new(1), mpsc::unbounded_channel().0);
+        let shared = Arc::clone(&outbox.shared);
+        assert_eq!(shared.lock().items.capacity(), 0);
+        let receiver = crate::tasks::spawn(async move {
+            let mut items = Vec::new();
+            while let count @ 1.. = outbox.receive(&mut items, 30).await {
+                assert!(count <= 30);
+            }
+            items
+        });
+        tokio::task::yield_now().await;
+        (0..100).for_each(|first| sender.push(item(first, 0)));
+        drop(sender);
+        assert!(receiver.await.unwrap().iter().map(|item| item.delivery.first.get()).eq(0..100));
+        assert_eq!(shared.lock().items.capacity(), 0);
     }
 
     #[test]

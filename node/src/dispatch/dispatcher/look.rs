@@ -13,7 +13,7 @@ impl Dispatcher {
     pub fn counts(&self, key: GroupKey) -> GroupCounts {
         self.groups.get(&key).map_or_else(GroupCounts::default, |group| GroupCounts {
             leased: group.leased.len(),
-            consumers: u32::try_from(group.attached_count).unwrap_or(u32::MAX),
+            consumers: u32::try_from(group.attached.len()).unwrap_or(u32::MAX),
             ready: group.ready_count(),
             delayed: group.delayed_count(),
         })

@@ -85,6 +85,7 @@ impl Dispatcher {
             group.held_back_until_ms = hold_until_ms;
             self.holds.insert((hold_until_ms, key));
         }
+        self.offer_turn(id);
         resumed
     }
 

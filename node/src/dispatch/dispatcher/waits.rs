@@ -35,7 +35,7 @@ impl Dispatcher {
             if let Some(consumer) = self.consumers.get_mut(&id) {
                 consumer.idle_until_ms = None;
                 consumer.is_exempt = !consumer.holds_nothing();
-                self.work.insert(consumer.key);
+                self.offer_turn(id);
             }
         }
     }

@@ -32,16 +32,12 @@ impl Round<'_> {
         let mut dealt = Vec::with_capacity(pieces.len());
         let mut rooms = BTreeMap::new();
         while !pieces.is_empty()
-            && let Some(id) = self.group.turns.pop_front()
+            && let Some((id, messages_left)) = self.next_consumer(None)
         {
-            let Some(consumer) = self.consumers.get_mut(&id) else { continue };
-            consumer.in_turn = false;
-            if consumer.takes_more() && self.group.may_take(id, consumer) {
-                let room = rooms.entry(id).or_insert(u64::from(consumer.messages_left()));
-                *room -= self.deal_hand(id, share.min(*room), &mut pieces, &mut dealt);
-                if *room > 0 {
-                    self.wait_for_turn(id);
-                }
+            let room = rooms.entry(id).or_insert(u64::from(messages_left));
+            *room -= self.deal_hand(id, share.min(*room), &mut pieces, &mut dealt);
+            if *room > 0 {
+                self.wait_for_turn(id);
             }
         }
         for Piece { range, attempts, priority, .. } in pieces {
@@ -53,8 +49,10 @@ impl Round<'_> {
     /// Returns everything that can be delivered, by offset; `None` unless the consumers can take all of it. Each of
     /// them must have room for all of the bytes, so that it fits whichever consumer gets what.
     fn all_that_can_be_taken(&self) -> Option<VecDeque<Piece>> {
-        let lanes = self.group.by_priority()?;
-        let takers = self.group.turns.iter().filter_map(|id| {
+        let lanes = self.group.by_priority().filter(|_| !self.group.round_robin.has_blocked())?;
+        // Each consumer gets a message at least, so those further back get none.
+        let reached = self.group.round_robin.ready().take(usize::try_from(lanes.len()).unwrap_or(usize::MAX));
+        let takers = reached.filter_map(|id| {
             let consumer = self.consumers.get(&id)?;
             (consumer.takes_more() && self.group.may_take(id, consumer)).then_some(consumer)
         });

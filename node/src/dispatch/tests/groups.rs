@@ -239,9 +239,9 @@ fn who_comes_back_to_a_full_group_takes_its_own_place() {
     let mut dispatcher = dispatcher(false);
     (1..=GROUP_CONSUMERS_MAX as u64).for_each(|consumer| add(&mut dispatcher, consumer, 1, 0));
     let mut back = |before: u64, new: u64| dispatcher.add_back(id(before), key(1), id(new), PLENTY, 0);
-    assert_eq!(back(0, 5_000), Err(AddConsumerError::TooMany));
-    assert_eq!(back(7, 5_000), Ok(()));
-    assert_eq!(back(8, 5_001), Err(AddConsumerError::TooMany), "the first one's former id is still there");
-    dispatcher.resume(id(5_000), &claim(&[], 0, id(7)), at(0), 0, &ALL_KEPT);
+    assert_eq!(back(0, 50_000), Err(AddConsumerError::TooMany));
+    assert_eq!(back(7, 50_000), Ok(()));
+    assert_eq!(back(8, 50_001), Err(AddConsumerError::TooMany), "the first one's former id is still there");
+    dispatcher.resume(id(50_000), &claim(&[], 0, id(7)), at(0), 0, &ALL_KEPT);
     assert_eq!(dispatcher.counts(key(1)).consumers, GROUP_CONSUMERS_MAX as u32);
 }

@@ -395,7 +395,7 @@ fn a_forgotten_group_takes_its_consumers_along() {
     let mut dispatcher = dispatcher(3);
     let full = (0..GROUP_CONSUMERS_MAX as u64).map(|raw| dispatcher.add_consumer(key(1), id(raw), PLENTY, 0));
     assert!(full.collect::<Vec<_>>().iter().all(Result::is_ok));
-    assert_eq!(dispatcher.add_consumer(key(1), id(9_999), PLENTY, 0), Err(AddConsumerError::TooMany));
+    assert_eq!(dispatcher.add_consumer(key(1), id(99_999), PLENTY, 0), Err(AddConsumerError::TooMany));
     poll(&mut dispatcher, 0);
     assert_eq!(dispatcher.remove_group(key(1)).len(), GROUP_CONSUMERS_MAX);
     assert_eq!((dispatcher.due_in_ms(at(0)), dispatcher.counts(key(1))), (None, GroupCounts::default()));
