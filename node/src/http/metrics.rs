@@ -1,47 +1,52 @@
 //! Metrics of this node and of its shards.
 
-use axum::extract::{RawQuery, State};
-
+use axum::{
+    extract::{RawQuery, State},
+    http::header::CONTENT_TYPE,
+    response::IntoResponse,
+};
 use skein_proto::ids::ShardId;
 
 use super::{
-    HttpState,
-    exposition::{
-        Exposition,
+    HttpState, queues,
+    scrape::{
         Kind::{self, Counter, Gauge},
+        Scrape,
     },
-    queues,
 };
-use crate::raft::{FollowerLag, RaftGroup};
+use crate::{
+    raft::{FollowerLag, RaftGroup},
+    telemetry::Metrics,
+};
 
 /// Returns all metrics in the Prometheus text format. `?queues=` gives the number of queues to report, those with the
 /// longest backlog first, or `all`.
-pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): RawQuery) -> String {
-    let mut exposition = Exposition::default();
-    tell_of_node(&mut exposition, &state);
-    tell_of_disk(&mut exposition, &state);
-    tell_of_integrity(&mut exposition, &state);
-    tell_of_times(&mut exposition, &state);
-    tell_of_shards(&mut exposition, &state);
+pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): RawQuery) -> impl IntoResponse {
+    let mut scrape = Scrape::default();
+    add_node(&mut scrape, &state);
+    add_disk(&mut scrape, &state);
+    add_integrity(&mut scrape, &state);
+    add_latencies(&mut scrape, &state);
+    add_shards(&mut scrape, &state);
     let asked =
         query.as_deref().and_then(|query| query.split('&').find_map(|part| part.strip_prefix("queues=")));
     let queues_max = match asked {
         Some("all") => usize::MAX,
         asked => asked.and_then(|count| count.parse().ok()).unwrap_or(queues::QUEUES_DEFAULT),
     };
-    queues::tell_of_queues(&mut exposition, &state.api, queues_max).await;
-    exposition.into_text()
+    queues::add_queues(&mut scrape, &state.api, queues_max).await;
+    ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], scrape.into_text() + &state.metrics.to_text())
 }
 
-type Figure = (&'static str, Kind, &'static str, u64);
+type Single = (&'static str, Kind, &'static str, u64);
 
-fn tell_of_node(exposition: &mut Exposition, state: &HttpState) {
+fn add_node(scrape: &mut Scrape, state: &HttpState) {
     let groups = &state.api.groups;
     let admission = &state.api.admission;
     let repairs = groups.repairs().counts();
     let installed = groups.iter().map(|group| group.snapshots_installed()).sum();
     let moving = state.api.activities.borrow().len() as u64;
-    let figures: [Figure; 10] = [
+    let singles: [Single; 10] = [
         (
             "skein_admission_in_flight_bytes",
             Gauge,
@@ -93,13 +98,13 @@ fn tell_of_node(exposition: &mut Exposition, state: &HttpState) {
             repairs.repaired_total,
         ),
     ];
-    tell(exposition, &figures);
+    add_all(scrape, &singles);
 }
 
-fn tell_of_disk(exposition: &mut Exposition, state: &HttpState) {
+fn add_disk(scrape: &mut Scrape, state: &HttpState) {
     let log = state.log.stats();
     let disk = *state.api.disk.borrow();
-    let figures: [Figure; 10] = [
+    let singles: [Single; 10] = [
         ("skein_log_written_bytes_total", Counter, "Bytes written to the log.", log.bytes_written),
         (
             "skein_log_rewritten_bytes_total",
@@ -126,13 +131,13 @@ fn tell_of_disk(exposition: &mut Exposition, state: &HttpState) {
         ("skein_disk_low_mark_bytes", Gauge, "Publishes are refused below this.", disk.mark_bytes),
         ("skein_disk_low", Gauge, "1 when publishes are refused for want of room.", u64::from(disk.is_low)),
     ];
-    tell(exposition, &figures);
+    add_all(scrape, &singles);
 }
 
-fn tell_of_integrity(exposition: &mut Exposition, state: &HttpState) {
+fn add_integrity(scrape: &mut Scrape, state: &HttpState) {
     let groups = &state.api.groups;
     let count = |is: fn(&RaftGroup) -> bool| groups.iter().filter(|group| is(group)).count() as u64;
-    let figures: [Figure; 5] = [
+    let singles: [Single; 5] = [
         (
             "skein_replicas_recovering",
             Gauge,
@@ -164,33 +169,33 @@ fn tell_of_integrity(exposition: &mut Exposition, state: &HttpState) {
             groups.comparisons().mismatched_count(),
         ),
     ];
-    tell(exposition, &figures);
+    add_all(scrape, &singles);
 }
 
-fn tell(exposition: &mut Exposition, figures: &[Figure]) {
-    for &(name, kind, help, value) in figures {
-        exposition.single(name, kind, help, value);
+fn add_all(scrape: &mut Scrape, singles: &[Single]) {
+    for &(name, kind, help, value) in singles {
+        scrape.single(name, kind, help, value);
     }
 }
 
-fn tell_of_times(exposition: &mut Exposition, state: &HttpState) {
-    exposition.histogram(
+fn add_latencies(scrape: &mut Scrape, state: &HttpState) {
+    scrape.histogram(
         "skein_log_sync_seconds",
         "How long a batch of log records took to be on this node's disk.",
-        &state.log.sync_times().counted(),
+        state.log.sync_times(),
     );
-    exposition.histogram(
+    scrape.histogram(
         "skein_confirm_seconds",
         "How long an entry took from being proposed by this leader to being on a majority's disks and applied.",
-        &state.api.groups.confirm_times().counted(),
+        state.api.groups.confirm_times(),
     );
 }
 
-fn tell_of_shards(exposition: &mut Exposition, state: &HttpState) {
+fn add_shards(scrape: &mut Scrape, state: &HttpState) {
     let mut by_shard = |name, help, value: &dyn Fn(&RaftGroup) -> u64| {
         let groups = state.api.groups.iter().filter(|group| group.is_here());
         let samples = groups.map(|group| (vec![("shard", group.shard().to_string())], value(group)));
-        exposition.family(name, Gauge, help, samples);
+        scrape.family(name, Gauge, help, samples);
     };
     by_shard("skein_shard_leader", "1 when this node leads the shard.", &|group| {
         u64::from(group.is_leader())
@@ -205,13 +210,13 @@ fn tell_of_shards(exposition: &mut Exposition, state: &HttpState) {
     let changes = state.api.groups.leader_changes().borrow().clone();
     let changes = changes.into_iter().map(|(shard, count)| (vec![("shard", shard.to_string())], count));
     let help = "Times that this node saw another node, or none, come to lead the shard.";
-    exposition.family("skein_shard_leader_changes_total", Counter, help, changes);
+    scrape.family("skein_shard_leader_changes_total", Counter, help, changes);
     let led = state.api.groups.iter().filter(|group| group.is_leader());
     let replicas = led.map(|group| {
         (vec![("shard", group.shard().to_string())], group.known_replicas().voters.len() as u64)
     });
     let help = "Replicas that count of a shard that this node leads, whether or not they are up.";
-    exposition.family("skein_shard_replicas", Gauge, help, replicas);
+    scrape.family("skein_shard_replicas", Gauge, help, replicas);
     let groups = state.api.groups.iter();
     let lags = groups.flat_map(|group| group.follower_lags().into_iter().map(|lag| (group.shard(), lag)));
     let lags: Vec<_> = lags.collect();
@@ -220,7 +225,7 @@ fn tell_of_shards(exposition: &mut Exposition, state: &HttpState) {
             vec![("shard", shard.to_string()), ("node", lag.node.to_string())]
         };
         let samples = lags.iter().map(|(shard, lag)| (labels(shard, lag), value(lag)));
-        exposition.family(name, Gauge, help, samples);
+        scrape.family(name, Gauge, help, samples);
     };
     by_follower(
         "skein_shard_follower_lag_entries",

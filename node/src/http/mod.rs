@@ -1,8 +1,8 @@
 //! Health and metrics over plain HTTP, for probes and scrapers.
 
-mod exposition;
 mod metrics;
 mod queues;
+mod scrape;
 
 use std::sync::{
     Arc,
@@ -15,6 +15,7 @@ use crate::{
     api::{Api, ApiSlot},
     log::Log,
     raft::RaftGroup,
+    telemetry::Metrics,
 };
 
 /// The state that the handlers read.
@@ -25,6 +26,7 @@ pub struct HttpState {
     /// The node's log.
     pub log: Log,
     clients: Option<ApiSlot>,
+    metrics: Metrics,
     /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
     has_caught_up: Arc<AtomicBool>,
 }
@@ -33,7 +35,13 @@ impl HttpState {
     /// Returns the state of a node that has just started.
     #[must_use]
     pub fn new(api: Arc<Api>, log: Log) -> Self {
-        Self { api, log, clients: None, has_caught_up: Arc::default() }
+        Self { api, log, clients: None, metrics: Metrics::default(), has_caught_up: Arc::default() }
+    }
+
+    /// Makes `/metrics` include a registry, to which listeners and other parts can add at any time.
+    #[must_use]
+    pub fn with_metrics(self, metrics: Metrics) -> Self {
+        Self { metrics, ..self }
     }
 
     /// Makes the node ready only once it answers clients.

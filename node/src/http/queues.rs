@@ -1,26 +1,26 @@
 //! Metrics of queues and their groups. Only the node that leads a queue's shard reports them, so that each appears
 //! once.
 
-use super::exposition::{Exposition, Kind};
+use super::scrape::{Kind, Scrape};
 use crate::api::{Api, GroupFigures, QueueFigures, UNROUTED};
 
 /// How many queues are reported by default: thousands would be too much for most scrapers.
 pub(super) const QUEUES_DEFAULT: usize = 20;
 
 /// Adds the metrics of queues, those with the longest backlog first.
-pub(super) async fn tell_of_queues(exposition: &mut Exposition, api: &Api, queues_max: usize) {
+pub(super) async fn add_queues(scrape: &mut Scrape, api: &Api, queues_max: usize) {
     use Kind::Gauge;
     let queues = api.busiest_queues(queues_max).await;
     let mut by_queue = |name, help, value: fn(&QueueFigures) -> u64| {
         let samples = queues.iter().map(|queue| (vec![("queue", queue.name.clone())], value(queue)));
-        exposition.family(name, Gauge, help, samples);
+        scrape.family(name, Gauge, help, samples);
     };
     by_queue("skein_queue_messages", "Messages that the queue keeps.", |queue| queue.messages);
     by_queue("skein_queue_bytes", "Bytes of the batches that hold them.", |queue| queue.bytes);
     let mut by_limit = |name, help, limit: fn(&QueueFigures) -> Option<u64>| {
         let samples =
             queues.iter().filter_map(|queue| Some((vec![("queue", queue.name.clone())], limit(queue)?)));
-        exposition.family(name, Gauge, help, samples);
+        scrape.family(name, Gauge, help, samples);
     };
     by_limit("skein_queue_messages_max", "Messages beyond which the queue refuses publishes.", |queue| {
         queue.messages_max
@@ -29,14 +29,14 @@ pub(super) async fn tell_of_queues(exposition: &mut Exposition, api: &Api, queue
         queue.bytes_max
     });
 
-    tell_of_groups(exposition, &queues);
-    tell_of_drops(exposition, api, &queues);
+    add_groups(scrape, &queues);
+    add_drops(scrape, api, &queues);
 }
 
-fn tell_of_groups(exposition: &mut Exposition, queues: &[QueueFigures]) {
+fn add_groups(scrape: &mut Scrape, queues: &[QueueFigures]) {
     use Kind::{Counter, Gauge};
     let mut by_group = |name, kind, help, value: fn(&GroupFigures) -> u64| {
-        exposition.family(name, kind, help, each_group(queues, value));
+        scrape.family(name, kind, help, each_group(queues, value));
     };
     by_group("skein_group_unacked_messages", Gauge, "Messages that the group has not acked.", |group| {
         group.unacked_messages
@@ -81,7 +81,7 @@ fn tell_of_groups(exposition: &mut Exposition, queues: &[QueueFigures]) {
     by_group("skein_group_dropped_total", Counter, "Messages given up and dropped.", |group| {
         group.dropped_total
     });
-    exposition.family(
+    scrape.family(
         "skein_group_oldest_unacked_age_seconds",
         Gauge,
         "Since when the oldest message that is not acked waits; 0 when all are.",
@@ -89,28 +89,23 @@ fn tell_of_groups(exposition: &mut Exposition, queues: &[QueueFigures]) {
     );
 }
 
-fn tell_of_drops(exposition: &mut Exposition, api: &Api, queues: &[QueueFigures]) {
+fn add_drops(scrape: &mut Scrape, api: &Api, queues: &[QueueFigures]) {
     let by_queue = queues.iter().flat_map(|queue| {
         let drops = queue.drops.by_reason().filter(|(_, count)| *count > 0);
         drops.map(|(reason, count)| {
             (vec![("queue", queue.name.clone()), ("reason", reason.name().to_owned())], count)
         })
     });
-    exposition.family(
-        "skein_queue_dropped_total",
-        Kind::Counter,
-        "Messages that the queue dropped.",
-        by_queue,
-    );
+    scrape.family("skein_queue_dropped_total", Kind::Counter, "Messages that the queue dropped.", by_queue);
     // These are complete, however few queues are reported, and begin at 0, so that the first drop is an increase.
     let by_shard = api.drops_by_shard().into_iter().flat_map(|(shard, drops)| {
         let labels = move |reason: &str| vec![("shard", shard.to_string()), ("reason", reason.to_owned())];
         drops.by_reason().map(move |(reason, count)| (labels(reason.name()), count))
     });
     let help = "Messages that the queues of the shard dropped.";
-    exposition.family("skein_shard_dropped_total", Kind::Counter, help, by_shard);
+    scrape.family("skein_shard_dropped_total", Kind::Counter, help, by_shard);
     let help = "Messages that were published to a topic through this node, and that no queue wanted.";
-    exposition.single("skein_topic_unrouted_total", Kind::Counter, help, UNROUTED.total());
+    scrape.single("skein_topic_unrouted_total", Kind::Counter, help, UNROUTED.total());
 }
 
 /// Returns a metric of each group, with its labels.

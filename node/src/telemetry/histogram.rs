@@ -1,23 +1,21 @@
 //! A histogram of durations, for metrics.
 
-use std::{
-    sync::atomic::{AtomicU64, Ordering},
-    time::Duration,
+use std::{fmt, time::Duration};
+
+use prometheus_client::{
+    encoding::{EncodeMetric, MetricEncoder},
+    metrics::{MetricType, TypedMetric, histogram},
 };
 
-/// The upper bounds of the buckets, in microseconds: from a fast disk's sync to longer than any caller should wait.
-const BOUNDS_US: [u64; 15] = [
-    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
-    2_500_000, 5_000_000,
-];
+use super::Metrics;
 
-/// Counts durations in buckets. Many threads can write to it without a lock.
-#[derive(Debug, Default)]
-pub struct Histogram {
-    /// A count for each bound, and one for durations above the last bound.
-    counts: [AtomicU64; BOUNDS_US.len() + 1],
-    sum_us: AtomicU64,
-}
+/// The upper bounds of the buckets, in seconds: from a fast disk's sync to longer than any caller should wait.
+const BOUNDS_S: [f64; 15] =
+    [0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0];
+
+/// Counts durations, with the same buckets for all metrics of a node. Clones share the counts.
+#[derive(Debug, Clone)]
+pub struct Histogram(histogram::Histogram);
 
 /// The counts of a histogram.
 #[derive(Debug, Clone, PartialEq)]
@@ -33,28 +31,49 @@ pub struct Counted {
 impl Histogram {
     /// Counts a duration.
     pub fn record(&self, took: Duration) {
-        let took_us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
-        let bucket = BOUNDS_US.partition_point(|bound_us| *bound_us < took_us);
-        self.counts[bucket].fetch_add(1, Ordering::Relaxed);
-        self.sum_us.fetch_add(took_us, Ordering::Relaxed);
+        self.0.observe(took.as_secs_f64());
     }
 
-    /// Returns what was counted so far.
+    /// Returns what was counted so far. Slow: the library shows its counts only by encoding them.
     #[must_use]
     pub fn counted(&self) -> Counted {
-        let counts = self.counts.iter().map(|count| count.load(Ordering::Relaxed));
-        let mut count = 0;
-        let mut up_to = Vec::with_capacity(BOUNDS_US.len());
-        for (place, in_bucket) in counts.enumerate() {
-            count += in_bucket;
-            up_to.extend(BOUNDS_US.get(place).map(|bound_us| (seconds(*bound_us), count)));
+        let metrics = Metrics::default();
+        metrics.register("h", "", self.clone());
+        let text = metrics.to_text();
+        let values = |series: &'static str| {
+            let lines = text.lines().filter(move |line| line.starts_with(series));
+            lines.filter_map(|line| line.rsplit(' ').next()?.parse::<f64>().ok())
+        };
+        Counted {
+            up_to: BOUNDS_S.into_iter().zip(values("h_bucket").map(|count| count as u64)).collect(),
+            count: values("h_count").sum::<f64>() as u64,
+            sum_s: values("h_sum").sum(),
         }
-        Counted { up_to, count, sum_s: seconds(self.sum_us.load(Ordering::Relaxed)) }
     }
 }
 
-fn seconds(us: u64) -> f64 {
-    Duration::from_micros(us).as_secs_f64()
+impl Default for Histogram {
+    fn default() -> Self {
+        Self(histogram::Histogram::new(BOUNDS_S))
+    }
+}
+
+// Keeps the auto traits of a type of atomics; the library's lock is never held across a caller's code.
+impl std::panic::UnwindSafe for Histogram {}
+impl std::panic::RefUnwindSafe for Histogram {}
+
+impl TypedMetric for Histogram {
+    const TYPE: MetricType = MetricType::Histogram;
+}
+
+impl EncodeMetric for Histogram {
+    fn encode(&self, encoder: MetricEncoder<'_>) -> fmt::Result {
+        self.0.encode(encoder)
+    }
+
+    fn metric_type(&self) -> MetricType {
+        Self::TYPE
+    }
 }
 
 #[cfg(test)]
@@ -70,5 +89,15 @@ mod tests {
         let Counted { up_to, count, sum_s } = histogram.counted();
         assert_eq!((up_to[0], up_to[1], up_to[14]), ((0.0001, 2), (0.00025, 3), (5.0, 4)));
         assert!(count == 5 && (sum_s - 14.000_201).abs() < 1e-9, "{count} in {sum_s} s");
+    }
+
+    #[test]
+    fn bounds_are_spelled_as_stored_series_have_them() {
+        let metrics = Metrics::default();
+        metrics.register("skein_a_seconds", "Long.", Histogram::default());
+        let text = metrics.to_text();
+        let bounds: Vec<_> = text.lines().filter_map(|line| line.split('"').nth(1)).collect();
+        let expected = "0.0001 0.00025 0.0005 0.001 0.0025 0.005 0.01 0.025 0.05 0.1 0.25 0.5 1 2.5 5 +Inf";
+        assert_eq!(bounds.join(" "), expected);
     }
 }

@@ -1,6 +1,7 @@
-//! What the node reports about itself: log lines and traces on stderr, and histograms for its metrics.
+//! What the node reports about itself: log lines and traces on stderr, and its registry of metrics.
 
 mod histogram;
+mod metrics;
 mod traces;
 
 use std::{env, io::IsTerminal as _};
@@ -8,6 +9,7 @@ use std::{env, io::IsTerminal as _};
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::format::FmtSpan};
 
 pub use histogram::{Counted, Histogram};
+pub use metrics::Metrics;
 pub use traces::{TraceId, Traces};
 
 /// The batches that are traced. There is one for the process, as there is one subscriber for spans.
