@@ -5,7 +5,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use bytesize::ByteSize;
 use clap::{Args, builder::FalseyValueParser};
+use humantime::DurationError;
 use prost_types::Timestamp;
 use skein_client::{Client, ConnectError};
 
@@ -43,27 +45,34 @@ impl ConnectArgs {
     }
 }
 
-/// Reads `250ms`, `30s`, `5m`, `2h` or `7d`; a bare number is seconds.
+/// Reads `250ms`, `30s`, `1.5h`, `1h30m` or `7d`; a bare number is seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
+    const HINT: &str = "use numbers with ms, s, m, h, d or w, such as 30s or 1h30m";
     if text.starts_with('-') {
-        return Err("a duration cannot be negative; use a whole number and a unit, such as 30s".to_owned());
+        return Err(format!("a duration cannot be negative; {HINT}"));
     }
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit_ms = match unit {
-        "ms" => 1,
-        "" | "s" => 1_000,
-        "m" => 60_000,
-        "h" => 3_600_000,
-        "d" => 86_400_000,
-        _ => {
-            return Err(format!(
-                "\"{unit}\" is not a unit of time; use a whole number with ms, s, m, h or d"
-            ));
-        }
+    // humantime would take it for months.
+    if text.split(|c: char| !c.is_alphabetic()).any(|unit| unit == "M") {
+        return Err(format!("\"M\" is not a unit of time; {HINT}"));
+    }
+    // humantime knows no bare numbers, and counts milliseconds in nanoseconds, which overflow sooner.
+    let plain = match text.strip_suffix("ms") {
+        Some(number) => number.parse().map(Duration::from_millis),
+        None => text.parse().map(Duration::from_secs),
     };
-    let number: u64 = number.parse().map_err(|_| "use a whole number and a unit, such as 30s".to_owned())?;
-    number.checked_mul(unit_ms).map(Duration::from_millis).ok_or_else(|| "that is too long".to_owned())
+    let duration = plain.or_else(|_| humantime::parse_duration(text)).map_err(|error| match error {
+        DurationError::NumberOverflow => "that is too long, or too precise".to_owned(),
+        DurationError::UnknownUnit { unit, .. } if !unit.is_empty() => {
+            format!("{unit:?} is not a unit of time; {HINT}")
+        }
+        _ => HINT.to_owned(),
+    })?;
+    // Durations are sent as milliseconds, and 0 stands for the default in many places.
+    match u64::try_from(duration.as_millis()) {
+        Ok(ms) if Duration::from_millis(ms) == duration => Ok(duration),
+        Ok(_) => Err("a duration must be a whole number of milliseconds".to_owned()),
+        Err(_) => Err("that is too long".to_owned()),
+    }
 }
 
 /// Reads a duration as a message's time to live. It cannot be 0: no consumer could take the message.
@@ -102,31 +111,26 @@ fn not_nothing<T: Default + PartialEq>(value: T) -> Result<T, String> {
     if value == T::default() { Err(NO_SETTING.to_owned()) } else { Ok(value) }
 }
 
-/// Reads `4096`, `10MB` or `1GiB`; a bare number is bytes.
+/// Reads `4096`, `10MB` or `1.5GiB`; a bare number is bytes.
 pub(crate) fn size(text: &str) -> Result<u64, String> {
+    const HINT: &str = "use a number with kB, MB, GB, TB, KiB, MiB, GiB or TiB, such as 64MiB";
     if text.starts_with('-') {
-        return Err("a size cannot be negative; use a whole number and a unit, such as 64MiB".to_owned());
+        return Err(format!("a size cannot be negative; {HINT}"));
     }
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let (number, unit) = text.split_at(digits);
-    let unit_bytes = match unit.to_ascii_lowercase().as_str() {
-        "" | "b" => 1,
-        "kb" => 1_000,
-        "mb" => 1_000_000,
-        "gb" => 1_000_000_000,
-        "tb" => 1_000_000_000_000,
-        "kib" => 1 << 10,
-        "mib" => 1 << 20,
-        "gib" => 1 << 30,
-        "tib" => 1 << 40,
-        _ => {
-            return Err(format!(
-                "\"{unit}\" is not a unit of size; use a whole number with kB, MB, GB, TB, KiB, MiB, GiB or TiB"
-            ));
-        }
-    };
-    let number: u64 = number.parse().map_err(|_| "use a whole number and a unit, such as 10MB".to_owned())?;
-    number.checked_mul(unit_bytes).ok_or_else(|| "that is too large".to_owned())
+    let unit = text.trim_start_matches(|c: char| !c.is_alphabetic());
+    let ByteSize(bytes) = text.parse().map_err(|_| match unit.parse::<bytesize::Unit>() {
+        Err(_) if !unit.is_empty() => format!("{unit:?} is not a unit of size; {HINT}"),
+        _ => HINT.to_owned(),
+    })?;
+    // `1M` is 1,000,000 bytes to bytesize and Kubernetes, and 1,048,576 to Docker and the JVM.
+    if unit.len() == 1 && !unit.eq_ignore_ascii_case("b") {
+        return Err(format!("{unit:?} is not a unit of size; {HINT}"));
+    }
+    // bytesize saturates.
+    if bytes == u64::MAX && text.trim_end_matches(['b', 'B']).parse() != Ok(bytes) {
+        return Err("that is too large".to_owned());
+    }
+    Ok(bytes)
 }
 
 /// Reads a time in the format of RFC 3339, such as `2026-11-26T12:00:00Z`.
@@ -181,12 +185,34 @@ mod tests {
             ("5m", 300_000),
             ("1h", 3_600_000),
             ("7d", 604_800_000),
+            ("007s", 7_000),
+            ("0", 0),
+            ("18446744073709551615ms", u64::MAX),
+            ("1h30m", 5_400_000),
+            ("1h 30m", 5_400_000),
+            ("1.5s", 1_500),
+            ("1s500ms", 1_500),
+            ("2w", 1_209_600_000),
         ];
         for (text, ms) in durations {
             assert_eq!(duration(text), Ok(Duration::from_millis(ms)), "{text}");
         }
         assert!(time_to_live("0ms").is_err() && time_to_live("1ms").is_ok());
-        for text in ["", "s", "5 s", "5w", "-1s", "99999999999999999999s", "18446744073709551615h"] {
+        for text in [
+            "",
+            "s",
+            "ms",
+            "5x",
+            "5M",
+            "1h30",
+            "1.5",
+            "500us",
+            "1.5ms",
+            "-1s",
+            "18446744073709551615",
+            "99999999999999999999s",
+            "18446744073709551615h",
+        ] {
             assert!(duration(text).is_err(), "{text}");
         }
     }
@@ -211,10 +237,16 @@ mod tests {
             ("2kb", 2_000),
             ("7b", 7),
             ("3TiB", 3 << 40),
+            ("1KB", 1_000),
+            ("1mib", 1 << 20),
+            ("9007199254740993b", (1 << 53) + 1),
+            ("18446744073709551615", u64::MAX),
+            ("1 MB", 1_000_000),
+            ("1.5GiB", 3 << 29),
         ] {
             assert_eq!(size(text), Ok(bytes), "{text}");
         }
-        for text in ["", "MB", "1 MB", "1m", "-1", "1.5GB", "99999999TiB"] {
+        for text in ["", "MB", "1k", "1M", "1XB", "-1", "1.5", "99999999TiB", "18446744073709551616"] {
             assert!(size(text).is_err(), "{text}");
         }
     }
@@ -230,7 +262,7 @@ mod tests {
         assert!((600..660).contains(&ago.as_secs()), "{ago:?}");
         assert!(time("10m").is_err());
         // The last one may be meant as milliseconds since 1970.
-        for text in ["", "noon", "2026-11-26T25:00:00Z", "10w", "1795694400000"] {
+        for text in ["", "noon", "2026-11-26T25:00:00Z", "10x", "1795694400000"] {
             assert!(when(text).is_err(), "{text}");
         }
     }

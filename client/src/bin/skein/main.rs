@@ -45,7 +45,7 @@ Examples:
   skein consume orders --group mail
   skein --servers 10.0.0.1:7101,10.0.0.2:7101 cluster status
 
-Durations are written as 500ms, 30s, 10m, 2h or 7d; a number without a unit means seconds.";
+Durations are written as 500ms, 30s, 10m, 1h30m or 7d; a number without a unit means seconds.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
