@@ -1,11 +1,10 @@
-//! The handle to a cluster: connects, and makes calls with retries.
+//! The handle to a cluster: makes calls with retries.
 
 use std::{future::Future, sync::Arc, time::Duration};
 
 use skein_proto::{
-    broker::{self, GetQueueRequest, Reason, cluster_client::ClusterClient, queues_client::QueuesClient},
+    broker::{self, GetQueueRequest, cluster_client::ClusterClient, queues_client::QueuesClient},
     ids::{NodeId, ShardId},
-    partitions,
 };
 use tokio::{
     task::JoinHandle,
@@ -14,10 +13,8 @@ use tokio::{
 use tonic::{Response, Status};
 
 use crate::{
-    config::{ClientBuilder, Servers, Timeouts},
-    consumer::ConsumerBuilder,
+    config::{Servers, Timeouts},
     error::{Cause, ConnectError, Error},
-    producer::ProducerBuilder,
     retry::Backoff,
     routing::{Channel, Router, WATCHED_NODES},
     topology::Topology,
@@ -60,37 +57,6 @@ pub(crate) enum Repeat {
 }
 
 impl Client {
-    /// Connects to a cluster with the default timeouts. One of the `servers`, given as `host:port`, is enough.
-    ///
-    /// # Errors
-    /// When an address is invalid, no server answers within 10 s, or the servers belong to different clusters.
-    ///
-    /// # Panics
-    /// Outside a Tokio runtime.
-    pub async fn connect<S: Into<String>>(
-        servers: impl IntoIterator<Item = S>,
-    ) -> Result<Self, ConnectError> {
-        Self::builder().servers(servers).connect().await
-    }
-
-    /// Prepares to connect with other timeouts.
-    #[must_use]
-    pub fn builder() -> ClientBuilder {
-        ClientBuilder::new()
-    }
-
-    /// Prepares to publish to `queue`.
-    #[must_use]
-    pub fn producer(&self, queue: impl Into<String>) -> ProducerBuilder {
-        ProducerBuilder::new(self.clone(), queue.into())
-    }
-
-    /// Prepares to consume `queue` as a member of `group`, which is created when its first consumer subscribes.
-    #[must_use]
-    pub fn consumer(&self, queue: impl Into<String>, group: impl Into<String>) -> ConsumerBuilder {
-        ConsumerBuilder::new(self.clone(), queue.into(), group.into())
-    }
-
     /// Asks a node what the cluster looks like now.
     ///
     /// # Errors
@@ -161,37 +127,6 @@ impl Client {
         let shard = ShardId::new(answer.queue.unwrap_or_default().shard_id);
         self.router().remember_shard(queue, shard);
         Ok(shard)
-    }
-
-    /// Returns the number of partitions of a queue; `None` if it has none or does not exist.
-    pub(crate) async fn partitions_of(&self, queue: &str) -> Result<Option<u32>, Error> {
-        match self.shard_of(queue).await {
-            // No real queue is in the catalog's shard. The name is that of a partitioned queue, which has no shard of
-            // its own.
-            Ok(ShardId::CATALOG) => {
-                Ok(self.get_queue(&partitions::name(queue, 0)).await?.settings.partitions)
-            }
-            Err(error) if error.reason() == Reason::QueueNotFound => Ok(None),
-            Ok(_) => Ok(None),
-            Err(error) => Err(error),
-        }
-    }
-
-    /// Returns the shard whose leader takes publishes to a queue or a topic. Asks the cluster only if it is not
-    /// remembered.
-    pub(crate) async fn shard_to_publish_to(&self, destination: &str) -> Result<ShardId, Error> {
-        let not_a_queue = match self.shard_of(destination).await {
-            Err(error) if error.reason() == Reason::QueueNotFound => error,
-            other => return other,
-        };
-        match self.shard_of_topic(destination).await {
-            Err(error) if error.reason() == Reason::TopicNotFound => Err(not_a_queue),
-            Err(error) => Err(error),
-            Ok(shard) => {
-                self.router().remember_shard(destination, shard);
-                Ok(shard)
-            }
-        }
     }
 
     /// Repeats a call until it is answered, the request timeout has passed, or trying again would be wrong or useless.

@@ -7,7 +7,6 @@ use tonic::Status;
 
 pub use crate::cause::Cause;
 pub(crate) use crate::cause::reason_of;
-use crate::message::Message;
 
 /// No node could be reached, or it is not clear which cluster is meant.
 #[derive(Debug, Clone, thiserror::Error)]
@@ -140,26 +139,6 @@ impl SendError {
             Self::TooHigh { .. } => Reason::InvalidProperty,
             Self::Closed => Reason::Unspecified,
         }
-    }
-}
-
-/// The producer did not take a message right now. It was certainly not published.
-#[derive(Debug, Clone, PartialEq, thiserror::Error)]
-#[non_exhaustive]
-pub enum TrySendError {
-    /// The window is full of unconfirmed messages.
-    #[error("the producer's window is full; wait for confirms")]
-    Full(Box<Message>),
-    /// The message will never be taken.
-    #[error(transparent)]
-    Refused(#[from] SendError),
-}
-
-impl TrySendError {
-    /// Whether the same message may be taken a moment later.
-    #[must_use]
-    pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::Full(_))
     }
 }
 

@@ -33,6 +33,7 @@
 //! (`default-features = false`) the library compiles without the dependencies that only the command line needs.
 
 mod browse;
+mod builder;
 mod calls;
 mod cause;
 mod client;
@@ -49,6 +50,7 @@ mod producer;
 mod queues;
 mod redrive;
 mod request;
+mod resolver;
 mod retry;
 mod routing;
 mod serve;
@@ -68,20 +70,20 @@ pub use tonic::Code;
 
 pub use crate::{
     browse::{BrowseOptions, Browsed},
+    builder::ClientBuilder,
     calls::{LeaseToken, NotSettled, Received, Settlement},
     client::Client,
-    config::ClientBuilder,
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},
     error::{
         Cause, ConfirmError, ConnectError, ConsumeError, Error, MalformedMessage, RedriveError, RequestError,
-        SendError, ServeError, SettleError, TrySendError,
+        SendError, ServeError, SettleError,
     },
     filter::{Filter, ParseFilterError},
     message::Message,
     nodes::Invitation,
     parking::{Parked, Parking},
     position::Position,
-    producer::{Confirm, Producer, ProducerBuilder},
+    producer::{Confirm, Producer, ProducerBuilder, TrySendError},
     queues::{CreateOptions, Group, GroupConsumer, Queue},
     redrive::{DeadLetterReason, REDRIVE_GROUP, RedriveOptions, RedriveProgress},
     request::Requester,

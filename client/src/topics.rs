@@ -1,10 +1,6 @@
 //! Creates, binds, looks up and deletes topics, and publishes to them with a single call.
 
-use skein_proto::{
-    broker::{self, Reason, topics_client::TopicsClient},
-    ids::ShardId,
-    limits,
-};
+use skein_proto::broker::{self, Reason};
 
 use crate::{
     calls::Sending,
@@ -12,7 +8,7 @@ use crate::{
     error::Error,
     filter::Filter,
     message::Message,
-    routing::Channel,
+    resolver::topics_client,
 };
 
 /// A name to publish messages to. It passes each message on to the queues that are bound to it and want it.
@@ -61,7 +57,7 @@ impl Client {
         let answer = self
             .call(Repeat::Always, None, |channel| {
                 let request = request.clone();
-                async move { service(channel).create_topic(request).await }
+                async move { topics_client(channel).create_topic(request).await }
             })
             .await?;
         Ok(answer.created)
@@ -79,7 +75,7 @@ impl Client {
         let answer = self
             .call(Repeat::Always, None, |channel| {
                 let request = request.clone();
-                async move { service(channel).update_topic(request).await }
+                async move { topics_client(channel).update_topic(request).await }
             })
             .await?;
         Ok(answer.topic.unwrap_or_default().into())
@@ -94,7 +90,7 @@ impl Client {
         let deleted = self
             .call(Repeat::Always, None, |channel| {
                 let request = broker::DeleteTopicRequest { name: name.to_owned() };
-                async move { service(channel).delete_topic(request).await }
+                async move { topics_client(channel).delete_topic(request).await }
             })
             .await;
         match deleted {
@@ -123,7 +119,7 @@ impl Client {
             let answer = self
                 .call(Repeat::Reads, None, |channel| {
                     let request = broker::ListTopicsRequest { after: after.clone(), ..Default::default() };
-                    async move { service(channel).list_topics(request).await }
+                    async move { topics_client(channel).list_topics(request).await }
                 })
                 .await?;
             topics.extend(answer.topics.into_iter().map(Topic::from));
@@ -148,7 +144,7 @@ impl Client {
         let answer = self
             .call(Repeat::Always, None, |channel| {
                 let request = request.clone();
-                async move { service(channel).bind(request).await }
+                async move { topics_client(channel).bind(request).await }
             })
             .await?;
         Ok(answer.changed)
@@ -167,7 +163,7 @@ impl Client {
         let answer = self
             .call(Repeat::Always, None, |channel| {
                 let request = request.clone();
-                async move { service(channel).unbind(request).await }
+                async move { topics_client(channel).unbind(request).await }
             })
             .await?;
         Ok(answer.changed)
@@ -205,30 +201,6 @@ impl Client {
         let confirm = self.send_batch(topic, messages, sending).await?;
         Ok(Routed { copies: confirm.routed_copies, unrouted: confirm.unrouted_messages })
     }
-
-    /// Returns the shard whose leader is the best one to take publishes to a topic.
-    pub(crate) async fn shard_of_topic(&self, name: &str) -> Result<ShardId, Error> {
-        Ok(ShardId::new(self.look_up_topic(name).await?.shard_id))
-    }
-
-    /// Whether a topic of this name may exist; `false` only if the cluster says that there is none.
-    pub(crate) async fn may_be_topic(&self, name: &str) -> bool {
-        !self.look_up_topic(name).await.is_err_and(|error| error.reason() == Reason::TopicNotFound)
-    }
-
-    async fn look_up_topic(&self, name: &str) -> Result<broker::Topic, Error> {
-        let answer = self
-            .call(Repeat::Reads, None, |channel| {
-                let request = broker::GetTopicRequest { name: name.to_owned() };
-                async move { service(channel).get_topic(request).await }
-            })
-            .await?;
-        Ok(answer.topic.unwrap_or_default())
-    }
-}
-
-fn service(channel: Channel) -> TopicsClient<Channel> {
-    TopicsClient::new(channel).max_decoding_message_size(limits::GRPC_MESSAGE_BYTES_MAX)
 }
 
 impl From<broker::Topic> for Topic {

@@ -52,8 +52,16 @@ pub struct ConsumerBuilder {
     name: String,
 }
 
+impl Client {
+    /// Prepares to consume `queue` as a member of `group`, which is created when its first consumer subscribes.
+    #[must_use]
+    pub fn consumer(&self, queue: impl Into<String>, group: impl Into<String>) -> ConsumerBuilder {
+        ConsumerBuilder::new(self.clone(), queue.into(), group.into())
+    }
+}
+
 impl ConsumerBuilder {
-    pub(crate) fn new(client: Client, queue: String, group: String) -> Self {
+    fn new(client: Client, queue: String, group: String) -> Self {
         Self {
             client,
             queue,

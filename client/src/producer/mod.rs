@@ -2,6 +2,7 @@
 
 mod batcher;
 mod confirm;
+mod error;
 mod lane;
 mod session;
 mod spread;
@@ -10,16 +11,16 @@ use std::{sync::Arc, time::Duration};
 
 use skein_proto::limits;
 
-pub use self::confirm::Confirm;
 use self::{
     batcher::{Limits, Refused},
     lane::Lane,
     session::Destination,
     spread::Spread,
 };
+pub use self::{confirm::Confirm, error::TrySendError};
 use crate::{
     client::Client,
-    error::{ConfirmError, Error, SendError, TrySendError},
+    error::{ConfirmError, Error, SendError},
     message::{EncodableMessage, Message},
 };
 
@@ -50,8 +51,16 @@ pub struct ProducerBuilder {
     delivery_timeout: Duration,
 }
 
+impl Client {
+    /// Prepares to publish to `queue`.
+    #[must_use]
+    pub fn producer(&self, queue: impl Into<String>) -> ProducerBuilder {
+        ProducerBuilder::new(self.clone(), queue.into())
+    }
+}
+
 impl ProducerBuilder {
-    pub(crate) fn new(client: Client, queue: String) -> Self {
+    fn new(client: Client, queue: String) -> Self {
         let limits = Limits {
             window_bytes: WINDOW_BYTES,
             window_messages: WINDOW_MESSAGES,
