@@ -260,8 +260,10 @@ impl Client {
         let shard = self.shard_of(queue).await?;
         let deadline = Instant::now() + wait;
         // A longer wait is split into several calls, so that a slow answer is not mistaken for a dead node.
-        let wait_max = self.attempt_timeout() / 2;
+        let usual_wait = self.attempt_timeout() / 2;
+        let long_poll = self.long_polls().begin();
         loop {
+            let wait_max = long_poll.call_wait(usual_wait);
             let rest = deadline.saturating_duration_since(Instant::now());
             let request = node::ReceiveRequest {
                 queue: queue.to_owned(),
@@ -270,8 +272,9 @@ impl Client {
                 bytes_max: limits::BATCH_BYTES_MAX as u64,
                 wait_ms: duration_ms(rest.min(wait_max)),
             };
+            let extra = rest.min(wait_max).saturating_sub(usual_wait);
             let answer = self
-                .call(Repeat::IfNotDone, Some(shard), |channel| {
+                .call_with_extra_time(extra, Repeat::IfNotDone, Some(shard), |channel| {
                     let request = request.clone();
                     async move { broker(channel).receive(request).await }
                 })

@@ -15,6 +15,7 @@ use tonic::{Response, Status};
 use crate::{
     config::{Servers, Timeouts},
     error::{Cause, ConnectError, Error},
+    long_poll::LongPolls,
     retry::Backoff,
     routing::{Channel, Router, WATCHED_NODES},
     topology::Topology,
@@ -43,6 +44,7 @@ struct Inner {
     router: Arc<Router>,
     timeouts: Timeouts,
     watchers: Vec<JoinHandle<()>>,
+    long_polls: LongPolls,
 }
 
 /// Whether a call may be repeated if it is unknown whether it took effect.
@@ -96,11 +98,15 @@ impl Client {
     pub(crate) async fn start(servers: Servers, timeouts: Timeouts) -> Result<Self, ConnectError> {
         let router = Arc::new(Router::connect(servers, timeouts).await?);
         let watchers = (0..WATCHED_NODES).map(|_| tokio::spawn(Arc::clone(&router).watch())).collect();
-        Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers }) })
+        Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers, long_polls: LongPolls::default() }) })
     }
 
     pub(crate) fn router(&self) -> &Router {
         &self.inner.router
+    }
+
+    pub(crate) fn long_polls(&self) -> &LongPolls {
+        &self.inner.long_polls
     }
 
     /// How long the cluster has to answer a request, whichever nodes are asked.
@@ -141,13 +147,28 @@ impl Client {
         F: Fn(Channel) -> Fut,
         Fut: Future<Output = Result<Response<T>, Status>>,
     {
-        let deadline = Instant::now() + self.inner.timeouts.request;
+        self.call_with_extra_time(Duration::ZERO, repeat, shard, call).await
+    }
+
+    /// Like [`Client::call`], for a call that the node is asked to hold back for longer than the timeouts allow.
+    pub(crate) async fn call_with_extra_time<T, F, Fut>(
+        &self,
+        extra: Duration,
+        repeat: Repeat,
+        shard: Option<ShardId>,
+        call: F,
+    ) -> Result<T, Error>
+    where
+        F: Fn(Channel) -> Fut,
+        Fut: Future<Output = Result<Response<T>, Status>>,
+    {
+        let deadline = Instant::now() + self.inner.timeouts.request + extra;
         let mut backoff = Backoff::default();
         let mut unknown: Option<Cause> = None;
         let mut told: Option<Cause> = None;
         loop {
             let route = self.router().route_call(shard, backoff.attempt()).await;
-            let cause = match time::timeout(self.attempt_timeout(), call(route.channel)).await {
+            let cause = match time::timeout(self.attempt_timeout() + extra, call(route.channel)).await {
                 Ok(Ok(answer)) => return Ok(answer.into_inner()),
                 Ok(Err(status)) => Cause::of_node(&route.address, &status),
                 Err(_) => Cause::no_answer(&route.address),

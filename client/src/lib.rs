@@ -41,6 +41,7 @@ mod config;
 mod consumer;
 mod error;
 mod filter;
+mod long_poll;
 mod message;
 mod nodes;
 mod outcome;
