@@ -15,7 +15,6 @@ use tokio::{sync::watch, time};
 use tonic::{Code, Status, Streaming};
 
 use crate::{
-    calls::{self, malformed},
     client::{Client, Repeat},
     error::{Cause, Error},
     filter::Filter,
@@ -23,6 +22,7 @@ use crate::{
     position::Position,
     retry::Backoff,
     topology::Topology,
+    unary::{self, malformed},
     wire_time::wall_time,
 };
 
@@ -300,7 +300,7 @@ impl Browsing {
             .client
             .call(Repeat::Reads, Some(self.shard), |channel| {
                 let request = request.clone();
-                async move { calls::broker(channel).browse(request).await }
+                async move { unary::broker(channel).browse(request).await }
             })
             .await?;
         self.opened = Some(Opened { responses, leader_address });

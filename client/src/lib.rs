@@ -34,7 +34,6 @@
 
 mod browse;
 mod builder;
-mod calls;
 mod cause;
 mod client;
 mod config;
@@ -53,12 +52,13 @@ mod redrive;
 mod request;
 mod resolver;
 mod retry;
+mod route_watch;
 mod routing;
 mod serve;
 mod settings;
 mod topics;
 mod topology;
-mod way;
+mod unary;
 mod wire_time;
 
 pub use bytes::Bytes;
@@ -72,7 +72,6 @@ pub use tonic::Code;
 pub use crate::{
     browse::{BrowseOptions, Browsed},
     builder::ClientBuilder,
-    calls::{LeaseToken, NotSettled, Received, Settlement},
     client::Client,
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},
     error::{
@@ -81,7 +80,7 @@ pub use crate::{
     },
     filter::{Filter, ParseFilterError},
     message::Message,
-    nodes::Invitation,
+    nodes::JoinTicket,
     parking::{Parked, Parking},
     position::Position,
     producer::{Confirm, Producer, ProducerBuilder, TrySendError},
@@ -90,9 +89,22 @@ pub use crate::{
     request::Requester,
     serve::{HandlerError, SERVER_GROUP},
     settings::{Overflow, QueueSettings, QueueUpdate, Retention, Setting},
-    topics::{Binding, Routed, Topic},
-    topology::{Node, NodeStanding, Shard, Topology},
+    topics::{Binding, Topic, TopicPublishResult},
+    topology::{MemberState, Node, Shard, Topology},
+    unary::{LeaseToken, NotSettled, Received, Settlement},
 };
+
+/// The former name of [`JoinTicket`].
+#[deprecated(since = "0.2.0", note = "use `JoinTicket`")]
+pub type Invitation = JoinTicket;
+
+/// The former name of [`TopicPublishResult`].
+#[deprecated(since = "0.2.0", note = "use `TopicPublishResult`")]
+pub type Routed = TopicPublishResult;
+
+/// The former name of [`MemberState`]. Not a type alias, through which its variants could not be imported.
+#[doc(hidden)]
+pub use crate::topology::MemberState as NodeStanding;
 
 /// Compiles the examples of the README and the guide.
 #[cfg(doctest)]

@@ -254,8 +254,8 @@ impl EncodableMessage {
 
 impl Message {
     /// Returns the key or, without one, the id: it decides the message's partition. `None` if the message has neither.
-    pub(crate) fn spread_by(&self) -> Option<&[u8]> {
-        partitions::spread_by(&self.key, self.message_id.as_bytes())
+    pub(crate) fn partition_key(&self) -> Option<&[u8]> {
+        partitions::partition_key(&self.key, self.message_id.as_bytes())
     }
 
     /// The fields that are bytes or text, with their keys on the wire.

@@ -15,13 +15,13 @@ use tonic::Code;
 use crate::{
     client::{Client, Repeat},
     error::{Cause, Error},
-    topology::{Node, NodeStanding, Shard, Topology},
+    topology::{MemberState, Node, Shard, Topology},
 };
 
 /// What a new node needs to join.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Invitation {
+pub struct JoinTicket {
     /// The id that the node will have.
     pub node: NodeId,
     /// The token to join with, valid once: `skein-node run --join-token`.
@@ -36,7 +36,7 @@ impl Client {
     /// When the node to replace does not exist or is being replaced already, the cluster has the maximum number of
     /// nodes, or the cluster does not answer. After [`Error::OutcomeUnknown`] a node may be invited whose token is
     /// lost; [`Client::remove_node`] withdraws that invitation.
-    pub async fn add_node(&self, replaces: Option<NodeId>) -> Result<Invitation, Error> {
+    pub async fn add_node(&self, replaces: Option<NodeId>) -> Result<JoinTicket, Error> {
         if replaces.is_some_and(|node| node.get() == 0) {
             // On the wire, 0 means that no node is replaced.
             let message = "the cluster has no node 0; skein cluster status lists those that it has";
@@ -48,7 +48,7 @@ impl Client {
                 ClusterClient::new(channel).add_node(request).await
             })
             .await?;
-        Ok(Invitation { node: NodeId::new(answer.node_id), join_token: answer.join_token })
+        Ok(JoinTicket { node: NodeId::new(answer.node_id), join_token: answer.join_token })
     }
 
     /// Removes a node from the cluster, or withdraws its invitation. Returns once that is decided. The node then loses
@@ -65,8 +65,14 @@ impl Client {
     /// # Errors
     /// When the node no longer exists or another one has taken its place, the cluster already has the maximum number of
     /// nodes without it, or the cluster does not answer.
-    pub async fn keep_node(&self, node: NodeId) -> Result<(), Error> {
+    pub async fn cancel_removal(&self, node: NodeId) -> Result<(), Error> {
         self.change_leaving(broker::RemoveNodeRequest { node_id: node.get(), undo: true }).await
+    }
+
+    /// The former name of [`Client::cancel_removal`].
+    #[deprecated(since = "0.2.0", note = "use `cancel_removal`")]
+    pub async fn keep_node(&self, node: NodeId) -> Result<(), Error> {
+        self.cancel_removal(node).await
     }
 
     async fn change_leaving(&self, request: broker::RemoveNodeRequest) -> Result<(), Error> {
@@ -202,11 +208,18 @@ impl Topology {
         self.feature_level_waits_for = view.feature_level_waits_for;
     }
 
+    /// The former name of [`Topology::shutdown_blocker`].
+    #[deprecated(since = "0.2.0", note = "use `shutdown_blocker`")]
+    #[must_use]
+    pub fn why_all_are_needed(&self) -> Option<String> {
+        self.shutdown_blocker()
+    }
+
     /// Returns why no node may be taken down now, or `None` if any single one may. Call it on the result of
     /// [`Client::topology_of_leaders`].
     #[must_use]
-    pub fn why_all_are_needed(&self) -> Option<String> {
-        let members = || self.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
+    pub fn shutdown_blocker(&self) -> Option<String> {
+        let members = || self.nodes.iter().filter(|node| node.standing == MemberState::Member);
         let nodes =
             |unwell: fn(&Node) -> bool| members().filter(move |node| unwell(node)).map(|node| node.id);
         let mut why = Vec::new();
@@ -243,7 +256,7 @@ impl Topology {
     /// invited or leaving.
     #[must_use]
     pub fn is_settled(&self) -> bool {
-        let is_moving = self.nodes.iter().any(|node| node.standing != NodeStanding::Member);
+        let is_moving = self.nodes.iter().any(|node| node.standing != MemberState::Member);
         !is_moving && self.shards.iter().all(Shard::is_settled)
     }
 }
@@ -281,7 +294,7 @@ mod tests {
 
     #[test]
     fn any_node_may_go_when_all_are_well_and_none_otherwise() {
-        assert_eq!(whole().why_all_are_needed(), None);
+        assert_eq!(whole().shutdown_blocker(), None);
         type Change = fn(&mut Topology);
         let unwell: [(Change, &str); 7] = [
             (
@@ -304,19 +317,19 @@ mod tests {
         for (change, why) in unwell {
             let mut topology = whole();
             change(&mut topology);
-            assert_eq!(topology.why_all_are_needed().as_deref(), Some(why));
+            assert_eq!(topology.shutdown_blocker().as_deref(), Some(why));
         }
         let mut topology = whole();
         topology.nodes.iter_mut().skip(1).for_each(|node| node.reachable = false);
         topology.shards[0].leader = None;
         let all = "nodes 2, 3 are down; shard 0 has no leader";
-        assert_eq!(topology.why_all_are_needed().as_deref(), Some(all));
+        assert_eq!(topology.shutdown_blocker().as_deref(), Some(all));
     }
 
     #[test]
     fn a_cluster_is_settled_when_every_replica_is_where_it_belongs_and_nobody_is_on_the_way() {
         assert!(whole().is_settled());
-        for standing in [NodeStanding::Invited, NodeStanding::Leaving] {
+        for standing in [MemberState::Invited, MemberState::Leaving] {
             let mut topology = whole();
             topology.nodes[2].standing = standing;
             assert!(!topology.is_settled());

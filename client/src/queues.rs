@@ -152,7 +152,7 @@ impl Client {
         self.create_queue_with(name, settings, CreateOptions::new()).await
     }
 
-    /// Creates a queue in the shard of the queue `with`, so that [`Client::send_together`] can publish to both at once.
+    /// Creates a queue in the shard of the queue `with`, so that [`Client::send_atomic`] can publish to both at once.
     /// Otherwise like [`Client::create_queue`].
     ///
     /// # Errors

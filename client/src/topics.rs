@@ -3,12 +3,12 @@
 use skein_proto::broker::{self, Reason};
 
 use crate::{
-    calls::Sending,
     client::{Client, Repeat},
     error::Error,
     filter::Filter,
     message::Message,
     resolver::topics_client,
+    unary::Sending,
 };
 
 /// A name to publish messages to. It passes each message on to the queues that are bound to it and want it.
@@ -35,7 +35,7 @@ pub struct Binding {
 
 /// What became of messages that were published to a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Routed {
+pub struct TopicPublishResult {
     /// How many copies the topic's queues got in total.
     pub copies: u32,
     /// How many messages no queue got.
@@ -176,7 +176,11 @@ impl Client {
     /// # Errors
     /// When the topic does not exist, the batch is empty or too large (4 MiB, 16,384 messages), one of the queues is
     /// full, or the cluster does not answer. In the latter two cases some of the queues may have got it.
-    pub async fn publish_to_topic(&self, topic: &str, messages: Vec<Message>) -> Result<Routed, Error> {
+    pub async fn publish_to_topic(
+        &self,
+        topic: &str,
+        messages: Vec<Message>,
+    ) -> Result<TopicPublishResult, Error> {
         self.route_batch(topic, messages, Sending::default()).await
     }
 
@@ -188,7 +192,7 @@ impl Client {
         &self,
         topic: &str,
         messages: Vec<Message>,
-    ) -> Result<Routed, Error> {
+    ) -> Result<TopicPublishResult, Error> {
         self.route_batch(topic, messages, Sending { mandatory: true, ..Sending::default() }).await
     }
 
@@ -197,9 +201,9 @@ impl Client {
         topic: &str,
         messages: Vec<Message>,
         sending: Sending,
-    ) -> Result<Routed, Error> {
+    ) -> Result<TopicPublishResult, Error> {
         let confirm = self.send_batch(topic, messages, sending).await?;
-        Ok(Routed { copies: confirm.routed_copies, unrouted: confirm.unrouted_messages })
+        Ok(TopicPublishResult { copies: confirm.routed_copies, unrouted: confirm.unrouted_messages })
     }
 }
 

@@ -39,7 +39,7 @@ pub struct Node {
     /// Whether its disk is nearly full. It then takes no publishes for the shards it leads.
     pub low_on_disk: bool,
     /// Whether it belongs to the cluster.
-    pub standing: NodeStanding,
+    pub standing: MemberState,
     /// The node that this one replaces, until that node is gone.
     pub replaces: Option<NodeId>,
     /// Whether it is drained: it should lead no shards.
@@ -53,7 +53,7 @@ pub struct Node {
 /// Whether a node belongs to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum NodeStanding {
+pub enum MemberState {
     /// It was invited and has not joined yet.
     Invited,
     /// It has, or is being given, replicas of shards.
@@ -62,7 +62,7 @@ pub enum NodeStanding {
     Leaving,
 }
 
-impl NodeStanding {
+impl MemberState {
     /// Returns the name used in JSON.
     #[must_use]
     pub const fn name(self) -> &'static str {
@@ -185,9 +185,9 @@ impl From<broker::Node> for Node {
             reachable: wire.reachable,
             low_on_disk: wire.low_on_disk,
             standing: match wire.standing() {
-                broker::NodeStanding::Invited => NodeStanding::Invited,
-                broker::NodeStanding::Leaving => NodeStanding::Leaving,
-                broker::NodeStanding::Member | broker::NodeStanding::Unspecified => NodeStanding::Member,
+                broker::NodeStanding::Invited => MemberState::Invited,
+                broker::NodeStanding::Leaving => MemberState::Leaving,
+                broker::NodeStanding::Member | broker::NodeStanding::Unspecified => MemberState::Member,
             },
             replaces: node_id(wire.replaces_node_id),
             drained: wire.drained,
@@ -245,7 +245,7 @@ pub(crate) mod samples {
             http_address: String::new(),
             reachable: true,
             low_on_disk: false,
-            standing: NodeStanding::Member,
+            standing: MemberState::Member,
             replaces: None,
             drained: false,
             version: None,

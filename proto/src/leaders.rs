@@ -8,11 +8,11 @@ use std::{
 use crate::ids::{NodeId, ShardId};
 
 /// Who leads each shard, and which other nodes could.
-pub type Leaders = BTreeMap<ShardId, Led>;
+pub type Leaders = BTreeMap<ShardId, ShardLeader>;
 
 /// Who leads a shard, and which other nodes could.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Led {
+pub struct ShardLeader {
     /// The node that leads the shard.
     pub leader: NodeId,
     /// The other nodes that could lead it.
@@ -32,7 +32,7 @@ pub struct Move {
 
 /// Whether no node that may lead leads over one shard more than another such node.
 #[must_use]
-pub fn are_even(leaders: &Leaders, may_lead: &BTreeSet<NodeId>) -> bool {
+pub fn is_balanced(leaders: &Leaders, may_lead: &BTreeSet<NodeId>) -> bool {
     let counts = counts(leaders, may_lead);
     let (most, fewest) = (counts.values().max(), counts.values().min());
     most.zip(fewest).is_none_or(|(most, fewest)| *most <= fewest + 1)
@@ -49,19 +49,30 @@ pub fn are_even(leaders: &Leaders, may_lead: &BTreeSet<NodeId>) -> bool {
 #[must_use]
 pub fn next_move(leaders: &Leaders, may_lead: &BTreeSet<NodeId>) -> Option<Move> {
     let counts = counts(leaders, may_lead);
-    let ways = counts.keys().filter_map(|to| Some((*to, shortest_way(leaders, &counts, *to)?)));
-    ways.min_by_key(|(to, way)| (way.length, counts[to])).map(|(_, way)| way.last)
+    let paths = counts.keys().filter_map(|to| Some((*to, shortest_path(leaders, &counts, *to)?)));
+    paths.min_by_key(|(to, path)| (path.length, counts[to])).map(|(_, path)| path.last)
 }
 
+/// The former name of [`is_balanced`].
+#[deprecated(since = "0.2.0", note = "use `is_balanced`")]
+#[must_use]
+pub fn are_even(leaders: &Leaders, may_lead: &BTreeSet<NodeId>) -> bool {
+    is_balanced(leaders, may_lead)
+}
+
+/// The former name of [`ShardLeader`].
+#[deprecated(since = "0.2.0", note = "use `ShardLeader`")]
+pub type Led = ShardLeader;
+
 /// A path of moves from a node that leads too many shards to a node that leads few.
-struct Way {
+struct Path {
     /// The number of moves.
     length: usize,
     last: Move,
 }
 
 /// Returns the shortest path to a node from one that leads at least two more.
-fn shortest_way(leaders: &Leaders, counts: &BTreeMap<NodeId, usize>, to: NodeId) -> Option<Way> {
+fn shortest_path(leaders: &Leaders, counts: &BTreeMap<NodeId, usize>, to: NodeId) -> Option<Path> {
     // Of several nodes at the same distance, the one that leads most gives.
     let mut by_count: Vec<_> =
         leaders.iter().filter_map(|(shard, led)| Some((counts.get(&led.leader)?, *shard, led))).collect();
@@ -72,7 +83,7 @@ fn shortest_way(leaders: &Leaders, counts: &BTreeMap<NodeId, usize>, to: NodeId)
         for (count, shard, led) in by_count.iter().filter(|(.., led)| led.successors.contains(&at)) {
             let last = last.unwrap_or(Move { shard: *shard, from: led.leader, to: at });
             if **count >= counts[&to] + 2 {
-                return Some(Way { length, last });
+                return Some(Path { length, last });
             }
             if reached.insert(led.leader) {
                 next.push_back((led.leader, Some(last), length + 1));
@@ -97,7 +108,7 @@ mod tests {
         let set = |nodes: &[u64]| nodes.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
         let led = leaders
             .iter()
-            .map(|(leader, others)| Led { leader: NodeId::new(*leader), successors: set(others) });
+            .map(|(leader, others)| ShardLeader { leader: NodeId::new(*leader), successors: set(others) });
         let mut leaders: Leaders = (0..).map(ShardId::new).zip(led).collect();
         let mut moves = Vec::new();
         while let Some(Move { shard, from, to }) = next_move(&leaders, &set(may_lead)) {

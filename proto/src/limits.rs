@@ -94,7 +94,11 @@ pub fn is_valid_name(name: &str) -> bool {
 pub const TOPIC_FILTER_BYTES_MAX: usize = 2 << 20;
 
 /// The most queues that one call publishes to. They are all in one shard, and their batches in one entry of its log.
-pub const TOGETHER_QUEUES_MAX: usize = 16;
+pub const ATOMIC_QUEUES_MAX: usize = 16;
+
+/// The former name of [`ATOMIC_QUEUES_MAX`].
+#[deprecated(since = "0.2.0", note = "use `ATOMIC_QUEUES_MAX`")]
+pub const TOGETHER_QUEUES_MAX: usize = ATOMIC_QUEUES_MAX;
 
 /// The most partitions of a queue. Each partition is a queue; a few times the number of processors is enough.
 pub const PARTITIONS_MAX: u32 = 256;

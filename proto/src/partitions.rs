@@ -20,15 +20,15 @@ pub fn parse(name: &str) -> Option<(&str, u32)> {
 /// Returns what decides which partition a message goes to: its key, or else its id, so that a message that is sent
 /// again reaches the partition that already has it. `None` if it has neither: it can go to any partition.
 #[must_use]
-pub fn spread_by<'a>(key: &'a [u8], message_id: &'a [u8]) -> Option<&'a [u8]> {
+pub fn partition_key<'a>(key: &'a [u8], message_id: &'a [u8]) -> Option<&'a [u8]> {
     [key, message_id].into_iter().find(|bytes| !bytes.is_empty())
 }
 
 /// The error for messages that belong to several partitions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Apart;
+pub struct MixedPartitions;
 
-/// Returns the one partition, out of `partitions`, of messages that are [spread by](spread_by) these keys. `None` if
+/// Returns the one partition, out of `partitions`, of messages with these [partition keys](partition_key). `None` if
 /// any will do.
 ///
 /// # Errors
@@ -36,10 +36,13 @@ pub struct Apart;
 ///
 /// # Panics
 /// If `partitions` is 0.
-pub fn of_all<'a>(keys: impl Iterator<Item = &'a [u8]>, partitions: u32) -> Result<Option<u32>, Apart> {
+pub fn common_partition<'a>(
+    keys: impl Iterator<Item = &'a [u8]>,
+    partitions: u32,
+) -> Result<Option<u32>, MixedPartitions> {
     let mut wanted = keys.map(|key| of_key(key, partitions));
     let first = wanted.next();
-    if wanted.all(|other| Some(other) == first) { Ok(first) } else { Err(Apart) }
+    if wanted.all(|other| Some(other) == first) { Ok(first) } else { Err(MixedPartitions) }
 }
 
 /// Returns the partition of a key, given the number of partitions. If partitions are added, a key stays where it is or
@@ -63,6 +66,26 @@ pub fn of_key(key: &[u8], partitions: u32) -> u32 {
         }
     }
 }
+
+/// The former name of [`partition_key`].
+#[deprecated(since = "0.2.0", note = "use `partition_key`")]
+#[must_use]
+pub fn spread_by<'a>(key: &'a [u8], message_id: &'a [u8]) -> Option<&'a [u8]> {
+    partition_key(key, message_id)
+}
+
+/// The former name of [`common_partition`].
+#[deprecated(since = "0.2.0", note = "use `common_partition`")]
+pub fn of_all<'a>(
+    keys: impl Iterator<Item = &'a [u8]>,
+    partitions: u32,
+) -> Result<Option<u32>, MixedPartitions> {
+    common_partition(keys, partitions)
+}
+
+/// The former name of [`MixedPartitions`]. Not a type alias, which could not be used as a value.
+#[doc(hidden)]
+pub use MixedPartitions as Apart;
 
 #[cfg(test)]
 mod tests {
@@ -96,13 +119,13 @@ mod tests {
 
     #[test]
     fn messages_with_a_key_or_else_an_id_belong_together_or_do_not() {
-        assert_eq!(spread_by(b"key", b"id"), Some(&b"key"[..]));
-        assert_eq!(spread_by(b"", b"id"), Some(&b"id"[..]));
-        assert_eq!(spread_by(b"", b""), None);
-        let of = |keys: &[&'static str]| of_all(keys.iter().map(|key| key.as_bytes()), 8);
+        assert_eq!(partition_key(b"key", b"id"), Some(&b"key"[..]));
+        assert_eq!(partition_key(b"", b"id"), Some(&b"id"[..]));
+        assert_eq!(partition_key(b"", b""), None);
+        let of = |keys: &[&'static str]| common_partition(keys.iter().map(|key| key.as_bytes()), 8);
         assert_eq!(of(&[]), Ok(None));
         assert_eq!(of(&["customer-1", "customer-1"]), Ok(Some(4)));
-        assert_eq!(of(&["customer-1", "customer-2"]), Err(Apart));
+        assert_eq!(of(&["customer-1", "customer-2"]), Err(MixedPartitions));
     }
 
     /// Stored messages do not move: another partition for a key would send its new messages past its old ones.

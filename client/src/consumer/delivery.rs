@@ -11,7 +11,7 @@ use tonic::Code;
 use super::{
     acks::{Settle, Settled},
     inbox::lease_lost,
-    lane::{Shared, wake},
+    partition_stream::{Shared, wake},
 };
 use crate::{
     error::{Cause, MalformedMessage, SettleError},

@@ -12,7 +12,7 @@ use tonic::Code;
 
 use super::{
     acks::{Resumed, Settle, Settled, Settlements, Told},
-    held::Held,
+    offset_set::OffsetSet,
     ranges::{merge, offsets_of},
 };
 use crate::error::{Cause, ConsumeError, SettleError};
@@ -23,21 +23,21 @@ use crate::error::{Cause, ConsumeError, SettleError};
 pub(super) struct Inbox {
     batches: VecDeque<node::DeliveryBatch>,
     /// The part of the last taken batch that has not been lost since.
-    taken: Held,
+    taken: OffsetSet,
     settlements: Settlements,
     /// The number of the current stream. Earlier streams have nothing to send any more.
     stream: u64,
     /// Messages that were delivered, and not acked or returned here since.
-    held: Held,
+    held: OffsetSet,
     /// Whether the last stream is lost and the next one has not yet told which messages it continues with.
     is_suspended: bool,
     /// The messages that the next stream was asked to continue with.
-    asked: Held,
+    asked: OffsetSet,
     membership: Membership,
     error: Option<ConsumeError>,
     is_closed: bool,
     /// The messages that had not been looked at when the consumer was closed.
-    unseen: Held,
+    unseen: OffsetSet,
     /// Whether the node has been told which messages were looked at.
     has_left: bool,
     reader: Option<Waker>,
@@ -69,7 +69,7 @@ impl Inbox {
         while let Some(batch) = self.batches.pop_front() {
             let range = offsets_of(&batch);
             if self.held.has_all(&range) {
-                self.taken = Held::of(&[range]);
+                self.taken = OffsetSet::of(&[range]);
                 return Poll::Ready(Some(Ok(batch)));
             }
             // The others were settled as part of an earlier delivery, whose lease had ended.
@@ -123,7 +123,7 @@ impl Inbox {
     }
 
     /// Returns the messages that nobody has looked at.
-    fn waiting(&self, reached: u64) -> Held {
+    fn waiting(&self, reached: u64) -> OffsetSet {
         let mut waiting = self.taken.clone();
         waiting.remove_before(reached);
         self.batches.iter().for_each(|batch| waiting.insert(&offsets_of(batch)));
@@ -143,12 +143,12 @@ impl Inbox {
             run,
             returned: self.settlements.returned(),
         });
-        self.asked = Held::of(resume.as_ref().map_or(&[], |resume| &resume.held));
+        self.asked = OffsetSet::of(resume.as_ref().map_or(&[], |resume| &resume.held));
         (self.stream, resume)
     }
 
     /// Returns the messages that were delivered, and for which no node has answered an ack or nack.
-    fn unanswered(&self) -> Held {
+    fn unanswered(&self) -> OffsetSet {
         let mut unanswered = self.held.clone();
         self.settlements.ranges().for_each(|range| unanswered.insert(range));
         unanswered
@@ -198,9 +198,9 @@ impl Inbox {
         if let Some(subscribed) = response.subscribed.filter(|_| self.is_suspended) {
             let resumed = Resumed {
                 asked: mem::take(&mut self.asked),
-                held: Held::of(&subscribed.resumed),
-                settled: Held::of(&subscribed.settled),
-                given_up: Held::of(&subscribed.given_up),
+                held: OffsetSet::of(&subscribed.resumed),
+                settled: OffsetSet::of(&subscribed.settled),
+                given_up: OffsetSet::of(&subscribed.given_up),
             };
             answers.0 = self.resume(&resumed);
         }
@@ -258,9 +258,9 @@ impl Inbox {
     pub(super) fn lose(&mut self, cause: &Cause) -> (Answers, Option<Waker>) {
         self.stream += 1;
         self.batches.clear();
-        self.taken = Held::default();
-        self.held = Held::default();
-        self.unseen = Held::default();
+        self.taken = OffsetSet::default();
+        self.held = OffsetSet::default();
+        self.unseen = OffsetSet::default();
         self.is_suspended = false;
         self.membership = Membership::default();
         (Answers(self.settlements.lose(cause)), self.sender.take())

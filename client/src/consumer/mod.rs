@@ -2,9 +2,9 @@
 
 mod acks;
 mod delivery;
-mod held;
 mod inbox;
-mod lane;
+mod offset_set;
+mod partition_stream;
 mod ranges;
 mod session;
 
@@ -18,7 +18,7 @@ use std::{
 use futures::{Stream, future};
 use skein_proto::{ids::ShardId, limits, partitions};
 
-use self::lane::Lane;
+use self::partition_stream::PartitionStream;
 pub use self::{
     acks::Settled,
     delivery::{BatchMessages, Delivery, DeliveryBatch},
@@ -122,7 +122,11 @@ impl ConsumerBuilder {
         self.client.router().forget_shard(&self.queue);
         let Some(partitions) = self.client.partitions_of(&self.queue).await? else {
             let shard = self.client.shard_of(&self.queue).await?;
-            return Ok(Consumer { lanes: vec![Lane::start(self, None, shard)], turn: 0, whole: None });
+            return Ok(Consumer {
+                streams: vec![PartitionStream::start(self, None, shard)],
+                turn: 0,
+                whole: None,
+            });
         };
         // Create the group in all partitions before any message is delivered: a newer partition waits for the older
         // ones.
@@ -132,15 +136,15 @@ impl ConsumerBuilder {
             credit_bytes: (self.credit_bytes / u64::from(partitions)).max(1),
             ..self
         };
-        let lanes = future::try_join_all((0..partitions).map(|partition| whole.lane(partition))).await?;
-        Ok(Consumer { lanes, turn: 0, whole: Some(whole) })
+        let streams = future::try_join_all((0..partitions).map(|partition| whole.stream(partition))).await?;
+        Ok(Consumer { streams, turn: 0, whole: Some(whole) })
     }
 
     /// A consumer of one partition.
-    async fn lane(&self, partition: u32) -> Result<Lane, Error> {
+    async fn stream(&self, partition: u32) -> Result<PartitionStream, Error> {
         let queue = partitions::name(&self.queue, partition);
         let shard = self.client.shard_of(&queue).await?;
-        Ok(Lane::start(Self { queue, ..self.clone() }, Some(partition), shard))
+        Ok(PartitionStream::start(Self { queue, ..self.clone() }, Some(partition), shard))
     }
 }
 
@@ -187,11 +191,11 @@ fn process_name() -> String {
 /// ```
 #[derive(Debug)]
 pub struct Consumer {
-    /// A single lane for a queue without partitions, otherwise one for each partition, in order.
-    lanes: Vec<Lane>,
-    /// The lane to ask first for the next message, so that all partitions have their turn.
+    /// A single stream for a queue without partitions, otherwise one for each partition, in order.
+    streams: Vec<PartitionStream>,
+    /// The stream to ask first for the next message, so that all partitions have their turn.
     turn: usize,
-    /// The settings for lanes to new partitions; `None` for a queue without partitions.
+    /// The settings for streams to new partitions; `None` for a queue without partitions.
     whole: Option<ConsumerBuilder>,
 }
 
@@ -215,36 +219,36 @@ impl Consumer {
     /// to the acks. Messages that were not taken from the consumer do not count as delivered.
     pub async fn close(mut self) {
         self.begin_close();
-        future::join_all(self.lanes.iter_mut().map(Lane::ended)).await;
+        future::join_all(self.streams.iter_mut().map(PartitionStream::ended)).await;
     }
 
     /// Like [`Consumer::close`], but nothing that is given back counts as delivered, not even messages that were taken:
     /// the caller has not tried to handle them.
     pub(crate) async fn close_untried(self) {
         // This must come before closing, which may tell the node at once. No message is taken after this.
-        self.lanes.iter().for_each(Lane::unsee);
+        self.streams.iter().for_each(PartitionStream::unsee);
         self.close().await;
     }
 
     fn poll_delivery(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Delivery, ConsumeError>>> {
-        self.poll_lanes(cx, Lane::poll_delivery)
+        self.poll_streams(cx, PartitionStream::poll_delivery)
     }
 
     fn poll_batch(&mut self, cx: &Context<'_>) -> Poll<Option<Result<DeliveryBatch, ConsumeError>>> {
-        self.poll_lanes(cx, Lane::poll_batch)
+        self.poll_streams(cx, PartitionStream::poll_batch)
     }
 
-    /// Asks one lane after the other, beginning with the one whose turn it is. An error of one lane ends all.
-    fn poll_lanes<T>(
+    /// Asks one stream after the other, beginning with the one whose turn it is. An error of one stream ends all.
+    fn poll_streams<T>(
         &mut self,
         cx: &Context<'_>,
-        mut poll: impl FnMut(&mut Lane, &Context<'_>) -> Poll<Option<Result<T, ConsumeError>>>,
+        mut poll: impl FnMut(&mut PartitionStream, &Context<'_>) -> Poll<Option<Result<T, ConsumeError>>>,
     ) -> Poll<Option<Result<T, ConsumeError>>> {
         self.join_new_partitions();
-        let count = self.lanes.len();
+        let count = self.streams.len();
         let mut are_all_over = true;
         for place in (self.turn..self.turn + count).map(|later| later % count) {
-            match poll(&mut self.lanes[place], cx) {
+            match poll(&mut self.streams[place], cx) {
                 Poll::Ready(Some(next)) => {
                     self.turn = place + 1;
                     if next.is_err() {
@@ -259,21 +263,21 @@ impl Consumer {
         if are_all_over { Poll::Ready(None) } else { Poll::Pending }
     }
 
-    /// Adds lanes for partitions that were added meanwhile.
+    /// Adds streams for partitions that were added meanwhile.
     fn join_new_partitions(&mut self) {
         let Some(whole) = &self.whole else { return };
-        let count = self.lanes.iter().map(Lane::partitions_told).max().unwrap_or_default();
-        for partition in u32::try_from(self.lanes.len()).unwrap_or(u32::MAX)..count {
+        let count = self.streams.iter().map(PartitionStream::partitions_told).max().unwrap_or_default();
+        for partition in u32::try_from(self.streams.len()).unwrap_or(u32::MAX)..count {
             let queue = partitions::name(&whole.queue, partition);
-            // The shard is not known yet: the lane looks it up.
+            // The shard is not known yet: the stream looks it up.
             let builder = ConsumerBuilder { queue, ..whole.clone() };
-            let lane = Lane::start(builder, Some(partition), ShardId::CATALOG);
-            self.lanes.push(lane);
+            let stream = PartitionStream::start(builder, Some(partition), ShardId::CATALOG);
+            self.streams.push(stream);
         }
     }
 
     fn begin_close(&self) {
-        self.lanes.iter().for_each(Lane::begin_close);
+        self.streams.iter().for_each(PartitionStream::begin_close);
     }
 }
 

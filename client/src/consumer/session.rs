@@ -22,15 +22,15 @@ use tonic::{Code, Status};
 
 use super::{
     CLOSE_TIMEOUT, ConsumerBuilder,
-    lane::{Shared, wake},
+    partition_stream::{Shared, wake},
 };
 use crate::{
-    calls::broker,
     client::Client,
     error::{Cause, ConsumeError},
     retry::Backoff,
+    route_watch::{BetterRoute, RouteWatch},
     topology::Topology,
-    way::{Turn, Way},
+    unary::broker,
 };
 
 /// After this many failures, nodes other than the leader are tried. Moving a consumer later costs redelivery, so it
@@ -148,8 +148,8 @@ impl Session {
             return unavailable("the shard has no leader now");
         };
         let mut overdue = std::pin::pin!(route.overdue());
-        let mut way = Way::new(&self.client, self.shard, &route);
-        let mut has_shorter_way = false;
+        let mut route_watch = RouteWatch::new(&self.client, self.shard, &route);
+        let mut has_direct_route = false;
         let requests = Requests::begin(Arc::clone(&self.shared), self.subscribe.clone());
         let mut broker = broker(route.channel.clone());
         let mut opening = std::pin::pin!(broker.consume(requests));
@@ -160,16 +160,16 @@ impl Session {
                     Err(status) => return Cause::of_node(&route.address, &status),
                 },
                 cause = &mut overdue => return cause,
-                turn = way.turn(&self.client, &mut self.topology, self.shard) => match turn {
-                    Turn::Elsewhere => return self.moved(),
-                    Turn::Shorter => has_shorter_way = true,
+                better = route_watch.better(&self.client, &mut self.topology, self.shard) => match better {
+                    BetterRoute::NewLeader => return self.moved(),
+                    BetterRoute::Direct => has_direct_route = true,
                 },
             }
         };
         loop {
             let is_open = opening_permit.is_none();
             // Move to the leader only when that causes no message to be delivered again.
-            if has_shorter_way && self.shared.lock().holds_nothing() {
+            if has_direct_route && self.shared.lock().holds_nothing() {
                 return self.moved();
             }
             tokio::select! {
@@ -186,9 +186,9 @@ impl Session {
                     wake(sender);
                 }
                 cause = &mut overdue, if !is_open => return cause,
-                turn = way.turn(&self.client, &mut self.topology, self.shard) => match turn {
-                    Turn::Elsewhere => return self.moved(),
-                    Turn::Shorter => has_shorter_way = true,
+                better = route_watch.better(&self.client, &mut self.topology, self.shard) => match better {
+                    BetterRoute::NewLeader => return self.moved(),
+                    BetterRoute::Direct => has_direct_route = true,
                 },
             }
         }

@@ -16,9 +16,9 @@ use tonic::Code;
 use self::scope::{Scope, scope_of};
 use super::confirm::{BatchOutcome, Confirm, Place, Placed};
 use crate::{
-    calls::random_producer_id,
     error::{Cause, ConfirmError, SendError},
     message::{BatchReader, EncodableMessage},
+    unary::random_producer_id,
 };
 
 /// While fewer batches than this are in flight, a message is sent at once: one batch can travel while the other is

@@ -3,9 +3,9 @@
 mod batcher;
 mod confirm;
 mod error;
-mod lane;
+mod partition_stream;
+mod partitioner;
 mod session;
-mod spread;
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,9 +13,9 @@ use skein_proto::limits;
 
 use self::{
     batcher::{Limits, Refused},
-    lane::Lane,
+    partition_stream::PartitionStream,
+    partitioner::Partitioner,
     session::Destination,
-    spread::Spread,
 };
 pub use self::{confirm::Confirm, error::TrySendError};
 use crate::{
@@ -138,14 +138,21 @@ impl ProducerBuilder {
         // The queue may have been recreated, with or without partitions.
         client.router().forget_shard(&destination.name);
         if let Some(partitions) = client.partitions_of(&destination.name).await? {
-            // Its lanes stay open until all are done: what one partition refuses may go to another.
+            // Its streams stay open until all are done: what one partition refuses may go to another.
             let settings = (Limits { until_failure: false, ..limits }, delivery_timeout);
-            let spread = Spread::start(client, destination.name, partitions, settings).await?;
-            return Ok(Producer { way: Way::Partitions(spread) });
+            let partitioner = Partitioner::start(client, destination.name, partitions, settings).await?;
+            return Ok(Producer { target: Target::Partitions(partitioner) });
         }
         let shard = client.shard_to_publish_to(&destination.name).await?;
         Ok(Producer {
-            way: Way::One(Lane::start(client, destination, shard, settings, None, Arc::default())),
+            target: Target::One(PartitionStream::start(
+                client,
+                destination,
+                shard,
+                settings,
+                None,
+                Arc::default(),
+            )),
         })
     }
 }
@@ -188,15 +195,15 @@ impl ProducerBuilder {
 /// ```
 #[derive(Debug)]
 pub struct Producer {
-    way: Way,
+    target: Target,
 }
 
 #[derive(Debug)]
-enum Way {
+enum Target {
     /// To a queue, or to a topic.
-    One(Lane),
+    One(PartitionStream),
     /// To the partitions of a queue.
-    Partitions(Arc<Spread>),
+    Partitions(Arc<Partitioner>),
 }
 
 impl Producer {
@@ -233,9 +240,9 @@ impl Producer {
     /// # Errors
     /// The first failure since the last flush.
     pub async fn flush(&self) -> Result<(), ConfirmError> {
-        match &self.way {
-            Way::One(lane) => lane.flush().await,
-            Way::Partitions(spread) => spread.flush().await,
+        match &self.target {
+            Target::One(stream) => stream.flush().await,
+            Target::Partitions(partitioner) => partitioner.flush().await,
         }
     }
 
@@ -243,9 +250,9 @@ impl Producer {
     /// Messages whose confirm was lost with a connection are not counted.
     #[must_use]
     pub fn unrouted_count(&self) -> u64 {
-        match &self.way {
-            Way::One(lane) => lane.unrouted_count(),
-            Way::Partitions(_) => 0,
+        match &self.target {
+            Target::One(stream) => stream.unrouted_count(),
+            Target::Partitions(_) => 0,
         }
     }
 
@@ -256,40 +263,40 @@ impl Producer {
     pub async fn close(self) -> Result<(), ConfirmError> {
         self.begin_close();
         let flushed = self.flush().await;
-        match &self.way {
-            Way::One(lane) => lane.ended().await,
-            Way::Partitions(spread) => spread.ended().await,
+        match &self.target {
+            Target::One(stream) => stream.ended().await,
+            Target::Partitions(partitioner) => partitioner.ended().await,
         }
         flushed
     }
 
     fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refused> {
-        match &self.way {
-            Way::One(lane) => lane.offer(message),
-            Way::Partitions(spread) => spread.offer(message),
+        match &self.target {
+            Target::One(stream) => stream.offer(message),
+            Target::Partitions(partitioner) => partitioner.offer(message),
         }
     }
 
     async fn wait_for_room(&self, message: &EncodableMessage) {
-        match &self.way {
-            Way::One(lane) => lane.wait_for_room(message).await,
-            Way::Partitions(spread) => spread.wait_for_room(message).await,
+        match &self.target {
+            Target::One(stream) => stream.wait_for_room(message).await,
+            Target::Partitions(partitioner) => partitioner.wait_for_room(message).await,
         }
     }
 
     fn begin_close(&self) {
-        match &self.way {
-            Way::One(lane) => lane.begin_close(),
-            Way::Partitions(spread) => spread.begin_close(),
+        match &self.target {
+            Target::One(stream) => stream.begin_close(),
+            Target::Partitions(partitioner) => partitioner.begin_close(),
         }
     }
 }
 
 impl Drop for Producer {
     fn drop(&mut self) {
-        // A single lane publishes the rest and ends by itself.
-        if let Way::Partitions(spread) = &self.way {
-            spread.finish_later();
+        // A single stream publishes the rest and ends by itself.
+        if let Target::Partitions(partitioner) = &self.target {
+            partitioner.finish_later();
         }
     }
 }

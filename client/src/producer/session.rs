@@ -23,10 +23,12 @@ use tonic::{Code, Status};
 use super::{
     CLOSE_TIMEOUT,
     batcher::{Settled, UnexpectedConfirm},
-    lane::Shared,
-    spread::Spread,
+    partition_stream::Shared,
+    partitioner::Partitioner,
 };
-use crate::{calls::broker, client::Client, error::Cause, retry::Backoff, topology::Topology, way::Way};
+use crate::{
+    client::Client, error::Cause, retry::Backoff, route_watch::RouteWatch, topology::Topology, unary::broker,
+};
 
 /// After this many failures, nodes other than the leader are tried. One is enough: moving a producer costs nothing.
 const FORWARD_FROM: u32 = 1;
@@ -45,8 +47,8 @@ pub(super) struct Session {
     topology: watch::Receiver<Topology>,
     backoff: Backoff,
     expiry_check_interval: Duration,
-    /// The lanes to all partitions, if the destination is one of them.
-    spread: Option<Arc<Spread>>,
+    /// The streams to all partitions, if the destination is one of them.
+    partitioner: Option<Arc<Partitioner>>,
 }
 
 /// What a producer publishes to.
@@ -80,7 +82,7 @@ impl Session {
         shard: ShardId,
         shared: Arc<Shared>,
         delivery_timeout: Duration,
-        spread: Option<Arc<Spread>>,
+        partitioner: Option<Arc<Partitioner>>,
     ) -> Self {
         let topology = client.router().subscribe();
         let expiry_check_interval =
@@ -93,7 +95,7 @@ impl Session {
             topology,
             backoff: Backoff::default(),
             expiry_check_interval,
-            spread,
+            partitioner,
         }
     }
 
@@ -154,7 +156,7 @@ impl Session {
         let Some(route) = router.route(self.shard, self.backoff.attempt(), FORWARD_FROM) else {
             return End::Failed(no_leader());
         };
-        let mut way = Way::new(&self.client, self.shard, &route);
+        let mut route_watch = RouteWatch::new(&self.client, self.shard, &route);
         let mut overdue = std::pin::pin!(route.overdue());
         let requests = Requests::begin(Arc::clone(&self.shared), &self.destination);
         let mut broker = broker(route.channel.clone());
@@ -165,7 +167,7 @@ impl Session {
                 Err(status) => return End::Failed(Cause::of_node(&route.address, &status)),
             },
             cause = &mut overdue => return End::Failed(cause),
-            _ = way.turn(&self.client, &mut self.topology, self.shard) => return End::Moved,
+            _ = route_watch.better(&self.client, &mut self.topology, self.shard) => return End::Moved,
         };
         let mut is_open = false;
         loop {
@@ -181,7 +183,7 @@ impl Session {
                     Err(status) => return End::Failed(Cause::from_status(&status)),
                 },
                 cause = &mut overdue, if !is_open => return End::Failed(cause),
-                _ = way.turn(&self.client, &mut self.topology, self.shard) => return End::Moved,
+                _ = route_watch.better(&self.client, &mut self.topology, self.shard) => return End::Moved,
             }
         }
     }
@@ -213,8 +215,8 @@ impl Session {
 
     async fn on_failed(&mut self, cause: Cause) {
         tracing::debug!(destination = self.destination.name, %cause, "the publish stream ended");
-        let is_spread_anew = cause.reason == Reason::PartitionsChanged && self.spread_anew().await;
-        if is_spread_anew {
+        let is_repartitioned = cause.reason == Reason::PartitionsChanged && self.repartition().await;
+        if is_repartitioned {
             return self.backoff.reset();
         }
         if !cause.is_retryable() && cause.reason != Reason::PartitionsChanged {
@@ -239,9 +241,9 @@ impl Session {
 
 impl Session {
     /// Distributes refused messages again over the current partitions. Returns `false` if no new partitions are known.
-    async fn spread_anew(&mut self) -> bool {
-        let Some(spread) = &self.spread else { return false };
-        match spread.spread_anew(self.destination.partition).await {
+    async fn repartition(&mut self) -> bool {
+        let Some(partitioner) = &self.partitioner else { return false };
+        match partitioner.repartition(self.destination.partition).await {
             Ok(Some(partitions)) => {
                 self.destination.partitions = partitions;
                 true

@@ -9,6 +9,7 @@ mod cli;
 mod cluster;
 mod consume;
 mod consumer;
+mod former_names;
 mod producer;
 mod publish;
 mod queues;

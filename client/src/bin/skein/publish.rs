@@ -11,7 +11,7 @@ use std::{
 use anyhow::{Context, bail};
 use clap::Args;
 use serde_json::json;
-use skein_client::{Client, ConfirmError, Message, Offset, Producer, Reason, Routed};
+use skein_client::{Client, ConfirmError, Message, Offset, Producer, Reason, TopicPublishResult};
 use tokio::{
     fs::File,
     io::{self, AsyncRead},
@@ -224,7 +224,7 @@ fn template(args: &PublishArgs) -> Message {
 async fn publish_one(client: &Client, args: &PublishArgs, body: &str, output: &Output) -> anyhow::Result<()> {
     let message = Message { body: body.to_owned().into(), ..template(args) };
     let topic = &args.queue;
-    let Routed { copies, .. } = match args.mandatory {
+    let TopicPublishResult { copies, .. } = match args.mandatory {
         true => client.publish_to_topic_mandatory(topic, vec![message]).await?,
         false => client.publish_to_topic(topic, vec![message]).await?,
     };

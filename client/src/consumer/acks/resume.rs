@@ -9,19 +9,19 @@ use skein_proto::{
 };
 
 use super::{Settlement, Settlements, Told};
-use crate::consumer::{held::Held, ranges::offsets_of};
+use crate::consumer::{offset_set::OffsetSet, ranges::offsets_of};
 
 /// What a node reports at the beginning of a stream about the messages of a lost one.
 #[derive(Debug, Default)]
 pub(in crate::consumer) struct Resumed {
     /// The messages that the node was asked about.
-    pub(in crate::consumer) asked: Held,
+    pub(in crate::consumer) asked: OffsetSet,
     /// The messages that the consumer still holds.
-    pub(in crate::consumer) held: Held,
+    pub(in crate::consumer) held: OffsetSet,
     /// The messages that are acked.
-    pub(in crate::consumer) settled: Held,
+    pub(in crate::consumer) settled: OffsetSet,
     /// The messages that were given up.
-    pub(in crate::consumer) given_up: Held,
+    pub(in crate::consumer) given_up: OffsetSet,
 }
 
 impl Settlements {
@@ -32,7 +32,7 @@ impl Settlements {
         if again.is_empty() {
             return;
         }
-        let again = Held::of(&again);
+        let again = OffsetSet::of(&again);
         for Settlement { request, .. } in &mut self.unanswered {
             let (rejects, nacks) = mem::take(&mut request.nacks).into_iter().partition(|nack| nack.reject);
             request.nacks = rejects;
@@ -50,7 +50,7 @@ impl Settlements {
         for Settlement { request, attempts, .. } in self.next.iter().filter(|settlement| settlement.was_sent)
         {
             let nacks = request.nacks.iter().filter(|nack| !nack.reject);
-            let open = Held::of(&nacks.filter_map(|nack| nack.offsets).collect::<Vec<_>>());
+            let open = OffsetSet::of(&nacks.filter_map(|nack| nack.offsets).collect::<Vec<_>>());
             for &Returned { offsets, attempt } in attempts {
                 let parts = open.split(&offsets.unwrap_or_default()).0.into_iter();
                 returned.extend(parts.map(|offsets| Returned { offsets: Some(offsets), attempt }));
@@ -124,7 +124,7 @@ impl Settlement {
     }
 }
 
-fn without(ranges: &[OffsetRange], others: &Held) -> Vec<OffsetRange> {
+fn without(ranges: &[OffsetRange], others: &OffsetSet) -> Vec<OffsetRange> {
     ranges.iter().flat_map(|range| others.split(range).1).collect()
 }
 
@@ -153,10 +153,10 @@ mod tests {
         let unsent = [10, 11, 12, 13, 14].map(|offset| add(&mut settlements, offset));
         settlements.suspend();
         let resumed = Resumed {
-            asked: Held::of(&[range(0, 5), range(10, 5)]),
-            held: Held::of(&[range(1, 1), range(11, 1)]),
-            settled: Held::of(&[range(2, 1), range(12, 1)]),
-            given_up: Held::of(&[range(10, 1), range(14, 1)]),
+            asked: OffsetSet::of(&[range(0, 5), range(10, 5)]),
+            held: OffsetSet::of(&[range(1, 1), range(11, 1)]),
+            settled: OffsetSet::of(&[range(2, 1), range(12, 1)]),
+            given_up: OffsetSet::of(&[range(10, 1), range(14, 1)]),
         };
         let told = settlements.resume(&resumed);
         assert!(told.is_empty(), "of both something is left to be sent");
@@ -194,7 +194,7 @@ mod tests {
             settlements.ranges().any(|claimed| *claimed == range(1, 1)),
             "that one may still be to return"
         );
-        let held = Held::of(&[range(0, 2), range(5, 1)]);
+        let held = OffsetSet::of(&[range(0, 2), range(5, 1)]);
         settlements.resume(&Resumed { asked: held.clone(), held, ..Resumed::default() });
         let mut sent = Vec::new();
         while let Some(request) = settlements.next_to_send() {

@@ -8,8 +8,8 @@ use std::{
 use anyhow::bail;
 use indicatif::ProgressBar;
 use serde_json::json;
-use skein_client::{Client, Node, NodeId, NodeStanding, Shard, ShardId, Topology};
-use skein_proto::leaders::{Leaders, Led, Move, are_even, next_move};
+use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology};
+use skein_proto::leaders::{Leaders, Move, ShardLeader, is_balanced, next_move};
 
 use super::{Patience, status::few_nodes_text};
 use crate::output::{self, Output};
@@ -60,7 +60,7 @@ pub(super) async fn remove(
     output: &Output,
 ) -> anyhow::Result<()> {
     if undo {
-        client.keep_node(node).await?;
+        client.cancel_removal(node).await?;
         output.result(&json!({ "node_id": node.get(), "removed": false }), || {
             format!("node {node} stays; skein cluster wait returns when it has its replicas again")
         })?;
@@ -125,7 +125,7 @@ pub(super) async fn drain(
 }
 
 fn is_leaving(topology: &Topology, node: NodeId) -> bool {
-    topology.node(node).is_some_and(|node| node.standing == NodeStanding::Leaving)
+    topology.node(node).is_some_and(|node| node.standing == MemberState::Leaving)
 }
 
 pub(super) async fn wait_settled(client: &Client, patience: Patience, output: &Output) -> anyhow::Result<()> {
@@ -151,7 +151,7 @@ pub(super) async fn rolling_check(
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + wait.unwrap_or_default();
     loop {
-        let Some(why) = client.topology_of_leaders().await?.why_all_are_needed() else { break };
+        let Some(why) = client.topology_of_leaders().await?.shutdown_blocker() else { break };
         if Instant::now() >= deadline {
             bail!("no node may be taken down now: {why}");
         }
@@ -185,7 +185,7 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
         }
     }
     progress.finish_and_clear();
-    let how = if are_even(&leaders, &may_lead) { "evenly" } else { "as evenly as replicas allow" };
+    let how = if is_balanced(&leaders, &may_lead) { "evenly" } else { "as evenly as replicas allow" };
     output.result(&json!({ "moved_count": moved }), || match moved {
         0 => format!("leaders are spread {how} already"),
         moved => format!("leaders moved: {moved}; they are spread {how} now"),
@@ -200,14 +200,14 @@ pub(super) fn leaders(topology: &Topology, may_lead: &BTreeSet<NodeId>) -> Leade
         let could =
             |node: &NodeId| *node != leader && may_lead.contains(node) && !shard.behind.contains(node);
         let successors = shard.replicas.iter().copied().filter(could).collect();
-        Some((shard.id, Led { leader, successors }))
+        Some((shard.id, ShardLeader { leader, successors }))
     };
     topology.shards.iter().filter_map(led).collect()
 }
 
 /// Returns the nodes that may be given leaders now.
 fn may_lead(topology: &Topology) -> impl Iterator<Item = NodeId> {
-    let may_lead = |node: &&Node| node.reachable && !node.drained && node.standing == NodeStanding::Member;
+    let may_lead = |node: &&Node| node.reachable && !node.drained && node.standing == MemberState::Member;
     topology.nodes.iter().filter(may_lead).map(|node| node.id)
 }
 
@@ -222,7 +222,7 @@ pub(super) fn leads(topology: &Topology, node: NodeId) -> Vec<ShardId> {
 }
 
 fn members(topology: &Topology) -> impl Iterator<Item = NodeId> {
-    let members = topology.nodes.iter().filter(|node| node.standing == NodeStanding::Member);
+    let members = topology.nodes.iter().filter(|node| node.standing == MemberState::Member);
     members.map(|node| node.id)
 }
 
@@ -273,6 +273,6 @@ fn activity(topology: &Topology) -> Option<String> {
     if let Some(busy) = topology.shards.iter().find(|shard| !shard.activity.is_empty()) {
         return Some(format!("shard {}: {}", busy.id, busy.activity));
     }
-    let invited = topology.nodes.iter().find(|node| node.standing == NodeStanding::Invited)?;
+    let invited = topology.nodes.iter().find(|node| node.standing == MemberState::Invited)?;
     Some(format!("node {} was invited and has not come yet", invited.id))
 }

@@ -1,7 +1,7 @@
 //! `skein cluster status`: nodes, shards, leaders, and what is being done about them.
 
 use serde_json::{Value, json};
-use skein_client::{Node, NodeId, NodeStanding, Shard, Topology};
+use skein_client::{MemberState, Node, NodeId, Shard, Topology};
 use skein_proto::leaders::next_move;
 
 use super::nodes::{leaders, leads, takers};
@@ -88,7 +88,7 @@ fn stranded_text(topology: &Topology) -> String {
 
 /// Returns a remark if the cluster has fewer nodes than each shard should have replicas.
 pub(super) fn few_nodes_text(topology: &Topology) -> String {
-    let members = topology.nodes.iter().filter(|node| node.standing == NodeStanding::Member).count();
+    let members = topology.nodes.iter().filter(|node| node.standing == MemberState::Member).count();
     let wanted = topology.shard_replicas;
     if members >= wanted as usize {
         return String::new();
@@ -119,7 +119,7 @@ fn leaders_text(topology: &Topology) -> String {
 
 fn state(node: &Node, cluster_level: u32) -> String {
     let mut state = match (node.standing, node.reachable) {
-        (NodeStanding::Invited, _) => "invited",
+        (MemberState::Invited, _) => "invited",
         _ if node.feature_level.is_some_and(|level| level < cluster_level) => "too old",
         (_, false) => "unreachable",
         (_, true) => "up",
@@ -128,7 +128,7 @@ fn state(node: &Node, cluster_level: u32) -> String {
     let notes = [
         (node.low_on_disk, "low on disk"),
         (node.drained, "drained"),
-        (node.standing == NodeStanding::Leaving, "leaving"),
+        (node.standing == MemberState::Leaving, "leaving"),
     ];
     for (_, note) in notes.into_iter().filter(|(holds, _)| *holds) {
         state = format!("{state}, {note}");

@@ -1,7 +1,7 @@
 //! Formats what `skein top` has seen.
 
 use serde_json::{Value, json};
-use skein_client::{NodeStanding, Topology};
+use skein_client::{MemberState, Topology};
 
 use super::rates::{Busy, BusyGroup};
 use crate::output::{age, table, unix_ms};
@@ -25,7 +25,7 @@ pub(super) fn text(topology: &Topology, queues: &[Busy], left_out: usize) -> Str
 /// Returns one line about the cluster and what is wrong with it.
 fn cluster(topology: &Topology) -> String {
     let members: Vec<_> =
-        topology.nodes.iter().filter(|node| node.standing != NodeStanding::Invited).collect();
+        topology.nodes.iter().filter(|node| node.standing != MemberState::Invited).collect();
     let up = members.iter().filter(|node| node.reachable).count();
     let leaderless = topology.shards.iter().filter(|shard| shard.leader.is_none()).count();
     let moving = topology.shards.iter().filter(|shard| !shard.activity.is_empty()).count();

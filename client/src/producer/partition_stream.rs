@@ -16,14 +16,14 @@ use super::{
     CLOSE_TIMEOUT, Confirm,
     batcher::{Batcher, Limits, Refused},
     confirm::{self, BatchOutcome},
+    partitioner::Partitioner,
     session::{Destination, Session},
-    spread::Spread,
 };
 use crate::{client::Client, error::ConfirmError, message::EncodableMessage};
 
 /// A producer's connection to one queue, partition or topic.
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct PartitionStream {
     shared: Arc<Shared>,
     /// The task that sends; `None` once a caller waits for its end.
     session: Mutex<Option<JoinHandle<()>>>,
@@ -37,19 +37,20 @@ pub(super) struct Shared {
     pub(super) room: Arc<Notify>,
 }
 
-impl Lane {
-    /// Starts the task that sends. `spread` is given for a partition. `room` is notified when the window has room.
+impl PartitionStream {
+    /// Starts the task that sends. `partitioner` is given for a partition. `room` is notified when the window has room.
     pub(super) fn start(
         client: Client,
         destination: Destination,
         shard: ShardId,
         (limits, delivery_timeout): (Limits, Duration),
-        spread: Option<Arc<Spread>>,
+        partitioner: Option<Arc<Partitioner>>,
         room: Arc<Notify>,
     ) -> Self {
         let batcher = Mutex::new(Batcher::new(limits, delivery_timeout));
         let shared = Arc::new(Shared { batcher, room });
-        let session = Session::new(client, destination, shard, Arc::clone(&shared), delivery_timeout, spread);
+        let session =
+            Session::new(client, destination, shard, Arc::clone(&shared), delivery_timeout, partitioner);
         Self { shared, session: Mutex::new(Some(tokio::spawn(session.run()))) }
     }
 
@@ -121,8 +122,8 @@ impl Lane {
     }
 }
 
-impl Drop for Lane {
-    /// Closes the lane. What it has taken is still sent, and then its session ends.
+impl Drop for PartitionStream {
+    /// Closes the stream. What it has taken is still sent, and then its session ends.
     fn drop(&mut self) {
         self.begin_close();
     }

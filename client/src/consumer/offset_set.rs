@@ -1,4 +1,4 @@
-//! The messages that a consumer holds: delivered to it, and not settled.
+//! Sets of offsets, such as those of the unacked messages of a consumer.
 
 use std::ops::Range;
 
@@ -17,9 +17,9 @@ const RANGES_MAX: usize = limits::CREDIT_MESSAGES_MAX as usize;
 
 /// A set of offsets.
 #[derive(Debug, Default, Clone)]
-pub(super) struct Held(RangeSet<u64>);
+pub(super) struct OffsetSet(RangeSet<u64>);
 
-impl Held {
+impl OffsetSet {
     pub(super) fn of(ranges: &[OffsetRange]) -> Self {
         Self(ranges.iter().map(offsets).filter(|range| !range.is_empty()).collect())
     }
@@ -132,7 +132,7 @@ mod tests {
 
     #[test]
     fn a_range_is_split_into_what_is_held_and_what_is_not() {
-        let mut held = Held::of(&[range(5, 5), range(20, 1)]);
+        let mut held = OffsetSet::of(&[range(5, 5), range(20, 1)]);
         held.insert(&range(10, 2));
         held.remove(&range(6, 1));
         assert_eq!(held.ranges(), [range(5, 1), range(7, 5), range(20, 1)]);
@@ -140,15 +140,15 @@ mod tests {
         let (kept, missing) = held.split(&range(4, 5));
         assert_eq!((kept, missing), (vec![range(5, 1), range(7, 2)], vec![range(4, 1), range(6, 1)]));
         assert_eq!(held.split(&range(7, 0)), (Vec::new(), Vec::new()));
-        held.retain(&Held::of(&[range(0, 6), range(9, 20)]));
+        held.retain(&OffsetSet::of(&[range(0, 6), range(9, 20)]));
         assert_eq!(held.ranges(), [range(5, 1), range(9, 3), range(20, 1)]);
-        held.subtract(&Held::of(&[range(0, 10), range(11, 3)]));
+        held.subtract(&OffsetSet::of(&[range(0, 10), range(11, 3)]));
         assert_eq!(held.ranges(), [range(10, 1), range(20, 1)]);
     }
 
     #[test]
     fn what_nobody_settles_is_forgotten_in_the_end() {
-        let mut held = Held::default();
+        let mut held = OffsetSet::default();
         for message in 0..RANGES_MAX as u64 + 2 {
             held.insert(&range(message * 2, 1));
         }

@@ -118,7 +118,7 @@ impl Client {
     /// the first ([`Reason::NotColocated`]), has partitions or a deduplication window, or is full; when a batch is
     /// empty or too large; or when the cluster does not answer. Only in that last case may the batches have been
     /// published.
-    pub async fn send_together<Q: Into<String>>(
+    pub async fn send_atomic<Q: Into<String>>(
         &self,
         batches: impl IntoIterator<Item = (Q, Vec<Message>)>,
     ) -> Result<Vec<Offset>, Error> {
@@ -147,6 +147,15 @@ impl Client {
             .await?;
         let confirms = answer.confirm.into_iter().chain(answer.also);
         Ok(confirms.map(|confirm| Offset::new(confirm.first_offset)).collect())
+    }
+
+    /// The former name of [`Client::send_atomic`].
+    #[deprecated(since = "0.2.0", note = "use `send_atomic`")]
+    pub async fn send_together<Q: Into<String>>(
+        &self,
+        batches: impl IntoIterator<Item = (Q, Vec<Message>)>,
+    ) -> Result<Vec<Offset>, Error> {
+        self.send_atomic(batches).await
     }
 
     /// Publishes messages that belong to the same partition. Fails if they no longer do, because partitions were added.
@@ -420,8 +429,8 @@ fn new_count(confirm: node::Confirm) -> u32 {
 
 /// Returns the one partition that all of these messages belong to, or a random one if they have neither key nor id.
 fn partition_of(messages: &[Message], partitions: u32) -> Result<u32, Error> {
-    let keys = messages.iter().filter_map(Message::spread_by);
-    let partition = partitions::of_all(keys, partitions).map_err(|partitions::Apart| {
+    let keys = messages.iter().filter_map(Message::partition_key);
+    let partition = partitions::common_partition(keys, partitions).map_err(|partitions::MixedPartitions| {
         let sentence = "the messages belong to several partitions, and are published all or none; send those with the \
                         same key together, or use a producer";
         Error::NotAccepted(Cause::new(Code::InvalidArgument, Reason::Partitioned, sentence))

@@ -7,7 +7,7 @@ use tokio::sync::watch;
 use crate::{client::Client, routing::Route, topology::Topology};
 
 /// The route of one stream.
-pub(crate) struct Way {
+pub(crate) struct RouteWatch {
     /// The node that the stream is connected to.
     node: Option<NodeId>,
     /// The leader that the stream ends at, if it is known. Another node may forward the stream to it.
@@ -15,43 +15,43 @@ pub(crate) struct Way {
     /// A pending check whether the leader can be reached from here.
     asked: Option<BoxFuture<'static, bool>>,
     /// Whether it was reported already that the leader can be reached.
-    is_shorter_told: bool,
+    is_direct_reported: bool,
 }
 
 /// A better route than the one that a stream has.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Turn {
+pub(crate) enum BetterRoute {
     /// The stream ends at a node that is no longer the leader, so it is worthless, even if another node forwards it:
     /// that node may not have heard of the new leader.
-    Elsewhere,
+    NewLeader,
     /// The stream is forwarded to the leader, which can be reached directly. The stream works, so it can be left at any
     /// time.
-    Shorter,
+    Direct,
 }
 
-impl Way {
+impl RouteWatch {
     pub(crate) fn new(client: &Client, shard: ShardId, route: &Route) -> Self {
         let leader = if route.is_leader { route.node } else { client.router().leader(shard) };
-        Self { node: route.node, leader, asked: None, is_shorter_told: false }
+        Self { node: route.node, leader, asked: None, is_direct_reported: false }
     }
 
     /// Waits until there is a better route. If the stream is forwarded, each change of the topology triggers a check
     /// whether the leader can be reached from here. Trying that with the stream itself would interrupt it.
     ///
     /// Cancel safe.
-    pub(crate) async fn turn(
+    pub(crate) async fn better(
         &mut self,
         client: &Client,
         topology: &mut watch::Receiver<Topology>,
         shard: ShardId,
-    ) -> Turn {
+    ) -> BetterRoute {
         loop {
             tokio::select! {
                 _ = topology.changed() => {
                     let Some(leader) = client.router().leader(shard) else { continue };
-                    match self.turn_for(leader) {
-                        Some(Turn::Elsewhere) => return Turn::Elsewhere,
-                        Some(Turn::Shorter) if !self.is_shorter_told => {
+                    match self.for_leader(leader) {
+                        Some(BetterRoute::NewLeader) => return BetterRoute::NewLeader,
+                        Some(BetterRoute::Direct) if !self.is_direct_reported => {
                             self.asked.get_or_insert_with(|| ask(client.clone(), leader));
                         }
                         _ => {}
@@ -60,8 +60,8 @@ impl Way {
                 Some(answers) = OptionFuture::from(self.asked.as_mut()) => {
                     self.asked = None;
                     if answers {
-                        self.is_shorter_told = true;
-                        return Turn::Shorter;
+                        self.is_direct_reported = true;
+                        return BetterRoute::Direct;
                     }
                 }
             }
@@ -69,11 +69,11 @@ impl Way {
     }
 
     /// Returns the better route, if there is one, now that this node leads.
-    fn turn_for(&mut self, leader: NodeId) -> Option<Turn> {
+    fn for_leader(&mut self, leader: NodeId) -> Option<BetterRoute> {
         if *self.leader.get_or_insert(leader) != leader {
-            return Some(Turn::Elsewhere);
+            return Some(BetterRoute::NewLeader);
         }
-        (Some(leader) != self.node).then_some(Turn::Shorter)
+        (Some(leader) != self.node).then_some(BetterRoute::Direct)
     }
 }
 
@@ -86,25 +86,29 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_way_is_left_when_another_node_leads_than_the_one_that_it_ends_at() {
-        const ELSEWHERE: Option<Turn> = Some(Turn::Elsewhere);
-        const SHORTER: Option<Turn> = Some(Turn::Shorter);
-        type Later = &'static [(u64, Option<Turn>)];
+    fn a_route_is_left_when_the_leader_changes() {
+        const NEW_LEADER: Option<BetterRoute> = Some(BetterRoute::NewLeader);
+        const DIRECT: Option<BetterRoute> = Some(BetterRoute::Direct);
+        type Later = &'static [(u64, Option<BetterRoute>)];
         // The leader when the stream was opened at node 1, and the better route, if any, for each leader after that.
         let cases: [(Option<u64>, Later); 5] = [
-            (Some(1), &[(1, None), (2, ELSEWHERE)]),
+            (Some(1), &[(1, None), (2, NEW_LEADER)]),
             // The stream was forwarded, and its leader found out later.
-            (None, &[(1, None), (2, ELSEWHERE)]),
-            (None, &[(2, SHORTER), (1, ELSEWHERE)]),
-            (Some(2), &[(2, SHORTER), (3, ELSEWHERE)]),
-            (Some(2), &[(1, ELSEWHERE)]),
+            (None, &[(1, None), (2, NEW_LEADER)]),
+            (None, &[(2, DIRECT), (1, NEW_LEADER)]),
+            (Some(2), &[(2, DIRECT), (3, NEW_LEADER)]),
+            (Some(2), &[(1, NEW_LEADER)]),
         ];
         for (leader, later) in cases {
             let leader_then = leader.map(NodeId::new);
-            let mut way =
-                Way { node: Some(NodeId::new(1)), leader: leader_then, asked: None, is_shorter_told: false };
-            for (leader_now, turn) in later {
-                assert_eq!(way.turn_for(NodeId::new(*leader_now)), *turn, "{leader:?}, {later:?}");
+            let mut watch = RouteWatch {
+                node: Some(NodeId::new(1)),
+                leader: leader_then,
+                asked: None,
+                is_direct_reported: false,
+            };
+            for (leader_now, better) in later {
+                assert_eq!(watch.for_leader(NodeId::new(*leader_now)), *better, "{leader:?}, {later:?}");
             }
         }
     }

@@ -20,7 +20,7 @@ use super::{
 use crate::error::{Cause, ConsumeError};
 
 #[derive(Debug)]
-pub(super) struct Lane {
+pub(super) struct PartitionStream {
     shared: Arc<Shared>,
     /// What is left of the batch that single messages are taken from.
     current: Option<BatchCursor>,
@@ -51,7 +51,7 @@ pub(super) struct Shared {
     pub(super) partition: Option<u32>,
 }
 
-impl Lane {
+impl PartitionStream {
     pub(super) fn start(settings: ConsumerBuilder, partition: Option<u32>, shard: ShardId) -> Self {
         let shared = Arc::new(Shared { partition, ..Shared::default() });
         let session = Session::new(settings, shard, Arc::clone(&shared));
@@ -144,7 +144,7 @@ impl Lane {
     }
 }
 
-impl Drop for Lane {
+impl Drop for PartitionStream {
     fn drop(&mut self) {
         self.begin_close();
     }
@@ -203,8 +203,8 @@ mod tests {
         node::ConsumeResponse { deliveries: vec![delivery], ..Default::default() }
     }
 
-    fn take(lane: &mut Lane) -> Option<u64> {
-        match lane.poll_delivery(&Context::from_waker(Waker::noop())) {
+    fn take(stream: &mut PartitionStream) -> Option<u64> {
+        match stream.poll_delivery(&Context::from_waker(Waker::noop())) {
             Poll::Ready(Some(Ok(delivery))) => {
                 assert_eq!(delivery.message.body, delivery.offset.to_string());
                 Some(delivery.offset.get())
@@ -215,18 +215,19 @@ mod tests {
 
     #[test]
     fn what_was_lost_of_a_batch_that_is_being_read_is_passed_over() {
-        let mut lane = Lane { shared: Arc::default(), current: None, current_epoch: 0, session: None };
-        lane.shared.receive(delivery(0, 10)).0.publish();
-        assert_eq!([take(&mut lane), take(&mut lane)], [Some(0), Some(1)]);
-        drop(lane.shared.lock().suspend());
-        assert_eq!(take(&mut lane), Some(2), "nobody has said yet that it is lost");
-        lane.shared.lock().begin_stream();
+        let mut stream =
+            PartitionStream { shared: Arc::default(), current: None, current_epoch: 0, session: None };
+        stream.shared.receive(delivery(0, 10)).0.publish();
+        assert_eq!([take(&mut stream), take(&mut stream)], [Some(0), Some(1)]);
+        drop(stream.shared.lock().suspend());
+        assert_eq!(take(&mut stream), Some(2), "nobody has said yet that it is lost");
+        stream.shared.lock().begin_stream();
         let resumed =
             vec![node::OffsetRange { first: 3, count: 2 }, node::OffsetRange { first: 7, count: 3 }];
         let subscribed = Some(node::Subscribed { resumed, ..Default::default() });
         // One of the lost messages comes again.
-        lane.shared.receive(node::ConsumeResponse { subscribed, ..delivery(5, 1) }).0.publish();
-        let left: Vec<_> = std::iter::from_fn(|| take(&mut lane)).collect();
+        stream.shared.receive(node::ConsumeResponse { subscribed, ..delivery(5, 1) }).0.publish();
+        let left: Vec<_> = std::iter::from_fn(|| take(&mut stream)).collect();
         assert_eq!(left, [3, 4, 7, 8, 9, 5]);
     }
 }

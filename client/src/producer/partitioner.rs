@@ -17,7 +17,7 @@ use super::{
     Confirm,
     batcher::{Limits, Refused, Unstored},
     confirm::{self, Place, Placed},
-    lane::Lane,
+    partition_stream::PartitionStream,
     session::Destination,
 };
 use crate::{
@@ -29,13 +29,13 @@ use crate::{
 /// This many messages without a key go to one partition before it is the next one's turn, so that they form batches.
 const TURN_MESSAGES: u32 = 256;
 
-/// The lanes to all partitions of a queue.
+/// The streams to all partitions of a queue.
 #[derive(Debug)]
-pub(super) struct Spread {
+pub(super) struct Partitioner {
     client: Client,
     queue: String,
     settings: (Limits, Duration),
-    /// Notified when any lane has room: a message without a key can go to any of them.
+    /// Notified when any stream has room: a message without a key can go to any of them.
     room: Arc<Notify>,
     state: Mutex<State>,
 }
@@ -45,24 +45,24 @@ struct State {
     /// The number of partitions when the producer was built, and those that partitions have reported since, in rising
     /// order.
     counts: Vec<u32>,
-    lanes: Vec<PartitionLane>,
+    streams: Vec<Partition>,
     /// The partition that messages without a key go to, and how many more of them it gets.
     turn: usize,
     turn_left: u32,
     is_closed: bool,
     /// How often refused messages were distributed again.
-    spread_anew_count: u64,
+    repartition_count: u64,
 }
 
 #[derive(Debug, Clone)]
-struct PartitionLane {
-    lane: Arc<Lane>,
+struct Partition {
+    stream: Arc<PartitionStream>,
     /// How many partitions there are, as far as this one has reported.
     partitions: u32,
 }
 
-impl Spread {
-    /// Opens a lane to each partition.
+impl Partitioner {
+    /// Opens a stream to each partition.
     pub(super) async fn start(
         client: Client,
         queue: String,
@@ -71,132 +71,134 @@ impl Spread {
     ) -> Result<Arc<Self>, Error> {
         let state = State {
             counts: vec![partitions],
-            lanes: Vec::new(),
+            streams: Vec::new(),
             turn: rand::random_range(0..partitions as usize),
             turn_left: TURN_MESSAGES,
             is_closed: false,
-            spread_anew_count: 0,
+            repartition_count: 0,
         };
-        let spread =
+        let partitioner =
             Arc::new(Self { client, queue, settings, room: Arc::default(), state: Mutex::new(state) });
-        let lanes = spread.lanes_to(0..partitions, partitions).await?;
-        spread.lock().lanes = lanes;
-        Ok(spread)
+        let streams = partitioner.streams_to(0..partitions, partitions).await?;
+        partitioner.lock().streams = streams;
+        Ok(partitioner)
     }
 
-    async fn lanes_to(
+    async fn streams_to(
         self: &Arc<Self>,
         range: std::ops::Range<u32>,
         partitions: u32,
-    ) -> Result<Vec<PartitionLane>, Error> {
-        let lanes = range.map(|partition| async move {
+    ) -> Result<Vec<Partition>, Error> {
+        let streams = range.map(|partition| async move {
             let name = partitions::name(&self.queue, partition);
             let shard = self.client.shard_of(&name).await?;
             let destination = Destination { name, mandatory: false, partition, partitions };
-            let (client, spread, room) = (self.client.clone(), Arc::clone(self), Arc::clone(&self.room));
-            let lane = Lane::start(client, destination, shard, self.settings, Some(spread), room);
-            Ok(PartitionLane { lane: Arc::new(lane), partitions })
+            let (client, partitioner, room) = (self.client.clone(), Arc::clone(self), Arc::clone(&self.room));
+            let stream =
+                PartitionStream::start(client, destination, shard, self.settings, Some(partitioner), room);
+            Ok(Partition { stream: Arc::new(stream), partitions })
         });
-        future::try_join_all(lanes).await
+        future::try_join_all(streams).await
     }
 
     /// Takes a message if its partition has room.
     pub(super) fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refused> {
-        // Keep the lock until the message is in its lane, where `spread_anew` must find it.
+        // Keep the lock until the message is in its stream, where `repartition` must find it.
         let mut state = self.lock();
         if state.is_closed {
             return Err(Refused::For(SendError::Closed));
         }
-        let lane = state.lane_for(message);
-        lane.offer(message)
+        let stream = state.stream_for(message);
+        stream.offer(message)
     }
 
     pub(super) async fn wait_for_room(&self, message: &EncodableMessage) {
         let mut room = std::pin::pin!(self.room.notified());
         // From here on no notification is missed; so look again before waiting.
         room.as_mut().enable();
-        let lane = self.lock().lane_for(message);
-        if !lane.batcher().has_room(message) {
+        let stream = self.lock().stream_for(message);
+        if !stream.batcher().has_room(message) {
             room.await;
         }
     }
 
     pub(super) async fn flush(&self) -> Result<(), ConfirmError> {
         loop {
-            let (spread_anew_count, lanes) = {
+            let (repartition_count, streams) = {
                 let state = self.lock();
-                (state.spread_anew_count, state.lanes.clone())
+                (state.repartition_count, state.streams.clone())
             };
-            let pending: Vec<_> = lanes.iter().filter_map(|of| of.lane.last_outcome()).collect();
+            let pending: Vec<_> = streams.iter().filter_map(|of| of.stream.last_outcome()).collect();
             for last in pending {
                 confirm::settled(last).await;
             }
-            // Messages that were distributed again meanwhile may be in any lane now, so look again.
-            if self.lock().spread_anew_count == spread_anew_count {
+            // Messages that were distributed again meanwhile may be in any stream now, so look again.
+            if self.lock().repartition_count == repartition_count {
                 break;
             }
         }
-        let failures: Vec<_> = self.lanes().iter().filter_map(|lane| lane.take_first_failure()).collect();
+        let failures: Vec<_> =
+            self.streams().iter().filter_map(|stream| stream.take_first_failure()).collect();
         failures.into_iter().next().map_or(Ok(()), Err)
     }
 
-    /// Stops taking messages. Lanes stay open until all of them are done: what one refuses may go to another.
+    /// Stops taking messages. Streams stay open until all of them are done: what one refuses may go to another.
     pub(super) fn begin_close(&self) {
         self.lock().is_closed = true;
     }
 
-    /// Ends the lanes, once everything is settled.
+    /// Ends the streams, once everything is settled.
     pub(super) async fn ended(&self) {
-        let lanes = self.lanes();
-        lanes.iter().for_each(|lane| lane.begin_close());
-        future::join_all(lanes.iter().map(|lane| lane.ended())).await;
+        let streams = self.streams();
+        streams.iter().for_each(|stream| stream.begin_close());
+        future::join_all(streams.iter().map(|stream| stream.ended())).await;
     }
 
     /// Publishes the remaining messages in the background, and then ends.
     pub(super) fn finish_later(self: &Arc<Self>) {
         self.begin_close();
-        let spread = Arc::clone(self);
+        let partitioner = Arc::clone(self);
         match Handle::try_current() {
             Ok(runtime) => drop(runtime.spawn(async move {
                 // The producer is gone, so there is no caller to report a failure to.
-                let _ = spread.flush().await;
-                spread.ended().await;
+                let _ = partitioner.flush().await;
+                partitioner.ended().await;
             })),
-            Err(_) => spread.lanes().iter().for_each(|lane| lane.begin_close()),
+            Err(_) => partitioner.streams().iter().for_each(|stream| stream.begin_close()),
         }
     }
 
     /// Distributes the messages that a partition has refused over all current partitions. Returns how many partitions
     /// there are; `None` if there are no more than were known, for example because the node has not heard of the new
     /// ones.
-    pub(super) async fn spread_anew(self: &Arc<Self>, partition: u32) -> Result<Option<u32>, Error> {
+    pub(super) async fn repartition(self: &Arc<Self>, partition: u32) -> Result<Option<u32>, Error> {
         let now = self.client.get_queue(&partitions::name(&self.queue, partition)).await?;
         let count = now.settings.partitions.unwrap_or_default();
-        let known = u32::try_from(self.lock().lanes.len()).unwrap_or(u32::MAX);
-        let mut new_lanes =
-            if count > known { self.lanes_to(known..count, count).await? } else { Vec::new() };
+        let known = u32::try_from(self.lock().streams.len()).unwrap_or(u32::MAX);
+        let mut new_streams =
+            if count > known { self.streams_to(known..count, count).await? } else { Vec::new() };
         let mut state = self.lock();
-        if count <= state.lanes[partition as usize].partitions {
+        if count <= state.streams[partition as usize].partitions {
             return Ok(None);
         }
-        // Another partition may have reported the new ones meanwhile, so that their lanes exist already.
-        let missing = count.saturating_sub(u32::try_from(state.lanes.len()).unwrap_or(u32::MAX)) as usize;
-        let surplus = new_lanes.len().saturating_sub(missing);
-        for unneeded in new_lanes.drain(..surplus) {
-            unneeded.lane.begin_close();
+        // Another partition may have reported the new ones meanwhile, so that their streams exist already.
+        let missing = count.saturating_sub(u32::try_from(state.streams.len()).unwrap_or(u32::MAX)) as usize;
+        let surplus = new_streams.len().saturating_sub(missing);
+        for unneeded in new_streams.drain(..surplus) {
+            unneeded.stream.begin_close();
         }
-        state.lanes.append(&mut new_lanes);
-        state.lanes[partition as usize].partitions = count;
+        state.streams.append(&mut new_streams);
+        state.streams[partition as usize].partitions = count;
         if let Err(place) = state.counts.binary_search(&count) {
             state.counts.insert(place, count);
         }
-        state.spread_anew_count += 1;
+        state.repartition_count += 1;
         state.move_unstored(partition as usize);
         Ok(Some(count))
     }
 
-    fn lanes(&self) -> Vec<Arc<Lane>> {
-        self.lock().lanes.iter().map(|of| Arc::clone(&of.lane)).collect()
+    fn streams(&self) -> Vec<Arc<PartitionStream>> {
+        self.lock().streams.iter().map(|of| Arc::clone(&of.stream)).collect()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -205,21 +207,21 @@ impl Spread {
 }
 
 impl State {
-    fn lane_for(&mut self, message: &EncodableMessage) -> Arc<Lane> {
-        let place = match message.message().spread_by() {
-            Some(key) => place_of(key, &self.counts, |place| self.lanes[place].partitions),
+    fn stream_for(&mut self, message: &EncodableMessage) -> Arc<PartitionStream> {
+        let place = match message.message().partition_key() {
+            Some(key) => place_of(key, &self.counts, |place| self.streams[place].partitions),
             None => self.place_in_turn(message),
         };
-        Arc::clone(&self.lanes[place].lane)
+        Arc::clone(&self.streams[place].stream)
     }
 
     /// Chooses one partition after the other. Skips one without room if another has some.
     fn place_in_turn(&mut self, message: &EncodableMessage) -> usize {
-        let count = self.lanes.len();
+        let count = self.streams.len();
         if self.turn_left == 0 {
             self.begin_turn((self.turn + 1) % count);
         }
-        let has_room = |place: &usize| self.lanes[*place].lane.batcher().has_room(message);
+        let has_room = |place: &usize| self.streams[*place].stream.batcher().has_room(message);
         let with_room = (0..count).map(|later| (self.turn + later) % count).find(has_room);
         if let Some(other) = with_room.filter(|place| *place != self.turn) {
             self.begin_turn(other);
@@ -233,19 +235,20 @@ impl State {
         self.turn_left = TURN_MESSAGES;
     }
 
-    /// Moves all messages of a lane to where they belong now, which may be the same lane.
+    /// Moves all messages of a stream to where they belong now, which may be the same stream.
     fn move_unstored(&mut self, from: usize) {
-        let unstored = self.lanes[from].lane.batcher().take_unstored();
+        let unstored = self.streams[from].stream.batcher().take_unstored();
         for Unstored { bytes, created, outcome } in unstored {
             // This producer has encoded these messages itself, so they can be read.
             let messages = BatchReader::new(bytes).map_while(Result::ok).map(EncodableMessage::new);
-            let places: Vec<Place> =
-                messages.map(|message| self.lane_for(&message).batcher().add(&message, || created)).collect();
+            let places: Vec<Place> = messages
+                .map(|message| self.stream_for(&message).batcher().add(&message, || created))
+                .collect();
             outcome.set(Ok(Placed::Apart(places)));
         }
-        self.lanes[from].lane.room_was_made();
-        for of in &self.lanes {
-            let waker = of.lane.batcher().waker_if_sendable();
+        self.streams[from].stream.room_was_made();
+        for of in &self.streams {
+            let waker = of.stream.batcher().waker_if_sendable();
             if let Some(waker) = waker {
                 waker.wake();
             }
