@@ -97,7 +97,7 @@ impl Consumer {
         let Some(strictest) = strictest.filter(|_| !self.is_exempt || self.holds_nothing()) else {
             return Ok(u32::MAX);
         };
-        match strictest.company_max.saturating_sub(u32::try_from(self.held_messages).unwrap_or(u32::MAX)) {
+        match strictest.held_max.saturating_sub(u32::try_from(self.held_messages).unwrap_or(u32::MAX)) {
             0 => Err(strictest),
             room => Ok(room),
         }

@@ -1,11 +1,11 @@
 //! Hands out messages, and keeps the leases on them.
 
 mod abandon;
-mod look;
+mod deprecated;
+mod filter_scan;
 mod resume;
 mod settle;
-mod sift;
-mod waits;
+mod stats;
 
 use std::{
     cmp::Reverse,
@@ -21,11 +21,12 @@ pub use self::resume::Resumption;
 use super::{
     AddConsumerError, ConsumerId, Credit, Delivery, Expired, GroupKey, GroupStart, Now, Ready, Returned,
     Rules, Stored,
-    alarms::AlarmClock,
     consumer::Consumer,
+    deadlines::Deadlines,
     group::{Group, waiting_parts},
-    keys::{LOOKAHEAD_MESSAGES_MAX, LineMax},
+    keys::{KeyQueueMax, LOOKAHEAD_MESSAGES_MAX},
     round::Round,
+    timers::Timers,
 };
 use crate::{
     offsets::OffsetRange,
@@ -39,24 +40,17 @@ pub struct Dispatcher {
     consumers: BTreeMap<ConsumerId, Consumer>,
     /// The groups that may have something to hand out; all others are left alone.
     work: BTreeSet<GroupKey>,
-    /// When each lease ends, by the steady clock.
-    lease_ends: BTreeSet<(u64, ConsumerId, Offset)>,
-    alarms: AlarmClock,
-    /// Until when each group is held back, by the steady clock, if its consumers do not come back before.
-    holds: BTreeSet<(u64, GroupKey)>,
-    /// Groups that are no longer held back, until [`Dispatcher::take_released`] returns them.
+    deadlines: Deadlines,
+    timers: Timers,
+    /// Groups whose grace period has ended, until [`Dispatcher::take_released`] returns them.
     released: Vec<GroupKey>,
-    /// Groups that may have messages to sift, in turn. Some may have none any more, and are skipped.
-    unsifted: VecDeque<GroupKey>,
+    /// Groups that may have messages to scan, in turn. Some may have none any more, and are skipped.
+    scan_queue: VecDeque<GroupKey>,
     /// Groups that had more messages to look at than one poll may.
     unfinished: BTreeSet<GroupKey>,
-    /// Until when each group is paused, by the steady clock.
-    pauses: BTreeSet<(u64, GroupKey)>,
-    /// Until when the isolation of suspects may keep each consumer idle, by the steady clock.
-    idle_ends: BTreeSet<(u64, ConsumerId)>,
     /// Consumers whose leases have expired, until [`Dispatcher::take_lapsed`] returns them.
     lapsed: Vec<(ConsumerId, u64)>,
-    line_max: LineMax,
+    key_queue_max: KeyQueueMax,
 }
 
 impl Dispatcher {
@@ -68,8 +62,8 @@ impl Dispatcher {
 
     /// Creates a dispatcher that has few messages of each key in memory, so that small tests reach the limit.
     #[cfg(test)]
-    pub(crate) fn with_short_lines() -> Self {
-        Self { line_max: LineMax(2), ..Self::default() }
+    pub(crate) fn with_short_key_queues() -> Self {
+        Self { key_queue_max: KeyQueueMax(2), ..Self::default() }
     }
 
     /// Starts to deliver for a group. A group that is known already is left as it is.
@@ -78,15 +72,15 @@ impl Dispatcher {
         if self.groups.contains_key(&key) {
             return;
         }
-        let mut group = Group::new(&start, self.line_max);
+        let mut group = Group::new(&start, self.key_queue_max);
         for (range, &ready) in start.ready.iter() {
-            let alarms = group.take_back(key.queue, range, ready, stored);
-            self.alarms.set(key, alarms, stored);
+            let timers = group.take_back(key.queue, range, ready, stored);
+            self.timers.set(key, timers, stored);
         }
-        let alarms = group.sort(key.queue, stored);
-        self.alarms.set(key, alarms, stored);
-        if group.held_back_until_ms > 0 {
-            self.holds.insert((group.held_back_until_ms, key));
+        let timers = group.sort(key.queue, stored);
+        self.timers.set(key, timers, stored);
+        if group.grace_until_ms > 0 {
+            self.deadlines.grace_periods.insert((group.grace_until_ms, key));
         }
         self.groups.insert(key, group);
         self.work.insert(key);
@@ -97,9 +91,9 @@ impl Dispatcher {
         let keys: Vec<_> = self.groups.range(GroupKey::all_of(queue)).map(|(key, _)| *key).collect();
         for key in keys {
             let Some(group) = self.groups.get_mut(&key) else { continue };
-            let alarms = group.change_rules(key, rules, stored);
+            let timers = group.change_rules(key, rules, stored);
             let consumers: Vec<_> = group.consumers.iter().copied().collect();
-            self.alarms.set(key, alarms, stored);
+            self.timers.set(key, timers, stored);
             self.choose_active(key);
             for id in consumers {
                 self.offer_turn(id);
@@ -113,15 +107,15 @@ impl Dispatcher {
             return Vec::new();
         };
         self.work.remove(&key);
-        self.holds.remove(&(group.held_back_until_ms, key));
-        self.pauses.remove(&(group.paused_until_ms, key));
+        self.deadlines.grace_periods.remove(&(group.grace_until_ms, key));
+        self.deadlines.pauses.remove(&(group.paused_until_ms, key));
         for id in &group.consumers {
             let Some(mut consumer) = self.consumers.remove(id) else {
                 continue;
             };
-            end_idling(&mut self.idle_ends, *id, &mut consumer);
+            self.deadlines.end_idling(*id, &mut consumer);
             for lease in consumer.end_all() {
-                self.lease_ends.remove(&(lease.until_ms, *id, lease.range.first));
+                self.deadlines.leases.remove(&(lease.until_ms, *id, lease.range.first));
             }
         }
         group.consumers.into_iter().collect()
@@ -139,7 +133,7 @@ impl Dispatcher {
             if next_offset > group.next_offset {
                 group.next_offset = next_offset;
                 self.work.insert(key);
-                self.alarms.set(key, group.sort(queue, stored), stored);
+                self.timers.set(key, group.sort(queue, stored), stored);
             }
         }
     }
@@ -157,14 +151,14 @@ impl Dispatcher {
         let Some(group) = self.groups.get_mut(&key) else {
             return;
         };
-        let alarms = group.take_back(key.queue, range, Ready { attempts, not_before_ms }, stored);
-        self.alarms.set(key, alarms, stored);
+        let timers = group.take_back(key.queue, range, Ready { attempts, not_before_ms }, stored);
+        self.timers.set(key, timers, stored);
         self.work.insert(key);
         self.offer_turn_to_active(key);
     }
 
-    /// Forgets messages that the core took back and gave up, so that those behind them can follow.
-    pub fn handle_given_up(&mut self, key: GroupKey, range: OffsetRange) {
+    /// Forgets messages that the core took back and dead-lettered, so that those behind them can follow.
+    pub fn handle_dead_lettered(&mut self, key: GroupKey, range: OffsetRange) {
         if let Some(group) = self.groups.get_mut(&key) {
             group.finish(range);
             self.work.insert(key);
@@ -242,7 +236,7 @@ impl Dispatcher {
             return Vec::new();
         };
         let key = consumer.key;
-        end_idling(&mut self.idle_ends, id, &mut consumer);
+        self.deadlines.end_idling(id, &mut consumer);
         let returned = self.abandon_all(id, &mut consumer);
         if let Some(group) = self.groups.get_mut(&key) {
             group.consumers.remove(&id);
@@ -278,20 +272,36 @@ impl Dispatcher {
         self.forget_if_done(id);
     }
 
-    /// Removes and returns the expired messages that no consumer holds. The core has to give them up. To be called
+    /// Lets a group deliver nothing before a time, by the steady clock.
+    pub fn pause(&mut self, key: GroupKey, until_ms: u64) {
+        let Some(group) = self.groups.get_mut(&key) else { return };
+        if until_ms > group.paused_until_ms {
+            self.deadlines.pauses.remove(&(group.paused_until_ms, key));
+            group.paused_until_ms = until_ms;
+            self.deadlines.pauses.insert((until_ms, key));
+        }
+    }
+
+    /// Whether some message of a group keeps being there when consumers die, even in isolation.
+    #[must_use]
+    pub fn has_persistent_suspect(&self, key: GroupKey) -> bool {
+        self.groups.get(&key).is_some_and(|group| group.suspects.has_persistent())
+    }
+
+    /// Removes and returns the expired messages that no consumer holds. The core has to dead-letter them. To be called
     /// before each [`Dispatcher::poll`], which does not look at when messages expire.
     pub fn take_expired(&mut self, now: Now, stored: &dyn Stored) -> Vec<Expired> {
         let mut expired = Vec::new();
         if is_planted(Bug::ExpiredDelivered) {
             return expired;
         }
-        self.end_holds(now.steady_ms);
-        while let Some(&(at_ms, key, first, count)) = self.alarms.expiries.first()
+        self.end_grace_periods(now.steady_ms);
+        while let Some(&(at_ms, key, first, count)) = self.timers.expiries.first()
             && at_ms <= now.wall_ms
         {
-            self.alarms.expiries.pop_first();
+            self.timers.expiries.pop_first();
             let Some(group) = self.groups.get_mut(&key) else { continue };
-            if group.held_back_until_ms > 0 {
+            if group.grace_until_ms > 0 {
                 // A consumer from before may hold them, and may still come back to say so.
                 group.overdue.push(OffsetRange::new(first, count));
                 continue;
@@ -306,7 +316,7 @@ impl Dispatcher {
                     }
                     // The queue now lets these messages wait longer.
                     Some(at_ms) => {
-                        self.alarms.expiries.insert((at_ms, key, part.range.first, part.range.count));
+                        self.timers.expiries.insert((at_ms, key, part.range.first, part.range.count));
                     }
                     None => {}
                 }
@@ -319,13 +329,13 @@ impl Dispatcher {
     /// bound.
     pub fn poll(&mut self, now: Now, stored: &dyn Stored, deliveries: &mut Vec<Delivery>) {
         self.release_due(now.wall_ms, stored);
-        self.end_holds(now.steady_ms);
+        self.end_grace_periods(now.steady_ms);
         self.end_waits(now.steady_ms);
         self.work.extend(std::mem::take(&mut self.unfinished));
         let delivers =
-            |group: &&mut Group| group.held_back_until_ms == 0 && group.paused_until_ms <= now.steady_ms;
+            |group: &&mut Group| group.grace_until_ms == 0 && group.paused_until_ms <= now.steady_ms;
         while let Some(key) = self.work.pop_first() {
-            self.line_up_to_sift(key);
+            self.schedule_filter_scan(key);
             if let Some(group) = self.groups.get_mut(&key).filter(delivers) {
                 let mut round = Round {
                     key,
@@ -333,9 +343,8 @@ impl Dispatcher {
                     stored,
                     group,
                     consumers: &mut self.consumers,
-                    alarms: &mut self.alarms,
-                    lease_ends: &mut self.lease_ends,
-                    idle_ends: &mut self.idle_ends,
+                    timers: &mut self.timers,
+                    deadlines: &mut self.deadlines,
                     look_budget: LOOKAHEAD_MESSAGES_MAX,
                 };
                 round.hand_out(deliveries);
@@ -350,14 +359,10 @@ impl Dispatcher {
     /// happens before.
     #[must_use]
     pub fn due_in_ms(&self, now: Now) -> Option<u64> {
-        let lease_end = self.lease_ends.first().map(|&(until_ms, ..)| until_ms);
-        let hold = self.holds.first().map(|&(at_ms, _)| at_ms);
-        let delay = self.alarms.delays.first().map(|&(at_ms, ..)| at_ms);
-        let expiry = self.alarms.expiries.first().map(|&(at_ms, ..)| at_ms);
-        let pause = self.pauses.first().map(|&(until_ms, _)| until_ms);
-        let idle_end = self.idle_ends.first().map(|&(until_ms, _)| until_ms);
+        let delay = self.timers.delays.first().map(|&(at_ms, ..)| at_ms);
+        let expiry = self.timers.expiries.first().map(|&(at_ms, ..)| at_ms);
         let unfinished = self.unfinished.first().map(|_| now.steady_ms);
-        let steady = [lease_end, hold, pause, idle_end, unfinished].into_iter().flatten();
+        let steady = [self.deadlines.next_ms(), unfinished].into_iter().flatten();
         let steady = steady.map(|at_ms| at_ms.saturating_sub(now.steady_ms));
         let wall = [delay, expiry].into_iter().flatten().map(|at_ms| at_ms.saturating_sub(now.wall_ms));
         steady.chain(wall).min()
@@ -400,27 +405,47 @@ impl Dispatcher {
         }
     }
 
-    /// Lets go of the groups that are held back no longer.
-    fn end_holds(&mut self, steady_ms: u64) {
-        while let Some(&(at_ms, key)) = self.holds.first()
+    /// Ends the grace periods that are over.
+    fn end_grace_periods(&mut self, steady_ms: u64) {
+        while let Some(&(at_ms, key)) = self.deadlines.grace_periods.first()
             && at_ms <= steady_ms
         {
-            self.holds.pop_first();
+            self.deadlines.grace_periods.pop_first();
             if let Some(group) = self.groups.get_mut(&key) {
-                group.held_back_until_ms = 0;
+                group.grace_until_ms = 0;
                 let overdue = std::mem::take(&mut group.overdue).into_iter();
-                self.alarms.expiries.extend(overdue.map(|range| (0, key, range.first, range.count)));
+                self.timers.expiries.extend(overdue.map(|range| (0, key, range.first, range.count)));
                 self.work.insert(key);
                 self.released.push(key);
             }
         }
     }
 
+    /// Lets the groups and consumers go on whose wait is over.
+    fn end_waits(&mut self, steady_ms: u64) {
+        while let Some(&(until_ms, key)) = self.deadlines.pauses.first()
+            && until_ms <= steady_ms
+        {
+            self.deadlines.pauses.pop_first();
+            self.work.insert(key);
+        }
+        while let Some(&(until_ms, id)) = self.deadlines.idling.first()
+            && until_ms <= steady_ms
+        {
+            self.deadlines.idling.pop_first();
+            if let Some(consumer) = self.consumers.get_mut(&id) {
+                consumer.idle_until_ms = None;
+                consumer.is_exempt = !consumer.holds_nothing();
+                self.offer_turn(id);
+            }
+        }
+    }
+
     fn release_due(&mut self, now_ms: u64, stored: &dyn Stored) {
-        while let Some(&(at_ms, key, first, count)) = self.alarms.delays.first()
+        while let Some(&(at_ms, key, first, count)) = self.timers.delays.first()
             && at_ms <= now_ms
         {
-            self.alarms.delays.pop_first();
+            self.timers.delays.pop_first();
             if let Some(group) = self.groups.get_mut(&key) {
                 group.release(key.queue, OffsetRange::new(first, count), now_ms, stored);
                 self.work.insert(key);
@@ -432,17 +457,6 @@ impl Dispatcher {
         if self.consumers.get(&id).is_some_and(|consumer| consumer.detached && consumer.holds_nothing()) {
             self.remove_consumer(id);
         }
-    }
-}
-
-/// Notes that isolation no longer keeps a consumer idle, if it did.
-pub(super) fn end_idling(
-    idle_ends: &mut BTreeSet<(u64, ConsumerId)>,
-    id: ConsumerId,
-    consumer: &mut Consumer,
-) {
-    if let Some(until_ms) = consumer.idle_until_ms.take() {
-        idle_ends.remove(&(until_ms, id));
     }
 }
 

@@ -9,20 +9,20 @@ use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     ConsumerId, GroupKey, GroupStart, Ready, Rules, Stored, Waiting,
-    alarms::Alarms,
     consumer::Consumer,
-    keys::{KeyLines, LOOKAHEAD_CLAIMED_MAX, LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP, LineMax},
-    lanes::Lanes,
+    keys::{KeyQueueMax, KeyQueues, LOOKAHEAD_CLAIMED_MAX, LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP},
+    priority_queues::PriorityQueues,
     round_robin::RoundRobin,
     suspects::Suspects,
+    timers::NewTimers,
 };
 use crate::{
     offsets::{OffsetRange, OffsetRuns, OffsetSet},
     planted::{Bug, is_planted},
 };
 
-/// One consumer group. Every offset below `next_offset` is in exactly one state: leased, ready, in its key's line,
-/// delayed, fresh, or none of the dispatcher's business (acked, given up, or on its way back to the core).
+/// One consumer group. Every offset below `next_offset` is in exactly one state: leased, ready, in its key's queue,
+/// delayed, fresh, or not the dispatcher's (acked, dead-lettered, or being returned to the core).
 #[derive(Debug)]
 pub(super) struct Group {
     rules: Rules,
@@ -30,27 +30,27 @@ pub(super) struct Group {
     pub(super) seek_count: u32,
     /// Whether it may want only some of the messages.
     pub(super) is_filtered: bool,
-    /// The messages that were sifted. Those that come back after that are sifted again.
-    pub(super) sifted: OffsetSet,
-    /// Whether it stands in line to be sifted.
-    pub(super) awaits_sifting: bool,
+    /// The messages that were scanned. Those that come back after that are scanned again.
+    pub(super) scanned: OffsetSet,
+    /// Whether it is scheduled for a filter scan.
+    pub(super) is_scan_scheduled: bool,
     /// Messages from here on were never delivered. They may be delivered in order, or must be sorted first.
     pub(super) fresh_from: Offset,
     pub(super) next_offset: Offset,
-    /// Nothing is delivered before this steady time.
-    pub(super) held_back_until_ms: u64,
-    /// Nor before this one, for other reasons than a change of leader.
+    /// The end of the grace period after a change of leader, by the steady clock; 0 once it is over.
+    pub(super) grace_until_ms: u64,
+    /// Nothing is delivered before this steady time, as a backoff.
     pub(super) paused_until_ms: u64,
     pub(super) suspects: Suspects,
-    /// Messages that have expired while the group is held back, or may have.
+    /// Messages that have expired during the grace period, or may have.
     pub(super) overdue: Vec<OffsetRange>,
     /// The consumers that have come back, by their former ids.
     pub(super) back: BTreeMap<ConsumerId, ConsumerId>,
     /// How many consumers there were under an earlier leader, according to those that have come back.
     pub(super) back_expected: usize,
-    ready: Lanes,
+    ready: PriorityQueues,
     /// Deliverable messages whose order by key matters.
-    keys: KeyLines,
+    keys: KeyQueues,
     /// Messages that are deliverable later.
     delayed: OffsetRuns<Ready>,
     pub(super) leased: OffsetSet,
@@ -78,23 +78,23 @@ pub(super) struct Work {
 
 impl Group {
     /// Creates a group that has nothing to deliver yet but fresh messages.
-    pub(super) fn new(start: &GroupStart, line_max: LineMax) -> Self {
+    pub(super) fn new(start: &GroupStart, key_queue_max: KeyQueueMax) -> Self {
         Self {
             rules: start.rules,
             seek_count: start.seek_count,
             is_filtered: start.is_filtered,
-            sifted: OffsetSet::new(),
-            awaits_sifting: false,
+            scanned: OffsetSet::new(),
+            is_scan_scheduled: false,
             fresh_from: start.fresh_from,
             next_offset: start.next_offset.max(start.fresh_from),
-            held_back_until_ms: start.held_back_until_ms,
+            grace_until_ms: start.held_back_until_ms,
             paused_until_ms: 0,
             suspects: Suspects::default(),
             overdue: Vec::new(),
             back: BTreeMap::new(),
             back_expected: 0,
-            ready: Lanes::new(start.rules.lower_percent),
-            keys: KeyLines::new(line_max),
+            ready: PriorityQueues::new(start.rules.lower_percent),
+            keys: KeyQueues::new(key_queue_max),
             delayed: OffsetRuns::new(),
             leased: OffsetSet::new(),
             returning: OffsetSet::new(),
@@ -141,7 +141,7 @@ impl Group {
     }
 
     /// Returns everything that can be delivered, if priorities alone decide what comes first.
-    pub(super) fn by_priority(&self) -> Option<&Lanes> {
+    pub(super) fn by_priority(&self) -> Option<&PriorityQueues> {
         let decides = self.ready.are_several() && !self.ready.are_shared() && !self.rules.by_key;
         (decides && self.suspects.is_empty() && self.fresh_from >= self.next_offset).then_some(&self.ready)
     }
@@ -163,7 +163,12 @@ impl Group {
 
     /// Sorts some more messages, however many wait already: none of those can be delivered. Subtracts them from
     /// `budget`.
-    pub(super) fn look_further(&mut self, queue: QueueId, stored: &dyn Stored, budget: &mut u64) -> Alarms {
+    pub(super) fn look_further(
+        &mut self,
+        queue: QueueId,
+        stored: &dyn Stored,
+        budget: &mut u64,
+    ) -> NewTimers {
         // There may be a long stretch without messages, such as those that were published twice.
         let kept = stored.next_kept(queue, self.fresh_from).unwrap_or(self.next_offset);
         self.fresh_from = kept.clamp(self.fresh_from, self.next_offset);
@@ -171,7 +176,7 @@ impl Group {
         self.sort_ahead(queue, LOOKAHEAD_STEP, stored)
     }
 
-    /// See [`KeyLines::refill`].
+    /// See [`KeyQueues::refill`].
     pub(super) fn refill_keys(&mut self, queue: QueueId, stored: &dyn Stored, budget: &mut u64) {
         if self.keys.needs_refill() {
             self.keys.refill(queue, stored, budget);
@@ -235,7 +240,7 @@ impl Group {
             free.push(Work { range: taken, attempt: attempts.saturating_add(1) });
         }
         for work in &free {
-            // The messages may be in any lane.
+            // The messages may be in any priority queue.
             if !self.keys.take(work.range.first) && !is_planted(Bug::LeaseGrantedTwice) {
                 self.ready.remove(work.range);
             }
@@ -262,7 +267,7 @@ impl Group {
         let work = |(range, attempts): (_, u32)| Work { range, attempt: attempts.saturating_add(1) };
         let taken: Vec<_> = self.sorted_in(range).map(work).collect();
         for work in &taken {
-            // The messages may be in any lane.
+            // The messages may be in any priority queue.
             if !self.keys.take(work.range.first) {
                 self.ready.remove(work.range);
             }
@@ -296,10 +301,10 @@ impl Group {
     }
 
     /// Returns where there may be messages that the group does not want, and that no consumer comes across.
-    pub(super) fn unsifted(&self) -> OffsetRange {
-        let is_left_alone = self.attached.is_empty() && self.held_back_until_ms == 0;
+    pub(super) fn unscanned(&self) -> OffsetRange {
+        let is_left_alone = self.attached.is_empty() && self.grace_until_ms == 0;
         let end = if self.is_filtered && is_left_alone { self.reachable_end() } else { Offset::ZERO };
-        OffsetRange::between(self.sifted.first_gap(Offset::ZERO), end)
+        OffsetRange::between(self.scanned.first_gap(Offset::ZERO), end)
     }
 
     /// Removes and returns the messages of a range that wait, fresh ones included.
@@ -315,46 +320,46 @@ impl Group {
         range: OffsetRange,
         ready: Ready,
         stored: &dyn Stored,
-    ) -> Alarms {
+    ) -> NewTimers {
         self.returning.remove(range);
         let delivered = OffsetRange::between(Offset::ZERO, self.fresh_from);
         // Leave out what a consumer holds: no message has two holders.
         let free: Vec<_> = self.leased.gaps(range.intersect(delivered)).collect();
-        let mut alarms = Alarms::default();
+        let mut timers = NewTimers::default();
         for part in free {
             self.ready.remove(part);
             self.delayed.remove(part);
             self.keys.remove(part);
-            self.sifted.remove(part);
-            self.place(queue, part, ready, stored, &mut alarms);
+            self.scanned.remove(part);
+            self.place(queue, part, ready, stored, &mut timers);
         }
-        alarms
+        timers
     }
 
     /// Sorts the fresh messages, unless they may be delivered in order. If only keys matter, sorts no more than needed.
-    pub(super) fn sort(&mut self, queue: QueueId, stored: &dyn Stored) -> Alarms {
+    pub(super) fn sort(&mut self, queue: QueueId, stored: &dyn Stored) -> NewTimers {
         self.sort_ahead(queue, LOOKAHEAD_MESSAGES_MAX.saturating_sub(self.keys.len()), stored)
     }
 
     /// Sorts as far as an earlier leader may have, if consumers claim messages from there.
-    pub(super) fn sort_for(&mut self, queue: QueueId, claimed: Offset, stored: &dyn Stored) -> Alarms {
+    pub(super) fn sort_for(&mut self, queue: QueueId, claimed: Offset, stored: &dyn Stored) -> NewTimers {
         if !self.rules.by_key {
-            return Alarms::default();
+            return NewTimers::default();
         }
         let ahead = claimed.get().saturating_add(1).saturating_sub(self.fresh_from.get());
-        let alarms = self.sort_ahead(queue, ahead.min(LOOKAHEAD_CLAIMED_MAX), stored);
+        let timers = self.sort_ahead(queue, ahead.min(LOOKAHEAD_CLAIMED_MAX), stored);
         self.refill_keys(queue, stored, &mut { LOOKAHEAD_CLAIMED_MAX });
-        alarms
+        timers
     }
 
     /// Sorts the fresh messages; if only keys matter, no more than `room`.
-    fn sort_ahead(&mut self, queue: QueueId, room: u64, stored: &dyn Stored) -> Alarms {
+    fn sort_ahead(&mut self, queue: QueueId, room: u64, stored: &dyn Stored) -> NewTimers {
         const FRESH: Ready = Ready { attempts: 0, not_before_ms: 0 };
-        let mut alarms = Alarms::default();
+        let mut timers = NewTimers::default();
         if !stored.is_ordinary(queue) {
             // Each message has to be watched for when it expires.
             for run in self.keys.take_backlog(OffsetRange::between(Offset::ZERO, self.fresh_from)) {
-                self.place(queue, run, FRESH, stored, &mut alarms);
+                self.place(queue, run, FRESH, stored, &mut timers);
             }
         }
         let end = match (stored.is_ordinary(queue), self.rules.by_key) {
@@ -365,18 +370,18 @@ impl Group {
         let fresh = OffsetRange::between(self.fresh_from, end);
         if !fresh.is_empty() {
             self.fresh_from = end;
-            self.place(queue, fresh, FRESH, stored, &mut alarms);
+            self.place(queue, fresh, FRESH, stored, &mut timers);
         }
-        alarms
+        timers
     }
 
     /// Changes the rules of the group, also for messages that wait already.
-    pub(super) fn change_rules(&mut self, key: GroupKey, rules: Rules, stored: &dyn Stored) -> Alarms {
+    pub(super) fn change_rules(&mut self, key: GroupKey, rules: Rules, stored: &dyn Stored) -> NewTimers {
         let queue = key.queue;
         let is_resorted = rules.by_key != self.rules.by_key;
         self.rules = rules;
         self.ready.set_lower_percent(rules.lower_percent);
-        let mut alarms = Alarms::default();
+        let mut timers = NewTimers::default();
         let all = OffsetRange::between(Offset::ZERO, self.fresh_from);
         if is_resorted {
             let mut waiting: Vec<_> = self.sorted_in(all).collect();
@@ -385,23 +390,23 @@ impl Group {
             self.keys.clear();
             self.hold_up_keys(key, stored);
             for (range, attempts) in waiting {
-                self.place(queue, range, Ready { attempts, not_before_ms: 0 }, stored, &mut alarms);
+                self.place(queue, range, Ready { attempts, not_before_ms: 0 }, stored, &mut timers);
             }
         } else {
             for (range, _) in self.ready.overlapping(all) {
-                note_expiries(queue, range, stored, &mut alarms);
+                note_expiries(queue, range, stored, &mut timers);
             }
             for (offset, _) in self.keys.overlapping(all) {
-                note_expiries(queue, OffsetRange::new(offset, 1), stored, &mut alarms);
+                note_expiries(queue, OffsetRange::new(offset, 1), stored, &mut timers);
             }
         }
         for (range, _) in self.delayed.iter() {
-            note_expiries(queue, range, stored, &mut alarms);
+            note_expiries(queue, range, stored, &mut timers);
         }
-        let Alarms { delays, expiries } = self.sort(queue, stored);
-        alarms.delays.extend(delays);
-        alarms.expiries.extend(expiries);
-        alarms
+        let NewTimers { delays, expiries } = self.sort(queue, stored);
+        timers.delays.extend(delays);
+        timers.expiries.extend(expiries);
+        timers
     }
 
     /// Makes messages hold up their key if a consumer holds them, or gave them back and they are not deliverable yet.
@@ -410,7 +415,7 @@ impl Group {
             return;
         }
         let delayed = self.delayed.iter().filter(|(_, ready)| ready.attempts > 0).map(|(range, _)| range);
-        // What a consumer has or had may have been given up since. Nothing more would be heard of it.
+        // Leased or returning messages may have been dead-lettered since, and no event would release their keys.
         let out = self.leased.iter().chain(self.returning.iter());
         let out = out.flat_map(|range| stored.open_in(key, range).iter().collect::<Vec<_>>());
         for range in out.chain(delayed).collect::<Vec<_>>() {
@@ -469,7 +474,7 @@ impl Group {
         range: OffsetRange,
         ready: Ready,
         stored: &dyn Stored,
-        alarms: &mut Alarms,
+        timers: &mut NewTimers,
     ) {
         let may_stay_in_backlog = ready.attempts == 0 && stored.is_ordinary(queue);
         for part in waiting_parts(queue, range, self.rules.by_key, stored) {
@@ -482,14 +487,14 @@ impl Group {
                 self.make_ready(&part, ready.attempts);
             } else {
                 self.delayed.insert(range, Ready { not_before_ms, ..ready });
-                alarms.delays.push((not_before_ms, range));
+                timers.delays.push((not_before_ms, range));
                 if key_slot != 0 && ready.attempts > 0 {
                     // Later messages of its key wait for it. A message that was never delivered only takes its place
                     // when it is due.
                     self.keys.hold(key_slot, range);
                 }
             }
-            alarms.expiries.extend(expires_at_ms.map(|at_ms| (at_ms, range)));
+            timers.expiries.extend(expires_at_ms.map(|at_ms| (at_ms, range)));
         }
     }
 
@@ -501,9 +506,9 @@ impl Group {
     }
 }
 
-fn note_expiries(queue: QueueId, range: OffsetRange, stored: &dyn Stored, alarms: &mut Alarms) {
+fn note_expiries(queue: QueueId, range: OffsetRange, stored: &dyn Stored, timers: &mut NewTimers) {
     for Waiting { range, expires_at_ms, .. } in waiting_parts(queue, range, false, stored) {
-        alarms.expiries.extend(expires_at_ms.map(|at_ms| (at_ms, range)));
+        timers.expiries.extend(expires_at_ms.map(|at_ms| (at_ms, range)));
     }
 }
 

@@ -1,6 +1,6 @@
 //! The messages with keys that a group can deliver: one of each key at a time, in order.
 //!
-//! Only the first messages of each key are in its line. The others stay in the *backlog*, of which only ranges of
+//! Only the first messages of each key are in its queue. The others stay in the *backlog*, of which only ranges of
 //! offsets is in memory, so that other keys can be found behind any number of them.
 
 mod backlog;
@@ -14,7 +14,7 @@ use crate::{
     planted::{Bug, is_planted},
 };
 
-/// How many messages are looked at before any consumer needs them, and in one poll. All lines share as many,
+/// How many messages are looked at before any consumer needs them, and in one poll. All key queues share as many,
 /// unless messages have to be watched for when they are due or expire. Each takes some 60 bytes.
 pub(super) const LOOKAHEAD_MESSAGES_MAX: u64 = 100_000;
 
@@ -25,37 +25,37 @@ pub(super) const LOOKAHEAD_STEP: u64 = 4_096;
 /// distance ahead. It takes about a tenth of a second; what lies further on is delivered again.
 pub(super) const LOOKAHEAD_CLAIMED_MAX: u64 = 1_000_000;
 
-/// A line may have this many waiting messages however full the others are.
-const LINE_MIN: u64 = 2;
+/// A key queue may have this many waiting messages however full the others are.
+const KEY_QUEUE_MIN: u64 = 2;
 
-/// The most messages that a line takes from the backlog.
+/// The most messages that a key queue takes from the backlog.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct LineMax(pub(super) u64);
+pub(super) struct KeyQueueMax(pub(super) u64);
 
-impl Default for LineMax {
+impl Default for KeyQueueMax {
     /// Enough that the backlog is read in stretches, and few enough that some hundred stuck keys leave room for others.
     fn default() -> Self {
         Self(256)
     }
 }
 
-/// Messages in lines, one for each slot that keys fall into.
+/// A FIFO queue for each slot that keys hash to.
 #[derive(Debug, Default)]
-pub(super) struct KeyLines {
+pub(super) struct KeyQueues {
     messages: BTreeMap<Offset, Member>,
-    /// No line is empty.
-    lines: BTreeMap<u16, Line>,
-    /// The first message of each line that nothing holds up, with its attempts.
+    /// No key queue is empty.
+    key_queues: BTreeMap<u16, KeyQueue>,
+    /// The first message of each key queue that nothing holds up, with its attempts.
     open: BTreeMap<Offset, u32>,
     waiting_count: u64,
-    /// Messages with keys that wait for their first attempt, and are in no line yet.
+    /// Messages with keys that wait for their first attempt, and are in no key queue yet.
     backlog: OffsetSet,
-    /// The lines whose next message may be in the backlog, by where they go on there.
+    /// The key queues whose next message may be in the backlog, by where they go on there.
     starved: BTreeSet<(Offset, u16)>,
-    line_max: LineMax,
+    key_queue_max: KeyQueueMax,
 }
 
-/// A message of a line.
+/// A message of a key queue.
 #[derive(Debug, Clone, Copy)]
 struct Member {
     slot: u16,
@@ -66,12 +66,12 @@ struct Member {
 enum Place {
     /// It waits, and was delivered this often.
     Waits { attempts: u32 },
-    /// It holds up its line: a consumer has it, or it is on its way back from one, or delayed after that.
+    /// It holds up its key queue: a consumer has it, or it is on its way back from one, or delayed after that.
     Out,
 }
 
 #[derive(Debug, Default)]
-struct Line {
+struct KeyQueue {
     /// The messages that wait. Scheduled ones come in any order.
     waiting: BTreeSet<Offset>,
     out_count: u64,
@@ -79,16 +79,16 @@ struct Line {
     backlog: Option<OffsetRange>,
 }
 
-impl KeyLines {
-    pub(super) fn new(line_max: LineMax) -> Self {
-        Self { line_max, ..Self::default() }
+impl KeyQueues {
+    pub(super) fn new(key_queue_max: KeyQueueMax) -> Self {
+        Self { key_queue_max, ..Self::default() }
     }
 
     pub(super) fn clear(&mut self) {
-        *self = Self::new(self.line_max);
+        *self = Self::new(self.key_queue_max);
     }
 
-    /// Returns how many messages wait, in lines or in the backlog.
+    /// Returns how many messages wait, in key queues or in the backlog.
     pub(super) const fn len(&self) -> u64 {
         self.waiting_count + self.backlog.len()
     }
@@ -104,7 +104,7 @@ impl KeyLines {
         self.open.first_key_value().map(|(&first, &attempts)| (first, attempts))
     }
 
-    /// Returns the messages of a range that wait in lines, with their attempts.
+    /// Returns the messages of a range that wait in key queues, with their attempts.
     pub(super) fn overlapping(&self, range: OffsetRange) -> impl Iterator<Item = (Offset, u32)> {
         self.messages.range(offsets(range)).filter_map(|(&offset, member)| match member.place {
             Place::Waits { attempts } => Some((offset, attempts)),
@@ -117,21 +117,22 @@ impl KeyLines {
         self.open.range(offsets(range)).map(|(&offset, &attempts)| (offset, attempts))
     }
 
-    /// Adds messages to their line, where they wait. If they held it up, they no longer do.
+    /// Adds messages to their key queue, where they wait. If they held it up, they no longer do.
     pub(super) fn insert(&mut self, slot: u16, range: OffsetRange, attempts: u32) {
         for offset in each(range) {
             self.forget(offset);
             self.messages.insert(offset, Member { slot, place: Place::Waits { attempts } });
             self.waiting_count += 1;
-            self.change_line(slot, |line| {
-                line.waiting.insert(offset);
+            self.change_queue(slot, |key_queue| {
+                key_queue.waiting.insert(offset);
             });
         }
     }
 
-    /// Adds messages that wait for their first attempt: to their line as far as it has room, and else to the backlog.
+    /// Adds messages that wait for their first attempt: to their key queue as far as it has room, and else to the
+    /// backlog.
     pub(super) fn offer(&mut self, slot: u16, range: OffsetRange) {
-        let backlog = self.lines.get(&slot).and_then(|line| line.backlog);
+        let backlog = self.key_queues.get(&slot).and_then(|key_queue| key_queue.backlog);
         let is_behind = backlog.is_some_and(|span| span.first <= range.first);
         let rest = if is_behind { range } else { self.take_in(slot, range) };
         if rest.is_empty() {
@@ -142,19 +143,19 @@ impl KeyLines {
         self.backlog.insert(rest);
         let span = backlog.unwrap_or(rest);
         let span = OffsetRange::between(span.first.min(rest.first), span.end().max(rest.end()));
-        self.change_line(slot, |line| line.backlog = Some(span));
+        self.change_queue(slot, |key_queue| key_queue.backlog = Some(span));
     }
 
-    /// Puts messages that wait for their first attempt into their line while it has room. Returns the rest.
+    /// Puts messages that wait for their first attempt into their key queue while it has room. Returns the rest.
     fn take_in(&mut self, slot: u16, range: OffsetRange) -> OffsetRange {
-        let waiting = self.lines.get(&slot).map(|line| &line.waiting);
+        let waiting = self.key_queues.get(&slot).map(|key_queue| &key_queue.waiting);
         let length = waiting.map_or(0, BTreeSet::len) as u64;
-        let share = (LOOKAHEAD_MESSAGES_MAX / self.lines.len().max(1) as u64).min(self.line_max.0);
+        let share = (LOOKAHEAD_MESSAGES_MAX / self.key_queues.len().max(1) as u64).min(self.key_queue_max.0);
         let shared_room =
             share.saturating_sub(length).min(LOOKAHEAD_MESSAGES_MAX.saturating_sub(self.waiting_count));
-        // A line that is full of later messages cannot go on without this one.
+        // A key queue that is full of later messages cannot go on without this one.
         let comes_first = waiting.and_then(BTreeSet::first).is_some_and(|first| range.first < *first);
-        let room = shared_room.max(LINE_MIN.saturating_sub(length)).max(comes_first.into());
+        let room = shared_room.max(KEY_QUEUE_MIN.saturating_sub(length)).max(comes_first.into());
         let (taken, rest) = range.split_at(range.first.plus(room));
         self.backlog.remove(taken);
         self.insert(slot, taken, 0);
@@ -168,7 +169,7 @@ impl KeyLines {
         taken
     }
 
-    /// Makes messages hold up their line, whether they wait there or not.
+    /// Makes messages hold up their key queue, whether they wait there or not.
     pub(super) fn hold(&mut self, slot: u16, range: OffsetRange) {
         for offset in each(range) {
             if is_planted(Bug::KeyNotHeld) {
@@ -179,17 +180,17 @@ impl KeyLines {
                 Some(Place::Out) => {}
                 Some(Place::Waits { .. }) => {
                     self.waiting_count -= 1;
-                    self.change_line(slot, |line| {
-                        line.waiting.remove(&offset);
-                        line.out_count += 1;
+                    self.change_queue(slot, |key_queue| {
+                        key_queue.waiting.remove(&offset);
+                        key_queue.out_count += 1;
                     });
                 }
-                None => self.change_line(slot, |line| line.out_count += 1),
+                None => self.change_queue(slot, |key_queue| key_queue.out_count += 1),
             }
         }
     }
 
-    /// Takes out a waiting message, which holds up its line from now on. Returns false if it does not wait.
+    /// Takes out a waiting message, which holds up its key queue from now on. Returns false if it does not wait.
     pub(super) fn take(&mut self, offset: Offset) -> bool {
         let member = self.messages.get(&offset);
         let Some(&Member { slot, place: Place::Waits { .. } }) = member else { return false };
@@ -197,7 +198,7 @@ impl KeyLines {
         true
     }
 
-    /// Removes the messages of a range that hold up their lines: they are done.
+    /// Removes the messages of a range that hold up their key queues: they are done.
     pub(super) fn finish(&mut self, range: OffsetRange) {
         self.forget_those(range, |place| matches!(place, Place::Out));
     }
@@ -215,31 +216,31 @@ impl KeyLines {
         meant.into_iter().for_each(|offset| self.forget(offset));
     }
 
-    /// Takes a message out of its line, if it is in one.
+    /// Takes a message out of its key queue, if it is in one.
     fn forget(&mut self, offset: Offset) {
         let Some(Member { slot, place }) = self.messages.remove(&offset) else { return };
         match place {
             Place::Waits { .. } => {
                 self.waiting_count -= 1;
-                self.change_line(slot, |line| {
-                    line.waiting.remove(&offset);
+                self.change_queue(slot, |key_queue| {
+                    key_queue.waiting.remove(&offset);
                 });
             }
-            Place::Out => self.change_line(slot, |line| line.out_count -= 1),
+            Place::Out => self.change_queue(slot, |key_queue| key_queue.out_count -= 1),
         }
     }
 
-    /// Changes a line, and updates which of its messages can be delivered.
-    fn change_line(&mut self, slot: u16, change: impl FnOnce(&mut Line)) {
-        let mut entry = match self.lines.entry(slot) {
+    /// Changes a key queue, and updates which of its messages can be delivered.
+    fn change_queue(&mut self, slot: u16, change: impl FnOnce(&mut KeyQueue)) {
+        let mut entry = match self.key_queues.entry(slot) {
             Entry::Occupied(entry) => entry,
-            Entry::Vacant(entry) => entry.insert_entry(Line::default()),
+            Entry::Vacant(entry) => entry.insert_entry(KeyQueue::default()),
         };
-        let line = entry.get_mut();
-        let (before, starved_before) = (line.open(), line.starves_from());
-        change(line);
-        let (after, starved_after) = (line.open(), line.starves_from());
-        if line.is_empty() {
+        let key_queue = entry.get_mut();
+        let (before, starved_before) = (key_queue.open(), key_queue.starves_from());
+        change(key_queue);
+        let (after, starved_after) = (key_queue.open(), key_queue.starves_from());
+        if key_queue.is_empty() {
             entry.remove();
         }
         if starved_before != starved_after {
@@ -262,7 +263,7 @@ impl KeyLines {
     }
 }
 
-impl Line {
+impl KeyQueue {
     /// Returns the message that can be delivered.
     fn open(&self) -> Option<Offset> {
         self.waiting.first().copied().filter(|_| self.out_count == 0 && self.starves_from().is_none())

@@ -3,18 +3,19 @@
 //! It has no I/O, clock or randomness: [`Now`] is an argument, and events of the broker core come in as calls. Leases
 //! live here only; a new leader builds its dispatcher from the core.
 
-mod alarms;
 mod consumer;
+mod deadlines;
 mod dispatcher;
 mod group;
 mod keys;
-mod lanes;
+mod priority_queues;
 mod progress;
 mod round;
 mod round_robin;
 mod suspects;
 #[cfg(test)]
 mod tests;
+mod timers;
 
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
@@ -82,7 +83,7 @@ pub trait Stored {
     /// there is no such queue.
     fn next_kept(&self, queue: QueueId, from: Offset) -> Option<Offset>;
 
-    /// Returns the parts of a range that are kept, and that a group has neither acked nor given up.
+    /// Returns the parts of a range that are kept, and that a group has neither acked nor dead-lettered.
     fn open_in(&self, key: GroupKey, range: OffsetRange) -> OffsetSet;
 
     /// Whether all messages of a queue may be delivered at once, in order, and at any time.
@@ -100,7 +101,7 @@ pub struct Waiting {
     pub range: OffsetRange,
     /// The earliest wall-clock time to deliver them; 0 for at once.
     pub deliver_at_ms: u64,
-    /// When they are given up, unless a consumer holds them.
+    /// When they expire, unless a consumer holds them.
     pub expires_at_ms: Option<u64>,
     /// Messages with the highest priority are delivered first.
     pub priority: u8,
@@ -120,10 +121,10 @@ impl Waiting {
     }
 }
 
-/// Messages that no consumer took in time. The core has to give them up.
+/// Messages that no consumer took in time. The core has to dead-letter them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Expired {
-    /// The group that gives them up.
+    /// The group for which they have expired.
     pub key: GroupKey,
     /// Which messages.
     pub range: OffsetRange,
@@ -134,7 +135,7 @@ pub struct Expired {
 pub struct Rules {
     /// How long a delivery lasts.
     pub lease_ms: u32,
-    /// After how many attempts a message is given up.
+    /// After how many attempts a message is dead-lettered or parked.
     pub max_deliveries: u32,
     /// Whether only one consumer gets messages at a time.
     pub single_active: bool,

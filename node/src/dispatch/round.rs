@@ -1,18 +1,16 @@
 //! One group's turn in a poll: its consumers take messages in turns until none can take more.
 
-mod hands;
+mod bulk_assign;
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use skein_proto::ids::Offset;
+use std::collections::BTreeMap;
 
 use super::{
     ConsumerId, Delivery, GroupKey, Stored,
-    alarms::AlarmClock,
     consumer::{Consumer, Lease},
-    dispatcher::end_idling,
+    deadlines::Deadlines,
     group::{Group, Work},
     round_robin::{Blocked, Requirement},
+    timers::Timers,
 };
 use crate::offsets::OffsetRange;
 
@@ -23,16 +21,15 @@ pub(super) struct Round<'a> {
     pub(super) stored: &'a dyn Stored,
     pub(super) group: &'a mut Group,
     pub(super) consumers: &'a mut BTreeMap<ConsumerId, Consumer>,
-    pub(super) alarms: &'a mut AlarmClock,
-    pub(super) lease_ends: &'a mut BTreeSet<(u64, ConsumerId, Offset)>,
-    pub(super) idle_ends: &'a mut BTreeSet<(u64, ConsumerId)>,
+    pub(super) timers: &'a mut Timers,
+    pub(super) deadlines: &'a mut Deadlines,
     /// How many more messages may be looked at in search of keys that can go on. The shard is locked meanwhile.
     pub(super) look_budget: u64,
 }
 
 impl Round<'_> {
     pub(super) fn hand_out(&mut self, deliveries: &mut Vec<Delivery>) {
-        self.deal_all(deliveries);
+        self.assign_all(deliveries);
         // Not computed again after each delivery: shares of what is left would become ever smaller.
         let mut share = fair_share(self.group);
         while let Some(work) = self.next_work() {
@@ -75,7 +72,7 @@ impl Round<'_> {
             let (_, suspicion) = self.group.suspects.first_alike(work.range);
             Requirement {
                 bytes: self.stored.fit(self.key.queue, work.range.first, 1, 0).map_or(0, |(_, bytes)| bytes),
-                held_max: suspicion.map_or(u32::MAX, |suspicion| suspicion.company_max),
+                held_max: suspicion.map_or(u32::MAX, |suspicion| suspicion.held_max),
             }
         });
         loop {
@@ -94,8 +91,8 @@ impl Round<'_> {
         self.group.refill_keys(queue, self.stored, &mut self.look_budget);
         let mut work = self.group.next_work();
         while work.is_none() && self.look_budget > 0 && self.group.could_look_further() && self.has_taker() {
-            let alarms = self.group.look_further(queue, self.stored, &mut self.look_budget);
-            self.alarms.set(self.key, alarms, self.stored);
+            let timers = self.group.look_further(queue, self.stored, &mut self.look_budget);
+            self.timers.set(self.key, timers, self.stored);
             work = self.group.next_work();
         }
         work
@@ -116,7 +113,7 @@ impl Round<'_> {
             Ok(room) => room,
             Err(strictest) => {
                 let until_ms = consumer.idle_until_ms.get_or_insert(self.steady_ms + strictest.patience_ms());
-                self.idle_ends.insert((*until_ms, id));
+                self.deadlines.idling.insert((*until_ms, id));
                 let held =
                     u32::try_from(consumer.held().0).ok().filter(|_| consumer.room_beside(None).is_ok());
                 return Attempt::Blocked(Blocked::Isolation { held: held.unwrap_or(u32::MAX) });
@@ -132,9 +129,9 @@ impl Round<'_> {
         }
         let range = OffsetRange::new(work.range.first, u64::from(count));
         self.group.lease(range);
-        end_idling(self.idle_ends, id, consumer);
+        self.deadlines.end_idling(id, consumer);
         let lease = Lease { suspicion, ..consumer.next_lease(range, work.attempt, bytes, until_ms) };
-        Attempt::Delivered(grant(id, consumer, self.lease_ends, lease))
+        Attempt::Delivered(grant(id, consumer, self.deadlines, lease))
     }
 
     /// Returns when a lease ends that begins now.
@@ -179,16 +176,11 @@ impl Round<'_> {
     }
 }
 
-fn grant(
-    id: ConsumerId,
-    consumer: &mut Consumer,
-    lease_ends: &mut BTreeSet<(u64, ConsumerId, Offset)>,
-    lease: Lease,
-) -> Delivery {
+fn grant(id: ConsumerId, consumer: &mut Consumer, deadlines: &mut Deadlines, lease: Lease) -> Delivery {
     // Adjacent messages are mostly settled together.
     if !consumer.grant_behind(lease) {
         consumer.grant(lease);
-        lease_ends.insert((lease.until_ms, id, lease.range.first));
+        deadlines.leases.insert((lease.until_ms, id, lease.range.first));
     }
     let Lease { range, attempt, bytes, place, .. } = lease;
     let count = u32::try_from(range.count).expect("no larger than a block");

@@ -1,14 +1,14 @@
 //! The dispatcher against a model that knows the state of each message, and one scenario for each promise.
 
-mod alarms;
 mod backlog;
+mod filter_scan;
 mod groups;
 mod keys;
 mod model;
 mod returns;
 mod scale;
 mod scenarios;
-mod sift;
+mod timers;
 mod workers;
 
 use proptest::{collection::vec, prelude::*};
@@ -131,7 +131,7 @@ enum Step {
     /// The core gives up the messages of the range that are on their way to it.
     GiveUp(OffsetRange),
     /// The group of this number wants nothing of the range.
-    Sift(usize, OffsetRange),
+    Scan(usize, OffsetRange),
     Poll,
 }
 
@@ -156,7 +156,7 @@ fn step() -> impl Strategy<Value = Step> {
         1 => (0..200_u64).prop_map(Step::SetClock),
         4 => (range(), prop::option::of(0..60_u64)).prop_map(|(range, delay)| Step::TakeBack(range, delay)),
         1 => range().prop_map(Step::GiveUp),
-        1 => (0..2_usize, range()).prop_map(|(group, range)| Step::Sift(group, range)),
+        1 => (0..2_usize, range()).prop_map(|(group, range)| Step::Scan(group, range)),
         6 => Just(Step::Poll),
     ]
 }

@@ -1,4 +1,4 @@
-//! Moves messages that were given up to their queue's dead-letter queue.
+//! Moves dead letters to their queue's dead-letter queue.
 //!
 //! The core keeps them, with a sequence each, until the leader says that they are in the other queue. If a leader fails
 //! in between, its successor publishes them again, and the other queue still takes each of them once. For that, all
@@ -12,7 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
 use skein_proto::{
     broker::Message,
@@ -26,7 +26,13 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::bodies::{Bodies, BodyError};
+// Former names. A type alias could neither be implemented nor used as a constructor.
+#[doc(hidden)]
+pub use super::internal_client::{InternalClient as Courier, InternalClientError as CourierError};
+use super::{
+    bodies::{Bodies, BodyError},
+    internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
+};
 use crate::{
     batch,
     broker::{BlockSlice, Command, DeadLetter, GiveUpReason},
@@ -64,51 +70,25 @@ const ROUND_BYTES_MAX: usize = 1 << 20;
 
 const _: () = assert!(ROUND_BYTES_MAX + limits::MESSAGE_BYTES_MAX_CEILING <= limits::BATCH_BYTES_MAX);
 
-/// Reaches queues wherever their leaders are.
-pub trait Courier: Send + Sync + 'static {
-    /// Publishes messages to a queue, each once, however often this is called for it.
-    fn publish(&self, queue: String, letters: Letters) -> BoxFuture<'static, Result<(), CourierError>>;
+/// The former name of [`DeadLetterBatch`].
+#[deprecated(since = "0.2.0", note = "use `shard::DeadLetterBatch`")]
+pub type Letters = DeadLetterBatch;
 
-    /// Decodes a filter that a group keeps.
-    fn filter(&self, kept: &[u8]) -> Wants;
-
-    /// Whether a queue must stay because others name it, as far as this node knows.
-    fn is_needed(&self, queue: &str) -> bool;
-
-    /// Deletes a queue, if the queue of that name still has this id.
-    fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), CourierError>>;
-}
-
-/// Tells whether a filter wants an encoded message.
-pub type Wants = Box<dyn Fn(&[u8]) -> bool + Send + Sync>;
-
-/// Why something was not done. It is tried again.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct CourierError(pub String);
+/// The former name of [`FilterPredicate`].
+#[deprecated(since = "0.2.0", note = "use `shard::FilterPredicate`")]
+pub type Wants = FilterPredicate;
 
 /// Why a dead letter was not moved.
 #[derive(Debug, thiserror::Error)]
 enum MoveError {
-    #[error("nobody answered within {ROUND_WAIT_MAX:?}")]
+    #[error("no answer within {ROUND_WAIT_MAX:?}")]
     Late,
     #[error(transparent)]
     Body(#[from] BodyError),
     #[error(transparent)]
-    Courier(#[from] CourierError),
+    InternalClient(#[from] InternalClientError),
     #[error(transparent)]
     Propose(#[from] ProposeError),
-}
-
-/// Dead letters that go to a queue together.
-#[derive(Debug, Clone)]
-pub struct Letters {
-    /// The producer that publishes them, the same under every leader.
-    pub producer: ProducerId,
-    /// The part of the producer's messages that they belong to.
-    pub part: Sequence,
-    /// Each message as a batch, with its place in that part. Places rise.
-    pub messages: Vec<(u32, Bytes)>,
 }
 
 /// A group whose dead letters have to be moved.
@@ -137,7 +117,7 @@ struct Round {
 pub(super) async fn run(
     group: Arc<RaftGroup>,
     bodies: Bodies,
-    courier: Arc<dyn Courier>,
+    client: Arc<dyn InternalClient>,
     mut pending: mpsc::UnboundedReceiver<GroupKey>,
 ) {
     let mut waiting: VecDeque<Waiting> = VecDeque::new();
@@ -152,9 +132,9 @@ pub(super) async fn run(
         {
             let Some(round) = next_round(&group, next.key, next.letters_max) else { continue };
             busy.insert(next.key);
-            let (group, bodies, courier) = (&*group, &bodies, courier.as_ref());
+            let (group, bodies, client) = (&*group, &bodies, client.as_ref());
             moving.push(async move {
-                let moved = move_round(group, bodies, courier, next.key, &round);
+                let moved = move_round(group, bodies, client, next.key, &round);
                 let moved = time::timeout(ROUND_WAIT_MAX, moved).await.unwrap_or(Err(MoveError::Late));
                 (moved, next, round)
             });
@@ -229,20 +209,20 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
 async fn move_round(
     group: &RaftGroup,
     bodies: &Bodies,
-    courier: &dyn Courier,
+    client: &dyn InternalClient,
     key: GroupKey,
     round: &Round,
 ) -> Result<(), MoveError> {
-    let (messages, up_to) = read_round(bodies, courier, key.queue, round).await?;
+    let (messages, up_to) = read_round(bodies, client, key.queue, round).await?;
     if !messages.is_empty() {
         let part = part_of(up_to);
-        let letters = Letters { producer: producer(key), part, messages };
+        let letters = DeadLetterBatch { producer: producer(key), part, messages };
         if is_planted(Bug::DeadLetterDoubled) {
             let somebody_else =
-                Letters { producer: ProducerId::mixed([producer(key).get()]), ..letters.clone() };
-            courier.publish(round.to_queue.clone(), somebody_else).await?;
+                DeadLetterBatch { producer: ProducerId::mixed([producer(key).get()]), ..letters.clone() };
+            client.publish(round.to_queue.clone(), somebody_else).await?;
         }
-        courier.publish(round.to_queue.clone(), letters).await?;
+        client.publish(round.to_queue.clone(), letters).await?;
     }
     let GroupKey { queue, group: group_id } = key;
     group.propose(Proposed::shard(&Command::DeadLettersMoved { queue, group: group_id, up_to })).await?;
@@ -252,12 +232,12 @@ async fn move_round(
 /// Returns the messages to publish, with their places, and the last dead letter that is done once they are published.
 async fn read_round(
     bodies: &Bodies,
-    courier: &dyn Courier,
+    client: &dyn InternalClient,
     queue: QueueId,
     round: &Round,
 ) -> Result<(Vec<(u32, Bytes)>, Sequence), MoveError> {
     let mut reader = bodies.reader();
-    let wants = round.filter.as_ref().map(|filter| courier.filter(filter));
+    let matches = round.filter.as_ref().map(|filter| client.filter(filter));
     let mut messages = Vec::new();
     let mut bytes = 0;
     let mut up_to = None;
@@ -273,7 +253,7 @@ async fn read_round(
         };
         // What the group does not want is dropped without a trace, as its delivery would have been skipped. Whether it
         // wants what nobody can read is not known.
-        let is_wanted = |message: &Bytes| wants.as_ref().is_none_or(|wants| wants(message));
+        let is_wanted = |message: &Bytes| matches.as_ref().is_none_or(|matches| matches(message));
         if message.as_ref().is_none_or(is_wanted) {
             let message = message.unwrap_or_else(damaged);
             let batch = batch::single(&message, &origin(round, letter, batch::Fields::of(&message)));
@@ -362,6 +342,7 @@ fn place_of(sequence: Sequence) -> u32 {
 
 #[cfg(test)]
 mod tests {
+    use futures::future::BoxFuture;
     use skein_proto::ids::Offset;
 
     use super::*;
@@ -370,15 +351,19 @@ mod tests {
         raft::testing::{Alone, QUEUE, send, snapshot_without_entries},
     };
 
-    /// Wants no message, and has no other answer.
+    /// FilterPredicate no message, and has no other answer.
     struct Unwilling;
 
-    impl Courier for Unwilling {
-        fn publish(&self, _: String, _: Letters) -> BoxFuture<'static, Result<(), CourierError>> {
+    impl InternalClient for Unwilling {
+        fn publish(
+            &self,
+            _: String,
+            _: DeadLetterBatch,
+        ) -> BoxFuture<'static, Result<(), InternalClientError>> {
             unreachable!("nothing is published here")
         }
 
-        fn filter(&self, _: &[u8]) -> Wants {
+        fn filter(&self, _: &[u8]) -> FilterPredicate {
             Box::new(|_| false)
         }
 
@@ -386,7 +371,7 @@ mod tests {
             unreachable!("nothing is deleted here")
         }
 
-        fn delete(&self, _: String, _: QueueId) -> BoxFuture<'static, Result<(), CourierError>> {
+        fn delete(&self, _: String, _: QueueId) -> BoxFuture<'static, Result<(), InternalClientError>> {
             unreachable!("nothing is deleted here")
         }
     }

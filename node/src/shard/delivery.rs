@@ -1,13 +1,13 @@
 //! The task that delivers a shard's messages while this node leads it: runs the dispatcher, and replicates what its
 //! consumers settle.
 //!
-//! It starts from the replicated state and hears of every change to it as an [`Event`]. If a settlement cannot be
+//! It starts from the replicated state and observes every change to it as an [`Event`]. If a settlement cannot be
 //! replicated, the task ends, since it has ended leases that the other replicas do not know to have ended; its
 //! successor starts from the replicated state again.
 
 mod backoff;
+mod filter_scan;
 mod settle;
-mod sift;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,17 +28,17 @@ use tokio::{
 
 use self::settle::{Settling, answer, redelivery_delay_ms};
 use super::{
+    apply_events::{Effects, add_all_groups, apply_event},
     departures::Departures,
-    ended::later,
-    follow::{Consequences, follow, follow_all},
+    filter_scan::FilterScan,
     group_updates::GroupMembers,
     handle::{
         DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Request, Resumed, SettleError, Subscribe,
         SubscribeError, Subscribed, Unsettled,
     },
-    idle::{IdleQueues, Unused},
     outbox::{OutboxItem, OutboxSender, outbox},
-    sifter::Unsifted,
+    pending_settlements::later,
+    queue_expiry::{IdleQueues, Unused},
     stored::StoredMessages,
 };
 use crate::{
@@ -100,15 +100,15 @@ pub(super) struct Deliverer {
     settling: FuturesOrdered<BoxFuture<'static, Turn>>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
     resuming: BTreeSet<ConsumerId>,
-    /// Told of groups whose given-up messages wait to be moved.
+    /// Told of groups whose dead letters wait to be moved.
     dead_letters: mpsc::UnboundedSender<GroupKey>,
     /// When to check queues for what they have kept too long, by the steady clock; `None` while no queue ages.
     next_trim_ms: Option<u64>,
     idle: IdleQueues,
     /// Told of queues that are no longer used.
     unused: watch::Sender<Vec<Unused>>,
-    /// Set while the sifter waits for something to do.
-    sifter: Option<oneshot::Sender<Unsifted>>,
+    /// Set while the scanner waits for something to do.
+    scanner: Option<oneshot::Sender<FilterScan>>,
 }
 
 /// Starts delivering. The task ends when `deposed` says so or its sender is gone, when the returned handle and its
@@ -136,7 +136,7 @@ pub(super) fn start(
         next_trim_ms: Some(0),
         idle: IdleQueues::default(),
         unused,
-        sifter: None,
+        scanner: None,
         group,
         clock,
         grace,
@@ -189,7 +189,7 @@ impl Deliverer {
             }
             self.on_time().await;
             self.deliver(&mut deliveries).await;
-            self.offer_unsifted();
+            self.offer_filter_scan();
         }
         self.end(mailbox).await;
     }
@@ -217,13 +217,13 @@ impl Deliverer {
         }
     }
 
-    /// Takes over everything that is not acked in the replicated state, and hears of changes from here on.
+    /// Takes over everything that is not acked in the replicated state, and observes changes from here on.
     fn begin(&mut self) {
         let replica = Arc::clone(self.group.replica());
         let held_back_until_ms = self.now().steady_ms + millis(self.grace);
         let with_dead_letters = replica.with_messages(|shard| {
             shard.observe(true);
-            follow_all(&mut self.dispatcher, shard, held_back_until_ms)
+            add_all_groups(&mut self.dispatcher, shard, held_back_until_ms)
         });
         with_dead_letters.into_iter().for_each(|key| self.move_dead_letters(key));
     }
@@ -238,7 +238,7 @@ impl Deliverer {
     }
 
     fn on_event(&mut self, shard: &Shard, event: &Event) {
-        let Consequences { ended, dead_letters } = follow(&mut self.dispatcher, shard, event);
+        let Effects { ended, dead_letters } = apply_event(&mut self.dispatcher, shard, event);
         for consumer in ended {
             self.outboxes.remove(&consumer);
         }
@@ -300,8 +300,10 @@ impl Deliverer {
                 let _ = done.send(());
             }
             Request::Settle { key, items, reply } => self.settle(key, items, reply).await,
-            Request::NextUnsifted { reply } => self.sifter = Some(reply),
-            Request::Sifted { sifted, unwanted, reply } => self.on_sifted(&sifted, &unwanted, reply).await,
+            Request::NextFilterScan { reply } => self.scanner = Some(reply),
+            Request::Scanned { scanned, unwanted, reply } => {
+                self.on_scanned(&scanned, &unwanted, reply).await
+            }
             Request::Consumers { key, reply } => {
                 let of_group = self.members.consumers(key).filter_map(|(id, name)| {
                     let (leased_messages, priority) = self.dispatcher.consumer(id)?;
@@ -425,7 +427,7 @@ impl Deliverer {
         let replica = Arc::clone(self.group.replica());
         let (is_aging, due) = replica.with_messages(|shard| {
             let is_in_use = |queue| self.dispatcher.is_in_use(queue);
-            let unused = self.idle.look(shard.aging_queues(), is_in_use, now.steady_ms);
+            let unused = self.idle.check(shard.aging_queues(), is_in_use, now.steady_ms);
             self.unused.send_if_modified(|known| {
                 // Queues that could not be deleted are named again.
                 let is_news = !unused.is_empty() || !known.is_empty();

@@ -3,7 +3,7 @@
 use skein_proto::ids::Offset;
 use tokio::sync::{mpsc, oneshot};
 
-use super::{group_updates::GroupUpdates, outbox::Outbox, sifter::Unsifted};
+use super::{filter_scan::FilterScan, group_updates::GroupUpdates, outbox::Outbox};
 use crate::{
     dispatch::{AddConsumerError, Claim, ConsumerId, Credit, GroupKey, GroupRun, Refusal},
     offsets::{OffsetRange, OffsetSet},
@@ -81,7 +81,7 @@ pub struct Resumed {
     pub held: OffsetSet,
     /// The messages that are acked.
     pub settled: OffsetSet,
-    /// The messages that were given up.
+    /// The messages that were dead-lettered or parked.
     pub given_up: OffsetSet,
 }
 
@@ -100,7 +100,7 @@ pub enum SettleKind {
         /// How long to wait, in milliseconds; `None` for the queue's own delay.
         delay_ms: Option<u32>,
     },
-    /// Do not deliver them again: give them up.
+    /// Do not deliver them again: dead-letter them.
     Reject,
     /// Let the lease end this long from now.
     Extend {
@@ -217,13 +217,13 @@ pub(super) enum Request {
         key: GroupKey,
         reply: oneshot::Sender<Vec<GroupConsumer>>,
     },
-    /// Answered once there are messages to sift.
-    NextUnsifted {
-        reply: oneshot::Sender<Unsifted>,
+    /// Answered once there are messages to scan.
+    NextFilterScan {
+        reply: oneshot::Sender<FilterScan>,
     },
-    /// The messages were sifted, and the group does not want some of them.
-    Sifted {
-        sifted: Unsifted,
+    /// The messages were scanned, and the group does not want some of them.
+    Scanned {
+        scanned: FilterScan,
         unwanted: OffsetSet,
         reply: oneshot::Sender<Result<Vec<Unsettled>, SettleError>>,
     },
@@ -320,19 +320,19 @@ impl DeliveryHandle {
         answer.await.unwrap_or_default()
     }
 
-    /// Waits for messages to sift. Returns `None` when this node stops leading.
-    pub(super) async fn next_unsifted(&self) -> Option<Unsifted> {
+    /// Waits for messages to scan. Returns `None` when this node stops leading.
+    pub(super) async fn next_filter_scan(&self) -> Option<FilterScan> {
         let (reply, answer) = oneshot::channel();
-        self.send(Request::NextUnsifted { reply }).await;
+        self.send(Request::NextFilterScan { reply }).await;
         answer.await.ok()
     }
 
-    /// Acks what a group does not want of the messages that were sifted for it. Returns once that is replicated, or
+    /// Acks what a group does not want of the messages that were scanned for it. Returns once that is replicated, or
     /// cannot be.
-    pub(super) async fn sifted(&self, sifted: Unsifted, unwanted: OffsetSet) {
+    pub(super) async fn scanned(&self, scanned: FilterScan, unwanted: OffsetSet) {
         let (reply, answer) = oneshot::channel();
-        self.send(Request::Sifted { sifted, unwanted, reply }).await;
-        // After an error, this node stops leading, and the next leader sifts them again.
+        self.send(Request::Scanned { scanned, unwanted, reply }).await;
+        // After an error, this node stops leading, and the next leader scans them again.
         let _ = answer.await;
     }
 

@@ -2,24 +2,25 @@
 //!
 //! Every node has a [`ShardServer`] for each message shard. While its node leads, the server runs a delivery task
 //! ([`delivery`]) that owns the [`Dispatcher`](crate::dispatch::Dispatcher), one that moves dead letters
-//! ([`dead_letters`]), one that deletes unused queues ([`idle`]), one that applies the filters of groups without
-//! consumers ([`sifter`]) and one that watches parked and dropped messages ([`parking`]). All of them end with the
-//! leadership, and a new leader starts from the replicated state alone.
+//! ([`dead_letters`]), one that deletes unused queues ([`queue_expiry`]), one that applies the filters of groups
+//! without consumers ([`filter_scan`]) and one that watches parked and dropped messages ([`parking`]). All of them end
+//! with the leadership, and a new leader starts from the replicated state alone.
 
+mod apply_events;
 mod bodies;
 pub mod dead_letters;
 mod delivery;
 mod departures;
-mod ended;
-mod follow;
+mod filter_scan;
 mod group_updates;
 mod handle;
-mod idle;
+mod internal_client;
 mod leases;
 mod outbox;
 mod parking;
+mod pending_settlements;
+mod queue_expiry;
 mod server;
-mod sifter;
 mod stored;
 #[cfg(test)]
 mod tests;
@@ -30,6 +31,7 @@ pub use handle::{
     DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Resumed, SettleError, SettleItem, SettleKind,
     SubscribeError, Subscription, Unsettled,
 };
+pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 pub use leases::{LeaseToken, MalformedToken};
 pub use outbox::{Outbox, OutboxItem};
 pub use server::{ShardServer, ShardServers, raise_of};

@@ -11,23 +11,23 @@ use crate::{
     raft::{Proposed, RaftGroup},
 };
 
-/// How often a leader looks, as often as for other things that queues keep too long.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// How often a leader checks, as often as for other things that queues keep too long.
+const CHECK_EVERY: Duration = Duration::from_secs(1);
 
 /// The least time between two reports of a shard, which bounds its log lines however many messages it drops.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
-/// The most queues that are trimmed at a time. Others follow at the next look.
+/// The most queues that are trimmed at a time. Others follow at the next check.
 const TRIMS_MAX: usize = 256;
 
 /// Runs until aborted.
 pub(super) async fn run(group: Arc<RaftGroup>, clock: Clock) {
     let mut quiet_until = Duration::ZERO;
     loop {
-        time::sleep(LOOK_EVERY).await;
+        time::sleep(CHECK_EVERY).await;
         let due = group.replica().with_messages(|shard| shard.parking_due(clock.wall_ms()));
         let trim = |queue| group.propose(Proposed::shard(&Command::Trim { queue }));
-        // A queue whose trim fails is still due at the next look.
+        // A queue whose trim fails is still due at the next check.
         future::join_all(due.into_iter().take(TRIMS_MAX).map(trim)).await;
         if clock.monotonic() >= quiet_until && report(&group) {
             quiet_until = clock.monotonic() + REPORT_EVERY;

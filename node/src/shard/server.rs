@@ -6,11 +6,8 @@ use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    bodies::Bodies,
-    dead_letters::{self, Courier},
-    delivery,
-    handle::DeliveryHandle,
-    idle, parking, sifter,
+    bodies::Bodies, dead_letters, delivery, filter_scan, handle::DeliveryHandle,
+    internal_client::InternalClient, parking, queue_expiry,
 };
 use crate::{
     broker::{Command, Outcome, Position, Shard},
@@ -93,7 +90,7 @@ impl ShardServer {
     }
 
     /// Serves whenever this node leads. Runs until aborted.
-    async fn run(self: Arc<Self>, courier: Arc<dyn Courier>) {
+    async fn run(self: Arc<Self>, client: Arc<dyn InternalClient>) {
         let mut leadership = self.group.leadership();
         loop {
             let held = *leadership.borrow_and_update();
@@ -102,7 +99,7 @@ impl ShardServer {
                     return;
                 }
             } else if self.group.confirm_leadership().await {
-                self.serve(held, &mut leadership, &courier).await;
+                self.serve(held, &mut leadership, &client).await;
             } else {
                 tokio::time::sleep(CONFIRM_AGAIN_AFTER).await;
             }
@@ -113,7 +110,7 @@ impl ShardServer {
         &self,
         held: Leadership,
         leadership: &mut watch::Receiver<Leadership>,
-        courier: &Arc<dyn Courier>,
+        client: &Arc<dyn InternalClient>,
     ) {
         // Acks that were proposed when this node led before may not be applied yet, and cause no events. Delivery must
         // not begin before they are applied.
@@ -129,17 +126,17 @@ impl ShardServer {
         let (group, clock) = (Arc::clone(&self.group), self.clock.clone());
         let (handle, mut task) =
             delivery::start(group, clock, held.term, self.grace, dead_letters, unused, deposed);
-        let sifter = tasks::spawn(sifter::run(self.bodies.clone(), Arc::clone(courier), handle.clone()));
-        let janitor = tasks::spawn(idle::run(Arc::clone(&self.group), Arc::clone(courier), to_delete));
+        let scanner = tasks::spawn(filter_scan::run(self.bodies.clone(), Arc::clone(client), handle.clone()));
+        let expiry = tasks::spawn(queue_expiry::run(Arc::clone(&self.group), Arc::clone(client), to_delete));
         let mover = tasks::spawn(dead_letters::run(
             Arc::clone(&self.group),
             self.bodies.clone(),
-            Arc::clone(courier),
+            Arc::clone(client),
             pending,
         ));
         // The leaders before have reported what this node applied as a follower.
         drop(self.group.replica().with_messages(Shard::take_losses));
-        let warden = tasks::spawn(parking::run(Arc::clone(&self.group), self.clock.clone()));
+        let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.clock.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
@@ -148,14 +145,14 @@ impl ShardServer {
         };
         self.delivery.send_replace(None);
         mover.abort();
-        janitor.abort();
-        sifter.abort();
-        warden.abort();
+        expiry.abort();
+        scanner.abort();
+        parking_timer.abort();
         parking::report(&self.group);
         if is_deposed {
             // Fails if the task has ended by itself.
             let _ = depose.send(());
-            // A successor may hear of events only once this task has ended.
+            // A successor may observe events only once this task has ended.
             let _ = task.await;
         }
         self.group.replica().with_messages(|shard| shard.observe(false));
@@ -192,10 +189,10 @@ impl ShardServers {
         Self { servers }
     }
 
-    /// Starts to serve the shards that this node leads. `courier` takes messages that are given up to their queues.
-    pub fn start(&self, courier: &Arc<dyn Courier>) {
+    /// Starts to serve the shards that this node leads. `client` publishes dead letters and deletes unused queues.
+    pub fn start(&self, client: &Arc<dyn InternalClient>) {
         for server in self.servers.values() {
-            tasks::spawn(Arc::clone(server).run(Arc::clone(courier)));
+            tasks::spawn(Arc::clone(server).run(Arc::clone(client)));
         }
     }
 

@@ -52,7 +52,7 @@ impl Dispatcher {
     pub(super) fn abandon_all(&mut self, id: ConsumerId, consumer: &mut Consumer) -> Vec<Returned> {
         let leases: Vec<_> = consumer.end_all().collect();
         for lease in &leases {
-            self.lease_ends.remove(&(lease.until_ms, id, lease.range.first));
+            self.deadlines.leases.remove(&(lease.until_ms, id, lease.range.first));
         }
         let mut returned = Vec::new();
         if let Some(group) = self.groups.get_mut(&consumer.key) {
@@ -66,16 +66,16 @@ impl Dispatcher {
     /// effect only here, so that a settlement costs the same however much its consumer holds.
     fn take_overdue(&mut self, steady_ms: u64) -> BTreeMap<ConsumerId, Vec<Lease>> {
         let mut overdue: BTreeMap<_, Vec<_>> = BTreeMap::new();
-        while let Some(&(until_ms, id, first)) = self.lease_ends.first()
+        while let Some(&(until_ms, id, first)) = self.deadlines.leases.first()
             && until_ms <= steady_ms
         {
-            self.lease_ends.pop_first();
+            self.deadlines.leases.pop_first();
             let Some(consumer) = self.consumers.get_mut(&id) else { continue };
             let Some(lease) = consumer.end(first) else { continue };
             let until_ms = consumer.progress.renewed_until_ms(lease.place);
             if until_ms > steady_ms && !lease.is_cut_short {
                 consumer.grant(Lease { until_ms, ..lease });
-                self.lease_ends.insert((until_ms, id, first));
+                self.deadlines.leases.insert((until_ms, id, first));
             } else {
                 overdue.entry(id).or_default().push(lease);
             }

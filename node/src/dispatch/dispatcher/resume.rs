@@ -29,8 +29,8 @@ impl Dispatcher {
     /// What it has returned in an attempt that has ended is left to others: an earlier leader may have delivered it to
     /// one of them, who has yet to come back.
     ///
-    /// If the group is held back, that now lasts until `others_until_ms` at most, by the steady clock, so that the
-    /// other consumers can come back as well. It ends early when all have.
+    /// If the group is in its grace period, that now lasts until `others_until_ms` at most, by the steady clock, so
+    /// that the other consumers can come back as well. It ends early when all have.
     pub fn resume(
         &mut self,
         id: ConsumerId,
@@ -51,7 +51,7 @@ impl Dispatcher {
         let Some(group) = self.groups.get_mut(&key) else { return resumed };
         if let Some(last) = claim.held.iter().map(|range| range.end()).max() {
             let last_claimed = Offset::new(last.get().saturating_sub(1));
-            self.alarms.set(key, group.sort_for(key.queue, last_claimed, stored), stored);
+            self.timers.set(key, group.sort_for(key.queue, last_claimed, stored), stored);
         }
         let until_ms = now.steady_ms.saturating_add(u64::from(group.rules().lease_ms));
         let most = consumer.credit.messages.saturating_mul(CLAIMED_CREDITS_MAX);
@@ -66,7 +66,7 @@ impl Dispatcher {
                     consumer.grant(lease);
                     // It lost its stream, not its life.
                     group.suspects.clear(part);
-                    self.lease_ends.insert((until_ms, id, part.first));
+                    self.deadlines.leases.insert((until_ms, id, part.first));
                     resumed.held.insert(part);
                 }
             }
@@ -79,33 +79,33 @@ impl Dispatcher {
         let expected = usize::try_from(claim.group_consumers).unwrap_or(usize::MAX).min(GROUP_CONSUMERS_MAX);
         group.back_expected = group.back_expected.max(expected);
         let are_all_back = (1..=group.back.len()).contains(&group.back_expected);
-        let hold_until_ms = if are_all_back { now.steady_ms } else { others_until_ms };
-        if group.held_back_until_ms > hold_until_ms {
-            self.holds.remove(&(group.held_back_until_ms, key));
-            group.held_back_until_ms = hold_until_ms;
-            self.holds.insert((hold_until_ms, key));
+        let grace_until_ms = if are_all_back { now.steady_ms } else { others_until_ms };
+        if group.grace_until_ms > grace_until_ms {
+            self.deadlines.grace_periods.remove(&(group.grace_until_ms, key));
+            group.grace_until_ms = grace_until_ms;
+            self.deadlines.grace_periods.insert((grace_until_ms, key));
         }
         self.offer_turn(id);
         resumed
     }
 
     /// Returns the former ids of this consumer that are still known: the one on the stream that is lost, and the one on
-    /// a stream from which it never heard.
+    /// a stream whose first response it never got.
     fn former(&self, id: ConsumerId, claim: &Claim) -> Vec<ConsumerId> {
         let Some(key) = self.group_of(id) else { return Vec::new() };
-        let unheard = self.groups.get(&key).and_then(|group| group.back.get(&claim.before).copied());
-        let former = [Some(claim.before), unheard].into_iter().flatten();
+        let unanswered = self.groups.get(&key).and_then(|group| group.back.get(&claim.before).copied());
+        let former = [Some(claim.before), unanswered].into_iter().flatten();
         former.filter(|former| *former != id && self.group_of(*former) == Some(key)).collect()
     }
 
     /// Returns how many consumers a group had under an earlier leader while it waits for them, and then 0.
     #[must_use]
     pub fn expected(&self, key: GroupKey) -> u32 {
-        let held_back = self.groups.get(&key).filter(|group| group.held_back_until_ms > 0);
-        held_back.map_or(0, |group| u32::try_from(group.back_expected).unwrap_or(u32::MAX))
+        let in_grace = self.groups.get(&key).filter(|group| group.grace_until_ms > 0);
+        in_grace.map_or(0, |group| u32::try_from(group.back_expected).unwrap_or(u32::MAX))
     }
 
-    /// Takes the groups that have stopped being held back since the last call.
+    /// Takes the groups that have left their grace period since the last call.
     pub fn take_released(&mut self) -> Vec<GroupKey> {
         std::mem::take(&mut self.released)
     }

@@ -2,11 +2,11 @@
 
 use skein_proto::ids::Offset;
 
-use super::{Dispatcher, end_idling};
+use super::Dispatcher;
 use crate::{
     dispatch::{
         ConsumerId, Ready, Refusal, Settlements, Stored,
-        consumer::{Consumer, EndedLease, Lease},
+        consumer::{Consumer, Lease},
         group::Group,
     },
     offsets::{OffsetRange, OffsetSet},
@@ -39,7 +39,7 @@ impl Dispatcher {
         self.nack_sorted(id, range, steady_ms)
     }
 
-    fn nack_sorted(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
+    pub(super) fn nack_sorted(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
         let key = self.group_of(id);
         let group = key.and_then(|key| self.groups.get_mut(&key));
         let waiting = group.map(|group| group.take_out(range)).unwrap_or_default();
@@ -63,31 +63,6 @@ impl Dispatcher {
         self.settle(id, range, Settle::Extend { lease_ms }, steady_ms)
     }
 
-    /// Like [`Dispatcher::ack_at`], without renewing other leases.
-    #[deprecated(since = "0.2.0", note = "use `ack_at`")]
-    pub fn ack(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
-        self.ack_at(id, range, 0)
-    }
-
-    /// Like [`Dispatcher::nack_at`], without renewing other leases.
-    #[deprecated(since = "0.2.0", note = "use `nack_at`")]
-    pub fn nack(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
-        self.nack_at(id, range, 0)
-    }
-
-    /// Like [`Dispatcher::nack_all_at`], but leaves out what waits in the backlog of a stuck key.
-    #[deprecated(since = "0.2.0", note = "use `nack_all_at`")]
-    pub fn nack_all(&mut self, id: ConsumerId, range: OffsetRange) -> Settlements {
-        self.nack_sorted(id, range, 0)
-    }
-
-    /// Sets when leases end, by the steady clock.
-    #[deprecated(since = "0.2.0", note = "use `extend_by`")]
-    pub fn extend(&mut self, id: ConsumerId, range: OffsetRange, lease_until_ms: u64) -> Settlements {
-        let lease_ms = u32::try_from(lease_until_ms).unwrap_or(u32::MAX);
-        self.extend_by(id, range, lease_ms, lease_until_ms - u64::from(lease_ms))
-    }
-
     /// Notes that a consumer which has left has looked at all that it still holds, by its own report.
     pub fn note_seen(&mut self, id: ConsumerId) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
@@ -104,13 +79,9 @@ impl Dispatcher {
         let held: Vec<_> = consumer.leases().collect();
         for unseen in held.into_iter().flat_map(|range| seen.gaps(range).collect::<Vec<_>>()) {
             let mut reached = unseen.first;
-            while let Some(EndedLease { whole, ended, kept }) =
-                consumer.end_in(OffsetRange::between(reached, unseen.end()))
-            {
-                self.lease_ends.remove(&(whole.until_ms, id, whole.range.first));
-                for part in kept.into_iter().flatten() {
-                    self.lease_ends.insert((part.until_ms, id, part.range.first));
-                }
+            while let Some(split) = consumer.end_in(OffsetRange::between(reached, unseen.end())) {
+                self.deadlines.split_lease(id, &split);
+                let ended = split.ended;
                 let Lease { range, attempt, .. } = ended;
                 group.leased.remove(range);
                 // Some of the messages may be freed by now, or wait to be moved to another queue.
@@ -118,7 +89,7 @@ impl Dispatcher {
                 open.gaps(range).for_each(|done| group.finish(done));
                 let ready = Ready { attempts: attempt.saturating_sub(1), not_before_ms: 0 };
                 for left in open.iter() {
-                    self.alarms.set(key, group.take_back(key.queue, left, ready, stored), stored);
+                    self.timers.set(key, group.take_back(key.queue, left, ready, stored), stored);
                 }
                 reached = range.end();
             }
@@ -139,13 +110,9 @@ impl Dispatcher {
             return settlements;
         };
         let mut reached = range.first;
-        while let Some(EndedLease { whole, ended, kept }) =
-            consumer.end_in(OffsetRange::between(reached, range.end()))
-        {
-            self.lease_ends.remove(&(whole.until_ms, id, whole.range.first));
-            for part in kept.into_iter().flatten() {
-                self.lease_ends.insert((part.until_ms, id, part.range.first));
-            }
+        while let Some(split) = consumer.end_in(OffsetRange::between(reached, range.end())) {
+            self.deadlines.split_lease(id, &split);
+            let ended = split.ended;
             match how {
                 Settle::Finish => {
                     group.leased.remove(ended.range);
@@ -158,13 +125,13 @@ impl Dispatcher {
                 Settle::Extend { lease_ms } => {
                     let until_ms = steady_ms + u64::from(lease_ms);
                     let is_cut_short = lease_ms < group.rules().lease_ms;
-                    self.lease_ends.insert((until_ms, id, ended.range.first));
+                    self.deadlines.leases.insert((until_ms, id, ended.range.first));
                     consumer.grant(Lease { until_ms, is_cut_short, ..ended });
                 }
             }
             note_progress(consumer, group, ended.end_place(), how, steady_ms);
             if !how.is_extension() {
-                end_idling(&mut self.idle_ends, id, consumer);
+                self.deadlines.end_idling(id, consumer);
             }
             refuse(&mut settlements, OffsetRange::between(reached, ended.range.first), group.fresh_from);
             settlements.push((ended.range, Ok(ended.attempt)));

@@ -1,10 +1,10 @@
-//! Brings messages that were left in the queue's backlog into their lines, when it is their turn.
+//! Brings messages that were left in the queue's backlog into their key queues, when it is their turn.
 
 use std::collections::BTreeMap;
 
 use skein_proto::ids::{Offset, QueueId};
 
-use super::KeyLines;
+use super::KeyQueues;
 use crate::{
     dispatch::{Stored, Waiting, group::waiting_parts},
     offsets::{OffsetRange, OffsetSet},
@@ -13,26 +13,26 @@ use crate::{
 /// How many messages of the backlog are read at a time.
 const READ_MESSAGES: u64 = 256;
 
-impl KeyLines {
-    /// Whether a line could go on with a message that is in the backlog.
+impl KeyQueues {
+    /// Whether a key queue could go on with a message that is in the backlog.
     pub(in crate::dispatch) fn needs_refill(&self) -> bool {
         !self.starved.is_empty()
     }
 
-    /// Refills the lines that need it. Stops when it has looked at `budget` messages, and subtracts those.
+    /// Refills the key queues that need it. Stops when it has looked at `budget` messages, and subtracts those.
     pub(in crate::dispatch) fn refill(&mut self, queue: QueueId, stored: &dyn Stored, budget: &mut u64) {
         while *budget > 0
             && let Some(&(_, slot)) = self.starved.first()
         {
-            self.refill_line(slot, queue, stored, budget);
+            self.refill_queue(slot, queue, stored, budget);
         }
     }
 
-    /// Reads the backlog from where a line has got to, until that line is full. Other lines take their messages on the
-    /// way, so that keys which advance together share one reading.
-    fn refill_line(&mut self, slot: u16, queue: QueueId, stored: &dyn Stored, budget: &mut u64) {
-        let span = self.span(slot).expect("a line starves only for messages in the backlog");
-        // Where each line that takes part stopped because it was full.
+    /// Reads the backlog from where a key queue has got to, until that key queue is full. Other key queues take their
+    /// messages on the way, so that keys which advance together share one reading.
+    fn refill_queue(&mut self, slot: u16, queue: QueueId, stored: &dyn Stored, budget: &mut u64) {
+        let span = self.span(slot).expect("a key queue starves only for messages in the backlog");
+        // Where each key queue that takes part stopped because it was full.
         let mut stops: BTreeMap<u16, Option<Offset>> = BTreeMap::from([(slot, None)]);
         let mut reached = span.first;
         while *budget > 0 && stops[&slot].is_none() {
@@ -44,7 +44,7 @@ impl KeyLines {
             *budget = budget.saturating_sub(read.count);
             reached = read.end();
             for Waiting { range, key_slot, .. } in self.read(read, queue, stored) {
-                // A line that is further behind must not miss what lies before this reading.
+                // A key queue that is further behind must not miss what lies before this reading.
                 if self.span(key_slot).is_some_and(|other| other.first >= span.first)
                     && let stop @ None = stops.entry(key_slot).or_default()
                 {
@@ -54,9 +54,9 @@ impl KeyLines {
             }
         }
         for (slot, stop) in stops {
-            self.change_line(slot, |line| {
-                let rest = line.backlog.map(|span| span.split_at(stop.unwrap_or(reached)).1);
-                line.backlog = rest.filter(|rest| !rest.is_empty());
+            self.change_queue(slot, |key_queue| {
+                let rest = key_queue.backlog.map(|span| span.split_at(stop.unwrap_or(reached)).1);
+                key_queue.backlog = rest.filter(|rest| !rest.is_empty());
             });
         }
     }
@@ -72,6 +72,6 @@ impl KeyLines {
     }
 
     fn span(&self, slot: u16) -> Option<OffsetRange> {
-        self.lines.get(&slot)?.backlog
+        self.key_queues.get(&slot)?.backlog
     }
 }

@@ -97,7 +97,7 @@ fn other_keys_flow_behind_a_stuck_one_which_follows_in_order() {
 }
 
 #[test]
-fn a_key_flows_among_so_many_stuck_ones_that_they_fill_all_lines() {
+fn a_key_flows_among_so_many_stuck_ones_that_they_fill_all_key_queues() {
     let mut run = Run::new(400_000, |offset| 1 + (offset % 1_000) as u16);
     assert_eq!(run.work(|slot| slot != 7), 400);
     assert!((run.entries_max as u64) < LOOKAHEAD_MESSAGES_MAX + 5_000, "{} entries", run.entries_max);

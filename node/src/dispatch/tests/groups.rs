@@ -94,7 +94,7 @@ fn an_active_consumer_does_not_wait_for_what_never_comes_back() {
     poll(&mut dispatcher, 0);
     dispatcher.nack_at(id(1), range_of(0, 2), 0);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
-    dispatcher.handle_given_up(key(1), range_of(0, 2));
+    dispatcher.handle_dead_lettered(key(1), range_of(0, 2));
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 2, 2, 1)]);
     dispatcher.nack_at(id(1), range_of(2, 2), 0);
     dispatcher.handle_purged(QUEUE, Offset::new(4));
@@ -145,7 +145,7 @@ fn lower_priorities_have_their_share_while_they_wait() {
 }
 
 /// Returns which consumer gets which of 24 messages with priorities, in the order in which they are sent.
-fn dealt(credits: &[u32]) -> Vec<(u64, u64)> {
+fn assigned(credits: &[u32]) -> Vec<(u64, u64)> {
     let mut dispatcher = Dispatcher::new();
     let special = TestStored { special: true, ..ALL_KEPT };
     dispatcher.add_group(key(1), GroupStart { next_offset: Offset::new(24), ..NEW }, &special);
@@ -170,7 +170,7 @@ fn neighbours_go_together_where_all_can_be_taken_and_the_most_urgent_are_sent_fi
         offsets.truncate(count);
         offsets
     };
-    let together = dealt(&[100, 4, 100]);
+    let together = assigned(&[100, 4, 100]);
     assert_eq!(together.iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), by_urgency(24));
     let of = |consumer| {
         let its = together.iter().filter(|(id, _)| *id == consumer);
@@ -179,7 +179,7 @@ fn neighbours_go_together_where_all_can_be_taken_and_the_most_urgent_are_sent_fi
     assert_eq!([1, 2, 3].map(of), [(0..8).chain(20..24).collect(), (8..12).collect(), (12..20).collect()]);
 
     // There is one message too many for the consumers: the least urgent one waits.
-    let most = dealt(&[20, 3]);
+    let most = assigned(&[20, 3]);
     assert_eq!(most.iter().map(|(_, offset)| *offset).collect::<Vec<_>>(), by_urgency(23));
     assert!(most.iter().filter(|(id, _)| *id == 1).count() == 20);
 }

@@ -97,7 +97,7 @@ fn what_comes_back_is_waited_for() {
     // The message's consumer is gone, and the message has come back too often.
     dispatcher.remove_consumer(again[0].consumer);
     assert!(poll(&mut dispatcher, 30).is_empty());
-    dispatcher.handle_given_up(key(1), range_of(2, 1));
+    dispatcher.handle_dead_lettered(key(1), range_of(2, 1));
     assert_eq!(offsets(&poll(&mut dispatcher, 30)), [3]);
 }
 

@@ -59,7 +59,7 @@ impl Model {
     /// The first group is new; the second was taken over from another leader.
     pub(super) fn new(special: bool, rules: Rules) -> Self {
         let stored = TestStored { special, ..scenarios::ALL_KEPT };
-        let mut dispatcher = Dispatcher::with_short_lines();
+        let mut dispatcher = Dispatcher::with_short_key_queues();
         let mut states = [vec![State::Fresh; 12], vec![State::Fresh; 12]];
         let mut ready = OffsetRuns::new();
         for (offset, attempts, not_before_ms) in [(0, 0, 0), (2, 1, 0), (3, 3, 20), (4, 1, 30), (6, 1, 30)] {
@@ -134,7 +134,7 @@ impl Model {
             Step::SetClock(ms) => self.now.wall_ms += ms,
             Step::TakeBack(range, delay_ms) => self.take_back(range, delay_ms),
             Step::GiveUp(range) => self.give_up(range),
-            Step::Sift(group, range) => self.sift(group, range),
+            Step::Scan(group, range) => self.scan(group, range),
             Step::Poll => self.poll(),
         }
         self.check();
@@ -347,16 +347,16 @@ impl Model {
             for (offset, state) in (0..).zip(states) {
                 if matches!(state, State::Returning { .. }) && range.contains(Offset::new(offset)) {
                     *state = State::Gone;
-                    self.dispatcher.handle_given_up(key(group as u32), range_of(offset, 1));
+                    self.dispatcher.handle_dead_lettered(key(group as u32), range_of(offset, 1));
                 }
             }
         }
     }
 
     /// Checks that exactly the messages were taken out that wait.
-    fn sift(&mut self, group: usize, range: OffsetRange) {
+    fn scan(&mut self, group: usize, range: OffsetRange) {
         let unwanted = [range].into_iter().collect();
-        let taken = self.dispatcher.sift(key(group as u32), range, &unwanted, &self.stored);
+        let taken = self.dispatcher.finish_filter_scan(key(group as u32), range, &unwanted, &self.stored);
         let taken: OffsetSet = taken.into_iter().collect();
         self.reach(group, range);
         for (offset, state) in (0..range.end().get()).zip(&mut self.groups[group]) {

@@ -66,7 +66,7 @@ impl Run {
             }
             if back.spent_attempts() >= self.max_deliveries {
                 self.given_up.extend(offsets);
-                self.dispatcher.handle_given_up(back.key, back.range);
+                self.dispatcher.handle_dead_lettered(back.key, back.range);
             } else {
                 self.dispatcher.handle_returned(back.key, back.range, back.spent_attempts(), 0, &ALL_KEPT);
             }

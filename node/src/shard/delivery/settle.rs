@@ -1,4 +1,4 @@
-//! Replicates how leases end: acks, returns and given-up messages go through raft, and are answered after that.
+//! Replicates how leases end: acks, returns and dead letters go through raft, and are answered after that.
 
 use std::collections::BTreeMap;
 
@@ -6,8 +6,8 @@ use futures::FutureExt as _;
 
 use super::{
     super::{
-        ended::{Ended, later},
         handle::{SettleError, SettleItem, SettleKind, Unsettled},
+        pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
     },
     Deliverer, SettleReply, Turn,
@@ -33,7 +33,7 @@ pub(super) struct Settling {
 impl Deliverer {
     pub(super) async fn settle(&mut self, key: GroupKey, items: Vec<SettleItem>, reply: SettleReply) {
         let now = self.now();
-        let mut ended = Ended::default();
+        let mut ended = PendingSettlements::default();
         let mut unsettled = Vec::new();
         for SettleItem { consumer, range, kind } in items {
             let is_elsewhere = self.dispatcher.group_of(consumer).is_some_and(|group| group != key);
@@ -99,7 +99,7 @@ impl Deliverer {
         returned: Vec<Returned>,
         not_before_ms: impl Fn(GroupKey, u32) -> u64,
     ) {
-        let mut by_group: BTreeMap<GroupKey, Ended> = BTreeMap::new();
+        let mut by_group: BTreeMap<GroupKey, PendingSettlements> = BTreeMap::new();
         for back in returned {
             let Returned { key, range, attempt, is_spent } = back;
             let not_before_ms = if is_spent { not_before_ms(key, attempt) } else { 0 };
@@ -113,7 +113,7 @@ impl Deliverer {
     }
 
     pub(super) async fn give_up(&mut self, expired: Vec<Expired>) {
-        let mut by_group: BTreeMap<GroupKey, Ended> = BTreeMap::new();
+        let mut by_group: BTreeMap<GroupKey, PendingSettlements> = BTreeMap::new();
         for Expired { key, range } in expired {
             by_group.entry(key).or_default().expired.push(range);
         }
@@ -145,7 +145,7 @@ impl Deliverer {
     pub(super) async fn replicate(
         &mut self,
         key: GroupKey,
-        ended: Ended,
+        ended: PendingSettlements,
         unsettled: Vec<Unsettled>,
         reply: Option<SettleReply>,
     ) {
@@ -180,8 +180,8 @@ impl Deliverer {
     /// Notes that a settlement is applied, and answers it. Returns false if it was not replicated.
     pub(super) fn on_settled(&mut self, settling: Settling) -> bool {
         if let Some(key) = settling.key {
-            // Until now, the group may have had too many separate acks to be sifted.
-            self.dispatcher.line_up_to_sift(key);
+            // Until now, the group may have had too many separate acks to be scanned.
+            self.dispatcher.schedule_filter_scan(key);
         }
         answer(settling)
     }

@@ -8,8 +8,8 @@ use skein_proto::ids::{GroupId, Offset, QueueId, Sequence};
 
 use super::{
     super::{
-        ended::{Ended, later},
-        follow::{follow, follow_all},
+        apply_events::{add_all_groups, apply_event},
+        pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
     },
     End, LEASE_MS, Step,
@@ -77,7 +77,7 @@ impl World {
     pub(super) fn new(settings: Settings) -> Self {
         let mut world = Self {
             core: Shard::new(),
-            dispatcher: Dispatcher::with_short_lines(),
+            dispatcher: Dispatcher::with_short_key_queues(),
             // The clocks are far apart, so that taking one for the other is found out.
             now: Now { wall_ms: 1_000, steady_ms: 1 << 40 },
             last_index: 0,
@@ -213,7 +213,7 @@ impl World {
 
     fn on_events(&mut self) {
         for event in self.core.take_events() {
-            let ended = follow(&mut self.dispatcher, &self.core, &event).ended;
+            let ended = apply_event(&mut self.dispatcher, &self.core, &event).ended;
             for client in &mut self.clients {
                 client.id = client.id.filter(|id| !ended.contains(id));
             }
@@ -230,9 +230,9 @@ impl World {
         commands.iter().for_each(|command| self.model.apply(self.now.wall_ms, command));
         self.core = Shard::restore(self.core.records()).expect("what a state saves can be restored");
         self.core.observe(true);
-        self.dispatcher = Dispatcher::with_short_lines();
+        self.dispatcher = Dispatcher::with_short_key_queues();
         let until_ms = self.now.steady_ms + HOLD_BACK_MS;
-        follow_all(&mut self.dispatcher, &self.core, until_ms);
+        add_all_groups(&mut self.dispatcher, &self.core, until_ms);
         for (hold, group) in self.holds.iter_mut().zip(&mut self.model.groups) {
             group.at_work.clear();
             *hold = Hold { until_ms: if group.is_done() { 0 } else { until_ms }, ..Hold::default() };
@@ -300,7 +300,7 @@ impl World {
             *known_end = Some(end);
             settled.insert(OffsetRange::new(Offset::new(*offset as u64), 1));
         }
-        let mut ended = Ended::default();
+        let mut ended = PendingSettlements::default();
         for range in settled.iter() {
             self.renewed_until_ms.insert(id, self.now.steady_ms + u64::from(LEASE_MS));
             let parts = match end {
@@ -332,7 +332,7 @@ impl World {
         self.send_ended(group, ended, Some(slot));
     }
 
-    fn send_ended(&mut self, group: usize, ended: Ended, slot: Option<usize>) {
+    fn send_ended(&mut self, group: usize, ended: PendingSettlements, slot: Option<usize>) {
         if !ended.is_empty() {
             let commands = ended.into_commands(key(group), self.dispatcher.seek_count(key(group)));
             self.under_way.extend(commands.into_iter().map(|command| (command, slot)));
@@ -353,7 +353,7 @@ impl World {
         let expired = self.dispatcher.take_expired(self.now, &StoredMessages(&self.core));
         self.check_expired(&expired);
         for expired in expired {
-            let ended = Ended { expired: vec![expired.range], ..Ended::default() };
+            let ended = PendingSettlements { expired: vec![expired.range], ..PendingSettlements::default() };
             self.send_ended(expired.key.group.get() as usize - 1, ended, None);
         }
         let mut deliveries = Vec::new();

@@ -30,7 +30,7 @@ struct Way {
 struct Latest {
     place: u64,
     is_cut_short: bool,
-    company_max: u64,
+    held_max: u64,
 }
 
 impl Model {
@@ -38,11 +38,9 @@ impl Model {
     pub(super) fn note_delivered(&mut self, id: ConsumerId, message: Message) -> u64 {
         // After a second, a consumer may have run out of patience.
         assert!(self.has_room(id, message) || self.now.steady_ms >= Self::START_MS + 1_000, "it is isolated");
-        let company_max = self.company_max(message);
+        let held_max = self.held_max(message);
         let way = self.records.ways.entry(id).or_default();
-        self.records
-            .latest
-            .insert(message, Latest { place: way.delivered, is_cut_short: false, company_max });
+        self.records.latest.insert(message, Latest { place: way.delivered, is_cut_short: false, held_max });
         way.delivered += 1;
         way.delivered - 1
     }
@@ -50,8 +48,8 @@ impl Model {
     /// Whether isolation lets a consumer take a message.
     pub(super) fn has_room(&self, id: ConsumerId, message: Message) -> bool {
         let held = self.held_by(id);
-        let limits = held.iter().map(|held| self.records.latest[held].company_max);
-        limits.chain([self.company_max(message)]).all(|company_max| (held.len() as u64) < company_max)
+        let limits = held.iter().map(|held| self.records.latest[held].held_max);
+        limits.chain([self.held_max(message)]).all(|held_max| (held.len() as u64) < held_max)
     }
 
     /// Notes that a consumer has acked or nacked a message.
@@ -105,9 +103,9 @@ impl Model {
             if may_be_dead {
                 let again =
                     |&(deaths, max): &(u32, u64)| (deaths + 1, max.min(way.abandoned_count / 8).max(1));
-                let (deaths, company_max) = suspects.get(&message).map_or((1, u64::MAX), again);
+                let (deaths, held_max) = suspects.get(&message).map_or((1, u64::MAX), again);
                 let is_prime = is_begun && place == oldest && (deaths > 1 || attempt + 1 >= max_deliveries);
-                suspects.insert(message, (deaths, if is_prime { 1 } else { company_max }));
+                suspects.insert(message, (deaths, if is_prime { 1 } else { held_max }));
             } else if is_begun {
                 suspects.remove(&message);
             }
@@ -118,8 +116,8 @@ impl Model {
         ended
     }
 
-    fn company_max(&self, message: Message) -> u64 {
-        self.records.suspects.get(&message).map_or(u64::MAX, |&(_, company_max)| company_max)
+    fn held_max(&self, message: Message) -> u64 {
+        self.records.suspects.get(&message).map_or(u64::MAX, |&(_, held_max)| held_max)
     }
 
     fn renew(&mut self, id: ConsumerId, from: u64) {

@@ -10,7 +10,7 @@ use crate::{
     broker::Return,
     dispatch::{Claim, ConsumerId, Delivery, Expired, Returned},
     offsets::{OffsetRange, OffsetSet},
-    shard::{ended::Ended, tests::LEASE_MS},
+    shard::{pending_settlements::PendingSettlements, tests::LEASE_MS},
 };
 
 impl World {
@@ -68,7 +68,11 @@ impl World {
                 not_before_ms: if back.is_spent { not_before_ms(back.attempt) } else { 0 },
                 rejected: false,
             };
-            self.send_ended(number, Ended { returns: vec![back], ..Ended::default() }, None);
+            self.send_ended(
+                number,
+                PendingSettlements { returns: vec![back], ..PendingSettlements::default() },
+                None,
+            );
         }
         let left = self.model.groups.iter().flat_map(|group| group.at_work.values());
         for at_work in left {

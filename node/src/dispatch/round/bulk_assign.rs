@@ -25,17 +25,17 @@ struct Piece {
 impl Round<'_> {
     /// Hands out everything at once, if priorities alone decide what comes first and the consumers can take all of it.
     /// Otherwise does nothing.
-    pub(super) fn deal_all(&mut self, deliveries: &mut Vec<Delivery>) {
+    pub(super) fn assign_all(&mut self, deliveries: &mut Vec<Delivery>) {
         let Some(mut pieces) = self.all_that_can_be_taken() else { return };
         let share = u64::from(fair_share(self.group));
         self.group.take_all();
-        let mut dealt = Vec::with_capacity(pieces.len());
+        let mut assigned = Vec::with_capacity(pieces.len());
         let mut rooms = BTreeMap::new();
         while !pieces.is_empty()
             && let Some((id, messages_left)) = self.next_consumer(None)
         {
             let room = rooms.entry(id).or_insert(u64::from(messages_left));
-            *room -= self.deal_hand(id, share.min(*room), &mut pieces, &mut dealt);
+            *room -= self.assign_share(id, share.min(*room), &mut pieces, &mut assigned);
             if *room > 0 {
                 self.wait_for_turn(id);
             }
@@ -43,15 +43,16 @@ impl Round<'_> {
         for Piece { range, attempts, priority, .. } in pieces {
             self.group.put_back(range, attempts, priority);
         }
-        self.lease_all(dealt, deliveries);
+        self.lease_all(assigned, deliveries);
     }
 
     /// Returns everything that can be delivered, by offset; `None` unless the consumers can take all of it. Each of
     /// them must have room for all of the bytes, so that it fits whichever consumer gets what.
     fn all_that_can_be_taken(&self) -> Option<VecDeque<Piece>> {
-        let lanes = self.group.by_priority().filter(|_| !self.group.round_robin.has_blocked())?;
+        let queues = self.group.by_priority().filter(|_| !self.group.round_robin.has_blocked())?;
         // Each consumer gets a message at least, so those further back get none.
-        let reached = self.group.round_robin.ready().take(usize::try_from(lanes.len()).unwrap_or(usize::MAX));
+        let reached =
+            self.group.round_robin.ready().take(usize::try_from(queues.len()).unwrap_or(usize::MAX));
         let takers = reached.filter_map(|id| {
             let consumer = self.consumers.get(&id)?;
             (consumer.takes_more() && self.group.may_take(id, consumer)).then_some(consumer)
@@ -59,12 +60,12 @@ impl Round<'_> {
         let (messages_max, bytes_max) = takers.fold((0, u64::MAX), |(messages, bytes), consumer| {
             (messages + u64::from(consumer.messages_left()), bytes.min(consumer.bytes_left()))
         });
-        if lanes.len() > messages_max {
+        if queues.len() > messages_max {
             return None;
         }
         let mut bytes_left = bytes_max;
         let mut pieces = Vec::new();
-        for (mut range, attempts, priority) in lanes.iter() {
+        for (mut range, attempts, priority) in queues.iter() {
             while !range.is_empty() {
                 let count_max = u32::try_from(range.count).unwrap_or(u32::MAX);
                 let fit = self.stored.fit(self.key.queue, range.first, count_max, u64::MAX);
@@ -80,12 +81,12 @@ impl Round<'_> {
     }
 
     /// Gives a consumer the next messages, up to `count_max`. Returns how many.
-    fn deal_hand(
+    fn assign_share(
         &self,
         id: ConsumerId,
         count_max: u64,
         pieces: &mut VecDeque<Piece>,
-        dealt: &mut Vec<(ConsumerId, Piece)>,
+        assigned: &mut Vec<(ConsumerId, Piece)>,
     ) -> u64 {
         let mut left = count_max;
         while left > 0
@@ -100,21 +101,21 @@ impl Round<'_> {
                 piece = Piece { range: taken, bytes, ..piece };
             }
             left -= taken.count;
-            dealt.push((id, piece));
+            assigned.push((id, piece));
         }
         count_max - left
     }
 
     /// Leases messages in the order in which they are sent, which their consumers' progress is judged by.
-    fn lease_all(&mut self, mut dealt: Vec<(ConsumerId, Piece)>, deliveries: &mut Vec<Delivery>) {
+    fn lease_all(&mut self, mut assigned: Vec<(ConsumerId, Piece)>, deliveries: &mut Vec<Delivery>) {
         let until_ms = self.lease_end_ms();
-        dealt.iter().for_each(|(_, piece)| self.group.leased.insert(piece.range));
-        dealt.sort_unstable_by_key(|(_, piece)| (Reverse(piece.priority), piece.range.first));
-        for (id, Piece { range, attempts, bytes, .. }) in dealt {
+        assigned.iter().for_each(|(_, piece)| self.group.leased.insert(piece.range));
+        assigned.sort_unstable_by_key(|(_, piece)| (Reverse(piece.priority), piece.range.first));
+        for (id, Piece { range, attempts, bytes, .. }) in assigned {
             let consumer =
-                self.consumers.get_mut(&id).expect("a consumer is looked up before it is dealt to");
+                self.consumers.get_mut(&id).expect("a consumer is looked up before it is assigned to");
             let lease = consumer.next_lease(range, attempts.saturating_add(1), bytes, until_ms);
-            deliveries.push(grant(id, consumer, self.lease_ends, lease));
+            deliveries.push(grant(id, consumer, self.deadlines, lease));
         }
     }
 }

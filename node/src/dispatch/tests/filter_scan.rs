@@ -15,17 +15,17 @@ fn dispatcher(messages: u64, rules: Rules) -> Dispatcher {
     dispatcher
 }
 
-/// Returns where messages are to be sifted, after a poll.
+/// Returns where messages are to be scanned, after a poll.
 fn next(dispatcher: &mut Dispatcher) -> Option<OffsetRange> {
     assert_eq!(brief(&poll(dispatcher, 0)), []);
-    let (group, range) = dispatcher.next_unsifted()?;
+    let (group, range) = dispatcher.next_filter_scan()?;
     assert_eq!(group, key(1), "only this group has a filter");
-    assert_eq!(dispatcher.next_unsifted(), None, "it is named once");
+    assert_eq!(dispatcher.next_filter_scan(), None, "it is named once");
     Some(range)
 }
 
-fn sift(dispatcher: &mut Dispatcher, range: OffsetRange, unwanted: &[OffsetRange]) -> Vec<OffsetRange> {
-    dispatcher.sift(key(1), range, &unwanted.iter().copied().collect(), &ALL_KEPT)
+fn scan(dispatcher: &mut Dispatcher, range: OffsetRange, unwanted: &[OffsetRange]) -> Vec<OffsetRange> {
+    dispatcher.finish_filter_scan(key(1), range, &unwanted.iter().copied().collect(), &ALL_KEPT)
 }
 
 #[test]
@@ -34,9 +34,9 @@ fn what_a_group_does_not_want_is_taken_out_without_a_consumer_and_each_message_l
         let mut dispatcher = dispatcher(20, Rules { by_key, ..RULES });
         assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
         let unwanted = [range_of(0, 2), range_of(4, 3)];
-        assert_eq!(sift(&mut dispatcher, range_of(0, 8), &unwanted), unwanted);
+        assert_eq!(scan(&mut dispatcher, range_of(0, 8), &unwanted), unwanted);
         assert_eq!(next(&mut dispatcher), Some(range_of(8, 12)));
-        assert_eq!(sift(&mut dispatcher, range_of(8, 12), &[range_of(9, 11)]), [range_of(9, 11)]);
+        assert_eq!(scan(&mut dispatcher, range_of(8, 12), &[range_of(9, 11)]), [range_of(9, 11)]);
         assert_eq!(next(&mut dispatcher), None);
         dispatcher.handle_appended(QUEUE, Offset::new(21), &ALL_KEPT);
         assert_eq!(next(&mut dispatcher), Some(range_of(20, 1)));
@@ -54,14 +54,14 @@ fn consumers_come_across_what_their_group_does_not_want_themselves() {
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 2, ..PLENTY }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 2, 1)]);
-    // It came while the messages were sifted, and holds some of them.
-    assert_eq!(sift(&mut dispatcher, range_of(0, 10), &[range_of(1, 3)]), [range_of(2, 2)]);
+    // It came while the messages were scanned, and holds some of them.
+    assert_eq!(scan(&mut dispatcher, range_of(0, 10), &[range_of(1, 3)]), [range_of(2, 2)]);
     assert_eq!(next(&mut dispatcher), None, "it is there");
     let returned = dispatcher.remove_consumer(id(1));
     assert_eq!(returned, [scenarios::returned(0, 1, true), scenarios::returned(1, 1, false)]);
     dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_KEPT);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
-    assert_eq!(sift(&mut dispatcher, range_of(0, 20), &[range_of(1, 1)]), [range_of(1, 1)]);
+    assert_eq!(scan(&mut dispatcher, range_of(0, 20), &[range_of(1, 1)]), [range_of(1, 1)]);
 }
 
 #[test]
@@ -71,23 +71,23 @@ fn a_message_that_a_consumer_holds_on_to_holds_up_no_others() {
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 1, 1)]);
     dispatcher.detach(id(1));
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
-    assert_eq!(sift(&mut dispatcher, range_of(0, 10), &[range_of(0, 1)]), []);
+    assert_eq!(scan(&mut dispatcher, range_of(0, 10), &[range_of(0, 1)]), []);
     assert_eq!(next(&mut dispatcher), Some(range_of(10, 10)));
-    assert_eq!(sift(&mut dispatcher, range_of(10, 10), &[range_of(10, 10)]), [range_of(10, 10)]);
+    assert_eq!(scan(&mut dispatcher, range_of(10, 10), &[range_of(10, 10)]), [range_of(10, 10)]);
     assert_eq!(next(&mut dispatcher), None);
 
     let returned = dispatcher.expire(u64::from(LEASE_MS));
     assert_eq!(returned, [scenarios::returned(0, 1, true)]);
     dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_KEPT);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
-    assert_eq!(sift(&mut dispatcher, range_of(0, 5), &[range_of(0, 1)]), [range_of(0, 1)]);
+    assert_eq!(scan(&mut dispatcher, range_of(0, 5), &[range_of(0, 1)]), [range_of(0, 1)]);
     assert_eq!(next(&mut dispatcher), None);
 }
 
 #[test]
 fn another_filter_is_applied_from_the_beginning_and_none_by_nobody() {
     let mut dispatcher = dispatcher(20, RULES);
-    sift(&mut dispatcher, range_of(0, 20), &[]);
+    scan(&mut dispatcher, range_of(0, 20), &[]);
     assert_eq!(next(&mut dispatcher), None);
     dispatcher.change_filter(key(1), true);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
@@ -103,5 +103,5 @@ fn a_new_leader_waits_for_consumers_before_it_takes_anything_out() {
     dispatcher.add_group(key(1), start, &ALL_KEPT);
     assert_eq!(next(&mut dispatcher), None);
     dispatcher.poll(at(2_000), &ALL_KEPT, &mut Vec::new());
-    assert_eq!(dispatcher.next_unsifted(), Some((key(1), range_of(0, 20))));
+    assert_eq!(dispatcher.next_filter_scan(), Some((key(1), range_of(0, 20))));
 }

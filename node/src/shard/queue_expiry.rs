@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use skein_proto::ids::QueueId;
 use tokio::{sync::watch, time};
 
-use super::dead_letters::{Courier, CourierError};
+use super::internal_client::{InternalClient, InternalClientError};
 use crate::{
     broker::{Command, Outcome, Queue},
     raft::{CommandOutcome, Proposed, RaftGroup},
@@ -40,7 +40,7 @@ pub(super) struct Unused {
 impl IdleQueues {
     /// Looks at all queues that may expire, and returns those to delete. A queue that is seen for the first time counts
     /// as used until now: its consumers may still be looking for this leader.
-    pub(super) fn look<'a>(
+    pub(super) fn check<'a>(
         &mut self,
         queues: impl Iterator<Item = &'a Queue>,
         is_in_use: impl Fn(QueueId) -> bool,
@@ -70,11 +70,11 @@ impl IdleQueues {
     }
 }
 
-/// Deletes the queues in `unused`, which holds the result of the newest look. Runs until that closes. Queues that could
-/// not be deleted are named again.
+/// Deletes the queues in `unused`, which holds the result of the newest check. Runs until that closes. Queues that
+/// could not be deleted are named again.
 pub(super) async fn run(
     group: Arc<RaftGroup>,
-    courier: Arc<dyn Courier>,
+    client: Arc<dyn InternalClient>,
     mut unused: watch::Receiver<Vec<Unused>>,
 ) {
     while unused.changed().await.is_ok() {
@@ -85,7 +85,7 @@ pub(super) async fn run(
                 continue;
             }
             let name = &queue.name;
-            match time::timeout(DELETE_WAIT_MAX, delete(&group, &*courier, &queue)).await {
+            match time::timeout(DELETE_WAIT_MAX, delete(&group, &*client, &queue)).await {
                 Ok(Ok(true)) => {
                     tracing::info!(queue = name, "deleted: nobody used it for as long as it may be unused");
                 }
@@ -93,7 +93,7 @@ pub(super) async fn run(
                 Ok(Err(error)) => {
                     tracing::debug!(queue = name, %error, "an unused queue could not be deleted");
                 }
-                Err(_) => tracing::debug!(queue = name, "nobody answers about an unused queue"),
+                Err(_) => tracing::debug!(queue = name, "deleting an unused queue timed out"),
             }
         }
     }
@@ -102,13 +102,17 @@ pub(super) async fn run(
 /// Deletes a queue unless it is used or needed after all, and returns whether it did. Its shard retires it first: a
 /// publish is either in the log before that, and the queue stays, or it finds no queue. After a failure in between, the
 /// next leader continues from there.
-async fn delete(group: &RaftGroup, courier: &dyn Courier, unused: &Unused) -> Result<bool, CourierError> {
+async fn delete(
+    group: &RaftGroup,
+    client: &dyn InternalClient,
+    unused: &Unused,
+) -> Result<bool, InternalClientError> {
     let &Unused { ref name, queue, used_index, is_retired } = unused;
     let propose = async |command| {
         let outcome = group.propose(Proposed::shard(&command)).await;
-        outcome.map_err(|error| CourierError(error.to_string()))
+        outcome.map_err(|error| InternalClientError(error.to_string()))
     };
-    if courier.is_needed(name) {
+    if client.is_needed(name) {
         if is_retired {
             propose(Command::ReviveQueue { queue }).await?;
         }
@@ -120,7 +124,7 @@ async fn delete(group: &RaftGroup, courier: &dyn Courier, unused: &Unused) -> Re
             return Ok(false);
         }
     }
-    courier.delete(name.clone(), queue).await.map(|()| true)
+    client.delete(name.clone(), queue).await.map(|()| true)
 }
 
 #[cfg(test)]
@@ -148,15 +152,15 @@ mod tests {
         let mut shard = Shard::new();
         open(&mut shard, &[(1, Some(100)), (2, Some(100)), (3, None)]);
         let mut idle = IdleQueues::default();
-        let mut look = |now_ms, in_use: &[u64]| {
+        let mut check = |now_ms, in_use: &[u64]| {
             let is_in_use = |queue: QueueId| in_use.contains(&queue.get());
-            ids(&idle.look(shard.queues(), is_in_use, now_ms))
+            ids(&idle.check(shard.queues(), is_in_use, now_ms))
         };
-        assert!(look(1_000, &[]).is_empty(), "they were opened long ago, but this is the first look");
-        assert!(look(1_050, &[2]).is_empty());
-        assert_eq!(look(1_100, &[]), [1]);
-        assert_eq!(look(1_149, &[]), [1], "it could not be deleted");
-        assert_eq!(look(1_150, &[]), [1, 2]);
+        assert!(check(1_000, &[]).is_empty(), "they were opened long ago, but this is the first check");
+        assert!(check(1_050, &[2]).is_empty());
+        assert_eq!(check(1_100, &[]), [1]);
+        assert_eq!(check(1_149, &[]), [1], "it could not be deleted");
+        assert_eq!(check(1_150, &[]), [1, 2]);
     }
 
     #[test]
@@ -165,10 +169,10 @@ mod tests {
         open(&mut shard, &[(1, Some(100))]);
         let mut idle = IdleQueues::default();
         for now_ms in (1_000..2_000).step_by(60) {
-            assert!(idle.look(shard.queues(), |_| false, now_ms).is_empty());
+            assert!(idle.check(shard.queues(), |_| false, now_ms).is_empty());
             idle.note_use(QueueId::new(1), now_ms + 30);
         }
-        assert_eq!(ids(&idle.look(shard.queues(), |_| false, 2_100)), [1]);
+        assert_eq!(ids(&idle.check(shard.queues(), |_| false, 2_100)), [1]);
     }
 
     #[test]
@@ -178,7 +182,7 @@ mod tests {
         let retire = Command::RetireQueue { queue: QueueId::new(1), used_index: 1 };
         shard.apply(EntryMeta { index: 2, leader_time_ms: 500, replicated_index: 0 }, &[retire]);
         let shard = Shard::restore(shard.records()).unwrap();
-        let unused = IdleQueues::default().look(shard.queues(), |_| false, 1_000);
+        let unused = IdleQueues::default().check(shard.queues(), |_| false, 1_000);
         assert!(matches!(unused[..], [Unused { is_retired: true, .. }]), "{unused:?}");
     }
 }

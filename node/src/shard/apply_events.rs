@@ -8,17 +8,18 @@ use crate::{
 
 /// What an event leads to outside of the dispatcher.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Consequences {
+pub(super) struct Effects {
     /// Consumers that the dispatcher no longer knows: their streams end.
     pub(super) ended: Vec<ConsumerId>,
-    /// A group whose given-up messages wait to be moved to another queue.
+    /// A group whose dead letters wait to be moved to another queue.
     pub(super) dead_letters: Option<GroupKey>,
 }
 
-/// Starts to deliver for all groups. Returns those whose given-up messages wait to be moved to another queue.
+/// Starts to deliver for all groups. Returns those whose dead letters wait to be moved to another queue.
 ///
-/// Groups with something to deliver are held back until the given steady time, for the consumers of an earlier leader.
-pub(super) fn follow_all(
+/// Groups with something to deliver have a grace period until the given steady time, for the consumers of an earlier
+/// leader.
+pub(super) fn add_all_groups(
     dispatcher: &mut Dispatcher,
     shard: &Shard,
     held_back_until_ms: u64,
@@ -30,25 +31,25 @@ pub(super) fn follow_all(
 }
 
 /// Tells the dispatcher what has changed.
-pub(super) fn follow(dispatcher: &mut Dispatcher, shard: &Shard, event: &Event) -> Consequences {
+pub(super) fn apply_event(dispatcher: &mut Dispatcher, shard: &Shard, event: &Event) -> Effects {
     let stored = &StoredMessages(shard);
-    let mut consequences = Consequences::default();
+    let mut effects = Effects::default();
     match *event {
         Event::QueueOpened { queue } => {
             if let Some(settings) = shard.queue(queue).map(Queue::settings) {
                 dispatcher.change_queue(queue, rules(settings), stored);
             }
         }
-        Event::QueueClosed { queue } => consequences.ended = dispatcher.remove_queue(queue),
+        Event::QueueClosed { queue } => effects.ended = dispatcher.remove_queue(queue),
         Event::Appended { queue, next_offset } => dispatcher.handle_appended(queue, next_offset, stored),
         Event::GroupCreated { queue, group } => {
-            consequences.dead_letters = add_group(dispatcher, shard, GroupKey { queue, group }, 0);
+            effects.dead_letters = add_group(dispatcher, shard, GroupKey { queue, group }, 0);
         }
         Event::GroupMoved { queue, group } => {
             // Its consumers subscribe again, and then hold nothing.
             let key = GroupKey { queue, group };
-            consequences.ended = dispatcher.remove_group(key);
-            consequences.dead_letters = add_group(dispatcher, shard, key, 0);
+            effects.ended = dispatcher.remove_group(key);
+            effects.dead_letters = add_group(dispatcher, shard, key, 0);
         }
         Event::FilterChanged { queue, group } => {
             let of_queue = shard.queue(queue).and_then(|queue| queue.group(group));
@@ -56,24 +57,24 @@ pub(super) fn follow(dispatcher: &mut Dispatcher, shard: &Shard, event: &Event) 
             dispatcher.change_filter(GroupKey { queue, group }, is_filtered);
         }
         Event::GroupDeleted { queue, group } => {
-            consequences.ended = dispatcher.remove_group(GroupKey { queue, group });
+            effects.ended = dispatcher.remove_group(GroupKey { queue, group });
         }
         Event::Returned { queue, group, range, attempts, not_before_ms } => {
             let key = GroupKey { queue, group };
             dispatcher.handle_returned(key, range, attempts, not_before_ms, stored);
         }
         Event::GivenUp { queue, group, range } => {
-            dispatcher.handle_given_up(GroupKey { queue, group }, range);
+            dispatcher.handle_dead_lettered(GroupKey { queue, group }, range);
         }
         Event::Purged { queue, below } => dispatcher.handle_purged(queue, below),
         Event::DeadLettersPending { queue, group } => {
-            consequences.dead_letters = Some(GroupKey { queue, group });
+            effects.dead_letters = Some(GroupKey { queue, group });
         }
     }
-    consequences
+    effects
 }
 
-/// Starts to deliver for a group. Returns it if given-up messages wait to be moved.
+/// Starts to deliver for a group. Returns it if dead letters wait to be moved.
 fn add_group(
     dispatcher: &mut Dispatcher,
     shard: &Shard,

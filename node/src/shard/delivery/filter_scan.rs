@@ -1,11 +1,11 @@
-//! Tells the sifter what to look at, and acks for a group what it does not want.
+//! Tells the scanner what to look at, and acks for a group what it does not want.
 
 use std::sync::Arc;
 
 use super::{
     super::{
-        ended::Ended,
-        sifter::{Unsifted, unsifted},
+        filter_scan::{FilterScan, plan_scan},
+        pending_settlements::PendingSettlements,
         stored::StoredMessages,
     },
     Deliverer, SettleReply,
@@ -18,32 +18,41 @@ use crate::{
 };
 
 impl Deliverer {
-    /// Gives the sifter something to do, if it waits for that.
-    pub(super) fn offer_unsifted(&mut self) {
-        while self.sifter.is_some()
-            && let Some((key, range)) = self.dispatcher.next_unsifted()
+    /// Gives the scanner something to do, if it waits for that.
+    pub(super) fn offer_filter_scan(&mut self) {
+        while self.scanner.is_some()
+            && let Some((key, range)) = self.dispatcher.next_filter_scan()
         {
             let run = GroupRun { key, seek_count: self.dispatcher.seek_count(key) };
-            let found = self.group.replica().with_messages(|shard| unsifted(shard, run, range));
+            let found = self.group.replica().with_messages(|shard| plan_scan(shard, run, range));
             if let Some(found) = found
-                && let Some(sifter) = self.sifter.take()
+                && let Some(scanner) = self.scanner.take()
             {
-                // Fails if the sifter is gone; then this task ends soon as well.
-                let _ = sifter.send(found);
+                // Fails if the scanner is gone; then this task ends soon as well.
+                let _ = scanner.send(found);
             }
         }
     }
 
-    pub(super) async fn on_sifted(&mut self, sifted: &Unsifted, unwanted: &OffsetSet, reply: SettleReply) {
-        let key = sifted.run.key;
+    pub(super) async fn on_scanned(
+        &mut self,
+        scanned: &FilterScan,
+        unwanted: &OffsetSet,
+        reply: SettleReply,
+    ) {
+        let key = scanned.run.key;
         let replica = Arc::clone(self.group.replica());
         let acks = replica.with_messages(|shard: &mut Shard| {
             let group = shard.queue(key.queue).and_then(|queue| queue.group(key.group));
-            // The group may have been moved meanwhile, or may want other messages. They are then sifted again.
-            let is_current = group.and_then(Group::filter) == Some(&sifted.filter)
-                && self.dispatcher.seek_count(key) == sifted.run.seek_count;
+            // The group may have been moved meanwhile, or may want other messages. They are then scanned again.
+            let is_current = group.and_then(Group::filter) == Some(&scanned.filter)
+                && self.dispatcher.seek_count(key) == scanned.run.seek_count;
             let stored = StoredMessages(shard);
-            if is_current { self.dispatcher.sift(key, sifted.range, unwanted, &stored) } else { Vec::new() }
+            if is_current {
+                self.dispatcher.finish_filter_scan(key, scanned.range, unwanted, &stored)
+            } else {
+                Vec::new()
+            }
         });
         if acks.is_empty() {
             let _ = reply.send(Ok(Vec::new()));
@@ -52,7 +61,13 @@ impl Deliverer {
         for range in &acks {
             TRACES.ack(key.queue, range.first..range.end());
         }
-        self.replicate(key, Ended { acks, ..Ended::default() }, Vec::new(), Some(reply)).await;
+        self.replicate(
+            key,
+            PendingSettlements { acks, ..PendingSettlements::default() },
+            Vec::new(),
+            Some(reply),
+        )
+        .await;
     }
 }
 
@@ -70,8 +85,8 @@ mod tests {
     use super::{
         super::{
             super::{
+                filter_scan::RANGES_MAX,
                 handle::{JoinMode, SettleItem, SettleKind},
-                sifter::RANGES_MAX,
             },
             start,
         },
@@ -114,7 +129,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_group_at_its_limit_is_sifted_on_once_an_ack_has_joined_ranges() {
+    async fn a_group_at_its_limit_is_scanned_on_once_an_ack_has_joined_ranges() {
         let node = at_its_limit().await;
         let (dead_letters, _pending) = mpsc::unbounded_channel();
         let (_depose, deposed) = oneshot::channel();
@@ -124,7 +139,7 @@ mod tests {
         // It has begun when it answers.
         delivery.counts(KEY).await;
         node.time.set(GRACE);
-        let mut next = pin!(delivery.next_unsifted());
+        let mut next = pin!(delivery.next_filter_scan());
         assert!(next.as_mut().now_or_never().is_none());
 
         let credit = Credit { messages: 1, bytes: 1 };
@@ -140,7 +155,7 @@ mod tests {
         let other = Command::Trim { queue: KEY.queue };
         node.group().propose(Proposed::shard(&other)).await.unwrap();
         assert_eq!(settled.await, Ok(Vec::new()));
-        let unsifted = time::timeout(SOON, next).await.expect("nobody looks at the group again").unwrap();
-        assert_eq!(unsifted.run.key, KEY);
+        let scan = time::timeout(SOON, next).await.expect("nobody looks at the group again").unwrap();
+        assert_eq!(scan.run.key, KEY);
     }
 }

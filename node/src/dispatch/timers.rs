@@ -1,4 +1,4 @@
-//! Alarms: the times at which messages must be looked at again.
+//! Timers for the delays and expiries of messages.
 
 use std::{collections::BTreeSet, ops::Bound};
 
@@ -7,43 +7,43 @@ use skein_proto::ids::Offset;
 use super::{GroupKey, Stored};
 use crate::offsets::OffsetRange;
 
-/// The times at which some of a group's messages must be looked at again.
+/// Timers of one group that are yet to be set.
 #[derive(Debug, Default)]
-pub(super) struct Alarms {
+pub(super) struct NewTimers {
     /// When messages become deliverable.
     pub(super) delays: Vec<(u64, OffsetRange)>,
     /// When messages may wait no longer.
     pub(super) expiries: Vec<(u64, OffsetRange)>,
 }
 
-/// When some messages of a group must be looked at: the time, the group, the first offset and how many there are.
+/// A timer: the time, the group, the first offset and how many there are.
 type Entry = (u64, GroupKey, Offset, u64);
 
-/// The alarms of all groups. An entry whose messages are gone does nothing when its time comes.
+/// The timers of all groups. An entry whose messages are gone does nothing when its time comes.
 #[derive(Debug, Default)]
-pub(super) struct AlarmClock {
+pub(super) struct Timers {
     /// When delayed messages become deliverable.
     pub(super) delays: BTreeSet<Entry>,
-    /// When messages must be given up, unless they may wait longer by then.
+    /// When messages expire, unless they may wait longer by then.
     pub(super) expiries: BTreeSet<Entry>,
     /// How far each of the two has been searched for entries whose messages are gone.
     swept_to: [Option<Entry>; 2],
 }
 
-/// How many entries are looked at for each new one, so that entries for messages that were acked long before do not
+/// How many entries are swept for each new one, so that entries for messages that were acked long before do not
 /// pile up: there are never many more than twice as many entries as messages that wait.
 const SWEPT_FOR_EACH: usize = 2;
 
-impl AlarmClock {
-    pub(super) fn set(&mut self, key: GroupKey, alarms: Alarms, stored: &dyn Stored) {
-        let Alarms { delays, expiries } = alarms;
+impl Timers {
+    pub(super) fn set(&mut self, key: GroupKey, timers: NewTimers, stored: &dyn Stored) {
+        let NewTimers { delays, expiries } = timers;
         let [delays_swept_to, expiries_swept_to] = &mut self.swept_to;
         add(&mut self.delays, key, delays, delays_swept_to, stored);
         add(&mut self.expiries, key, expiries, expiries_swept_to, stored);
     }
 }
 
-/// Adds entries, looks at the next few of the others, and removes those whose messages are gone.
+/// Adds entries, sweeps the next few of the others, and removes those whose messages are gone.
 fn add(
     entries: &mut BTreeSet<Entry>,
     key: GroupKey,

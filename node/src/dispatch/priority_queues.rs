@@ -11,8 +11,8 @@ use crate::{
 /// priorities can have a share of their own: while they wait, one in every few messages is the one with the lowest
 /// offset among them.
 #[derive(Debug)]
-pub(super) struct Lanes {
-    /// No lane is empty.
+pub(super) struct PriorityQueues {
+    /// No queue is empty.
     by_priority: BTreeMap<u8, OffsetRuns<u32>>,
     /// The share of lower priorities.
     lower_percent: u32,
@@ -20,7 +20,7 @@ pub(super) struct Lanes {
     owed_percent: u32,
 }
 
-impl Lanes {
+impl PriorityQueues {
     pub(super) const fn new(lower_percent: u32) -> Self {
         Self { by_priority: BTreeMap::new(), lower_percent, owed_percent: 0 }
     }
@@ -49,8 +49,8 @@ impl Lanes {
 
     /// Returns all messages, with their attempts and priority; within a priority, the lowest offsets first.
     pub(super) fn iter(&self) -> impl Iterator<Item = (OffsetRange, u32, u8)> {
-        self.by_priority.iter().flat_map(|(&priority, lane)| {
-            lane.iter().map(move |(range, &attempts)| (range, attempts, priority))
+        self.by_priority.iter().flat_map(|(&priority, queue)| {
+            queue.iter().map(move |(range, &attempts)| (range, attempts, priority))
         })
     }
 
@@ -81,13 +81,13 @@ impl Lanes {
             return Some(highest);
         }
         let lower = self.by_priority.range(..highest);
-        let oldest = lower.min_by_key(|(_, lane)| lane.first().map(|(range, _)| range.first));
+        let oldest = lower.min_by_key(|(_, queue)| queue.first().map(|(range, _)| range.first));
         Some(oldest.map_or(highest, |(&priority, _)| priority))
     }
 
     /// Returns the parts of a range that can be delivered, lowest offsets first.
     pub(super) fn overlapping(&self, range: OffsetRange) -> Vec<(OffsetRange, u32)> {
-        let parts = self.by_priority.values().flat_map(|lane| lane.overlapping(range));
+        let parts = self.by_priority.values().flat_map(|queue| queue.overlapping(range));
         let mut parts: Vec<_> = parts.map(|(part, &attempts)| (part, attempts)).collect();
         parts.sort_unstable_by_key(|(part, _)| part.first);
         parts
@@ -101,7 +101,7 @@ impl Lanes {
         }
     }
 
-    /// Removes messages of the run that comes next. Unlike [`Lanes::remove`], looks only into its lane.
+    /// Removes messages of the run that comes next. Unlike [`PriorityQueues::remove`], looks only into its queue.
     pub(super) fn take_first(&mut self, range: OffsetRange) {
         let Some(priority) = self.next_priority() else { return };
         let is_highest = self.by_priority.last_key_value().is_some_and(|(&highest, _)| highest == priority);
@@ -112,18 +112,18 @@ impl Lanes {
             let count = u32::try_from(range.count).unwrap_or(u32::MAX);
             self.owed_percent += count.saturating_mul(self.lower_percent);
         }
-        if let Entry::Occupied(mut lane) = self.by_priority.entry(priority) {
-            lane.get_mut().remove(range);
-            if lane.get().is_empty() {
-                lane.remove();
+        if let Entry::Occupied(mut queue) = self.by_priority.entry(priority) {
+            queue.get_mut().remove(range);
+            if queue.get().is_empty() {
+                queue.remove();
             }
         }
     }
 
     pub(super) fn remove(&mut self, range: OffsetRange) {
-        self.by_priority.retain(|_, lane| {
-            lane.remove(range);
-            !lane.is_empty()
+        self.by_priority.retain(|_, queue| {
+            queue.remove(range);
+            !queue.is_empty()
         });
     }
 }

@@ -13,14 +13,14 @@ const COMMAND_RANGES_MAX: usize = 4_096;
 
 /// How some messages of one group's deliveries ended.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub(super) struct Ended {
+pub(super) struct PendingSettlements {
     pub(super) acks: Vec<OffsetRange>,
     pub(super) returns: Vec<Return>,
     /// Messages that no consumer took in time.
     pub(super) expired: Vec<OffsetRange>,
 }
 
-impl Ended {
+impl PendingSettlements {
     pub(super) fn is_empty(&self) -> bool {
         self.acks.is_empty() && self.returns.is_empty() && self.expired.is_empty()
     }
@@ -66,8 +66,12 @@ mod tests {
         let key = GroupKey { queue: QueueId::new(1), group: GroupId::new(2) };
         let acks: Vec<_> = (0..2 * COMMAND_RANGES_MAX).map(range).collect();
         let expired = vec![range(100_000)];
-        let commands = Ended { acks: acks.clone(), expired: expired.clone(), ..Ended::default() };
-        let mut taken = Ended::default();
+        let commands = PendingSettlements {
+            acks: acks.clone(),
+            expired: expired.clone(),
+            ..PendingSettlements::default()
+        };
+        let mut taken = PendingSettlements::default();
         let commands = commands.into_commands(key, 7);
         assert_eq!(commands.len(), 2);
         for command in commands {
@@ -76,7 +80,7 @@ mod tests {
             taken.acks.extend(acks);
             taken.expired.extend(expired);
         }
-        assert_eq!(taken, Ended { acks, expired, ..Ended::default() });
-        assert_eq!(Ended::default().into_commands(key, 0).len(), 1);
+        assert_eq!(taken, PendingSettlements { acks, expired, ..PendingSettlements::default() });
+        assert_eq!(PendingSettlements::default().into_commands(key, 0).len(), 1);
     }
 }

@@ -1,4 +1,4 @@
-//! Sifts the messages of filtered groups that have no consumers, so that those that a group does not want are not kept
+//! Scans the messages of filtered groups that have no consumers, so that those that a group does not want are not kept
 //! for it.
 //!
 //! With consumers, their streams come across such messages and ack them. Without, this task reads on in the background,
@@ -11,8 +11,8 @@ use tokio::time;
 
 use super::{
     bodies::{Bodies, BodyError},
-    dead_letters::Courier,
     handle::DeliveryHandle,
+    internal_client::InternalClient,
 };
 use crate::{
     batch,
@@ -21,7 +21,7 @@ use crate::{
     offsets::{OffsetRange, OffsetSet},
 };
 
-/// The most messages that are sifted at once.
+/// The most messages that are scanned at once.
 const MESSAGES_AT_ONCE_MAX: u64 = 2_000;
 
 /// No more batches are read at once when they have this many bytes: some 50 MB/s with the pause.
@@ -33,24 +33,24 @@ const PAUSE: Duration = Duration::from_millis(5);
 /// The pause after messages could not be read, for them to be repaired.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Sifting stops while a group has acked this many separate ranges behind messages that it wants. Each takes some 100
+/// Scanning stops while a group has acked this many separate ranges behind messages that it wants. Each takes some 100
 /// bytes of the leader's memory and half of that on other replicas, and a queue with more than about twice as many
 /// counts its length by whole batches.
 pub(super) const RANGES_MAX: usize = 2_000;
 
-/// Messages to sift for a group.
+/// Messages to scan for a group.
 #[derive(Debug)]
-pub(super) struct Unsifted {
+pub(super) struct FilterScan {
     pub(super) run: GroupRun,
     pub(super) filter: Arc<[u8]>,
-    /// Where they are in the queue. What else is there needs no sifting.
+    /// Where they are in the queue. What else is there needs no scanning.
     pub(super) range: OffsetRange,
     /// Where they are stored.
     blocks: Vec<BlockSlice>,
 }
 
-/// Returns the next messages of a range to sift for a group. `None` if there are none, or the group has to wait.
-pub(super) fn unsifted(shard: &Shard, run: GroupRun, range: OffsetRange) -> Option<Unsifted> {
+/// Returns the next messages of a range to scan for a group. `None` if there are none, or the group has to wait.
+pub(super) fn plan_scan(shard: &Shard, run: GroupRun, range: OffsetRange) -> Option<FilterScan> {
     let queue = shard.queue(run.key.queue)?;
     let group = queue.group(run.key.group)?;
     let filter = Arc::clone(group.filter()?);
@@ -72,28 +72,28 @@ pub(super) fn unsifted(shard: &Shard, run: GroupRun, range: OffsetRange) -> Opti
         range = OffsetRange::between(range.first, range_of(next).first);
         blocks.truncate(fitting);
     }
-    Some(Unsifted { run, filter, range, blocks })
+    Some(FilterScan { run, filter, range, blocks })
 }
 
-/// Sifts whatever the delivery task names. Ends with it.
-pub(super) async fn run(bodies: Bodies, courier: Arc<dyn Courier>, delivery: DeliveryHandle) {
-    while let Some(mut unsifted) = delivery.next_unsifted().await {
-        let unwanted = find_unwanted(&bodies, &*courier, &mut unsifted).await;
-        let pause = if unsifted.range.is_empty() { RETRY_PAUSE } else { PAUSE };
-        delivery.sifted(unsifted, unwanted).await;
+/// Scans whatever the delivery task names. Ends with it.
+pub(super) async fn run(bodies: Bodies, client: Arc<dyn InternalClient>, delivery: DeliveryHandle) {
+    while let Some(mut scan) = delivery.next_filter_scan().await {
+        let unwanted = find_unwanted(&bodies, &*client, &mut scan).await;
+        let pause = if scan.range.is_empty() { RETRY_PAUSE } else { PAUSE };
+        delivery.scanned(scan, unwanted).await;
         time::sleep(pause).await;
     }
 }
 
 /// Reads the messages, and returns those that the group does not want. If some cannot be read for now, the range ends
 /// before them.
-async fn find_unwanted(bodies: &Bodies, courier: &dyn Courier, unsifted: &mut Unsifted) -> OffsetSet {
-    let wants = courier.filter(&unsifted.filter);
+async fn find_unwanted(bodies: &Bodies, client: &dyn InternalClient, scan: &mut FilterScan) -> OffsetSet {
+    let matches = client.filter(&scan.filter);
     // A new one each time, since a reader keeps what it has read in memory.
     let mut reader = bodies.reader();
     let mut unwanted = OffsetSet::new();
-    for block in &unsifted.blocks {
-        let queue = unsifted.run.key.queue;
+    for block in &scan.blocks {
+        let queue = scan.run.key.queue;
         let parts = match reader.read(queue, block).await {
             Ok(batch) => Ok(vec![(range_of(block).first, block.take, batch)]),
             Err(BodyError::Gone { .. }) => reader.read_left(queue, block).await,
@@ -104,12 +104,12 @@ async fn find_unwanted(bodies: &Bodies, courier: &dyn Courier, unsifted: &mut Un
             // Whether the group wants what nobody can read is not known.
             Err(_) if bodies.is_lost(block.index) => continue,
             Err(_) => {
-                unsifted.range = OffsetRange::between(unsifted.range.first, range_of(block).first);
+                scan.range = OffsetRange::between(scan.range.first, range_of(block).first);
                 break;
             }
         };
         for (mut first, _, batch) in parts {
-            for (is_wanted, count, _) in batch::split(&batch, &wants) {
+            for (is_wanted, count, _) in batch::split(&batch, &matches) {
                 let part = OffsetRange::new(first, count.into());
                 if !is_wanted {
                     unwanted.insert(part);
@@ -168,15 +168,15 @@ mod tests {
         apply(shard, 1_000_000, &[Command::Settle { queue, group, acks, returns, expired, seek_count: 0 }]);
     }
 
-    /// Returns the range to sift next, and its messages that are not acked.
+    /// Returns the range to scan next, and its messages that are not acked.
     fn next(shard: &Shard, from: u64) -> Option<(OffsetRange, Vec<OffsetRange>)> {
         let end = shard.queue(KEY.queue)?.next_offset();
-        let unsifted = unsifted(shard, RUN, OffsetRange::between(Offset::new(from), end))?;
-        Some((unsifted.range, unsifted.blocks.iter().map(range_of).collect()))
+        let scan = plan_scan(shard, RUN, OffsetRange::between(Offset::new(from), end))?;
+        Some((scan.range, scan.blocks.iter().map(range_of).collect()))
     }
 
     #[test]
-    fn only_so_many_messages_and_bytes_are_sifted_at_once() {
+    fn only_so_many_messages_and_bytes_are_scanned_at_once() {
         let end_of_next = |shard: &Shard, from| next(shard, from).map(|(range, _)| range.end().get());
         let small = shard(500, 10);
         assert_eq!(end_of_next(&small, 5), Some(5 + MESSAGES_AT_ONCE_MAX));

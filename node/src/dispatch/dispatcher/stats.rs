@@ -1,4 +1,4 @@
-//! Answers what groups and consumers are doing.
+//! Statistics of groups and consumers.
 
 use skein_proto::ids::QueueId;
 
@@ -68,6 +68,6 @@ impl Dispatcher {
 
     #[cfg(test)]
     pub(in crate::dispatch) fn lease_ends_count(&self) -> usize {
-        self.lease_ends.len()
+        self.deadlines.leases.len()
     }
 }
