@@ -16,7 +16,7 @@ async fn calls(client: &Client) -> Result<Option<String>, Error> {
 
 #[test]
 fn former_names_mean_the_same() {
-    assert_eq!(Leaving, MemberState::Leaving);
+    assert_eq!(MemberState::name(Leaving), "leaving");
     assert_eq!(partitions::spread_by(b"", b"id"), Some(&b"id"[..]));
     let keys = ["customer-1", "customer-2"].into_iter().map(str::as_bytes);
     assert_eq!(partitions::of_all(keys, 8), Err(partitions::Apart));

@@ -302,7 +302,7 @@ impl Deliverer {
             Request::Settle { key, items, reply } => self.settle(key, items, reply).await,
             Request::NextFilterScan { reply } => self.scanner = Some(reply),
             Request::Scanned { scanned, unwanted, reply } => {
-                self.on_scanned(&scanned, &unwanted, reply).await
+                self.on_scanned(&scanned, &unwanted, reply).await;
             }
             Request::Consumers { key, reply } => {
                 let of_group = self.members.consumers(key).filter_map(|(id, name)| {
