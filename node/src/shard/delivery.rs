@@ -46,7 +46,7 @@ use crate::{
     clock::{Clock, millis},
     dispatch::{Claim, ConsumerId, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption},
     raft::RaftGroup,
-    random::random_u64,
+    random::Random,
     tasks,
     telemetry::TRACES,
 };
@@ -86,10 +86,19 @@ enum Turn {
     Resumes(Subscribe),
 }
 
+/// What all delivery tasks of a node share.
+#[derive(Clone)]
+pub(super) struct DeliveryEnv {
+    pub(super) clock: Clock,
+    pub(super) random: Random,
+    /// How long a new leader holds back what the old one may have delivered, for its consumers to come back.
+    pub(super) grace: Duration,
+}
+
 pub(super) struct Deliverer {
     group: Arc<RaftGroup>,
     clock: Clock,
-    /// How long a new leader holds back what the old one may have delivered, for its consumers to come back.
+    random: Random,
     grace: Duration,
     dispatcher: Dispatcher,
     outboxes: BTreeMap<ConsumerId, OutboxSender>,
@@ -115,9 +124,8 @@ pub(super) struct Deliverer {
 /// clones are gone, or when a settlement cannot be replicated.
 pub(super) fn start(
     group: Arc<RaftGroup>,
-    clock: Clock,
+    DeliveryEnv { clock, random, grace }: DeliveryEnv,
     term: u64,
-    grace: Duration,
     dead_letters: mpsc::UnboundedSender<GroupKey>,
     unused: watch::Sender<Vec<Unused>>,
     deposed: oneshot::Receiver<()>,
@@ -128,7 +136,7 @@ pub(super) fn start(
         outboxes: BTreeMap::new(),
         members: GroupMembers::default(),
         // Starts at a random number, so that a token of an earlier task names no consumer here.
-        next_consumer: (random_u64() >> 1).max(1),
+        next_consumer: (random.u64() >> 1).max(1),
         departures: Departures::new(),
         settling: FuturesOrdered::new(),
         resuming: BTreeSet::new(),
@@ -139,6 +147,7 @@ pub(super) fn start(
         scanner: None,
         group,
         clock,
+        random,
         grace,
     };
     let task = tasks::spawn(deliverer.run(mailbox, deposed));
@@ -345,7 +354,7 @@ impl Deliverer {
                 _ => Resumed::default(),
             };
             if name.is_some() && self.dispatcher.has_persistent_suspect(key) {
-                self.dispatcher.pause(key, self.now().steady_ms + random_u64() % SUSPECT_JITTER_MS);
+                self.dispatcher.pause(key, self.now().steady_ms + self.random.u64() % SUSPECT_JITTER_MS);
             }
             let (sender, outbox) = outbox(consumer, self.departures.sender());
             self.outboxes.insert(consumer, sender);

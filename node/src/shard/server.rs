@@ -6,14 +6,20 @@ use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{mpsc, oneshot, watch};
 
 use super::{
-    bodies::Bodies, dead_letters, delivery, filter_scan, handle::DeliveryHandle,
-    internal_client::InternalClient, parking, queue_expiry,
+    bodies::Bodies,
+    dead_letters,
+    delivery::{self, DeliveryEnv},
+    filter_scan,
+    handle::DeliveryHandle,
+    internal_client::InternalClient,
+    parking, queue_expiry,
 };
 use crate::{
     broker::{Command, Outcome, Position, Shard},
     clock::Clock,
     log::Log,
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
+    random::Random,
     tasks,
 };
 
@@ -24,16 +30,15 @@ const CONFIRM_AGAIN_AFTER: Duration = Duration::from_millis(5);
 pub struct ShardServer {
     group: Arc<RaftGroup>,
     bodies: Bodies,
-    clock: Clock,
-    grace: Duration,
+    env: DeliveryEnv,
     /// Set while this node leads and delivers.
     delivery: watch::Sender<Option<DeliveryHandle>>,
 }
 
 impl ShardServer {
-    fn new(group: Arc<RaftGroup>, log: Log, clock: Clock, grace: Duration) -> Self {
+    fn new(group: Arc<RaftGroup>, log: Log, env: DeliveryEnv) -> Self {
         let bodies = Bodies::new(log, Arc::clone(&group));
-        Self { group, bodies, clock, grace, delivery: watch::Sender::new(None) }
+        Self { group, bodies, env, delivery: watch::Sender::new(None) }
     }
 
     /// Returns the raft group.
@@ -123,9 +128,8 @@ impl ShardServer {
         let (dead_letters, pending) = mpsc::unbounded_channel();
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
-        let (group, clock) = (Arc::clone(&self.group), self.clock.clone());
-        let (handle, mut task) =
-            delivery::start(group, clock, held.term, self.grace, dead_letters, unused, deposed);
+        let (group, env) = (Arc::clone(&self.group), self.env.clone());
+        let (handle, mut task) = delivery::start(group, env, held.term, dead_letters, unused, deposed);
         let scanner = tasks::spawn(filter_scan::run(self.bodies.clone(), Arc::clone(client), handle.clone()));
         let expiry = tasks::spawn(queue_expiry::run(Arc::clone(&self.group), Arc::clone(client), to_delete));
         let mover = tasks::spawn(dead_letters::run(
@@ -136,7 +140,7 @@ impl ShardServer {
         ));
         // The leaders before have reported what this node applied as a follower.
         drop(self.group.replica().with_messages(Shard::take_losses));
-        let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.clock.clone()));
+        let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
@@ -178,11 +182,18 @@ impl ShardServers {
     /// `grace` for its predecessor's consumers.
     #[must_use]
     pub fn new(groups: &RaftGroups, log: &Log, clock: &Clock, grace: Duration) -> Self {
+        Self::new_in(groups, log, clock, &Random::real(), grace)
+    }
+
+    /// Like [`Self::new`], with consumer ids and jitter drawn from `random`.
+    #[must_use]
+    pub fn new_in(groups: &RaftGroups, log: &Log, clock: &Clock, random: &Random, grace: Duration) -> Self {
+        let env = DeliveryEnv { clock: clock.clone(), random: random.clone(), grace };
         let servers = groups
             .iter()
             .filter(|group| group.shard() != ShardId::CATALOG)
             .map(|group| {
-                let server = ShardServer::new(Arc::clone(group), log.clone(), clock.clone(), grace);
+                let server = ShardServer::new(Arc::clone(group), log.clone(), env.clone());
                 (group.shard(), Arc::new(server))
             })
             .collect();

@@ -88,7 +88,7 @@ mod tests {
                 filter_scan::RANGES_MAX,
                 handle::{JoinMode, SettleItem, SettleKind},
             },
-            start,
+            DeliveryEnv, start,
         },
         *,
     };
@@ -101,6 +101,7 @@ mod tests {
             Proposed,
             testing::{Alone, QUEUE},
         },
+        random::Random,
     };
 
     const GRACE: Duration = Duration::from_secs(2);
@@ -134,8 +135,8 @@ mod tests {
         let (dead_letters, _pending) = mpsc::unbounded_channel();
         let (_depose, deposed) = oneshot::channel();
         let (unused, clock) = (watch::channel(Vec::new()).0, Clock::from_source(node.time.clone()));
-        let (delivery, _task) =
-            start(Arc::clone(node.group()), clock, 1, GRACE, dead_letters, unused, deposed);
+        let env = DeliveryEnv { clock, random: Random::seeded(1), grace: GRACE };
+        let (delivery, _task) = start(Arc::clone(node.group()), env, 1, dead_letters, unused, deposed);
         // It has begun when it answers.
         delivery.counts(KEY).await;
         node.time.set(GRACE);
