@@ -1,8 +1,8 @@
 //! The state of shard 0: which queues there are, which shard carries each, and which nodes the cluster has.
 
+mod checkpoint;
 mod partitioned;
 mod recent;
-mod saved;
 mod topics;
 
 use std::{
@@ -366,7 +366,7 @@ impl Catalog {
     fn refuse_dead_letter_queue(&self, name: &str, settings: &Settings) -> Option<CatalogOutcome> {
         let mut next = settings.dead_letter_queue.as_deref();
         while let Some(dead_letter_queue) = next {
-            // A partition stands for its whole queue: what one partition gives up, another one may as well.
+            // A partition stands for its whole queue: what one partition dead-letters, another one may as well.
             if self.partitioned_queue_of(dead_letter_queue).unwrap_or(dead_letter_queue) == name {
                 return Some(CatalogOutcome::DeadLetterQueueCycle);
             }

@@ -82,7 +82,7 @@ pub enum Command {
         /// Where the messages lie in the entry that carries this command.
         block: BlockSpan,
         /// The messages.
-        messages: Vec<EachMessage>,
+        messages: Vec<MessageMeta>,
         /// How the messages came from a topic; `None` if the batch was published to the queue.
         routed: Option<Routed>,
         /// As in [`Command::Publish`].
@@ -139,9 +139,9 @@ pub enum Command {
         group: GroupId,
         /// Messages that are done.
         acks: Vec<OffsetRange>,
-        /// Messages to deliver again, or to give up.
+        /// Messages to deliver again, or to declare dead.
         returns: Vec<Return>,
-        /// Messages to give up because no consumer took them in time.
+        /// Messages that are dead because no consumer took them in time.
         expired: Vec<OffsetRange>,
         /// How often the group had been moved when the messages were delivered. If it was moved since, nothing happens.
         seek_count: u32,
@@ -202,7 +202,7 @@ pub struct PublishPart {
 
 /// A message of a batch whose messages are checked one by one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct EachMessage {
+pub struct MessageMeta {
     /// Its place in the published batch. Places rise from one message to the next.
     pub place: u32,
     /// Its size in bytes.

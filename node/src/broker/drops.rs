@@ -7,7 +7,7 @@ use skein_proto::{
     ids::{GroupId, QueueId},
 };
 
-use super::GiveUpReason;
+use super::DeadLetterReason;
 
 /// The most queues and groups whose losses are told apart in one report: each gets a log line.
 const SOURCES_MAX: usize = 10;
@@ -81,13 +81,13 @@ impl DropReason {
     }
 }
 
-impl From<GiveUpReason> for DropReason {
-    fn from(reason: GiveUpReason) -> Self {
+impl From<DeadLetterReason> for DropReason {
+    fn from(reason: DeadLetterReason) -> Self {
         match reason {
-            GiveUpReason::MaxDeliveries => Self::MaxDeliveries,
-            GiveUpReason::Expired => Self::Expired,
-            GiveUpReason::Overflow => Self::Overflow,
-            GiveUpReason::Rejected => Self::Rejected,
+            DeadLetterReason::MaxDeliveries => Self::MaxDeliveries,
+            DeadLetterReason::Expired => Self::Expired,
+            DeadLetterReason::Overflow => Self::Overflow,
+            DeadLetterReason::Rejected => Self::Rejected,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Events that a leader's dispatcher needs to hear about. They never influence replicated state.
+//! Events that a leader's dispatcher needs to know of. They never influence replicated state.
 
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
@@ -52,7 +52,7 @@ pub enum Event {
         /// The group.
         group: GroupId,
     },
-    /// Messages came back and must be delivered again. Messages that are given up cause no such event.
+    /// Messages came back and must be delivered again. Dead messages cause no such event.
     Returned {
         /// The queue.
         queue: QueueId,
@@ -65,7 +65,7 @@ pub enum Event {
         /// The earliest wall-clock time to deliver them; 0 for at once.
         not_before_ms: u64,
     },
-    /// Messages were given up: they came back too often, were rejected, or no consumer took them in time.
+    /// Messages are dead: they came back too often, were rejected, or no consumer took them in time.
     GivenUp {
         /// The queue.
         queue: QueueId,
@@ -74,7 +74,7 @@ pub enum Event {
         /// Which messages.
         range: OffsetRange,
     },
-    /// All messages below an offset were deleted or given up.
+    /// All messages below an offset were deleted or are dead.
     Purged {
         /// The queue.
         queue: QueueId,

@@ -1,4 +1,5 @@
-//! A consumer group: which messages are acked, which came back how often, and which were given up.
+//! A consumer group: which messages are acked, which came back how often, and which are dead: no longer delivered, but
+//! dead-lettered, parked or dropped.
 
 mod dead_letters;
 mod parked;
@@ -9,7 +10,7 @@ use skein_proto::ids::{GroupId, Offset, Sequence};
 
 use self::{dead_letters::DeadLetters, parked::Parked};
 pub use self::{
-    dead_letters::{DeadLetter, DeadLetterRun, GiveUpReason, GivenUp},
+    dead_letters::{DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun},
     parked::PARKED_RANGES_MAX,
 };
 use super::{DropCounts, DropReason, GroupRecord, Loss, Return};
@@ -24,10 +25,10 @@ pub struct Group {
     acked_floor: Offset,
     /// The acked messages above the floor; never touches it.
     acked: OffsetSet,
-    /// Messages that came back, and are neither acked nor given up.
+    /// Messages that came back, and are neither acked nor dead.
     returned: OffsetRuns<Returned>,
     dead_letters: DeadLetters,
-    /// Given up, and not acked, so that the queue keeps them.
+    /// Dead, and not acked, so that the queue keeps them.
     parked: Parked,
     dead_lettered_total: u64,
     dropped_total: u64,
@@ -52,14 +53,14 @@ pub(super) struct TakenBack {
     /// Messages to deliver again.
     pub(super) redeliver: Vec<(OffsetRange, Returned)>,
     /// Messages that are not delivered again.
-    pub(super) given_up: Vec<OffsetRange>,
+    pub(super) dead: Vec<OffsetRange>,
     /// Whether some messages wait for the dead-letter queue.
     pub(super) has_dead_letters: bool,
-    /// Messages given up without a dead-letter queue, and so acked.
+    /// Messages that died without a dead-letter queue, and so acked.
     pub(super) dropped: Vec<OffsetRange>,
     /// Messages below this offset are not delivered any more, to any group.
     pub(super) dropped_below: Option<Offset>,
-    /// The groups with messages that were given up because of `dropped_below`, and wait for the dead-letter queue.
+    /// The groups with messages that died because of `dropped_below`, and wait for the dead-letter queue.
     pub(super) dead_letter_groups: Vec<GroupId>,
     /// How many messages were dropped or parked.
     pub(super) loss: Loss,
@@ -67,7 +68,7 @@ pub(super) struct TakenBack {
 
 /// When to give a message up, and what to do then.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct GiveUp {
+pub(super) struct DeadLetterPolicy {
     pub(super) max_deliveries: u32,
     pub(super) has_dead_letter_queue: bool,
     /// How long messages that exhaust their attempts are parked; `None` if they are dropped.
@@ -215,7 +216,7 @@ impl Group {
         ends.into_iter().flatten().fold(self.acked_floor, Offset::max)
     }
 
-    /// Returns the messages below [`Group::untouched_from`] that are neither acked nor given up, with what is known of
+    /// Returns the messages below [`Group::untouched_from`] that are neither acked nor dead, with what is known of
     /// them. Messages that never came back have 0 attempts.
     #[must_use]
     pub fn deliverable(&self) -> OffsetRuns<Returned> {
@@ -223,7 +224,7 @@ impl Group {
         let unacked = self.acked.gaps(touched);
         let mut deliverable: OffsetRuns<_> =
             unacked.map(|range| (range, Returned { attempts: 0, not_before_ms: 0 })).collect();
-        for range in self.given_up_in(touched) {
+        for range in self.dead_in(touched) {
             deliverable.remove(range);
         }
         for (range, &returned) in self.returned.iter() {
@@ -243,9 +244,15 @@ impl Group {
         (!below.is_empty()).then_some(below).into_iter().chain(self.acked.overlapping(above))
     }
 
-    /// Returns the parts of `range` that are given up and not acked: dead letters that wait, then parked messages.
-    pub fn given_up_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+    /// Returns the parts of `range` that are dead and not acked: dead letters that wait, then parked messages.
+    pub fn dead_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         self.dead_letters.offsets.overlapping(range).chain(self.parked_in(range).map(|(part, _)| part))
+    }
+
+    /// Deprecated name of [`dead_in`](Self::dead_in).
+    #[deprecated(note = "use `dead_in`")]
+    pub fn given_up_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
+        self.dead_in(range)
     }
 
     /// Whether the floor is where it belongs: at the first message that is not acked.
@@ -285,23 +292,24 @@ impl Group {
         self.acked_floor = floor;
     }
 
-    /// Takes messages back, to deliver them again or to give them up.
+    /// Takes messages back, to deliver them again or to declare them dead.
     pub(super) fn take_back(
         &mut self,
         back: Return,
         next_offset: Offset,
-        give_up: GiveUp,
+        policy: DeadLetterPolicy,
         taken: &mut TakenBack,
     ) {
-        // Some may have been dropped while they were on their way back. Whoever waits for them must hear of it.
+        // Some may have been dropped while they were on their way back. Whoever waits for them must be told.
         let open: OffsetSet = self.open_in(back.range).collect();
-        taken.given_up.extend(open.gaps(back.range));
+        taken.dead.extend(open.gaps(back.range));
         let range = back.range.intersect(OffsetRange::between(self.acked_floor, next_offset));
         for (range, returned) in self.merge_attempts(back, range) {
-            let is_worn = returned.attempts >= give_up.max_deliveries;
+            let is_worn = returned.attempts >= policy.max_deliveries;
             if is_worn || back.rejected {
-                let reason = if back.rejected { GiveUpReason::Rejected } else { GiveUpReason::MaxDeliveries };
-                self.give_up_part(range, returned.attempts, reason, next_offset, give_up, taken);
+                let reason =
+                    if back.rejected { DeadLetterReason::Rejected } else { DeadLetterReason::MaxDeliveries };
+                self.declare_part_dead(range, returned.attempts, reason, next_offset, policy, taken);
             } else {
                 self.returned.insert(range, returned);
                 taken.redeliver.push((range, returned));
@@ -309,40 +317,40 @@ impl Group {
         }
     }
 
-    /// Gives up the messages of a range that are neither acked nor given up.
-    pub(super) fn give_up(
+    /// Declares dead the messages of a range that are neither acked nor dead.
+    pub(super) fn declare_dead(
         &mut self,
         range: OffsetRange,
-        reason: GiveUpReason,
+        reason: DeadLetterReason,
         next_offset: Offset,
-        give_up: GiveUp,
+        policy: DeadLetterPolicy,
         taken: &mut TakenBack,
     ) {
         let range = range.intersect(OffsetRange::between(self.acked_floor, next_offset));
         // Attempt 0 stands for no delivery, so that what is known of earlier deliveries counts.
         let back = Return { range, attempt: 0, not_before_ms: 0, rejected: false };
         for (range, returned) in self.merge_attempts(back, range) {
-            self.give_up_part(range, returned.attempts, reason, next_offset, give_up, taken);
+            self.declare_part_dead(range, returned.attempts, reason, next_offset, policy, taken);
         }
     }
 
-    fn give_up_part(
+    fn declare_part_dead(
         &mut self,
         range: OffsetRange,
         attempts: u32,
-        reason: GiveUpReason,
+        reason: DeadLetterReason,
         next_offset: Offset,
-        give_up: GiveUp,
+        policy: DeadLetterPolicy,
         taken: &mut TakenBack,
     ) {
-        taken.given_up.push(range);
-        if give_up.has_dead_letter_queue {
+        taken.dead.push(range);
+        if policy.has_dead_letter_queue {
             self.returned.remove(range);
-            self.dead_letters.push(range, GivenUp { attempts, reason, at_ms: give_up.now_ms });
+            self.dead_letters.push(range, DeadLetterInfo { attempts, reason, at_ms: policy.now_ms });
             taken.has_dead_letters = true;
-        } else if let Some(park_ms) = give_up.park_ms.filter(|_| reason == GiveUpReason::MaxDeliveries) {
+        } else if let Some(park_ms) = policy.park_ms.filter(|_| reason == DeadLetterReason::MaxDeliveries) {
             self.returned.remove(range);
-            self.parked.push(range, give_up.now_ms, park_ms);
+            self.parked.push(range, policy.now_ms, park_ms);
             taken.loss.parked += range.count;
             while let Some(excess) = self.parked.excess() {
                 self.drop_part(excess, DropReason::ParkingFull, next_offset, taken);
@@ -474,7 +482,7 @@ impl Group {
         }
     }
 
-    /// Returns the parts of `range` that are neither acked nor given up.
+    /// Returns the parts of `range` that are neither acked nor dead.
     pub fn open_in(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         self.droppable_in(range).flat_map(|part| self.parked.0.gaps(part))
     }
@@ -490,8 +498,8 @@ impl Group {
         self.acked.gaps(range)
     }
 
-    /// Returns the parts of `range` that are neither acked nor given up, with what is known of them after this return.
-    /// An older return that arrives late changes nothing.
+    /// Returns the parts of `range` that are neither acked nor dead, with what is known of them after this return. An
+    /// older return that arrives late changes nothing.
     fn merge_attempts(&self, back: Return, range: OffsetRange) -> Vec<(OffsetRange, Returned)> {
         let new = Returned { attempts: back.attempt, not_before_ms: back.not_before_ms };
         let mut merged = Vec::new();

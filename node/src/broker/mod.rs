@@ -7,6 +7,7 @@ mod blocks;
 mod catalog;
 mod closed_queues;
 mod command;
+mod dedup_window;
 mod drops;
 mod event;
 mod group;
@@ -20,7 +21,6 @@ mod placement;
 mod producers;
 mod properties;
 mod queue;
-mod recent_ids;
 mod record;
 mod settings;
 mod shard;
@@ -32,20 +32,22 @@ mod topics;
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use command::{
-    BlockSpan, CatalogCommand, Command, EachMessage, EntryMeta, Position, PublishPart, Return, Routed, Unpark,
+    BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, Routed, Unpark,
 };
+pub use dedup_window::{IdHash, QUEUE_IDS_MAX};
 pub use drops::{DropCounts, DropReason, Loss, Losses};
 pub use event::Event;
-pub use group::{DeadLetter, DeadLetterRun, GiveUpReason, GivenUp, Group, PARKED_RANGES_MAX, Returned};
+pub use group::{
+    DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
+};
 pub use live::{Live, LivePart};
 pub use log_time::LogTime;
-pub use nodes::{ClusterNode, NodeAddresses, NodeCommand, NodeOutcome, Standing};
+pub use nodes::{ClusterNode, MemberState, NodeAddresses, NodeCommand, NodeOutcome};
 pub use outcome::{CatalogOutcome, Outcome};
 pub use placement::{Placement, place};
 pub use producers::{PRODUCER_IDLE_MAX_MS, PublishedBatch, QUEUE_PRODUCERS_MAX};
 pub use properties::{BatchRun, Properties};
-pub use queue::{Growth, PartitionLook, Queue, Waiting};
-pub use recent_ids::{IdHash, QUEUE_IDS_MAX};
+pub use queue::{Growth, PartitionProgress, Queue, Waiting};
 pub use record::{
     CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, GroupRecord, IdsRecord, PageRecord,
     ProducerRecord, QueuePart, QueueRecord, Record, RecordKey, RestoreError, RoutedBatch, ShardRecord,
@@ -54,3 +56,20 @@ pub use settings::{Backoff, Overflow, Retention, Settings};
 pub use shard::Shard;
 pub use spill::{SavedPages, Spill};
 pub use topics::{Binding, Topic};
+
+/// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
+pub use group::DeadLetterReason as GiveUpReason;
+/// Deprecated name of [`MemberState`].
+pub use nodes::MemberState as Standing;
+
+/// Deprecated name of [`DeadLetterInfo`].
+#[deprecated(note = "use `DeadLetterInfo`")]
+pub type GivenUp = DeadLetterInfo;
+
+/// Deprecated name of [`MessageMeta`].
+#[deprecated(note = "use `MessageMeta`")]
+pub type EachMessage = MessageMeta;
+
+/// Deprecated name of [`PartitionProgress`].
+#[deprecated(note = "use `PartitionProgress`")]
+pub type PartitionLook = PartitionProgress;

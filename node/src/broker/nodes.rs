@@ -12,7 +12,7 @@ use skein_proto::{
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClusterNode {
     /// Whether it belongs to the cluster.
-    pub standing: Standing,
+    pub standing: MemberState,
     /// Where it is reached; empty until it has joined.
     pub addresses: NodeAddresses,
     /// The token it joins with; empty for a node that formed the cluster.
@@ -29,12 +29,12 @@ pub struct ClusterNode {
 
 /// Whether a node belongs to the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Standing {
+pub enum MemberState {
     /// It may join, but has not yet.
     Invited,
     /// It has replicas of shards, or will get some.
     Member,
-    /// It gives up its replicas, and is then forgotten.
+    /// Its replicas are removed, and then it is forgotten.
     Leaving,
 }
 
@@ -160,7 +160,7 @@ pub(super) struct Nodes {
 }
 
 impl ClusterNode {
-    fn new(standing: Standing, addresses: NodeAddresses, seat: NodeId) -> Self {
+    fn new(standing: MemberState, addresses: NodeAddresses, seat: NodeId) -> Self {
         let (token, directory) = (String::new(), String::new());
         Self { standing, addresses, token, directory, replaces: None, seat, is_drained: false }
     }
@@ -217,7 +217,7 @@ impl Nodes {
             return NodeOutcome::NotFounded;
         }
         let are_all_checked =
-            self.iter().all(|(id, node)| node.standing == Standing::Invited || checked.contains(&id));
+            self.iter().all(|(id, node)| node.standing == MemberState::Invited || checked.contains(&id));
         if level <= self.feature_level || !are_all_checked {
             return NodeOutcome::Unchanged;
         }
@@ -230,7 +230,7 @@ impl Nodes {
             return NodeOutcome::Unchanged;
         }
         for (id, addresses) in nodes {
-            self.insert(*id, ClusterNode::new(Standing::Member, addresses.clone(), *id));
+            self.insert(*id, ClusterNode::new(MemberState::Member, addresses.clone(), *id));
         }
         NodeOutcome::Changed
     }
@@ -240,11 +240,12 @@ impl Nodes {
             return NodeOutcome::NotFounded;
         }
         if let Some(replaced) = replaces {
-            if !self.nodes.get(&replaced).is_some_and(|node| node.standing != Standing::Invited) {
+            if !self.nodes.get(&replaced).is_some_and(|node| node.standing != MemberState::Invited) {
                 return NodeOutcome::NotFound;
             }
             if let Some(by) = self.replacement(replaced) {
-                let has_joined = self.nodes.get(&by).is_some_and(|node| node.standing != Standing::Invited);
+                let has_joined =
+                    self.nodes.get(&by).is_some_and(|node| node.standing != MemberState::Invited);
                 return NodeOutcome::BeingReplaced { by, has_joined };
             }
         }
@@ -255,7 +256,7 @@ impl Nodes {
         }
         let id = self.next;
         let seat = replaces.and_then(|replaced| self.nodes.get(&replaced)).map_or(id, |node| node.seat);
-        let invited = ClusterNode::new(Standing::Invited, NodeAddresses::default(), seat);
+        let invited = ClusterNode::new(MemberState::Invited, NodeAddresses::default(), seat);
         self.insert(id, ClusterNode { token: token.to_owned(), replaces, ..invited });
         NodeOutcome::Invited(id)
     }
@@ -264,8 +265,8 @@ impl Nodes {
         let invited = self.iter().find(|(_, node)| !node.token.is_empty() && node.token == token);
         let Some((id, node)) = invited else { return NodeOutcome::TokenUnknown };
         let seat = node.seat;
-        if node.standing != Standing::Invited {
-            // The node asks again if it did not hear the answer.
+        if node.standing != MemberState::Invited {
+            // The node asks again if it did not get the answer.
             let is_same = node.directory == directory;
             return if is_same { NodeOutcome::Joined(id) } else { NodeOutcome::TokenUsed { by: id } };
         }
@@ -274,15 +275,15 @@ impl Nodes {
         if let Some((by, _)) = taken {
             return NodeOutcome::AddressTaken { by };
         }
-        let has_seat = |node: &ClusterNode| node.seat == seat && node.standing == Standing::Member;
+        let has_seat = |node: &ClusterNode| node.seat == seat && node.standing == MemberState::Member;
         let replaced = self.iter().find(|(_, node)| has_seat(node)).map(|(replaced, _)| replaced);
         self.change(id, |node| {
-            node.standing = Standing::Member;
+            node.standing = MemberState::Member;
             node.addresses = addresses.clone();
             directory.clone_into(&mut node.directory);
         });
         if let Some(replaced) = replaced {
-            self.change(replaced, |node| node.standing = Standing::Leaving);
+            self.change(replaced, |node| node.standing = MemberState::Leaving);
         }
         NodeOutcome::Joined(id)
     }
@@ -290,14 +291,14 @@ impl Nodes {
     fn remove(&mut self, id: NodeId) -> NodeOutcome {
         match self.nodes.get(&id).map(|node| node.standing) {
             None => NodeOutcome::NotFound,
-            Some(Standing::Leaving) => NodeOutcome::Unchanged,
-            Some(Standing::Invited) => self.delete(id),
-            Some(Standing::Member) => {
-                let members = self.nodes.values().filter(|node| node.standing == Standing::Member);
+            Some(MemberState::Leaving) => NodeOutcome::Unchanged,
+            Some(MemberState::Invited) => self.delete(id),
+            Some(MemberState::Member) => {
+                let members = self.nodes.values().filter(|node| node.standing == MemberState::Member);
                 if members.count() <= 1 {
                     return NodeOutcome::LastNode;
                 }
-                self.change(id, |node| node.standing = Standing::Leaving)
+                self.change(id, |node| node.standing = MemberState::Leaving)
             }
         }
     }
@@ -305,29 +306,31 @@ impl Nodes {
     fn keep(&mut self, id: NodeId) -> NodeOutcome {
         match self.nodes.get(&id).map(|node| node.standing) {
             None => NodeOutcome::NotFound,
-            Some(Standing::Invited | Standing::Member) => NodeOutcome::Unchanged,
-            Some(Standing::Leaving) => match self.successor(id) {
-                Some((by, Standing::Member)) => NodeOutcome::BeingReplaced { by, has_joined: true },
+            Some(MemberState::Invited | MemberState::Member) => NodeOutcome::Unchanged,
+            Some(MemberState::Leaving) => match self.successor(id) {
+                Some((by, MemberState::Member)) => NodeOutcome::BeingReplaced { by, has_joined: true },
                 // The invited node has been counted in its place.
-                Some((_, Standing::Invited)) => self.change(id, |node| node.standing = Standing::Member),
+                Some((_, MemberState::Invited)) => {
+                    self.change(id, |node| node.standing = MemberState::Member)
+                }
                 _ if self.count() >= CLUSTER_NODES_MAX => NodeOutcome::TooMany,
-                _ => self.change(id, |node| node.standing = Standing::Member),
+                _ => self.change(id, |node| node.standing = MemberState::Member),
             },
         }
     }
 
     /// Returns the node that has, or will have, the seat of a leaving node. Shards are placed by seat: one node has
     /// each.
-    fn successor(&self, id: NodeId) -> Option<(NodeId, Standing)> {
+    fn successor(&self, id: NodeId) -> Option<(NodeId, MemberState)> {
         let seat = self.nodes.get(&id)?.seat;
         let others = self.iter().filter(|(other, node)| *other != id && node.seat == seat);
         let mut stay = others.map(|(other, node)| (other, node.standing));
-        stay.find(|(_, standing)| *standing != Standing::Leaving)
+        stay.find(|(_, standing)| *standing != MemberState::Leaving)
     }
 
     fn forget(&mut self, id: NodeId) -> NodeOutcome {
         match self.nodes.get(&id).map(|node| node.standing) {
-            Some(Standing::Leaving) => self.delete(id),
+            Some(MemberState::Leaving) => self.delete(id),
             Some(_) => NodeOutcome::Unchanged,
             None => NodeOutcome::NotFound,
         }
@@ -349,15 +352,15 @@ impl Nodes {
     /// Returns how many nodes the cluster has, counting those that were invited and not those that are leaving.
     fn count(&self) -> usize {
         let stays = |(_, node): &(NodeId, &ClusterNode)| match node.standing {
-            Standing::Member => true,
-            Standing::Invited => !node.replaces.is_some_and(|replaced| self.is_member(replaced)),
-            Standing::Leaving => false,
+            MemberState::Member => true,
+            MemberState::Invited => !node.replaces.is_some_and(|replaced| self.is_member(replaced)),
+            MemberState::Leaving => false,
         };
         self.iter().filter(stays).count()
     }
 
     fn is_member(&self, id: NodeId) -> bool {
-        self.nodes.get(&id).is_some_and(|node| node.standing == Standing::Member)
+        self.nodes.get(&id).is_some_and(|node| node.standing == MemberState::Member)
     }
 
     fn insert(&mut self, id: NodeId, node: ClusterNode) {

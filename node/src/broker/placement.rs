@@ -13,7 +13,7 @@ use std::{
 
 use skein_proto::ids::{NodeId, ShardId};
 
-use super::{Catalog, Standing};
+use super::{Catalog, MemberState};
 
 /// Which nodes should have a replica of each shard.
 pub type Placement = BTreeMap<ShardId, BTreeSet<NodeId>>;
@@ -22,7 +22,7 @@ impl Catalog {
     /// Returns which nodes should have a replica of each shard.
     #[must_use]
     pub fn placement(&self, shard_count: u32) -> Placement {
-        let members = self.nodes().filter(|(_, node)| node.standing == Standing::Member);
+        let members = self.nodes().filter(|(_, node)| node.standing == MemberState::Member);
         place(&members.map(|(id, node)| (node.seat, id)).collect(), shard_count, self.shard_replicas())
     }
 }

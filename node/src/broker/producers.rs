@@ -1,4 +1,4 @@
-//! The producers of a queue: which batches they published, so that a batch sent again is not stored again.
+//! Idempotent producers of a queue: which batches they published, so that a batch sent again is not stored again.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

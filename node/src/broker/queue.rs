@@ -1,12 +1,11 @@
 //! A queue: its messages, its consumer groups and its producers.
 
 mod append;
-mod growth;
-mod kept;
-mod look;
+mod checkpoint;
+mod expansion_barrier;
 mod parked;
-mod retired;
-mod saved;
+mod partition_progress;
+mod retention;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,11 +20,11 @@ use skein_proto::{
 };
 
 pub(super) use self::append::{Batch, Each};
-pub use self::{growth::Growth, look::PartitionLook};
+pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
 use super::{
-    Block, BlockSlice, BlockSpan, DropCounts, GiveUpReason, Group, LivePart, LogTime, Outcome, Position,
-    Properties, Return, Settings, blocks::Blocks, group::TakenBack, live::LiveTally, producers::Producers,
-    recent_ids::RecentIds,
+    Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
+    Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::TakenBack,
+    live::LiveTally, producers::Producers,
 };
 use crate::{
     offsets::OffsetRange,
@@ -44,8 +43,8 @@ pub struct Queue {
     settings_revision: u64,
     /// Everything before this offset is gone. The message at it is kept, unless the queue is empty.
     first_offset: Offset,
-    /// Messages before this offset do not count towards the limits: every group has acked them or given them up. They
-    /// are kept only to be moved to the dead-letter queue.
+    /// Messages before this offset do not count towards the limits: every group has acked them or declared them dead.
+    /// They are kept only to be moved to the dead-letter queue.
     length_floor: Offset,
     /// The raft index of the last entry that published to the queue, settled messages or changed its settings.
     used_index: u64,
@@ -57,8 +56,8 @@ pub struct Queue {
     groups: BTreeMap<GroupId, Box<Group>>,
     next_group: GroupId,
     producers: Producers,
-    /// The ids of messages that were published lately.
-    ids: RecentIds,
+    /// The deduplication window.
+    ids: DedupWindow,
     /// All additions of partitions to its whole queue, first to last.
     growths: Vec<Growth>,
     /// That of its shard.
@@ -119,7 +118,7 @@ impl Queue {
             groups: BTreeMap::new(),
             next_group: GroupId::new(1),
             producers: Producers::default(),
-            ids: RecentIds::default(),
+            ids: DedupWindow::default(),
             growths: Vec::new(),
             feature_level,
             drops: DropCounts::default(),
@@ -483,7 +482,7 @@ impl Queue {
     ) -> Option<TakenBack> {
         let Settlement { index, acks, returns, expired, seek_count } = settlement;
         self.used_index = index;
-        let give_up = self.give_up_rule(now_ms);
+        let policy = self.dead_letter_policy(now_ms);
         let next_offset = self.next_offset;
         if self.groups.get(&id)?.seek_count() != seek_count {
             // The messages were delivered before the group was moved.
@@ -495,10 +494,10 @@ impl Queue {
             }
             let mut taken = TakenBack::default();
             for &back in returns {
-                group.take_back(back, next_offset, give_up, &mut taken);
+                group.take_back(back, next_offset, policy, &mut taken);
             }
             for &range in expired {
-                group.give_up(range, GiveUpReason::Expired, next_offset, give_up, &mut taken);
+                group.declare_dead(range, DeadLetterReason::Expired, next_offset, policy, &mut taken);
             }
             taken
         })?;
@@ -528,5 +527,29 @@ impl Queue {
             self.free_acked();
         }
         Some(result)
+    }
+
+    /// Returns the raft index of the last entry that published to the queue, settled messages or changed its settings.
+    #[must_use]
+    pub const fn used_index(&self) -> u64 {
+        self.used_index
+    }
+
+    /// Whether it accepts no more changes, and waits to be deleted.
+    #[must_use]
+    pub const fn is_retired(&self) -> bool {
+        self.is_retired
+    }
+
+    /// Retires the queue, if it expires when unused and has not been used since the entry at `used_index`. Dead letters
+    /// have to be moved first. Returns whether it is retired.
+    pub(super) fn retire(&mut self, used_index: u64) -> bool {
+        let is_unused = self.used_index == used_index && self.settings.expires_ms.is_some();
+        self.is_retired |= is_unused && self.groups().all(|group| group.dead_letter_count() == 0);
+        self.is_retired
+    }
+
+    pub(super) const fn revive(&mut self) {
+        self.is_retired = false;
     }
 }

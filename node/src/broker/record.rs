@@ -143,13 +143,13 @@ pub struct GroupRecord {
     pub acked: Vec<OffsetRange>,
     /// The messages that came back.
     pub returned: Vec<(OffsetRange, Returned)>,
-    /// The messages that were given up and wait to be moved, in order of sequence.
+    /// The dead letters that wait to be moved, in order of sequence.
     pub dead_letters: Vec<DeadLetterRun>,
     /// The sequence of the next dead letter.
     pub next_dead_letter: Sequence,
     /// How many messages went to the dead-letter queue.
     pub dead_lettered_total: u64,
-    /// How many messages were given up without a dead-letter queue.
+    /// How many messages died without a dead-letter queue.
     pub dropped_total: u64,
     /// How often it was moved.
     pub seek_count: u32,

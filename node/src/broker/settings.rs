@@ -7,9 +7,9 @@ use skein_proto::limits::PARK_MS_DEFAULT;
 /// How a queue behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
-    /// A message that was returned after this many deliveries is given up.
+    /// A message that was returned after this many deliveries is dead.
     pub max_deliveries: u32,
-    /// The queue to which messages go that are given up. Without one they are parked or dropped.
+    /// The queue to which dead messages go. Without one they are parked or dropped.
     pub dead_letter_queue: Option<String>,
     /// How long a consumer may hold a message before it is delivered again.
     pub lease_ms: u32,
@@ -25,7 +25,7 @@ pub struct Settings {
     pub max_bytes: Option<u64>,
     /// What happens when the queue is full.
     pub overflow: Overflow,
-    /// How long a message may wait before it is given up.
+    /// How long a message may wait before it expires.
     pub message_ttl_ms: Option<u64>,
     /// Whether only one consumer of a group gets messages at a time.
     pub single_active_consumer: bool,

@@ -1,8 +1,8 @@
 //! The state of a shard that carries messages.
 
+mod checkpoint;
 mod parking;
-mod retired;
-mod saved;
+mod queue_expiry;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -383,7 +383,7 @@ impl Shard {
             let Returned { attempts, not_before_ms } = returned;
             self.note(Event::Returned { queue: id, group, range, attempts, not_before_ms });
         }
-        for range in taken_back.given_up {
+        for range in taken_back.dead {
             self.note(Event::GivenUp { queue: id, group, range });
         }
         if taken_back.has_dead_letters {

@@ -16,7 +16,7 @@ use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
 
 use self::model::Model;
 use super::{
-    BatchRun, BlockSpan, Command, EachMessage, EntryMeta, IdHash, Outcome, Overflow, PRODUCER_IDLE_MAX_MS,
+    BatchRun, BlockSpan, Command, EntryMeta, IdHash, MessageMeta, Outcome, Overflow, PRODUCER_IDLE_MAX_MS,
     PageRecord, Position, Properties, PublishPart, QueuePart, Record, RecordKey, Retention, Return, Routed,
     SavedPages, Settings, Shard, Spill,
 };
@@ -227,7 +227,7 @@ fn publish_each() -> impl Strategy<Value = Command> {
                 .map(|(skipped, length, priority, id)| {
                     place += skipped;
                     let properties = Properties { priority, ..Properties::default() };
-                    EachMessage { place, length, properties, delay_ms: 0, id: id.map(|id| IdHash([id; 16])) }
+                    MessageMeta { place, length, properties, delay_ms: 0, id: id.map(|id| IdHash([id; 16])) }
                 })
                 .collect();
             let length = messages.iter().map(|message| message.length).sum();

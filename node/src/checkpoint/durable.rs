@@ -1,12 +1,11 @@
-//! The sled store, whose data is on disk when sled believes so.
+//! Makes sled's flushes durable across a power loss.
 //!
 //! sled moves data about, of shards that do not change as well, and overwrites the old copy once the new one is on
 //! disk. But on Linux it asks the kernel for that with `sync_file_range`, which flushes no cache of the disk and makes
-//! no new length of a file durable. Large values are separate files, and not synced at all. So a power cut could take
+//! no new length of a file durable. Large values are separate files, and not fsynced at all. So a power cut could take
 //! both copies. Source: sled 0.34, `pagecache/iobuf.rs` and `pagecache/blob_io.rs`.
 //!
-//! Where a kernel does not know this call, sled syncs the whole file. So that is what it gets to hear
-//! [here](sync_file_range).
+//! We [override](sync_file_range) `sync_file_range` to return `ENOSYS`, which makes sled fall back to fsync.
 
 use std::{
     collections::BTreeMap,
@@ -40,7 +39,7 @@ pub(super) struct Store {
 /// The files with a store's large values.
 struct LargeValues {
     store_dir: PathBuf,
-    /// Those that were synced, with their size at that time: another thread may still have been writing one.
+    /// Those that were fsynced, with their size at that time: another thread may still have been writing one.
     synced: Mutex<BTreeMap<OsString, u64>>,
 }
 
@@ -53,7 +52,7 @@ impl Store {
         let mut all = LARGE_VALUES.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|values| values.strong_count() > 0);
         all.push(Arc::downgrade(&large_values));
-        // sled may write, and so sync, while it opens the store.
+        // sled may write, and so fsync, while it opens the store.
         drop(all);
         Ok(Self { db: config.path(dir).open()?, large_values })
     }
@@ -79,7 +78,7 @@ impl LargeValues {
         let mut found = BTreeMap::new();
         for file in files {
             let file = file?;
-            // Read before the sync, so that at least this many bytes are on disk afterwards.
+            // Read before the fsync, so that at least this many bytes are on disk afterwards.
             if let Some(metadata) = unless_gone(file.metadata())? {
                 found.insert(file.file_name(), metadata.len());
             }
@@ -109,13 +108,13 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 }
 
 /// Takes the place of the C library's function in this process, where nobody but sled calls it. Syncs the large values
-/// that sled's next data may refer to, and makes sled sync its file itself.
+/// that sled's next data may refer to, and makes sled fsync its file itself.
 #[expect(unsafe_code, reason = "no other function here has this name, and it has the C library's signature")]
 #[cfg_attr(not(test), expect(unused_variables, reason = "only a test asks which file it is"))]
 #[unsafe(no_mangle)]
 extern "C" fn sync_file_range(file: c_int, _offset: i64, _length: i64, _flags: c_uint) -> c_int {
     #[cfg(test)]
-    super::power_loss::before_sync(file);
+    super::testing::power_loss::before_sync(file);
     let open: Vec<_> = {
         let all = LARGE_VALUES.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter().filter_map(Weak::upgrade).collect()
@@ -142,10 +141,10 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the store read as it is on disk. If a sync failed, the process ended, but the kernel keeps what it could not
-/// write in memory and takes it for written. The next process would build on it, let the log go of what it seems to
-/// cover, and lose all that with the next reboot. This way it finds out now, while the log still has everything.
-/// Source: Rebello and others, "Can Applications Recover from fsync Failures?", USENIX ATC 2020.
+/// Makes the store read as it is on disk. If an fsync failed, the process ended, but the kernel keeps what it could not
+/// write in memory and takes it for written. The next process would build on it, purge the log that it seems to cover,
+/// and lose all that with the next reboot. This way it finds out now, while the log still has everything. Source:
+/// Rebello and others, "Can Applications Recover from fsync Failures?", USENIX ATC 2020.
 #[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
 fn forget_unwritten(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
@@ -186,7 +185,8 @@ mod tests {
         assert_eq!(store.db.get(b"large").unwrap().unwrap().len(), 2 * VALUE_BYTES_MAX);
     }
 
-    /// One thread may sync a file that another is still writing, and that is synced again before anything refers to it.
+    /// One thread may fsync a file that another is still writing, and that is fsynced again before anything refers to
+    /// it.
     #[test]
     #[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
     fn a_large_value_that_grew_since_it_was_synced_is_synced_again() {

@@ -5,10 +5,10 @@
 
 mod damage;
 mod durable;
-#[cfg(test)]
-mod power_loss;
 mod staged;
 mod steps;
+#[cfg(test)]
+mod testing;
 
 use std::{
     ops::Bound,

@@ -1,4 +1,4 @@
-//! Spreads leaders over the nodes.
+//! Balances leaders over the nodes.
 //!
 //! A node that should lead nothing gives its shards away at once. The others even out once the cluster has been quiet
 //! for a while: each node gives away the shards that it leads too many of, beginning with the node that leads most.
@@ -17,10 +17,10 @@ use tokio::sync::watch;
 
 use super::reachable_since::ReachableSince;
 use crate::{
-    broker::{Placement, Standing},
+    broker::{MemberState, Placement},
     clock::Clock,
     free_space::DiskState,
-    peer::Sightings,
+    peer::PeerHealth,
     raft::{RaftGroup, RaftGroups, Transport},
 };
 
@@ -28,17 +28,17 @@ use crate::{
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Leaders are evened out when, for this long, no leader has changed, and the nodes that should lead have been
-/// reachable and had room on their disks.
+/// reachable and had free disk space.
 const QUIET_FOR: Duration = Duration::from_secs(15);
 
 /// How much longer a node waits for each node that leads more: what that node gives away may be enough. Longer than it
-/// takes all nodes to look.
+/// takes all nodes to count.
 const TURN: Duration = Duration::from_secs(2);
 
 /// A node that should lead nothing gives its shards to nodes that have been reachable for this long.
 const STEADY_AFTER: Duration = Duration::from_secs(1);
 
-/// Spreads leaders over the nodes.
+/// Balances leaders over the nodes.
 pub struct LeaderBalance {
     /// This node.
     pub node: NodeId,
@@ -51,7 +51,7 @@ pub struct LeaderBalance {
     /// The state of this node's disk.
     pub disk: watch::Receiver<DiskState>,
     /// What is known of the other nodes, including their disks.
-    pub sightings: watch::Receiver<Sightings>,
+    pub sightings: watch::Receiver<PeerHealth>,
     /// The time.
     pub clock: Clock,
 }
@@ -68,14 +68,14 @@ struct Candidates {
 }
 
 /// The leader of each shard, as far as this node knows.
-type Led = BTreeMap<ShardId, Option<NodeId>>;
+type KnownLeaders = BTreeMap<ShardId, Option<NodeId>>;
 
 impl LeaderBalance {
     /// Runs for the node's life.
     pub async fn run(self) {
         let mut ticks = tokio::time::interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut known = (Led::new(), Candidates::default());
+        let mut known = (KnownLeaders::new(), Candidates::default());
         let mut quiet_since = self.clock.monotonic();
         loop {
             ticks.tick().await;
@@ -95,7 +95,7 @@ impl LeaderBalance {
         }
     }
 
-    fn led(&self) -> Led {
+    fn led(&self) -> KnownLeaders {
         self.groups.iter().map(|group| (group.shard(), group.leadership().borrow().leader)).collect()
     }
 
@@ -105,7 +105,7 @@ impl LeaderBalance {
             for (id, node) in catalog.nodes() {
                 if node.is_drained {
                     candidates.drained.insert(id);
-                } else if node.standing == Standing::Member {
+                } else if node.standing == MemberState::Member {
                     candidates.may_lead.insert(id);
                 }
             }
@@ -188,11 +188,11 @@ impl LeaderBalance {
         let shard = group.shard();
         match group.transfer_to(to, self.transport.as_ref()).await {
             Ok(_) => {
-                tracing::info!(%shard, %to, why, "let another node lead");
+                tracing::info!(%shard, %to, why, "transferred leadership");
                 true
             }
             Err(error) => {
-                tracing::warn!(%shard, %to, why, %error, "another node does not lead");
+                tracing::warn!(%shard, %to, why, %error, "leadership transfer failed");
                 false
             }
         }
@@ -214,7 +214,7 @@ impl Candidates {
         if self.drained.contains(&from) {
             return self.may_lead.clone();
         }
-        // Under another leader, too, publishes are refused unless a majority has room.
+        // Under another leader, too, publishes are refused unless a quorum has free disk space.
         let has_majority = voters.difference(&self.low_on_disk).count() > voters.len() / 2;
         if has_majority { self.with_room() } else { BTreeSet::new() }
     }
@@ -225,13 +225,13 @@ impl Candidates {
     }
 }
 
-fn count(led: &Led, node: NodeId) -> usize {
+fn count(led: &KnownLeaders, node: NodeId) -> usize {
     led.values().filter(|leader| **leader == Some(node)).count()
 }
 
 /// Returns how many nodes give leaders away before this one does: those that lead more, and those that lead the same
 /// number and have a lower id.
-fn turn(node: NodeId, led: &Led) -> u32 {
+fn turn(node: NodeId, led: &KnownLeaders) -> u32 {
     let own = count(led, node);
     let others: BTreeSet<_> = led.values().flatten().filter(|other| **other != node).collect();
     let leads_more = |other: &&NodeId| (count(led, **other), node) > (own, **other);

@@ -6,24 +6,24 @@ use tokio::sync::watch;
 
 use crate::{
     broker::{CatalogCommand, NodeCommand},
-    peer::{Identity, LevelSurvey, Sightings},
+    peer::{Identity, LevelSurvey, PeerHealth},
     raft::{Proposed, RaftGroups},
 };
 
-/// How often to look without a cause: this node may have begun to lead, or its proposal may have failed.
+/// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
-/// Keeps the feature level.
-pub struct LevelKeeper {
+/// Reconciles the cluster's feature level with what its nodes support.
+pub struct LevelReconciler {
     /// This node's replicas.
     pub groups: Arc<RaftGroups>,
     /// What the nodes report. A report ends with its stream, so none is left of a node that was downgraded since.
-    pub sightings: watch::Receiver<Sightings>,
+    pub sightings: watch::Receiver<PeerHealth>,
     /// What this node tells its peers.
     pub identity: watch::Sender<Identity>,
 }
 
-impl LevelKeeper {
+impl LevelReconciler {
     /// Runs for the node's life.
     pub async fn run(mut self) {
         let catalog = self.groups.catalog();

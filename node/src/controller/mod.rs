@@ -1,17 +1,39 @@
-//! Compares the state that the cluster should have with the state that it has, and closes the gap.
+//! Reconciliation loops: each compares the cluster's desired state with its actual state, and closes the gap.
 
 mod leaders;
-mod leftovers;
 mod level;
+mod member_list;
 mod queues;
 mod reachable_since;
+mod replica_gc;
 mod replicas;
-mod roster;
+
+use std::sync::Arc;
+
+use crate::raft::{RaftGroups, Transport};
 
 pub use leaders::LeaderBalance;
-pub use leftovers::let_go_of_leftovers;
-pub use level::LevelKeeper;
+pub use level::LevelReconciler;
+pub use member_list::{MemberListReconciler, introduce};
 pub use queues::reconcile_queues;
 pub use reachable_since::ReachableSince;
-pub use replicas::{Activities, ReplicaKeeper, placed_at_first};
-pub use roster::{RosterKeeper, introduce};
+pub use replica_gc::gc_removed_replicas;
+pub use replicas::{Activities, ReplicaReconciler, placed_at_first};
+
+/// Deprecated name of [`ReplicaReconciler`].
+#[deprecated(note = "use `ReplicaReconciler`")]
+pub type ReplicaKeeper = ReplicaReconciler;
+
+/// Deprecated name of [`MemberListReconciler`].
+#[deprecated(note = "use `MemberListReconciler`")]
+pub type RosterKeeper = MemberListReconciler;
+
+/// Deprecated name of [`LevelReconciler`].
+#[deprecated(note = "use `LevelReconciler`")]
+pub type LevelKeeper = LevelReconciler;
+
+/// Deprecated name of [`gc_removed_replicas`].
+#[deprecated(note = "use `gc_removed_replicas`")]
+pub async fn let_go_of_leftovers(groups: Arc<RaftGroups>, transport: Arc<dyn Transport>) {
+    gc_removed_replicas(groups, transport).await;
+}

@@ -33,7 +33,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 
 /// How often to look at all queues, and not only at those that have changed: a queue may have been opened by a node
-/// that had not yet heard of its deletion.
+/// that had not yet applied its deletion.
 const LOOK_AT_ALL_EVERY: Duration = Duration::from_secs(10);
 
 /// How long one shard may take before the others are looked at again.
@@ -92,7 +92,7 @@ pub async fn reconcile_queues(groups: Arc<RaftGroups>, clock: Clock) {
 async fn reconcile(groups: &RaftGroups, reached: &mut BTreeMap<ShardId, Reached>, now: Duration) -> bool {
     let catalog = groups.catalog();
     let led: Vec<_> = groups.iter().skip(1).filter(|group| group.is_leader()).collect();
-    // All shards at once, and each with a time limit: a shard without a majority holds up no other.
+    // All shards at once, and each with a time limit: a shard without a quorum holds up no other.
     let shards = led.iter().map(|group| {
         let before = reached.get(&group.shard()).cloned();
         tokio::time::timeout(SHARD_WAIT_MAX, reconcile_shard(catalog, group, before, now))

@@ -9,7 +9,7 @@ use std::{
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
-use crate::{clock::Clock, peer::Sightings, tasks};
+use crate::{clock::Clock, peer::PeerHealth, tasks};
 
 /// A node flaps if it was reachable for less than [`SHORT_STAY`] this many times in a row. It counts again once it has
 /// stayed for longer.
@@ -38,7 +38,7 @@ struct Stays {
 impl ReachableSince {
     /// Follows what this node sees of the others, for the node's life.
     #[must_use]
-    pub fn follow(mut sightings: watch::Receiver<Sightings>, clock: Clock) -> Self {
+    pub fn follow(mut sightings: watch::Receiver<PeerHealth>, clock: Clock) -> Self {
         let steady = Self { clock, stays: Arc::default() };
         let follower = steady.clone();
         tasks::spawn(async move {

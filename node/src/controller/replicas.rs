@@ -18,8 +18,8 @@ use tokio::sync::watch;
 use self::plan::{Known, Reason, Step};
 use super::reachable_since::ReachableSince;
 use crate::{
-    broker::{ClusterNode, Placement, Standing, place},
-    peer::Sightings,
+    broker::{ClusterNode, MemberState, Placement, place},
+    peer::PeerHealth,
     raft::{MembershipError, RaftGroup, RaftGroups, Transport},
 };
 
@@ -32,8 +32,8 @@ const STEADY_AFTER: Duration = Duration::from_secs(2);
 /// What is being done about shards, in words. Shards that are as they should be have no entry.
 pub type Activities = BTreeMap<ShardId, String>;
 
-/// Moves replicas to where the catalog wants them.
-pub struct ReplicaKeeper {
+/// Reconciles the shards' membership with the catalog's placement.
+pub struct ReplicaReconciler {
     /// This node.
     pub node: NodeId,
     /// This node's replicas.
@@ -45,14 +45,14 @@ pub struct ReplicaKeeper {
     /// How long each node has been reachable.
     pub steady: ReachableSince,
     /// What is known of the other nodes, including their disks.
-    pub sightings: watch::Receiver<Sightings>,
-    /// Where the keeper reports what is being done.
+    pub sightings: watch::Receiver<PeerHealth>,
+    /// Where the reconciler reports what is being done.
     pub activities: watch::Sender<Activities>,
 }
 
 /// Which nodes should have replicas.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Wishes {
+struct DesiredState {
     wanted: Placement,
     /// Leaving nodes, each with the node that takes its place.
     replaced: Vec<(NodeId, NodeId)>,
@@ -60,17 +60,17 @@ struct Wishes {
     drained: BTreeSet<NodeId>,
 }
 
-impl ReplicaKeeper {
+impl ReplicaReconciler {
     /// Runs for the node's life.
     pub async fn run(self) {
         let mut ticks = tokio::time::interval(LOOK_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            let Some(wishes) = self.wishes() else { continue };
+            let Some(desired) = self.desired() else { continue };
             let led = self.groups.iter().filter(|group| group.is_leader());
             let steps: Vec<_> = led
-                .map(|group| (group, self.next(group, &wishes)))
+                .map(|group| (group, self.next(group, &desired)))
                 .filter(|(_, step)| *step != Step::Settled)
                 .collect();
             let describe = |(group, step): &(&Arc<RaftGroup>, Step)| (group.shard(), step.describe());
@@ -95,7 +95,8 @@ impl ReplicaKeeper {
         }
     }
 
-    /// Whether a shard is being copied. A node without room for it may not take it for long, and holds up no others.
+    /// Whether a shard is being copied. A node without disk space for it may not take it for long, and holds up no
+    /// others.
     fn is_copied_now(&self, step: &Step) -> bool {
         let Step::Wait(Reason::CatchesUp(node)) = step else { return false };
         !self.sightings.borrow().low_on_disk.contains(node)
@@ -110,11 +111,11 @@ impl ReplicaKeeper {
     }
 
     /// Returns what the catalog wants. `None` while this node's catalog does not know the cluster's nodes.
-    fn wishes(&self) -> Option<Wishes> {
-        let wishes = self.groups.catalog().replica().with_catalog(|catalog| {
-            Wishes::of(&catalog.nodes().collect(), catalog.placement(self.shard_count))
+    fn desired(&self) -> Option<DesiredState> {
+        let desired = self.groups.catalog().replica().with_catalog(|catalog| {
+            DesiredState::of(&catalog.nodes().collect(), catalog.placement(self.shard_count))
         });
-        wishes.wanted.values().any(|nodes| !nodes.is_empty()).then_some(wishes)
+        desired.wanted.values().any(|nodes| !nodes.is_empty()).then_some(desired)
     }
 
     /// Whether a step is still right by what is known now, and by what the catalog's leader knows: the steps before it
@@ -123,13 +124,13 @@ impl ReplicaKeeper {
         if matches!(step, Step::Wait(_)) || !self.groups.catalog().catch_up(self.transport.as_ref()).await {
             return false;
         }
-        let is_same = |wishes: Wishes| self.next(group, &wishes) == *step;
-        group.is_leader() && self.wishes().is_some_and(is_same)
+        let is_same = |desired: DesiredState| self.next(group, &desired) == *step;
+        group.is_leader() && self.desired().is_some_and(is_same)
     }
 
     /// Returns the nodes that have a replica of any shard other than the catalog, as far as this node knows. While it
-    /// has not heard of some shard, returns all nodes of the catalog. Nodes learn from the catalog what is wanted, so
-    /// they leave it last.
+    /// has no leader hint for some shard, returns all nodes of the catalog. Nodes learn from the catalog what is
+    /// wanted, so they leave it last.
     fn used_by_others(&self) -> BTreeSet<NodeId> {
         let mut used = BTreeSet::new();
         for group in self.groups.iter().filter(|group| group.shard() != ShardId::CATALOG) {
@@ -142,16 +143,16 @@ impl ReplicaKeeper {
         used
     }
 
-    fn next(&self, group: &RaftGroup, wishes: &Wishes) -> Step {
+    fn next(&self, group: &RaftGroup, desired: &DesiredState) -> Step {
         let replicas = group.replica_set();
-        let Some(wanted) = wishes.wanted.get(&group.shard()) else { return Step::Settled };
+        let Some(wanted) = desired.wanted.get(&group.shard()) else { return Step::Settled };
         if !replicas.is_changing && replicas.learners.is_empty() && replicas.voters == *wanted {
             return Step::Settled;
         }
         let steady = self.steady.for_at_least(STEADY_AFTER);
         let held = if group.shard() == ShardId::CATALOG { self.used_by_others() } else { BTreeSet::new() };
         let fit: BTreeSet<_> = group.caught_up().intersection(&steady).copied().chain([self.node]).collect();
-        let replaced = wishes.replaced.iter().filter(|(_, by)| wanted.contains(by));
+        let replaced = desired.replaced.iter().filter(|(_, by)| wanted.contains(by));
         let replaced: Vec<_> = replaced.copied().collect();
         let low_on_disk = self.sightings.borrow().low_on_disk.clone();
         let known = Known {
@@ -160,7 +161,7 @@ impl ReplicaKeeper {
             wanted,
             replaced: &replaced,
             held: &held,
-            drained: &wishes.drained,
+            drained: &desired.drained,
             low_on_disk: &low_on_disk,
             steady: &steady,
             fit: &fit,
@@ -189,18 +190,17 @@ impl ReplicaKeeper {
             }
             Err(error) => {
                 // The node that leads the shard then looks at it again soon.
-                tracing::warn!(%shard, %error, "tried in vain: {what}");
+                tracing::warn!(%shard, %error, "membership change failed: {what}");
                 false
             }
         }
     }
 
-    /// Sets the voters of a shard. Asks the new ones first: without a majority that can agree, the shard would be
-    /// stuck.
+    /// Sets the voters of a shard. Asks the new ones first: without a quorum that can agree, the shard would be stuck.
     async fn set_voters(&self, group: &RaftGroup, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
         let fit = group.fit_among(voters, self.transport.as_ref()).await;
         if fit.len() <= voters.len() / 2 {
-            let reason = format!("only {} of {} say that they could lead", fit.len(), voters.len());
+            let reason = format!("only {} of {} are eligible to lead", fit.len(), voters.len());
             return Err(MembershipError::Refused(reason));
         }
         group.set_voters(voters).await
@@ -221,23 +221,23 @@ pub fn placed_at_first(nodes: impl Iterator<Item = NodeId>, shard_count: u32) ->
     place(&nodes.map(|node| (node, node)).collect(), shard_count, SHARD_REPLICAS_DEFAULT)
 }
 
-impl Wishes {
+impl DesiredState {
     fn of(nodes: &BTreeMap<NodeId, &ClusterNode>, wanted: Placement) -> Self {
-        let mut wishes = Self { wanted, ..Self::default() };
+        let mut desired = Self { wanted, ..Self::default() };
         for (id, node) in nodes {
-            if node.standing == Standing::Member {
+            if node.standing == MemberState::Member {
                 // A node that replaces a lost replacement also takes the place of the node before that.
                 let mut replaced = node.replaces;
-                while let Some(gone) = replaced.filter(|gone| !wishes.replaced.contains(&(*gone, *id))) {
-                    wishes.replaced.push((gone, *id));
+                while let Some(gone) = replaced.filter(|gone| !desired.replaced.contains(&(*gone, *id))) {
+                    desired.replaced.push((gone, *id));
                     replaced = nodes.get(&gone).and_then(|gone| gone.replaces);
                 }
             }
             if node.is_drained {
-                wishes.drained.insert(*id);
+                desired.drained.insert(*id);
             }
         }
-        wishes
+        desired
     }
 }
 
@@ -259,14 +259,14 @@ mod tests {
             is_drained: false,
         };
         let nodes = [
-            (id(1), node(Standing::Member, None, 1)),
-            (id(3), node(Standing::Leaving, None, 3)),
-            (id(4), node(Standing::Leaving, Some(3), 3)),
-            (id(5), node(Standing::Member, Some(4), 3)),
-            (id(6), node(Standing::Invited, Some(1), 1)),
+            (id(1), node(MemberState::Member, None, 1)),
+            (id(3), node(MemberState::Leaving, None, 3)),
+            (id(4), node(MemberState::Leaving, Some(3), 3)),
+            (id(5), node(MemberState::Member, Some(4), 3)),
+            (id(6), node(MemberState::Invited, Some(1), 1)),
         ];
         let nodes = nodes.iter().map(|(id, node)| (*id, node)).collect();
-        let wishes = Wishes::of(&nodes, Placement::new());
-        assert_eq!(wishes.replaced, [(id(4), id(5)), (id(3), id(5))]);
+        let desired = DesiredState::of(&nodes, Placement::new());
+        assert_eq!(desired.replaced, [(id(4), id(5)), (id(3), id(5))]);
     }
 }

@@ -7,7 +7,7 @@ use skein_proto::ids::ShardId;
 use super::SegmentId;
 
 /// Why nothing can be written any more. The first failure is the one that is reported. Nothing is retried after it,
-/// because a failed sync leaves it unknown what is on disk.
+/// because a failed fsync leaves it unknown what is on disk.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{operation} {} failed: {reason}; nothing more is written, restart the node", .path.display())]
 pub struct LogFailure {

@@ -1,5 +1,5 @@
 //! The directory of segment files: names, spares, and the thread that prepares the next segment ahead of its use, so
-//! that the writer never waits for a directory sync.
+//! that the writer never waits for a directory fsync.
 
 use std::{
     io,
@@ -145,7 +145,7 @@ impl SegmentFiles {
 }
 
 impl SegmentFiles {
-    /// Does the keeper's jobs until there can be no more, or the disk fails.
+    /// Does the allocator's jobs until there can be no more, or the disk fails.
     fn keep(
         &mut self,
         jobs: &Receiver<Job>,
@@ -156,7 +156,7 @@ impl SegmentFiles {
             match jobs.recv_timeout(pause) {
                 Ok(Job::Prepare(number)) => match self.prepare(number) {
                     Err(failure) if failure.operation == Operation::Sync => return Err(failure),
-                    // A disk that is full now may have room when the segment is needed.
+                    // A disk that is full now may have space when the segment is needed.
                     result => drop(prepared.send(result)),
                 },
                 Ok(Job::Retire(number)) => self.retire(number)?,
@@ -225,7 +225,7 @@ fn parse_name(name: &str, suffix: &str) -> Option<SegmentNumber> {
 }
 
 /// The handle to the thread that owns the directory while the log is open.
-pub(super) struct FileKeeper {
+pub(super) struct SegmentAllocator {
     /// Bounded by the number of segments: one preparation, and one retirement for each. Limits are rare.
     jobs: Option<Sender<Job>>,
     prepared: Receiver<Result<PreparedSegment, LogFailure>>,
@@ -238,7 +238,7 @@ enum Job {
     LimitSpares(usize),
 }
 
-impl FileKeeper {
+impl SegmentAllocator {
     /// Starts the thread, which prepares segment `next` at once. `on_failure` is called at most once, when the disk
     /// fails in a way that must not be tried again.
     pub(super) fn start(
@@ -256,13 +256,13 @@ impl FileKeeper {
             }
         };
         let thread = tasks::spawn_thread("log-files", body)?;
-        let keeper = Self { jobs: Some(jobs), prepared, thread: Some(thread) };
-        keeper.prepare(next);
-        Ok(keeper)
+        let allocator = Self { jobs: Some(jobs), prepared, thread: Some(thread) };
+        allocator.prepare(next);
+        Ok(allocator)
     }
 
     /// Returns the segment that was prepared last; waits for it if necessary. A failed preparation is tried once more,
-    /// since the disk may have been full only for a while; a failed sync is not.
+    /// since the disk may have been full only for a while; a failed fsync is not.
     pub(super) fn take_prepared(&self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
         let prepared = self.receive(number).or_else(|failure| match failure.operation {
             Operation::Prepare => {
@@ -306,7 +306,7 @@ impl FileKeeper {
     }
 }
 
-impl Drop for FileKeeper {
+impl Drop for SegmentAllocator {
     fn drop(&mut self) {
         self.jobs = None;
         if let Some(thread) = self.thread.take() {

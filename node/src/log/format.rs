@@ -177,7 +177,7 @@ pub(super) fn has_batch_magic(bytes: &[u8]) -> bool {
 /// Whether a block is the damaged beginning of the batch with this number: two of its magic, its number and the header
 /// of its first record are right. Blocks from a file's earlier use have the magic at most.
 pub(super) fn is_remnant_of(block: &[u8], seed: Seed, number: u64) -> bool {
-    let has_record = decode_record(&block[BATCH_HEADER_BYTES..], seed) != Err(Unsound::Checksum);
+    let has_record = decode_record(&block[BATCH_HEADER_BYTES..], seed) != Err(Corruption::Checksum);
     let signs = [has_batch_magic(block), u64_at(block, 8) == number, has_record];
     signs.into_iter().filter(|is_right| *is_right).count() >= 2
 }
@@ -200,7 +200,7 @@ pub(super) enum Kind {
     Kept = 6,
     /// Where a sealed segment's entries lie.
     Index = 7,
-    /// The shard's outline when the segment was started.
+    /// The shard's metadata when the segment was started.
     State = 8,
     /// These segments are no longer part of the log.
     Retire = 9,
@@ -265,8 +265,8 @@ impl Record {
         Self { kind: Kind::Purge, shard, index, term, payload: Bytes::new() }
     }
 
-    pub(super) fn state(shard: ShardId, outline: Bytes) -> Self {
-        Self { kind: Kind::State, shard, index: 0, term: 0, payload: outline }
+    pub(super) fn state(shard: ShardId, metadata: Bytes) -> Self {
+        Self { kind: Kind::State, shard, index: 0, term: 0, payload: metadata }
     }
 
     pub(super) fn kept(shard: ShardId, index: u64, term: u64, parts: Bytes) -> Self {
@@ -370,7 +370,7 @@ pub(super) struct RecordHeader {
 
 /// Why bytes cannot be decoded as a record or a batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Unsound {
+pub(super) enum Corruption {
     /// A checksum is wrong.
     Checksum,
     /// The header of this record is intact, but its payload is damaged.
@@ -380,13 +380,13 @@ pub(super) enum Unsound {
 }
 
 /// Decodes the record at the start of `bytes`.
-pub(super) fn decode_record(bytes: &[u8], seed: Seed) -> Result<RecordHeader, Unsound> {
-    let header = bytes.first_chunk::<RECORD_HEADER_BYTES>().ok_or(Unsound::Checksum)?;
+pub(super) fn decode_record(bytes: &[u8], seed: Seed) -> Result<RecordHeader, Corruption> {
+    let header = bytes.first_chunk::<RECORD_HEADER_BYTES>().ok_or(Corruption::Checksum)?;
     if header[9..12] != header_check(header, seed) {
-        return Err(Unsound::Checksum);
+        return Err(Corruption::Checksum);
     }
     let record = RecordHeader {
-        kind: Kind::from_raw(header[8]).ok_or(Unsound::UnknownKind(header[8]))?,
+        kind: Kind::from_raw(header[8]).ok_or(Corruption::UnknownKind(header[8]))?,
         shard: ShardId::new(u32_at(header, 12)),
         index: u64_at(header, 16),
         term: u64_at(header, 24),
@@ -394,12 +394,12 @@ pub(super) fn decode_record(bytes: &[u8], seed: Seed) -> Result<RecordHeader, Un
     };
     if record.index == u64::MAX {
         // No record has this index: a range of indexes could not end after it.
-        return Err(Unsound::Checksum);
+        return Err(Corruption::Checksum);
     }
-    let summed = bytes.get(4..RECORD_HEADER_BYTES + record.payload_bytes).ok_or(Unsound::Checksum)?;
+    let summed = bytes.get(4..RECORD_HEADER_BYTES + record.payload_bytes).ok_or(Corruption::Checksum)?;
     match u32_at(header, 0) == seed.checksum(summed) {
         true => Ok(record),
-        false => Err(Unsound::Payload(record)),
+        false => Err(Corruption::Payload(record)),
     }
 }
 
@@ -412,15 +412,15 @@ pub(super) fn decode_batch(
     bytes: &[u8],
     header: &BatchHeader,
     seed: Seed,
-) -> Result<(Vec<PlacedRecord>, Vec<PlacedRecord>), Unsound> {
-    let bytes = bytes.get(..header.bytes as usize).ok_or(Unsound::Checksum)?;
+) -> Result<(Vec<PlacedRecord>, Vec<PlacedRecord>), Corruption> {
+    let bytes = bytes.get(..header.bytes as usize).ok_or(Corruption::Checksum)?;
     let (mut records, mut damaged) = (Vec::new(), Vec::new());
     let mut records_checksum = seed.0;
     let mut at = BATCH_HEADER_BYTES;
     while at < bytes.len() {
         let record = match decode_record(&bytes[at..], seed) {
             Ok(record) => record,
-            Err(Unsound::Payload(record)) => {
+            Err(Corruption::Payload(record)) => {
                 damaged.push((at, record));
                 record
             }
@@ -433,7 +433,7 @@ pub(super) fn decode_batch(
     let is_whole = at == bytes.len() && records.len() == header.record_count as usize;
     // The damage may be in the record's checksum itself.
     let is_sound = is_whole && (records_checksum == header.records_checksum || !damaged.is_empty());
-    if is_sound { Ok((records, damaged)) } else { Err(Unsound::Checksum) }
+    if is_sound { Ok((records, damaged)) } else { Err(Corruption::Checksum) }
 }
 
 /// The last bytes of a sealed segment, which say where its index lies.
@@ -473,6 +473,6 @@ fn u64_at(bytes: &[u8], at: usize) -> u64 {
 }
 
 #[cfg(any(test, feature = "fuzzing"))]
-pub(super) mod reseal;
+pub(super) mod testing;
 #[cfg(test)]
 mod tests;

@@ -15,10 +15,10 @@ use super::{
     KeptEntry, Log, LogOptions, Parts, SEGMENT_BYTES_MIN,
     format::{
         BATCH_HEADER_BYTES, BatchHeader, Kind, Record, Seed, SegmentNumber, decode_batch, encode_batch,
-        pad_to_block, reseal::reseal_batch,
+        pad_to_block, testing::reseal_batch,
     },
     index::Index,
-    index_block::{self, decode_outline, encode_outline},
+    index_block::{self, decode_metadata, encode_metadata},
     recovery::read_record,
 };
 use crate::disk::faulty::FaultyDisk;
@@ -60,8 +60,8 @@ fn payload(record: &Record) {
             }
         }
         Kind::State => {
-            if let Some(outline) = decode_outline(&record.payload) {
-                assert_eq!(decode_outline(&encode_outline(&outline)), Some(outline));
+            if let Some(metadata) = decode_metadata(&record.payload) {
+                assert_eq!(decode_metadata(&encode_metadata(&metadata)), Some(metadata));
             }
         }
         Kind::Index => {
@@ -96,11 +96,11 @@ fn go_on(mut index: Index) {
     if index.first_missing().is_some() {
         return;
     }
-    for (shard, outline) in index.outlines() {
-        let (state, live) = (outline.state(), outline.live());
-        assert_eq!(state.last.is_some(), outline.last().is_some());
+    for (shard, metadata) in index.all_metadata() {
+        let (state, live) = (metadata.state(), metadata.live());
+        assert_eq!(state.last.is_some(), metadata.last().is_some());
         for at in [live.start, live.end, live.start.saturating_sub(1), live.end.saturating_sub(1)] {
-            assert!(!live.contains(&at) || outline.term_at(at).is_some(), "entry {at} of {shard}");
+            assert!(!live.contains(&at) || metadata.term_at(at).is_some(), "entry {at} of {shard}");
         }
     }
     let next = index.active().next();

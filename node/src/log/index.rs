@@ -8,10 +8,10 @@ use skein_proto::ids::ShardId;
 use super::{
     EntryId,
     format::{Kind, Record, SegmentNumber, record_bytes},
-    index_block::{IndexBlock, decode_outline, encode_outline},
-    outline::{Gap, Outline},
+    index_block::{IndexBlock, decode_metadata, encode_metadata},
     positions::{KeptRanges, Position, SegmentPositions, ShardPositions},
     segment_set::{SegmentSet, decode_numbers},
+    shard_metadata::{Gap, ShardMetadata},
 };
 
 /// The state of all shards as it is on disk.
@@ -20,7 +20,7 @@ pub(super) struct Index {
     shards: BTreeMap<ShardId, IndexedShard>,
     segments: SegmentSet,
     active: SegmentNumber,
-    /// Whether everything before the active segment is known, so that the outlines at its start must match.
+    /// Whether everything before the active segment is known, so that the metadata at its start must match.
     follows: bool,
     /// Where the records of the active segment lie. Sealed segments contain their own positions.
     positions: SegmentPositions,
@@ -28,7 +28,7 @@ pub(super) struct Index {
 
 #[derive(Debug, Default)]
 pub(super) struct IndexedShard {
-    outline: Outline,
+    metadata: ShardMetadata,
     /// Which segment has which entries: by rising index and rising segment, and without gaps where the entries are
     /// live. Entries below the purge point stay here for as long as their segment is part of the log.
     spans: VecDeque<Span>,
@@ -79,8 +79,8 @@ impl Index {
         &self.positions
     }
 
-    pub(super) fn outlines(&self) -> impl Iterator<Item = (ShardId, &Outline)> {
-        self.shards.iter().map(|(shard, indexed)| (*shard, &indexed.outline))
+    pub(super) fn all_metadata(&self) -> impl Iterator<Item = (ShardId, &ShardMetadata)> {
+        self.shards.iter().map(|(shard, indexed)| (*shard, &indexed.metadata))
     }
 
     pub(super) fn shards(&self) -> impl Iterator<Item = (ShardId, &IndexedShard)> {
@@ -116,10 +116,10 @@ impl Index {
         let payload_bytes = u32::try_from(payload.len()).map_err(|_| inconsistent)?;
         let position = Position { offset, payload_bytes };
         match kind {
-            Kind::Vote => indexed.outline.vote = Some(payload.clone()),
-            Kind::Committed => indexed.outline.committed = Some(payload.clone()),
+            Kind::Vote => indexed.metadata.vote = Some(payload.clone()),
+            Kind::Committed => indexed.metadata.committed = Some(payload.clone()),
             Kind::Entry => {
-                indexed.outline.push(EntryId { term: *term, index: *index }).map_err(|Gap| inconsistent)?;
+                indexed.metadata.push(EntryId { term: *term, index: *index }).map_err(|Gap| inconsistent)?;
                 indexed.add_entry(active, *index, record.encoded_bytes() as u64);
                 self.positions.shards.entry(*shard).or_default().entries.push(*index, position);
             }
@@ -128,18 +128,18 @@ impl Index {
                 self.positions.shards.entry(*shard).or_default().kept.insert(*index, position);
             }
             Kind::Truncate => {
-                indexed.outline.truncate(*index);
-                let end = indexed.outline.live().end;
+                indexed.metadata.truncate(*index);
+                let end = indexed.metadata.live().end;
                 indexed.cut_back(end);
                 if let Some(positions) = self.positions.shards.get_mut(shard) {
                     positions.entries.truncate(end);
                 }
             }
             Kind::Purge => {
-                indexed.outline.purge(EntryId { term: *term, index: *index });
+                indexed.metadata.purge(EntryId { term: *term, index: *index });
                 indexed.cut_void();
                 if let Some(positions) = self.positions.shards.get_mut(shard)
-                    && positions.entries.end() <= indexed.outline.void_below
+                    && positions.entries.end() <= indexed.metadata.void_below
                 {
                     positions.entries.clear();
                 }
@@ -149,20 +149,20 @@ impl Index {
         Ok(())
     }
 
-    /// Applies the outline of a shard from the start of the active segment. If all earlier segments are there, it must
+    /// Applies the metadata of a shard from the start of the active segment. If all earlier segments are there, it must
     /// match what they said; if some were retired, it is all that is left of what they said.
     fn apply_state(&mut self, shard: ShardId, payload: &[u8]) -> Option<()> {
-        let outline = decode_outline(payload)?;
+        let metadata = decode_metadata(payload)?;
         let follows = self.follows;
         let indexed = self
             .shards
             .entry(shard)
-            .or_insert_with(|| IndexedShard { outline: outline.clone(), ..IndexedShard::default() });
-        if follows && indexed.outline != outline {
+            .or_insert_with(|| IndexedShard { metadata: metadata.clone(), ..IndexedShard::default() });
+        if follows && indexed.metadata != metadata {
             return None;
         }
-        indexed.cut_back(outline.live().end);
-        indexed.outline = outline;
+        indexed.cut_back(metadata.live().end);
+        indexed.metadata = metadata;
         indexed.cut_void();
         Some(())
     }
@@ -203,7 +203,7 @@ impl Index {
         }
         self.retain_segments(block.segments.clone());
         for block in &block.shards {
-            self.apply_sealed_shard(block.shard, &block.outline, &block.positions)?;
+            self.apply_sealed_shard(block.shard, &block.metadata, &block.positions)?;
         }
         Ok(())
     }
@@ -211,14 +211,14 @@ impl Index {
     fn apply_sealed_shard(
         &mut self,
         shard: ShardId,
-        outline: &Outline,
+        metadata: &ShardMetadata,
         positions: &ShardPositions,
     ) -> Result<(), Inconsistent> {
         let indexed = self.shards.entry(shard).or_default();
         let ShardPositions { entries, kept } = positions;
-        indexed.outline = outline.clone();
+        indexed.metadata = metadata.clone();
         indexed.cut_void();
-        let end = outline.live().end;
+        let end = metadata.live().end;
         if entries.list.is_empty() {
             indexed.cut_back(end);
         } else {
@@ -246,14 +246,15 @@ impl Index {
     pub(super) fn state_records(&self, next: SegmentNumber) -> Vec<Record> {
         let mut segments = self.segments.clone();
         segments.push(next);
-        let states = self.outlines().map(|(shard, outline)| Record::state(shard, encode_outline(outline)));
+        let states =
+            self.all_metadata().map(|(shard, metadata)| Record::state(shard, encode_metadata(metadata)));
         [Record::segments(segments.encoded())].into_iter().chain(states).collect()
     }
 }
 
 impl IndexedShard {
-    pub(super) fn outline(&self) -> &Outline {
-        &self.outline
+    pub(super) fn metadata(&self) -> &ShardMetadata {
+        &self.metadata
     }
 
     pub(super) fn spans(&self) -> impl DoubleEndedIterator<Item = &Span> {
@@ -296,7 +297,7 @@ impl IndexedShard {
 
     /// Forgets the places of entries that no longer belong to the shard's log.
     fn cut_void(&mut self) {
-        let start = self.outline.void_below;
+        let start = self.metadata.void_below;
         while self.spans.pop_front_if(|span| span.end <= start).is_some() {}
         if let Some(span) = self.spans.front_mut().filter(|span| span.first < start) {
             span.bytes = span.bytes_of(span.end - start);
@@ -310,7 +311,7 @@ impl IndexedShard {
     }
 
     fn first_missing(&self) -> Option<u64> {
-        let live = self.outline.live();
+        let live = self.metadata.live();
         let mut next = live.start;
         for span in self.spans.iter().filter(|span| span.end > live.start) {
             if span.first.max(live.start) != next {

@@ -1,5 +1,5 @@
-//! The encoding of the index at the end of a sealed segment (every shard's outline, and where the segment's own records
-//! lie), and of the outlines at the start of a segment.
+//! The encoding of the index at the end of a sealed segment (every shard's metadata, and where the segment's own
+//! records lie), and of the metadata at the start of a segment.
 
 use std::collections::VecDeque;
 
@@ -10,13 +10,13 @@ use super::{
     EntryId,
     format::{BATCH_HEADER_BYTES, Record, TRAILER_BYTES, Trailer, encode_batch, pad_to_block, record_bytes},
     index::Index,
-    outline::{Outline, TermRun},
     positions::{KeptPositions, Position, Positions, SegmentPositions, ShardPositions},
     segment::Segment,
     segment_set::{RUN_BYTES, RUN_COUNT_BYTES, SegmentSet},
+    shard_metadata::{ShardMetadata, TermRun},
 };
 
-/// The size of each shard: number, outline (flags, two lengths, purge point, two bounds, count), first position,
+/// The size of each shard: number, metadata (flags, two lengths, purge point, two bounds, count), first position,
 /// counts.
 pub(super) const SHARD_BYTES: usize = 4 + (4 + 4 + 4 + 16 + 8 + 8 + 4) + 8 + 4 + 4;
 /// The size of every run of one term.
@@ -51,13 +51,13 @@ impl IndexBlock {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ShardBlock {
     pub(super) shard: ShardId,
-    pub(super) outline: Outline,
+    pub(super) metadata: ShardMetadata,
     pub(super) positions: ShardPositions,
 }
 
 /// Returns the size of the sealing batch of a segment without entries, before padding but with the record's alignment.
 pub(super) fn sealed_bytes_without_entries(index: &Index) -> usize {
-    BATCH_HEADER_BYTES + record_bytes(outline_bytes(index)) + TRAILER_BYTES
+    BATCH_HEADER_BYTES + record_bytes(metadata_bytes(index)) + TRAILER_BYTES
 }
 
 /// Encodes the batch that seals a segment, which reaches to the segment's end. Returns it with its offset; `None` if it
@@ -75,11 +75,11 @@ pub(super) fn encode_sealing_batch(index: &Index, segment: &Segment, number: u64
     Some((batch, index_offset))
 }
 
-fn outline_bytes(index: &Index) -> usize {
-    let shards = index.outlines().map(|(_, outline)| {
+fn metadata_bytes(index: &Index) -> usize {
+    let shards = index.all_metadata().map(|(_, metadata)| {
         let state_bytes =
-            [&outline.vote, &outline.committed].into_iter().flatten().map(Bytes::len).sum::<usize>();
-        SHARD_BYTES + state_bytes + TERM_RUN_BYTES * outline.terms().len()
+            [&metadata.vote, &metadata.committed].into_iter().flatten().map(Bytes::len).sum::<usize>();
+        SHARD_BYTES + state_bytes + TERM_RUN_BYTES * metadata.terms().len()
     });
     let set_bytes = RUN_COUNT_BYTES + RUN_BYTES * index.segments().run_count();
     set_bytes + SHARD_COUNT_BYTES + shards.sum::<usize>()
@@ -94,24 +94,29 @@ pub(super) fn position_bytes(index: &Index) -> usize {
 }
 
 fn payload_bytes(index: &Index) -> usize {
-    outline_bytes(index) + position_bytes(index)
+    metadata_bytes(index) + position_bytes(index)
 }
 
 fn encode(index: &Index) -> Bytes {
     let mut out = Vec::with_capacity(payload_bytes(index));
     index.segments().encode(&mut out);
-    out.put_u32_le(count(index.outlines().count()));
-    for (shard, outline) in index.outlines() {
-        encode_shard(&mut out, shard, outline, index.positions().shards.get(&shard));
+    out.put_u32_le(count(index.all_metadata().count()));
+    for (shard, metadata) in index.all_metadata() {
+        encode_shard(&mut out, shard, metadata, index.positions().shards.get(&shard));
     }
     out.into()
 }
 
-fn encode_shard(out: &mut Vec<u8>, shard: ShardId, outline: &Outline, positions: Option<&ShardPositions>) {
+fn encode_shard(
+    out: &mut Vec<u8>,
+    shard: ShardId,
+    metadata: &ShardMetadata,
+    positions: Option<&ShardPositions>,
+) {
     let none = ShardPositions::default();
     let ShardPositions { entries, kept } = positions.unwrap_or(&none);
     out.put_u32_le(shard.get());
-    put_outline(out, outline);
+    put_metadata(out, metadata);
     out.put_u64_le(entries.first);
     out.put_u32_le(count(entries.list.len()));
     for position in &entries.list {
@@ -129,32 +134,32 @@ fn put_position(out: &mut Vec<u8>, position: Position) {
     out.put_u32_le(position.payload_bytes);
 }
 
-/// Encodes a shard's outline, which is repeated at the start of each segment.
-pub(super) fn encode_outline(outline: &Outline) -> Bytes {
+/// Encodes a shard's metadata, which is repeated at the start of each segment.
+pub(super) fn encode_metadata(metadata: &ShardMetadata) -> Bytes {
     let mut out = Vec::new();
-    put_outline(&mut out, outline);
+    put_metadata(&mut out, metadata);
     out.into()
 }
 
-fn put_outline(out: &mut Vec<u8>, outline: &Outline) {
+fn put_metadata(out: &mut Vec<u8>, metadata: &ShardMetadata) {
     let flag = |set: bool, flag: u32| if set { flag } else { 0 };
     out.put_u32_le(
-        flag(outline.vote.is_some(), HAS_VOTE)
-            | flag(outline.committed.is_some(), HAS_COMMITTED)
-            | flag(outline.purged.is_some(), HAS_PURGED),
+        flag(metadata.vote.is_some(), HAS_VOTE)
+            | flag(metadata.committed.is_some(), HAS_COMMITTED)
+            | flag(metadata.purged.is_some(), HAS_PURGED),
     );
-    for state in [&outline.vote, &outline.committed] {
+    for state in [&metadata.vote, &metadata.committed] {
         let state = state.as_deref().unwrap_or_default();
         out.put_u32_le(count(state.len()));
         out.put_slice(state);
     }
-    let purged = outline.purged.unwrap_or(EntryId { term: 0, index: 0 });
+    let purged = metadata.purged.unwrap_or(EntryId { term: 0, index: 0 });
     out.put_u64_le(purged.term);
     out.put_u64_le(purged.index);
-    out.put_u64_le(outline.void_below);
-    out.put_u64_le(outline.live().end);
-    out.put_u32_le(count(outline.terms().len()));
-    for run in outline.terms() {
+    out.put_u64_le(metadata.void_below);
+    out.put_u64_le(metadata.live().end);
+    out.put_u32_le(count(metadata.terms().len()));
+    for run in metadata.terms() {
         out.put_u64_le(run.first);
         out.put_u64_le(run.term);
     }
@@ -173,7 +178,7 @@ pub(super) fn decode(mut bytes: &[u8]) -> Option<IndexBlock> {
 
 fn decode_shard(bytes: &mut &[u8]) -> Option<ShardBlock> {
     let shard = ShardId::new(bytes.try_get_u32_le().ok()?);
-    let outline = take_outline(bytes)?;
+    let metadata = take_metadata(bytes)?;
     let mut entries = Positions { first: bytes.try_get_u64_le().ok()?, list: VecDeque::new() };
     for _ in 0..bytes.try_get_u32_le().ok()? {
         entries.list.push_back(take_position(bytes)?);
@@ -183,7 +188,7 @@ fn decode_shard(bytes: &mut &[u8]) -> Option<ShardBlock> {
         let index = bytes.try_get_u64_le().ok().filter(|index| *index < u64::MAX)?;
         kept.insert(index, take_position(bytes)?);
     }
-    Some(ShardBlock { shard, outline, positions: ShardPositions { entries, kept } })
+    Some(ShardBlock { shard, metadata, positions: ShardPositions { entries, kept } })
 }
 
 fn take_position(bytes: &mut &[u8]) -> Option<Position> {
@@ -191,12 +196,12 @@ fn take_position(bytes: &mut &[u8]) -> Option<Position> {
     Some(Position { offset, payload_bytes: bytes.try_get_u32_le().ok()? })
 }
 
-/// Decodes what [`encode_outline`] made; `None` if the bytes are not a valid outline.
-pub(super) fn decode_outline(mut bytes: &[u8]) -> Option<Outline> {
-    take_outline(&mut bytes).filter(|_| bytes.is_empty())
+/// Decodes what [`encode_metadata`] made; `None` if the bytes are not valid metadata.
+pub(super) fn decode_metadata(mut bytes: &[u8]) -> Option<ShardMetadata> {
+    take_metadata(&mut bytes).filter(|_| bytes.is_empty())
 }
 
-fn take_outline(bytes: &mut &[u8]) -> Option<Outline> {
+fn take_metadata(bytes: &mut &[u8]) -> Option<ShardMetadata> {
     let flags = bytes.try_get_u32_le().ok()?;
     let vote = decode_state(bytes)?;
     let committed = decode_state(bytes)?;
@@ -208,7 +213,7 @@ fn take_outline(bytes: &mut &[u8]) -> Option<Outline> {
         let first = bytes.try_get_u64_le().ok()?;
         terms.push_back(TermRun { first, term: bytes.try_get_u64_le().ok()? });
     }
-    Outline::restored(
+    ShardMetadata::restored(
         (flags & HAS_VOTE != 0).then_some(vote),
         (flags & HAS_COMMITTED != 0).then_some(committed),
         (flags & HAS_PURGED != 0).then_some(purged),
@@ -263,16 +268,16 @@ mod tests {
             for (offset, choice) in (0..).zip(choices) {
                 let record = record(choice, &mut next);
                 index.apply(&record, offset).unwrap();
-                let outline = index.outlines().find(|(shard, _)| *shard == record.shard).unwrap().1;
-                next[record.shard.get() as usize] = outline.next_index().unwrap_or(2);
+                let metadata = index.all_metadata().find(|(shard, _)| *shard == record.shard).unwrap().1;
+                next[record.shard.get() as usize] = metadata.next_index().unwrap_or(2);
             }
             let encoded = encode(&index);
             prop_assert_eq!(encoded.len(), payload_bytes(&index));
             let block = decode(&encoded).unwrap();
             prop_assert_eq!(&block.segments, index.segments());
-            prop_assert_eq!(block.shards.len(), index.outlines().count());
-            for (block, (shard, outline)) in block.shards.iter().zip(index.outlines()) {
-                prop_assert_eq!((block.shard, &block.outline), (shard, outline));
+            prop_assert_eq!(block.shards.len(), index.all_metadata().count());
+            for (block, (shard, metadata)) in block.shards.iter().zip(index.all_metadata()) {
+                prop_assert_eq!((block.shard, &block.metadata), (shard, metadata));
                 let positions = index.positions().shards.get(&shard).cloned().unwrap_or_default();
                 prop_assert_eq!(&block.positions.entries.list, &positions.entries.list);
                 prop_assert_eq!(&block.positions.kept, &positions.kept);
@@ -285,7 +290,7 @@ mod tests {
 
         #[test]
         fn arbitrary_bytes_are_refused_without_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
-            let _ = (decode(&bytes), decode_outline(&bytes));
+            let _ = (decode(&bytes), decode_metadata(&bytes));
         }
     }
 }

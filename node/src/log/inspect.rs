@@ -8,10 +8,10 @@ use super::{
     OpenError, SegmentId, ShardShare, ShardState,
     files::SegmentFiles,
     format::{BLOCK_BYTES, BatchHeader, Kind, PlacedRecord, SegmentNumber},
-    found::{find_batch, io_error, open_segment, read_known_header},
     positions::{KeptRanges, Position, SegmentPositions},
     recovery::examine,
     segment::{FoundBatch, Segment},
+    segment_scan::{find_batch, io_error, open_segment, read_known_header},
 };
 use crate::disk::Disk;
 
@@ -125,15 +125,15 @@ pub fn inspect(
     }
     let shards = examine(&mut files).map(|examined| {
         let (index, damaged) = examined.map(|examined| examined.into_index()).unwrap_or_default();
-        let shard = |(shard, outline): (ShardId, &super::outline::Outline)| {
+        let shard = |(shard, metadata): (ShardId, &super::shard_metadata::ShardMetadata)| {
             let of_shard = damaged.iter().filter(|(of, _)| *of == shard);
             ShardReport {
                 shard,
-                state: outline.state(),
+                state: metadata.state(),
                 damaged: of_shard.map(|(_, index)| *index).collect(),
             }
         };
-        index.iter().flat_map(|index| index.outlines()).map(shard).collect()
+        index.iter().flat_map(|index| index.all_metadata()).map(shard).collect()
     });
     Ok(Inspection { segments, spare_count: files.spares.len(), shards })
 }

@@ -1,30 +1,31 @@
-//! The node's log: the entries of all shards in one sequence of segment files, written by one thread, with one sync for
-//! everything that queued up during the previous one. Entries are opaque bytes; the log knows nothing of Raft.
+//! The node's log: the entries of all shards in one sequence of segment files, written by one thread, with group
+//! commit: one fsync covers everything that queued up during the previous one. Entries are opaque bytes; the log knows
+//! nothing of Raft.
 //!
-//! An append goes this way: [`Log::append`] adds the entries to the shard's outline and to the cache, where they are
+//! An append goes this way: [`Log::append`] adds the entries to the shard's metadata and to the cache, where they are
 //! readable at once, and queues their records ([`state`]). The [`writer`] writes everything queued as one batch
 //! ([`mod@format`]), makes it durable, notes in the [`index`] where the entries lie, and calls back.
 //! `docs/log-format.md` describes the bytes on disk.
 
 mod batch;
 mod cache;
+mod compaction;
 mod error;
 mod files;
 mod format;
-mod found;
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) mod fuzz;
 mod index;
 mod index_block;
 mod inspect;
-mod kept;
-mod outline;
 mod positions;
 mod reader;
 mod recovery;
+mod retained;
 mod segment;
+mod segment_scan;
 mod segment_set;
-mod space;
+mod shard_metadata;
 mod state;
 mod verify;
 mod witness;
@@ -45,16 +46,16 @@ use std::{
 use bytes::Bytes;
 use skein_proto::ids::ShardId;
 
+pub use compaction::{Rewritten, SegmentId, SegmentSurvey, ShardShare};
 pub use error::{Damage, LogFailure, OpenError, Operation, ReadError, RewriteError};
 pub use inspect::{Inspection, RecordReport, SegmentFault, SegmentReport, ShardReport, Stage, inspect};
-pub use kept::{KeptEntry, Part, Parts};
-pub use space::{Rewritten, SegmentId, SegmentSurvey, ShardShare};
+pub use retained::{KeptEntry, Part, Parts};
 pub use verify::DamagedRecord;
 pub use witness::{Lost, LostWrite};
 
-use crate::{clock::Clock, disk::Disk, random, tasks, telemetry::Histogram};
+use crate::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
 use batch::AlignedBuffer;
-use files::{FileKeeper, SegmentFiles};
+use files::{SegmentAllocator, SegmentFiles};
 use format::{BLOCK_BYTES, Record, SegmentNumber};
 use index::Index;
 use recovery::{Recovered, recover};
@@ -87,7 +88,8 @@ pub struct LogOptions {
 impl Default for LogOptions {
     fn default() -> Self {
         Self {
-            // Some seconds of full load: sealing and starting a segment (two syncs) is then far below 1 % of all syncs.
+            // Some seconds of full load: sealing and starting a segment (two fsyncs) is then far below 1 % of all
+            // fsyncs.
             segment_bytes: 64 << 20,
             // A second or so of full load, so that followers and consumers that keep up never read from disk.
             cache_bytes: 32 << 20,
@@ -142,7 +144,7 @@ pub struct ShardState {
     pub live: Range<u64>,
 }
 
-/// Figures about a log.
+/// Statistics of a log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LogStats {
     /// Segment files in use.
@@ -153,7 +155,7 @@ pub struct LogStats {
     pub spare_bytes: u64,
     /// Bytes written to disk since the log was opened, padding and indexes included.
     pub bytes_written: u64,
-    /// Payload bytes that were rewritten out of segments with little left in them, since the log was opened.
+    /// Payload bytes that compaction rewrote, since the log was opened.
     pub bytes_rewritten: u64,
     /// How many times written data was made durable, since the log was opened.
     pub sync_count: u64,
@@ -177,7 +179,7 @@ pub struct Log {
 impl Log {
     /// Opens the log in `dir`, or creates one there.
     ///
-    /// `on_failure` is called at most once, on the writer thread, when a write or a sync fails. The node must then
+    /// `on_failure` is called at most once, on the writer thread, when a write or an fsync fails. The node must then
     /// stop, since nothing is retried. Every later callback gets the failure; reads still work.
     ///
     /// # Errors
@@ -188,7 +190,7 @@ impl Log {
         options: LogOptions,
         on_failure: impl Fn(LogFailure) + Send + 'static,
     ) -> Result<Self, OpenError> {
-        Self::open_with(disk, dir, options, Box::new(on_failure), false)
+        Self::open_with(disk, Clock::real(), &Random::real(), dir, options, Box::new(on_failure), false)
     }
 
     /// Like [`open`](Self::open), and notices if the last write is [lost](Self::lost_write). A replica needs this.
@@ -201,11 +203,29 @@ impl Log {
         options: LogOptions,
         on_failure: impl Fn(LogFailure) + Send + 'static,
     ) -> Result<Self, OpenError> {
-        Self::open_with(disk, dir, options, Box::new(on_failure), true)
+        Self::open_witnessed_in(disk, Clock::real(), &Random::real(), dir, options, on_failure)
+    }
+
+    /// Like [`open_witnessed`](Self::open_witnessed), with the node's clock, which times fsyncs, and its randomness,
+    /// which gives a new log its id.
+    ///
+    /// # Errors
+    /// See [`open`](Self::open).
+    pub fn open_witnessed_in(
+        disk: Arc<dyn Disk>,
+        clock: Clock,
+        random: &Random,
+        dir: &Path,
+        options: LogOptions,
+        on_failure: impl Fn(LogFailure) + Send + 'static,
+    ) -> Result<Self, OpenError> {
+        Self::open_with(disk, clock, random, dir, options, Box::new(on_failure), true)
     }
 
     fn open_with(
         disk: Arc<dyn Disk>,
+        clock: Clock,
+        random: &Random,
         dir: &Path,
         options: LogOptions,
         on_failure: Box<dyn Fn(LogFailure) + Send>,
@@ -228,7 +248,7 @@ impl Log {
             spare_bytes: Arc::clone(&spare_bytes),
             ..SegmentFiles::to_read(disk, dir)
         };
-        let mut recovered = recover(&mut files)?.unwrap_or_else(new_log);
+        let mut recovered = recover(&mut files)?.unwrap_or_else(|| new_log(random));
         let (witness, lost) = is_witnessed.then(|| Witness::open(&files, &recovered)).transpose()?.unzip();
         let mut buffer = AlignedBuffer::default();
         let active = activate(&mut files, &mut recovered, &mut buffer)?;
@@ -237,17 +257,17 @@ impl Log {
         let state = State::new(index, slots, cache_bytes);
         let shared = Arc::new(Shared::new(dir.to_owned(), segment_bytes, damaged, spare_bytes, state));
         let next = active.segment.number.next();
-        let keeper = FileKeeper::start(files, next, shared.stopper()).map_err(io_error("keep"))?;
+        let allocator = SegmentAllocator::start(files, next, shared.stopper()).map_err(io_error("keep"))?;
         let writer = Writer {
             shared: shared.clone(),
-            keeper,
+            allocator,
             log_id,
             active,
             next_batch,
             buffer,
             taken: VecDeque::new(),
             failure: None,
-            clock: Clock::real(),
+            clock,
             on_failure,
             witness,
             _dir_lock: dir_lock,
@@ -281,7 +301,12 @@ impl Log {
     /// Returns a shard's state, including what is not durable yet; the default for a shard that was never written to.
     #[must_use]
     pub fn shard_state(&self, shard: ShardId) -> ShardState {
-        self.shared.lock().outlines.get(&shard).map(outline::Outline::state).unwrap_or_default()
+        self.shared
+            .lock()
+            .all_metadata
+            .get(&shard)
+            .map(shard_metadata::ShardMetadata::state)
+            .unwrap_or_default()
     }
 
     /// Adds entries to a shard's log. Never waits for the disk: the entries are readable when this returns, and durable
@@ -303,15 +328,15 @@ impl Log {
         if !state.is_writable() {
             return self.enqueue(state, None, Some(done));
         }
-        let outline = state.outlines.entry(shard).or_default();
-        let next = outline.next_index().or(entries.first().map(|entry| entry.index)).unwrap_or(0);
+        let metadata = state.all_metadata.entry(shard).or_default();
+        let next = metadata.next_index().or(entries.first().map(|entry| entry.index)).unwrap_or(0);
         if let Some((entry, _)) = entries.iter().zip(next..).find(|(entry, index)| entry.index != *index) {
             // A panic with the lock held would poison it, and others may still read.
             drop(state);
             panic!("entry {} of shard {shard} does not continue a log whose next is {next}", entry.index);
         }
         for entry in &entries {
-            let pushed = outline.push(EntryId { term: entry.term, index: entry.index });
+            let pushed = metadata.push(EntryId { term: entry.term, index: entry.index });
             pushed.expect("the indexes were checked");
         }
         let records: Vec<_> = entries.iter().map(|entry| Record::entry(shard, entry)).collect();
@@ -328,7 +353,7 @@ impl Log {
         assert!(vote.len() <= STATE_BYTES_MAX, "a vote of {} bytes is too large", vote.len());
         let mut state = self.shared.lock();
         if state.is_writable() {
-            state.outlines.entry(shard).or_default().vote = Some(vote.clone());
+            state.all_metadata.entry(shard).or_default().vote = Some(vote.clone());
         }
         self.shared.enqueue_vote(state, Record::vote(shard, vote), done);
     }
@@ -345,7 +370,7 @@ impl Log {
             committed.len()
         );
         let mut state = self.shared.lock();
-        state.outlines.entry(shard).or_default().committed = Some(committed);
+        state.all_metadata.entry(shard).or_default().committed = Some(committed);
         self.shared.note_committed(state, shard);
     }
 
@@ -365,11 +390,11 @@ impl Log {
         if !state.is_writable() {
             return;
         }
-        let outline = state.outlines.entry(shard).or_default();
-        if first_removed >= outline.live().end {
+        let metadata = state.all_metadata.entry(shard).or_default();
+        if first_removed >= metadata.live().end {
             return;
         }
-        outline.truncate(first_removed);
+        metadata.truncate(first_removed);
         state.cache.truncate(shard, first_removed);
         self.enqueue(state, [Record::truncate(shard, first_removed)], None);
     }
@@ -382,11 +407,11 @@ impl Log {
         if !state.is_writable() {
             return;
         }
-        let outline = state.outlines.entry(shard).or_default();
-        if outline.purged.is_some_and(|purged| purged.index >= upto.index) {
+        let metadata = state.all_metadata.entry(shard).or_default();
+        if metadata.purged.is_some_and(|purged| purged.index >= upto.index) {
             return;
         }
-        outline.purge(upto);
+        metadata.purge(upto);
         state.cache.purge(shard, upto.index);
         self.enqueue(state, [Record::purge(shard, upto.index, upto.term)], None);
     }
@@ -459,10 +484,10 @@ impl Log {
     /// # Errors
     /// Never today. Reading from disk may become necessary if terms change often.
     pub fn term_at(&self, shard: ShardId, index: u64) -> Result<Option<u64>, ReadError> {
-        Ok(self.shared.lock().outlines.get(&shard).and_then(|outline| outline.term_at(index)))
+        Ok(self.shared.lock().all_metadata.get(&shard).and_then(|metadata| metadata.term_at(index)))
     }
 
-    /// Returns figures about the log.
+    /// Returns statistics of the log.
     #[must_use]
     pub fn stats(&self) -> LogStats {
         self.shared.stats()
@@ -495,9 +520,9 @@ impl fmt::Debug for Log {
     }
 }
 
-fn new_log() -> Recovered {
+fn new_log(random: &Random) -> Recovered {
     Recovered {
-        log_id: random::random_u64(),
+        log_id: random.u64(),
         index: Index::new(SegmentNumber::new(0)),
         slots: BTreeMap::new(),
         next_batch: 1,

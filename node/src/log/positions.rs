@@ -60,7 +60,7 @@ impl Positions {
         if self.list.is_empty() {
             self.first = index;
         }
-        assert_eq!(self.end(), index, "the outline was asked first");
+        assert_eq!(self.end(), index, "the metadata was asked first");
         self.list.push_back(position);
     }
 

@@ -40,18 +40,18 @@ struct Place {
     limits: Limits,
 }
 
-/// The result of looking at a place.
-enum Look {
+/// The result of a lookup in one place.
+enum Lookup {
     Found(Found),
     /// The segment does not have the entry.
     Nothing,
     /// The segment was retired: what is still needed of it lies elsewhere.
-    GivenUp,
+    Retired,
 }
 
 /// Why a record could not be read.
 pub(super) enum Miss {
-    Unsound { index: u64, offset: u64 },
+    Corruption { index: u64, offset: u64 },
     Io(io::Error),
 }
 
@@ -243,14 +243,14 @@ impl Shared {
             let places = self.lock().places(shard, index, limits);
             let mut are_all_there = true;
             for place in places {
-                match self.look(shard, index, place)? {
-                    Look::Found(found) => {
+                match self.lookup(shard, index, place)? {
+                    Lookup::Found(found) => {
                         if let Some(wanted) = visit(found) {
                             return Ok(Some(wanted));
                         }
                     }
-                    Look::Nothing => {}
-                    Look::GivenUp => are_all_there = false,
+                    Lookup::Nothing => {}
+                    Lookup::Retired => are_all_there = false,
                 }
             }
             if are_all_there {
@@ -260,18 +260,20 @@ impl Shared {
     }
 
     /// Looks at one place, and reads the segment's index first if necessary.
-    fn look(&self, shard: ShardId, index: u64, place: Place) -> Result<Look, ReadError> {
+    fn lookup(&self, shard: ShardId, index: u64, place: Place) -> Result<Lookup, ReadError> {
         let (segment, offset) = {
             let mut state = self.lock();
-            let Some(slot) = state.slots.get(&place.segment) else { return Ok(Look::GivenUp) };
+            let Some(slot) = state.slots.get(&place.segment) else { return Ok(Lookup::Retired) };
             let segment = Arc::clone(&slot.segment);
             let offset = match &slot.index {
-                IndexPlace::Active => return Ok(place.look(segment, shard, index, state.index.positions())),
-                IndexPlace::Rebuilt(positions) => return Ok(place.look(segment, shard, index, positions)),
+                IndexPlace::Active => {
+                    return Ok(place.lookup(segment, shard, index, state.index.positions()));
+                }
+                IndexPlace::Rebuilt(positions) => return Ok(place.lookup(segment, shard, index, positions)),
                 IndexPlace::OnDisk { offset } => *offset,
             };
             if let Some(positions) = state.recent_indexes.get(place.segment) {
-                return Ok(place.look(segment, shard, index, &positions));
+                return Ok(place.lookup(segment, shard, index, &positions));
             }
             (segment, offset)
         };
@@ -282,9 +284,9 @@ impl Shared {
                 let positions = Arc::new(positions);
                 state.recent_indexes.insert(place.segment, Arc::clone(&positions));
                 drop(state);
-                Ok(place.look(segment, shard, index, &positions))
+                Ok(place.lookup(segment, shard, index, &positions))
             }
-            Err(_) if !state.slots.contains_key(&place.segment) => Ok(Look::GivenUp),
+            Err(_) if !state.slots.contains_key(&place.segment) => Ok(Lookup::Retired),
             Err(source) => Err(ReadError::Io { path: segment.path.clone(), source }),
         }
     }
@@ -311,7 +313,7 @@ impl Shared {
         }
         let path = segment.path.clone();
         Some(match miss {
-            Miss::Unsound { index, offset } => ReadError::Damaged { shard, index, path, offset },
+            Miss::Corruption { index, offset } => ReadError::Damaged { shard, index, path, offset },
             Miss::Io(source) => ReadError::Io { path, source },
         })
     }
@@ -321,14 +323,14 @@ impl State {
     /// Returns the end of the shard's live entries, and the term of this one.
     fn check_live(&self, shard: ShardId, index: u64) -> Result<(u64, u64), ReadError> {
         let not_found = ReadError::NotFound { shard, index };
-        let Some(outline) = self.outlines.get(&shard) else {
+        let Some(metadata) = self.all_metadata.get(&shard) else {
             return Err(not_found);
         };
-        if let Some(purged) = outline.purged.filter(|purged| purged.index >= index) {
+        if let Some(purged) = metadata.purged.filter(|purged| purged.index >= index) {
             return Err(ReadError::Purged { shard, index, purged: purged.index });
         }
-        let live = outline.live();
-        match outline.term_at(index).filter(|_| live.contains(&index)) {
+        let live = metadata.live();
+        match metadata.term_at(index).filter(|_| live.contains(&index)) {
             Some(term) => Ok((live.end, term)),
             None => Err(not_found),
         }
@@ -356,7 +358,13 @@ impl State {
 impl Place {
     /// Looks the entry up in the segment's index. A record that must be in this segment, or may have been in a part
     /// that can no longer be read, counts as damaged if it is not found.
-    fn look(self, segment: Arc<Segment>, shard: ShardId, index: u64, positions: &SegmentPositions) -> Look {
+    fn lookup(
+        self,
+        segment: Arc<Segment>,
+        shard: ShardId,
+        index: u64,
+        positions: &SegmentPositions,
+    ) -> Lookup {
         let Self { kind, limits, .. } = self;
         let mut records = match (positions.shards.get(&shard), kind) {
             (None, _) => Vec::new(),
@@ -369,11 +377,11 @@ impl Place {
         };
         if records.is_empty() {
             if kind == Kind::Kept && !positions.may_lack {
-                return Look::Nothing;
+                return Lookup::Nothing;
             }
             records.push((index, Position::NONE));
         }
-        Look::Found(Found { segment, kind, records })
+        Lookup::Found(Found { segment, kind, records })
     }
 }
 
@@ -415,7 +423,7 @@ impl Found {
         };
         let start = front.start();
         if back.end() as u64 > self.segment.bytes {
-            return Err(Miss::Unsound { index: *first, offset: start as u64 });
+            return Err(Miss::Corruption { index: *first, offset: start as u64 });
         }
         let mut bytes = vec![0; back.end() - start];
         self.segment.read_readable(&mut bytes, start as u64).map_err(Miss::Io)?;
@@ -425,7 +433,7 @@ impl Found {
             match self.decode(shard, *index, *position, &bytes, start) {
                 Some(entry) => entries.push(entry),
                 None if entries.is_empty() => {
-                    return Err(Miss::Unsound { index: *index, offset: position.offset.into() });
+                    return Err(Miss::Corruption { index: *index, offset: position.offset.into() });
                 }
                 None => break,
             }

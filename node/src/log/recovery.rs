@@ -14,12 +14,12 @@ use super::{
         BLOCK_BYTES, Kind, PlacedRecord, RECORD_HEADER_BYTES, Record, RecordHeader, SegmentHeader,
         SegmentNumber,
     },
-    found::{
+    index::{Inconsistent, Index},
+    segment::{FoundBatch, IndexPlace, Segment, Slot},
+    segment_scan::{
         Found, Newest, check_none_later, damaged, find_batch, has_later, has_whole_before, io_error,
         open_newest, open_segment, open_started,
     },
-    index::{Inconsistent, Index},
-    segment::{FoundBatch, IndexPlace, Segment, Slot},
     writer::write_durably,
 };
 use crate::planted::{Bug, is_planted};
@@ -249,7 +249,7 @@ impl Recovery {
             if !is_planted(Bug::DamageEndsLog) {
                 check_none_later(segment, scanned.end, scanned.next_batch)?;
             }
-            tracing::info!(segment = %segment.path.display(), tail = scanned.end, "the log goes on here");
+            tracing::info!(segment = %segment.path.display(), tail = scanned.end, "the log continues here");
             return Ok(Place::Open { tail: scanned.end });
         }
         let later = || find_batch(segment, scanned.end, scanned.next_batch + 1);
@@ -266,7 +266,7 @@ impl Recovery {
             return Err(damaged(&segment.path, scanned.end, damage));
         }
         // Only the index is missing, and all records that it was made from are there.
-        tracing::warn!(segment = %segment.path.display(), "an index is damaged; it was made again");
+        tracing::warn!(segment = %segment.path.display(), "an index is damaged; it was rebuilt");
         self.recovered.next_batch += 1;
         let positions = Arc::new(self.recovered.index.positions().clone());
         Ok(Place::Sealed(IndexPlace::Rebuilt(positions)))
@@ -291,7 +291,7 @@ impl Recovery {
                 FoundBatch::UnknownKind { number, kind } if number == scanned.next_batch => {
                     return Err(damaged(&segment.path, scanned.end, Damage::UnknownKind { kind }));
                 }
-                FoundBatch::Sound { .. } | FoundBatch::UnknownKind { .. } | FoundBatch::Unsound => break,
+                FoundBatch::Sound { .. } | FoundBatch::UnknownKind { .. } | FoundBatch::Corruption => break,
             };
             let end = scanned.end + header.padded_bytes() as u64;
             if !damaged_records.is_empty() {
@@ -366,7 +366,7 @@ pub(super) fn read_record(header: &RecordHeader, bytes: &Bytes, at: usize) -> Re
     Record { kind, shard, index, term, payload }
 }
 
-/// Writes the newest batch again, unchanged. If a process was killed or its sync failed, the batch may be in the page
+/// Writes the newest batch again, unchanged. If a process was killed or its fsync failed, the batch may be in the page
 /// cache only, where it reads like any other; but everything that is reported as part of the log must be durable.
 fn make_durable(files: &SegmentFiles, segment: &Segment, batch: u64, end: u64) -> Result<(), OpenError> {
     // The segment's header is written together with its first batch.

@@ -7,8 +7,8 @@ use rustix::io::Errno;
 
 use super::{
     format::{
-        BLOCK_BYTES, BatchHeader, HeaderProblem, Kind, PlacedRecord, RECORD_HEADER_BYTES, Seed,
-        SegmentHeader, SegmentNumber, TRAILER_BYTES, Trailer, Unsound, decode_batch,
+        BLOCK_BYTES, BatchHeader, Corruption, HeaderProblem, Kind, PlacedRecord, RECORD_HEADER_BYTES, Seed,
+        SegmentHeader, SegmentNumber, TRAILER_BYTES, Trailer, decode_batch,
     },
     index_block::{self, IndexBlock},
     positions::{Position, SegmentPositions},
@@ -50,7 +50,7 @@ pub(super) enum FoundBatch {
     /// of the latter, the batch may also be one whose write was cut off.
     Sound { header: BatchHeader, bytes: Bytes, records: Vec<PlacedRecord>, damaged: Vec<PlacedRecord> },
     /// No batch, or a damaged one.
-    Unsound,
+    Corruption,
     /// An intact batch with a record of an unknown kind, written by a newer program.
     UnknownKind { number: u64, kind: u8 },
 }
@@ -90,17 +90,17 @@ impl Segment {
     /// Reads the batch at `offset`.
     pub(super) fn read_batch(&self, offset: u64) -> io::Result<FoundBatch> {
         let Some(header) = self.read_batch_header(offset)? else {
-            return Ok(FoundBatch::Unsound);
+            return Ok(FoundBatch::Corruption);
         };
         if header.padded_bytes() as u64 > self.bytes - offset {
-            return Ok(FoundBatch::Unsound);
+            return Ok(FoundBatch::Corruption);
         }
         let mut bytes = vec![0; header.padded_bytes()];
         self.read_readable(&mut bytes, offset)?;
         Ok(match decode_batch(&bytes, &header, self.seed) {
             Ok((records, damaged)) => FoundBatch::Sound { header, bytes: bytes.into(), records, damaged },
-            Err(Unsound::Checksum | Unsound::Payload(_)) => FoundBatch::Unsound,
-            Err(Unsound::UnknownKind(kind)) => FoundBatch::UnknownKind { number: header.number, kind },
+            Err(Corruption::Checksum | Corruption::Payload(_)) => FoundBatch::Corruption,
+            Err(Corruption::UnknownKind(kind)) => FoundBatch::UnknownKind { number: header.number, kind },
         })
     }
 
@@ -146,7 +146,7 @@ impl Segment {
         match self.read_index(offset)? {
             Some((_, block)) => Ok(block.into_positions()),
             None => {
-                tracing::warn!(segment = %self.path.display(), "an index is damaged; it is made again");
+                tracing::warn!(segment = %self.path.display(), "an index is damaged; it is rebuilt");
                 self.rebuild_positions(offset)
             }
         }

@@ -19,9 +19,9 @@ use super::{
     error::{LogFailure, Operation},
     format::{Record, SegmentNumber},
     index::Index,
-    outline::Outline,
     positions::SegmentPositions,
     segment::Slot,
+    shard_metadata::ShardMetadata,
 };
 use crate::telemetry::Histogram;
 
@@ -53,14 +53,15 @@ pub(super) struct Shared {
 /// Everything that the lock protects. The lock is never held while waiting for the disk.
 pub(super) struct State {
     /// Every shard as its users see it, including what is queued.
-    pub(super) outlines: BTreeMap<ShardId, Outline>,
+    pub(super) all_metadata: BTreeMap<ShardId, ShardMetadata>,
     /// Every shard as it is on disk. A live entry is here or in the cache; where both have it, the cache is newer.
     pub(super) index: Index,
     pub(super) cache: TailCache,
     pub(super) slots: BTreeMap<SegmentNumber, Slot>,
     pub(super) recent_indexes: RecentIndexes,
-    /// Bounded by the callers that append: leaders take no more publishes while much is [waiting](Log::waiting_bytes),
-    /// and send a follower no more than 64 requests of 1 MiB per shard before the first is on disk there.
+    /// Bounded by backpressure on the callers that append: leaders take no more publishes while much is
+    /// [waiting](Log::waiting_bytes), and send a follower no more than 64 requests of 1 MiB per shard before the first
+    /// is on disk there.
     queue: VecDeque<Item>,
     /// Shards whose commit position is newer than what is queued or on disk.
     committed_unsaved: BTreeSet<ShardId>,
@@ -93,7 +94,7 @@ impl Log {
 impl State {
     pub(super) fn new(index: Index, slots: BTreeMap<SegmentNumber, Slot>, cache_bytes: usize) -> Self {
         Self {
-            outlines: index.outlines().map(|(shard, outline)| (shard, outline.clone())).collect(),
+            all_metadata: index.all_metadata().map(|(shard, metadata)| (shard, metadata.clone())).collect(),
             index,
             cache: TailCache::new(cache_bytes),
             slots,
@@ -128,7 +129,7 @@ impl State {
     pub(super) fn next_committed(&mut self) -> Vec<Record> {
         let shards = std::mem::take(&mut self.committed_unsaved).into_iter();
         let records = shards.filter_map(|shard| {
-            let committed = self.outlines.get(&shard)?.committed.clone()?;
+            let committed = self.all_metadata.get(&shard)?.committed.clone()?;
             Some(Record::committed(shard, committed))
         });
         records.collect()
@@ -290,7 +291,7 @@ impl Shared {
     pub(super) fn stats(&self) -> LogStats {
         let spare_bytes = self.spare_bytes.load(Ordering::Relaxed);
         let state = self.lock();
-        let live = state.outlines.values().map(|outline| outline.live());
+        let live = state.all_metadata.values().map(|metadata| metadata.live());
         LogStats {
             segment_count: state.slots.len(),
             spare_segment_count: (spare_bytes / self.segment_bytes) as usize,

@@ -96,7 +96,7 @@ impl Log {
             Err(_) if !self.shared.has(segment) => {
                 Err(ReadError::NoSegment { segment: SegmentId(segment.number) })
             }
-            Err(Miss::Unsound { index, .. }) => {
+            Err(Miss::Corruption { index, .. }) => {
                 let is_replaced = kind == Kind::Entry && !self.is_latest(shard, index, segment);
                 if !is_replaced && !self.shared.is_kept_later(shard, index, segment.number) {
                     damaged.push(DamagedRecord { shard, index });

@@ -2,7 +2,7 @@
 //!
 //! Recovery drops a last batch that is not intact. That is right for a torn write, but the batch may also have been
 //! durable, acknowledged, and damaged later. What is left of it shows that it was there. If nothing is left, the
-//! witness does: a file with the number of the newest durable batch. It is written after each batch and never synced,
+//! witness does: a file with the number of the newest durable batch. It is written after each batch and never fsynced,
 //! so it costs no wait for the disk, and is never ahead of the log.
 
 use std::{
@@ -21,9 +21,9 @@ use super::{
     error::{LogFailure, OpenError, Operation},
     files::SegmentFiles,
     format::{BLOCK_BYTES, Kind, PlacedRecord, is_remnant_of},
-    found::io_error,
     recovery::Recovered,
     segment::{FoundBatch, Segment},
+    segment_scan::io_error,
     writer::write_durably,
 };
 use crate::disk::{self, Access, Disk, DiskFile};
@@ -114,7 +114,7 @@ impl Witness {
         let tail = tail.map(|((_, slot), tail)| (&*slot.segment, tail));
         let found = examine(tail, recovered.next_batch, durable.unwrap_or(0))?;
         let lost_path = files.dir.join(LOST_FILE);
-        let earlier = read_lost(&lost_path).map_err(io_error(&lost_path, "read"))?;
+        let earlier = read_lost(files.disk.as_ref(), &lost_path).map_err(io_error(&lost_path, "read"))?;
         let lost = match (earlier, found.clone()) {
             (Some(earlier), Some(found)) if earlier != found => {
                 Some(LostWrite { was_durable: earlier.was_durable || found.was_durable, shards: None })
@@ -216,8 +216,8 @@ fn open_to_write(disk: &dyn Disk, path: &Path, is_intact: bool) -> io::Result<Ar
 }
 
 /// A file that cannot be understood still says that something was lost.
-fn read_lost(path: &Path) -> io::Result<Option<LostWrite>> {
-    match disk::read_text(path) {
+fn read_lost(disk: &dyn Disk, path: &Path) -> io::Result<Option<LostWrite>> {
+    match disk::read_text_from(disk, path) {
         Ok(text) => Ok(Some(serde_json::from_str(&text).unwrap_or(LostWrite::UNKNOWN))),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) if error.kind() == io::ErrorKind::InvalidData => Ok(Some(LostWrite::UNKNOWN)),
@@ -234,8 +234,10 @@ mod tests {
 
     use super::*;
     use crate::{
-        disk::RealDisk,
+        clock::Clock,
+        disk::{RealDisk, faulty::FaultyDisk},
         log::{Entry, Log, LogOptions},
+        random::Random,
     };
 
     const SHARD: ShardId = ShardId::new(1);
@@ -322,5 +324,28 @@ mod tests {
         let commit = |log: &Log| log.save_committed(SHARD, Bytes::from_static(LAST));
         assert_eq!(lost(damaged(commit, |block, at| block[at] ^= 1).path()), None);
         assert_eq!(lost(damaged(commit, |block, _| block.fill(0)).path()), None);
+    }
+
+    fn open_seeded(disk: &FaultyDisk, seed: u64) -> Log {
+        let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
+        let (disk, random) = (Arc::new(disk.clone()), Random::seeded(seed));
+        Log::open_witnessed_in(disk, Clock::real(), &random, Path::new("log"), options, drop).unwrap()
+    }
+
+    #[test]
+    fn a_new_log_takes_its_id_from_the_given_randomness() {
+        let disk = FaultyDisk::new(1);
+        append(&open_seeded(&disk, 7), 0, LAST);
+        let witnessed = |seed| read(&disk, &Path::new("log").join(WITNESS_FILE), Random::seeded(seed).u64());
+        assert!(witnessed(7).unwrap().is_some());
+        assert!(witnessed(8).unwrap().is_none());
+    }
+
+    #[test]
+    fn an_earlier_loss_is_read_from_the_given_disk() {
+        let disk = FaultyDisk::new(1);
+        assert_eq!(open_seeded(&disk, 7).lost_write(), None);
+        disk::replace_text(&disk, Path::new("log"), LOST_FILE, "unreadable").unwrap();
+        assert_eq!(open_seeded(&disk, 7).lost_write(), Some(LostWrite::UNKNOWN));
     }
 }

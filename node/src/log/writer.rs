@@ -1,5 +1,5 @@
-//! The log's only writing thread: it writes everything that queued up during the previous write as one batch, makes the
-//! batch durable and reports it.
+//! The log's only writing thread. It does group commit: writes everything that queued up during the previous write as
+//! one batch, fsyncs it, and reports it.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -13,7 +13,7 @@ use skein_proto::ids::ShardId;
 use super::{
     batch::{AlignedBuffer, BATCH_BYTES_MAX, BATCH_RECORDS_MAX},
     error::{LogFailure, Operation},
-    files::{FileKeeper, PreparedSegment},
+    files::{PreparedSegment, SegmentAllocator},
     format::{
         BATCH_HEADER_BYTES, BLOCK_BYTES, Kind, Record, Seed, SegmentHeader, SegmentNumber, encode_batch,
         pad_to_block,
@@ -33,7 +33,7 @@ use crate::{
 /// The state of the writer thread.
 pub(super) struct Writer {
     pub(super) shared: Arc<Shared>,
-    pub(super) keeper: FileKeeper,
+    pub(super) allocator: SegmentAllocator,
     pub(super) log_id: u64,
     pub(super) active: ActiveSegment,
     pub(super) next_batch: u64,
@@ -160,12 +160,12 @@ impl Writer {
             for item in self.taken.drain(..plan.item_count) {
                 match item {
                     Item::Done(done) => dones.push(done),
-                    Item::LimitSpares(count_max) => self.keeper.limit_spares(count_max),
+                    Item::LimitSpares(count_max) => self.allocator.limit_spares(count_max),
                     Item::Stop(_) => unreachable!("nothing is written once a failure is taken"),
                     Item::Record(record) => {
                         let offset = u32::try_from(at).expect("segments are below 4 GiB");
                         let applied = state.index.apply(&record, offset);
-                        applied.expect("what is queued was checked against the outline that it continues");
+                        applied.expect("what is queued was checked against the metadata that it continues");
                         at += record.encoded_bytes() as u64;
                         entry_count += u64::from(record.kind == Kind::Entry);
                         has_retired |= record.kind == Kind::Retire;
@@ -178,7 +178,7 @@ impl Writer {
             if has_retired { state.remove_retired_segments() } else { Vec::new() }
         };
         // Only now: a segment's file may go once its retirement is on disk.
-        retired.into_iter().for_each(|number| self.keeper.retire(number));
+        retired.into_iter().for_each(|number| self.allocator.retire(number));
         for done in dones {
             done(Ok(()));
         }
@@ -197,11 +197,11 @@ impl Writer {
         self.active.write(out, index_offset)?;
         self.next_batch += 1;
 
-        let prepared = self.keeper.take_prepared(segment.number.next())?;
+        let prepared = self.allocator.take_prepared(segment.number.next())?;
         let start =
             SegmentStart::new(self.log_id, self.next_batch, prepared.number, &self.shared.lock().index);
         let started = start.write(prepared, &mut self.buffer)?;
-        self.keeper.prepare(started.segment.number.next());
+        self.allocator.prepare(started.segment.number.next());
         self.next_batch += 1;
         let mut state = self.shared.lock();
         state.bytes_written += batch.len() as u64 + started.tail;
@@ -312,8 +312,9 @@ impl SealReserve {
 
     /// Calculates the reserve for a segment without entries.
     fn without_entries(index: &Index) -> Self {
-        let terms =
-            index.outlines().map(|(shard, outline)| (shard, outline.terms().last().map(|run| run.term)));
+        let terms = index
+            .all_metadata()
+            .map(|(shard, metadata)| (shard, metadata.terms().last().map(|run| run.term)));
         Self { bytes: index_block::sealed_bytes_without_entries(index), terms: terms.collect() }
     }
 

@@ -1,9 +1,9 @@
-//! Finds new leaders for a dead node's shards. The replicas that are left find out which of them has the longest log,
-//! and that one stands for election at once, instead of all of them waiting for their timers.
+//! Fast failover: elects new leaders for a dead node's shards without waiting for election timeouts. The surviving
+//! replicas compare their logs, and the one with the longest campaigns at once.
 //!
-//! It stands as if the dead leader had handed leadership over to it: voters grant that although the dead leader's lease
-//! has not ended. This is as safe as any election, since votes are written to disk, and a candidate with a shorter log
-//! gets none. But it makes the lease worthless for reads, which is why every read asks a majority.
+//! It campaigns as if the dead leader had transferred leadership to it: voters grant that although the dead leader's
+//! lease has not ended. This is as safe as any election, since votes are written to disk, and a candidate with a
+//! shorter log gets none. But it makes the lease worthless for reads, which is why every read asks a quorum.
 
 use std::{
     cmp::Reverse,
@@ -19,7 +19,7 @@ use tokio::{sync::mpsc, time};
 use super::{group::RaftGroup, registry::RaftGroups, transport::Transport, wire::ReplicaStatus};
 use crate::{log::EntryId, tasks};
 
-/// How long to wait for a replica to say where it stands.
+/// How long to wait for a replica's status.
 const ASK_TIMEOUT: Duration = Duration::from_millis(25);
 
 /// Every replica has its turn, this long after the previous one: plenty for an election, even on a machine that has
@@ -37,7 +37,7 @@ const ROUND_PAUSE: Duration = Duration::from_millis(2);
 /// How long a candidate that this replica voted for has to become leader.
 const VOTED_PAUSE: Duration = Duration::from_millis(300);
 
-/// How often a replica stands for election before it leaves the shard to the timers. The turns become longer each time.
+/// How often a replica campaigns before it leaves the shard to the election timeout. The turns become longer each time.
 const ATTEMPTS_MAX: u32 = 3;
 
 /// Finds new leaders for the shards of dead nodes.
@@ -54,7 +54,7 @@ impl FastFailover {
         Self { node, groups, transport }
     }
 
-    /// Finds new leaders for the shards of each node that is reported dead, for as long as it is polled.
+    /// Fails over the shards of each node that the failure detector reports dead, for as long as it is polled.
     pub async fn run(self, mut deaths: mpsc::Receiver<NodeId>) {
         let this = Arc::new(self);
         while let Some(dead) = deaths.recv().await {
@@ -62,8 +62,8 @@ impl FastFailover {
         }
     }
 
-    /// Finds new leaders for a dead node's shards, and once more for those of which this node hears only now that the
-    /// dead node had just been elected.
+    /// Fails over a dead node's shards, and once more those in which it turns out to have been elected just before it
+    /// died.
     async fn fail_over(self: Arc<Self>, dead: NodeId) {
         let heard_at = self.transport.heard_at(dead);
         let orphans = self.orphans(dead).await;
@@ -81,7 +81,7 @@ impl FastFailover {
         if orphans.is_empty() {
             return;
         }
-        tracing::info!(%dead, shards = orphans.len(), "looking for new leaders of a dead node's shards");
+        tracing::info!(%dead, shards = orphans.len(), "failing over a dead node's shards");
         let mut others = self.ask_others(dead, &orphans).await;
         for _ in 1..ROUNDS_MAX {
             time::sleep(ROUND_PAUSE).await;
@@ -94,7 +94,7 @@ impl FastFailover {
         for orphan in orphans {
             let Orphan { group, status, .. } = &orphan;
             let living = group.voters().into_iter().filter(|voter| ![self.node, dead].contains(voter));
-            // A replica that did not answer is taken to stand where this one does.
+            // A replica that did not answer is assumed to have the same log as this one.
             let status_of = |node: NodeId| others.get(&node)?.get(&group.shard());
             let last_of = |node| status_of(node).map_or(status.last, |status| status.last);
             let others: Vec<_> = living.map(|node| (node, last_of(node))).collect();
@@ -103,12 +103,12 @@ impl FastFailover {
         }
     }
 
-    /// Returns the shards that a dead node led, as far as this node knows, and where its own replicas of them stand.
+    /// Returns the shards that a dead node led, as far as this node knows, with the status of its own replicas.
     async fn orphans(&self, dead: NodeId) -> Vec<Orphan> {
         let mut orphans = Vec::new();
         for group in self.groups.iter() {
             let current = *group.leadership().borrow();
-            // A replica that is being brought up to date has no vote yet, and one that is being taken away cannot win.
+            // A learner has no vote yet, and a replica that is being removed cannot win.
             if current.leader != Some(dead) || !group.replica_set().voters.contains(&self.node) {
                 continue;
             }
@@ -119,7 +119,7 @@ impl FastFailover {
         orphans
     }
 
-    /// Asks the other living nodes where their replicas stand.
+    /// Asks the other surviving nodes for the status of their replicas.
     async fn ask_others(
         &self,
         dead: NodeId,
@@ -144,11 +144,11 @@ struct Orphan {
     group: Arc<RaftGroup>,
     /// The term in which the dead node led.
     term: u64,
-    /// Where this node's replica stands.
+    /// The status of this node's replica.
     status: ReplicaStatus,
 }
 
-/// Notes where this node's replicas stand now. Returns whether that has changed.
+/// Reads the status of this node's replicas again. Returns whether any has changed.
 async fn refresh_statuses(orphans: &mut [Orphan]) -> bool {
     let mut has_grown = false;
     for Orphan { group, status, .. } in orphans {
@@ -225,7 +225,7 @@ async fn campaign(orphan: Orphan, turn: Turn) {
         attempt += 1;
         pause = turn.pause(attempt);
     }
-    tracing::info!(shard = %group.shard(), "nobody was elected at once; the timers will see to it");
+    tracing::info!(shard = %group.shard(), "fast failover elected no leader; waiting for the election timeout");
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
-//! Changes which nodes have a replica of a shard, one step at a time. Each step is agreed on by a majority of the
-//! replicas before it and by a majority of those after it.
+//! Membership changes, one step at a time. Each step is committed by a quorum of the old voters and a quorum of the new
+//! (joint consensus).
 
 pub(super) mod replica_removal;
 
@@ -19,7 +19,7 @@ use tokio::time;
 
 use super::{adapter::handle::RaftHandle, error::GroupFailure, replication::progress::Progress};
 
-/// How long to wait until a change is agreed on. Then it is looked at again: a majority may be gone.
+/// How long to wait until a change is committed. Then the controller plans again: the quorum may be gone.
 const CHANGE_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How long to wait until the first entry of a log is purged. If that takes longer, a new replica has to wait.
@@ -32,7 +32,7 @@ pub enum MembershipError {
     #[error("{0}")]
     Refused(String),
     /// It is not known yet whether the replicas were changed.
-    #[error("no majority agreed to it within {CHANGE_WAIT_MAX:?}")]
+    #[error("no quorum committed it within {CHANGE_WAIT_MAX:?}")]
     Unknown,
 }
 
@@ -54,7 +54,7 @@ impl MembershipChanges {
         }
     }
 
-    /// Gives a node a replica that is brought up to date, and does not vote yet.
+    /// Adds a learner, which is brought up to date and does not vote yet.
     pub(crate) async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), MembershipError> {
         self.purge_first_entry().await?;
         let nodes = [(node.get(), BasicNode::new(address))].into();
@@ -62,7 +62,7 @@ impl MembershipChanges {
         self.renew_snapshot().await
     }
 
-    /// Takes away a replica that does not vote.
+    /// Removes a learner.
     pub(crate) async fn drop_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         self.change_members(ChangeMembers::RemoveNodes([node.get()].into()), false).await
     }
@@ -125,7 +125,7 @@ impl MembershipChanges {
         let purged =
             async { while metrics.borrow_watched().purged.is_none() && metrics.changed().await.is_ok() {} };
         let _ = time::timeout(PURGE_WAIT_MAX, purged).await;
-        if is_gone() { Ok(()) } else { Err(refused(&"the beginning of its log is still needed")) }
+        if is_gone() { Ok(()) } else { Err(refused(&"the first entry of its log cannot be purged yet")) }
     }
 
     /// Voters that are removed keep their replicas, without a vote, if `keeps_replicas`.

@@ -1,4 +1,5 @@
-//! All raft groups of this node: opened from the data directory, checkpointed in the background, closed together.
+//! The registry of this node's raft groups: opens them from the data directory, starts their background work, and
+//! closes them together.
 
 mod startup;
 
@@ -35,7 +36,7 @@ use super::{
     transport::Transport,
 };
 use crate::{
-    broker::{Catalog, Placement, Standing},
+    broker::{Catalog, MemberState, Placement},
     checkpoint::CheckpointError,
     clock::Clock,
     free_space::DiskState,
@@ -76,7 +77,7 @@ pub struct RegistryDeps {
     pub on_catalog: Box<dyn Fn(&Catalog) + Send + Sync>,
     /// The node's clock.
     pub clock: Clock,
-    /// How much room the disk has.
+    /// The disk's free space.
     pub disk: watch::Receiver<DiskState>,
     /// Receives a group's failure. The node must then stop.
     pub failures: mpsc::UnboundedSender<GroupFailure>,
@@ -222,7 +223,7 @@ impl RaftGroups {
     pub fn drained_or_leaving(&self) -> BTreeSet<NodeId> {
         self.catalog().replica().with_catalog(|catalog| {
             let going =
-                catalog.nodes().filter(|(_, node)| node.is_drained || node.standing == Standing::Leaving);
+                catalog.nodes().filter(|(_, node)| node.is_drained || node.standing == MemberState::Leaving);
             going.map(|(id, _)| id).collect()
         })
     }
@@ -250,7 +251,7 @@ impl RaftGroups {
         self.throttle.passed_bytes()
     }
 
-    /// How long entries took from being proposed here to being applied here. They are then on disk on a majority.
+    /// How long entries took from being proposed here to being applied here. They are then on disk on a quorum.
     #[must_use]
     pub fn confirm_times(&self) -> &Histogram {
         &self.confirm_times
@@ -331,7 +332,7 @@ impl RaftGroups {
     }
 }
 
-/// Starts what runs for the node's life: heartbeats, and all that finds and mends damage.
+/// Starts what runs for the node's life: heartbeats, scrubbing, recovery, rebuilding and the comparison of digests.
 fn start_background(deps: &RegistryDeps, groups: Vec<Arc<RaftGroup>>) -> Arc<Comparisons> {
     let RegistryDeps { log, transport, .. } = deps;
     // Otherwise tokio would interrupt it after some number of groups.

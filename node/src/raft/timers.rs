@@ -5,7 +5,7 @@ use std::time::Duration;
 /// Timers of a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timers {
-    /// How often a leader tells idle followers that it is there.
+    /// How often a leader sends a heartbeat to idle followers.
     pub heartbeat: Duration,
     /// The shortest silence after which a follower stands for election.
     pub election_min: Duration,
@@ -14,7 +14,7 @@ pub struct Timers {
 }
 
 impl Timers {
-    /// How long a leader may count on the followers that answered it: they elect no other leader meanwhile.
+    /// The leader lease: how long followers that answered a leader elect no other.
     #[must_use]
     pub fn lease(self) -> Duration {
         self.election_max / 2

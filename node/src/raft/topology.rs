@@ -19,9 +19,9 @@ pub type LeaderChanges = BTreeMap<ShardId, u64>;
 /// The nodes that have a replica of a shard.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ReplicaSet {
-    /// The nodes that elect the leader, and of which a majority is counted.
+    /// The nodes that elect the leader, and of which a quorum is counted.
     pub voters: BTreeSet<NodeId>,
-    /// The nodes that are being brought up to date.
+    /// The learners: nodes that are being brought up to date, and have no vote.
     pub learners: BTreeSet<NodeId>,
     /// The previous voters, while the voters are being changed.
     pub old_voters: BTreeSet<NodeId>,

@@ -32,8 +32,8 @@ pub enum TransportError {
         /// The connection's error.
         reason: String,
     },
-    /// The peer has no room for what it was sent.
-    #[error("node {node} has no room: {reason}")]
+    /// The peer's disk is too full for what it was sent.
+    #[error("node {node} is out of disk space: {reason}")]
     NoRoom {
         /// The peer.
         node: NodeId,
@@ -82,10 +82,10 @@ pub trait Transport: Send + Sync + 'static {
     /// The nodes of the cluster, which may include this one.
     fn peers(&self) -> Vec<NodeId>;
 
-    /// When a peer was last heard, by the monotonic clock. Peers say every half second that they are there.
+    /// The failure detector's last contact with a peer, by the monotonic clock. Peers report every half second.
     fn heard_at(&self, node: NodeId) -> Option<Duration>;
 
-    /// Waits until a peer is heard again.
+    /// Waits until the failure detector has contact with a peer again.
     fn hear(&self, node: NodeId) -> BoxFuture<'static, ()>;
 
     /// Opens a stream of appends to a peer.
@@ -109,7 +109,7 @@ pub trait Transport: Send + Sync + 'static {
         request: VoteRequest,
     ) -> BoxFuture<'static, Result<VoteResponse, TransportError>>;
 
-    /// Asks a peer where its replicas of these shards stand. The answer leaves out replicas that may not lead.
+    /// Asks a peer for the status of its replicas of these shards. The answer leaves out replicas that may not lead.
     fn standings(
         &self,
         to: NodeId,
@@ -143,7 +143,7 @@ pub trait Transport: Send + Sync + 'static {
     /// Asks a shard's leader for an index that a reader must have applied.
     fn read_index(&self, to: NodeId, shard: ShardId) -> BoxFuture<'static, Result<u64, TransportError>>;
 
-    /// Asks a shard's leader where it stands.
+    /// Asks a shard's leader for its status.
     fn standpoint(
         &self,
         to: NodeId,

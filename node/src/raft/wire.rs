@@ -17,7 +17,7 @@ pub struct Vote {
     pub term: u64,
     /// The node voted for.
     pub node: NodeId,
-    /// Whether a majority granted it.
+    /// Whether a quorum granted it.
     pub committed: bool,
 }
 
@@ -73,7 +73,7 @@ pub struct VoteResponse {
     pub last: Option<EntryId>,
 }
 
-/// Where a replica stands: what decides whether it can win an election.
+/// A replica's vote and the end of its log, which decide whether it can win an election.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ReplicaStatus {
     /// The highest vote that the replica knows.

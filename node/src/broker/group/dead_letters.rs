@@ -1,4 +1,4 @@
-//! The messages that a group gave up, until they are in the dead-letter queue.
+//! A group's dead letters, until they are in the dead-letter queue.
 
 use std::collections::BTreeMap;
 
@@ -6,31 +6,31 @@ use skein_proto::ids::{Offset, Sequence};
 
 use crate::offsets::{OffsetRange, OffsetSet};
 
-/// A message that was given up and waits to be moved to the dead-letter queue.
+/// A dead message that waits to be moved to the dead-letter queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DeadLetter {
     /// Its number among the group's dead letters: 1, 2, 3, ...
     pub sequence: Sequence,
     /// Which message.
     pub offset: Offset,
-    /// How it was given up.
-    pub given_up: GivenUp,
+    /// Why and when it died.
+    pub given_up: DeadLetterInfo,
 }
 
-/// How a message came to be given up.
+/// Why and when a message died, and after how many attempts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct GivenUp {
+pub struct DeadLetterInfo {
     /// How often it was delivered.
     pub attempts: u32,
     /// Why.
-    pub reason: GiveUpReason,
+    pub reason: DeadLetterReason,
     /// When, by the core's time.
     pub at_ms: u64,
 }
 
 /// Why a group gives a message up.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum GiveUpReason {
+pub enum DeadLetterReason {
     /// It came back too often.
     MaxDeliveries,
     /// No consumer took it in time.
@@ -48,8 +48,8 @@ pub struct DeadLetterRun {
     pub first_sequence: Sequence,
     /// Which messages.
     pub range: OffsetRange,
-    /// How they were given up.
-    pub given_up: GivenUp,
+    /// Why and when they died.
+    pub given_up: DeadLetterInfo,
 }
 
 impl DeadLetterRun {
@@ -74,7 +74,7 @@ impl DeadLetterRun {
 /// The messages that wait to be moved to the dead-letter queue.
 #[derive(Debug)]
 pub(super) struct DeadLetters {
-    by_sequence: BTreeMap<Sequence, (OffsetRange, GivenUp)>,
+    by_sequence: BTreeMap<Sequence, (OffsetRange, DeadLetterInfo)>,
     pub(super) offsets: OffsetSet,
     pub(super) next: Sequence,
 }
@@ -92,7 +92,7 @@ impl DeadLetters {
         })
     }
 
-    pub(super) fn push(&mut self, range: OffsetRange, given_up: GivenUp) {
+    pub(super) fn push(&mut self, range: OffsetRange, given_up: DeadLetterInfo) {
         self.put(DeadLetterRun { first_sequence: self.next, range, given_up });
         self.next = Sequence::new(self.next.get() + range.count);
     }

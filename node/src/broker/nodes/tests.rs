@@ -23,7 +23,7 @@ fn join(nodes: &mut Nodes, token: &str, directory: &str, name: &str) -> NodeOutc
     nodes.apply(&NodeCommand::Join { token, directory, addresses: addresses(name) })
 }
 
-fn standings(nodes: &Nodes) -> Vec<(u64, Standing)> {
+fn standings(nodes: &Nodes) -> Vec<(u64, MemberState)> {
     nodes.iter().map(|(id, node)| (id.get(), node.standing)).collect()
 }
 
@@ -61,8 +61,8 @@ fn a_replaced_node_leaves_and_its_id_is_not_given_again() {
     assert_eq!(invite(&mut nodes, "b", Some(3)), NodeOutcome::Invited(five));
     // The new node may run where the old one ran.
     assert_eq!(join(&mut nodes, "b", "dir", "node-3"), NodeOutcome::Joined(five));
-    let member = Standing::Member;
-    assert_eq!(standings(&nodes), [(1, member), (2, member), (3, Standing::Leaving), (5, member)]);
+    let member = MemberState::Member;
+    assert_eq!(standings(&nodes), [(1, member), (2, member), (3, MemberState::Leaving), (5, member)]);
     assert_eq!(nodes.apply(&NodeCommand::Forget { node: three }), NodeOutcome::Changed);
     assert_eq!(nodes.apply(&NodeCommand::Forget { node: three }), NodeOutcome::NotFound);
     assert_eq!(standings(&nodes), [(1, member), (2, member), (5, member)]);
@@ -89,7 +89,7 @@ fn who_takes_the_place_of_a_replacement_takes_that_of_the_one_before_it() {
 #[test]
 fn a_replacement_that_is_lost_too_is_replaced_where_it_ran() {
     let mut nodes = founded(3);
-    let (leaving, member) = (Standing::Leaving, Standing::Member);
+    let (leaving, member) = (MemberState::Leaving, MemberState::Member);
     for (id, token) in [(4, "a"), (5, "b"), (6, "c")] {
         assert_eq!(invite(&mut nodes, token, Some(id - 1)), NodeOutcome::Invited(NodeId::new(id)));
         assert_eq!(join(&mut nodes, token, token, "node-3"), NodeOutcome::Joined(NodeId::new(id)));
@@ -115,7 +115,7 @@ fn one_node_at_a_time_has_a_seat() {
     // The node stays after all while the one that will have its seat has not joined.
     assert_eq!(nodes.apply(&NodeCommand::Keep { node: NodeId::new(3) }), NodeOutcome::Changed);
     join(&mut nodes, "b", "dir", "node-5");
-    let (leaving, member) = (Standing::Leaving, Standing::Member);
+    let (leaving, member) = (MemberState::Leaving, MemberState::Member);
     assert_eq!(standings(&nodes), [(1, member), (2, member), (3, leaving), (4, leaving), (5, member)]);
 }
 

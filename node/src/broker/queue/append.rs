@@ -1,4 +1,4 @@
-//! Publishing to a queue: a batch becomes blocks, unless it was published before or finds no room.
+//! Publishing to a queue: a batch becomes blocks, unless it was published before or exceeds the queue's limits.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use skein_proto::{
 use super::Queue;
 use crate::{
     broker::{
-        BatchRun, Block, BlockSpan, EachMessage, IdHash, LogTime, Outcome, Properties, PublishedBatch,
+        BatchRun, Block, BlockSpan, IdHash, LogTime, MessageMeta, Outcome, Properties, PublishedBatch,
         Retention, Routed,
         producers::{RoutedCheck, SequenceCheck},
     },
@@ -32,7 +32,7 @@ pub(in crate::broker) struct Batch<'a> {
 pub(in crate::broker) struct Each<'a> {
     pub(in crate::broker) producer: Option<(ProducerId, Sequence)>,
     pub(in crate::broker) routed: Option<Routed>,
-    pub(in crate::broker) messages: &'a [EachMessage],
+    pub(in crate::broker) messages: &'a [MessageMeta],
     /// How many partitions its publisher knew of; 0 if it did not choose one.
     pub(in crate::broker) partitions: u32,
 }
@@ -46,7 +46,7 @@ enum Gaps {
     Keep,
 }
 
-impl EachMessage {
+impl MessageMeta {
     /// Returns its place as an offset, for an [`OffsetSet`].
     const fn offset(&self) -> Offset {
         Offset::new(self.place as u64)
@@ -193,7 +193,7 @@ impl Queue {
     /// queue remembers its id, or if a message before it in the batch has the same id.
     fn without_known_ids(
         &self,
-        messages: &[EachMessage],
+        messages: &[MessageMeta],
         places: &OffsetSet,
     ) -> (OffsetSet, BTreeSet<IdHash>) {
         if self.settings.dedup_window_ms.is_none() {
@@ -218,7 +218,7 @@ impl Queue {
     fn append_messages(
         &mut self,
         batch: &Batch<'_>,
-        messages: &[EachMessage],
+        messages: &[MessageMeta],
         places: &OffsetSet,
         gaps: Gaps,
     ) {
@@ -226,7 +226,7 @@ impl Queue {
         let mut last: Option<(BlockSpan, BatchRun)> = None;
         let mut holes: Vec<OffsetRange> = Vec::new();
         for message in messages {
-            let EachMessage { length, properties, delay_ms, .. } = *message;
+            let MessageMeta { length, properties, delay_ms, .. } = *message;
             let start = position;
             position += length;
             if !places.contains(message.offset()) {

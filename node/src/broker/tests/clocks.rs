@@ -17,7 +17,7 @@ fn shard() -> Shard {
 
 /// Publishes a message with an id, and returns whether it was stored.
 fn is_stored(shard: &mut Shard, time_ms: u64, id: u8) -> bool {
-    let message = EachMessage {
+    let message = MessageMeta {
         place: 0,
         length: 1,
         properties: Properties::default(),

@@ -335,7 +335,7 @@ fn what_is_remembered_of_routed_batches_is_bounded() {
         producer: Some((ProducerId::new(producer), Sequence::new(sequence))),
         block: BlockSpan { position: 0, length: 8_000 },
         messages: (0..8_000)
-            .map(|place| EachMessage {
+            .map(|place| MessageMeta {
                 place: 2 * place,
                 length: 1,
                 properties: Properties::default(),

@@ -40,7 +40,8 @@ fn who_is_drained_gives_all_also_to_those_that_are_low_on_disk() {
 
 #[test]
 fn who_leads_most_has_the_first_turn() {
-    let led: Led = (0..).map(ShardId::new).zip([1, 2, 2, 3, 3].map(|node| Some(NodeId::new(node)))).collect();
+    let led: KnownLeaders =
+        (0..).map(ShardId::new).zip([1, 2, 2, 3, 3].map(|node| Some(NodeId::new(node)))).collect();
     assert_eq!([1, 2, 3, 4].map(|node| turn(NodeId::new(node), &led)), [2, 0, 1, 3]);
 }
 

@@ -1,8 +1,8 @@
 //! Decides the next step that brings a shard's replicas to where the catalog wants them. Pure: what is known goes in,
 //! one step comes out.
 //!
-//! A replica is added as a learner, becomes a voter once it has caught up, and is taken away when those that stay can
-//! carry the shard without it. No step leaves the shard without a majority that is reachable and up to date.
+//! A replica is added as a learner, becomes a voter once it has caught up, and is removed when those that stay can
+//! carry the shard without it. No step leaves the shard without a quorum that is reachable and up to date.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -26,7 +26,7 @@ pub(super) struct Known<'a> {
     pub held: &'a BTreeSet<NodeId>,
     /// Nodes that should lead nothing.
     pub drained: &'a BTreeSet<NodeId>,
-    /// Nodes that give away what they lead while others have room: their disks are nearly full.
+    /// Nodes that give away what they lead while others have free disk space: their disks are nearly full.
     pub low_on_disk: &'a BTreeSet<NodeId>,
     /// The nodes that have been reachable for a while.
     pub steady: &'a BTreeSet<NodeId>,
@@ -41,13 +41,13 @@ pub(super) enum Step {
     Settled,
     /// Nothing, until something changes.
     Wait(Reason),
-    /// Give a node a replica.
+    /// Add a learner.
     Add(NodeId),
     /// Make these replicas voters, and no others.
     SetVoters(BTreeSet<NodeId>),
-    /// Take away a replica that is not a voter.
+    /// Remove a learner.
     Drop(NodeId),
-    /// Hand leadership to another node, since this one should have no replica.
+    /// Transfer leadership to another node, since this one should have no replica.
     HandOver(NodeId),
 }
 
@@ -154,7 +154,7 @@ impl Known<'_> {
         wait.map(Step::Wait)
     }
 
-    /// Takes away the replica of a node that should have none.
+    /// Removes the replica of a node that should have none.
     fn remove(&self) -> Option<Step> {
         let voters = &self.replicas.voters;
         let mut wait = None;
@@ -184,7 +184,8 @@ impl Known<'_> {
         wait.map(Step::Wait)
     }
 
-    /// Ranks nodes by how soon they would give leadership away again. Drained nodes do so even to one without room.
+    /// Ranks nodes by how soon they would give leadership away again. Drained nodes do so even to one whose disk is
+    /// low.
     fn would_give_away(&self, node: NodeId) -> (bool, bool) {
         (self.drained.contains(&node), self.low_on_disk.contains(&node))
     }
@@ -209,7 +210,7 @@ impl Known<'_> {
         there.or_else(|| Some(Step::Wait(Reason::NotThere(*missing.first()?))))
     }
 
-    /// Whether a majority of these voters is reachable and up to date.
+    /// Whether a quorum of these voters is reachable and up to date.
     fn carry(&self, voters: &BTreeSet<NodeId>) -> bool {
         voters.intersection(self.fit).count() > voters.len() / 2
     }

@@ -47,7 +47,7 @@ fn segment_headers_tell_damage_from_a_newer_version() {
 fn numbers_that_cannot_be_counted_on_from_are_refused() {
     let last = Record { index: u64::MAX, ..record(Kind::Kept, 9) };
     let bytes = batch(&[last]);
-    assert_eq!(decode_record(&bytes[BATCH_HEADER_BYTES..], SEED), Err(Unsound::Checksum));
+    assert_eq!(decode_record(&bytes[BATCH_HEADER_BYTES..], SEED), Err(Corruption::Checksum));
     let mut out = vec![0; BLOCK_BYTES];
     for (number, is_sound) in [(NUMBER_MAX, true), (NUMBER_MAX + 1, false), (u64::MAX, false)] {
         encode_batch(&mut out, SEED, number, [record(Kind::Vote, 1)].iter());
@@ -71,14 +71,14 @@ fn what_is_left_of_two_torn_batches_is_none() {
     let header = BatchHeader::decode(&mixed, SEED).unwrap();
     assert!(decode_record(&mixed[BATCH_HEADER_BYTES..], SEED).is_ok());
     assert!(decode_record(&mixed[boundary..], SEED).is_ok());
-    assert_eq!(decode_batch(&mixed, &header, SEED), Err(Unsound::Checksum));
+    assert_eq!(decode_batch(&mixed, &header, SEED), Err(Corruption::Checksum));
 }
 
 #[test]
 fn another_segments_batch_is_none_here() {
     let bytes = batch(&[record(Kind::Entry, 10)]);
     assert!(BatchHeader::decode(&bytes, Seed(8)).is_none());
-    assert_eq!(decode_record(&bytes[BATCH_HEADER_BYTES..], Seed(8)), Err(Unsound::Checksum));
+    assert_eq!(decode_record(&bytes[BATCH_HEADER_BYTES..], Seed(8)), Err(Corruption::Checksum));
     let (log, segment) = (1, SegmentNumber::new(5));
     assert_ne!(Seed::new(log, segment), Seed::new(log, segment.next()));
     assert_ne!(Seed::new(log, segment), Seed::new(log + 1, segment));
@@ -93,7 +93,7 @@ fn an_unknown_kind_is_not_damage() {
     put(&mut bytes, at + 9, check);
     let checksum = SEED.checksum(&bytes[at + 4..at + RECORD_HEADER_BYTES]);
     put(&mut bytes, at, checksum.to_le_bytes());
-    assert_eq!(decode_record(&bytes[at..], SEED), Err(Unsound::UnknownKind(11)));
+    assert_eq!(decode_record(&bytes[at..], SEED), Err(Corruption::UnknownKind(11)));
 }
 
 proptest! {

@@ -20,7 +20,7 @@ use super::{
         files::SegmentFiles,
         format::{
             BLOCK_BYTES, NUMBER_MAX, Seed, SegmentNumber, TRAILER_BYTES, Trailer, pad_to_block,
-            reseal::{reseal_batch, reseal_header},
+            testing::{reseal_batch, reseal_header},
         },
         inspect,
     },

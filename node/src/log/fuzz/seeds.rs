@@ -13,11 +13,11 @@ use super::{
             BATCH_HEADER_BYTES, BLOCK_BYTES, BatchHeader, Record, Seed, SegmentHeader, SegmentNumber,
             encode_batch, pad_to_block,
         },
-        found::open_segment,
         index::Index,
-        index_block::encode_outline,
-        outline::Outline,
+        index_block::encode_metadata,
+        segment_scan::open_segment,
         segment_set::encode_numbers,
+        shard_metadata::ShardMetadata,
     },
     LOG_ID, dir,
     directory::{CHOICES_AT, choice},
@@ -37,10 +37,10 @@ pub(crate) type Pieces = Vec<Vec<u8>>;
 /// Returns batches, each with its name.
 pub(crate) fn records() -> Vec<(&'static str, Vec<u8>)> {
     let entries = || (1..4).map(|index| Record::entry(A, &entry(index, 9 * index as usize)));
-    let mut outline = Outline::default();
-    outline.vote = Some(Bytes::from_static(b"vote"));
-    outline.purge(EntryId { term: 1, index: 2 });
-    outline.push(EntryId { term: 2, index: 3 }).unwrap();
+    let mut metadata = ShardMetadata::default();
+    metadata.vote = Some(Bytes::from_static(b"vote"));
+    metadata.purge(EntryId { term: 1, index: 2 });
+    metadata.push(EntryId { term: 2, index: 3 }).unwrap();
     let mut index = Index::new(SegmentNumber::new(0));
     index.begin_segment(SegmentNumber::FIRST);
     let parts = |parts: &[(u32, &'static [u8])]| {
@@ -62,7 +62,7 @@ pub(crate) fn records() -> Vec<(&'static str, Vec<u8>)> {
         ("entries", encode(entries())),
         ("changes", encode(entries().chain(changes))),
         ("kept", encode(kept.into_iter())),
-        ("outline", encode([Record::state(B, encode_outline(&outline))].into_iter())),
+        ("outline", encode([Record::state(B, encode_metadata(&metadata))].into_iter())),
         ("begin", encode([Record::segments(index.segments().encoded())].into_iter())),
         ("retire", encode([Record::retire(encode_numbers(&[SegmentNumber::new(3)]))].into_iter())),
         ("index", index_batch()),
@@ -82,7 +82,7 @@ pub(crate) fn directories() -> Vec<(&'static str, Vec<Pieces>)> {
     let mut sealed = written(|log| append(log, A, 1..8, 12 << 10));
     // The index holds only the positions of entries, and entries of this size would be most of a seed.
     sealed.iter_mut().flatten().for_each(|piece| piece.truncate(1 << 10));
-    let mut given_up = written(|log| {
+    let mut retired = written(|log| {
         append(log, A, 1..8, 12 << 10);
         log.purge(A, EntryId { term: 1, index: 4 });
         let parts = Parts::new(vec![(5, Bytes::from_static(b"some"))]).unwrap();
@@ -93,8 +93,8 @@ pub(crate) fn directories() -> Vec<(&'static str, Vec<Pieces>)> {
         let all: Vec<_> = log.survey().iter().map(|segment| segment.id).collect();
         log.retire(&all).unwrap();
     });
-    given_up.iter_mut().flatten().for_each(|piece| piece.truncate(1 << 10));
-    vec![("one", one), ("sealed", sealed), ("given-up", given_up)]
+    retired.iter_mut().flatten().for_each(|piece| piece.truncate(1 << 10));
+    vec![("one", one), ("sealed", sealed), ("given-up", retired)]
 }
 
 fn entry(index: u64, payload_bytes: usize) -> Entry {

@@ -1,4 +1,4 @@
-//! Tests that a failed write or sync stops the log for good, and is reported once, and that a slow one stops nothing.
+//! Tests that a failed write or fsync stops the log for good, and is reported once, and that a slow one stops nothing.
 
 use std::{
     sync::atomic::{AtomicUsize, Ordering},
@@ -79,7 +79,7 @@ fn a_failed_sync_stops_the_log() {
 /// A quiet log may not need another segment for days.
 #[test]
 fn a_failure_in_the_directory_stops_the_log_at_once() {
-    // The retirement is written; then the file is renamed, and the directory synced.
+    // The retirement is written; then the file is renamed, and the directory fsynced.
     for later in [1, 2] {
         let disk = FaultyDisk::new(later);
         let (sender, failures) = channel();
@@ -145,7 +145,7 @@ fn a_disk_that_stays_full_stops_the_log_when_it_needs_a_segment() {
     assert_eq!(read_all(&open(&disk), A).unwrap(), entries(1..confirmed + 1, 1, 5000));
 }
 
-/// Opens a log that syncs after each write.
+/// Opens a log that fsyncs after each write.
 fn open_with_syncs(disk: &FaultyDisk) -> Log {
     let options = LogOptions { direct_io: false, ..small() };
     let log = Log::open(Arc::new(disk.clone()), &dir(), options, |_| {}).unwrap();
@@ -164,7 +164,7 @@ fn while_a_sync_is_slow_entries_are_accepted_and_none_is_confirmed() {
             Box::new(move |result: Result<(), LogFailure>| sender.send((shard, index, result)).unwrap());
         log.append(shard, entries(index..index + 1, 1, 100), done);
     };
-    // The write comes before the sync.
+    // The write comes before the fsync.
     let slow = disk.slow_down(1);
     append(A, 1);
     slow.wait();

@@ -39,7 +39,7 @@ pub(crate) struct LogStore {
     shard: ShardId,
     repairs: Repairs,
     /// The last entry that openraft waited for although it will not be repaired.
-    given_up: watch::Sender<Option<u64>>,
+    unrepairable: watch::Sender<Option<u64>>,
     /// The index after the entries that this clone last read for a follower.
     sent_end: u64,
     /// Whether openraft is to apply the entries that are known to be committed when it starts.
@@ -47,7 +47,7 @@ pub(crate) struct LogStore {
 }
 
 impl LogStore {
-    /// Makes the store for this node's log of one shard. Whoever talks to the other nodes must heed the candidacy.
+    /// Makes the store for this node's log of one shard. The network must share `self_vote`.
     #[must_use]
     pub(crate) fn new(node: NodeId, self_vote: SelfVote, log: Log, shard: ShardId, repairs: Repairs) -> Self {
         Self {
@@ -56,7 +56,7 @@ impl LogStore {
             log,
             shard,
             repairs,
-            given_up: watch::Sender::new(None),
+            unrepairable: watch::Sender::new(None),
             sent_end: 0,
             replays: true,
         }
@@ -68,10 +68,10 @@ impl LogStore {
     }
 
     /// Waits until openraft waits for an entry that will not be repaired, and returns its index.
-    pub(crate) fn waits_in_vain(&self) -> impl Future<Output = u64> + Send + use<> {
-        let mut given_up = self.given_up.subscribe();
+    pub(crate) fn blocked_on_lost_entry(&self) -> impl Future<Output = u64> + Send + use<> {
+        let mut unrepairable = self.unrepairable.subscribe();
         async move {
-            let index = given_up.wait_for(Option::is_some).await.ok().and_then(|index| *index);
+            let index = unrepairable.wait_for(Option::is_some).await.ok().and_then(|index| *index);
             match index {
                 Some(index) => index,
                 // The log store is gone, and its readers with it.
@@ -108,8 +108,8 @@ impl LogStore {
             let Some(index) = error.damaged_index() else { return Err(io::Error::other(error)) };
             self.repairs.report(self.shard, index);
             if !self.repairs.wait(self.shard, index).await {
-                if self.repairs.is_given_up(self.shard, index) {
-                    self.given_up.send_replace(Some(index));
+                if self.repairs.is_unrepairable(self.shard, index) {
+                    self.unrepairable.send_replace(Some(index));
                 }
                 tokio::time::sleep(REREAD_EVERY).await;
             }
@@ -158,7 +158,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         if wanted.is_empty() || wanted.start != start {
             return Ok(Vec::new());
         }
-        // openraft jumps about while it looks for the end of a follower's log. One entry is enough for each look.
+        // openraft bisects the log to find a follower's match index. One entry is enough for each probe.
         let disk_bytes_max = if start == self.sent_end { APPEND_BYTES_MAX } else { 0 };
         let entries = self.read(wanted, APPEND_BYTES_MAX, disk_bytes_max).await?;
         self.sent_end = start + entries.len() as u64;
@@ -198,7 +198,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             self.log.save_vote(self.shard, encoded, Box::new(saved));
             return Ok(());
         }
-        // That a known vote was won means nothing after a restart, and entries are written after this.
+        // The committed flag of a known vote means nothing after a restart, and entries are written after it.
         let is_only_news = vote.committed
             && self.self_vote.is_all_written()
             && self.read_vote().await?.is_some_and(|known| Vote { committed: true, ..known.into() } == vote);

@@ -1,8 +1,8 @@
-//! Lets this node ask for votes while its vote for itself is still being written.
+//! Lets a candidate request votes while its vote for itself is still being fsynced.
 //!
-//! openraft writes that vote first and asks the others then. So [`LogStore`](super::log_store::LogStore) says at once
-//! that it is written, and openraft learns of no answer, and sends no entry, before it is. Until then nobody knows more
-//! of this node's candidacy than that it asks, and it may forget that without harm.
+//! openraft writes that vote first and asks the others then. So [`LogStore`](super::log_store::LogStore) reports at
+//! once that it is written, and openraft learns of no answer, and sends no entry, before it is. Until then nobody knows
+//! more of this node's candidacy than that it asks, and it may forget that without harm.
 
 use std::{
     sync::{
@@ -16,7 +16,7 @@ use tokio::sync::watch;
 
 use crate::{clock::Clock, log::LogFailure};
 
-/// What of a shard's log is still being written. Clones share it.
+/// The appends and self-votes of a shard that are not durable yet. Clones share it.
 #[derive(Clone)]
 pub(crate) struct SelfVote {
     clock: Clock,

@@ -166,7 +166,7 @@ mod tests {
         },
     };
 
-    /// An entry that a majority has is applied even if this node's disk does not have it yet.
+    /// An entry that a quorum has is applied even if this node's disk does not have it yet.
     #[tokio::test]
     async fn no_checkpoint_is_saved_ahead_of_the_nodes_own_log() {
         let dir = tempfile::tempdir().unwrap();

@@ -117,7 +117,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        broker::{BlockSpan, Command, EachMessage, EntryMeta, IdHash, Position, Properties, Settings, Shard},
+        broker::{BlockSpan, Command, EntryMeta, IdHash, MessageMeta, Position, Properties, Settings, Shard},
         checkpoint::Checkpoints,
         offsets::OffsetRange,
     };
@@ -152,7 +152,7 @@ mod tests {
 
     fn publish(number: u64) -> Command {
         let id = Some(IdHash::from_halves(1, number));
-        let message = EachMessage { place: 0, length: 9, properties: Properties::default(), delay_ms: 0, id };
+        let message = MessageMeta { place: 0, length: 9, properties: Properties::default(), delay_ms: 0, id };
         let block = BlockSpan { position: 1, length: 9 };
         let (producer, routed) = (None, None);
         Command::PublishEach { queue: QUEUE, producer, block, messages: vec![message], routed, partitions: 0 }

@@ -15,7 +15,7 @@ use super::{
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
 };
 use crate::broker::{
-    BatchRun, BlockSpan, CatalogCommand, Command, EachMessage, EntryMeta, IdHash, Position, PublishPart,
+    BatchRun, BlockSpan, CatalogCommand, Command, EntryMeta, IdHash, MessageMeta, Position, PublishPart,
     Return, Routed, Unpark,
 };
 
@@ -91,7 +91,7 @@ impl Proposed {
         queue: QueueId,
         producer: Option<(ProducerId, Sequence)>,
         batch: Bytes,
-        messages: &[EachMessage],
+        messages: &[MessageMeta],
         routed: Option<Routed>,
         partitions: u32,
     ) -> Self {
@@ -99,7 +99,7 @@ impl Proposed {
             .map(|(id, sequence)| wire::ProducerBatch { producer_id: id.get(), sequence: sequence.get() });
         let messages = messages.iter().map(|message| {
             let (id_hash_high, id_hash_low) = message.id.map_or((0, 0), IdHash::halves);
-            let EachMessage { place, length, properties, delay_ms, .. } = *message;
+            let MessageMeta { place, length, properties, delay_ms, .. } = *message;
             let properties = properties_to_wire(properties);
             wire::EachMessage { place, length, properties, delay_ms, id_hash_high, id_hash_low }
         });
@@ -471,13 +471,13 @@ fn runs_from_wire(publish: &wire::Publish) -> Result<Vec<BatchRun>, DecodeError>
 }
 
 /// Decodes the messages of a batch. Their places must rise, and together they must make up the whole batch.
-fn messages_from_wire(publish: &wire::PublishEach) -> Result<Vec<EachMessage>, DecodeError> {
+fn messages_from_wire(publish: &wire::PublishEach) -> Result<Vec<MessageMeta>, DecodeError> {
     let messages = publish.messages.iter().map(|message| {
         let wire::EachMessage { place, length, properties, delay_ms, id_hash_high, id_hash_low } = *message;
         let properties = properties_from_wire(properties)?;
         let has_id = (id_hash_high, id_hash_low) != (0, 0);
         let id = has_id.then(|| IdHash::from_halves(id_hash_high, id_hash_low));
-        Ok(EachMessage { place, length, properties, delay_ms, id })
+        Ok(MessageMeta { place, length, properties, delay_ms, id })
     });
     let messages = messages.collect::<Result<Vec<_>, DecodeError>>()?;
     let length: u64 = messages.iter().map(|message| u64::from(message.length)).sum();

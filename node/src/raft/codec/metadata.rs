@@ -89,13 +89,13 @@ pub(crate) fn decode_log_id(bytes: &[u8]) -> Result<EntryId, RecordError> {
     Ok(EntryId { term: record.term, index: record.index })
 }
 
-/// Where a checkpoint stands: the entry it was taken after, and the membership in force there.
+/// A checkpoint's position: the entry it was taken after, and the membership in force there.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Position {
     pub applied: Option<EntryId>,
     pub membership: Membership,
     pub membership_id: Option<EntryId>,
-    /// Whether the state was discarded, because the replica was taken away or is being rebuilt.
+    /// Whether the state was discarded, because the replica was removed or is being rebuilt.
     pub is_hollow: bool,
     pub is_rebuilding: bool,
     /// The digest of the checkpoint's records; `None` in format 1.

@@ -7,7 +7,7 @@ use skein_proto::{
 };
 
 use super::DecodeError;
-use crate::broker::{ClusterNode, NodeAddresses, NodeCommand, Standing};
+use crate::broker::{ClusterNode, MemberState, NodeAddresses, NodeCommand};
 
 pub(super) fn command_to_wire(command: &NodeCommand) -> WireCommand {
     match command {
@@ -91,9 +91,9 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<NodeComm
 
 pub(super) fn record_to_wire(node: &ClusterNode) -> wire::CatalogNodeRecord {
     let standing = match node.standing {
-        Standing::Invited => wire::NodeStanding::Invited,
-        Standing::Member => wire::NodeStanding::Member,
-        Standing::Leaving => wire::NodeStanding::Leaving,
+        MemberState::Invited => wire::NodeStanding::Invited,
+        MemberState::Member => wire::NodeStanding::Member,
+        MemberState::Leaving => wire::NodeStanding::Leaving,
     };
     wire::CatalogNodeRecord {
         standing: standing.into(),
@@ -108,9 +108,9 @@ pub(super) fn record_to_wire(node: &ClusterNode) -> wire::CatalogNodeRecord {
 
 pub(super) fn record_from_wire(record: wire::CatalogNodeRecord) -> Result<ClusterNode, DecodeError> {
     let standing = match record.standing() {
-        wire::NodeStanding::Invited => Standing::Invited,
-        wire::NodeStanding::Member => Standing::Member,
-        wire::NodeStanding::Leaving => Standing::Leaving,
+        wire::NodeStanding::Invited => MemberState::Invited,
+        wire::NodeStanding::Member => MemberState::Member,
+        wire::NodeStanding::Leaving => MemberState::Leaving,
         wire::NodeStanding::Unspecified => {
             return Err(DecodeError::Unknown { field: "standing", value: record.standing.into() });
         }

@@ -14,9 +14,10 @@ use super::{
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
 };
 use crate::broker::{
-    Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterRun,
-    DropCounts, GiveUpReason, GivenUp, GroupRecord, Growth, IdsRecord, LogTime, PageRecord, ProducerRecord,
-    PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch, ShardRecord,
+    Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
+    DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, LogTime, PageRecord,
+    ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch,
+    ShardRecord,
 };
 
 /// The version that values begin with. A change that old readers would misread needs a new version.
@@ -360,10 +361,10 @@ fn group_to_wire(record: &GroupRecord) -> wire::GroupRecord {
         range: Some(range_to_wire(run.range)),
         attempts: run.given_up.attempts,
         reason: match run.given_up.reason {
-            GiveUpReason::MaxDeliveries => wire::GiveUpReason::MaxDeliveries,
-            GiveUpReason::Expired => wire::GiveUpReason::Expired,
-            GiveUpReason::Overflow => wire::GiveUpReason::Overflow,
-            GiveUpReason::Rejected => wire::GiveUpReason::Rejected,
+            DeadLetterReason::MaxDeliveries => wire::GiveUpReason::MaxDeliveries,
+            DeadLetterReason::Expired => wire::GiveUpReason::Expired,
+            DeadLetterReason::Overflow => wire::GiveUpReason::Overflow,
+            DeadLetterReason::Rejected => wire::GiveUpReason::Rejected,
         }
         .into(),
         at_ms: run.given_up.at_ms,
@@ -395,12 +396,12 @@ fn group_from_wire(record: wire::GroupRecord) -> Result<GroupRecord, DecodeError
             wire::GiveUpReason::MaxDeliveries if run.reason != 0 => {
                 return Err(DecodeError::Unknown { field: "reason", value: run.reason.into() });
             }
-            wire::GiveUpReason::MaxDeliveries => GiveUpReason::MaxDeliveries,
-            wire::GiveUpReason::Expired => GiveUpReason::Expired,
-            wire::GiveUpReason::Overflow => GiveUpReason::Overflow,
-            wire::GiveUpReason::Rejected => GiveUpReason::Rejected,
+            wire::GiveUpReason::MaxDeliveries => DeadLetterReason::MaxDeliveries,
+            wire::GiveUpReason::Expired => DeadLetterReason::Expired,
+            wire::GiveUpReason::Overflow => DeadLetterReason::Overflow,
+            wire::GiveUpReason::Rejected => DeadLetterReason::Rejected,
         };
-        let given_up = GivenUp { attempts: run.attempts, reason, at_ms: run.at_ms };
+        let given_up = DeadLetterInfo { attempts: run.attempts, reason, at_ms: run.at_ms };
         Ok(DeadLetterRun { first_sequence, range: required_range(run.range)?, given_up })
     });
     let parked = record.parked.into_iter().map(|run| Ok((required_range(run.range)?, run.at_ms)));

@@ -14,10 +14,10 @@ use super::{
 };
 use crate::{
     broker::{
-        Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterRun, DropCounts, EachMessage,
-        GiveUpReason, GivenUp, GroupRecord, Growth, IdHash, IdsRecord, LogTime, Overflow, PageRecord,
-        Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey,
-        Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord, Unpark,
+        Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
+        DeadLetterRun, DropCounts, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta, Overflow,
+        PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record,
+        RecordKey, Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord, Unpark,
     },
     offsets::OffsetRange,
 };
@@ -191,7 +191,7 @@ fn publish_each() -> impl Strategy<Value = (Command, Bytes)> {
             .into_iter()
             .map(|(skipped, length, properties, delay_ms, id)| {
                 next += skipped;
-                EachMessage { place: next, length, properties, delay_ms, id }
+                MessageMeta { place: next, length, properties, delay_ms, id }
             })
             .collect();
         let length = messages.iter().map(|message| message.length).sum();
@@ -278,14 +278,14 @@ fn group_record() -> impl Strategy<Value = Record> {
     let returned = (range(), any::<(u32, u64)>())
         .prop_map(|(range, (attempts, not_before_ms))| (range, Returned { attempts, not_before_ms }));
     let reason = prop_oneof![
-        Just(GiveUpReason::MaxDeliveries),
-        Just(GiveUpReason::Rejected),
-        Just(GiveUpReason::Expired),
-        Just(GiveUpReason::Overflow)
+        Just(DeadLetterReason::MaxDeliveries),
+        Just(DeadLetterReason::Rejected),
+        Just(DeadLetterReason::Expired),
+        Just(DeadLetterReason::Overflow)
     ];
     let run = (any::<u64>(), range(), any::<(u32, u64)>(), reason).prop_map(
         |(first_sequence, range, (attempts, at_ms), reason)| {
-            let given_up = GivenUp { attempts, reason, at_ms };
+            let given_up = DeadLetterInfo { attempts, reason, at_ms };
             DeadLetterRun { first_sequence: Sequence::new(first_sequence), range, given_up }
         },
     );

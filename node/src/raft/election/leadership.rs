@@ -1,8 +1,8 @@
-//! Follows who leads a shard, as far as this node knows.
+//! Tracks who leads a shard, as far as this node knows, and does Raft's check-quorum.
 //!
-//! A leader that no majority has answered for the length of a lease does not count as leader any more: the others may
-//! have elected another. But they do not do that while they hear this leader, even if it does not hear them, or hears
-//! them too late. So it keeps quiet.
+//! A leader that no quorum has answered for the length of a lease steps down: the others may have elected another. But
+//! they do not while its heartbeats reach them, even if their answers are lost or late (an asymmetric partition). So it
+//! also goes quiet: it sends no entries and no heartbeats.
 
 use std::{sync::Arc, time::Duration};
 
@@ -26,30 +26,31 @@ use crate::{
     },
 };
 
-/// How many times in a lease a leader looks whether a majority still answers.
-const LOOKS_PER_LEASE: u32 = 4;
+/// How many times in a lease a leader checks its quorum.
+const CHECKS_PER_LEASE: u32 = 4;
 
-/// How many leases a leader that is cut off keeps quiet: more than the others need to elect a leader. Then it makes
-/// itself heard until its next look, because all may be well again, and perhaps no other node has a majority.
+/// How many leases a leader without a quorum stays quiet: more than the others need to elect a leader. Then it sends
+/// again until its next check, because the partition may have healed, and perhaps no other node has a quorum.
 const QUIET_LEASES: u32 = 3;
 
-/// How many leases a leader that is cut off waits for answers from a majority that it hears, before it keeps quiet.
+/// How many leases a leader waits for answers from a quorum that the failure detector reports alive, before it goes
+/// quiet.
 const ANSWER_LEASES: u32 = 1;
 
-/// Follows who leads a group.
+/// The task that tracks who leads a group.
 pub(crate) struct LeadershipWatch {
     pub node: NodeId,
     pub shard: ShardId,
     pub raft: Raft,
     pub replica: Arc<Replica>,
     pub clock: Clock,
-    /// After this long without an answer from a majority, followers may elect another leader.
+    /// After this long without an answer from a quorum, followers may elect another leader.
     pub lease: Duration,
     /// Set while this node must send no entries and no heartbeats.
     pub quiet: watch::Sender<bool>,
-    /// Knows when each node was last heard.
+    /// Has the failure detector's last contact with each node.
     pub transport: Arc<dyn Transport>,
-    /// The announcement of the shard's leader to nodes without a replica.
+    /// The newest leader hint.
     pub hint: watch::Receiver<Option<LeaderHint>>,
     /// Updated whenever the shard's leader changes.
     pub leader_changes: watch::Sender<LeaderChanges>,
@@ -63,10 +64,10 @@ impl LeadershipWatch {
         failures: mpsc::UnboundedSender<GroupFailure>,
     ) {
         let mut metrics = self.raft.server_metrics();
-        let mut looks = self.looks();
+        let mut checks = self.checks();
         // The term in which this node leads, and since when.
         let mut leads: Option<(u64, Duration)> = None;
-        let mut trouble = Trouble::default();
+        let mut quorum_loss = QuorumLoss::default();
         loop {
             let (term, leader) = {
                 let metrics = metrics.borrow_watched();
@@ -91,8 +92,8 @@ impl LeadershipWatch {
             };
             let is_cut_off = leads.is_some_and(|(_, since)| self.is_cut_off(since));
             let now = self.clock.monotonic();
-            trouble.note(now, is_cut_off, || self.hears_majority());
-            let is_quiet = trouble.keeps_quiet(now, self.lease);
+            quorum_loss.note(now, is_cut_off, || self.is_quorum_alive());
+            let is_quiet = quorum_loss.keeps_quiet(now, self.lease);
             self.quiet.send_if_modified(|quiet| std::mem::replace(quiet, is_quiet) != is_quiet);
             let now = Leadership { term, leader: leader.filter(|_| !is_cut_off) };
             let changed = leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
@@ -100,13 +101,13 @@ impl LeadershipWatch {
                 self.leader_changes.send_modify(|changes| *changes.entry(self.shard).or_default() += 1);
             }
             if changed && is_cut_off {
-                tracing::warn!(shard = %self.shard, term, "no majority answers; this node stops serving as leader");
+                tracing::warn!(shard = %self.shard, term, "no quorum answers; this node steps down as leader");
             }
             tokio::select! {
                 changed = metrics.changed() => if changed.is_err() { break },
                 // An error means that the group is stopping, which the metrics tell.
                 Ok(()) = self.hint.changed() => {}
-                _ = looks.tick(), if leads.is_some() => {}
+                _ = checks.tick(), if leads.is_some() => {}
             }
         }
         let ended = self.raft.metrics().borrow_watched().running_state.clone();
@@ -118,30 +119,30 @@ impl LeadershipWatch {
         }
     }
 
-    /// Returns the moments at which a leader looks whether a majority answers. They are the same for all shards of a
-    /// node: waking up costs an idle node far more than the look itself.
-    fn looks(&self) -> Interval {
-        let every = self.lease / LOOKS_PER_LEASE;
+    /// Returns the moments at which a leader checks its quorum. They are the same for all shards of a node: waking up
+    /// costs an idle node far more than the check itself.
+    fn checks(&self) -> Interval {
+        let every = self.lease / CHECKS_PER_LEASE;
         let since_last = every.mul_f64(self.clock.monotonic().div_duration_f64(every).fract());
-        let mut looks = time::interval_at(time::Instant::now() + every.saturating_sub(since_last), every);
-        looks.set_missed_tick_behavior(MissedTickBehavior::Skip);
-        looks
+        let mut checks = time::interval_at(time::Instant::now() + every.saturating_sub(since_last), every);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        checks
     }
 
-    /// Whether this node hears enough others for a majority. It will then get answers, if the others hear it too.
-    fn hears_majority(&self) -> bool {
+    /// Whether the failure detector reports a quorum alive. It will then answer, unless the partition is asymmetric.
+    fn is_quorum_alive(&self) -> bool {
         let metrics = self.raft.metrics();
         let voters: Vec<_> =
             metrics.borrow_watched().membership_config.voter_ids().map(NodeId::new).collect();
         let now = self.clock.monotonic();
-        let is_heard = |voter: &&NodeId| {
+        let is_alive = |voter: &&NodeId| {
             let heard_at = self.transport.heard_at(**voter);
             **voter == self.node || heard_at.is_some_and(|at| now.saturating_sub(at) <= self.lease)
         };
-        voters.iter().filter(is_heard).count() > voters.len() / 2
+        voters.iter().filter(is_alive).count() > voters.len() / 2
     }
 
-    /// Whether a majority has stopped answering this node, which has led since `since`.
+    /// Whether a quorum has stopped answering this node, which has led since `since`.
     fn is_cut_off(&self, since: Duration) -> bool {
         if is_planted(Bug::CutOffLeaderStays) {
             return false;
@@ -149,7 +150,7 @@ impl LeadershipWatch {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow_watched();
         let unanswered = match &metrics.last_quorum_acked {
-            // A single voter is its own majority, and needs no answers.
+            // A single voter is its own quorum, and needs no answers.
             _ if metrics.membership_config.voter_ids().count() <= 1 => return false,
             Some(acked) => acked.elapsed(),
             None => self.clock.monotonic().saturating_sub(since),
@@ -158,29 +159,28 @@ impl LeadershipWatch {
     }
 }
 
-/// The situation of a leader that is cut off. All times are of the monotonic clock.
+/// How long a leader has been without a quorum. All times are of the monotonic clock.
 #[derive(Debug, Default)]
-struct Trouble {
+struct QuorumLoss {
     cut_off_since: Option<Duration>,
-    /// Since when it has nevertheless heard a majority.
-    hears_since: Option<Duration>,
+    /// Since when the failure detector has nevertheless reported a quorum alive.
+    alive_since: Option<Duration>,
 }
 
-impl Trouble {
-    fn note(&mut self, now: Duration, is_cut_off: bool, hears_majority: impl FnOnce() -> bool) {
+impl QuorumLoss {
+    fn note(&mut self, now: Duration, is_cut_off: bool, is_quorum_alive: impl FnOnce() -> bool) {
         self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(now));
-        let hears = is_cut_off && hears_majority();
-        self.hears_since = hears.then(|| self.hears_since.unwrap_or(now));
+        let is_alive = is_cut_off && is_quorum_alive();
+        self.alive_since = is_alive.then(|| self.alive_since.unwrap_or(now));
     }
 
-    /// Whether the leader must keep quiet. It does not do so at once while it hears a majority: the trouble may pass,
-    /// and then it leads on. But the majority's answers may always come too late, so in the end it keeps quiet all the
-    /// same.
+    /// Whether the leader must be quiet. Not at once while a quorum is alive: the partition may heal, and then it leads
+    /// on. But the quorum's answers may always come too late, so in the end it goes quiet all the same.
     fn keeps_quiet(&self, now: Duration, lease: Duration) -> bool {
         let Some(cut_off_since) = self.cut_off_since else { return false };
-        let begun = self.hears_since.map_or(cut_off_since, |hears_since| hears_since + lease * ANSWER_LEASES);
+        let begun = self.alive_since.map_or(cut_off_since, |alive_since| alive_since + lease * ANSWER_LEASES);
         let quiet = lease * QUIET_LEASES;
-        let round = quiet + lease / LOOKS_PER_LEASE;
+        let round = quiet + lease / CHECKS_PER_LEASE;
         now.checked_sub(begun)
             .is_some_and(|since| since.as_nanos() % round.as_nanos().max(1) < quiet.as_nanos())
     }
@@ -192,15 +192,15 @@ mod tests {
 
     const LEASE: Duration = Duration::from_millis(1_000);
 
-    /// Returns the looks at which the leader keeps quiet, by what it hears then. Looks are a quarter of a lease apart.
-    fn quiet(looks: u32, is_cut_off: impl Fn(u32) -> bool, hears: impl Fn(u32) -> bool) -> Vec<u32> {
-        let mut trouble = Trouble::default();
+    /// Returns the checks at which the leader is quiet, by who is alive then. They are a quarter of a lease apart.
+    fn quiet(checks: u32, is_cut_off: impl Fn(u32) -> bool, is_alive: impl Fn(u32) -> bool) -> Vec<u32> {
+        let mut quorum_loss = QuorumLoss::default();
         let keeps_quiet = |look: &u32| {
-            let now = LEASE / LOOKS_PER_LEASE * *look;
-            trouble.note(now, is_cut_off(*look), || hears(*look));
-            trouble.keeps_quiet(now, LEASE)
+            let now = LEASE / CHECKS_PER_LEASE * *look;
+            quorum_loss.note(now, is_cut_off(*look), || is_alive(*look));
+            quorum_loss.keeps_quiet(now, LEASE)
         };
-        (0..looks).filter(keeps_quiet).collect()
+        (0..checks).filter(keeps_quiet).collect()
     }
 
     #[test]

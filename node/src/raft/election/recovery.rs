@@ -2,7 +2,7 @@
 //!
 //! A quorum may have counted on the entries in that write. So the replica neither stands for election nor votes for a
 //! shorter log than the one that it may have had, until it has such a log again. If it does not know what the write
-//! held, it may have forgotten a vote too, and takes no entries either until the others have told it where they stand.
+//! held, it may have forgotten a vote too, and takes no entries either until it has learned the others' terms and logs.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -122,7 +122,7 @@ impl Recovery {
         let unanswered = &others - &answers.keys().copied().collect();
         voter_sets.retain(|voters| !voters.is_empty());
         // Membership may have changed while this node was away. A leader that a quorum confirms has everything.
-        let is_enough = are_enough(self.handle.node, &voter_sets, &unanswered)
+        let is_enough = cover_all_quorums(self.handle.node, &voter_sets, &unanswered)
             || match leader {
                 Some(leader) => transport.read_index(leader, self.handle.shard).await.is_ok(),
                 None => false,
@@ -131,7 +131,7 @@ impl Recovery {
         is_enough.then(|| (term, answers.values().filter_map(|answer| answer.last).max()))
     }
 
-    /// Limits what was lost by what the others know.
+    /// Bounds the loss by the highest term and the longest log of the other replicas.
     async fn learn(&self, own: ReplicaStatus, (term, last): (u64, Option<EntryId>)) {
         if self.eligibility.may_have_lost_vote() && term > own.vote.term {
             self.handle.abstain(term).await;
@@ -168,7 +168,7 @@ impl Recovery {
 
 /// Whether every quorum that `node` may have been part of has another member that has answered. With no voters known,
 /// that takes everybody.
-fn are_enough(node: NodeId, voter_sets: &[BTreeSet<NodeId>], unanswered: &BTreeSet<NodeId>) -> bool {
+fn cover_all_quorums(node: NodeId, voter_sets: &[BTreeSet<NodeId>], unanswered: &BTreeSet<NodeId>) -> bool {
     let is_covered = |voters: &BTreeSet<NodeId>| {
         let silent = voters.intersection(unanswered).count();
         silent == 0 || silent + usize::from(voters.contains(&node)) <= voters.len() / 2
@@ -183,7 +183,7 @@ mod tests {
     fn enough(voter_sets: &[&[u64]], unanswered: &[u64]) -> bool {
         let set = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect();
         let voter_sets: Vec<_> = voter_sets.iter().map(|voters| set(voters)).collect();
-        are_enough(NodeId::new(1), &voter_sets, &set(unanswered))
+        cover_all_quorums(NodeId::new(1), &voter_sets, &set(unanswered))
     }
 
     #[test]

@@ -19,13 +19,13 @@ use crate::raft::{
     types::TypeConfig,
 };
 
-/// How long to wait until a replica that was handed leadership leads. After that, another one may lead.
+/// How long to wait until the target of a transfer leads. After that, another node may lead.
 const TAKEN_WITHIN: Duration = Duration::from_secs(3);
 
-/// How long to wait for what is under way when leadership is handed over.
+/// How long to wait for entries in flight before a transfer.
 const QUIET_WITHIN: Duration = Duration::from_millis(100);
 
-/// Why leadership was not handed over.
+/// Why leadership was not transferred.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TransferError {
     /// This node does not lead.
@@ -44,7 +44,7 @@ pub enum TransferError {
         entries: u64,
     },
     /// The other node does not answer, or not in time, is starting, or has a damaged log.
-    #[error("it does not answer, or not in time, that it could")]
+    #[error("it did not confirm in time that it is eligible to lead")]
     NotFit,
     /// The other node was asked, and did not take over.
     #[error("it did not take over within {TAKEN_WITHIN:?}, or another one was faster")]
@@ -76,7 +76,7 @@ impl LeadershipTransfer {
         join_all(asked).await.into_iter().chain([own]).flatten().collect()
     }
 
-    /// Hands leadership to a replica, and waits until it leads. Returns the term in which it does.
+    /// Transfers leadership to a replica, and waits until it leads. Returns the term in which it does.
     ///
     /// # Errors
     /// See [`TransferError`].
@@ -121,10 +121,10 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Hands leadership to the follower that has most of the log, if this node leads and there is one. Followers that
-    /// answer in time come first. A follower that should not lead, being among the `spared`, is asked only if no other
-    /// one has nearly all of the log. Waits until another node leads, and returns the node that was asked. If that one
-    /// is not elected, and this node leads again, asks once more.
+    /// Transfers leadership to the follower that has most of the log, if this node leads and there is one. Followers
+    /// that answer in time come first. A follower that should not lead, being among the `spared`, is asked only if no
+    /// other one has nearly all of the log. Waits until another node leads, and returns the node that was asked. If
+    /// that one is not elected, and this node leads again, asks once more.
     pub(crate) async fn hand_over(&self, spared: &BTreeSet<NodeId>) -> Option<NodeId> {
         loop {
             let to = self.nearest_follower(spared)?;
@@ -142,7 +142,8 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Asks the follower that has most of the log to lead, whatever is under way. Returns the node that was asked.
+    /// Asks the follower that has most of the log to lead, without waiting for entries in flight. Returns the node that
+    /// was asked.
     pub(crate) async fn hand_over_at_once(&self) -> Option<NodeId> {
         let to = self.nearest_follower(&BTreeSet::new())?;
         self.handle.raft.trigger().transfer_leader(to.get()).await.ok()?;
@@ -159,7 +160,7 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Stops leading, or standing for election: by a handover if that is quick, and otherwise all the same.
+    /// Stops leading, or standing for election: by a transfer if that is quick, and otherwise all the same.
     pub(crate) async fn step_down(&self) {
         let mut metrics = self.handle.raft.server_metrics();
         let is_active = |state| matches!(state, ServerState::Leader | ServerState::Candidate);
@@ -178,7 +179,7 @@ impl LeadershipTransfer {
         }
     }
 
-    /// Whether another node leads, or this one again after `term`, in which it handed leadership over.
+    /// Whether another node leads, or this one again after `term`, in which it transferred leadership.
     fn is_followed(&self, now: &Leadership, term: u64) -> bool {
         now.leader.is_some_and(|leader| leader != self.handle.node || now.term > term)
     }
@@ -197,9 +198,9 @@ impl LeadershipTransfer {
         matched.map(|_| to)
     }
 
-    /// Stops proposing, and waits up to [`QUIET_WITHIN`] until what is under way is done and the other replica has all
-    /// of it. Otherwise nothing could be confirmed from the moment when this node ceases to lead until the other one
-    /// has written what it lacks. Commands that come meanwhile wait until the other one leads, and are then refused.
+    /// Stops proposing, and waits up to [`QUIET_WITHIN`] until no entry is in flight and the target has them all.
+    /// Otherwise nothing could be confirmed from the moment when this node ceases to lead until the other one has
+    /// written what it lacks. Commands that come meanwhile wait until the other one leads, and are then refused.
     async fn quiesce(&self, to: NodeId) -> Paused<'_> {
         let paused = self.pause.begin();
         let is_quiet = async {

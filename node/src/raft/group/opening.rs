@@ -33,13 +33,13 @@ pub(crate) async fn open(
     loop {
         let log_store = LogStore::new(node, network.self_vote(), log.clone(), shard, repairs.clone());
         let log_store = if replica.is_rebuilding() { log_store.without_replay() } else { log_store };
-        let waits_in_vain = log_store.waits_in_vain();
+        let blocked_on_lost_entry = log_store.blocked_on_lost_entry();
         let machine = StateMachine::new(store.clone());
         let index = tokio::select! {
             raft = Raft::new(node.get(), Arc::clone(&config), network.clone(), log_store, machine) => {
                 return raft.map_err(|fatal| GroupFailure { shard, reason: fatal.to_string() }.into());
             }
-            index = waits_in_vain => index,
+            index = blocked_on_lost_entry => index,
         };
         // openraft has already noted where the log ends, so it begins again with the shorter one.
         if !repairs.drop_replaced(log, shard, index) {

@@ -1,5 +1,5 @@
-//! Frees the log's space. The log knows where entries lie, and the shards' states know which parts of them some
-//! consumer group may still need. A segment without such parts is retired; a segment with few is rewritten first.
+//! Log compaction. The log knows where entries lie, and the shards' states know which parts of them some consumer group
+//! may still need. A segment without such parts is retired; a segment with few is rewritten first.
 //!
 //! No segment is retired that a saved checkpoint refers to. A pass first asks what is needed, then checkpoints every
 //! shard, and only then retires segments. The next pass finds parts that have lost their last reader in between.
@@ -54,17 +54,17 @@ enum Verdict {
     Retire,
 }
 
-/// What is scarce during a pass.
+/// The resource that is under pressure during a pass.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pressure {
     None,
     /// The log grows fast. Segments that would take much work are left for later.
     Writes,
-    /// The disk is low. Rewriting takes room before it frees any, so as little as possible is rewritten at a time.
+    /// The disk is low. Rewriting takes space before it frees any, so as little as possible is rewritten at a time.
     Disk,
 }
 
-/// Looks after the log's space.
+/// Compacts the log, pass by pass.
 pub(crate) struct Compactor {
     log: Log,
     repairs: Repairs,
@@ -108,8 +108,8 @@ impl Compactor {
             groups.iter().map(|group| (group.shard(), group.receiver.begun_count())).collect();
         let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
         // On a blocking thread, because this reads spilled pages of the states again.
-        let judged = tasks::spawn_blocking(move || judge(&log, &groups_of_plan, pressure)).await;
-        let mut plan = judged.expect("judging segments does not panic");
+        let planned = tasks::spawn_blocking(move || plan_pass(&log, &groups_of_plan, pressure)).await;
+        let mut plan = planned.expect("judging segments does not panic");
         self.failed.retain(|failed| plan.rewrite.iter().any(|(segment, _)| segment == failed));
         if self.failed.len() == plan.rewrite.len() {
             // All have failed, and each gets another turn: some may have been repaired since.
@@ -178,12 +178,12 @@ impl Compactor {
         });
         match rewritten.await.expect("rewriting a segment does not panic") {
             Ok(rewritten) => {
-                tracing::info!(%segment, bytes = rewritten.bytes, "a segment with little left in it was rewritten");
+                tracing::info!(%segment, bytes = rewritten.bytes, "a segment was rewritten by compaction");
                 true
             }
             Err(RewriteError::Stopped) => false,
             Err(error) => {
-                tracing::error!(%segment, %error, "a segment cannot be rewritten; it stays for now");
+                tracing::error!(%segment, %error, "a segment cannot be compacted; it stays for now");
                 if let Some((shard, index)) = error.damaged_entry() {
                     self.repairs.report(shard, index);
                 }
@@ -207,14 +207,14 @@ impl Plan {
     }
 }
 
-fn judge(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure) -> Plan {
+fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure) -> Plan {
     let needed_part = if pressure == Pressure::Writes { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
     let segments = log.survey();
     let mut live_bytes = vec![0; segments.len()];
     for group in groups {
         add_live_bytes(log, group, &segments, &mut live_bytes);
         // Without its state a replica cannot tell which of its messages are needed, and they may be the last copies.
-        // They give way only to the room that its snapshot needs.
+        // They give way only to the disk space that its snapshot needs.
         if group.is_rebuilding() && pressure != Pressure::Disk {
             for (segment, live_bytes) in segments.iter().zip(&mut live_bytes) {
                 if segment.shards.iter().any(|share| share.shard == group.shard()) {

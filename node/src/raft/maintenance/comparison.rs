@@ -1,4 +1,4 @@
-//! Compares the states of a shard's replicas while they run.
+//! Detects divergence: compares the digests of a shard's replicas while they run.
 //!
 //! Every entry without commands is a mark, at which each replica takes the digest of its state. Each replica asks the
 //! others for theirs. One that differs from a quorum is wrong, and is rebuilt ([`super::rebuild`]).

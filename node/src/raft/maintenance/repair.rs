@@ -111,7 +111,7 @@ impl Repairer {
     }
 
     async fn ask_for_lost(&self) {
-        for (shard, index) in self.repairs.given_up() {
+        for (shard, index) in self.repairs.unrepairable() {
             if !self.forget_unneeded(shard, index) {
                 self.repair(shard, index).await;
             }
@@ -201,8 +201,8 @@ impl Repairer {
     }
 
     /// Returns all other nodes that may have a replica, according to the list of the cluster's nodes and to the shard
-    /// itself, since either may be behind. The repair waits for a node that cannot be reached, so those heard of last
-    /// come first.
+    /// itself, since either may be behind. The repair waits for a node that cannot be reached, so those with the most
+    /// recent contact come first.
     fn peers(&self, replica: &Replica) -> Vec<NodeId> {
         let (_, membership) = replica.applied();
         let members = membership.nodes().map(|(id, _)| NodeId::new(*id));

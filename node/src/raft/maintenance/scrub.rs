@@ -1,4 +1,5 @@
-//! Reads sealed segments again and again, slowly, so that damage is found while another replica is whole.
+//! The scrubber: verifies sealed segments periodically, at a limited rate, so that corruption is found while another
+//! replica is intact.
 
 use std::time::Duration;
 

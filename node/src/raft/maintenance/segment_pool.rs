@@ -1,14 +1,14 @@
-//! Decides how many files of retired segments the log keeps, to become new segments.
+//! Sizes the segment pool: the files of retired segments (spares) that the log keeps for reuse.
 //!
 //! Removing a file holds up all writes to the disk, and a new file is slower to write than a used one. So a log keeps
-//! the files that it would soon have to create again, and gives them back when it comes to rest.
+//! the files that it would soon have to create again, and deletes them when it is idle.
 
 use crate::free_space::DiskState;
 
 /// Kept by a log that does not fill a segment from one pass over the segments to the next.
 const SPARES_MIN: u64 = 1;
 
-/// The most that are kept on a disk that is short of room. Spares count as free space, but only the log can use them.
+/// The most that are kept on a disk that is short of space. Spares count as free space, but only the log can use them.
 const SPARES_MAX_WHEN_TIGHT: u64 = 4;
 
 /// The most that are kept otherwise: with default settings, what is retired at once when a node that was away has

@@ -1,4 +1,5 @@
-//! Discards a replica that was taken away from a running node: its state and messages, but not how far its log went.
+//! Garbage-collects a replica that was removed from a running node: its state and messages, but not how far its log
+//! went.
 //!
 //! The node must never grant a vote that it would not have granted before, since the candidate may lack entries that
 //! this node had acknowledged. So the node moves to a position that the shard's leader names, after everything that the
@@ -41,18 +42,18 @@ pub(crate) struct ReplicaRemoval {
 }
 
 impl ReplicaRemoval {
-    /// Returns where the shard stands, if this node is its leader and a majority has just confirmed that. `None`
-    /// otherwise, and while the shard's replicas are being changed.
+    /// Returns the shard's position, if this node is its leader and a quorum has just confirmed that. `None` otherwise,
+    /// and while the shard's replicas are being changed.
     ///
     /// A node that asks in order to take over this position passes its term as `asking_term`. It takes nothing from a
-    /// leader of an earlier term, so such a leader hands leadership over.
+    /// leader of an earlier term, so such a leader transfers leadership.
     pub(crate) async fn leader_status(&self, asking_term: u64) -> Option<LeaderStatus> {
         if !self.handle.confirm_leadership().await {
             return None;
         }
         if asking_term > self.handle.leadership.borrow().term {
             let shard = self.handle.shard;
-            tracing::info!(%shard, asking_term, "hands over, for a node that has seen a later term");
+            tracing::info!(%shard, asking_term, "transferring leadership: a peer has seen a later term");
             self.transfer.hand_over_at_once().await;
             return None;
         }
@@ -81,8 +82,8 @@ impl ReplicaRemoval {
         }
     }
 
-    /// The nodes that have a replica, voters or not, as agreed on by a majority up to now. `None` if there is no leader
-    /// to ask, or while the replicas are being changed.
+    /// The nodes that have a replica, voters or not, in the committed membership. `None` if there is no leader to ask,
+    /// or while the replicas are being changed.
     pub(crate) async fn agreed_replicas(&self, transport: &dyn Transport) -> Option<BTreeSet<NodeId>> {
         let status = self.ask_leader(transport, 0).await?;
         let position = metadata::decode_position(&status.position).ok()?;
@@ -124,7 +125,7 @@ impl ReplicaRemoval {
         match self.receiver.install_empty(vote, &Position { is_hollow: true, ..position }).await {
             Ok(is_removed) => is_removed,
             Err(error) => {
-                tracing::warn!(shard = %self.handle.shard, %error, "a replica that was taken away was not let go of");
+                tracing::warn!(shard = %self.handle.shard, %error, "a removed replica was not garbage-collected");
                 false
             }
         }

@@ -179,7 +179,7 @@ pub struct NeedsSnapshot;
 
 /// The answer of a replica that needs a snapshot: whatever its log seems to have, it says that it lacks the previous
 /// entry. The leader then goes back to entries that it has purged, and sends a snapshot. A deposed leader is told that
-/// it is deposed: it must not count this answer towards a majority.
+/// it is deposed: it must not count this answer towards a quorum.
 fn answer_without_entries(vote: Vote, request: &AppendRequest) -> Result<AppendResult, NeedsSnapshot> {
     match request.previous {
         _ if vote.term > request.vote.term => Ok(AppendResult::HigherVote(vote)),

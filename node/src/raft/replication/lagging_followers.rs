@@ -1,4 +1,5 @@
-//! Finds the followers that keep the log from being purged and fall further and further behind.
+//! Finds lagging followers that pin the log and fall further and further behind. They are abandoned, and get a
+//! snapshot.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -7,7 +8,7 @@ use std::{
 
 use skein_proto::ids::NodeId;
 
-/// A follower that lacks more than is kept for it is given up if it lacks no less after this time. One that gains on
+/// A follower that lacks more than is kept for it is abandoned if it lacks no less after this time. One that gains on
 /// the log is waited for: it will catch up, and with less effort than a snapshot takes.
 const PATIENCE: Duration = Duration::from_secs(30);
 
@@ -20,12 +21,12 @@ pub(crate) struct LaggingFollowers(BTreeMap<NodeId, Noted>);
 struct Noted {
     at: Duration,
     bytes: u64,
-    /// What it lacked when it was last looked at, which was later.
+    /// What it lacked at the last check, which was later.
     last_bytes: u64,
 }
 
 impl LaggingFollowers {
-    /// Takes note of what these followers lack now, in bytes, and forgets all others. Returns those to be given up.
+    /// Takes note of what these followers lack now, in bytes, and forgets all others. Returns those to be abandoned.
     pub(crate) fn note(&mut self, now: Duration, lacking: &BTreeMap<NodeId, u64>) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| lacking.contains_key(node));
         let mut abandoned = BTreeSet::new();
@@ -51,7 +52,7 @@ impl LaggingFollowers {
 mod tests {
     use super::*;
 
-    /// Returns when a follower is given up that lacks this many bytes at these seconds; `None` for when it is within
+    /// Returns when a follower is abandoned that lacks this many bytes at these seconds; `None` for when it is within
     /// the limit.
     fn abandoned(lacking: &[(u64, Option<u64>)]) -> Vec<u64> {
         let mut lagging = LaggingFollowers::default();

@@ -1,4 +1,5 @@
-//! Lets a new leader begin where its followers' logs end.
+//! Hints at a follower's match index from its vote response, so that a new leader starts replicating where the
+//! follower's log ends.
 //!
 //! openraft finds that place by bisection over the whole log. Each of some ten steps reads old entries from disk and
 //! sends them to a follower that has them already, and nothing is confirmed until the last step. But the followers

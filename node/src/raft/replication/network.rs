@@ -46,12 +46,12 @@ use crate::{
 const QUIET_PAUSE: Duration = Duration::from_millis(100);
 
 /// How long replication to a peer pauses after a failed call: at first, and at most. Short at first because a restarted
-/// peer is back within milliseconds. The pause ends as soon as the peer is heard again.
+/// peer is back within milliseconds. The pause ends as soon as the failure detector has contact again.
 const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
-/// How long to wait before sending a snapshot again to a peer that had no room for it. Room is not made within seconds,
-/// and each time the peer looks through what it has of the snapshot.
+/// How long to wait before sending a snapshot again to a peer whose disk was too full for it. Space is not freed within
+/// seconds, and each time the peer looks through what it has of the snapshot.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
 /// For how long a snapshot's entries may keep the sender's checkpoint as it is, and with it the log after that. The
@@ -87,7 +87,7 @@ impl Network {
         Self { transport, shard, throttle, quiet, abandoned, self_vote, hints: MatchIndexHints::default() }
     }
 
-    /// What the log store tells the network.
+    /// The self-votes that the log store is still writing.
     pub(crate) fn self_vote(&self) -> SelfVote {
         self.self_vote.clone()
     }
@@ -161,7 +161,7 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
     {
         let shard = self.shard;
         let mut requests = input.map(move |request| AppendRequest::from_raft(shard, request)).fuse();
-        // What counts is what this node gives up from now on.
+        // Only followers that are abandoned from now on count.
         self.abandoned.mark_unchanged();
         Box::pin(async move {
             let may_answer = self.append_mode == AppendMode::Stream && self.hints.has(self.target);
@@ -355,7 +355,8 @@ fn answer_for(transport: Arc<dyn Transport>, target: NodeId, requests: AppendReq
 }
 
 fn quiet_error(node: NodeId) -> TransportError {
-    let reason = "this node keeps quiet, so that others elect a leader whom they hear".to_owned();
+    let reason =
+        "this node has lost its quorum, and sends nothing so that the others elect a leader".to_owned();
     TransportError::Unreachable { node, reason }
 }
 

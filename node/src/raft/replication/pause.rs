@@ -1,4 +1,4 @@
-//! Makes a shard's proposer wait while leadership is handed over.
+//! Makes a shard's proposer wait while leadership is transferred.
 
 use tokio::sync::watch;
 

@@ -1,4 +1,4 @@
-//! Gathers a shard's commands into raft entries: whatever queued up while earlier entries were being written.
+//! Batches a shard's commands into raft entries: whatever queued up while earlier entries were being replicated.
 
 use std::{
     collections::VecDeque,
@@ -42,7 +42,7 @@ const WORTHWHILE_BYTES: usize = 256 << 10;
 const IN_FLIGHT_MAX: usize = 16;
 
 /// How long a command that is not urgent waits for others to share its entry. An ack that shares an entry with the next
-/// publish costs no sync of its own.
+/// publish costs no fsync of its own.
 const PATIENCE: Duration = Duration::from_millis(1);
 
 /// How long to wait for an outcome once this node no longer leads: its successor may be about to tell it.
@@ -179,7 +179,7 @@ impl Proposer {
     }
 
     /// Whether to take more commands from the mailbox. One entry's worth is gathered at a time; the rest waits in the
-    /// mailbox, and its senders with it.
+    /// mailbox, which is backpressure on its senders.
     fn wants_more(&self) -> bool {
         self.queued_bytes < ENTRY_BYTES_MAX && self.queued.len() < ENTRY_COMMANDS_MAX
     }
@@ -213,14 +213,14 @@ impl Proposer {
         let (responder, outcome) = OneshotResponder::new_pair();
         let (clock, confirm_times) = (self.clock.clone(), Arc::clone(&self.confirm_times));
         let begun = clock.monotonic();
-        let given_up = given_up(self.leadership.clone(), NodeId::new(*self.raft.node_id()));
+        let outcome_deadline = outcome_deadline(self.leadership.clone(), NodeId::new(*self.raft.node_id()));
         let sent = self.raft.client_write_ff(Body(body), Some(responder)).await;
         self.in_flight.push_back(
             async move {
                 let result = match sent {
                     Ok(()) => tokio::select! {
                         outcome = outcome => outcome.map_err(|_| ProposeError::OutcomeUnknown),
-                        () = given_up => Err(ProposeError::OutcomeUnknown),
+                        () = outcome_deadline => Err(ProposeError::OutcomeUnknown),
                     },
                     Err(_) => Err(ProposeError::Stopped),
                 };
@@ -236,10 +236,10 @@ impl Proposer {
 
 /// Completes a while after this node has stopped leading. An outcome is then no longer waited for: a leader that is cut
 /// off would otherwise wait until it is reconnected, while others lead.
-async fn given_up(mut leadership: watch::Receiver<Leadership>, node: NodeId) {
+async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: NodeId) {
     let leads = |now: &Leadership| now.leader == Some(node);
-    // This node may not have heard yet that it leads. An error means that the group is stopping, and openraft tells
-    // that to the callers that wait.
+    // This node may not know yet that it leads. An error means that the group is stopping, and openraft tells that to
+    // the callers that wait.
     let begun = tokio::time::timeout(OUTCOME_WAIT_MAX, leadership.wait_for(leads)).await;
     let Ok(is_going_on) = begun.map(|leads| leads.is_ok()) else { return };
     if !is_going_on || leadership.wait_for(|now| !leads(now)).await.is_err() {

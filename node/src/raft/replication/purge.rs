@@ -67,7 +67,7 @@ impl Purger {
             raft.trigger().purge_log(upto).await.map_err(|fatal| self.handle.failure(&fatal))?;
         }
         if !abandoned.is_empty() {
-            tracing::info!(%shard, ?abandoned, "replicas fall ever further behind; they get snapshots instead");
+            tracing::info!(%shard, ?abandoned, "followers lag more and more; they get snapshots instead");
             // Only now: when their streams end, openraft purges as far as it was asked to.
             self.abandoned.send_replace(abandoned);
         }

@@ -46,8 +46,8 @@ const RESUME_WITHIN: Duration = Duration::from_secs(300);
 /// time of its own, the record of their group has twenty million bytes.
 const VALUE_BYTES_MAX: usize = 256 << 20;
 
-/// Records of this size need no room: the state of a shard with few messages must get through, since that may be what
-/// lets this node free its log.
+/// Records of this size are exempt from the disk watermark: the state of a shard with few messages must get through,
+/// since that may be what lets this node free its log.
 const RECORDS_BYTES_FREE: u64 = 1 << 20;
 
 /// How often a record is on disk until the store has tidied up: as it came, and as it was moved.
@@ -63,7 +63,7 @@ pub enum ReceiveError {
     #[error("the state is still to come, with another snapshot")]
     Unfinished,
     /// Pieces are out of order, or their number is not what the end says.
-    #[error("the snapshot is not whole: {0}")]
+    #[error("the snapshot is incomplete: {0}")]
     NotWhole(&'static str),
     /// The position of the state cannot be decoded.
     #[error(transparent)]
@@ -74,16 +74,16 @@ pub enum ReceiveError {
     /// Records could not be written.
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
-    /// The disk has too little room. Entries already written are kept for a while.
+    /// The disk has too little free space. Entries already written are kept for a while.
     #[error(
-        "its disk is nearly full, with {free_bytes} bytes left; consume or purge what is kept, or make room on it"
+        "its disk is nearly full, with {free_bytes} bytes left; consume or purge what is kept, or free disk space"
     )]
     NoRoom {
         /// The disk's free bytes.
         free_bytes: u64,
     },
-    /// The snapshot is from before this replica was taken away.
-    #[error("it is older than what was let go of here; a newer one is to come")]
+    /// The snapshot is from before this replica was removed.
+    #[error("it predates the removal of this replica; a newer one will follow")]
     Older,
     /// The replica may have forgotten a vote, and cannot tell whether the sender still leads.
     #[error("this replica is recovering from a lost write")]
@@ -101,7 +101,7 @@ pub(crate) struct SnapshotReceiver {
     disk: watch::Receiver<DiskState>,
     failures: mpsc::UnboundedSender<GroupFailure>,
     /// Held by the stream that is being received, until its snapshot is installed: before that, the state does not know
-    /// the entries that came with it. A new stream waits for the end of the old one, which its sender has given up.
+    /// the entries that came with it. A new stream waits for the end of the old one, which its sender has abandoned.
     turn: Arc<tokio::sync::Mutex<()>>,
     /// An unfinished stream has brought what is needed of the entries up to this one into the log; 0 for none.
     staged_index: AtomicU64,
@@ -195,7 +195,7 @@ impl SnapshotReceiver {
         if !self.can_be_resumed() {
             let disk = *self.disk.borrow();
             if self.resume_index() > 0 && !disk.takes_snapshots() {
-                // Entries staged before must first be given up, which they are while no snapshot is received.
+                // Entries staged before must first be compacted away, which they are while no snapshot is received.
                 return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
             }
             // Entries staged before are no longer protected, and may be gone.
@@ -422,13 +422,13 @@ impl SnapshotReceiver {
 #[derive(Debug, Default)]
 struct DiskBudget {
     taken_bytes: u64,
-    /// What was taken since the last look at the disk, and what that look said.
+    /// What was taken since the last reading of the free space, and that reading.
     unseen_bytes: u64,
     seen: DiskState,
 }
 
 impl DiskBudget {
-    /// Takes room for records, unless that would use up what snapshots have to leave free.
+    /// Reserves disk space for records, unless that would use up what snapshots have to leave free.
     fn take(&mut self, bytes: u64, disk: DiskState, spare_bytes: u64) -> Result<(), ReceiveError> {
         if disk != self.seen {
             (self.seen, self.unseen_bytes) = (disk, 0);

@@ -34,7 +34,7 @@ const PIECES_IN_FLIGHT_MAX: usize = 8;
 /// How many entries the state is asked about at a time, while its lock is held.
 const LIVE_ENTRIES_MAX: u64 = 4_096;
 
-/// How long to wait for an answer before the receiver is given up.
+/// How long to wait for an answer before the stream is abandoned.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(10);
 
 /// How long the receiver may take to install the snapshot, for which it reads the whole state.

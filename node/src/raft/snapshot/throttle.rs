@@ -1,4 +1,4 @@
-//! Limits how fast a node sends its snapshots, all of them together, so that publishes have the rest of the network and
+//! Throttles the snapshots that a node sends, all of them together, so that publishes have the rest of the network and
 //! of the disks.
 
 use std::{

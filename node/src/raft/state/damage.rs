@@ -99,7 +99,7 @@ impl Repairs {
     }
 
     /// Whether nothing more is done to repair the entry, at least for now.
-    pub(in crate::raft) fn is_given_up(&self, shard: ShardId, index: u64) -> bool {
+    pub(in crate::raft) fn is_unrepairable(&self, shard: ShardId, index: u64) -> bool {
         self.lock().get(&(shard, index)).is_some_and(|damage| *damage != Damage::Pending)
     }
 
@@ -107,7 +107,7 @@ impl Repairs {
         self.entries(|damage| damage == Damage::Pending)
     }
 
-    pub(in crate::raft) fn given_up(&self) -> Vec<(ShardId, u64)> {
+    pub(in crate::raft) fn unrepairable(&self) -> Vec<(ShardId, u64)> {
         self.entries(|damage| damage != Damage::Pending)
     }
 

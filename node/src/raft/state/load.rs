@@ -20,7 +20,7 @@ pub enum LoadError {
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     /// The checkpoint's position cannot be decoded.
-    #[error("the checkpoint of shard {shard} does not say where it stands")]
+    #[error("the checkpoint of shard {shard} has an unreadable position")]
     Position {
         /// The shard.
         shard: ShardId,

@@ -36,7 +36,7 @@ impl PageMemory {
         self.lock().values().sum()
     }
 
-    /// Returns how a shard that is being loaded spills the pages that the others leave no room for.
+    /// Returns how a shard that is being loaded spills the pages that the others leave no memory for.
     pub(in crate::raft) fn spill_loading(&self, shard: ShardId, checkpoint: &Checkpoint) -> Spill {
         let taken = self.lock();
         let others_bytes = taken.iter().filter(|(other, _)| **other != shard).map(|(_, bytes)| bytes).sum();

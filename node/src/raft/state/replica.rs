@@ -274,8 +274,8 @@ impl Replica {
         self.shard
     }
 
-    /// Whether the state was discarded, because the replica was taken away or is being rebuilt. The state is then
-    /// empty, whatever [`applied_index`](Self::applied_index) says.
+    /// Whether the state was discarded, because the replica was removed or is being rebuilt. The state is then empty,
+    /// whatever [`applied_index`](Self::applied_index) says.
     #[must_use]
     pub fn is_hollow(&self) -> bool {
         self.is_hollow.load(Ordering::Acquire)

@@ -55,7 +55,7 @@ impl ShardStore {
         Ok(())
     }
 
-    /// Drops pages from memory that there is no room for. No checkpoint may be in the middle of being saved: pages that
+    /// Drops pages from memory that exceed the budget. No checkpoint may be in the middle of being saved: pages that
     /// are still to be written would count as written.
     pub(crate) fn spill(&self) {
         if self.replica.shard() != ShardId::CATALOG {
@@ -63,7 +63,7 @@ impl ShardStore {
         }
     }
 
-    /// Waits until every entry applied so far is on this node's disk. An entry is applied once a majority has it, which
+    /// Waits until every entry applied so far is on this node's disk. An entry is applied once a quorum has it, which
     /// need not include this node; a checkpoint that is ahead of its own log would refer to bodies that a restart does
     /// not find.
     pub(crate) async fn wait_durable(&self) -> Result<(), io::Error> {

@@ -70,7 +70,7 @@ impl Drop for Awaited {
     }
 }
 
-/// Waits until a follower is given up, and returns the error that its answers end with. openraft purges no entry that
+/// Waits until a follower is abandoned, and returns the error that its answers end with. openraft purges no entry that
 /// it is about to send, until it learns of an error.
 pub(crate) async fn abandoned_error(
     node: NodeId,
@@ -81,7 +81,7 @@ pub(crate) async fn abandoned_error(
     TransportError::Broken { node, reason: "it falls further and further behind".to_owned() }
 }
 
-/// Ends the answers of a follower with an error when it is given up.
+/// Ends the answers of a follower with an error when it is abandoned.
 pub(crate) fn until_abandoned(
     mut answers: AppendResults,
     node: NodeId,

@@ -3,7 +3,7 @@
 use skein_proto::ids::{Offset, Sequence};
 
 use crate::{
-    broker::{DeadLetter, GiveUpReason, GivenUp, Group, Return, Settings},
+    broker::{DeadLetter, DeadLetterInfo, DeadLetterReason, Group, Return, Settings},
     offsets::OffsetRange,
 };
 
@@ -21,7 +21,7 @@ pub(super) struct ModelGroup {
 #[derive(Clone, Copy, PartialEq, Debug)]
 pub(super) enum State {
     Open { attempts: u32, not_before_ms: u64 },
-    GivenUp(DeadLetter),
+    DeadLetterInfo(DeadLetter),
     Acked,
 }
 
@@ -66,17 +66,17 @@ impl ModelGroup {
                     State::Open { attempts: back.attempt, not_before_ms: back.not_before_ms };
             }
             if back.rejected {
-                self.give_up_one(place, GiveUpReason::Rejected, settings, now_ms);
+                self.give_up_one(place, DeadLetterReason::Rejected, settings, now_ms);
             } else if known.max(back.attempt) >= settings.max_deliveries {
-                self.give_up_one(place, GiveUpReason::MaxDeliveries, settings, now_ms);
+                self.give_up_one(place, DeadLetterReason::MaxDeliveries, settings, now_ms);
             }
         }
     }
 
-    pub(super) fn give_up(
+    pub(super) fn declare_dead(
         &mut self,
         range: OffsetRange,
-        reason: GiveUpReason,
+        reason: DeadLetterReason,
         settings: &Settings,
         now_ms: u64,
     ) {
@@ -87,7 +87,7 @@ impl ModelGroup {
 
     pub(super) fn dead_letters_moved(&mut self, up_to: Sequence) {
         for state in &mut self.states {
-            if matches!(state, State::GivenUp(letter) if letter.sequence <= up_to) {
+            if matches!(state, State::DeadLetterInfo(letter) if letter.sequence <= up_to) {
                 *state = State::Acked;
                 self.dead_lettered_total += 1;
             }
@@ -95,21 +95,21 @@ impl ModelGroup {
     }
 
     pub(super) fn drop_dead_letters(&mut self) {
-        for state in self.states.iter_mut().filter(|state| matches!(state, State::GivenUp(_))) {
+        for state in self.states.iter_mut().filter(|state| matches!(state, State::DeadLetterInfo(_))) {
             *state = State::Acked;
             self.dropped_total += 1;
         }
     }
 
     pub(super) fn has_dead_letters(&self) -> bool {
-        self.states.iter().any(|state| matches!(state, State::GivenUp(_)))
+        self.states.iter().any(|state| matches!(state, State::DeadLetterInfo(_)))
     }
 
     fn in_range(&self, range: OffsetRange) -> Vec<usize> {
         (0..self.states.len()).filter(|&place| range.contains(Offset::new(place as u64))).collect()
     }
 
-    fn give_up_one(&mut self, place: usize, reason: GiveUpReason, settings: &Settings, at_ms: u64) {
+    fn give_up_one(&mut self, place: usize, reason: DeadLetterReason, settings: &Settings, at_ms: u64) {
         let State::Open { attempts, .. } = self.states[place] else {
             return;
         };
@@ -120,8 +120,8 @@ impl ModelGroup {
         }
         let sequence = Sequence::new(self.next_dead_letter);
         self.next_dead_letter += 1;
-        let (offset, given_up) = (Offset::new(place as u64), GivenUp { attempts, reason, at_ms });
-        self.states[place] = State::GivenUp(DeadLetter { sequence, offset, given_up });
+        let (offset, given_up) = (Offset::new(place as u64), DeadLetterInfo { attempts, reason, at_ms });
+        self.states[place] = State::DeadLetterInfo(DeadLetter { sequence, offset, given_up });
     }
 
     pub(super) fn check(&self, group: &Group) {
@@ -136,7 +136,7 @@ impl ModelGroup {
             group.returned_count(),
             count(|state| matches!(state, State::Open { attempts, .. } if *attempts > 0))
         );
-        assert_eq!(group.dead_letter_count(), count(|state| matches!(state, State::GivenUp(_))));
+        assert_eq!(group.dead_letter_count(), count(|state| matches!(state, State::DeadLetterInfo(_))));
         assert_eq!(
             (group.dead_lettered_total(), group.dropped_total()),
             (self.dead_lettered_total, self.dropped_total)
@@ -144,7 +144,7 @@ impl ModelGroup {
         let mut letters: Vec<_> = self
             .states
             .iter()
-            .filter_map(|state| if let State::GivenUp(letter) = state { Some(*letter) } else { None })
+            .filter_map(|state| if let State::DeadLetterInfo(letter) = state { Some(*letter) } else { None })
             .collect();
         letters.sort_by_key(|letter| letter.sequence);
         assert_eq!(group.dead_letters().collect::<Vec<_>>(), letters);

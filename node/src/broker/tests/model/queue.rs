@@ -10,8 +10,8 @@ use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
 use super::group::{ModelGroup, State, UNTOUCHED};
 use crate::{
     broker::{
-        BatchRun, Block, BlockSlice, BlockSpan, Command, GiveUpReason, IdHash, LogTime, Outcome, Overflow,
-        Position, Properties, PublishPart, PublishedBatch, Retention, Settings, Shard, Waiting,
+        BatchRun, Block, BlockSlice, BlockSpan, Command, DeadLetterReason, IdHash, LogTime, Outcome,
+        Overflow, Position, Properties, PublishPart, PublishedBatch, Retention, Settings, Shard, Waiting,
     },
     offsets::OffsetRange,
 };
@@ -141,8 +141,10 @@ impl ModelQueue {
                 if group.seek_count == *seek_count {
                     acks.iter().for_each(|range| group.ack(*range));
                     returns.iter().for_each(|back| group.take_back(*back, &self.settings, now_ms));
-                    let reason = GiveUpReason::Expired;
-                    expired.iter().for_each(|range| group.give_up(*range, reason, &self.settings, now_ms));
+                    let reason = DeadLetterReason::Expired;
+                    expired
+                        .iter()
+                        .for_each(|range| group.declare_dead(*range, reason, &self.settings, now_ms));
                 }
                 Outcome::Settled
             }

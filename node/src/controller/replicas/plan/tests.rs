@@ -44,7 +44,7 @@ fn a_node_joins_once_it_has_caught_up() {
     assert_eq!(next(&[1, 2, 3], &[9], &[1, 2, 3, 9], &[], &[1, 2, 3]), catches_up);
     let voters = Step::SetVoters(set(&[1, 2, 3, 9]));
     assert_eq!(next(&[1, 2, 3], &[9], &[1, 2, 3, 9], &[], &[1, 2, 3, 9]), voters);
-    // Two of four are no majority.
+    // Two of four are no quorum.
     let too_few = Step::Wait(Reason::TooFewWith(node(9)));
     assert_eq!(next(&[1, 2, 3], &[9], &[1, 2, 3, 9], &[], &[1, 9]), too_few);
     let not_there = Step::Wait(Reason::NotThere(node(4)));
@@ -224,7 +224,7 @@ impl World {
 }
 
 proptest! {
-    /// However the wanted and the reachable nodes change: no step takes away a majority that is up, no step makes a
+    /// However the wanted and the reachable nodes change: no step takes away a quorum that is up, no step makes a
     /// replica a voter before it has caught up, and once all wanted nodes are up, the steps end with exactly those.
     #[test]
     fn steps_keep_a_majority_and_end_where_they_should(
@@ -252,7 +252,7 @@ proptest! {
                 let all = wanted.iter().chain(&world.replicas.voters).chain(&world.replicas.old_voters);
                 world.up.extend(all.copied().collect::<Vec<_>>());
             }
-            // A leader needs a majority that elects it.
+            // A leader needs a quorum that elects it.
             let is_carried = |world: &World, voters: &BTreeSet<NodeId>| {
                 voters.intersection(&world.fit()).count() > voters.len() / 2
             };

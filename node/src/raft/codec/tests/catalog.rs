@@ -8,8 +8,8 @@ use skein_proto::{
 
 use super::settings;
 use crate::broker::{
-    Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode,
-    NodeAddresses, NodeCommand, Record, RecordKey, Standing,
+    Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode, MemberState,
+    NodeAddresses, NodeCommand, Record, RecordKey,
 };
 
 pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
@@ -107,7 +107,8 @@ pub(super) fn keyed_catalog_record() -> impl Strategy<Value = (RecordKey, Record
             Record::CatalogTopic(CatalogTopicRecord { name, bindings, alternate, revision })
         },
     );
-    let standing = prop_oneof![Just(Standing::Invited), Just(Standing::Member), Just(Standing::Leaving)];
+    let standing =
+        prop_oneof![Just(MemberState::Invited), Just(MemberState::Member), Just(MemberState::Leaving)];
     let cluster_node =
         (standing, addresses(), ".{0,9}", ".{0,9}", option::of(node()), (node(), any::<bool>())).prop_map(
             |(standing, addresses, token, directory, replaces, (seat, is_drained))| {

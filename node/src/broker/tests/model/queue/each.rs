@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::*;
-use crate::broker::{EachMessage, Routed};
+use crate::broker::{MessageMeta, Routed};
 
 impl ModelQueue {
     pub(super) fn publish_each(
@@ -11,7 +11,7 @@ impl ModelQueue {
         (producer, partitions): (Option<(ProducerId, Sequence)>, u32),
         routed: Option<Routed>,
         span: BlockSpan,
-        messages: &[EachMessage],
+        messages: &[MessageMeta],
         at: (u64, LogTime),
     ) -> Outcome {
         let first_offset = Offset::new(self.messages.len() as u64);
@@ -97,7 +97,7 @@ impl ModelQueue {
     fn append_each(
         &mut self,
         span: BlockSpan,
-        messages: &[EachMessage],
+        messages: &[MessageMeta],
         is_new: &[bool],
         with_holes: bool,
         at: (u64, LogTime),
@@ -107,7 +107,7 @@ impl ModelQueue {
         let mut holes = Vec::new();
         let mut next = self.messages.len();
         for (message, is_new) in messages.iter().zip(is_new) {
-            let EachMessage { length, properties, delay_ms, .. } = *message;
+            let MessageMeta { length, properties, delay_ms, .. } = *message;
             let start = position;
             position += length;
             if !is_new {

@@ -45,7 +45,7 @@ impl ModelQueue {
         for group in self.groups.values_mut() {
             match retention {
                 Retention::UntilAcked => {
-                    group.give_up(range, GiveUpReason::Overflow, &self.settings, now_ms);
+                    group.declare_dead(range, DeadLetterReason::Overflow, &self.settings, now_ms);
                 }
                 Retention::Limits => {
                     let unacked = group.states[..floor].iter().filter(|state| **state != State::Acked);

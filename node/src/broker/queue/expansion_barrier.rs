@@ -1,4 +1,5 @@
-//! How a partition records that others are added: from which offset on it has no messages of the keys that moved.
+//! The expansion barrier, which keeps keys in order while partitions are added. A partition records from which offset
+//! on it has no messages of the keys that moved.
 
 use skein_proto::ids::Offset;
 
@@ -30,7 +31,7 @@ impl Queue {
     }
 
     /// Returns the offset before which this partition may have messages of keys that now belong to a newer one: `None`
-    /// if it has not heard of that one yet, and zero if it has no such messages.
+    /// if it does not know that one yet, and zero if it has no such messages.
     #[must_use]
     pub fn moved_before(&self, newer: u32) -> Option<Offset> {
         if self.settings.partitions <= newer {
@@ -45,7 +46,7 @@ impl Queue {
     pub fn is_done_with_moved(&self, newer: u32, group: &str, now_ms: u64) -> bool {
         let Some(moved_before) = self.moved_before(newer) else { return false };
         let Some(group) = self.group_by_name(group) else { return true };
-        // What it gave up is not delivered again, however long it waits for room in a dead-letter queue.
+        // Its dead messages are not delivered again, however long they wait for a dead-letter queue.
         let open = group.open_in(OffsetRange::between(Offset::ZERO, moved_before));
         let mut parts = open.flat_map(|range| {
             let waiting = self.waiting(range.first);

@@ -1,4 +1,4 @@
-//! Discards replicas that were taken away from this node, so that it has room for others.
+//! Garbage-collects the replicas that were removed from this node, to free their disk space.
 
 use std::{sync::Arc, time::Duration};
 
@@ -10,7 +10,7 @@ use crate::raft::{RaftGroups, Transport};
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs for the node's life.
-pub async fn let_go_of_leftovers(groups: Arc<RaftGroups>, transport: Arc<dyn Transport>) {
+pub async fn gc_removed_replicas(groups: Arc<RaftGroups>, transport: Arc<dyn Transport>) {
     let mut ticks = tokio::time::interval(LOOK_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {

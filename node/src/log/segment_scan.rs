@@ -1,4 +1,4 @@
-//! Opens the segments found in a directory, and checks that nothing is missing between or after them.
+//! Scans the segments in a directory, and checks that nothing is missing between or after them.
 
 use std::{io, path::Path};
 

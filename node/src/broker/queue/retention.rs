@@ -1,22 +1,22 @@
-//! Decides what a queue keeps. It drops what all groups have acked, and what its limits do not allow.
+//! Retention: a queue drops what all groups have acked, and what its limits do not allow.
 
 use skein_proto::features::FeatureLevel;
 
 use super::{
     super::{
         Block, DropCounts, DropReason, Overflow, Retention,
-        group::{GiveUp, TakenBack},
+        group::{DeadLetterPolicy, TakenBack},
         page::Sums,
     },
-    Batch, GiveUpReason, Group, Offset, OffsetRange, Queue,
+    Batch, DeadLetterReason, Group, Offset, OffsetRange, Queue,
 };
 use crate::{
     offsets::OffsetSet,
     planted::{Bug, is_planted},
 };
 
-/// If several groups have acked or given up more ranges than this, whole blocks count towards the limit. Looking at
-/// this many takes a few tenths of a millisecond, which a full queue would spend on each publish.
+/// If several groups have acked or declared dead more ranges than this, whole blocks count towards the limit. Looking
+/// at this many takes a few tenths of a millisecond, which a full queue would spend on each publish.
 const SETTLED_RANGES_MAX: usize = 4_096;
 
 impl Queue {
@@ -55,7 +55,7 @@ impl Queue {
             taken.loss.dropped = self.drops_without_groups(too_old.max(self.length_floor), floor);
         }
         self.length_floor = floor;
-        let (give_up, next_offset) = (self.give_up_rule(now_ms), self.next_offset);
+        let (policy, next_offset) = (self.dead_letter_policy(now_ms), self.next_offset);
         for group in self.groups.values_mut() {
             match self.settings.retention {
                 Retention::Limits => group.drop_below(floor, next_offset, &mut taken.loss.dropped),
@@ -63,7 +63,7 @@ impl Queue {
                     taken.has_dead_letters = false;
                     // Parked messages make room like all others.
                     group.unpark(dropped, u64::MAX);
-                    group.give_up(dropped, GiveUpReason::Overflow, next_offset, give_up, &mut taken);
+                    group.declare_dead(dropped, DeadLetterReason::Overflow, next_offset, policy, &mut taken);
                     if taken.has_dead_letters {
                         taken.dead_letter_groups.push(group.id());
                     }
@@ -109,9 +109,9 @@ impl Queue {
         drops
     }
 
-    pub(super) fn give_up_rule(&self, now_ms: u64) -> GiveUp {
+    pub(super) fn dead_letter_policy(&self, now_ms: u64) -> DeadLetterPolicy {
         let parks = self.feature_level >= FeatureLevel::SECOND && !self.settings.drop_exhausted;
-        GiveUp {
+        DeadLetterPolicy {
             park_ms: parks.then_some(self.settings.park_ms),
             max_deliveries: self.settings.max_deliveries,
             has_dead_letter_queue: self.settings.dead_letter_queue.is_some(),
@@ -158,9 +158,9 @@ impl Queue {
         }
     }
 
-    /// Returns the parts of `range` that count towards the limit: what some group has not acked. What a group gave up
-    /// counts until it is in the dead-letter queue, but only if the queue refuses publishes. Dropping others in its
-    /// place would make no room. Parked messages always count.
+    /// Returns the parts of `range` that count towards the limit: what some group has not acked. What a group declared
+    /// dead counts until it is in the dead-letter queue, but only if the queue refuses publishes. Dropping others in
+    /// its place would make no room. Parked messages always count.
     fn counting_in(&self, range: OffsetRange) -> OffsetSet {
         match self.settings.overflow {
             Overflow::RejectPublish => {
@@ -180,7 +180,7 @@ impl Queue {
             let max_age_ms = self.settings.max_age_ms;
             return max_age_ms.map_or(self.length_floor, |age_ms| self.published_from(oldest_ms(age_ms)));
         }
-        // Groups give up expired messages themselves, unless a consumer holds them.
+        // Groups declare expired messages dead themselves, unless a consumer holds them.
         let Some(ttl_ms) = self.settings.message_ttl_ms.filter(|_| self.groups.is_empty()) else {
             return self.length_floor;
         };

@@ -1,4 +1,4 @@
-//! The outline of a shard's log: votes, bounds, and which term each index has, without the entries.
+//! A shard's metadata in the log: votes, bounds, and which term each index has, without the entries.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use super::{EntryId, ShardState};
 
-/// A shard's log in outline. The default is that of a shard that was never written to.
+/// The metadata of a shard's log. The default is that of a shard that was never written to.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Outline {
+pub(super) struct ShardMetadata {
     pub(super) vote: Option<Bytes>,
     pub(super) committed: Option<Bytes>,
     pub(super) purged: Option<EntryId>,
@@ -33,8 +33,8 @@ pub(super) struct TermRun {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Gap;
 
-impl Outline {
-    /// Restores an outline whose parts were read from disk; `None` if they contradict each other.
+impl ShardMetadata {
+    /// Restores metadata whose parts were read from disk; `None` if they contradict each other.
     pub(super) fn restored(
         vote: Option<Bytes>,
         committed: Option<Bytes>,
@@ -164,54 +164,54 @@ mod tests {
         EntryId { term, index }
     }
 
-    fn outline(terms: &[u64]) -> Outline {
-        let mut outline = Outline::default();
+    fn metadata(terms: &[u64]) -> ShardMetadata {
+        let mut metadata = ShardMetadata::default();
         for (index, term) in (1..).zip(terms) {
-            outline.push(id(*term, index)).unwrap();
+            metadata.push(id(*term, index)).unwrap();
         }
-        outline
+        metadata
     }
 
     #[test]
     fn knows_the_term_of_every_live_entry() {
-        let outline = outline(&[1, 1, 2, 2, 5]);
-        let terms: Vec<_> = (0..=6).map(|index| outline.term_at(index)).collect();
+        let metadata = metadata(&[1, 1, 2, 2, 5]);
+        let terms: Vec<_> = (0..=6).map(|index| metadata.term_at(index)).collect();
         assert_eq!(terms, [None, Some(1), Some(1), Some(2), Some(2), Some(5), None]);
-        assert_eq!(outline.last(), Some(id(5, 5)));
+        assert_eq!(metadata.last(), Some(id(5, 5)));
     }
 
     #[test]
     fn what_voids_live_entries_is_refused() {
         let restored = |void_below| {
             let terms = VecDeque::from([TermRun { first: 5, term: 1 }]);
-            Outline::restored(None, None, Some(id(1, 4)), void_below, (terms, 9)).is_some()
+            ShardMetadata::restored(None, None, Some(id(1, 4)), void_below, (terms, 9)).is_some()
         };
         assert_eq!([0, 5, 6, 9].map(restored), [true, true, false, false]);
     }
 
     #[test]
     fn truncation_ends_inside_a_run() {
-        let mut outline = outline(&[1, 1, 2, 2, 5]);
-        outline.truncate(4);
-        assert_eq!(outline.last(), Some(id(2, 3)));
-        assert_eq!(outline.push(id(6, 5)), Err(Gap));
-        assert_eq!(outline.push(id(6, 4)), Ok(()));
-        outline.truncate(0);
-        assert_eq!((outline.last(), outline.live()), (None, 0..0));
+        let mut metadata = metadata(&[1, 1, 2, 2, 5]);
+        metadata.truncate(4);
+        assert_eq!(metadata.last(), Some(id(2, 3)));
+        assert_eq!(metadata.push(id(6, 5)), Err(Gap));
+        assert_eq!(metadata.push(id(6, 4)), Ok(()));
+        metadata.truncate(0);
+        assert_eq!((metadata.last(), metadata.live()), (None, 0..0));
     }
 
     #[test]
     fn purge_past_the_end_leaves_an_empty_log_that_goes_on_from_there() {
-        let mut outline = outline(&[1, 1, 2]);
-        outline.purge(id(2, 2));
-        assert_eq!((outline.live(), outline.term_at(2)), (3..4, Some(2)));
-        outline.purge(id(3, 10));
-        assert_eq!((outline.live(), outline.last()), (11..11, Some(id(3, 10))));
-        outline.purge(id(1, 1));
-        assert_eq!(outline.purged, Some(id(3, 10)));
-        assert_eq!(outline.push(id(3, 4)), Err(Gap));
-        assert_eq!(outline.push(id(3, 11)), Ok(()));
-        outline.truncate(5);
-        assert_eq!(outline.last(), Some(id(3, 10)));
+        let mut metadata = metadata(&[1, 1, 2]);
+        metadata.purge(id(2, 2));
+        assert_eq!((metadata.live(), metadata.term_at(2)), (3..4, Some(2)));
+        metadata.purge(id(3, 10));
+        assert_eq!((metadata.live(), metadata.last()), (11..11, Some(id(3, 10))));
+        metadata.purge(id(1, 1));
+        assert_eq!(metadata.purged, Some(id(3, 10)));
+        assert_eq!(metadata.push(id(3, 4)), Err(Gap));
+        assert_eq!(metadata.push(id(3, 11)), Ok(()));
+        metadata.truncate(5);
+        assert_eq!(metadata.last(), Some(id(3, 10)));
     }
 }

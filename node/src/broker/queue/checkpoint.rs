@@ -6,7 +6,7 @@ use skein_proto::features::FeatureLevel;
 
 use super::{
     super::{QueuePart, QueueRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill},
-    Blocks, Group, OffsetRange, Queue, QueueId, RecentIds,
+    Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId,
 };
 
 impl Queue {
@@ -68,7 +68,7 @@ impl Queue {
             next_offset: record.next_offset,
             blocks: Blocks::starting_at(record.next_block),
             next_group: record.next_group,
-            ids: RecentIds::starting_at(record.first_id),
+            ids: DedupWindow::starting_at(record.first_id),
             growths: record.growths,
             // Records of earlier versions have none.
             length_floor: record.length_floor.max(record.first_offset),

@@ -1,14 +1,14 @@
-//! What newer partitions and their nodes need to know of an older one.
+//! An older partition's progress, which gates delivery from a newer one.
 
 use super::Queue;
 use crate::broker::Group;
 
-/// How a partition stands, as seen from a newer one and for one of its groups.
+/// A group's progress in a partition, which gates delivery from a newer partition.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct PartitionLook {
-    /// How many partitions it has heard of.
+pub struct PartitionProgress {
+    /// The partition count that it has applied.
     pub partitions: u32,
-    /// Whether it was there before the newer one, and has heard of that.
+    /// Whether it is older than the newer one, and has recorded the expansion barrier.
     pub has_grown: bool,
     /// Whether the group has nothing left of what now belongs to the newer one.
     pub is_done: bool,
@@ -22,21 +22,28 @@ pub struct PartitionLook {
     pub counts_before: Vec<u32>,
 }
 
-impl PartitionLook {
-    /// Whether it has heard of the newer one.
+impl PartitionProgress {
+    /// Whether its partition count includes the newer one.
+    #[must_use]
+    pub fn knows_partition(&self, newer: u32) -> bool {
+        self.partitions > newer
+    }
+
+    /// Deprecated name of [`knows_partition`](Self::knows_partition).
+    #[deprecated(note = "use `knows_partition`")]
     #[must_use]
     pub fn has_heard_of(&self, newer: u32) -> bool {
-        self.partitions > newer
+        self.knows_partition(newer)
     }
 }
 
 impl Queue {
-    /// Returns how this partition stands, as seen from a newer one and for one of its groups.
+    /// Returns `group`'s progress in this partition, which gates delivery from partition `newer`.
     #[must_use]
-    pub fn look(&self, newer: u32, group: &str, now_ms: u64) -> PartitionLook {
+    pub fn progress_for(&self, newer: u32, group: &str, now_ms: u64) -> PartitionProgress {
         let known = self.group_by_name(group);
         let filter = |group: &Group| group.filter().map(|filter| filter.to_vec()).unwrap_or_default();
-        PartitionLook {
+        PartitionProgress {
             partitions: self.settings().partitions,
             has_grown: self.growth_to(newer).is_some(),
             is_done: self.is_done_with_moved(newer, group, now_ms),
@@ -45,5 +52,12 @@ impl Queue {
             groups: self.groups().map(|group| (group.name().to_owned(), filter(group))).collect(),
             counts_before: self.growths().map(|growth| growth.from).collect(),
         }
+    }
+
+    /// Deprecated name of [`progress_for`](Self::progress_for).
+    #[deprecated(note = "use `progress_for`")]
+    #[must_use]
+    pub fn look(&self, newer: u32, group: &str, now_ms: u64) -> PartitionProgress {
+        self.progress_for(newer, group, now_ms)
     }
 }

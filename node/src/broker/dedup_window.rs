@@ -1,4 +1,4 @@
-//! The ids of messages that were published to a queue lately, so that none is stored twice.
+//! The deduplication window: the ids of messages that were published to a queue recently, so that none is stored twice.
 
 use std::{collections::VecDeque, ops::Range};
 
@@ -33,7 +33,7 @@ impl IdHash {
 /// The ids of a queue, oldest first. They are numbered 0, 1, 2, ... over the life of the queue, and id `n` is saved on
 /// page `n / PAGE_IDS`.
 #[derive(Debug, Default)]
-pub(super) struct RecentIds {
+pub(super) struct DedupWindow {
     /// Not a tree: with a million ids, a look-up in a tree reads some five cache lines one after the other, which was a
     /// quarter of the cost of such messages.
     #[expect(clippy::disallowed_types, reason = "it is never walked, so that its order cannot matter")]
@@ -48,7 +48,7 @@ pub(super) struct RecentIds {
     saved_pages: Range<u64>,
 }
 
-impl RecentIds {
+impl DedupWindow {
     /// Creates an empty list whose first id gets the number `first`.
     pub(super) fn starting_at(first: u64) -> Self {
         Self { first, saved_to: first, ..Self::default() }
@@ -186,7 +186,7 @@ mod tests {
     proptest! {
         #[test]
         fn ids_survive_restarts(steps in vec(step(), 1..20)) {
-            let mut ids = RecentIds::default();
+            let mut ids = DedupWindow::default();
             let mut store = BTreeMap::new();
             // Each id is published at its own time, one after the other.
             let (mut first, mut next) = (0, 0);
@@ -211,7 +211,7 @@ mod tests {
                         prop_assert!(store.keys().copied().eq(ids.records().map(|(page, _)| page)));
                         prop_assert!(store.keys().copied().eq(ids.saved_pages()));
                         if let Step::Restart = step {
-                            let mut restarted = RecentIds::starting_at(ids.first_number());
+                            let mut restarted = DedupWindow::starting_at(ids.first_number());
                             for (&page, record) in &store {
                                 prop_assert_eq!(restarted.restore_page(page, record), Ok(()));
                             }

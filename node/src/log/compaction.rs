@@ -1,4 +1,5 @@
-//! Manages the log's space: finds what each segment holds, rewrites what is still needed of one, and retires segments.
+//! The log's side of compaction: finds what each segment holds, rewrites what is still needed of one, and retires
+//! segments.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -249,7 +250,7 @@ fn survey_shard(
     indexed: &IndexedShard,
     surveys: &mut BTreeMap<SegmentNumber, SegmentSurvey>,
 ) {
-    let live_start = indexed.outline().live().start;
+    let live_start = indexed.metadata().live().start;
     let mut shares: BTreeMap<SegmentNumber, Vec<Range<u64>>> = BTreeMap::new();
     for span in indexed.spans() {
         shares.entry(span.segment).or_default().push(span.first..span.end);

@@ -1,4 +1,4 @@
-//! Keeps this node's list of the cluster's members as the catalog says.
+//! Reconciles this node's member list with the catalog.
 //!
 //! The node that leads the catalog also keeps the catalog's list as the cluster is: it adds the nodes that formed the
 //! cluster, and forgets those that have left.
@@ -9,8 +9,8 @@ use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use crate::{
-    broker::{Catalog, CatalogCommand, ClusterNode, NodeCommand, Standing},
-    peer::{Connections, Identity, Members, Roster},
+    broker::{Catalog, CatalogCommand, ClusterNode, MemberState, NodeCommand},
+    peer::{Connections, Identity, MemberList, Members},
     raft::{Proposed, RaftGroups, Transport},
 };
 
@@ -18,7 +18,7 @@ use crate::{
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// Returns a function that tells the connections which nodes a catalog lists. It does nothing while the catalog lists
-/// none: the cluster is being formed, or this node has yet to hear of its catalog.
+/// none: the cluster is being formed, or this node has yet to receive its catalog.
 pub fn introduce(
     connections: &Arc<Connections>,
     configured: &Members,
@@ -39,12 +39,12 @@ fn joined<'a>(nodes: impl Iterator<Item = (NodeId, &'a ClusterNode)>, configured
         let is_founder = node.token.is_empty();
         configured.get(&id).filter(|_| is_founder).unwrap_or(&node.addresses).clone()
     };
-    let joined = nodes.filter(|(_, node)| node.standing != Standing::Invited);
+    let joined = nodes.filter(|(_, node)| node.standing != MemberState::Invited);
     joined.map(|(id, node)| (id, addresses(id, node))).collect()
 }
 
-/// Keeps the roster.
-pub struct RosterKeeper {
+/// Reconciles the member list.
+pub struct MemberListReconciler {
     /// This node's replicas.
     pub groups: Arc<RaftGroups>,
     /// Connections to the other nodes.
@@ -59,7 +59,7 @@ pub struct RosterKeeper {
     pub is_founder: bool,
 }
 
-impl RosterKeeper {
+impl MemberListReconciler {
     /// Runs for the node's life.
     pub async fn run(self) {
         let catalog = self.groups.catalog();
@@ -91,7 +91,7 @@ impl RosterKeeper {
     fn learn(&self, nodes: &[(NodeId, ClusterNode)], next: NodeId) {
         let listed = nodes.iter().map(|(id, node)| (*id, node));
         self.connections.set_members(joined(listed, &self.configured));
-        let roster = Roster { nodes: nodes.iter().map(|(id, _)| *id).collect(), next };
+        let roster = MemberList { nodes: nodes.iter().map(|(id, _)| *id).collect(), next };
         self.identity.send_if_modified(|identity| identity.roster.replace(roster.clone()) != Some(roster));
     }
 
@@ -99,7 +99,7 @@ impl RosterKeeper {
     async fn tell(&self) {
         let catalog = self.groups.catalog();
         let (is_founded, leaving) = catalog.replica().with_catalog(|catalog| {
-            let leaving = catalog.nodes().filter(|(_, node)| node.standing == Standing::Leaving);
+            let leaving = catalog.nodes().filter(|(_, node)| node.standing == MemberState::Leaving);
             (catalog.next_node() > NodeId::new(1), leaving.map(|(id, _)| id).collect::<Vec<_>>())
         });
         if !is_founded && self.is_founder {
@@ -114,8 +114,8 @@ impl RosterKeeper {
         }
     }
 
-    /// Whether no shard has a replica on a node, according to what a majority of each shard has agreed on up to now.
-    /// What this node has heard of a shard may be old or missing, and all other nodes refuse a node that is forgotten.
+    /// Whether no shard has a replica on a node, according to what a quorum of each shard has agreed on up to now. This
+    /// node's leader hints may be stale or missing, and all other nodes refuse a node that is forgotten.
     async fn has_left(&self, node: NodeId) -> bool {
         for group in self.groups.iter() {
             let agreed = group.agreed_replicas(self.transport.as_ref()).await;
@@ -130,7 +130,7 @@ impl RosterKeeper {
         let proposed = Proposed::catalog(&CatalogCommand::Node(command));
         if let Err(error) = self.groups.catalog().propose(proposed).await {
             // The next round proposes it again if the catalog still lacks it.
-            tracing::debug!(%error, "the catalog was not told about nodes");
+            tracing::debug!(%error, "the catalog's member list was not updated");
         }
     }
 }
@@ -156,10 +156,10 @@ mod tests {
             (NodeId::new(id), node)
         };
         let nodes = [
-            node(1, Standing::Member, ""),
-            node(2, Standing::Leaving, ""),
-            node(3, Standing::Member, "token"),
-            node(4, Standing::Invited, "token"),
+            node(1, MemberState::Member, ""),
+            node(2, MemberState::Leaving, ""),
+            node(3, MemberState::Member, "token"),
+            node(4, MemberState::Invited, "token"),
         ];
         let configured = [1, 3, 4, 5].map(|id| (NodeId::new(id), at("configured"))).into();
         let reached = joined(nodes.iter().map(|(id, node)| (*id, node)), &configured);

@@ -1,4 +1,4 @@
-//! Parts of entries that outlive the entries, and their encoding.
+//! Retained ("kept") parts of entries, which outlive the purge of their entries, and their encoding.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 

@@ -2,7 +2,7 @@
 //! adopted, or the one that was under way, and never with a mixture.
 //!
 //! sled opens its files itself, so no faulty disk can stand in for them. Instead, the test looks at them right before
-//! each sync, and makes up what the disk may hold if the power fails there.
+//! each fsync, and makes up what the disk may hold if the power fails there.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,7 +17,7 @@ use proptest::prelude::*;
 use skein_proto::ids::ShardId;
 use tempfile::TempDir;
 
-use super::{Checkpoint, Checkpoints};
+use crate::checkpoint::{Checkpoint, Checkpoints};
 
 const SHARD_COUNT: u32 = 3;
 
@@ -41,15 +41,15 @@ struct Disk {
 /// A loss of power.
 #[derive(Debug, Clone, Copy)]
 struct Loss {
-    /// How many syncs succeed before it.
+    /// How many fsyncs succeed before it.
     after_syncs: u8,
-    /// How many quarters of what was not synced are on disk nevertheless.
+    /// How many quarters of what was not fsynced are on disk nevertheless.
     kept_quarters: u64,
     seed: u64,
 }
 
-/// Every store calls this before it syncs this file and those that belong to it.
-pub(super) fn before_sync(file: RawFd) {
+/// Every store calls this before it fsyncs this file and those that belong to it.
+pub(in crate::checkpoint) fn before_sync(file: RawFd) {
     let path = fs::read_link(format!("/proc/self/fd/{file}")).unwrap();
     let mut disk = disk();
     if path.starts_with(&disk.dir) && disk.dir != Path::new("") {
@@ -80,10 +80,10 @@ impl Disk {
 }
 
 impl Loss {
-    /// Returns what is left: all that was synced, and any part of what was written since.
+    /// Returns what is left: all that was fsynced, and any part of what was written since.
     fn leave(self, synced: &Files, written: &Files) -> Files {
         let names: BTreeSet<_> = synced.keys().chain(written.keys()).collect();
-        // sled syncs what it writes when it opens before it renames it and removes the old one.
+        // sled fsyncs what it writes when it opens before it renames it and removes the old one.
         let snapshots = if self.keeps("snapshots") { written } else { synced };
         let left = names.into_iter().filter_map(|name| {
             let bytes = match (synced.get(name), written.get(name)) {
