@@ -51,11 +51,14 @@ const LAYERS: [Layer; 32] = [
         ],
     ),
     layer("http", &["api", "service", "shard", "raft", "log"]),
-    // Only deprecated re-exports.
-    layer("api", &["listener", "service"]),
+    // Only deprecated re-exports, and an adapter for a trait of `shard`.
+    layer("api", &["listener", "service", "shard"]),
     // One module for each protocol: framing, and the mapping of errors.
     layer("listener", &["service", "peer"]),
-    layer("service", &["peer", "shard", "raft", "broker", "dispatch", "offsets", "batch", "free_space"]),
+    layer(
+        "service",
+        &["config", "peer", "shard", "raft", "broker", "dispatch", "offsets", "batch", "free_space"],
+    ),
     layer("controller", &["shard", "peer", "raft", "broker", "free_space"]),
     // The deprecated name of `bootstrap`.
     layer("formation", &["bootstrap", "datadir", "config", "peer"]),
