@@ -176,15 +176,15 @@ fn searching_keys_for_consumers_that_have_withdrawn_their_credit() {
     let start = GroupStart { rules: Rules { by_key: true, ..RULES }, ..NEW };
     assert_logarithmic(
         |size| {
-            let mut crowd = Crowd::new(size, start.clone(), PLENTY);
-            // Messages without a key are taken, and the three keys are stuck. Most messages are not sorted yet.
-            for consumer in 2..=size {
-                crowd.dispatcher.set_credit(id(consumer), Credit { messages: 0, bytes: 0 });
-            }
-            crowd.dispatcher.set_credit(id(1), Credit { messages: u32::MAX, ..PLENTY });
+            let mut crowd = Crowd::new(1, start.clone(), Credit { messages: u32::MAX, ..PLENTY });
+            // Three keys are stuck with so many messages that new ones are sorted only for a consumer with credit.
             crowd.publish(140_000);
             crowd.publish(0);
             crowd.dispatcher.detach(id(1));
+            for consumer in 2..=size {
+                crowd.dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
+                crowd.dispatcher.set_credit(id(consumer), Credit { messages: 0, bytes: 0 });
+            }
             crowd
         },
         |crowd, number| {
