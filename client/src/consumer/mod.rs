@@ -215,6 +215,13 @@ impl Consumer {
         std::future::poll_fn(|cx| self.poll_batch(cx)).await
     }
 
+    /// Returns how often a stream of this consumer has ended or could not be opened, for example because a leader
+    /// changed. The consumer reconnects by itself, but messages that were on their way may be delivered again.
+    #[must_use]
+    pub fn interruptions(&self) -> u64 {
+        self.streams.iter().map(PartitionStream::interruptions).sum()
+    }
+
     /// Sends the acks that wait, gives back what is not settled, and ends the stream. Waits up to 5 s for the answers
     /// to the acks. Messages that were not taken from the consumer do not count as delivered.
     pub async fn close(mut self) {

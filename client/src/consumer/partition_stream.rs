@@ -43,6 +43,8 @@ pub(super) struct Shared {
     /// The offset of the next message to be taken from the batch that is being read, if messages are taken one by one;
     /// those before it were looked at.
     reached: AtomicU64,
+    /// How often a stream has ended or could not be opened.
+    pub(super) interruptions: AtomicU64,
     /// Notified when the consumer ends.
     pub(super) closing: Notify,
     /// How many partitions the queue has, as far as the node has reported; 0 if this is not a partition.
@@ -56,6 +58,10 @@ impl PartitionStream {
         let shared = Arc::new(Shared { partition, ..Shared::default() });
         let session = Session::new(settings, shard, Arc::clone(&shared));
         Self { shared, current: None, current_epoch: 0, session: Some(tokio::spawn(session.run())) }
+    }
+
+    pub(super) fn interruptions(&self) -> u64 {
+        self.shared.interruptions.load(Ordering::Relaxed)
     }
 
     pub(super) fn partitions_told(&self) -> u32 {

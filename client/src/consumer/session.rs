@@ -104,6 +104,7 @@ impl Session {
     async fn go_on(&mut self) {
         loop {
             let cause = self.stream().await;
+            self.shared.interruptions.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(queue = self.subscribe.queue, %cause, "the consume stream ended");
             if self.shared.lock().is_over() {
                 return self.lose(&cause);

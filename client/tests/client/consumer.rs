@@ -271,8 +271,10 @@ async fn consumers_follow_the_leader() {
     publish(&client, 1).await;
     let mut consumer = consumer(&client).await;
     soon("the answer", next(&mut consumer).await.ack()).await.unwrap();
+    assert_eq!(consumer.interruptions(), 0);
     cluster.set_leader(Some(2), 2);
     cluster.stop(0);
     publish(&client, 1).await;
     assert_eq!(next(&mut consumer).await.offset, Offset::new(1));
+    assert!(consumer.interruptions() > 0);
 }
