@@ -2,7 +2,7 @@
 # A Docker engine for the container test, for root. It has a network namespace of its own, so that the machine's network
 # and firewall stay as they are. `.ci/run` sources this.
 
-# Starts the engine, makes Cargo run the container test beside it, and arranges for its end when the shell exits.
+# Starts the engine, makes `cargo xtask test` run the container test beside it, and arranges for its end when the shell exits.
 start_engine() {
   SKEIN_ENGINE_DIR=$(mktemp -d)
   export SKEIN_ENGINE_DIR SKEIN_ENGINE_NETWORK="skein-engine-$$"
@@ -21,9 +21,7 @@ start_engine() {
     fi
     sleep 0.2
   done
-  local target
-  target=$(rustc -vV | sed -n 's/^host: //p' | tr 'a-z.-' 'A-Z__')
-  export "CARGO_TARGET_${target}_RUNNER=$PWD/.ci/in-engine-network"
+  export SKEIN_TEST_RUNNER="$PWD/.ci/in-engine-network"
 }
 
 stop_engine() {

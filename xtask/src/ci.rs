@@ -1,196 +1,162 @@
-//! Runs everything that must pass before a merge, in order, with timings. `.ci/run` checks the tools and runs this.
+//! Runs the steps of `check`, `ci` or `soak` in order, with timings. `.ci/run` installs the tools and runs one of them.
 
 use std::{
     env,
-    io::{self, BufRead as _, BufReader, Write as _},
-    path::{Path, PathBuf},
-    process::{ChildStdout, Command, ExitCode, Stdio},
-    time::{Duration, Instant},
+    path::Path,
+    process::{Command, ExitCode},
+    time::{Duration, Instant, SystemTime},
 };
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
+
+use crate::suite::{self, LIMIT_VARIABLE};
+
+/// If this environment variable is set, whatever would be skipped fails.
+const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
+
+/// Warnings are refused by flags of the last program in the chain: RUSTFLAGS would compile every dependency again.
+const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
+
+/// With an example, dependencies get the features that they have for tests, and are not compiled again.
+const CHAOS_BUILD: &str = "build --locked --workspace --bin chaos --example publish";
 
 struct Step {
     name: &'static str,
-    /// The arguments for cargo, or for the node in the step [`DEMO`].
-    arguments: &'static [&'static str],
-    variables: &'static [(&'static str, &'static str)],
+    command: Command,
 }
 
-/// The seed from which cluster tests draw messages, faults and their times. It is fixed, so that a merge is judged by
-/// its changes and not by the draw. To search for bugs, use `chaos`, or `cargo test`, which draws a new seed each time.
-const SEED: (&str, &str) = ("SKEIN_SEED", "1");
+/// Checks an ordinary change: lints, the quick tests, and the tests that the filters name.
+pub(crate) fn check(root: &Path, filters: &[&str]) -> Result<ExitCode> {
+    let steps = vec![
+        cargo("format", "fmt --all --check"),
+        xtask("tidy", "tidy")?,
+        cargo("clippy", CLIPPY),
+        xtask("test", &format!("test --quick {}", filters.join(" ")))?,
+    ];
+    run(root, steps)
+}
 
-/// Likewise for property tests.
-const PROPTEST_SEED: (&str, &str) = ("PROPTEST_RNG_SEED", "1");
+/// Runs everything that must pass before a merge. Cheap steps come first, and all share one check build and one build.
+pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
+    let mut steps =
+        vec![cargo("format", "fmt --all --check"), xtask("tidy", "tidy")?, xtask("floors", "floors")?];
+    let has_deny = Command::new("cargo-deny").arg("--version").output().is_ok_and(|ran| ran.status.success());
+    ensure!(
+        has_deny || env::var_os(NO_SKIP_VARIABLE).is_none(),
+        "{NO_SKIP_VARIABLE} is set, but cargo-deny is missing"
+    );
+    // Advisories are left out, because they need a database from the network.
+    steps.extend(has_deny.then(|| cargo("deny", "deny --log-level error check licenses sources bans")));
+    steps.extend([
+        cargo("clippy", CLIPPY),
+        // The client library without the dependencies of the command line. Selecting the package instead of its example
+        // would give its dependencies other features, and check them all again.
+        cargo(
+            "library",
+            "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
+        ),
+        cargo("doc", "doc --locked --workspace --no-deps --document-private-items")
+            .with("RUSTDOCFLAGS", "-D warnings"),
+        xtask("test", "test")?,
+        // Noticing a dead leader by timers, or by anything as slow, would take a second.
+        Step::new("demo", Command::new(suite::planted_node()?), "demo --seconds 20 --pause-max 700ms --json"),
+    ]);
+    let code = run(root, steps)?;
+    if !has_deny {
+        println!("the step deny is skipped: cargo-deny is not installed");
+    }
+    Ok(code)
+}
 
-/// The step that runs the node which the tests have built. `cargo run` would compile it again, with other features.
-const DEMO: &str = "demo";
-
-/// Cheap steps come first. Clippy and doc share what they compile, and so do tidy and test. Warnings are refused by
-/// flags of the last program in the chain rather than by RUSTFLAGS, which would compile every dependency again.
-const STEPS: [Step; 10] = [
-    Step { name: "format", arguments: &["fmt", "--all", "--check"], variables: &[] },
-    Step { name: "tidy", arguments: &["xtask", "tidy"], variables: &[] },
-    Step { name: "floors", arguments: &["xtask", "floors"], variables: &[] },
-    Step {
-        name: "clippy",
-        arguments: &["clippy", "--locked", "--workspace", "--all-targets", "--", "-D", "warnings"],
-        variables: &[],
-    },
-    Step {
-        // The client library without the dependencies that only the command line needs.
-        name: "library",
-        arguments: &[
-            "clippy",
-            "--locked",
-            "-p",
-            "skein-client",
-            "--lib",
-            "--no-default-features",
-            "--",
-            "-D",
-            "warnings",
-        ],
-        variables: &[],
-    },
-    Step {
-        // With the whole workspace and its examples, dependencies have the features of the step clippy.
-        name: "planted",
-        arguments: &[
-            "clippy",
-            "--locked",
-            "--workspace",
-            "--lib",
-            "--bins",
-            "--examples",
-            "--features",
-            "skein-node/planted-bugs",
-            "--",
-            "-D",
-            "warnings",
-        ],
-        variables: &[],
-    },
-    Step {
-        name: "doc",
-        arguments: &["doc", "--locked", "--workspace", "--no-deps", "--document-private-items"],
-        variables: &[("RUSTDOCFLAGS", "-D warnings")],
-    },
-    Step { name: "test", arguments: &["test", "--locked", "--workspace"], variables: &[SEED, PROPTEST_SEED] },
-    Step {
-        // The build that cluster tests make, so there is nothing to do, unless they were given another node.
-        name: "node",
-        arguments: &["build", "--locked", "--workspace", "--bin", "skein-node", "--examples"],
-        variables: &[],
-    },
-    Step {
-        name: DEMO,
-        arguments: &[
-            "demo",
-            "--seconds",
-            "20",
-            // Noticing a dead leader by timers, or by anything as slow, would take a second.
-            "--pause-max",
-            "700ms",
-            "--json",
-        ],
-        variables: &[],
-    },
-];
-
-/// Checks licences, sources and bans according to `deny.toml`, if cargo-deny is installed. Advisories are left out,
-/// because they need a database from the network.
-const DENY: Step =
-    Step { name: "deny", arguments: &["deny", "check", "licenses", "sources", "bans"], variables: &[] };
-
-/// The most characters shown of a panic's message: those of cluster tests go on with the logs of all nodes.
-const PANIC_CHARS_MAX: usize = 500;
+/// Searches for bugs: the long forms of the tests with a fresh or given seed, and what is too slow for `ci`.
+pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
+    let seed = match seed {
+        Some(seed) => seed.parse().context("the seed must be a number")?,
+        None => SystemTime::UNIX_EPOCH.elapsed()?.as_secs(),
+    };
+    println!("==> to repeat this run: cargo xtask soak --seed {seed}");
+    let seed = seed.to_string();
+    let chaos = |name, nodes: u32| {
+        let program = Command::new(env::current_exe()?.with_file_name("chaos"));
+        let step = Step::new(name, program, &format!("--seed {seed} --minutes 15 --nodes {nodes}"));
+        anyhow::Ok(step.with("SKEIN_NODE_BIN", &suite::planted_node()?.to_string_lossy()))
+    };
+    let steps = vec![
+        cargo("library", "clippy --locked -p skein-client --lib --no-default-features -- -D warnings"),
+        xtask("test", "test")?
+            .with("SKEIN_SEED", &seed)
+            .with("PROPTEST_RNG_SEED", &seed)
+            .with("SKEIN_SWEEP_CASES", "all")
+            .with("SKEIN_KILL_POINTS", "10")
+            .with(LIMIT_VARIABLE, "3600"),
+        cargo(
+            "lints",
+            "clippy --locked --workspace --all-targets --features skein-node/planted-bugs -- -D warnings",
+        ),
+        xtask("planted", "planted")?,
+        cargo("build", CHAOS_BUILD),
+        chaos("chaos-3", 3)?,
+        chaos("chaos-5", 5)?,
+        xtask("upgrade", "upgrade")?,
+    ];
+    run(root, steps)
+}
 
 /// Runs the steps until one fails, then prints how long each took.
-pub(crate) fn run(root: &Path) -> Result<ExitCode> {
-    let deny = cargo_deny_is_installed().then_some(&DENY);
+fn run(root: &Path, steps: Vec<Step>) -> Result<ExitCode> {
     let mut timings = Vec::new();
     let mut failed = None;
-    let mut panics = Vec::new();
-    for step in deny.into_iter().chain(&STEPS) {
-        println!("==> {}: {}", step.name, step.command());
+    for mut step in steps {
+        println!("==> {}: {}", step.name, step.typed());
         let start = Instant::now();
-        let mut program = Command::new(step.program())
-            .args(step.arguments)
-            .envs(step.variables.iter().copied())
-            .current_dir(root)
-            .stdout(Stdio::piped())
-            .spawn()
-            .with_context(|| format!("cannot run the step {}", step.name))?;
-        panics = program.stdout.take().map(pass_on).transpose()?.unwrap_or_default();
-        let status = program.wait().context("cannot wait for the step")?;
+        let status = step.command.current_dir(root).status();
+        let status = status.with_context(|| format!("cannot run the step {}", step.name))?;
         timings.push((step.name, start.elapsed()));
         if !status.success() {
             failed = Some(step);
             break;
         }
     }
-
     println!("==> timings");
-    for (name, elapsed) in &timings {
+    let total: Duration = timings.iter().map(|(_, elapsed)| *elapsed).sum();
+    for (name, elapsed) in timings.into_iter().chain([("all", total)]) {
         println!("{name:>10} {:>8.1} s", elapsed.as_secs_f64());
     }
-    let total: Duration = timings.iter().map(|(_, elapsed)| *elapsed).sum();
-    println!("{:>10} {:>8.1} s", "all", total.as_secs_f64());
-    if deny.is_none() {
-        println!("cargo-deny is not installed: licences were not checked, floors were");
-    }
-    Ok(match failed {
-        None => ExitCode::SUCCESS,
-        Some(step) => {
-            for panic in panics {
-                println!("==> {panic}");
-            }
-            println!("==> {} failed; to repeat it: {}", step.name, step.command());
-            ExitCode::FAILURE
-        }
-    })
+    let Some(step) = failed else { return Ok(ExitCode::SUCCESS) };
+    println!("==> {} failed; to repeat it: {}", step.name, step.typed());
+    Ok(ExitCode::FAILURE)
 }
 
-/// Prints what a program prints, and returns where and why its threads panicked. Among the logs of a failed test, that
-/// is hard to find.
-fn pass_on(output: ChildStdout) -> Result<Vec<String>> {
-    let mut panics: Vec<String> = Vec::new();
-    let mut is_message = false;
-    for line in BufReader::new(output).split(b'\n') {
-        let line = line.context("cannot read what the step prints")?;
-        let mut stdout = io::stdout().lock();
-        stdout.write_all(&line).and_then(|()| stdout.write_all(b"\n")).context("cannot print")?;
-        let line = String::from_utf8_lossy(&line);
-        if let Some(panic) = panics.last_mut().filter(|_| is_message) {
-            panic.push(' ');
-            panic.extend(line.chars().take(PANIC_CHARS_MAX));
-        }
-        is_message = line.starts_with("thread '") && line.contains("panicked at");
-        if is_message {
-            panics.push(line.into_owned());
-        }
-    }
-    Ok(panics)
+fn cargo(name: &'static str, arguments: &str) -> Step {
+    Step::new(name, suite::cargo(), arguments)
+}
+
+fn xtask(name: &'static str, arguments: &str) -> Result<Step> {
+    Ok(Step::new(name, Command::new(env::current_exe().context("where is this program?")?), arguments))
 }
 
 impl Step {
-    fn program(&self) -> PathBuf {
-        match self.name {
-            // This program lies in the same directory, wherever that is.
-            DEMO => env::current_exe().unwrap_or_default().with_file_name("skein-node"),
-            _ => "cargo".into(),
-        }
+    fn new(name: &'static str, mut command: Command, arguments: &str) -> Self {
+        command.args(arguments.split_whitespace());
+        Self { name, command }
+    }
+
+    fn with(mut self, variable: &str, value: &str) -> Self {
+        self.command.env(variable, value);
+        self
     }
 
     /// As somebody would type it.
-    fn command(&self) -> String {
-        let variables = self.variables.iter().map(|(name, value)| format!("{name}='{value}' "));
-        format!("{}{} {}", variables.collect::<String>(), self.program().display(), self.arguments.join(" "))
+    fn typed(&self) -> String {
+        let variables = self.command.get_envs();
+        let variables = variables
+            .map(|(name, value)| format!("{}='{}'", name.display(), value.unwrap_or_default().display()));
+        let program = match Path::new(self.command.get_program()) {
+            program if program.ends_with("cargo") => "cargo".to_owned(),
+            program if program.ends_with("xtask") => "cargo xtask".to_owned(),
+            program => program.display().to_string(),
+        };
+        let arguments = self.command.get_args().map(|argument| argument.display().to_string());
+        variables.chain([program]).chain(arguments).collect::<Vec<_>>().join(" ")
     }
-}
-
-fn cargo_deny_is_installed() -> bool {
-    Command::new("cargo-deny").arg("--version").output().is_ok_and(|output| output.status.success())
 }

@@ -1,4 +1,4 @@
-//! The command line of `cargo xtask`, with the commands `tidy`, `floors`, `ci`, `planted`, `upgrade` and `fixture`.
+//! The command line of `cargo xtask`.
 #![expect(
     clippy::print_stdout,
     clippy::print_stderr,
@@ -13,16 +13,21 @@ mod ci;
 mod floors;
 mod planted;
 mod repository;
+mod suite;
 mod tidy;
 mod upgrade;
 
 const USAGE: &str = "\
 usage: cargo xtask <command>
 
+  check    an ordinary change: format, tidy, clippy, the quick tests, and those whose names contain a given word
+  test     every test, or those whose names contain a given word; --quick for those of check,
+           --record to write what they took into xtask/schedule.txt
+  ci       everything that must pass before a merge, in order, with timings
+  soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
-  ci       everything that must pass before a merge, in order, with timings
-  planted  plants one bug after the other, or the one that is named, and sees whether a test notices
+  planted  plants every bug, or those that are named, and sees whether a test notices
   upgrade  rolls a loaded cluster from the first release to this tree, back, and up again;
            with --old DIR, takes that release's skein-node and skein from there instead of building them
   fixture  writes the data directory that is named, such as format-2, into cluster-tests/fixtures: format-1 with the
@@ -46,9 +51,12 @@ fn run() -> Result<ExitCode> {
     match arguments.iter().map(String::as_str).collect::<Vec<_>>()[..] {
         ["tidy"] => report(&tidy::check(&repository::read(root)?)),
         ["floors"] => report(&floors::check(root)?),
-        ["ci"] => ci::run(root),
-        ["planted"] => planted::run(root, None),
-        ["planted", bug] => planted::run(root, Some(bug)),
+        ["check", ref filters @ ..] => ci::check(root, filters),
+        ["test", ref arguments @ ..] => suite::run(root, arguments),
+        ["ci"] => ci::ci(root),
+        ["soak"] => ci::soak(root, None),
+        ["soak", "--seed", seed] => ci::soak(root, Some(seed)),
+        ["planted", ref bugs @ ..] => planted::run(root, bugs),
         ["upgrade"] => upgrade::roll(root, None),
         ["upgrade", "--old", old] => upgrade::roll(root, Some(old)),
         ["fixture", name] => upgrade::fixture(root, name, None),

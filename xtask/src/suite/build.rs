@@ -1,0 +1,177 @@
+//! Builds the test programs and the programs that they start, and turns them into jobs.
+
+use std::{
+    env, fs,
+    path::{Path, PathBuf},
+    process::{Command, Stdio},
+};
+
+use anyhow::{Context as _, Result, ensure};
+
+use super::job::Job;
+
+/// One set of packages and features for every build of the tests, so that nothing is compiled twice. Bugs can be
+/// planted in this node, and none is unless `SKEIN_PLANTED_BUG` names one.
+const SELECTION: [&str; 4] = ["--locked", "--workspace", "--features", "skein-node/planted-bugs"];
+
+/// The test program whose tests are jobs of their own.
+const CLUSTER: &str = "cluster";
+
+/// Names a node program to test instead of this build's.
+const NODE_VARIABLE: &str = "SKEIN_NODE_BIN";
+
+/// Names a program that starts each test program, as a Cargo runner does.
+const RUNNER_VARIABLE: &str = "SKEIN_TEST_RUNNER";
+
+/// The test programs of the workspace, up to date.
+pub(crate) struct Build {
+    root: PathBuf,
+    programs: Vec<Program>,
+}
+
+#[derive(Debug, PartialEq, Eq)]
+struct Program {
+    target: String,
+    package_dir: PathBuf,
+    path: PathBuf,
+}
+
+/// Returns the cargo that runs this program.
+pub(crate) fn cargo() -> Command {
+    Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
+}
+
+/// Returns where the node lies in which bugs can be planted.
+pub(crate) fn planted_node() -> Result<PathBuf> {
+    Ok(profile_dir()?.with_file_name("planted").join("skein-node"))
+}
+
+impl Build {
+    /// Builds every test program.
+    pub(crate) fn all(root: &Path) -> Result<Self> {
+        Self::of(root, &[])
+    }
+
+    /// Builds the cluster tests alone.
+    pub(crate) fn cluster_tests(root: &Path) -> Result<Self> {
+        Self::of(root, &["--test", CLUSTER])
+    }
+
+    /// Returns a job for each cluster test, for each other test program, and for the doctests.
+    pub(crate) fn jobs(&self) -> Result<Vec<Job>> {
+        let mut jobs = Vec::new();
+        for program in &self.programs {
+            if program.target == CLUSTER {
+                for test in self.cluster_test_names()? {
+                    jobs.push(self.cluster_test(&test)?);
+                }
+            } else {
+                let package = program.package_dir.file_name().unwrap_or_default().display();
+                jobs.push(Job::new(format!("{package}/{}", program.target), program.command()?));
+            }
+        }
+        let mut doctests = cargo();
+        doctests.args(["test", "--doc"]).args(SELECTION).current_dir(&self.root);
+        jobs.push(Job::new("doctests".to_owned(), doctests));
+        Ok(jobs)
+    }
+
+    /// Returns the names of the cluster tests, such as `failover::the_leader_dies`.
+    pub(crate) fn cluster_test_names(&self) -> Result<Vec<String>> {
+        let listed = self.cluster()?.command()?.arg("--list").output().context("cannot list the tests")?;
+        ensure!(
+            listed.status.success(),
+            "cannot list the tests: {}",
+            String::from_utf8_lossy(&listed.stderr)
+        );
+        let listed = String::from_utf8(listed.stdout)?;
+        Ok(listed.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    }
+
+    /// Returns the job of one cluster test.
+    pub(crate) fn cluster_test(&self, test: &str) -> Result<Job> {
+        let mut command = self.cluster()?.command()?;
+        command.args(["--exact", test, "--show-output"]);
+        Ok(Job::new(test.to_owned(), command))
+    }
+
+    fn cluster(&self) -> Result<&Program> {
+        self.programs.iter().find(|program| program.target == CLUSTER).context("no cluster tests were built")
+    }
+
+    fn of(root: &Path, targets: &[&str]) -> Result<Self> {
+        let mut build = cargo();
+        build.args(["test", "--no-run", "--message-format=json-render-diagnostics"]).args(SELECTION);
+        let built = build.args(targets).current_dir(root).stderr(Stdio::inherit()).output()?;
+        ensure!(built.status.success(), "the tests do not build");
+        let programs = String::from_utf8(built.stdout)?.lines().filter_map(Program::parse).collect();
+
+        // With examples, dependencies get the features that they have for tests.
+        let mut build = cargo();
+        build.args(["build", "--bin", "skein-node", "--bin", "skein", "--examples"]).args(SELECTION);
+        ensure!(build.current_dir(root).status()?.success(), "the programs do not build");
+        set_node_aside().context("cannot set the node aside")?;
+        Ok(Self { root: root.to_owned(), programs })
+    }
+}
+
+impl Program {
+    /// Reads a message of cargo's; `None` unless it names a test program.
+    fn parse(message: &str) -> Option<Self> {
+        let field = |name: &str| Some(message.split_once(&format!("\"{name}\":\""))?.1.split_once('"')?.0);
+        let path = PathBuf::from(field("executable")?);
+        let package_dir = Path::new(field("manifest_path")?).parent()?.to_owned();
+        let target = field("name")?.to_owned();
+        path.parent()?.ends_with("deps").then_some(Self { target, package_dir, path })
+    }
+
+    fn command(&self) -> Result<Command> {
+        let mut command = match env::var_os(RUNNER_VARIABLE) {
+            Some(runner) => {
+                let mut command = Command::new(runner);
+                command.arg(&self.path);
+                command
+            }
+            None => Command::new(&self.path),
+        };
+        let node =
+            env::var_os(NODE_VARIABLE).map_or_else(planted_node, |node| Ok(std::path::absolute(node)?))?;
+        // Without `CARGO`, tests take the programs as they are instead of building them.
+        command.current_dir(&self.package_dir).env(NODE_VARIABLE, node).env_remove("CARGO");
+        Ok(command)
+    }
+}
+
+/// Moves the node away from where an ordinary build is expected.
+fn set_node_aside() -> Result<()> {
+    let (built, aside) = (profile_dir()?.join("skein-node"), planted_node()?);
+    fs::create_dir_all(aside.parent().context("a program lies in a directory")?)?;
+    // Renaming does nothing if both names are links to one file.
+    if aside.exists() {
+        fs::remove_file(&aside)?;
+    }
+    Ok(fs::rename(built, aside)?)
+}
+
+fn profile_dir() -> Result<PathBuf> {
+    let program = env::current_exe().context("where is this program?")?;
+    Ok(program.parent().context("a program lies in a directory")?.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_test_programs_are_taken_from_cargos_messages() {
+        let message = |executable: &str| {
+            let package =
+                r#""manifest_path":"/s/node/Cargo.toml","target":{"kind":["lib"],"name":"skein_node"}"#;
+            Program::parse(&format!(r#"{{{package},"executable":{executable},"fresh":true}}"#))
+        };
+        let (target, package_dir, path) = ("skein_node".into(), "/s/node".into(), "/t/deps/node-1f".into());
+        assert_eq!(message(r#""/t/deps/node-1f""#), Some(Program { target, package_dir, path }));
+        assert_eq!(message(r#""/t/skein-node""#), None);
+        assert_eq!(message("null"), None);
+    }
+}
