@@ -30,11 +30,13 @@ pub use self::{
     report::{Event, Report, Waits},
 };
 use crate::{
+    checks::{Floor, Property},
     cluster::{Cluster, NO_PAGE_MEMORY, Setup},
     faults::{kill, links, machine, packets},
     recorder::Recorder,
     rules::Rule,
     scenario::{self, Scenario},
+    scopes::Scope,
     wait,
     workload::Plan,
 };
@@ -75,6 +77,9 @@ const LOST_PERCENT: u8 = 5;
 /// Replicas of each shard after [`Fault::Replicas`] has raised their number.
 const MORE_REPLICAS: u32 = 5;
 
+/// The share of deliveries that has to be judged in a run with faults of every kind.
+const JUDGED_MIN: Floor = Floor::Percent(10);
+
 /// The queues whose leaders are hit.
 const QUEUES: [&str; 2] = ["orders", "invoices"];
 
@@ -99,6 +104,12 @@ pub async fn run(course: &Course) -> Result<Report, (Report, String)> {
         if course.order == Order::Drawn {
             for (seed, rule) in (course.seed.wrapping_add(1)..).zip(Rule::ALL) {
                 work.0.add(&rule.plan(), seed).await?;
+            }
+        }
+        // A choice of faults may hit every shard all the time.
+        if course.order == Order::Drawn && course.faults == Fault::among(course.nodes) {
+            for property in [Property::RedeliveryJustified, Property::DeliveredInOrder] {
+                scenario.recorder.require_judged(property, JUDGED_MIN);
             }
         }
         let mut probes = Vec::new();
@@ -272,24 +283,24 @@ impl Chaos {
                 machine::slow_disk_down(cluster, &recorder, any, by)?;
             }
             Fault::Leave => {
-                recorder.disturbed(format!("node {any} is asked to leave"));
+                recorder.node_disturbed(any, format!("node {any} is asked to leave"));
                 let status = cluster.terminate(any).await?;
                 ensure!(status.success(), "node {any} left with {status}");
             }
             Fault::RollingRestart => kill::rolling_restart(cluster, &recorder).await?,
             Fault::Transfer => {
-                recorder.disturbed(format!("node {leader} hands over"));
+                recorder.node_disturbed(leader, format!("node {leader} hands over"));
                 cluster.make_leader(QUEUES[queue], follower).await?;
             }
             Fault::Drain => {
-                recorder.disturbed(format!("node {leader} is drained"));
+                recorder.node_disturbed(leader, format!("node {leader} is drained"));
                 scenario.client().await?.drain_node(NodeId::new(leader)).await?;
                 self.drained = Some(leader);
             }
             Fault::Replace => self.replace(scenario, &recorder, any).await?,
             Fault::Grow => {
                 let more = random.random_range(1..4);
-                recorder.disturbed("a queue gets more partitions");
+                recorder.disturbed_in(Scope::Nothing, recorder.now(), "a queue gets more partitions");
                 self.keyed.grow(more).await?;
             }
             Fault::Replicas => self.change_replicas(scenario, &recorder).await?,
@@ -329,7 +340,10 @@ impl Chaos {
         self.has_replaced = true;
         let replicas = self.replicas.unwrap_or(SHARD_REPLICAS_DEFAULT);
         scenario.cluster.wait_replicas(replicas, REPLACE_LIMIT).await?;
-        recorder.disturbed(format!("node {} has taken the place of node {node_id}", invitation.node_id));
+        recorder.node_disturbed(
+            node_id,
+            format!("node {} has taken the place of node {node_id}", invitation.node_id),
+        );
         Ok(())
     }
 
@@ -339,7 +353,11 @@ impl Chaos {
             Some(_) => SHARD_REPLICAS_DEFAULT,
         };
         self.replicas = Some(replicas);
-        recorder.disturbed(format!("shards are to have {replicas} replicas"));
+        recorder.disturbed_in(
+            Scope::Nothing,
+            recorder.now(),
+            format!("shards are to have {replicas} replicas"),
+        );
         Ok(scenario.client().await?.set_replicas(replicas).await?)
     }
 

@@ -25,6 +25,7 @@ pub mod recorder;
 pub mod replicas;
 pub mod rules;
 pub mod scenario;
+pub mod scopes;
 pub mod stamp;
 pub mod wait;
 pub mod workload;

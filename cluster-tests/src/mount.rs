@@ -156,8 +156,8 @@ mod tests {
     #[test]
     fn mounts_are_gone_when_dropped_and_what_is_kept_stays() {
         let kind = DiskKind::Tmpfs { bytes: TRIAL_BYTES };
-        if kind.unavailable().is_some() {
-            return;
+        if let Some(why) = kind.unavailable() {
+            return crate::scenario::skip(&why);
         }
         let dir = tempfile::tempdir().unwrap();
         let at = dir.path().join("data");

@@ -9,7 +9,7 @@ use tokio::{
 };
 use tonic::transport::Channel;
 
-use crate::recorder::Recorder;
+use crate::{recorder::Recorder, scopes::Scope};
 
 /// Often enough that a change is known before its effects have died down, and rarely enough to cost nothing.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
@@ -55,12 +55,18 @@ async fn watch(channel: Channel, recorder: Recorder) {
         };
         let changed_at = looked_at.max(recorder.now().saturating_sub(UNSEEN_MAX));
         looked_at = looks_at;
-        let shards = answer.into_inner().topology.unwrap_or_default().shards;
-        for Shard { shard_id, leader_node_id, term, .. } in shards {
+        let topology = answer.into_inner().topology.unwrap_or_default();
+        let reporter = topology.answering_node_id;
+        for Shard { shard_id, leader_node_id, term, .. } in topology.shards {
             let known = leaders.insert(shard_id, (term, leader_node_id));
-            if known.is_some_and(|known| known != (term, leader_node_id)) {
-                let what = format!("shard {shard_id}: term {term}, leader {leader_node_id}");
-                recorder.disturbed_at(changed_at, what);
+            let leader = Some(leader_node_id).filter(|node_id| *node_id != 0);
+            let is_change =
+                recorder.with_scopes(|scopes| scopes.observe(changed_at, reporter, shard_id, term, leader));
+            let scope = if is_change { Scope::Shard(shard_id) } else { Scope::Nothing };
+            if is_change || known.is_some_and(|known| known != (term, leader_node_id)) {
+                let what =
+                    format!("shard {shard_id}: term {term}, leader {leader_node_id}, says node {reporter}");
+                recorder.disturbed_in(scope, changed_at, what);
             }
         }
     }

@@ -1,26 +1,42 @@
 //! Writes a history while it happens, from many tasks at once.
 
 use std::{
+    mem,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Instant,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Result, bail};
 
 use crate::{
-    checks::judge,
+    checks::{Coverage, Floor, Property, Verdict, judge_scoped},
     history::{
         Delivery, Disturbance, History, Moment, Outcome, Publish, Reader, Seek, Settlement, SettlementKind,
     },
     rules::Wishes,
+    scopes::{Scope, Scopes},
     stamp::{Garbled, Identity},
 };
+
+/// A consumer may go on taking buffered messages for this long after the node has seen its stream break.
+const BREAK_NOTICED_WITHIN: Duration = Duration::from_secs(1);
 
 /// A history under way. Cheap to clone; clones write into the same one.
 #[derive(Debug, Clone)]
 pub struct Recorder {
     start: Instant,
     history: Arc<Mutex<History>>,
+    /// Locked after `history` by whoever needs both.
+    context: Arc<Mutex<Context>>,
+}
+
+/// What is needed to judge a history, besides the history.
+#[derive(Debug, Default)]
+struct Context {
+    scopes: Scopes,
+    floors: Vec<(Property, Floor)>,
+    /// The nodes that were disturbed since the last healing.
+    unhealed: Vec<u64>,
 }
 
 /// A call whose end has yet to be recorded. The outcome of a call that never ends stays unknown.
@@ -32,7 +48,7 @@ impl Recorder {
     /// Starts an empty history.
     #[must_use]
     pub fn start() -> Self {
-        Self { start: Instant::now(), history: Arc::default() }
+        Self { start: Instant::now(), history: Arc::default(), context: Arc::default() }
     }
 
     /// Returns the time on the history's clock.
@@ -46,12 +62,31 @@ impl Recorder {
         body(&mut self.lock())
     }
 
-    /// Judges what was recorded.
+    /// Reads or changes the scopes of the history's disturbances.
+    pub fn with_scopes<T>(&self, body: impl FnOnce(&mut Scopes) -> T) -> T {
+        body(&mut self.context().scopes)
+    }
+
+    /// Sets a floor: a run that judges less of this property is no pass.
+    pub fn require_judged(&self, property: Property, floor: Floor) {
+        self.context().floors.push((property, floor));
+    }
+
+    /// Returns the verdict on what was recorded so far, and how much of it was judged.
+    #[must_use]
+    pub fn verdict(&self) -> (Verdict, Coverage) {
+        let (history, context) = (self.lock(), self.context());
+        judge_scoped(&history, &context.scopes, &context.floors)
+    }
+
+    /// Judges what was recorded, and prints how much was judged and excused.
     ///
     /// # Errors
     /// When the verdict is anything but a pass.
+    #[expect(clippy::print_stdout, reason = "part of a test's output")]
     pub fn judge(&self) -> Result<()> {
-        let verdict = self.with(|history| judge(history));
+        let (verdict, coverage) = self.verdict();
+        println!("{coverage}");
         if verdict.is_pass() { Ok(()) } else { bail!("{verdict}") }
     }
 
@@ -133,14 +168,44 @@ impl Recorder {
         (seek.returned, seek.outcome) = (Some(self.now()), outcome);
     }
 
-    /// Records that connections break or leaders change from now on.
+    /// Records that connections may break or leaders change from now on, in every shard.
     pub fn disturbed(&self, what: impl Into<String>) {
         self.disturbed_at(self.now(), what);
     }
 
     /// Records that connections may break or leaders change from this moment on, which was noticed later.
     pub fn disturbed_at(&self, at: Moment, what: impl Into<String>) {
-        self.lock().disturbances.push(Disturbance { at, what: what.into() });
+        self.disturbed_in(Scope::Cluster, at, what);
+    }
+
+    /// Records a fault of one node, which affects the shards that it leads.
+    pub fn node_disturbed(&self, node_id: u64, what: impl Into<String>) {
+        self.nodes_disturbed(&[node_id], what);
+    }
+
+    /// Records a fault of these nodes, which affects the shards that they lead.
+    pub fn nodes_disturbed(&self, node_ids: &[u64], what: impl Into<String>) {
+        self.context().unhealed.extend(node_ids);
+        self.disturbed_in(Scope::Nodes(node_ids.to_vec()), self.now(), what);
+    }
+
+    /// Records the end of the faults of nodes: traffic that was held back arrives, and may have its effects.
+    pub fn healed(&self, what: impl Into<String>) {
+        let node_ids = mem::take(&mut self.context().unhealed);
+        self.disturbed_in(Scope::Nodes(node_ids), self.now(), what);
+    }
+
+    /// Records a disturbance with its scope.
+    pub fn disturbed_in(&self, scope: Scope, at: Moment, what: impl Into<String>) {
+        let mut history = self.lock();
+        self.context().scopes.narrow(history.disturbances.len(), scope);
+        history.disturbances.push(Disturbance { at, what: what.into() });
+    }
+
+    /// Records that a consumer's stream has broken since it was last seen to work.
+    pub fn stream_broke(&self, reader: &Reader, worked_at: Moment) {
+        let from = worked_at.saturating_sub(BREAK_NOTICED_WITHIN);
+        self.context().scopes.stream_broke(reader, from, self.now());
     }
 
     /// Records that a node's clock is set wrong, for a few seconds.
@@ -157,6 +222,10 @@ impl Recorder {
     /// Records why the run cannot be brought to its end.
     pub fn unfinished(&self, why: impl Into<String>) {
         self.lock().unfinished.push(why.into());
+    }
+
+    fn context(&self) -> MutexGuard<'_, Context> {
+        self.context.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn lock(&self) -> MutexGuard<'_, History> {

@@ -14,6 +14,7 @@ use tokio::time;
 
 use crate::{
     checkpoints,
+    checks::{Floor, Property},
     cluster::{Cluster, Setup},
     faults::kill::kill_leader,
     history::Outcome,
@@ -26,17 +27,23 @@ use crate::{
 /// The environment variable with the seed from which everything random in a test is drawn.
 const SEED_VARIABLE: &str = "SKEIN_SEED";
 
-/// If this environment variable is set, a test fails instead of being skipped for want of its disks or its network.
+/// The seed unless the environment sets another: a change is judged by what it changes, not by the draw.
+const SEED_DEFAULT: u64 = 1;
+
+/// If this environment variable is set, a test fails instead of being skipped.
 const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
 
 /// The command that repeats one test. The test's name comes after it.
-const REPEAT_COMMAND: &str = "cargo test -p skein-cluster-tests --test cluster -- --exact";
+const REPEAT_COMMAND: &str = "cargo xtask test";
 
 /// Publishers end within this time once the cluster is whole: all that is in flight is confirmed or refused.
 const STOP_LIMIT: Duration = Duration::from_secs(30);
 
 /// Groups have acked everything within this time after publishing. Leases of a dead stream may have to run out.
 const DRAIN_LIMIT: Duration = Duration::from_secs(45);
+
+/// The pause between two verdicts on a run under way, each of which reads all of its history.
+const JUDGE_EVERY: Duration = Duration::from_millis(500);
 
 /// A cluster under test and what is known about it.
 #[derive(Debug)]
@@ -45,7 +52,7 @@ pub struct Scenario {
     pub cluster: Cluster,
     /// What has happened so far.
     pub recorder: Recorder,
-    /// Drawn at random, or given to repeat a run.
+    /// The seed of everything random in the test.
     pub seed: u64,
     /// A node whose replica is in doubt. At the end it is made to lead, and to show every queue that was kept.
     pub suspect: Option<u64>,
@@ -69,7 +76,6 @@ pub async fn run(limit: Duration, test: impl AsyncFnOnce(&mut Scenario) -> Resul
 /// Like [`run`].
 pub async fn run_with(setup: &Setup, limit: Duration, test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {
     if let Some(why) = setup.unavailable() {
-        assert!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {why}");
         return skip(&why);
     }
     let (name, seed) = (test_name(), seed());
@@ -89,10 +95,14 @@ fn test_name() -> String {
     name.expect("this thread runs no test; call this from the test itself").to_owned()
 }
 
-/// Returns the seed from which everything random in a test is drawn: a random one, unless the environment sets it.
+/// Returns the seed from which everything random in a test is drawn: a fixed one, unless `SKEIN_SEED` sets another.
+///
+/// # Panics
+/// When `SKEIN_SEED` is not a number.
 #[must_use]
 pub fn seed() -> u64 {
-    env::var(SEED_VARIABLE).ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(rand::random)
+    let Ok(seed) = env::var(SEED_VARIABLE) else { return SEED_DEFAULT };
+    seed.parse().unwrap_or_else(|_| panic!("{SEED_VARIABLE} must be a number, not {seed:?}"))
 }
 
 /// Runs a test against a cluster of this kind.
@@ -134,10 +144,12 @@ pub async fn attempt(
 /// Reports that this test is not run, and why. Bypasses the capture of output, which hides what a passing test prints.
 ///
 /// # Panics
-/// When it is not called on the test's own thread.
+/// When `SKEIN_NO_SKIP` is set, and when it is not called on the test's own thread.
 pub fn skip(why: &str) {
-    // If this cannot be written, there is nobody to read it.
-    let _ = writeln!(io::stderr(), "{} is skipped: {why}", test_name());
+    assert!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {why}");
+    // `cargo xtask test` collects these lines. If one cannot be written, there is nobody to read it.
+    let line = format!("\n{} is skipped: {}\n", test_name(), why.replace('\n', " "));
+    let _ = io::stderr().write_all(line.as_bytes());
 }
 
 impl Scenario {
@@ -186,7 +198,7 @@ impl Scenario {
         let names_file =
             said.lines().any(|line| line.contains("ERROR") && line.contains(&*dir.to_string_lossy()));
         ensure!(names_file, "node {node_id} does not say what could not be written");
-        self.recorder.disturbed(format!("node {node_id} has ended: {status}"));
+        self.recorder.node_disturbed(node_id, format!("node {node_id} has ended: {status}"));
         Ok(())
     }
 
@@ -250,6 +262,24 @@ impl Scenario {
                 publishes.filter(|publish| queues.contains(&publish.identity.queue)).count()
             });
             ensure!(confirmed >= wanted, "only {confirmed}");
+            Ok(())
+        })
+        .await
+    }
+
+    /// Waits until twice this many more cases of a property are judged, and makes that many the floor of the run: a
+    /// later fault may excuse the last of them after all.
+    ///
+    /// # Errors
+    /// When that takes longer than `limit`.
+    pub async fn wait_judged(&self, property: Property, more: usize, limit: Duration) -> Result<()> {
+        let judged = || self.recorder.verdict().1.of(property).judged;
+        let before = judged();
+        self.recorder.require_judged(property, Floor::Cases(more));
+        wait::until(&format!("{} more cases of {property:?} judged", 2 * more), limit, async || {
+            time::sleep(JUDGE_EVERY).await;
+            let added = judged().saturating_sub(before);
+            ensure!(added >= 2 * more, "only {added}");
             Ok(())
         })
         .await

@@ -236,12 +236,14 @@ impl Workload {
                 let crew = Crew { reader, plan: plan.clone(), seed: seeds.next_u64() };
                 if number < plan.groups.len() { crews.push(crew) } else { self.late.push(crew) }
             }
-            let lease = self.client.get_queue(queue).await?.settings.lease;
+            let described = self.client.get_queue(queue).await?;
+            let lease = described.settings.lease.unwrap_or(Duration::MAX);
+            self.recorder.with_scopes(|scopes| scopes.add_queue(queue, described.shard.get(), lease));
             self.recorder.with(|history| {
                 if is_kept {
                     history.kept.insert(queue.clone());
                 }
-                history.lease = lease.unwrap_or(Duration::MAX);
+                history.lease = lease;
             });
         }
         self.recorder.with(|history| history.readers.extend(self.readers.iter().cloned()));

@@ -2,7 +2,7 @@
 //! one is cut off, one is asked to leave, and one is lost with its volume and replaced. Everything that was confirmed
 //! is consumed.
 
-use std::{env, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, anyhow, ensure};
 use skein_client::{Client, NodeId};
@@ -45,7 +45,6 @@ struct Trial {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_containers_confirm_survives_their_faults() {
     if let Some(why) = containers::unavailable().await {
-        assert!(env::var_os("SKEIN_NO_SKIP").is_none(), "SKEIN_NO_SKIP is set, but {why}");
         scenario::skip(&why);
         return;
     }
@@ -79,7 +78,7 @@ impl Trial {
         let (client, recorder) = (self.client.clone(), self.recorder.clone());
         let observer = Observer::start(self.containers.channels()?, &recorder);
         let plan = Plan { keeps: false, ..Plan::default() };
-        let mut workload = Workload::start(client, &recorder, &plan, rand::random()).await?;
+        let mut workload = Workload::start(client, &recorder, &plan, scenario::seed()).await?;
         self.wait_confirmed(LEADER_LIMIT).await?;
 
         self.kill_the_leader().await.context("killing the leader")?;
@@ -152,9 +151,9 @@ impl Trial {
 
     /// Does something to a node. This is recorded before and after: the effects may show before it is done.
     async fn disturb(&self, node_id: u64, what: &str, fault: impl Future<Output = Result<()>>) -> Result<()> {
-        self.recorder.disturbed(format!("node {node_id} {what}"));
+        self.recorder.node_disturbed(node_id, format!("node {node_id} {what}"));
         let done = fault.await;
-        self.recorder.disturbed(format!("node {node_id} {what}: done"));
+        self.recorder.node_disturbed(node_id, format!("node {node_id} {what}: done"));
         done
     }
 

@@ -82,11 +82,11 @@ async fn kill_the_leader(
     events.push(Event::calm(begun, recorder.now()));
 
     let begun = recorder.now();
-    recorder.disturbed(format!("the container of node {leader} is killed"));
+    recorder.node_disturbed(leader, format!("the container of node {leader} is killed"));
     containers.kill(leader).await?;
     time::sleep(AWAY).await;
     let lifted = recorder.now();
-    recorder.disturbed(format!("the container of node {leader} is started"));
+    recorder.node_disturbed(leader, format!("the container of node {leader} is started"));
     containers.start(leader).await?;
     containers.wait_ready().await?;
     let (fault, queue) = (Some(Fault::KillLeader), Some(0));

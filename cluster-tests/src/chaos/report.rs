@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, fmt, time::Duration};
 
 use super::{AFTERMATH, Fault};
 use crate::{
-    checks::{Verdict, judge},
+    checks::Verdict,
     history::{Moment, Outcome},
     recorder::Recorder,
 };
@@ -72,10 +72,10 @@ impl Report {
             self.confirmed += history.confirmed_count();
             let unknown = history.publishes.iter().filter(|call| matches!(call.outcome, Outcome::Unknown(_)));
             self.unknown += unknown.count();
-            if is_judged && let Verdict::Violated(violations) = judge(history) {
-                self.violations += violations.len();
-            }
         });
+        if is_judged && let (Verdict::Violated(violations), _) = recorder.verdict() {
+            self.violations += violations.len();
+        }
     }
 
     /// Adds how long publishers waited, given when each probe's messages were confirmed up to `now`.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Property, Violation};
+use super::{Property, Tally, Violation};
 use crate::{
     history::{Delivery, History},
     rules::Rule,
@@ -13,7 +13,7 @@ use crate::{
 ///
 /// Deliveries to different consumers cannot be compared, and a disturbance puts messages back: those that were on their
 /// way to a consumer are delivered after later ones.
-pub(super) fn check(history: &History) -> Vec<Violation> {
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let mut delivered = BTreeSet::new();
     let mut newest: BTreeMap<_, &Delivery> = BTreeMap::new();
     let mut violations = Vec::new();
@@ -24,11 +24,10 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
             continue;
         }
         let newest = newest.entry((reader, consumer)).or_insert(delivery);
+        let is_judged = tally.judges(Property::DeliveredInOrder, reader, newest.received, delivery.received);
         if *offset >= newest.offset {
             *newest = delivery;
-        } else if history.disturbance_between(newest.received, delivery.received).is_none()
-            && !is_moved_between(history, newest, delivery)
-        {
+        } else if is_judged && !is_moved_between(history, newest, delivery) {
             let sentence = format!("offset {offset} was first delivered to {reader} after a later one");
             violations.push(Violation::new(Property::DeliveredInOrder, sentence, [*newest, delivery]));
         }

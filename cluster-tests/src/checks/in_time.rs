@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Property, Violation};
+use super::{Property, Tally, Violation};
 use crate::{
     history::{Delivery, History, Moment, Publish},
     rules::{ON_ITS_WAY, Rule},
@@ -14,7 +14,7 @@ const ROUNDING: Duration = Duration::from_millis(2);
 
 /// Violations: a delivery before the message's delay has passed since it was handed to its producer, or after its time
 /// to live has passed since it was confirmed. While clocks are wrong, nothing is reported.
-pub(super) fn check(history: &History) -> Vec<Violation> {
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let published: BTreeMap<u64, &Publish> = history
         .publishes
         .iter()
@@ -26,6 +26,9 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         let publish = delivery.identity.as_ref().ok().and_then(|identity| published.get(&identity.uuid));
         let Some(publish) = publish else { continue };
         if history.clocks_wrong_between(publish.invoked, delivery.received) {
+            if publish.wishes.ttl.is_some() {
+                tally.count(Property::NotAfterExpiry, false);
+            }
             continue;
         }
         let delay = publish.wishes.delay.unwrap_or_default();
@@ -37,7 +40,7 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
         if let Some(early) = (publish.invoked + delay).checked_sub(delivery.received + ROUNDING) {
             report(Property::NotBeforeDue, format!("{early:?} before it was due"));
         }
-        if let Some(late) = lateness(history, publish, delivery, delay) {
+        if let Some(late) = lateness(tally, publish, delivery, delay) {
             report(Property::NotAfterExpiry, format!("{late:?} after its time to live had ended"));
         }
     }
@@ -45,10 +48,18 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
 }
 
 /// Returns by how much a delivery came too late for the message's time to live; `None` if it did not.
-fn lateness(history: &History, publish: &Publish, delivery: &Delivery, delay: Duration) -> Option<Duration> {
+fn lateness(
+    tally: &mut Tally<'_>,
+    publish: &Publish,
+    delivery: &Delivery,
+    delay: Duration,
+) -> Option<Duration> {
     let expired: Moment = publish.returned? + delay + publish.wishes.ttl?;
-    let late = delivery.received.checked_sub(expired + ON_ITS_WAY)?;
+    if !publish.outcome.is_ok() {
+        return None;
+    }
     // If a leader stood still after it sent a message, the message arrives only when the leader resumes.
-    let is_disturbed = history.disturbance_between(expired, delivery.received).is_some();
-    (publish.outcome.is_ok() && !is_disturbed).then_some(late)
+    let since = expired.min(delivery.received);
+    let is_judged = tally.judges(Property::NotAfterExpiry, &delivery.reader, since, delivery.received);
+    delivery.received.checked_sub(expired + ON_ITS_WAY).filter(|_| is_judged)
 }

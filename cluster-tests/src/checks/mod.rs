@@ -2,10 +2,13 @@
 
 use std::fmt;
 
-use crate::history::History;
+use self::coverage::Tally;
+pub use self::coverage::{Cases, Coverage, Floor};
+use crate::{history::History, scopes::Scopes};
 
 mod acked_stays_acked;
 mod behind_confirmed;
+mod coverage;
 mod delivered_in_order;
 mod failed_stays_hidden;
 mod given_up_once;
@@ -101,41 +104,58 @@ pub struct Summary {
 
 type Check = fn(&History) -> Vec<Violation>;
 
-const CHECKS: [Check; 16] = [
+const CHECKS: [Check; 11] = [
     nothing_lost::check,
     no_phantom::check,
     failed_stays_hidden::check,
     one_message_per_offset::check,
     producer_order::check,
     behind_confirmed::check,
-    delivered_in_order::check,
     acked_stays_acked::check,
     stored_once::check,
-    redelivery_justified::check,
     replicas_agree::check,
-    in_time::check,
     given_up_once::check,
     keys_in_order::check,
+];
+
+/// A check of a property that a disturbance can excuse.
+type ExcusableCheck = fn(&History, &mut Tally<'_>) -> Vec<Violation>;
+
+const EXCUSABLE_CHECKS: [ExcusableCheck; 5] = [
+    delivered_in_order::check,
+    redelivery_justified::check,
+    in_time::check,
     most_urgent_first::check,
     seeks_honoured::check,
 ];
 
-/// Runs every check.
+/// Runs every check on a history in which every disturbance may have affected every queue.
 #[must_use]
 pub fn judge(history: &History) -> Verdict {
-    let violations: Vec<_> = CHECKS.iter().flat_map(|check| check(history)).collect();
+    judge_scoped(history, &Scopes::default(), &[]).0
+}
+
+/// Runs every check, and returns how much was judged as well. A run that falls short of a floor is no pass.
+#[must_use]
+pub fn judge_scoped(history: &History, scopes: &Scopes, floors: &[(Property, Floor)]) -> (Verdict, Coverage) {
+    let mut tally = Tally::new(history, scopes);
+    let mut violations: Vec<_> = CHECKS.iter().flat_map(|check| check(history)).collect();
+    violations.extend(EXCUSABLE_CHECKS.iter().flat_map(|check| check(history, &mut tally)));
+    let coverage = tally.into_coverage();
     if !violations.is_empty() {
-        return Verdict::Violated(violations);
+        return (Verdict::Violated(violations), coverage);
     }
-    let unfit = reasons_to_doubt(history);
+    let mut unfit = reasons_to_doubt(history);
+    unfit.extend(floors.iter().filter_map(|(property, floor)| coverage.shortfall(*property, *floor)));
     if !unfit.is_empty() {
-        return Verdict::Unknown(unfit);
+        return (Verdict::Unknown(unfit), coverage);
     }
-    Verdict::Passed(Summary {
+    let summary = Summary {
         published: history.publishes.len(),
         confirmed: history.confirmed_count(),
         delivered: history.deliveries.len(),
-    })
+    };
+    (Verdict::Passed(summary), coverage)
 }
 
 /// Returns the reasons why a history without violations proves nothing.

@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use super::{Property, Violation};
+use super::{Property, Tally, Violation};
 use crate::{
     history::{Delivery, History, Moment, Publish},
     rules::Rule,
@@ -17,11 +17,11 @@ const NOTICED_WITHIN: Duration = Duration::from_millis(100);
 
 /// Violations: a queue's only consumer, which holds one message at a time, gets a message although a more urgent one
 /// has been waiting since before the consumer got its previous message.
-pub(super) fn check(history: &History) -> Vec<Violation> {
-    history.ruled(Rule::Urgent).flat_map(|queue| check_queue(history, queue)).collect()
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
+    history.ruled(Rule::Urgent).flat_map(|queue| check_queue(history, queue, tally)).collect()
 }
 
-fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
+fn check_queue(history: &History, queue: &str, tally: &mut Tally<'_>) -> Vec<Violation> {
     let mut confirmed: Vec<(Moment, &Publish)> = history
         .publishes
         .iter()
@@ -49,8 +49,8 @@ fn check_queue(history: &History, queue: &str) -> Vec<Violation> {
         let Some(priority) = uuid(next).and_then(|uuid| priorities.get(&uuid)) else { continue };
         let passed_over = waiting.values().find(|publish| publish.wishes.priority > *priority);
         // A new leader holds back for a while the messages that may have been sent already.
-        let is_disturbed = history.disturbance_between(before.received, next.received).is_some();
-        if let Some(passed_over) = passed_over.filter(|_| !is_disturbed) {
+        let is_judged = tally.judges(Property::MostUrgentFirst, &next.reader, before.received, next.received);
+        if let Some(passed_over) = passed_over.filter(|_| is_judged) {
             let sentence = format!("offset {} of {queue} came before {}", next.offset, passed_over.identity);
             let evidence = [passed_over.to_string(), before.to_string(), next.to_string()];
             violations.push(Violation::new(Property::MostUrgentFirst, sentence, evidence));

@@ -1,20 +1,21 @@
 //! One consumer of a group holds a message at a time: it is delivered again only when it was returned, its lease ran
-//! out, or something was disturbed.
+//! out, or its shard or stream was disturbed.
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{Property, Violation};
+use super::{Property, Tally, Violation};
 use crate::{
     history::{Delivery, History, Moment, SettlementKind},
     rules::Rule,
 };
 
-/// A lease begins when the node sends the message. The consumer takes the message within this time.
+/// A lease begins when the node sends the message. The consumer takes the message within this time, and
+/// within half of the lease.
 const TAKEN_WITHIN: Duration = Duration::from_secs(5);
 
 /// Violations: a message delivered to a group again, in whichever attempt, with nothing in between that could have
 /// ended the previous delivery. Deliveries after an answered ack are found by another check.
-pub(super) fn check(history: &History) -> Vec<Violation> {
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let mut returns: BTreeMap<_, Vec<Moment>> = BTreeMap::new();
     let mut ends: BTreeMap<_, Moment> = BTreeMap::new();
     for settlement in &history.settlements {
@@ -32,15 +33,20 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
     let is_moved = |delivery: &&Delivery| history.rule(&delivery.reader.queue) == Some(Rule::Moved);
     for delivery in history.deliveries.iter().filter(|delivery| !is_moved(delivery)) {
         let key = (&delivery.reader, delivery.offset);
-        let Some(before) = latest.insert(key, delivery) else {
+        let before = latest.insert(key, delivery);
+        // A first delivery is a case too: it would have been reported if the message had come just before.
+        let since = before.unwrap_or(delivery).received;
+        let is_judged =
+            tally.judges(Property::RedeliveryJustified, &delivery.reader, since, delivery.received);
+        let Some(before) = before.filter(|_| is_judged) else {
             continue;
         };
+        let lease = tally.lease(&delivery.reader.queue);
         let between = before.received..=delivery.received;
         let is_justified =
             returns.get(&key).is_some_and(|returns| returns.iter().any(|at| between.contains(at)))
                 || ends.get(&key).is_some_and(|end| *end < delivery.received)
-                || delivery.received.saturating_sub(before.received) + TAKEN_WITHIN >= history.lease
-                || history.disturbance_between(before.received, delivery.received).is_some();
+                || delivery.received.saturating_sub(before.received) + TAKEN_WITHIN.min(lease / 2) >= lease;
         if !is_justified {
             let Delivery { reader, offset, .. } = delivery;
             let sentence = format!("offset {offset} was delivered to {reader} again while somebody held it");

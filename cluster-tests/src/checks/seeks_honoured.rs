@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use super::{Property, Violation};
+use super::{Property, Tally, Violation};
 use crate::{
     history::{Delivery, History, Moment, Outcome, Seek},
     rules::Rule,
@@ -16,7 +16,7 @@ const COMES_WITHIN: Duration = Duration::from_secs(2);
 
 /// Violations: between one move of a group and the next, a message from before the new position, or no message at that
 /// position; after the last move, a confirmed message from there on that the group did not get.
-pub(super) fn check(history: &History) -> Vec<Violation> {
+pub(super) fn check(history: &History, tally: &mut Tally<'_>) -> Vec<Violation> {
     let moved = |queue: &str| history.rule(queue) == Some(Rule::Moved);
     let readers: BTreeSet<_> = history.readers.iter().filter(|reader| moved(&reader.queue)).collect();
     let mut violations = Vec::new();
@@ -34,20 +34,26 @@ pub(super) fn check(history: &History) -> Vec<Violation> {
                 .filter(of_reader)
                 .filter(|delivery| seek.invoked < delivery.received && delivery.received < until)
                 .collect();
-            violations.extend(check_seek(history, seek, until, &deliveries));
+            violations.extend(check_seek(history, tally, seek, until, &deliveries));
         }
     }
     violations
 }
 
-fn check_seek(history: &History, seek: &Seek, until: Moment, deliveries: &[&Delivery]) -> Vec<Violation> {
+fn check_seek(
+    history: &History,
+    tally: &mut Tally<'_>,
+    seek: &Seek,
+    until: Moment,
+    deliveries: &[&Delivery],
+) -> Vec<Violation> {
     let Some(returned) = seek.returned else { return Vec::new() };
     let mut violations = Vec::new();
     let mut report = |sentence: String, delivery: Option<&Delivery>| {
         let evidence = [Some(seek.to_string()), delivery.map(ToString::to_string)];
         violations.push(Violation::new(Property::SeeksHonoured, sentence, evidence.into_iter().flatten()));
     };
-    let is_calm = |until| history.disturbance_between(seek.invoked, until).is_none();
+    let mut is_calm = |until| !tally.is_excused(&seek.reader, seek.invoked, until);
     for delivery in deliveries.iter().filter(|delivery| delivery.offset < seek.to) {
         if delivery.received > returned + ON_ITS_WAY && is_calm(delivery.received) {
             let sentence = format!("{} got offset {} after it was moved", seek.reader, delivery.offset);
@@ -56,7 +62,10 @@ fn check_seek(history: &History, seek: &Seek, until: Moment, deliveries: &[&Deli
     }
     let got: BTreeSet<_> = deliveries.iter().map(|delivery| delivery.offset).collect();
     let due = returned + COMES_WITHIN;
-    if due < until && is_calm(due) && !got.contains(&seek.to) {
+    if due < until
+        && tally.judges(Property::SeeksHonoured, &seek.reader, seek.invoked, due)
+        && !got.contains(&seek.to)
+    {
         report(format!("{} did not go on from offset {}", seek.reader, seek.to), None);
     }
     if until == Moment::MAX && history.unfinished.is_empty() {

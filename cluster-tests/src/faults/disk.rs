@@ -32,7 +32,7 @@ pub struct Filler {
 /// # Errors
 /// When that fails for another reason than a full disk.
 pub fn fill(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<Filler> {
-    recorder.disturbed(format!("the disk of node {node_id} is being filled"));
+    recorder.node_disturbed(node_id, format!("the disk of node {node_id} is being filled"));
     let path = cluster.data_dir(node_id)?.join("filler");
     let file = File::create(&path).context("cannot make a file to fill a disk with")?;
     let mut end = 0;
@@ -43,7 +43,7 @@ pub fn fill(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<Fill
             Err(error) => return Err(error).context("cannot fill a disk"),
         }
     }
-    recorder.disturbed(format!("the disk of node {node_id} is full: {end} bytes were taken"));
+    recorder.node_disturbed(node_id, format!("the disk of node {node_id} is full: {end} bytes were taken"));
     recorder.fault_done(FILL_DISK);
     Ok(Filler { node_id, file: path })
 }
@@ -55,7 +55,7 @@ impl Filler {
     /// When the file cannot be removed.
     pub fn make_room(self, recorder: &Recorder) -> Result<()> {
         fs::remove_file(&self.file).context("cannot make room")?;
-        recorder.disturbed(format!("the disk of node {} has room again", self.node_id));
+        recorder.node_disturbed(self.node_id, format!("the disk of node {} has room again", self.node_id));
         Ok(())
     }
 }

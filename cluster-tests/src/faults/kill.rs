@@ -37,9 +37,9 @@ pub const PAUSE_LEADER: &str = "stop the leader for a while";
 /// When it is not running.
 pub fn kill(cluster: &mut Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
     // Recorded before and after: the effects may show before the second record is made.
-    recorder.disturbed(format!("node {node_id} is being killed"));
+    recorder.node_disturbed(node_id, format!("node {node_id} is being killed"));
     cluster.kill(node_id)?;
-    recorder.disturbed(format!("node {node_id} is dead"));
+    recorder.node_disturbed(node_id, format!("node {node_id} is dead"));
     Ok(())
 }
 
@@ -106,11 +106,11 @@ pub async fn rolling_restart(cluster: &mut Cluster, recorder: &Recorder) -> Resu
             why.map_or(Ok(()), |why| Err(anyhow!(why)))
         })
         .await?;
-        recorder.disturbed(format!("node {node_id} is asked to leave"));
+        recorder.node_disturbed(node_id, format!("node {node_id} is asked to leave"));
         let status = cluster.terminate(node_id).await?;
-        recorder.disturbed(format!("node {node_id} has left"));
+        recorder.node_disturbed(node_id, format!("node {node_id} has left"));
         ensure!(status.success(), "node {node_id} left with {status}");
-        recorder.disturbed(format!("node {node_id} comes back"));
+        recorder.node_disturbed(node_id, format!("node {node_id} comes back"));
         cluster.heal().await?;
     }
     recorder.fault_done(ROLLING_RESTART);
@@ -122,7 +122,7 @@ pub async fn rolling_restart(cluster: &mut Cluster, recorder: &Recorder) -> Resu
 /// # Errors
 /// When it is not running.
 pub fn pause(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
-    recorder.disturbed(format!("node {node_id} is stopped"));
+    recorder.node_disturbed(node_id, format!("node {node_id} is stopped"));
     cluster.process(node_id)?.pause()
 }
 
@@ -132,7 +132,7 @@ pub fn pause(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()>
 /// When it is not running.
 pub fn resume(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
     cluster.process(node_id)?.resume()?;
-    recorder.disturbed(format!("node {node_id} goes on"));
+    recorder.node_disturbed(node_id, format!("node {node_id} goes on"));
     recorder.fault_done(PAUSE_LEADER);
     Ok(())
 }

@@ -22,7 +22,7 @@ pub const SLOW: &str = "slow a node's ways down";
 /// # Errors
 /// When the cluster has no links.
 pub fn cut_off(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
-    recorder.disturbed(format!("node {node_id} is cut off"));
+    recorder.node_disturbed(node_id, format!("node {node_id} is cut off"));
     let links = cluster.links()?;
     links.set_to(node_id, Flow::CUT);
     links.set_from(node_id, Flow::CUT);
@@ -35,7 +35,7 @@ pub fn cut_off(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<(
 /// # Errors
 /// When the cluster has no links.
 pub fn let_nobody_hear(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
-    recorder.disturbed(format!("nobody hears node {node_id}"));
+    recorder.node_disturbed(node_id, format!("nobody hears node {node_id}"));
     cluster.links()?.set_from(node_id, Flow::CUT);
     recorder.fault_done(NOT_HEARD);
     Ok(())
@@ -46,7 +46,7 @@ pub fn let_nobody_hear(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> 
 /// # Errors
 /// When the cluster has no links.
 pub fn let_hear_nobody(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
-    recorder.disturbed(format!("node {node_id} hears nobody"));
+    recorder.node_disturbed(node_id, format!("node {node_id} hears nobody"));
     cluster.links()?.set_to(node_id, Flow::CUT);
     recorder.fault_done(HEARS_NOBODY);
     Ok(())
@@ -57,7 +57,7 @@ pub fn let_hear_nobody(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> 
 /// # Errors
 /// When the cluster has no links.
 pub fn cut_pair(cluster: &Cluster, recorder: &Recorder, one: u64, other: u64) -> Result<()> {
-    recorder.disturbed(format!("nodes {one} and {other} do not hear each other"));
+    recorder.nodes_disturbed(&[one, other], format!("nodes {one} and {other} do not hear each other"));
     cluster.links()?.set_both(one, other, Flow::CUT);
     recorder.fault_done(CUT_PAIR);
     Ok(())
@@ -68,7 +68,7 @@ pub fn cut_pair(cluster: &Cluster, recorder: &Recorder, one: u64, other: u64) ->
 /// # Errors
 /// When the cluster has no links.
 pub fn slow_down(cluster: &Cluster, recorder: &Recorder, node_id: u64, delay: Duration) -> Result<()> {
-    recorder.disturbed(format!("what goes to and from node {node_id} takes {delay:?}"));
+    recorder.node_disturbed(node_id, format!("what goes to and from node {node_id} takes {delay:?}"));
     let links = cluster.links()?;
     links.set_to(node_id, Flow::slow(delay));
     links.set_from(node_id, Flow::slow(delay));
@@ -86,7 +86,7 @@ pub fn slow_way_down(
     (from, to): (u64, u64),
     delay: Duration,
 ) -> Result<()> {
-    recorder.disturbed(format!("what node {from} says to node {to} takes {delay:?}"));
+    recorder.nodes_disturbed(&[from, to], format!("what node {from} says to node {to} takes {delay:?}"));
     cluster.links()?.set(from, to, Flow::slow(delay));
     recorder.fault_done(SLOW);
     Ok(())
@@ -97,9 +97,7 @@ pub fn slow_way_down(
 /// # Errors
 /// When the cluster has no links.
 pub fn heal(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
-    recorder.disturbed("all hear each other again");
+    recorder.healed("all hear each other again");
     cluster.links()?.heal();
-    // Traffic that was held back arrives now, and may have its effects.
-    recorder.disturbed("all have heard each other again");
     Ok(())
 }

@@ -16,7 +16,7 @@ pub const SLOW_DISK: &str = "slow a node's disk down";
 /// # Errors
 /// When the cluster has no machines.
 pub fn set_clock(cluster: &Cluster, recorder: &Recorder, node_id: u64, ahead_ms: i64) -> Result<()> {
-    recorder.disturbed(format!("the clock of node {node_id} is set {ahead_ms} ms ahead"));
+    recorder.node_disturbed(node_id, format!("the clock of node {node_id} is set {ahead_ms} ms ahead"));
     recorder.clock_set();
     cluster.machine(node_id)?.set_clock(ahead_ms)?;
     recorder.fault_done(SET_CLOCK);
@@ -28,7 +28,7 @@ pub fn set_clock(cluster: &Cluster, recorder: &Recorder, node_id: u64, ahead_ms:
 /// # Errors
 /// When the cluster has no machines.
 pub fn slow_disk_down(cluster: &Cluster, recorder: &Recorder, node_id: u64, by: Duration) -> Result<()> {
-    recorder.disturbed(format!("what node {node_id} writes takes {by:?} longer"));
+    recorder.node_disturbed(node_id, format!("what node {node_id} writes takes {by:?} longer"));
     cluster.machine(node_id)?.slow_disk_down(by)?;
     recorder.fault_done(SLOW_DISK);
     Ok(())
@@ -39,7 +39,7 @@ pub fn slow_disk_down(cluster: &Cluster, recorder: &Recorder, node_id: u64, by: 
 /// # Errors
 /// When the cluster has no machines.
 pub fn heal(cluster: &Cluster, recorder: &Recorder) -> Result<()> {
-    recorder.disturbed("the machines are well again");
+    recorder.healed("the machines are well again");
     for node_id in cluster.node_ids() {
         let machine = cluster.machine(node_id)?;
         machine.set_clock(0)?;

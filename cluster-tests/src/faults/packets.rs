@@ -29,7 +29,7 @@ pub fn lose(cluster: &Cluster, recorder: &Recorder, percent: u8) -> Result<()> {
 /// # Errors
 /// When nodes have no hosts of their own.
 pub fn pull_cable(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
-    recorder.disturbed(format!("the cable of node {node_id} is pulled out"));
+    recorder.node_disturbed(node_id, format!("the cable of node {node_id} is pulled out"));
     cluster.network()?.set(node_id, Passing::Nothing, Passing::Nothing)?;
     recorder.fault_done(PULL_CABLE);
     Ok(())
@@ -40,7 +40,7 @@ pub fn pull_cable(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Resul
 /// # Errors
 /// When nodes have no hosts of their own.
 pub fn deafen(cluster: &Cluster, recorder: &Recorder, node_id: u64) -> Result<()> {
-    recorder.disturbed(format!("no packet arrives at node {node_id}"));
+    recorder.node_disturbed(node_id, format!("no packet arrives at node {node_id}"));
     cluster.network()?.set(node_id, Passing::Nothing, Passing::All)?;
     recorder.fault_done(DEAFEN);
     Ok(())

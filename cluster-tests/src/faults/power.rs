@@ -37,13 +37,13 @@ pub fn cut(cluster: &mut Cluster, recorder: &Recorder, node_ids: &[u64]) -> Resu
     let dirs: Vec<_> = node_ids.iter().map(|node_id| cluster.data_dir(*node_id)).collect::<Result<_, _>>()?;
     let is_all = node_ids.len() == cluster.node_ids().len();
     ensure!(!is_all || cluster.running().len() == node_ids.len(), "not every node is running");
-    recorder.disturbed(format!("the power of {node_ids:?} fails"));
+    recorder.nodes_disturbed(node_ids, format!("the power of {node_ids:?} fails"));
     mount::run(Command::new("python3").args(["-c", SHUT_DOWN]).args(&dirs))
         .context("cannot shut a file system down")?;
     for node_id in node_ids {
         // The node may have noticed, and ended before.
         cluster.kill(*node_id)?;
-        recorder.disturbed(format!("node {node_id} is dead"));
+        recorder.node_disturbed(*node_id, format!("node {node_id} is dead"));
     }
     for node_id in node_ids {
         cluster.remount(*node_id).with_context(|| format!("the disk of node {node_id}"))?;

@@ -12,7 +12,7 @@ use tokio::{
 
 use super::CALLS_WAITING_MAX;
 use crate::{
-    history::{Outcome, Reader, SettlementKind},
+    history::{Moment, Outcome, Reader, SettlementKind},
     recorder::{Call, Recorder},
     rules::{Pause, Rule},
     stamp,
@@ -20,6 +20,9 @@ use crate::{
 
 /// How long a nacked message waits before it comes again.
 const NACK_DELAY_MS: std::ops::Range<u64> = 0..200;
+
+/// A consumer sees its stream end within this time after a seek was answered.
+const SEEK_ENDS_STREAMS_WITHIN: Duration = Duration::from_millis(500);
 
 /// One consumer of one group.
 pub(super) struct Member {
@@ -32,6 +35,12 @@ pub(super) struct Member {
     /// Whether publishing has ended: what is left should be drained without breaks.
     pub is_over: watch::Receiver<bool>,
     pub recorder: Recorder,
+}
+
+/// What a consumer knew about its stream at the last look.
+struct StreamWatch {
+    interruptions: u64,
+    looked_at: Moment,
 }
 
 type Waiting = mpsc::Sender<(Call, Settled)>;
@@ -50,6 +59,7 @@ impl Member {
     pub(super) async fn run(mut self, mut consumer: Consumer, mut stop: watch::Receiver<bool>) -> Result<()> {
         let (waiting, settled) = mpsc::channel(CALLS_WAITING_MAX);
         let settled = tokio::spawn(record_settled(self.recorder.clone(), settled));
+        let mut stream = StreamWatch { interruptions: 0, looked_at: self.recorder.now() };
         while !*stop.borrow() {
             let pause = tokio::select! {
                 changed = stop.changed() => {
@@ -61,13 +71,36 @@ impl Member {
                     self.handle(&delivery, &waiting).await?
                 }
             };
+            self.watch_stream(&consumer, &mut stream);
             if let Some(pause) = pause.filter(|_| !*self.is_over.borrow()) {
                 consumer = self.pause(consumer, pause, &mut stop).await?;
+                if pause.leaves {
+                    stream = StreamWatch { interruptions: 0, looked_at: self.recorder.now() };
+                }
             }
         }
         drop(waiting);
         consumer.close().await;
         settled.await.context("the task that waits for acks panicked")
+    }
+
+    /// Records whether the stream has broken since the last look. Each seek ends it once, which does not count.
+    fn watch_stream(&self, consumer: &Consumer, last: &mut StreamWatch) {
+        let now = StreamWatch { interruptions: consumer.interruptions(), looked_at: self.recorder.now() };
+        if now.interruptions > last.interruptions {
+            let seeks = self.recorder.with(|history| {
+                let seeks = history.seeks.iter().filter(|seek| seek.reader == self.reader);
+                seeks
+                    .filter(|seek| {
+                        seek.returned.is_none_or(|at| at + SEEK_ENDS_STREAMS_WITHIN >= last.looked_at)
+                    })
+                    .count()
+            });
+            if now.interruptions - last.interruptions > seeks as u64 {
+                self.recorder.stream_broke(&self.reader, last.looked_at);
+            }
+        }
+        *last = now;
     }
 
     /// Takes a break, which ends early if the workload stops.

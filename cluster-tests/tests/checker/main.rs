@@ -10,6 +10,7 @@ use skein_cluster_tests::{
 };
 
 mod rules;
+mod scopes;
 mod toy;
 
 /// Steps of a history: enough that everything happens, and few enough to read.

@@ -14,17 +14,17 @@ use skein_cluster_tests::{
 };
 
 /// A history that is told event by event. All messages come from one producer, and a message's number is its offset.
-struct Story {
+pub(crate) struct Story {
     rule: Rule,
-    history: History,
+    pub(crate) history: History,
 }
 
-const fn ms(ms: u64) -> Moment {
+pub(crate) const fn ms(ms: u64) -> Moment {
     Duration::from_millis(ms)
 }
 
 impl Story {
-    fn of(rule: Rule) -> Self {
+    pub(crate) fn of(rule: Rule) -> Self {
         let mut history = History { lease: Duration::from_secs(30), ..History::default() };
         history.rules.insert(rule.queue().to_owned(), rule);
         let graveyard = rule.dead_letter_queue().map(str::to_owned);
@@ -35,7 +35,7 @@ impl Story {
         story
     }
 
-    fn reader(&self) -> Reader {
+    pub(crate) fn reader(&self) -> Reader {
         Reader { queue: self.rule.queue().to_owned(), group: "work".to_owned() }
     }
 
@@ -45,7 +45,7 @@ impl Story {
     }
 
     /// Publishes a message at this moment, and confirms it ten milliseconds later.
-    fn publish(mut self, number: u64, at_ms: u64, wishes: Wishes) -> Self {
+    pub(crate) fn publish(mut self, number: u64, at_ms: u64, wishes: Wishes) -> Self {
         let (identity, outcome) = (self.identity(number), Outcome::Ok(number));
         let (invoked, returned) = (ms(at_ms), Some(ms(at_ms + 10)));
         self.history.publishes.push(Publish { identity, wishes, invoked, returned, outcome });
@@ -53,7 +53,7 @@ impl Story {
     }
 
     /// Delivers a message at this moment.
-    fn deliver(mut self, number: u64, at_ms: u64) -> Self {
+    pub(crate) fn deliver(mut self, number: u64, at_ms: u64) -> Self {
         let (reader, identity) = (self.reader(), Ok(self.identity(number)));
         let before = self.history.deliveries.iter().filter(|delivery| delivery.offset == number);
         let attempt = before.fold(1, |attempt, _| attempt + 1);
@@ -70,7 +70,7 @@ impl Story {
     }
 
     /// Makes the last delivery go to this consumer, and not to the first.
-    fn to(mut self, consumer: u64) -> Self {
+    pub(crate) fn to(mut self, consumer: u64) -> Self {
         self.history.deliveries.last_mut().expect("something was delivered").consumer = consumer;
         self
     }
@@ -84,18 +84,18 @@ impl Story {
     }
 
     /// Delivers a message and acks it.
-    fn done(self, number: u64, at_ms: u64) -> Self {
+    pub(crate) fn done(self, number: u64, at_ms: u64) -> Self {
         self.deliver(number, at_ms).settle(number, at_ms + 1, SettlementKind::Ack)
     }
 
-    fn seek(mut self, to: u64, at_ms: u64) -> Self {
+    pub(crate) fn seek(mut self, to: u64, at_ms: u64) -> Self {
         let (reader, invoked, returned) = (self.reader(), ms(at_ms), Some(ms(at_ms + 10)));
         self.history.seeks.push(Seek { reader, to, invoked, returned, outcome: Outcome::Ok(()) });
         self
     }
 
     /// Makes two nodes show these messages among the dead letters.
-    fn given_up(mut self, numbers: &[u64]) -> Self {
+    pub(crate) fn given_up(mut self, numbers: &[u64]) -> Self {
         let contents: Vec<_> = (0..).zip(numbers.iter().map(|number| Ok(self.identity(*number)))).collect();
         let graveyard = self.rule.dead_letter_queue().expect("the queue gives messages up to one");
         for node_id in [1, 2] {
@@ -110,7 +110,7 @@ impl Story {
         self
     }
 
-    fn disturb(mut self, at_ms: u64) -> Self {
+    pub(crate) fn disturb(mut self, at_ms: u64) -> Self {
         self.history.disturbances.push(Disturbance { at: ms(at_ms), what: "a leader dies".to_owned() });
         self
     }
@@ -132,7 +132,7 @@ impl Story {
     }
 }
 
-fn plain() -> Wishes {
+pub(crate) fn plain() -> Wishes {
     Wishes::default()
 }
 

@@ -133,7 +133,7 @@ async fn the_leaders_syncs_fail(direct_io: bool) {
         let work = scenario.start(&Plan::default()).await?;
         scenario.wait_confirmed(CONFIRMS / 10, CONFIRM_LIMIT).await?;
         let leader = scenario.cluster.leader_of(QUEUE).await?;
-        scenario.recorder.disturbed(format!("the syncs of node {leader} fail"));
+        scenario.recorder.node_disturbed(leader, format!("the syncs of node {leader} fail"));
         scenario.cluster.machine(leader)?.fail_syncs(true)?;
         scenario.wait_stopped_by_disk(leader, CHECKPOINT_LIMIT).await?;
         scenario.wait_each_confirmed(1, CONFIRM_LIMIT).await?;

@@ -1,6 +1,6 @@
 //! Tests real clusters: what they do for clients, and what they do when nodes die.
 //!
-//! Every test has a cluster of its own; two run at a time. `docs/testing.md` says how to repeat one that failed.
+//! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
 mod bad_input;
 mod catch_up;

@@ -4,11 +4,11 @@ use std::time::Duration;
 
 use anyhow::Result;
 use skein_cluster_tests::{
+    checks::Property,
     faults::kill::{KILL_LEADER, kill_leader},
     rules::Rule,
     scenario::{self, Scenario},
 };
-use tokio::time;
 
 /// A whole test: starting, faults, draining, asking every replica.
 const LIMIT: Duration = Duration::from_secs(150);
@@ -19,8 +19,19 @@ const RESUME_LIMIT: Duration = Duration::from_secs(20);
 /// Enough that a consumer has taken a break, and that messages have waited meanwhile.
 const SOME_CONFIRMS: usize = 400;
 
-/// How long no leader dies in the end: promises that are judged only in calm times have time to be broken.
-const CALM: Duration = Duration::from_secs(8);
+/// The last leader's death stops excusing, and enough is judged after it, within this time.
+const JUDGED_LIMIT: Duration = Duration::from_secs(45);
+
+/// Returns the excusable property that a rule's test is about, and how many of its cases have to be judged.
+const fn floor(rule: Rule) -> (Property, usize) {
+    match rule {
+        Rule::Timed => (Property::NotAfterExpiry, 15),
+        Rule::Urgent => (Property::MostUrgentFirst, 50),
+        Rule::Moved => (Property::SeeksHonoured, 1),
+        Rule::Keyed => (Property::RedeliveryJustified, 50),
+        Rule::GivenUp | Rule::Ids => (Property::DeliveredInOrder, 50),
+    }
+}
 
 /// Runs the load of a queue that promises this, while the queue's leader dies twice.
 async fn lose_leaders(scenario: &mut Scenario, rule: Rule) -> Result<()> {
@@ -33,7 +44,8 @@ async fn lose_leaders(scenario: &mut Scenario, rule: Rule) -> Result<()> {
         scenario.cluster.restart(dead)?;
         scenario.cluster.heal().await?;
     }
-    time::sleep(CALM).await;
+    let (property, cases) = floor(rule);
+    scenario.wait_judged(property, cases, JUDGED_LIMIT).await?;
     scenario.finish(work).await
 }
 

@@ -194,7 +194,7 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
         let others: Vec<_> = scenario.cluster.running().into_iter().filter(|node| *node != leader).collect();
         let (slow, fast) = (others[0], [leader, others[1]]);
         work.0.add(&load(), scenario.seed).await?;
-        scenario.recorder.disturbed(format!("node {slow} is slow"));
+        scenario.recorder.node_disturbed(slow, format!("node {slow} is slow"));
         let given_back = wait::until("segments to go that the slow node lacks", LOAD_LIMIT, async || {
             let begun = segments_begun(&scenario.cluster, slow)?;
             for node_id in fast {
@@ -211,7 +211,7 @@ async fn a_node_that_is_slow_holds_back_no_more_of_the_log_than_it_may() {
             given_back = given_back => given_back,
         }?;
         scenario.cluster.process(slow)?.resume()?;
-        scenario.recorder.disturbed(format!("node {slow} is slow no more"));
+        scenario.recorder.node_disturbed(slow, format!("node {slow} is slow no more"));
         wait::until("the slow node to install a snapshot", GIVE_BACK_LIMIT, async || {
             let installed = scenario.cluster.metric(slow, "skein_snapshots_installed_total").await?;
             ensure!(installed > 0, "it got none");
