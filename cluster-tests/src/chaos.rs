@@ -4,10 +4,10 @@
 //! four after some seconds of calm. Or each fault happens alone, in turn, to see what it does to publishers.
 
 pub mod contained;
-mod course;
 mod fault;
 mod keyed;
 mod load;
+mod plan;
 mod probe;
 mod report;
 
@@ -23,12 +23,12 @@ use skein_client::NodeId;
 use skein_proto::limits::SHARD_REPLICAS_DEFAULT;
 use tokio::time;
 
-use self::{course::Round, keyed::Keyed, load::Load, probe::Probe};
 pub use self::{
-    course::{Course, Order},
     fault::Fault,
+    plan::{FaultPlan, Order},
     report::{Event, Report, Waits},
 };
+use self::{keyed::Keyed, load::Load, plan::Round, probe::Probe};
 use crate::{
     checks::{Floor, Property},
     cluster::{Cluster, NO_PAGE_MEMORY, Setup},
@@ -40,6 +40,10 @@ use crate::{
     wait,
     workload::Plan,
 };
+
+/// The former name of [`FaultPlan`].
+#[deprecated(note = "use `FaultPlan`")]
+pub type Course = FaultPlan;
 
 /// Limit for starting, draining and asking every replica, on top of the time of the faults.
 const OVERHEAD: Duration = Duration::from_secs(240);
@@ -87,27 +91,27 @@ const QUEUES: [&str; 2] = ["orders", "invoices"];
 ///
 /// # Errors
 /// With what was seen to be wrong, or why the run could not show that all is well.
-pub async fn run(course: &Course) -> Result<Report, (Report, String)> {
+pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
     // Links, machines and networks take time of their own, so a cluster has only those that its faults need.
-    let links = course.faults.iter().any(|fault| fault.needs_links());
-    let machines = course.faults.iter().any(|fault| fault.needs_machines());
-    let network = course.faults.iter().any(|fault| fault.needs_network());
+    let links = plan.faults.iter().any(|fault| fault.needs_links());
+    let machines = plan.faults.iter().any(|fault| fault.needs_machines());
+    let network = plan.faults.iter().any(|fault| fault.needs_network());
     // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
-    let settings = if course.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned();
-    let setup = Setup { node_count: course.nodes, links, machines, network, settings, ..Setup::default() };
-    let limit = course.length + OVERHEAD;
+    let settings = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned();
+    let setup = Setup { node_count: plan.nodes, links, machines, network, settings, ..Setup::default() };
+    let limit = plan.length + OVERHEAD;
     let mut report = Report::default();
-    let ended = scenario::attempt(&setup, course.seed, limit, async |scenario| {
+    let ended = scenario::attempt(&setup, plan.seed, limit, async |scenario| {
         let client = scenario.client().await?;
-        let plan = Plan { queues: QUEUES.map(str::to_owned).into(), ..Plan::default() };
-        let mut work = scenario.start(&plan).await?;
-        if course.order == Order::Drawn {
-            for (seed, rule) in (course.seed.wrapping_add(1)..).zip(Rule::ALL) {
+        let workload = Plan { queues: QUEUES.map(str::to_owned).into(), ..Plan::default() };
+        let mut work = scenario.start(&workload).await?;
+        if plan.order == Order::Drawn {
+            for (seed, rule) in (plan.seed.wrapping_add(1)..).zip(Rule::ALL) {
                 work.0.add(&rule.plan(), seed).await?;
             }
         }
         // A choice of faults may hit every shard all the time.
-        if course.order == Order::Drawn && course.faults == Fault::among(course.nodes) {
+        if plan.order == Order::Drawn && plan.faults == Fault::among(plan.nodes) {
             for property in [Property::RedeliveryJustified, Property::DeliveredInOrder] {
                 scenario.recorder.require_judged(property, JUDGED_MIN);
             }
@@ -116,16 +120,16 @@ pub async fn run(course: &Course) -> Result<Report, (Report, String)> {
         for queue in QUEUES {
             probes.push(Probe::start(&client, &scenario.recorder, queue).await?);
         }
-        let load = Load::start(&client, course.load_per_s).await?;
+        let load = Load::start(&client, plan.load_per_s).await?;
         let keyed = Keyed::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
-        let unleashed = chaos.unleash(scenario, course, &mut report.events).await;
+        let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
         let confirmed: Vec<_> = chaos.probes.drain(..).map(|probe| probe.confirmed()).collect();
         report.take_waits(&confirmed, scenario.recorder.now());
         scenario.asks_every_replica = true;
         let mut is_judged = false;
         let finished = async {
-            unleashed?;
+            injected?;
             load.stop().await?;
             // Everything that was published should be delivered from here on, so it is judged even if another check
             // fails.
@@ -187,28 +191,28 @@ impl Chaos {
         }
     }
 
-    /// Makes the faults of a course happen, round by round.
-    async fn unleash(
+    /// Makes the faults of a plan happen, round by round.
+    async fn run_faults(
         &mut self,
         scenario: &mut Scenario,
-        course: &Course,
+        plan: &FaultPlan,
         events: &mut Vec<Event>,
     ) -> Result<()> {
-        let mut random = SmallRng::seed_from_u64(course.seed);
-        let until = time::Instant::now() + course.length;
-        for number in 0..course.rounds_max {
+        let mut random = SmallRng::seed_from_u64(plan.seed);
+        let until = time::Instant::now() + plan.length;
+        for number in 0..plan.rounds_max {
             if number > 0 && time::Instant::now() >= until {
                 break;
             }
-            let Some(round) = course.round(number, self.has_replaced, &mut random) else { break };
+            let Some(round) = plan.round(number, self.has_replaced, &mut random) else { break };
             scenario.wait_confirmed(WARM_UP_CONFIRMS, RESUME_LIMIT).await.context("before a fault")?;
             let begun = scenario.recorder.now();
             time::sleep(round.calm).await;
-            if course.order == Order::InTurn && !round.calm.is_zero() {
+            if plan.order == Order::InTurn && !round.calm.is_zero() {
                 events.push(Event::calm(begun, scenario.recorder.now()));
             }
             events.push(self.let_happen(scenario, &round, &mut random).await?);
-            if course.order == Order::InTurn {
+            if plan.order == Order::InTurn {
                 time::sleep(AFTERMATH).await;
             }
         }

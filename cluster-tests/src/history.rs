@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    rules::{Rule, Wishes},
+    rules::{MessageOptions, Rule},
     stamp::{Garbled, Identity},
 };
 
@@ -38,7 +38,7 @@ pub struct History {
     /// What each node counted, once all was calm.
     pub counts: Vec<Counts>,
     /// Events after which connections break and leaders change.
-    pub disturbances: Vec<Disturbance>,
+    pub disturbances: Vec<FaultEvent>,
     /// When nodes' clocks were set wrong.
     pub clocks_set: Vec<Moment>,
     /// What queues promise beyond what every queue promises.
@@ -76,7 +76,7 @@ pub struct Publish {
     /// The message.
     pub identity: Identity,
     /// How it should be handled.
-    pub wishes: Wishes,
+    pub wishes: MessageOptions,
     /// When the call began.
     pub invoked: Moment,
     /// When it ended, if it did.
@@ -182,12 +182,16 @@ pub struct Counts {
 
 /// Something after which connections break and leaders change.
 #[derive(Debug, Clone)]
-pub struct Disturbance {
+pub struct FaultEvent {
     /// When it began.
     pub at: Moment,
     /// What it was.
     pub what: String,
 }
+
+/// The former name of [`FaultEvent`].
+#[deprecated(note = "use `FaultEvent`")]
+pub type Disturbance = FaultEvent;
 
 /// One statement about which message lies at which offset.
 #[derive(Debug, Clone, Copy)]
@@ -283,7 +287,7 @@ impl History {
 
     /// Returns a disturbance whose effects may show between these moments.
     #[must_use]
-    pub fn disturbance_between(&self, from: Moment, to: Moment) -> Option<&Disturbance> {
+    pub fn disturbance_between(&self, from: Moment, to: Moment) -> Option<&FaultEvent> {
         self.disturbances.iter().find(|disturbance| {
             disturbance.at <= to && disturbance.at.saturating_add(DISTURBANCE_LASTS) >= from
         })
@@ -386,7 +390,7 @@ impl fmt::Display for Seek {
     }
 }
 
-impl fmt::Display for Disturbance {
+impl fmt::Display for FaultEvent {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "[{}] {}", seconds(self.at), self.what)
     }

@@ -11,9 +11,9 @@ use anyhow::{Result, bail};
 use crate::{
     checks::{Coverage, Floor, Property, Verdict, judge_scoped},
     history::{
-        Delivery, Disturbance, History, Moment, Outcome, Publish, Reader, Seek, Settlement, SettlementKind,
+        Delivery, FaultEvent, History, Moment, Outcome, Publish, Reader, Seek, Settlement, SettlementKind,
     },
-    rules::Wishes,
+    rules::MessageOptions,
     scopes::{Scope, Scopes},
     stamp::{Garbled, Identity},
 };
@@ -91,7 +91,7 @@ impl Recorder {
     }
 
     /// Records that a publish begins.
-    pub fn publish_invoked(&self, identity: Identity, wishes: Wishes) -> Call {
+    pub fn publish_invoked(&self, identity: Identity, wishes: MessageOptions) -> Call {
         let mut history = self.lock();
         let invoked = self.now();
         history.publishes.push(Publish { identity, wishes, invoked, returned: None, outcome: open() });
@@ -199,7 +199,7 @@ impl Recorder {
     pub fn disturbed_in(&self, scope: Scope, at: Moment, what: impl Into<String>) {
         let mut history = self.lock();
         self.context().scopes.narrow(history.disturbances.len(), scope);
-        history.disturbances.push(Disturbance { at, what: what.into() });
+        history.disturbances.push(FaultEvent { at, what: what.into() });
     }
 
     /// Records that a consumer's stream has broken since it was last seen to work.

@@ -51,7 +51,7 @@ pub enum Rule {
 
 /// What a message asks for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Wishes {
+pub struct MessageOptions {
     /// How long it should not be delivered.
     pub delay: Option<Duration>,
     /// How long it should wait for a consumer, from when it is due, before it is given up.
@@ -61,6 +61,10 @@ pub struct Wishes {
     /// Its key.
     pub key: Option<u64>,
 }
+
+/// The former name of [`MessageOptions`].
+#[deprecated(note = "use `MessageOptions`")]
+pub type Wishes = MessageOptions;
 
 /// How a consumer handles a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -171,25 +175,29 @@ impl Rule {
     }
 
     /// Draws what a message asks for.
-    pub fn wishes(self, identity: &Identity, random: &mut SmallRng) -> Wishes {
-        let plain = Wishes::default();
+    pub fn wishes(self, identity: &Identity, random: &mut SmallRng) -> MessageOptions {
+        let plain = MessageOptions::default();
         let millis = |random: &mut SmallRng, range| Some(Duration::from_millis(random.random_range(range)));
         match self {
             Self::Timed => match random.random_range(0..10) {
                 0..4 => plain,
-                4..7 => Wishes { delay: millis(random, 50..2_000), ..plain },
-                7..9 => Wishes { ttl: millis(random, 100..800), ..plain },
-                _ => Wishes { delay: millis(random, 50..2_000), ttl: millis(random, 100..800), ..plain },
+                4..7 => MessageOptions { delay: millis(random, 50..2_000), ..plain },
+                7..9 => MessageOptions { ttl: millis(random, 100..800), ..plain },
+                _ => MessageOptions {
+                    delay: millis(random, 50..2_000),
+                    ttl: millis(random, 100..800),
+                    ..plain
+                },
             },
-            Self::Keyed => Wishes { key: Some(identity.uuid % KEYS), ..plain },
-            Self::Urgent => Wishes { priority: random.random_range(0..10), ..plain },
+            Self::Keyed => MessageOptions { key: Some(identity.uuid % KEYS), ..plain },
+            Self::Urgent => MessageOptions { priority: random.random_range(0..10), ..plain },
             Self::GivenUp | Self::Ids | Self::Moved => plain,
         }
     }
 
     /// Returns the message as its publisher sends it, with what it asks for.
     #[must_use]
-    pub fn dress(self, message: Message, identity: &Identity, wishes: &Wishes) -> Message {
+    pub fn dress(self, message: Message, identity: &Identity, wishes: &MessageOptions) -> Message {
         let mut message = message.priority(wishes.priority);
         if let Some(delay) = wishes.delay {
             message = message.delay(delay);
@@ -224,7 +232,7 @@ impl Rule {
     }
 }
 
-impl fmt::Display for Wishes {
+impl fmt::Display for MessageOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { delay, ttl, priority, key } = self;
         if let Some(delay) = delay {

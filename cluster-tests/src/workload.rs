@@ -19,7 +19,7 @@ use self::{member::Member, mover::Mover};
 use crate::{
     history::{Outcome, Reader},
     recorder::{Call, Recorder},
-    rules::{Rule, Wishes},
+    rules::{MessageOptions, Rule},
     stamp::{self, Identity},
     wait,
 };
@@ -398,7 +398,7 @@ impl Publisher {
             let body_bytes_max = if is_large { self.plan.body_bytes_max } else { SMALL_BODY_BYTES_MAX };
             let body_bytes = self.random.random_range(0..=body_bytes_max);
             let mut message = Message::new(stamp::seal(&identity, body_bytes));
-            let mut wishes = Wishes::default();
+            let mut wishes = MessageOptions::default();
             if let Some(rule) = self.plan.rule {
                 wishes = rule.wishes(&identity, &mut self.random);
                 message = rule.dress(message, &identity, &wishes);

@@ -6,7 +6,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use clap::Parser;
-use skein_cluster_tests::chaos::{self, Course, Fault, Order, Report};
+use skein_cluster_tests::chaos::{self, Fault, FaultPlan, Order, Report};
 
 /// Each cluster lives for this long: what clients did must fit into memory when it is judged.
 const PIECE: Duration = Duration::from_secs(300);
@@ -59,10 +59,10 @@ async fn main() -> ExitCode {
     let mut total = Report::default();
     let mut left = Duration::from_secs(60) * arguments.minutes;
     for seed in (0..).map(|piece| seed.wrapping_add(piece)) {
-        let Some(course) = arguments.course(seed, left, &total) else { break };
+        let Some(plan) = arguments.plan(seed, left, &total) else { break };
         // Dropping the run ends its nodes and removes what it created.
         let passed = tokio::select! {
-            passed = run(&course, &mut total, &arguments) => passed,
+            passed = run(&plan, &mut total, &arguments) => passed,
             _ = tokio::signal::ctrl_c() => {
                 print("interrupted");
                 false
@@ -71,7 +71,7 @@ async fn main() -> ExitCode {
         if !passed {
             return ExitCode::FAILURE;
         }
-        left = left.saturating_sub(course.length);
+        left = left.saturating_sub(plan.length);
     }
     print(&total.to_string());
     let missing = total.never_happened(&arguments.drawn_from());
@@ -105,9 +105,9 @@ async fn run_in_containers(times: usize, seed: u64) -> ExitCode {
 }
 
 /// Runs one cluster, and adds its report to `total`. Returns false if the run failed.
-async fn run(course: &Course, total: &mut Report, arguments: &Arguments) -> bool {
-    print(&format!("seed {}, up to {} s", course.seed, course.length.as_secs()));
-    match chaos::run(course).await {
+async fn run(plan: &FaultPlan, total: &mut Report, arguments: &Arguments) -> bool {
+    print(&format!("seed {}, up to {} s", plan.seed, plan.length.as_secs()));
+    match chaos::run(plan).await {
         Ok(report) => {
             print(&format!("{} faults, {} confirmed: passed", report.fault_count(), report.confirmed));
             total.add(report);
@@ -115,8 +115,8 @@ async fn run(course: &Course, total: &mut Report, arguments: &Arguments) -> bool
         }
         Err((report, why)) => {
             total.add(report);
-            let minutes = u32::try_from(course.length.as_secs().div_ceil(60)).unwrap_or(u32::MAX);
-            let command = arguments.command(course.seed, minutes);
+            let minutes = u32::try_from(plan.length.as_secs().div_ceil(60)).unwrap_or(u32::MAX);
+            let command = arguments.command(plan.seed, minutes);
             print(&format!("{total}\n{why}\n\nto repeat it: {command}"));
             false
         }
@@ -145,21 +145,21 @@ impl Arguments {
 
     /// Returns what the next cluster should go through, given the time left and what has happened so far; `None` if the
     /// run is complete.
-    fn course(&self, seed: u64, left: Duration, total: &Report) -> Option<Course> {
+    fn plan(&self, seed: u64, left: Duration, total: &Report) -> Option<FaultPlan> {
         let (load_per_s, nodes) = (self.load, self.nodes);
         let Some(events) = self.report else {
             let length = left.min(PIECE);
             let faults = self.drawn_from();
             let (rounds_max, order) = (usize::MAX, Order::Drawn);
-            let course = Course { seed, nodes, length, rounds_max, faults, order, load_per_s };
-            return (!left.is_zero()).then_some(course);
+            let plan = FaultPlan { seed, nodes, length, rounds_max, faults, order, load_per_s };
+            return (!left.is_zero()).then_some(plan);
         };
         let lacking = |fault: Fault| events.saturating_sub(total.times(fault));
         let faults: Vec<_> = self.drawn_from().into_iter().filter(|fault| lacking(*fault) > 0).collect();
         let rounds_max = faults.iter().map(|fault| lacking(*fault)).sum();
         let (length, order) = (PIECE, Order::InTurn);
-        let course = Course { seed, nodes, length, rounds_max, faults, order, load_per_s };
-        (rounds_max > 0).then_some(course)
+        let plan = FaultPlan { seed, nodes, length, rounds_max, faults, order, load_per_s };
+        (rounds_max > 0).then_some(plan)
     }
 
     fn command(&self, seed: u64, minutes: u32) -> String {

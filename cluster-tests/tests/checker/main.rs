@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, time::Duration};
 use proptest::prelude::*;
 use skein_cluster_tests::{
     checks::{Property, Verdict, judge},
-    history::{Delivery, Disturbance, History, Outcome, Publish, SettlementKind},
+    history::{Delivery, FaultEvent, History, Outcome, Publish, SettlementKind},
     stamp::{Garbled, Identity},
 };
 
@@ -320,7 +320,7 @@ fn what_was_disturbed_may_come_again() {
     let (offset, identity) = middle(&history).unwrap();
     history.settlements.retain(|settlement| settlement.offset != offset);
     let again = late_delivery(&history, offset, 1, identity);
-    history.disturbances.push(Disturbance { at: again.received, what: "kill the leader".to_owned() });
+    history.disturbances.push(FaultEvent { at: again.received, what: "kill the leader".to_owned() });
     history.deliveries.push(again);
     assert!(judge(&history).is_pass(), "{}", judge(&history));
 }

@@ -6,10 +6,10 @@ use std::{collections::BTreeSet, time::Duration};
 use skein_cluster_tests::{
     checks::{Property, Verdict, judge},
     history::{
-        Delivery, Disturbance, History, Moment, Outcome, Publish, Reader, Seek, Settlement, SettlementKind,
+        Delivery, FaultEvent, History, Moment, Outcome, Publish, Reader, Seek, Settlement, SettlementKind,
         View,
     },
-    rules::{Rule, Wishes},
+    rules::{MessageOptions, Rule},
     stamp::Identity,
 };
 
@@ -45,7 +45,7 @@ impl Story {
     }
 
     /// Publishes a message at this moment, and confirms it ten milliseconds later.
-    pub(crate) fn publish(mut self, number: u64, at_ms: u64, wishes: Wishes) -> Self {
+    pub(crate) fn publish(mut self, number: u64, at_ms: u64, wishes: MessageOptions) -> Self {
         let (identity, outcome) = (self.identity(number), Outcome::Ok(number));
         let (invoked, returned) = (ms(at_ms), Some(ms(at_ms + 10)));
         self.history.publishes.push(Publish { identity, wishes, invoked, returned, outcome });
@@ -111,7 +111,7 @@ impl Story {
     }
 
     pub(crate) fn disturb(mut self, at_ms: u64) -> Self {
-        self.history.disturbances.push(Disturbance { at: ms(at_ms), what: "a leader dies".to_owned() });
+        self.history.disturbances.push(FaultEvent { at: ms(at_ms), what: "a leader dies".to_owned() });
         self
     }
 
@@ -132,8 +132,8 @@ impl Story {
     }
 }
 
-pub(crate) fn plain() -> Wishes {
-    Wishes::default()
+pub(crate) fn plain() -> MessageOptions {
+    MessageOptions::default()
 }
 
 #[test]
@@ -182,7 +182,7 @@ fn what_is_published_after_a_confirm_lies_behind_it() {
 #[test]
 fn a_message_may_come_when_it_is_due_and_no_earlier() {
     let story = || {
-        let delayed = Wishes { delay: Some(ms(500)), ..plain() };
+        let delayed = MessageOptions { delay: Some(ms(500)), ..plain() };
         Story::of(Rule::Timed).publish(0, 100, delayed).given_up(&[])
     };
     story().done(0, 600).expect_pass();
@@ -195,7 +195,7 @@ fn a_message_may_come_when_it_is_due_and_no_earlier() {
 #[test]
 fn a_message_that_nobody_took_in_time_does_not_come() {
     let story = || {
-        let brief = Wishes { delay: Some(ms(500)), ttl: Some(ms(200)), ..plain() };
+        let brief = MessageOptions { delay: Some(ms(500)), ttl: Some(ms(200)), ..plain() };
         Story::of(Rule::Timed).publish(0, 0, plain()).done(0, 1).publish(1, 100, brief)
     };
     story().done(1, 800).given_up(&[]).expect_pass();
@@ -229,7 +229,7 @@ fn what_is_given_up_is_a_dead_letter_once() {
 #[test]
 fn a_key_is_handled_in_order() {
     let story = || {
-        let key = |key| Wishes { key: Some(key), ..plain() };
+        let key = |key| MessageOptions { key: Some(key), ..plain() };
         let story = Story::of(Rule::Keyed).publish(0, 0, key(1)).publish(1, 0, key(2)).publish(2, 0, key(1));
         story.done(1, 20)
     };
@@ -259,7 +259,7 @@ fn what_two_publish_lies_at_one_offset() {
 #[test]
 fn the_most_urgent_that_waits_comes_first() {
     let story = || {
-        let priority = |priority| Wishes { priority, ..plain() };
+        let priority = |priority| MessageOptions { priority, ..plain() };
         let story = Story::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 100, priority(2));
         story.publish(2, 120, priority(7)).done(0, 1_000)
     };
@@ -268,7 +268,7 @@ fn the_most_urgent_that_waits_comes_first() {
     story().disturb(900).done(1, 1_010).done(2, 1_020).expect_pass();
     // The more urgent message was published while the other one was on its way.
     let late = Story::of(Rule::Urgent).publish(0, 0, plain()).publish(1, 0, plain()).done(0, 30);
-    late.publish(2, 30, Wishes { priority: 9, ..plain() }).done(1, 50).done(2, 60).expect_pass();
+    late.publish(2, 30, MessageOptions { priority: 9, ..plain() }).done(1, 50).done(2, 60).expect_pass();
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::time::Duration;
 use skein_cluster_tests::{
     checks::{Cases, Floor, Property, Verdict, judge_scoped},
     history::Reader,
-    rules::{Rule, Wishes},
+    rules::{MessageOptions, Rule},
     scopes::{Scope, Scopes},
 };
 
@@ -19,8 +19,8 @@ const FOLLOWER: u64 = 2;
 /// Returns a story for each excusable property, which breaks it shortly after its only disturbance.
 fn broken() -> [(Property, Story); 5] {
     let two = |rule, second| Story::of(rule).publish(0, 0, plain()).publish(1, 100, second).disturb(900);
-    let brief = Wishes { ttl: Some(ms(200)), ..plain() };
-    let urgent = Wishes { priority: 7, ..plain() };
+    let brief = MessageOptions { ttl: Some(ms(200)), ..plain() };
+    let urgent = MessageOptions { priority: 7, ..plain() };
     [
         (
             Property::RedeliveryJustified,

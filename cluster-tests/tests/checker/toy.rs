@@ -9,10 +9,10 @@ use std::{
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng};
 use skein_cluster_tests::{
     history::{
-        Counts, Delivery, Disturbance, History, Moment, Outcome, Publish, Reader, Settlement, SettlementKind,
+        Counts, Delivery, FaultEvent, History, Moment, Outcome, Publish, Reader, Settlement, SettlementKind,
         View,
     },
-    rules::Wishes,
+    rules::MessageOptions,
     stamp::Identity,
 };
 
@@ -116,7 +116,7 @@ impl Toy {
         let returned = Some(self.tick());
         self.history.publishes.push(Publish {
             identity,
-            wishes: Wishes::default(),
+            wishes: MessageOptions::default(),
             invoked,
             returned,
             outcome,
@@ -193,7 +193,7 @@ impl Toy {
     /// Changes the leader. Leases are gone with the old one, and their attempts do not count.
     fn change_leader(&mut self) {
         let at = self.tick();
-        self.history.disturbances.push(Disturbance { at, what: "leader changed".to_owned() });
+        self.history.disturbances.push(FaultEvent { at, what: "leader changed".to_owned() });
         for group in self.groups.values_mut() {
             let leases = std::mem::take(&mut group.leases);
             group.returned.extend(leases.into_iter().map(|(offset, (_, attempt))| (offset, attempt)));

@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use skein_cluster_tests::{
-    chaos::{self, Course, Fault, Order},
+    chaos::{self, Fault, FaultPlan, Order},
     scenario,
 };
 
@@ -15,7 +15,7 @@ const LENGTH: Duration = Duration::from_secs(60);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn whatever_happens_for_a_minute_nothing_is_lost() {
-    let course = Course {
+    let plan = FaultPlan {
         seed: scenario::seed(),
         nodes: NODES,
         length: LENGTH,
@@ -24,7 +24,7 @@ async fn whatever_happens_for_a_minute_nothing_is_lost() {
         order: Order::Drawn,
         load_per_s: 0,
     };
-    if let Err((report, why)) = chaos::run(&course).await {
-        panic!("{report}\n{why}\nto repeat it: SKEIN_SEED={} and this test", course.seed);
+    if let Err((report, why)) = chaos::run(&plan).await {
+        panic!("{report}\n{why}\nto repeat it: SKEIN_SEED={} and this test", plan.seed);
     }
 }

@@ -31,7 +31,7 @@ pub enum Order {
 
 /// What should happen to a cluster.
 #[derive(Debug, Clone)]
-pub struct Course {
+pub struct FaultPlan {
     /// The seed from which faults and messages are drawn.
     pub seed: u64,
     /// How many nodes the cluster has.
@@ -56,7 +56,7 @@ pub(super) struct Round {
     pub lasts: Duration,
 }
 
-impl Course {
+impl FaultPlan {
     /// Draws a round; `None` if no fault can happen.
     pub(super) fn round(&self, number: usize, has_replaced: bool, random: &mut SmallRng) -> Option<Round> {
         let faults = self.possible(number, has_replaced);
