@@ -102,7 +102,7 @@ pub async fn rolling_restart(cluster: &mut Cluster, recorder: &Recorder) -> Resu
     let client = Client::connect(cluster.addresses()).await?;
     for node_id in cluster.node_ids() {
         wait::until("a node to be dispensable", READY_LIMIT, async || {
-            let why = client.topology_of_leaders().await?.why_all_are_needed();
+            let why = client.topology_of_leaders().await?.shutdown_blocker();
             why.map_or(Ok(()), |why| Err(anyhow!(why)))
         })
         .await?;

@@ -220,8 +220,8 @@ async fn a_node_that_is_leaving_may_stay_after_all() {
         client.remove_node(NodeId::new(3)).await?;
         wait_led(&scenario.cluster, |leads| leads[2] == 0, END_LIMIT).await?;
         scenario.wait_confirmed(CARRIES_ON, CARRY_ON_LIMIT).await?;
-        client.keep_node(NodeId::new(3)).await?;
-        client.keep_node(NodeId::new(3)).await?;
+        client.cancel_removal(NodeId::new(3)).await?;
+        client.cancel_removal(NodeId::new(3)).await?;
         scenario.cluster.heal().await?;
         scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
         let topology = scenario.cluster.topology(1).await?;

@@ -39,7 +39,7 @@ async fn several_queues_get_their_batches_or_none_does() {
         ensure!(shards[0] == shards[1], "they are in {shards:?}");
 
         let offsets =
-            client.send_together([("orders", batch(&["a", "b"])), ("payments", batch(&["c"]))]).await?;
+            client.send_atomic([("orders", batch(&["a", "b"])), ("payments", batch(&["c"]))]).await?;
         ensure!(offsets.len() == 2, "{offsets:?}");
         let counts = async || {
             let orders = client.get_queue("orders").await?.message_count;
@@ -47,13 +47,13 @@ async fn several_queues_get_their_batches_or_none_does() {
         };
         ensure!(counts().await? == (2, 1), "{:?}", counts().await?);
         // The second queue has room for one more message.
-        let full = client.send_together([("orders", batch(&["d"])), ("payments", batch(&["e", "f"]))]).await;
+        let full = client.send_atomic([("orders", batch(&["d"])), ("payments", batch(&["e", "f"]))]).await;
         ensure!(full.is_err_and(|error| error.reason() == Reason::QueueFull), "it had room");
         ensure!(counts().await? == (2, 1), "one has got its batch: {:?}", counts().await?);
 
         // Each batch would be taken by itself.
         let large = || vec![Message::new(vec![7; 900_000]); 3];
-        let too_large = client.send_together([("orders", large()), ("payments", large())]).await;
+        let too_large = client.send_atomic([("orders", large()), ("payments", large())]).await;
         ensure!(too_large.is_err_and(|error| error.reason() == Reason::BatchTooLarge), "they were taken");
 
         for (other, reason) in [
@@ -61,7 +61,7 @@ async fn several_queues_get_their_batches_or_none_does() {
             ("nowhere", Reason::QueueNotFound),
             ("orders", Reason::InvalidSetting),
         ] {
-            let refused = client.send_together([("orders", batch(&["g"])), (other, batch(&["h"]))]).await;
+            let refused = client.send_atomic([("orders", batch(&["g"])), (other, batch(&["h"]))]).await;
             ensure!(refused.is_err_and(|error| error.reason() == reason), "{other} was taken");
         }
         let moved = client.create_colocated_queue("elsewhere", QueueSettings::default(), "orders").await;

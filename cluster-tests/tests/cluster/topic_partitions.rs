@@ -4,7 +4,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
-use skein_client::{Client, Message, QueueSettings, QueueUpdate, Reason, Routed};
+use skein_client::{Client, Message, QueueSettings, QueueUpdate, Reason, TopicPublishResult};
 use skein_cluster_tests::{by_hand::stored_bodies, faults::kill::KILL_LEADER, scenario, wait};
 
 use crate::queue_partitions::{ALL_KEYED, QUEUE, grow_under_keys, partitions};
@@ -38,7 +38,7 @@ async fn a_topic_names_a_queue_and_not_its_partitions() {
         let messages: Vec<_> =
             (0..40).map(|number| Message::new(number.to_string()).key(format!("order-{number}"))).collect();
         let routed = client.publish_to_topic_mandatory(TOPIC, messages.clone()).await?;
-        ensure!(routed == Routed { copies: 40, unrouted: 0 }, "{routed:?}");
+        ensure!(routed == TopicPublishResult { copies: 40, unrouted: 0 }, "{routed:?}");
         let spread = stored(&client, QUEUE, 4).await?;
         ensure!(spread.iter().all(|partition| !partition.is_empty()), "{spread:?}");
         // A producer of the queue itself sends each key to the same partition as the topic does.
@@ -55,7 +55,7 @@ async fn a_topic_names_a_queue_and_not_its_partitions() {
         ensure!(spread.iter().zip(&twice).all(is_same), "keys go elsewhere: {twice:?}");
         let without_key = (0..8).map(|number| Message::new(number.to_string())).collect();
         let routed = client.publish_to_topic_mandatory(TOPIC, without_key).await?;
-        ensure!(routed == Routed { copies: 8, unrouted: 0 }, "{routed:?}");
+        ensure!(routed == TopicPublishResult { copies: 8, unrouted: 0 }, "{routed:?}");
         let rest = stored(&client, "rest", 2).await?;
         ensure!(rest.iter().all(|partition| partition.len() == 4), "they take turns: {rest:?}");
 
@@ -105,7 +105,7 @@ async fn single_batches_of_a_topic_are_spread_over_partitions_as_they_come() {
                         |number| Message::new(format!("{batch}-{number}")).key(format!("key-{number}"));
                     let routed =
                         client.publish_to_topic_mandatory(TOPIC, (0..10).map(message).collect()).await?;
-                    ensure!(routed == Routed { copies: 10, unrouted: 0 }, "{routed:?}");
+                    ensure!(routed == TopicPublishResult { copies: 10, unrouted: 0 }, "{routed:?}");
                 }
                 Ok(())
             })

@@ -7,7 +7,9 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use skein_client::{Client, ConfirmError, Error, Filter, Message, Position, QueueSettings, Reason, Routed};
+use skein_client::{
+    Client, ConfirmError, Error, Filter, Message, Position, QueueSettings, Reason, TopicPublishResult,
+};
 use skein_cluster_tests::{
     by_hand::{body, expect_nothing, stored_bodies, take_bodies},
     faults::kill::{KILL_LEADER, kill_leader},
@@ -62,7 +64,7 @@ async fn a_topic_passes_on_what_its_bindings_want() {
             message("users.3", "2"),
         ];
         let routed = client.publish_to_topic_mandatory(TOPIC, batch.clone()).await?;
-        ensure!(routed == Routed { copies: 6, unrouted: 0 }, "{routed:?}");
+        ensure!(routed == TopicPublishResult { copies: 6, unrouted: 0 }, "{routed:?}");
         ensure!(stored_bodies(&client, "mail").await? == ["0", "1"], "it wants orders");
         ensure!(stored_bodies(&client, "audit").await? == ["0", "1", "2"], "it wants everything");
         ensure!(stored_bodies(&client, "europe").await? == ["1"], "it wants one region");
@@ -70,7 +72,7 @@ async fn a_topic_passes_on_what_its_bindings_want() {
         ensure!(client.unbind(TOPIC, "audit", None).await?, "it was bound");
         ensure!(!client.unbind(TOPIC, "audit", None).await?, "it is not");
         let routed = client.publish_to_topic(TOPIC, batch.clone()).await?;
-        ensure!(routed == Routed { copies: 3, unrouted: 1 }, "{routed:?}");
+        ensure!(routed == TopicPublishResult { copies: 3, unrouted: 1 }, "{routed:?}");
         let refused = client.publish_to_topic_mandatory(TOPIC, batch.clone()).await;
         ensure!(refused.is_err_and(|error| error.reason() == Reason::NotRouted), "nobody gets one of them");
         ensure!(stored_bodies(&client, "mail").await?.len() == 4, "a refused batch is stored nowhere");
@@ -92,7 +94,7 @@ async fn a_topic_passes_on_what_its_bindings_want() {
         let topic = client.update_topic(TOPIC, Some("rest")).await?;
         ensure!(topic.alternate_queue.as_deref() == Some("rest") && topic.bindings.len() == 3, "{topic:?}");
         let routed = client.publish_to_topic_mandatory(TOPIC, batch).await?;
-        ensure!(routed == Routed { copies: 4, unrouted: 0 }, "{routed:?}");
+        ensure!(routed == TopicPublishResult { copies: 4, unrouted: 0 }, "{routed:?}");
         ensure!(stored_bodies(&client, "rest").await? == ["2"], "nobody else gets it");
         let refused = client.delete_queue("rest").await;
         ensure!(refused.is_err_and(|error| error.reason() == Reason::QueueInUse), "the topic names it");
