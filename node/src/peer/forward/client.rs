@@ -188,6 +188,14 @@ impl Replies {
         }
     }
 
+    /// Ends a unary call that has its answer.
+    pub async fn finish(self) {
+        if let Source::Legacy(mut replies) = self.0 {
+            // Dropped before its trailers, the stream would be reset, and HTTP/2 ends a connection with many resets.
+            let _ = replies.trailers().await;
+        }
+    }
+
     /// Lets the leader send what it has announced.
     pub fn grant(&self) {
         if let Source::Link(receiver) = &self.0 {

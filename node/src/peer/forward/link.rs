@@ -346,6 +346,12 @@ impl CallSender {
         .await;
     }
 
+    /// Whether all queued messages can be sent without waiting for the other end.
+    #[must_use]
+    pub fn has_credit(&self) -> bool {
+        self.link.state().calls.get(&self.id).is_none_or(|call| call.sending.has_credit())
+    }
+
     /// Tells the caller that its streaming call is accepted.
     pub fn accept(&self) {
         self.link.state().update(self.id, |call| call.accept = true);

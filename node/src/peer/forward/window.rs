@@ -58,6 +58,11 @@ impl SendWindow {
         self.queued - self.sent
     }
 
+    /// Whether all that is not sent yet has credit.
+    pub(super) const fn has_credit(&self) -> bool {
+        self.queued <= self.limit
+    }
+
     /// Drops what is not sent yet.
     pub(super) fn discard(&mut self) {
         self.pending.clear();

@@ -141,7 +141,11 @@ impl<'a> Forwarded<'a> {
         call: impl Future<Output = Result<Charged<A>, Error>> + Send + 'a,
     ) -> Serving<'a> {
         async move {
-            self.reply(call.await?).await;
+            let sent = self.reply(call.await?);
+            // A small answer shares its frame with the end of the call.
+            if !self.replies.has_credit() {
+                sent.await;
+            }
             Ok(())
         }
         .boxed()

@@ -53,6 +53,7 @@ impl Remote {
     ) -> Result<Charged<R::Response>, Error> {
         let mut replies = self.open(header(context, R::METHOD), request, None).await?;
         let answer = next_delivery(&mut replies, budget, context).await?;
+        replies.finish().await;
         answer.ok_or_else(no_answer)
     }
 
@@ -91,7 +92,10 @@ impl Remote {
     }
 
     async fn call_with<R: Call>(&self, header: CallHeader, request: R) -> Result<R::Response, Error> {
-        next(&mut self.open(header, request, None).await?).await?.ok_or_else(no_answer)
+        let mut replies = self.open(header, request, None).await?;
+        let answer = next(&mut replies).await?;
+        replies.finish().await;
+        answer.ok_or_else(no_answer)
     }
 
     async fn open_stream<Q: Message + 'static>(
