@@ -14,7 +14,7 @@ pub use crate::{
 };
 use crate::{
     service::{Service, ServiceLimits},
-    shard::dead_letters::{Courier, CourierError, Letters, Wants},
+    shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
 };
 
 /// Makes the calls of shards. [`Service`] does that by itself.
@@ -28,12 +28,16 @@ impl ApiCourier {
 }
 
 #[allow(deprecated, reason = "the module implements its own deprecated type")]
-impl Courier for ApiCourier {
-    fn publish(&self, queue: String, letters: Letters) -> BoxFuture<'static, Result<(), CourierError>> {
+impl InternalClient for ApiCourier {
+    fn publish(
+        &self,
+        queue: String,
+        letters: DeadLetterBatch,
+    ) -> BoxFuture<'static, Result<(), InternalClientError>> {
         self.service().publish(queue, letters)
     }
 
-    fn filter(&self, kept: &[u8]) -> Wants {
+    fn filter(&self, kept: &[u8]) -> FilterPredicate {
         self.service().filter(kept)
     }
 
@@ -41,7 +45,7 @@ impl Courier for ApiCourier {
         self.service().is_needed(queue)
     }
 
-    fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), CourierError>> {
+    fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), InternalClientError>> {
         self.service().delete(name, queue)
     }
 }

@@ -22,6 +22,7 @@ use std::{
     time::Duration,
 };
 
+use futures::{FutureExt as _, future::OptionFuture};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -48,7 +49,7 @@ use crate::{
         Transport,
     },
     service::{Admission, NodeHandles, RoutingTables, Service, ServiceSlot, WriteBacklog},
-    shard::{ShardServers, dead_letters::Courier},
+    shard::{InternalClient, ShardServers},
     tasks::{self, TaskGroup},
 };
 
@@ -201,19 +202,12 @@ impl Node {
         let connections = Connections::new_in(env.clone(), local.members.clone(), identity_watch.clone());
         let connections = Arc::new(connections?);
         let (listeners, background) = (Listeners::default(), TaskGroup::default());
-        let (repair_source, slot) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
-        let peers = PeerService::with_token(
-            identity_watch.clone(),
-            Arc::clone(&repair_source),
-            Arc::clone(&slot),
-            disk_watch.clone(),
-            listeners.closed(),
-            env.clock().clone(),
-        );
-        let clients = ServiceSlot::default();
+        let late = LateParts::default();
+        let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
+        let limits = node_config.service_limits;
         let (services, health) =
-            services(peers, &identity_watch, &clients, node_config.service_limits, listeners.closed()).await;
+            services(peers, &identity_watch, &late.service, limits, listeners.closed()).await;
         listeners.serve_grpc(grpc_ports, &services);
 
         let mut owner = match local.owner.clone() {
@@ -224,9 +218,8 @@ impl Node {
         let is_founding = !owner.has_log && !owner.has_joined();
         let log = open_log(&env, config, &dir, &mut owner, failed.clone())?;
         let repairs = Repairs::default();
-        // Neither this nor setting `slot` below can fail: both are set only here. This one comes first, since peers may
-        // need it to open their groups.
-        let _ = repair_source.set(RepairSource::new(&log, &repairs));
+        // Peers may need it to open their groups. Each part is set only here, so that cannot fail.
+        let _ = late.repair_source.set(RepairSource::new(&log, &repairs));
         background.spawn(watch_disk(&env, config, &log, disk_state));
         let transport: Arc<dyn Transport> = Arc::new(PeerTransport::new(Arc::clone(&connections)));
         let peers = Peers { transport: &transport, connections: &connections, members: &local.members };
@@ -234,7 +227,7 @@ impl Node {
         let groups = Arc::new(RaftGroups::open(parts, &dir.checkpoint()).await?);
         check_level(&groups)?;
         local.check_joined_addresses(&node_config, &groups)?;
-        let _ = slot.set(Arc::clone(&groups));
+        let _ = late.groups.set(Arc::clone(&groups));
         initial_groups::form_own(&owner, &groups).await?;
 
         let stopping = CancellationToken::new();
@@ -242,17 +235,13 @@ impl Node {
         let controllers =
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
         let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
-        let service = Arc::new(Service::new(Arc::clone(&handles), node_config.service_limits));
-        handles.shards.start(&(Arc::clone(&service) as Arc<dyn Courier>));
-        let http_state = http::HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(clients.clone());
-        listeners.serve_http(http_port, http_state);
-        let (opened, has_joined) = (Arc::clone(&handles), owner.has_joined());
-        background.spawn(async move {
-            if is_founding {
-                level::wait_first_raise(Arc::clone(&opened)).await;
-            }
-            open_to_clients(service, opened, has_joined, clients, health).await;
-        });
+        let service = Arc::new(Service::new(Arc::clone(&handles), limits));
+        handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
+        let http_state = http::HttpState::new(Arc::clone(&handles), log.clone());
+        listeners.serve_http(http_port, http_state.waiting_for(late.service.clone()));
+        let first_raise = is_founding.then(|| level::wait_first_raise(Arc::clone(&handles)));
+        let open = open_to_clients(service, Arc::clone(&handles), owner.has_joined(), late.service, health);
+        background.spawn(OptionFuture::from(first_raise).then(|_| open));
         let (grpc, http) = (config.listen_grpc, config.listen_http);
         let peer = node_config.listen_peer().map(tracing::field::display);
         tracing::info!(node = %owner.node(), %grpc, peer, %http, "the node takes calls");
@@ -277,7 +266,7 @@ impl Node {
         let groups = Arc::clone(&self.groups);
         let failure = tokio::select! {
             Some(failure) = self.failures.recv() => failure,
-            failure = groups.upkeep() => failure.into(),
+            failure = groups.maintain() => failure.into(),
             failure = initial_groups::form_rest(&self.dir, &mut self.owner, &groups) => failure.into(),
             never = level::record(&self.dir, self.identity.clone()) => never,
         };
@@ -304,6 +293,34 @@ impl Node {
         // Flushing blocks, so it has a thread of its own. Only a panic in there could make it fail.
         let _ = tasks::spawn_blocking(move || log.close()).await;
         tracing::info!("the node has stopped");
+    }
+}
+
+/// The parts that listeners serve. They start before these exist, since peers need answers in order to bootstrap.
+#[derive(Default)]
+struct LateParts {
+    repair_source: Arc<OnceLock<RepairSource>>,
+    groups: Arc<OnceLock<Arc<RaftGroups>>>,
+    service: ServiceSlot,
+}
+
+impl LateParts {
+    fn peer_service(
+        &self,
+        env: &Env,
+        identity: &watch::Receiver<Identity>,
+        disk: &watch::Receiver<DiskState>,
+        closed: CancellationToken,
+    ) -> PeerService {
+        let (repair_source, groups) = (Arc::clone(&self.repair_source), Arc::clone(&self.groups));
+        PeerService::with_token(
+            identity.clone(),
+            repair_source,
+            groups,
+            disk.clone(),
+            closed,
+            env.clock().clone(),
+        )
     }
 }
 
@@ -359,7 +376,7 @@ fn open_log(
     };
     // The receiver is gone if the node is already stopping.
     let on_failure = move |failure: LogFailure| drop(failures.send(failure.into()));
-    let log = Log::open_witnessed(disk, &path, options, on_failure)?;
+    let log = Log::open_witnessed_in(disk, env.clock().clone(), env.random(), &path, options, on_failure)?;
     if !owner.has_log {
         owner.has_log = true;
         dir.claim(owner)?;
@@ -442,7 +459,8 @@ fn build_handles(
     watches: Watches,
 ) -> Arc<NodeHandles> {
     let clock = connections.env().clock().clone();
-    let shards = Arc::new(ShardServers::new(groups, log, &clock, config.grace));
+    let shards =
+        Arc::new(ShardServers::new_in(groups, log, &clock, connections.env().random(), config.grace));
     let owner = controllers.owner.clone();
     let (sightings, activities) = controllers.start(groups, &connections, &transport, &clock, &watches.disk);
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;

@@ -252,7 +252,7 @@ async fn consumers_that_stop_reading_stay_within_the_budget_and_starve_nobody() 
             loop {
                 for node in [leader, follower] {
                     let used = scenario.cluster.metric(node, "skein_delivery_bytes").await?;
-                    let budget = scenario.cluster.metric(node, "skein_delivery_bytes_max").await?;
+                    let budget = scenario.cluster.metric(node, "skein_delivery_limit_bytes").await?;
                     ensure!(
                         used <= budget,
                         "node {node} holds {used} bytes for deliveries, and may hold {budget}"

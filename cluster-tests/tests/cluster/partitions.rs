@@ -313,7 +313,7 @@ async fn a_queue_whose_shard_does_not_hear_of_it_is_there_once_it_does() {
         let (created, not_heard) = tokio::join!(refused(1), refused(2));
         let (created, not_heard) = (created?, not_heard?);
         ensure!(created.message().contains("one that is cut off from the catalog's"), "{created}");
-        ensure!(not_heard.message().contains("node 2 does not hear it"), "{not_heard}");
+        ensure!(not_heard.message().contains("node 2 cannot reach it"), "{not_heard}");
         heal(&scenario.cluster, &scenario.recorder)?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
         client.send(QUEUE, vec![Message::new("it is there")]).await?;

@@ -193,7 +193,7 @@ async fn what_was_let_go_of_comes_back_as_a_snapshot_also_after_restarts() {
             load.1.add(scenario.cluster.channel(node_id)?);
         }
         scenario.cluster.wait_settled(SETTLE_LIMIT).await?;
-        let let_go = "let go of a replica that was taken away";
+        let let_go = "garbage-collected a removed replica";
         wait::until("replicas to be let go of", SOON, async || {
             let logs: String = (1..=3).map(|node| scenario.cluster.log_text(node)).collect::<Result<_>>()?;
             ensure!(logs.contains(let_go), "nobody has let go of one");

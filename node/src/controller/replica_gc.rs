@@ -20,7 +20,7 @@ pub async fn gc_removed_replicas(groups: Arc<RaftGroups>, transport: Arc<dyn Tra
             groups.iter().filter(|group| group.shard() != ShardId::CATALOG && group.has_removed_replica());
         for group in left_over {
             if group.gc_removed_replica(transport.as_ref()).await {
-                tracing::info!(shard = %group.shard(), "let go of a replica that was taken away");
+                tracing::info!(shard = %group.shard(), "garbage-collected a removed replica");
             }
         }
     }

@@ -24,6 +24,7 @@ use crate::{
 pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let mut scrape = Scrape::default();
     add_node(&mut scrape, &state);
+    add_clients(&mut scrape, &state);
     add_disk(&mut scrape, &state);
     add_integrity(&mut scrape, &state);
     add_latencies(&mut scrape, &state);
@@ -96,6 +97,50 @@ fn add_node(scrape: &mut Scrape, state: &HttpState) {
             Counter,
             "Damaged entries that were fetched from another node.",
             repairs.repaired_total,
+        ),
+    ];
+    add_all(scrape, &singles);
+}
+
+fn add_clients(scrape: &mut Scrape, state: &HttpState) {
+    let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) else { return };
+    let (streams, deliveries) = (service.streams(), service.deliveries());
+    let singles: [Single; 6] = [
+        (
+            "skein_streams",
+            Gauge,
+            "Open streams and long polls, direct or forwarded.",
+            streams.open_count() as u64,
+        ),
+        (
+            "skein_streams_limit",
+            Gauge,
+            "Streams and long polls that may be open.",
+            streams.streams_max() as u64,
+        ),
+        (
+            "skein_streams_refused_total",
+            Counter,
+            "Streams and long polls refused at the limit.",
+            streams.refused_total(),
+        ),
+        (
+            "skein_delivery_bytes",
+            Gauge,
+            "Bytes of messages on their way to clients.",
+            deliveries.used_bytes() as u64,
+        ),
+        (
+            "skein_delivery_limit_bytes",
+            Gauge,
+            "Bytes of messages that may be on their way to clients.",
+            deliveries.bytes_max() as u64,
+        ),
+        (
+            "skein_evicted_clients_total",
+            Counter,
+            "Clients that did not read, and were evicted to free memory for deliveries.",
+            deliveries.evicted_total(),
         ),
     ];
     add_all(scrape, &singles);

@@ -12,20 +12,20 @@ use std::sync::{
 use axum::{Router, extract::State, http::StatusCode, routing::get, serve::Listener};
 
 use crate::{
-    api::{Api, ApiSlot},
     log::Log,
     raft::RaftGroup,
+    service::{NodeHandles, ServiceSlot},
     telemetry::Metrics,
 };
 
 /// The state that the handlers read.
 #[derive(Clone)]
 pub struct HttpState {
-    /// The node's API.
-    pub api: Arc<Api>,
+    /// The parts of the node.
+    pub api: Arc<NodeHandles>,
     /// The node's log.
     pub log: Log,
-    clients: Option<ApiSlot>,
+    clients: Option<ServiceSlot>,
     metrics: Metrics,
     /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
     has_caught_up: Arc<AtomicBool>,
@@ -34,7 +34,7 @@ pub struct HttpState {
 impl HttpState {
     /// Returns the state of a node that has just started.
     #[must_use]
-    pub fn new(api: Arc<Api>, log: Log) -> Self {
+    pub fn new(api: Arc<NodeHandles>, log: Log) -> Self {
         Self { api, log, clients: None, metrics: Metrics::default(), has_caught_up: Arc::default() }
     }
 
@@ -46,7 +46,7 @@ impl HttpState {
 
     /// Makes the node ready only once it answers clients.
     #[must_use]
-    pub fn waiting_for(self, clients: ApiSlot) -> Self {
+    pub fn waiting_for(self, clients: ServiceSlot) -> Self {
         Self { clients: Some(clients), ..self }
     }
 }

@@ -2,22 +2,22 @@
 //! once.
 
 use super::scrape::{Kind, Scrape};
-use crate::api::{Api, GroupFigures, QueueFigures, UNROUTED};
+use crate::service::{GroupStats, NodeHandles, QueueStats, UNROUTED};
 
 /// How many queues are reported by default: thousands would be too much for most scrapers.
 pub(super) const QUEUES_DEFAULT: usize = 20;
 
 /// Adds the metrics of queues, those with the longest backlog first.
-pub(super) async fn add_queues(scrape: &mut Scrape, api: &Api, queues_max: usize) {
+pub(super) async fn add_queues(scrape: &mut Scrape, api: &NodeHandles, queues_max: usize) {
     use Kind::Gauge;
     let queues = api.busiest_queues(queues_max).await;
-    let mut by_queue = |name, help, value: fn(&QueueFigures) -> u64| {
+    let mut by_queue = |name, help, value: fn(&QueueStats) -> u64| {
         let samples = queues.iter().map(|queue| (vec![("queue", queue.name.clone())], value(queue)));
         scrape.family(name, Gauge, help, samples);
     };
     by_queue("skein_queue_messages", "Messages that the queue keeps.", |queue| queue.messages);
     by_queue("skein_queue_bytes", "Bytes of the batches that hold them.", |queue| queue.bytes);
-    let mut by_limit = |name, help, limit: fn(&QueueFigures) -> Option<u64>| {
+    let mut by_limit = |name, help, limit: fn(&QueueStats) -> Option<u64>| {
         let samples =
             queues.iter().filter_map(|queue| Some((vec![("queue", queue.name.clone())], limit(queue)?)));
         scrape.family(name, Gauge, help, samples);
@@ -33,9 +33,9 @@ pub(super) async fn add_queues(scrape: &mut Scrape, api: &Api, queues_max: usize
     add_drops(scrape, api, &queues);
 }
 
-fn add_groups(scrape: &mut Scrape, queues: &[QueueFigures]) {
+fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
     use Kind::{Counter, Gauge};
-    let mut by_group = |name, kind, help, value: fn(&GroupFigures) -> u64| {
+    let mut by_group = |name, kind, help, value: fn(&GroupStats) -> u64| {
         scrape.family(name, kind, help, each_group(queues, value));
     };
     by_group("skein_group_unacked_messages", Gauge, "Messages that the group has not acked.", |group| {
@@ -48,7 +48,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueFigures]) {
         "skein_group_ready_messages",
         Gauge,
         "Messages that wait for a consumer: due, and neither held by one, nor acked, nor given up.",
-        GroupFigures::ready_messages,
+        GroupStats::ready_messages,
     );
     by_group("skein_group_leased_messages", Gauge, "Messages that consumers hold.", |group| {
         group.leased_messages
@@ -89,7 +89,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueFigures]) {
     );
 }
 
-fn add_drops(scrape: &mut Scrape, api: &Api, queues: &[QueueFigures]) {
+fn add_drops(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
     let by_queue = queues.iter().flat_map(|queue| {
         let drops = queue.drops.by_reason().filter(|(_, count)| *count > 0);
         drops.map(|(reason, count)| {
@@ -110,12 +110,11 @@ fn add_drops(scrape: &mut Scrape, api: &Api, queues: &[QueueFigures]) {
 
 /// Returns a metric of each group, with its labels.
 fn each_group<V>(
-    queues: &[QueueFigures],
-    value: fn(&GroupFigures) -> V,
+    queues: &[QueueStats],
+    value: fn(&GroupStats) -> V,
 ) -> impl Iterator<Item = (Vec<(&'static str, String)>, V)> {
     queues.iter().flat_map(move |queue| {
-        let labels =
-            |group: &GroupFigures| vec![("queue", queue.name.clone()), ("group", group.name.clone())];
+        let labels = |group: &GroupStats| vec![("queue", queue.name.clone()), ("group", group.name.clone())];
         queue.groups.iter().map(move |group| (labels(group), value(group)))
     })
 }

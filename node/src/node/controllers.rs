@@ -7,7 +7,10 @@ use tokio::sync::{mpsc, watch};
 use super::{NodeFailure, local::LocalNode};
 use crate::{
     clock::Clock,
-    controller::{self, Activities, LeaderBalance, LevelKeeper, ReachableSince, ReplicaKeeper, RosterKeeper},
+    controller::{
+        self, Activities, LeaderBalance, LevelReconciler, MemberListReconciler, ReachableSince,
+        ReplicaReconciler,
+    },
     datadir::NodeIdentity,
     free_space::DiskState,
     peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth},
@@ -41,7 +44,7 @@ impl Controllers<'_> {
         let (node, tasks) = (self.owner.node(), self.tasks);
         let (activities, activities_watch) = watch::channel(Activities::new());
         tasks.spawn(controller::reconcile_queues(Arc::clone(groups), clock.clone()));
-        let roster = RosterKeeper {
+        let roster = MemberListReconciler {
             groups: Arc::clone(groups),
             connections: Arc::clone(connections),
             transport: Arc::clone(transport),
@@ -59,11 +62,14 @@ impl Controllers<'_> {
             clock,
             self.failures,
         );
-        let level =
-            LevelKeeper { groups: Arc::clone(groups), sightings: health.clone(), identity: self.identity };
+        let level = LevelReconciler {
+            groups: Arc::clone(groups),
+            sightings: health.clone(),
+            identity: self.identity,
+        };
         tasks.spawn(level.run());
         let steady = ReachableSince::follow(health.clone(), clock.clone());
-        let replicas = ReplicaKeeper {
+        let replicas = ReplicaReconciler {
             node,
             groups: Arc::clone(groups),
             transport: Arc::clone(transport),
@@ -73,7 +79,7 @@ impl Controllers<'_> {
             activities,
         };
         tasks.spawn(replicas.run());
-        tasks.spawn(controller::let_go_of_leftovers(Arc::clone(groups), Arc::clone(transport)));
+        tasks.spawn(controller::gc_removed_replicas(Arc::clone(groups), Arc::clone(transport)));
         let balance = LeaderBalance {
             node,
             groups: Arc::clone(groups),

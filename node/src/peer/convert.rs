@@ -8,11 +8,13 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::PartitionLook,
+    broker::PartitionProgress,
     log::{Entry, EntryId},
     raft::{
         LeaderAnnouncement, ReplicaSet,
-        wire::{AppendRequest, AppendResult, Standing, TransferRequest, Vote, VoteRequest, VoteResponse},
+        wire::{
+            AppendRequest, AppendResult, ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse,
+        },
     },
 };
 
@@ -183,23 +185,23 @@ pub(super) fn led_from_proto(led: peer::LedShard) -> LeaderAnnouncement {
     LeaderAnnouncement { shard: ShardId::new(led.shard_id), term: led.term, replicas, caught_up }
 }
 
-pub(super) fn look_to_proto(look: PartitionLook) -> peer::PartitionLook {
-    let PartitionLook { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before } =
+pub(super) fn look_to_proto(look: PartitionProgress) -> peer::PartitionLook {
+    let PartitionProgress { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before } =
         look;
     let group = |(name, filter): (String, Vec<u8>)| peer::PartitionGroup { name, filter: filter.into() };
     let groups = groups.into_iter().map(group).collect();
     peer::PartitionLook { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before }
 }
 
-pub(super) fn look_from_proto(look: peer::PartitionLook) -> PartitionLook {
+pub(super) fn look_from_proto(look: peer::PartitionLook) -> PartitionProgress {
     let peer::PartitionLook { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before } =
         look;
     let group = |group: peer::PartitionGroup| (group.name, group.filter.to_vec());
     let groups = groups.into_iter().map(group).collect();
-    PartitionLook { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before }
+    PartitionProgress { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before }
 }
 
-pub(super) fn standing_to_proto(shard: ShardId, standing: Standing) -> peer::Standing {
+pub(super) fn standing_to_proto(shard: ShardId, standing: ReplicaStatus) -> peer::Standing {
     peer::Standing {
         shard_id: shard.get(),
         vote: Some(vote_to_proto(standing.vote)),
@@ -207,8 +209,8 @@ pub(super) fn standing_to_proto(shard: ShardId, standing: Standing) -> peer::Sta
     }
 }
 
-pub(super) fn standing_from_proto(standing: peer::Standing) -> Result<(ShardId, Standing), Incomplete> {
+pub(super) fn standing_from_proto(standing: peer::Standing) -> Result<(ShardId, ReplicaStatus), Incomplete> {
     let vote = vote_from_proto(required(standing.vote, "Standing", "vote")?);
     let last = standing.last_log_id.map(id_from_proto);
-    Ok((ShardId::new(standing.shard_id), Standing { vote, last }))
+    Ok((ShardId::new(standing.shard_id), ReplicaStatus { vote, last }))
 }

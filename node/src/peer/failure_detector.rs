@@ -147,7 +147,7 @@ impl FailureDetector {
                 members.borrow_and_update().keys().copied().filter(|node| *node != this.node).collect();
             for (node, task) in monitors.extract_if(.., |node, _| !others.contains(node)) {
                 drop(task);
-                this.groups.hear(node, &[]);
+                this.groups.note_announcements(node, &[]);
                 this.record(node, None);
             }
             for node in others {
@@ -174,7 +174,7 @@ impl FailureDetector {
             let end = self.receive_heartbeats(node, &mut probe_timeout).await;
             // A node that has left may still accept connections for a while.
             has_left = end == StreamEnd::Left || (has_left && end == StreamEnd::Unreachable);
-            self.groups.hear(node, &[]);
+            self.groups.note_announcements(node, &[]);
             match end {
                 StreamEnd::Broken | StreamEnd::Left => broken_at = Some(self.clock.monotonic()),
                 StreamEnd::Silent => {
@@ -242,7 +242,7 @@ impl FailureDetector {
         }
         self.connections.record_heartbeat(node, self.clock.monotonic());
         let led: Vec<_> = heartbeat.led.into_iter().map(convert::led_from_proto).collect();
-        self.groups.hear(node, &led);
+        self.groups.note_announcements(node, &led);
         self.record(node, Some((heartbeat.low_on_disk, NodeVersion::from_proto(heartbeat.version))));
     }
 

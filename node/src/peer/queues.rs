@@ -8,7 +8,7 @@ use skein_proto::{
 };
 
 use super::{Connections, convert};
-use crate::broker::PartitionLook;
+use crate::broker::PartitionProgress;
 
 /// How long to wait for an answer before the caller asks again.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -46,7 +46,7 @@ impl Connections {
         queue: QueueId,
         newer: u32,
         group: &str,
-    ) -> Option<PartitionLook> {
+    ) -> Option<PartitionProgress> {
         let mut peer = self.peer(leader)?;
         let (shard_id, queue_id, group) = (shard.get(), queue.get(), group.to_owned());
         let asked = peer.look_at_partition(LookAtPartitionRequest { shard_id, queue_id, newer, group });

@@ -30,7 +30,7 @@ use crate::{
     free_space::DiskState,
     raft::{
         NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
-        wire::{AppendResult, SnapshotPiece, Standpoint},
+        wire::{AppendResult, LeaderStatus, SnapshotPiece},
     },
     tasks,
 };
@@ -200,7 +200,7 @@ impl Peer for PeerService {
                     changed = disk.changed() => changed.ok()?,
                 }
                 let low_on_disk = disk.borrow_and_update().is_low;
-                let led = groups.led().into_iter().map(convert::led_to_proto).collect();
+                let led = groups.announcements().into_iter().map(convert::led_to_proto).collect();
                 let heartbeat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
                 Some((heartbeat, (groups, (ticks, disk, leaders))))
             });
@@ -234,7 +234,7 @@ impl Peer for PeerService {
         let mut standings = Vec::new();
         for shard_id in request.into_inner().shard_ids {
             let group = self.group(shard_id)?;
-            if let Some(standing) = group.standing().await {
+            if let Some(standing) = group.replica_status().await {
                 standings.push(convert::standing_to_proto(group.shard(), standing));
             }
         }
@@ -338,8 +338,8 @@ impl Peer for PeerService {
         request: Request<StandpointRequest>,
     ) -> Result<Response<StandpointResponse>, Status> {
         let StandpointRequest { shard_id, term } = request.into_inner();
-        let standpoint = self.group(shard_id)?.standpoint(term).await;
-        let Standpoint { vote, position } = standpoint.ok_or_else(|| {
+        let standpoint = self.group(shard_id)?.leader_status(term).await;
+        let LeaderStatus { vote, position } = standpoint.ok_or_else(|| {
             Status::failed_precondition(
                 "this node does not lead the shard, or its replicas are being changed",
             )
@@ -374,9 +374,9 @@ impl Peer for PeerService {
             return Err(Status::failed_precondition("this node does not lead the shard"));
         }
         let now_ms = self.clock.wall_ms();
-        let look = group
-            .replica()
-            .with_messages(|shard| Some(shard.queue(QueueId::new(queue_id))?.look(newer, &name, now_ms)));
+        let look = group.replica().with_messages(|shard| {
+            Some(shard.queue(QueueId::new(queue_id))?.progress_for(newer, &name, now_ms))
+        });
         Ok(Response::new(LookAtPartitionResponse { look: look.map(convert::look_to_proto) }))
     }
 

@@ -20,8 +20,8 @@ use crate::{
     raft::{
         AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
         wire::{
-            AppendRequest, AppendResult, Standing, Standpoint, StateDigest, TransferRequest, VoteRequest,
-            VoteResponse,
+            AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest,
+            VoteRequest, VoteResponse,
         },
     },
 };
@@ -168,7 +168,7 @@ impl Transport for PeerTransport {
         &self,
         to: NodeId,
         shards: Vec<ShardId>,
-    ) -> BoxFuture<'static, Result<Vec<(ShardId, Standing)>, TransportError>> {
+    ) -> BoxFuture<'static, Result<Vec<(ShardId, ReplicaStatus)>, TransportError>> {
         self.call(to, move |mut client| async move {
             let shard_ids = shards.into_iter().map(ShardId::get).collect();
             let answer = client.standings(peer::StandingsRequest { shard_ids }).await?.into_inner();
@@ -229,12 +229,12 @@ impl Transport for PeerTransport {
         to: NodeId,
         shard: ShardId,
         asking_term: u64,
-    ) -> BoxFuture<'static, Result<Standpoint, TransportError>> {
+    ) -> BoxFuture<'static, Result<LeaderStatus, TransportError>> {
         self.call(to, move |mut client| async move {
             let request = Request::new(peer::StandpointRequest { shard_id: shard.get(), term: asking_term });
             let answer = client.standpoint(request).await?.into_inner();
             let vote = convert::required(answer.vote, "StandpointResponse", "vote").map_err(incomplete)?;
-            Ok(Standpoint { vote: convert::vote_from_proto(vote), position: answer.position })
+            Ok(LeaderStatus { vote: convert::vote_from_proto(vote), position: answer.position })
         })
     }
 

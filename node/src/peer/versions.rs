@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::{features::FeatureLevel, ids::NodeId, peer};
 
-use crate::broker::{Catalog, Standing};
+use crate::broker::{Catalog, MemberState};
 
 /// The most characters of a version that are kept: more than any release has.
 const VERSION_CHARS_MAX: usize = 64;
@@ -59,7 +59,7 @@ impl LevelSurvey {
     /// Matches the nodes in a catalog with their reports. Leaving nodes count: they still apply entries.
     #[must_use]
     pub fn of(catalog: &Catalog, reports: &BTreeMap<NodeId, NodeVersion>) -> Self {
-        let joined = catalog.nodes().filter(|(_, node)| node.standing != Standing::Invited);
+        let joined = catalog.nodes().filter(|(_, node)| node.standing != MemberState::Invited);
         let nodes = joined.map(|(id, _)| (id, reports.get(&id).cloned())).collect();
         Self { current: catalog.feature_level(), nodes }
     }

@@ -16,14 +16,18 @@ use super::{
 };
 use crate::{
     batch::{self, Fields},
-    shard::dead_letters::{Courier, CourierError, Letters, Wants},
+    shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
 };
 
 /// The most messages on their way to partitions at once.
 const SENDS_MAX: usize = 32;
 
-impl Courier for Service {
-    fn publish(&self, queue: String, letters: Letters) -> BoxFuture<'static, Result<(), CourierError>> {
+impl InternalClient for Service {
+    fn publish(
+        &self,
+        queue: String,
+        letters: DeadLetterBatch,
+    ) -> BoxFuture<'static, Result<(), InternalClientError>> {
         let publishing = self.publishing.clone();
         let is_partitioned = Resolver::new(&self.handles).known_partitions(&queue).is_some();
         async move {
@@ -35,12 +39,12 @@ impl Courier for Service {
                     .await
                     .map(drop)
             };
-            sent.map_err(|error| CourierError(error.to_string()))
+            sent.map_err(|error| InternalClientError(error.to_string()))
         }
         .boxed()
     }
 
-    fn filter(&self, kept: &[u8]) -> Wants {
+    fn filter(&self, kept: &[u8]) -> FilterPredicate {
         // The filter was checked before it was replicated.
         let filter = filter::decode(kept).and_then(|filter| Filter::new(&filter).ok());
         Box::new(move |message| filter.as_ref().is_none_or(|filter| filter.matches(&Fields::of(message))))
@@ -50,18 +54,22 @@ impl Courier for Service {
         self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.is_needed(queue))
     }
 
-    fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), CourierError>> {
+    fn delete(&self, name: String, queue: QueueId) -> BoxFuture<'static, Result<(), InternalClientError>> {
         let (queues, request) = (self.queues.clone(), DeleteQueueRequest { name, queue_id: queue.get() });
         async move {
             let deleted = queues.delete(&RequestContext::internal(), request).await;
-            deleted.map(drop).map_err(|error| CourierError(error.to_string()))
+            deleted.map(drop).map_err(|error| InternalClientError(error.to_string()))
         }
         .boxed()
     }
 }
 
 /// Sends each message to the partition that it belongs to; those with the same key go one after the other.
-async fn send_to_partitions(publishing: &Publishing, queue: &str, letters: &Letters) -> Result<(), Error> {
+async fn send_to_partitions(
+    publishing: &Publishing,
+    queue: &str,
+    letters: &DeadLetterBatch,
+) -> Result<(), Error> {
     let mut by_key: BTreeMap<Vec<u8>, Vec<&(u32, Bytes)>> = BTreeMap::new();
     let mut in_turn = Vec::new();
     for message in &letters.messages {
@@ -80,7 +88,7 @@ async fn send_to_partitions(publishing: &Publishing, queue: &str, letters: &Lett
 async fn send_in_turn(
     publishing: &Publishing,
     queue: &str,
-    letters: &Letters,
+    letters: &DeadLetterBatch,
     messages: Vec<&(u32, Bytes)>,
 ) -> Result<(), Error> {
     for (place, batch) in messages {
@@ -96,7 +104,7 @@ async fn send_in_turn(
 }
 
 /// Puts all messages into one batch, of which the queue stores those that it does not have yet.
-fn as_one(queue: String, letters: Letters) -> SendRequest {
+fn as_one(queue: String, letters: DeadLetterBatch) -> SendRequest {
     let (places, batches): (Vec<_>, Vec<_>) = letters.messages.into_iter().unzip();
     SendRequest {
         producer_id: letters.producer.get(),

@@ -35,7 +35,7 @@ use super::{
 };
 use crate::{
     batch,
-    broker::{BlockSlice, Command, DeadLetter, GiveUpReason},
+    broker::{BlockSlice, Command, DeadLetter, DeadLetterReason},
     dispatch::GroupKey,
     planted::{Bug, is_planted},
     raft::{ProposeError, Proposed, RaftGroup},
@@ -283,10 +283,10 @@ fn damaged() -> Bytes {
 fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec<u8> {
     let given_up = letter.given_up;
     let reason = match given_up.reason {
-        GiveUpReason::MaxDeliveries => dead_letter::REASON_MAX_DELIVERIES,
-        GiveUpReason::Expired => dead_letter::REASON_EXPIRED,
-        GiveUpReason::Overflow => dead_letter::REASON_OVERFLOW,
-        GiveUpReason::Rejected => dead_letter::REASON_REJECTED,
+        DeadLetterReason::MaxDeliveries => dead_letter::REASON_MAX_DELIVERIES,
+        DeadLetterReason::Expired => dead_letter::REASON_EXPIRED,
+        DeadLetterReason::Overflow => dead_letter::REASON_OVERFLOW,
+        DeadLetterReason::Rejected => dead_letter::REASON_REJECTED,
     };
     let headers = [
         (dead_letter::HEADER_QUEUE, round.from_queue.clone()),
@@ -347,7 +347,7 @@ mod tests {
 
     use super::*;
     use crate::{
-        broker::GivenUp,
+        broker::DeadLetterInfo,
         raft::testing::{Alone, QUEUE, send, snapshot_without_entries},
     };
 
@@ -381,7 +381,7 @@ mod tests {
         let node = Alone::start(None).await;
         send(node.group(), snapshot_without_entries()).await.unwrap();
         let slice = node.group().replica().with_messages(|shard| shard.locate(QUEUE, Offset::ZERO, 1));
-        let given_up = GivenUp { attempts: 3, reason: GiveUpReason::Expired, at_ms: 5 };
+        let given_up = DeadLetterInfo { attempts: 3, reason: DeadLetterReason::Expired, at_ms: 5 };
         let letter = DeadLetter { sequence: Sequence::FIRST, offset: Offset::ZERO, given_up };
         let round = Round {
             letters: vec![(letter, slice.unwrap())],

@@ -31,7 +31,6 @@ const LAYERS: [Layer; 32] = [
         "node",
         &[
             "http",
-            "api",
             "listener",
             "service",
             "controller",
@@ -50,7 +49,7 @@ const LAYERS: [Layer; 32] = [
             "free_space",
         ],
     ),
-    layer("http", &["api", "service", "shard", "raft", "log"]),
+    layer("http", &["service", "shard", "raft", "log"]),
     // Only deprecated re-exports, and an adapter for a trait of `shard`.
     layer("api", &["listener", "service", "shard"]),
     // One module for each protocol: framing, and the mapping of errors.
@@ -104,10 +103,7 @@ const DOORS: [Door; 7] = [
         path: "skein_proto::peer",
         open_to: &["peer/", "bootstrap.rs", "formation.rs", "node/services.rs"],
     },
-    Door {
-        path: "skein_proto::node",
-        open_to: &["service", "listener", "api", "joining.rs", "node/services.rs"],
-    },
+    Door { path: "skein_proto::node", open_to: &["service", "listener", "joining.rs", "node/services.rs"] },
     // gRPC is one protocol among others: its listener, the peer protocol, start-up, and the connector below them.
     Door {
         path: "tonic",

@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use crate::{
-    broker::{Placement, Standing},
+    broker::{MemberState, Placement},
     raft::{RaftGroup, ReplicaSet},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark,
@@ -153,9 +153,9 @@ impl ClusterAdmin {
             for (id, known) in catalog.nodes() {
                 let node = nodes.entry(id).or_insert_with(|| Node { node_id: id.get(), ..Node::default() });
                 let standing = match known.standing {
-                    Standing::Invited => NodeStanding::Invited,
-                    Standing::Member => NodeStanding::Member,
-                    Standing::Leaving => NodeStanding::Leaving,
+                    MemberState::Invited => NodeStanding::Invited,
+                    MemberState::Member => NodeStanding::Member,
+                    MemberState::Leaving => NodeStanding::Leaving,
                 };
                 node.standing = standing.into();
                 node.replaces_node_id = known.replaces.map_or(0, NodeId::get);

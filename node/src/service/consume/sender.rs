@@ -17,7 +17,7 @@ use crate::{
         stopping::unless_stopping,
         stream::Responder,
     },
-    shard::{NewsReader, OutboxItem, Subscription},
+    shard::{GroupUpdates, OutboxItem, Subscription},
 };
 
 /// A consumer that is behind, and neither reads nor settles for the time of a lease, has stalled. The bounds are there
@@ -41,7 +41,7 @@ pub(super) struct Sender {
     pub reader: FilteredReader,
     pub stalled_after: Duration,
     pub partitions: PartitionCount,
-    pub updates: NewsReader,
+    pub updates: GroupUpdates,
     pub answers: Answers,
     /// What the next response tells besides deliveries and answers.
     pub next: ConsumeResponse,

@@ -78,7 +78,7 @@ impl Session {
         let Subscribe { group, priority, name, .. } = subscribe;
         let mode = JoinMode::ToStay { priority, resume, name };
         let (key, delivery, subscription) = subscriptions.subscribe(&queue, &group, credit, mode).await?;
-        let updates = subscription.news().expect("it has come to stay");
+        let updates = subscription.group_updates().expect("it has come to stay");
         let consumer = subscription.consumer();
         let partitions = PartitionCount::of(&subscriptions.resolver, &queue);
         let resumed = subscription.resumed();

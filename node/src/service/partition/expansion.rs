@@ -8,7 +8,7 @@ use skein_proto::ids::Offset;
 use tokio::time;
 
 use crate::{
-    broker::{Command, Outcome, PartitionLook, Position},
+    broker::{Command, Outcome, PartitionProgress, Position},
     dispatch::GroupKey,
     planted::{Bug, is_planted},
     service::{
@@ -61,7 +61,7 @@ impl Expansion {
         queue: &QueueRef,
         newer: u32,
         group: &str,
-    ) -> Option<PartitionLook> {
+    ) -> Option<PartitionProgress> {
         match self.shards.replica_of(queue.shard) {
             Some(_) => self.local_progress(queue, newer, group),
             None => self.leader_progress(queue, newer, group).await,
@@ -74,10 +74,10 @@ impl Expansion {
         queue: &QueueRef,
         newer: u32,
         group: &str,
-    ) -> Option<PartitionLook> {
+    ) -> Option<PartitionProgress> {
         let (replica, now_ms) =
             (self.shards.replica_of(queue.shard)?.replica(), self.handles.clock.wall_ms());
-        replica.with_messages(|shard| Some(shard.queue(queue.id)?.look(newer, group, now_ms)))
+        replica.with_messages(|shard| Some(shard.queue(queue.id)?.progress_for(newer, group, now_ms)))
     }
 
     /// Returns the progress by the leader, if one is known, and else by this node's replica.
@@ -86,7 +86,7 @@ impl Expansion {
         queue: &QueueRef,
         newer: u32,
         group: &str,
-    ) -> Option<PartitionLook> {
+    ) -> Option<PartitionProgress> {
         match self.shards.leader_of(queue.shard).filter(|leader| *leader != self.handles.node) {
             Some(leader) => {
                 self.handles.connections.look_at_partition(leader, queue.shard, queue.id, newer, group).await
@@ -130,7 +130,7 @@ impl Expansion {
         }
         // An older partition that does not know of this one still takes messages whose keys now belong here. They would
         // come after newer ones that are taken here.
-        if !self.all_older(queue, "", |older| older.has_heard_of(newer)).await {
+        if !self.all_older(queue, "", |older| older.knows_partition(newer)).await {
             return Err(errors::partition_count_pending(&queue.name));
         }
         // One call at a time: a call that deletes a group either finds it here, or no call is about to create it.
@@ -232,7 +232,12 @@ impl Expansion {
 
     /// Whether something holds for each partition that was there before this one, as far as this node can find out. It
     /// does not hold for a partition that nothing is known of.
-    async fn all_older(&self, queue: &QueueRef, group: &str, holds: impl Fn(&PartitionLook) -> bool) -> bool {
+    async fn all_older(
+        &self,
+        queue: &QueueRef,
+        group: &str,
+        holds: impl Fn(&PartitionProgress) -> bool,
+    ) -> bool {
         let Some((_, newer)) = queue.as_partition() else { return true };
         let older = queue.older_partitions();
         let older: Option<Vec<_>> = older.iter().map(|name| self.resolver.known_queue(name)).collect();

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeMap;
 
-use skein_proto::node::{
-    CreateGroupResponse, GetGroupResponse, GetQueueResponse, Group as GroupInfo, GroupConsumer,
-    PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse, UpdateGroupResponse,
+use skein_proto::{
+    limits::GROUP_CONSUMERS_LISTED_MAX,
+    node::{
+        CreateGroupResponse, GetGroupResponse, GetQueueResponse, Group as GroupInfo, GroupConsumer,
+        PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse, UpdateGroupResponse,
+    },
 };
 
 use crate::service::{Error, errors, response_size};
-
-/// The most consumers in one answer, so that clients can decode it.
-const CONSUMERS_LISTED_MAX: usize = 10_000;
 
 /// An answer for a partitioned queue that is combined from the answers of its partitions.
 pub(in crate::service) trait Merge: Sized {
@@ -67,7 +67,7 @@ impl Merge for GetGroupResponse {
         }
         Self {
             group: groups.into_iter().flatten().reduce(added),
-            consumers: by_name.into_values().take(CONSUMERS_LISTED_MAX).collect(),
+            consumers: by_name.into_values().take(GROUP_CONSUMERS_LISTED_MAX).collect(),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
-    limits::{self, TOGETHER_QUEUES_MAX},
+    limits::{self, ATOMIC_QUEUES_MAX},
     node::{Confirm, Reason, SendRequest, SendResponse},
 };
 
@@ -84,9 +84,9 @@ async fn queues_of(
     first: &QueueRef,
     request: &SendRequest,
 ) -> Result<Vec<QueueRef>, Error> {
-    if request.also.len() >= TOGETHER_QUEUES_MAX {
+    if request.also.len() >= ATOMIC_QUEUES_MAX {
         let message =
-            format!("the call is for {} queues; {TOGETHER_QUEUES_MAX} are the most", request.also.len() + 1);
+            format!("the call is for {} queues; {ATOMIC_QUEUES_MAX} are the most", request.also.len() + 1);
         return Err(errors::invalid_setting(message));
     }
     let mut names = BTreeSet::from([first.name.as_str()]);

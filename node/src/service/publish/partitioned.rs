@@ -86,9 +86,9 @@ impl PartitionSender<'_> {
 fn partition_of(request: &SendRequest, partitions: u32, any: u64) -> Result<u32, Error> {
     let keys = batch::encoded_messages(&request.batch).filter_map(|(_, message)| {
         let fields = Fields::of(message);
-        partitions::spread_by(fields.key(), fields.message_id())
+        partitions::partition_key(fields.key(), fields.message_id())
     });
-    let partition = partitions::of_all(keys, partitions).map_err(|partitions::Apart| {
+    let partition = partitions::common_partition(keys, partitions).map_err(|partitions::MixedPartitions| {
         let message = "the messages belong to several partitions, and are published all or none; send those with the \
                        same key together";
         Error::new(ErrorKind::InvalidArgument, Reason::Partitioned, message)

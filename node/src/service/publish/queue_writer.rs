@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::{
     batch::{self, Checked, Fields, MessageLimits},
-    broker::{self, BatchRun, EachMessage, IdHash, Outcome},
+    broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
     clock::Clock,
     offsets::OffsetSet,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
@@ -119,7 +119,7 @@ impl QueueWriter {
             submission;
         // Messages that topics route are kept track of one by one.
         let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
-        let bytes = batch.len() + routed_count * size_of::<EachMessage>();
+        let bytes = batch.len() + routed_count * size_of::<MessageMeta>();
         let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
         let mut message_limits = self.message_limits(&permit, group, queue, message_bytes_max, ignores_ids);
         let dedups = message_limits.one_by_one;
@@ -179,7 +179,7 @@ fn each_message(
     runs: &[BatchRun],
     batch: &[u8],
     with_ids: bool,
-) -> Result<Vec<EachMessage>, Error> {
+) -> Result<Vec<MessageMeta>, Error> {
     // Queues remember the places, so there must not be ever more of them.
     let is_possible = places.last().is_none_or(|last| (*last as usize) < limits::BATCH_MESSAGES_MAX);
     if places.len() != runs.len() || !is_possible || !places.is_sorted_by(|before, after| before < after) {
@@ -190,7 +190,7 @@ fn each_message(
     let each = places.iter().zip(runs).map(|(&place, run)| {
         let BatchRun { length, properties, delay_ms, .. } = *run;
         let id = messages.next().filter(|_| with_ids).and_then(|(_, message)| id_of(message));
-        EachMessage { place, length, properties, delay_ms, id }
+        MessageMeta { place, length, properties, delay_ms, id }
     });
     Ok(each.collect())
 }

@@ -54,7 +54,7 @@ impl Partitioner {
                 continue;
             }
             let fields = batch.fields(place);
-            let partition = match partitions::spread_by(fields.key(), fields.message_id()) {
+            let partition = match partitions::partition_key(fields.key(), fields.message_id()) {
                 Some(key) => partitions::of_key(key, self.partitions),
                 None => self.anywhere(sequence, place),
             };
