@@ -1,8 +1,8 @@
 //! Starts and stops a node: the only place where its parts are wired together and taken apart.
 //!
 //! Starting: data directory → cluster joined, if it exists → gRPC listeners (answer Hello) → cluster bootstrapped or
-//! found → log → raft groups → shards → service → HTTP. Stopping: streams end with a hint → leaders move → listeners close
-//! → groups stop → controllers stop → log closes.
+//! found → log → raft groups → shards → service → HTTP. Stopping: streams end with a hint → leaders move → listeners
+//! close → groups stop → controllers stop → log closes.
 
 mod acceptor;
 mod connection;
@@ -242,9 +242,7 @@ impl Node {
         let first_raise = is_founding.then(|| level::wait_first_raise(Arc::clone(&handles)));
         let open = open_to_clients(service, Arc::clone(&handles), owner.has_joined(), late.service, health);
         background.spawn(OptionFuture::from(first_raise).then(|_| open));
-        let (grpc, http) = (config.listen_grpc, config.listen_http);
-        let peer = node_config.listen_peer().map(tracing::field::display);
-        tracing::info!(node = %owner.node(), %grpc, peer, %http, "the node takes calls");
+        log_started(owner.node(), &node_config);
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {
             drain,
@@ -348,6 +346,12 @@ fn flag_of(token: CancellationToken) -> watch::Receiver<bool> {
         flag.closed().await;
     });
     watched
+}
+
+fn log_started(node: NodeId, config: &NodeConfig) {
+    let (grpc, http) = (config.base.listen_grpc, config.base.listen_http);
+    let peer = config.listen_peer().map(tracing::field::display);
+    tracing::info!(%node, %grpc, peer, %http, "the node takes calls");
 }
 
 fn check_level(groups: &RaftGroups) -> Result<(), StartError> {

@@ -11,7 +11,7 @@ use std::{
 
 use skein_proto::{
     ids::{NodeId, ShardId},
-    leaders::{self, Leaders, Move, are_even, next_move},
+    leaders::{self, Leaders, Move, is_balanced, next_move},
 };
 use tokio::sync::watch;
 
@@ -138,7 +138,7 @@ impl LeaderBalance {
         for _ in 0..self.groups.iter().count() {
             let placement = self.groups.placement();
             let Some(leaders) =
-                self.leaders(&placement, &may_lead).filter(|leaders| !are_even(leaders, &may_lead))
+                self.leaders(&placement, &may_lead).filter(|leaders| !is_balanced(leaders, &may_lead))
             else {
                 return;
             };
@@ -164,7 +164,7 @@ impl LeaderBalance {
             let stay = placement.get(&group.shard())?;
             let mut successors = &(&group.known_replicas().voters & may_lead) & stay;
             successors.remove(&leader);
-            Some((group.shard(), leaders::Led { leader, successors }))
+            Some((group.shard(), leaders::ShardLeader { leader, successors }))
         };
         self.groups.iter().map(led).collect()
     }
@@ -249,7 +249,7 @@ fn own_move(
 ) -> Option<Move> {
     let own = leaders.iter().map(|(shard, led)| {
         let successors = if led.leader == node { fit(*shard) } else { BTreeSet::new() };
-        (*shard, leaders::Led { leader: led.leader, successors })
+        (*shard, leaders::ShardLeader { leader: led.leader, successors })
     });
     let own: Leaders = own.collect();
     let agreed = || {

@@ -1,4 +1,5 @@
-//! The errors that several calls share. Each has a kind, a machine-readable reason, and a sentence that says what to do.
+//! The errors that several calls share. Each has a kind, a machine-readable reason, and a sentence that says what to
+//! do.
 
 use std::time::Duration;
 

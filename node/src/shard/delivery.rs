@@ -384,9 +384,9 @@ impl Deliverer {
             let group = shard.queue(key.queue).and_then(|queue| queue.group(key.group));
             let claimed = || claim.held.iter().copied();
             let acked_in = |range| group.into_iter().flat_map(move |group| group.acked_in(range));
-            let given_up_in = |range| group.into_iter().flat_map(move |group| group.given_up_in(range));
+            let dead_in = |range| group.into_iter().flat_map(move |group| group.given_up_in(range));
             let settled = claimed().flat_map(acked_in).collect();
-            let given_up = claimed().flat_map(given_up_in).collect();
+            let given_up = claimed().flat_map(dead_in).collect();
             let stored = StoredMessages(shard);
             let Resumption { held, former } =
                 self.dispatcher.resume(consumer, claim, now, others_until_ms, &stored);

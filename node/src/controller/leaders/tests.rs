@@ -98,10 +98,10 @@ fn a_node_that_is_back_gets_its_share_where_few_shards_have_a_replica_on_it() {
             let mut successors = replicas.clone();
             let leader = *replicas.iter().find(|node| node.get() != *gone).unwrap();
             successors.remove(&leader);
-            leaders.insert(*shard, leaders::Led { leader, successors });
+            leaders.insert(*shard, leaders::ShardLeader { leader, successors });
         }
         settle(&mut leaders, &set(&nodes), &BTreeSet::new());
-        assert!(are_even(&leaders, &set(&nodes)), "{:?}", counts(&leaders, &set(&nodes)));
+        assert!(is_balanced(&leaders, &set(&nodes)), "{:?}", counts(&leaders, &set(&nodes)));
     }
 }
 
@@ -121,7 +121,7 @@ proptest! {
             if !may_lead.is_empty() {
                 let leader = *first.get(&may_lead);
                 let successors = may_lead.into_iter().filter(|node| *node != leader).collect();
-                leaders.insert(shard, leaders::Led { leader, successors });
+                leaders.insert(shard, leaders::ShardLeader { leader, successors });
             }
         }
         // Even if some replicas do not keep up, the moves must end.

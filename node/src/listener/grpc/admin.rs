@@ -25,7 +25,12 @@ pub struct ClusterService(pub ServiceSlot);
 
 /// Implements a gRPC service whose unary methods each call one method of the service layer.
 macro_rules! unary_calls {
-    ($trait:ident for $type:ident { $($method:ident($request:ident) -> $response:ident = $part:ident.$call:ident;)* } $($other:tt)*) => {
+    (
+        $trait:ident for $type:ident {
+            $($method:ident($request:ident) -> $response:ident = $part:ident.$call:ident;)*
+        }
+        $($other:tt)*
+    ) => {
         #[tonic::async_trait]
         impl $trait for $type {
             $(async fn $method(&self, request: Request<node::$request>) -> Result<Response<node::$response>, Status> {

@@ -61,8 +61,8 @@ impl ClusterAdmin {
         context.until_deadline(async { Ok(GetClusterResponse { topology: Some(self.topology()) }) }).await
     }
 
-    /// Describes the cluster as another node sees it. Only a shard's leader knows how far its replicas are, and a client
-    /// behind a port-forward reaches one node alone.
+    /// Describes the cluster as another node sees it. Only a shard's leader knows how far its replicas are, and a
+    /// client behind a port-forward reaches one node alone.
     ///
     /// # Errors
     /// When there is no such node, or it does not answer.

@@ -115,8 +115,8 @@ impl Ledger {
         Some(Resume { held, group_consumers: self.group_consumers, consumer_id, run, returned })
     }
 
-    /// Takes a leader's answer to the claim, and returns the settlements to send again. Each is sent, even if nothing is
-    /// left of it, so that the client gets its answers in order. The leader itself reports what is lost.
+    /// Takes a leader's answer to the claim, and returns the settlements to send again. Each is sent, even if nothing
+    /// is left of it, so that the client gets its answers in order. The leader itself reports what is lost.
     pub(super) fn on_subscribed(&mut self, subscribed: &Subscribed) -> Vec<StreamSettle> {
         let set = |ranges: &[RangeRequest]| {
             ranges.iter().map(|range| range_of(Some(*range))).collect::<OffsetSet>()
@@ -182,7 +182,8 @@ mod tests {
         DeliveryBatch { first_offset, count, attempt, ..DeliveryBatch::default() }
     }
 
-    /// Holds 0 to 9. Has an answer for the ack of 0, and none for: acks of 1 and 2, nacks of 3 and 4, rejects of 5 and 6.
+    /// Holds 0 to 9. Has an answer for the ack of 0, and none for: acks of 1 and 2, nacks of 3 and 4, rejects of 5 and
+    /// 6.
     fn busy() -> Ledger {
         let mut ledger = Ledger::default();
         assert_eq!(ledger.claim(), None);

@@ -70,7 +70,8 @@ impl Consuming {
         }))
     }
 
-    /// Joins a consumer group, and streams deliveries and the answers to `requests`. A change of leader ends the stream.
+    /// Joins a consumer group, and streams deliveries and the answers to `requests`. A change of leader ends the
+    /// stream.
     ///
     /// # Errors
     /// When the stream cannot be opened.
@@ -84,8 +85,8 @@ impl Consuming {
         Ok(permit.hold_for(Box::pin(self.open(context, subscribe, requests)).await?))
     }
 
-    /// Like [`Self::consume`], for clients that cannot fail over by themselves. This node reclaims the consumer's leases
-    /// from the next leader, and repeats unanswered settlements: the client only sees a pause.
+    /// Like [`Self::consume`], for clients that cannot fail over by themselves. This node reclaims the consumer's
+    /// leases from the next leader, and repeats unanswered settlements: the client only sees a pause.
     ///
     /// # Errors
     /// When the stream cannot be opened.

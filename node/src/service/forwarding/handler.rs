@@ -93,7 +93,9 @@ impl<'a> Forwarded<'a> {
         macro_rules! dispatch {
             ($($request:ident => $part:ident.$call:ident,)*) => {
                 match method {
-                    $(node::$request::METHOD => Ok(self.unary(self.service.$part().$call(self.context, decode(request)?))),)*
+                    $(node::$request::METHOD => {
+                        Ok(self.unary(self.service.$part().$call(self.context, decode(request)?)))
+                    })*
                     _ => Err(errors::unknown_method(method)),
                 }
             };
