@@ -139,6 +139,20 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has nearly all the batches in flight that it may: publishers wait."
 
+      - alert: SkeinClientsEvicted
+        expr: increase(skein_evicted_clients_total[10m]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has used up its memory for deliveries, and disconnects clients that do not read."
+
+      - alert: SkeinStreamsNearLimit
+        # The limit is limits.streams_max.
+        expr: skein_streams > 0.8 * skein_streams_limit
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has nearly all the streams and long polls that it may."
+
       # Only the leader of a shard reports its queues. So the rules below leave out the instance, and look back for a
       # minute, which bridges the scrapes between two leaders: an alert neither resolves nor waits anew when one moves.
       - alert: SkeinQueueFull
