@@ -178,6 +178,11 @@ impl Connections {
         Some(self.client(target, self.channels(target)?.raft, true))
     }
 
+    /// Returns who this node is.
+    pub(super) fn identity(&self) -> Identity {
+        self.identity.borrow().clone()
+    }
+
     /// Returns the address at which a node is reached.
     pub(super) fn address(&self, node: NodeId) -> Option<String> {
         self.channels(node).map(|peer| peer.address)

@@ -160,12 +160,6 @@ impl FailureDetector {
         }
     }
 
-    /// The former name of [`run`](Self::run).
-    #[deprecated(note = "use `run`")]
-    pub async fn attend(self) {
-        self.run().await;
-    }
-
     async fn monitor(self: Arc<Self>, node: NodeId) {
         let mut broken_at = None;
         let mut has_left = false;

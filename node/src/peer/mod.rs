@@ -12,6 +12,8 @@ pub mod forward;
 pub(crate) mod fuzz;
 mod heartbeats;
 mod identity_check;
+#[allow(deprecated, reason = "implements the deprecated type")]
+mod presence;
 mod probe;
 mod queues;
 mod service;
@@ -27,9 +29,8 @@ pub use service::{Identity, MemberList, PeerService};
 pub use transport::PeerTransport;
 pub use versions::{LevelSurvey, NodeVersion};
 
-/// The former name of [`FailureDetector`].
-#[deprecated(note = "use `FailureDetector`")]
-pub type Presence = FailureDetector;
+#[allow(deprecated, reason = "exports the deprecated type")]
+pub use presence::Presence;
 
 /// The former name of [`PeerHealth`].
 #[deprecated(note = "use `PeerHealth`")]
