@@ -378,13 +378,14 @@ impl Deliverer {
 
     fn resume(&mut self, key: GroupKey, consumer: ConsumerId, claim: &Claim) -> Resumed {
         let now = self.now();
-        let others_until_ms = now.steady_ms + millis(rejoin_wait(self.grace, claim.group_consumers));
+        let group_consumers = claim.group_consumers.max(self.dispatcher.expected(key));
+        let others_until_ms = now.steady_ms + millis(rejoin_wait(self.grace, group_consumers));
         let replica = Arc::clone(self.group.replica());
         replica.with_messages(|shard| {
             let group = shard.queue(key.queue).and_then(|queue| queue.group(key.group));
             let claimed = || claim.held.iter().copied();
             let acked_in = |range| group.into_iter().flat_map(move |group| group.acked_in(range));
-            let dead_in = |range| group.into_iter().flat_map(move |group| group.given_up_in(range));
+            let dead_in = |range| group.into_iter().flat_map(move |group| group.dead_in(range));
             let settled = claimed().flat_map(acked_in).collect();
             let given_up = claimed().flat_map(dead_in).collect();
             let stored = StoredMessages(shard);
