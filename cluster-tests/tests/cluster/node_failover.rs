@@ -19,7 +19,11 @@ use skein_proto::{
 };
 use tokio::sync::{mpsc, watch};
 use tokio_stream::wrappers::UnboundedReceiverStream;
-use tonic::{Code, Request, Streaming, metadata::MetadataValue, transport::Channel};
+use tonic::{
+    Code, Request, Streaming,
+    metadata::MetadataValue,
+    transport::{Channel, Endpoint},
+};
 
 const LIMIT: Duration = Duration::from_secs(90);
 
@@ -222,6 +226,41 @@ async fn a_refusal_still_reaches_the_client_after_the_confirms_before_it() {
                 end => bail!("{end:?} after {confirmed} confirms"),
             }
         }
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_consumer_that_is_too_busy_to_read_is_carried_along() {
+    let setup = Setup { shards: 1, settings: "[raft]\ngrace_ms = 10000\n".to_owned(), ..Setup::default() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let client = scenario.client().await?;
+        client.create_queue(QUEUE, QueueSettings { lease: Some(LIMIT), ..QueueSettings::default() }).await?;
+        scenario.cluster.make_leader(QUEUE, 2).await?;
+        // Far more than fits the buffers on the way to a client that reads nothing.
+        for _ in 0..16 {
+            client.send(QUEUE, vec![skein_client::Message::new(vec![7; 500_000])]).await?;
+        }
+        let address = format!("http://{}", scenario.cluster.grpc_address(HOME)?);
+        let channel = Endpoint::from_shared(address)?.initial_stream_window_size(65_535).connect().await?;
+        let mut worker = Worker::new(channel).await?;
+        while worker.stream.1.message().await?.context("the stream ended")?.deliveries.is_empty() {}
+        wait::until("a stream that is held up", LIMIT, async || {
+            // One response is half written, and the next one waits behind it.
+            let held = scenario.cluster.metric(HOME, "skein_delivery_bytes").await?;
+            ensure!(held > 1_500_000, "{held} bytes");
+            Ok(())
+        })
+        .await?;
+
+        scenario.cluster.kill(2)?;
+        worker.ack(0, 1)?;
+        wait::until("the ack", LIMIT / 3, async || {
+            let group = client.get_group(QUEUE, "mail").await?;
+            ensure!(group.unacked_count == 15, "{group:?}");
+            Ok(())
+        })
+        .await
     })
     .await;
 }

@@ -151,11 +151,13 @@ async fn read(link: Link, mut frames: Streaming<ForwardFrames>) {
 }
 
 /// Runs apart from the replies: a client that reads nothing can still ack.
-async fn pump(mut requests: BoxStream<'static, Bytes>, sender: CallSender) {
+pub(super) async fn pump(mut requests: BoxStream<'static, Bytes>, sender: CallSender) {
     let pumping = async {
-        while let Some(request) = requests.next().await {
-            sender.send(request);
+        loop {
+            // The first message is in the backlog too, and the leader closes a link that announces too much.
             sender.ready(REQUEST_BACKLOG_BYTES_MAX).await;
+            let Some(request) = requests.next().await else { break };
+            sender.send(request);
         }
     };
     tokio::select! {

@@ -157,3 +157,18 @@ fn a_draining_link_takes_no_new_calls_and_ends_with_its_last() {
     drop(replies);
     assert_eq!(pair.caller.frames().next().now_or_never(), Some(None));
 }
+
+#[test]
+fn the_largest_requests_in_a_row_do_not_break_the_link() {
+    let mut pair = Pair::new();
+    let largest = Bytes::from(vec![7; GRPC_MESSAGE_BYTES_MAX]);
+    let (sender, _replies) = pair.caller.open(CallHeader::default(), largest.clone()).unwrap();
+    let mut pump = Box::pin(client::pump(futures::stream::iter(vec![largest.clone(); 2]).boxed(), sender));
+    for _ in 0..3 {
+        assert!((&mut pump).now_or_never().is_none());
+        pair.exchange();
+        assert!(pair.incoming[0].2.message().now_or_never().is_none(), "it is granted, and not there yet");
+        pair.exchange();
+        assert_eq!(pair.incoming[0].2.message().now_or_never(), Some(Some(largest.clone())));
+    }
+}

@@ -14,12 +14,12 @@ use skein_proto::{
 use super::wire::range_requests;
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
-/// The most ranges in unanswered settlements. Beyond them, the client's requests wait.
-const UNANSWERED_RANGES_MAX: usize = limits::RESUME_RANGES_MAX / 4;
+/// The most settlements, and ranges in them, that wait for an answer: an ack of its own for each message that a
+/// consumer can hold. Beyond them, the client's requests wait.
+const UNANSWERED_RANGES_MAX: usize = 2 * limits::CREDIT_MESSAGES_MAX as usize;
 
-/// The most ranges that are remembered as held. A client may never settle a message whose lease has expired. With the
-/// unanswered ones, they fit a [`Resume`].
-const HELD_RANGES_MAX: usize = limits::RESUME_RANGES_MAX / 2;
+/// The most ranges that are remembered as held. A client may never settle a message whose lease has expired.
+const HELD_RANGES_MAX: usize = limits::RESUME_RANGES_MAX;
 
 /// The state of one consumer.
 #[derive(Default)]

@@ -22,6 +22,7 @@ use crate::{
         response_size::{self, Matched},
     },
     shard::{JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled},
+    tasks,
 };
 
 /// The longest that a call waits for a message.
@@ -103,7 +104,7 @@ impl Subscriptions {
     async fn read(
         &self,
         context: &RequestContext,
-        mut reader: FilteredReader,
+        reader: FilteredReader,
         answer: Answer,
         items: Vec<OutboxItem>,
     ) -> Result<(Charged<ReceiveResponse>, bool), Error> {
@@ -111,13 +112,9 @@ impl Subscriptions {
         if items.is_empty() {
             return Ok((Charged::free(ReceiveResponse::default()), false));
         }
-        let reservation = match self.budget.reserve(bytes.min(limits::RESPONSE_BYTES_MAX)).await {
-            Ok(reservation) => reservation,
-            Err(over_budget) => {
-                reader.leave_unsent(&items).await;
-                return Err(over_budget);
-            }
-        };
+        let mut waiting = Unsent(Some((reader, items)));
+        let reservation = self.budget.reserve(bytes.min(limits::RESPONSE_BYTES_MAX)).await?;
+        let (mut reader, items) = waiting.0.take().expect("only its drop takes them otherwise");
         let Answer { messages, encoded_bytes, left, unreadable, .. } = answer.fill(&mut reader, items).await;
         let has_unmatched = reader.ack_unmatched().await;
         reader.leave_unsent(&left).await;
@@ -154,6 +151,17 @@ impl Subscriptions {
         let items = std::mem::take(&mut settlement.items);
         let unsettled = delivery.settle(key, items).await.map_err(errors::from_settle)?;
         Ok(SettleResponse { failures: settlement.failures(&unsettled) })
+    }
+}
+
+/// Leased messages that wait for memory. If the call is refused or cancelled, they go back at no cost of an attempt.
+struct Unsent(Option<(FilteredReader, Vec<OutboxItem>)>);
+
+impl Drop for Unsent {
+    fn drop(&mut self) {
+        if let Some((reader, items)) = self.0.take() {
+            tasks::spawn(async move { reader.leave_unsent(&items).await });
+        }
     }
 }
 

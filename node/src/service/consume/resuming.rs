@@ -3,7 +3,10 @@
 
 use std::collections::VecDeque;
 
-use futures::{StreamExt as _, TryStreamExt as _};
+use futures::{
+    FutureExt as _, StreamExt as _, TryStreamExt as _,
+    future::{self, BoxFuture, OptionFuture},
+};
 use skein_proto::node::{
     ConsumeRequest, ConsumeResponse, Credit, Leave, SettleFailure, Subscribe, consume_request::Request,
 };
@@ -40,6 +43,7 @@ struct Upstream {
     requests: Option<mpsc::Sender<ConsumeRequest>>,
     unsent: VecDeque<ConsumeRequest>,
     responses: Responses<Charged<ConsumeResponse>>,
+    replaced: BoxFuture<'static, ()>,
     /// Whether the leader has yet to answer the claim.
     is_resuming: bool,
 }
@@ -105,17 +109,27 @@ impl Subscriber {
                 .await
             {
                 Ok(responses) => {
-                    let is_resuming = self.ledger.has_subscribed();
-                    return Ok(Upstream {
-                        requests: Some(requests),
-                        unsent: VecDeque::new(),
-                        responses,
-                        is_resuming,
-                    });
+                    let is_resuming =
+                        self.ledger.has_subscribed() || !self.ledger.is_answered() || self.leave.is_some();
+                    let (requests, unsent, replaced) =
+                        (Some(requests), VecDeque::new(), self.leader_replaced());
+                    return Ok(Upstream { requests, unsent, responses, replaced, is_resuming });
                 }
                 Err(error) => self.failover.pause_after(error).await?,
             }
         }
+    }
+
+    /// Resolves once this node knows of another leader than now. The stream would tell only a client that reads.
+    fn leader_replaced(&self) -> BoxFuture<'static, ()> {
+        let local = &self.consuming.0.local;
+        let queue = local.resolver.known_queue(&self.subscribe.queue);
+        let Some(group) = queue.and_then(|queue| local.shards.group(queue.shard).ok()) else {
+            return future::pending().boxed();
+        };
+        let mut leadership = group.leadership();
+        let then = *leadership.borrow();
+        async move { drop(leadership.wait_for(|now| now.leader.is_some() && *now != then).await) }.boxed()
     }
 
     /// Passes requests up and responses down until the stream ends. Requests flow also while the client does not read.
@@ -125,15 +139,19 @@ impl Subscriber {
         responder: &mut Responder<Charged<ConsumeResponse>>,
     ) -> Result<(), Error> {
         loop {
-            let Upstream { requests, unsent, responses, is_resuming } = &mut upstream;
+            let Upstream { requests, unsent, responses, replaced, is_resuming } = &mut upstream;
             if self.client.is_none() && unsent.is_empty() && !*is_resuming {
                 *requests = None;
             }
             let takes_requests = unsent.is_empty() && !*is_resuming && self.ledger.has_room();
             let response = async {
-                // The claim is answered whether or not the client reads.
+                // The answer to the claim, and the end of the stream, count whether or not the client reads.
                 if !*is_resuming {
-                    responder.demand().await;
+                    tokio::select! {
+                        biased;
+                        () = responder.demand() => {}
+                        Some(()) = OptionFuture::from(requests.as_ref().map(mpsc::Sender::closed)) => {}
+                    }
                 }
                 responses.try_next().await
             };
@@ -152,6 +170,7 @@ impl Subscriber {
                     responder.send(response);
                     went_on?;
                 }
+                () = replaced => return Err(errors::leader_moved()),
                 Some(request) = request => self.on_request(request, &mut upstream),
             }
         }
@@ -177,10 +196,13 @@ impl Subscriber {
         self.failover.recovered();
         self.ledger.on_group_consumers(response.group_consumers);
         if let Some(subscribed) = &response.subscribed {
+            let is_first = !self.ledger.has_subscribed();
             let settlements = self.ledger.on_subscribed(subscribed).into_iter().map(Request::Settle);
             if std::mem::take(&mut upstream.is_resuming) {
                 let again = settlements.chain(self.leave.clone().map(Request::Leave));
                 upstream.unsent.extend(again.map(|request| ConsumeRequest { request: Some(request) }));
+            }
+            if !is_first {
                 response.lease_ms = subscribed.lease_ms;
                 response.subscribed = None;
             }

@@ -1,7 +1,7 @@
 //! Carries a publisher across leader changes. This node acts as an idempotent producer: it keeps each batch until it is
 //! confirmed, and sends it again under the same sequence.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, mem};
 
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -38,6 +38,8 @@ struct Publisher {
     is_topic: bool,
     last_sequence: u64,
     unconfirmed: VecDeque<Unconfirmed>,
+    /// Confirms that wait for the client to read.
+    unread: Vec<Confirm>,
     /// Set once the client sends no more: with the refusal of its next batch, if that is why.
     end: Option<Result<(), Error>>,
     failover: Failover,
@@ -72,6 +74,7 @@ pub(super) async fn start(
         is_topic: false,
         last_sequence: 0,
         unconfirmed: VecDeque::new(),
+        unread: Vec::new(),
         end: None,
         failover: Failover::new(publishing.0.handles.stopping.clone()),
     };
@@ -102,12 +105,17 @@ impl Publisher {
             }
             self.end.take().unwrap_or(Ok(()))
         };
-        tokio::select! {
-            ended = carrying => if let Err(error) = ended {
-                // Fails when the client is gone.
-                let _ = confirms.send(Err(error)).await;
-            },
-            () = confirms.closed() => {}
+        let ended = tokio::select! {
+            ended = carrying => ended,
+            () = confirms.closed() => return,
+        };
+        // A client that does not read must not keep the budget.
+        drop((batches, self.unconfirmed));
+        let last =
+            (!self.unread.is_empty()).then_some(PublishResponse { opened: None, confirms: self.unread });
+        for response in last.map(Ok).into_iter().chain(ended.err().map(Err)) {
+            // Fails when the client is gone.
+            let _ = confirms.send(response).await;
         }
     }
 
@@ -119,13 +127,16 @@ impl Publisher {
         confirms: &Confirms,
     ) -> Result<(), Error> {
         while self.end.is_none() || !self.unconfirmed.is_empty() {
-            let has_room = self.end.is_none() && self.unconfirmed.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX;
+            let has_room = self.end.is_none()
+                && self.unconfirmed.len() + self.unread.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
                 response = upstream.responses.try_next() => {
-                    let mut response = response?.ok_or_else(errors::leader_moved)?;
-                    response.confirms.iter_mut().for_each(|confirm| self.confirm(confirm));
-                    let _ = confirms.send(Ok(response)).await;
+                    let response = response?.ok_or_else(errors::leader_moved)?;
+                    response.confirms.into_iter().for_each(|confirm| self.confirm(confirm));
+                }
+                Ok(place) = confirms.reserve(), if !self.unread.is_empty() => {
+                    place.send(Ok(PublishResponse { opened: None, confirms: mem::take(&mut self.unread) }));
                 }
                 batch = batches.try_next(), if has_room => match batch {
                     Ok(Some((batch, permit))) => upstream.send(self.retain(batch, permit)),
@@ -148,12 +159,12 @@ impl Publisher {
         batch
     }
 
-    fn confirm(&mut self, confirm: &mut Confirm) {
+    fn confirm(&mut self, confirm: Confirm) {
         self.failover.recovered();
         if let Some(batch) = self.unconfirmed.pop_front() {
-            confirm.sequence = batch.client_sequence;
-            // The client has not sent it twice.
-            confirm.duplicate &= !self.owns_producer;
+            // This node may have sent it twice, and the client has not.
+            let duplicate = confirm.duplicate && !(self.owns_producer && batch.may_be_stored);
+            self.unread.push(Confirm { sequence: batch.client_sequence, duplicate, ..confirm });
         }
     }
 

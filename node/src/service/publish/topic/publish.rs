@@ -268,6 +268,7 @@ fn partly(refused: Error) -> Error {
             | Reason::DiskFull
             | Reason::ShuttingDown
             | Reason::Busy
+            | Reason::TooMany
             | Reason::PartitionsChanged,
         ) => errors::partly_stored(&refused),
         _ => refused.with_unknown_effect(),
