@@ -174,7 +174,12 @@ fn add_disk(scrape: &mut Scrape, state: &HttpState) {
             disk.free_bytes,
         ),
         ("skein_disk_low_mark_bytes", Gauge, "Publishes are refused below this.", disk.mark_bytes),
-        ("skein_disk_low", Gauge, "1 when publishes are refused for want of room.", u64::from(disk.is_low)),
+        (
+            "skein_disk_low",
+            Gauge,
+            "1 when publishes are refused because the disk is nearly full.",
+            u64::from(disk.is_low),
+        ),
     ];
     add_all(scrape, &singles);
 }
@@ -231,7 +236,7 @@ fn add_latencies(scrape: &mut Scrape, state: &HttpState) {
     );
     scrape.histogram(
         "skein_confirm_seconds",
-        "How long an entry took from being proposed by this leader to being on a majority's disks and applied.",
+        "How long an entry took from being proposed by this leader to being on a quorum's disks and applied.",
         state.api.groups.confirm_times(),
     );
 }

@@ -68,8 +68,8 @@ pub async fn serve<L: Listener<Addr: std::fmt::Debug>>(
     axum::serve(listener, router).with_graceful_shutdown(stop).await
 }
 
-/// Whether the node is ready: every shard that is or should be on this node has a leader that is heard, its replicas
-/// are whole and have caught up since it started, its disk has room, and it is not stopping.
+/// Whether the node is ready: every shard that is or should be on this node has a reachable leader, its replicas
+/// are whole and have caught up since it started, its disk has free space, and it is not stopping.
 async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
     match why_not_ready(&state) {
         None => (StatusCode::OK, "ready\n".to_owned()),

@@ -47,7 +47,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
     by_group(
         "skein_group_ready_messages",
         Gauge,
-        "Messages that wait for a consumer: due, and neither held by one, nor acked, nor given up.",
+        "Messages that wait for a consumer: due, and neither held by one, nor acked, nor dead.",
         GroupStats::ready_messages,
     );
     by_group("skein_group_leased_messages", Gauge, "Messages that consumers hold.", |group| {
@@ -62,7 +62,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
     by_group(
         "skein_group_dead_letters_waiting",
         Gauge,
-        "Messages that were given up and wait to be moved to the dead-letter queue.",
+        "Dead letters that wait to be moved to the dead-letter queue.",
         |group| group.dead_letters_waiting,
     );
     by_group(
@@ -78,7 +78,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
         "Messages moved to the dead-letter queue.",
         |group| group.dead_lettered_total,
     );
-    by_group("skein_group_dropped_total", Counter, "Messages given up and dropped.", |group| {
+    by_group("skein_group_dropped_total", Counter, "Dead messages that were dropped.", |group| {
         group.dropped_total
     });
     scrape.family(

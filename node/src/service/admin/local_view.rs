@@ -50,7 +50,7 @@ impl LocalView {
         described
     }
 
-    /// Describes a queue as this node knows it: without counts if its shard is elsewhere.
+    /// Describes a queue as this node knows it: without counts if it has no replica of the shard.
     pub(in crate::service) fn describe_replica(&self, queue: &QueueRef) -> QueueInfo {
         let here = self.shards.replica_of(queue.shard);
         let counts = here.map(|group| {

@@ -11,20 +11,20 @@ use crate::{
     service::{Error, NodeHandles, errors},
 };
 
-/// There is too little room to store another publish.
+/// There is too little free space to store another publish.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub(in crate::service) enum DiskFull {
     /// The leader's own disk is nearly full.
     #[error(
         "the disk of node {node}, which leads the queue's shard, is nearly full: {} bytes are free, and publishing \
-         resumes at {}; consume, purge or delete what is kept, or make room on the disk, and publish again",
+         resumes at {}; consume, purge or delete what is kept, or free space on the disk, and publish again",
         disk.free_bytes, disk.resume_bytes()
     )]
     Here { node: NodeId, disk: DiskState },
     /// The disks of too many other replicas are nearly full.
     #[error(
         "the disks of {} are nearly full, and too few other nodes of the queue's shard are left; consume, purge or \
-         delete what is kept, or make room on those disks, and publish again",
+         delete what is kept, or free space on those disks, and publish again",
         names(low)
     )]
     OnTooMany { low: Vec<NodeId> },
@@ -47,7 +47,7 @@ impl DiskWatermark {
         Self { node: handles.node, disk: handles.disk.clone(), sightings: handles.sightings.clone() }
     }
 
-    /// Makes sure that there is room for a publish to a shard that this node leads.
+    /// Makes sure that there is free space for a publish to a shard that this node leads.
     pub(in crate::service) fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
         let disk = *self.disk.borrow();
         check(self.node, disk, &self.sightings.borrow(), || group.voters())

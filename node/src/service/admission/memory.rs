@@ -13,8 +13,8 @@ use tokio::{
     time,
 };
 
-/// How long a publish waits for room before it is refused. Long enough to ride out a slow sync or two, short enough
-/// that a client hears of trouble before it times out by itself.
+/// How long a publish waits for memory before it is refused. Long enough to ride out a slow fsync or two, short enough
+/// that a client learns of trouble before it times out by itself.
 const WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// How often to check whether the disk has caught up.
@@ -51,7 +51,7 @@ pub struct WriteBacklog {
 pub struct OverBudget {
     /// The budget, in bytes.
     pub budget_bytes: u32,
-    /// How long the batch waited for room.
+    /// How long the batch waited.
     pub wait_max: Duration,
 }
 
@@ -64,10 +64,10 @@ impl Admission {
     }
 
     /// Takes the bytes of a batch from the budget until the permit is dropped. Waits for other batches to finish if
-    /// there is no room. A batch larger than the whole budget is admitted when nothing else is in flight.
+    /// it is used up. A batch larger than the whole budget is admitted when nothing else is in flight.
     ///
     /// # Errors
-    /// When there is no room within 5 s.
+    /// When the budget stays used up for 5 s.
     pub async fn admit(&self, batch_bytes: usize) -> Result<OwnedSemaphorePermit, OverBudget> {
         let cost =
             u32::try_from(batch_bytes + BATCH_OVERHEAD_BYTES).unwrap_or(u32::MAX).min(self.budget_bytes);

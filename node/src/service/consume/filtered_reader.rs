@@ -116,7 +116,7 @@ impl FilteredReader {
 
     /// Returns messages that no replica can read, to be delivered again later, with all others that lie in the same
     /// entry and are as unreadable. Takes these out of `rest`, which was handed out after them. This counts as a
-    /// delivery, so that they are given up in the end. Messages that a replica may still have are added to `rest`
+    /// delivery, so that they become dead in the end. Messages that a replica may still have are added to `rest`
     /// instead, and cost no attempt.
     pub(super) async fn put_aside(&self, unreadable: OutboxItem, rest: &mut Vec<OutboxItem>) {
         let index = unreadable.slice.index;
