@@ -90,6 +90,11 @@ impl Mount {
     pub fn remount(&mut self) -> Result<()> {
         ensure!(self.image.is_some(), "{} is in memory and would be gone", self.at.display());
         self.unmount()?;
+        // `ip netns exec` and containers of other tests copy all mounts. A copy would keep the old instance of the file
+        // system alive, and the kernel would mount that again. Removing the directory detaches the copies.
+        fs::remove_dir(&self.at)
+            .and_then(|()| fs::create_dir(&self.at))
+            .context("cannot renew the mount point")?;
         self.mount()
     }
 
@@ -151,6 +156,27 @@ mod tests {
         let error = format!("{error:#}");
         assert!(error.contains("no room") && error.contains('3'), "{error}");
         assert!(run(&mut Command::new("skein-no-such-program")).is_err());
+    }
+
+    #[test]
+    fn no_other_mount_namespace_keeps_a_file_system_alive_across_a_remount() {
+        let kind = DiskKind::Ext4 { bytes: TRIAL_BYTES };
+        if let Some(why) = kind.unavailable() {
+            return crate::scenario::skip(&why);
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let at = dir.path().join("data");
+        let mut mount = kind.mount(&at).unwrap().unwrap();
+        let mut other = Command::new("unshare");
+        other.args(["--mount", "sh", "-c", "echo; read line"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut other = other.spawn().unwrap();
+        std::io::Read::read_exact(other.stdout.as_mut().unwrap(), &mut [0]).unwrap();
+        let mounts = format!("/proc/{}/mounts", other.id());
+        let has_copy = || fs::read_to_string(&mounts).unwrap().contains(at.to_str().unwrap());
+        assert!(has_copy());
+        mount.remount().unwrap();
+        assert!(!has_copy());
+        other.wait().unwrap();
     }
 
     #[test]
