@@ -5,10 +5,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
 use skein_client::{Client, ShardId};
-use skein_proto::peer::{DigestsRequest, RenewSnapshotRequest, StateDigest, peer_client::PeerClient};
+use skein_proto::peer::{
+    DigestsRequest, ReadIndexRequest, RenewSnapshotRequest, StateDigest, peer_client::PeerClient,
+};
 use tonic::{Code, transport::Channel};
 
 use crate::{by_hand::hand_over, cluster::Cluster, wait};
@@ -81,15 +83,25 @@ pub async fn compare(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
-/// Like [`mark`], without waiting.
+/// Like [`mark`], without waiting for the checkpoints.
 ///
 /// # Errors
-/// When a node does not answer.
+/// When the shard has no leader, or that does not answer.
 pub async fn ask_for_mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
-    for node_id in cluster.running() {
-        renew_snapshot(cluster, node_id, shard_id, u64::MAX).await?;
-    }
-    Ok(())
+    // A leadership transfer returns before the new leader has won, and only a leader writes a mark.
+    let leader = wait::until("a leader that a quorum confirms", SAVE_LIMIT, async || {
+        for node_id in cluster.running() {
+            if PeerClient::new(cluster.channel(node_id)?)
+                .read_index(ReadIndexRequest { shard_id })
+                .await
+                .is_ok()
+            {
+                return Ok(node_id);
+            }
+        }
+        bail!("shard {shard_id} has none")
+    });
+    renew_snapshot(cluster, leader.await?, shard_id, u64::MAX).await
 }
 
 /// Makes every node save a checkpoint of a shard and purge the beginning of its log, so that it depends on the
