@@ -13,12 +13,12 @@ use skein_cluster_tests::{
 use skein_proto::{
     REASON_TRAILER,
     broker::{
-        self, BrowseRequest, ConsumeRequest, ConsumeResponse, Credit, MessageBatch, Reason, ReceiveRequest,
-        SendRequest, Subscribe, broker_client::BrokerClient, consume_request,
+        self, BrowseRequest, ConsumeRequest, ConsumeResponse, Credit, DeliveryBatch, MessageBatch, Reason,
+        ReceiveRequest, SendRequest, Subscribe, broker_client::BrokerClient, consume_request,
     },
     limits::MESSAGE_BYTES_MAX_DEFAULT,
 };
-use tokio::time;
+use tokio::{sync::oneshot, time};
 use tonic::{
     Request, Status, Streaming,
     transport::{Channel, Endpoint},
@@ -94,16 +94,31 @@ async fn another_client_is_confirmed(scenario: &Scenario, node: u64) -> Result<(
     Ok(())
 }
 
-async fn subscribe(
-    mut broker: Broker,
-    group: &str,
-    messages: u32,
-) -> Result<Streaming<ConsumeResponse>, Status> {
+/// A consume stream, both sides of which end when this is dropped.
+struct Consumer {
+    responses: Streaming<ConsumeResponse>,
+    _requests: oneshot::Sender<()>,
+}
+
+impl Consumer {
+    async fn next_deliveries(&mut self) -> Result<Vec<DeliveryBatch>> {
+        loop {
+            let response = self.responses.message().await?.context("the stream ended")?;
+            if !response.deliveries.is_empty() {
+                return Ok(response.deliveries);
+            }
+        }
+    }
+}
+
+async fn subscribe(mut broker: Broker, group: &str, messages: u32) -> Result<Consumer, Status> {
     let credit = Some(Credit { messages, bytes: 0 });
     let subscribe =
         Subscribe { queue: QUEUE.to_owned(), group: group.to_owned(), credit, ..Subscribe::default() };
     let first = ConsumeRequest { request: Some(consume_request::Request::Subscribe(subscribe)) };
-    Ok(broker.consume(stream::iter([first]).chain(stream::pending())).await?.into_inner())
+    let (requests, dropped) = oneshot::channel();
+    let outgoing = stream::iter([first]).chain(stream::pending()).take_until(dropped);
+    Ok(Consumer { responses: broker.consume(outgoing).await?.into_inner(), _requests: requests })
 }
 
 fn long_poll() -> ReceiveRequest {
@@ -174,22 +189,25 @@ async fn twenty_thousand_workers_of_one_group_are_served_through_a_follower() {
     scenario::run_with(&one_shard(), LIMIT, async |scenario| {
         let Stage { client, leader, follower } = stage(scenario).await?;
         let broker = connect(scenario, follower).await?;
-        let subscribing = stream::iter(0..CROWD).map(|_| subscribe(broker.clone(), "workers", 1));
-        let workers: Vec<_> = subscribing.buffer_unordered(500).try_collect().await?;
+        let work = |broker| async move {
+            let mut consumer = subscribe(broker, "workers", 1).await?;
+            anyhow::Ok((consumer.next_deliveries().await?[0].first_offset, consumer))
+        };
+        let workers: Vec<_> = (0..CROWD).map(|_| tokio::spawn(work(broker.clone()))).collect();
+        wait::until("all workers", LIMIT / 3, async || {
+            let count = client.get_group(QUEUE, "workers").await?.consumer_count;
+            ensure!(count as usize == CROWD, "{count} are there");
+            Ok(())
+        })
+        .await?;
         another_client_is_confirmed(scenario, follower).await?;
 
         fill(&client, CROWD, 100).await?;
-        let mut offsets = BTreeSet::new();
-        let mut served = Vec::new();
-        for mut worker in workers {
-            let delivery = loop {
-                let response = worker.message().await?.context("a stream ended")?;
-                if let Some(delivery) = response.deliveries.into_iter().next() {
-                    break delivery;
-                }
-            };
-            offsets.insert(delivery.first_offset);
-            served.push(worker);
+        let (mut offsets, mut served) = (BTreeSet::new(), Vec::new());
+        for worker in workers {
+            let (offset, consumer) = worker.await??;
+            offsets.insert(offset);
+            served.push(consumer);
         }
         ensure!(offsets.len() == CROWD, "{} different messages were delivered", offsets.len());
         show_peak_memory(scenario, "leader", leader)?;
@@ -239,11 +257,10 @@ async fn consumers_that_stop_reading_stay_within_the_budget_and_starve_nobody() 
             sleepers.push(future::join_all((0..8).map(|_| subscribe(broker.clone(), &group, 200))).await);
         }
         let awake = async {
-            let mut responses = subscribe(connect(scenario, follower).await?, "awake", 800).await?;
+            let mut consumer = subscribe(connect(scenario, follower).await?, "awake", 800).await?;
             let mut count = 0;
             while count < 800 {
-                let response = responses.message().await?.context("the stream ended")?;
-                count += response.deliveries.iter().map(|delivery| delivery.count).sum::<u32>();
+                count += consumer.next_deliveries().await?.iter().map(|delivery| delivery.count).sum::<u32>();
             }
             another_client_is_confirmed(scenario, follower).await?;
             wait_metric(scenario, leader, "skein_evicted_clients_total", |evicted| evicted > 0).await
