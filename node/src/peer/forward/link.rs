@@ -403,12 +403,16 @@ impl CallReceiver {
         self.link.state().update(self.id, |call| call.receiving.grant());
     }
 
-    /// Waits for the next message, and grants whatever is announced. `None` at the end, for whatever reason.
+    /// Waits for the next request. Grants what is announced, and a wide window from then on. `None` at the end, for
+    /// whatever reason.
     pub async fn message(&mut self) -> Option<Bytes> {
         loop {
             match self.next().await.ok()? {
                 Received::Message(message) => return Some(message),
-                Received::Announced(_) => self.grant(),
+                Received::Announced(_) => {
+                    self.link.state().update(self.id, |call| call.receiving.widen());
+                    self.grant();
+                }
                 Received::End => return None,
             }
         }

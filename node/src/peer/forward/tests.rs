@@ -172,3 +172,21 @@ fn the_largest_requests_in_a_row_do_not_break_the_link() {
         assert_eq!(pair.incoming[0].2.message().now_or_never(), Some(Some(largest.clone())));
     }
 }
+
+#[test]
+fn only_the_first_large_batch_of_a_publisher_waits_for_a_grant() {
+    let mut pair = Pair::new();
+    let batch = Bytes::from(vec![7; 100_000]);
+    let (sender, _replies) = pair.caller.open(CallHeader::default(), batch.clone()).unwrap();
+    pair.exchange();
+    assert!(pair.incoming[0].2.message().now_or_never().is_none());
+    for _ in 0..50 {
+        pair.exchange();
+        assert_eq!(pair.incoming[0].2.message().now_or_never(), Some(Some(batch.clone())));
+        sender.send(batch.clone());
+    }
+    // A leader that takes no more is sent a bounded amount.
+    (0..11).for_each(|_| sender.send(batch.clone()));
+    pair.exchange();
+    assert!(!sender.has_credit());
+}

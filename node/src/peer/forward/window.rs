@@ -1,7 +1,7 @@
 //! Flow control for one direction of one call. Offsets are absolute, so updates can be coalesced.
 //!
 //! A small window is always open. Anything larger is announced first, and granted when the reader asks for it and has
-//! found memory for it. So a call that is not read costs its receiver the small window at most.
+//! found memory for it. So responses that are not read cost the forwarding node the small window at most.
 
 use std::collections::VecDeque;
 
@@ -11,6 +11,9 @@ use super::FRAMES_BYTES_MAX;
 
 /// The bytes that may be sent without a grant.
 pub(super) const WINDOW_BYTES: u64 = 16 << 10;
+
+/// The window for a publisher that has outgrown the small one. Otherwise each of its batches would cost a round trip.
+const WIDE_WINDOW_BYTES: u64 = 1 << 20;
 
 /// What a message costs besides its bytes, so that empty ones are bounded too.
 const MESSAGE_OVERHEAD_BYTES: u64 = 32;
@@ -32,6 +35,7 @@ pub(super) struct SendWindow {
 /// The receiving end.
 pub(super) struct ReceiveWindow {
     inbox: VecDeque<Bytes>,
+    window: u64,
     received: u64,
     consumed: u64,
     limit: u64,
@@ -117,7 +121,15 @@ impl SendWindow {
 impl ReceiveWindow {
     pub(super) const fn new() -> Self {
         let limit = WINDOW_BYTES;
-        Self { inbox: VecDeque::new(), received: 0, consumed: 0, limit, advertised: limit, announced: 0 }
+        Self {
+            inbox: VecDeque::new(),
+            window: limit,
+            received: 0,
+            consumed: 0,
+            limit,
+            advertised: limit,
+            announced: 0,
+        }
     }
 
     pub(super) fn accept(&mut self, messages: Vec<Bytes>, announced: u64) -> Result<(), CreditExceeded> {
@@ -135,8 +147,8 @@ impl ReceiveWindow {
     pub(super) fn pop(&mut self) -> Option<Bytes> {
         let message = self.inbox.pop_front()?;
         self.consumed += cost(&message);
-        if self.limit.saturating_sub(self.consumed) < WINDOW_BYTES / 2 {
-            self.limit = self.consumed + WINDOW_BYTES;
+        if self.limit.saturating_sub(self.consumed) < self.window / 2 {
+            self.limit = self.consumed + self.window;
         }
         Some(message)
     }
@@ -148,7 +160,11 @@ impl ReceiveWindow {
     }
 
     pub(super) fn grant(&mut self) {
-        self.limit = self.limit.max(self.announced + WINDOW_BYTES);
+        self.limit = self.limit.max(self.announced + self.window);
+    }
+
+    pub(super) const fn widen(&mut self) {
+        self.window = WIDE_WINDOW_BYTES;
     }
 
     pub(super) const fn has_update(&self) -> bool {
