@@ -257,12 +257,13 @@ async fn consumers_that_stop_reading_stay_within_the_budget_and_starve_nobody() 
             sleepers.push(future::join_all((0..8).map(|_| subscribe(broker.clone(), &group, 200))).await);
         }
         let awake = async {
-            let mut consumer = subscribe(connect(scenario, follower).await?, "awake", 800).await?;
-            let mut count = 0;
-            while count < 800 {
-                count += consumer.next_deliveries().await?.iter().map(|delivery| delivery.count).sum::<u32>();
-            }
             another_client_is_confirmed(scenario, follower).await?;
+            // The library subscribes again if it has waited too long for memory, as any client must.
+            let mut consumer = client.consumer(QUEUE, "awake").build().await?;
+            for _ in 0..800 {
+                drop(consumer.next().await.context("the consumer ended")??.ack());
+            }
+            consumer.close().await;
             wait_metric(scenario, leader, "skein_evicted_clients_total", |evicted| evicted > 0).await
         };
         let watching = async {
