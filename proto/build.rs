@@ -9,12 +9,13 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 9] = [
+const FILES: [&str; 10] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
     "skein/broker/v1/topics.proto",
     "skein/broker/v1/cluster.proto",
+    "skein/broker/v1/access.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/storage/v1/consensus.proto",
@@ -24,6 +25,15 @@ const FILES: [&str; 9] = [
 /// Message types that a node carries without looking inside. An embedded message and a `bytes` field are the same
 /// on the wire, so the server's types may read the one as the other and keep a slice of what arrived.
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
+
+/// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
+const WITH_SECRETS: [&str; 5] = [
+    ".skein.broker.v1.CreateUserRequest",
+    ".skein.broker.v1.SetPasswordRequest",
+    ".skein.broker.v1.CreateTokenResponse",
+    ".skein.broker.v1.EnrollNodeRequest",
+    ".skein.broker.v1.EnrollNodeResponse",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={SCHEMA}");
@@ -35,7 +45,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     {
         let out = out.join(folder);
         fs::create_dir_all(&out)?;
-        tonic_prost_build::configure().bytes(".").btree_map(".").out_dir(&out).compile_fds(descriptors)?;
+        let builder = tonic_prost_build::configure().bytes(".").btree_map(".").skip_debug(WITH_SECRETS);
+        builder.out_dir(&out).compile_fds(descriptors)?;
     }
     Ok(())
 }

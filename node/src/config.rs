@@ -3,6 +3,7 @@
 mod file;
 mod node_config;
 mod raft;
+mod security;
 
 use std::{
     net::SocketAddr,
@@ -13,7 +14,10 @@ use std::{
 use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
-pub use self::node_config::{NodeConfig, PeerPortError, ServiceLimits};
+pub use self::{
+    node_config::{NodeConfig, PeerPortError, ServiceLimits},
+    security::{AuthConfig, JwtConfig, TlsConfig, TlsMode},
+};
 use crate::{
     broker::NodeAddresses,
     disk,

@@ -9,6 +9,7 @@
 
 #[deprecated(since = "0.2.0", note = "use `service` and `listener::grpc`")]
 pub mod api;
+pub mod auth;
 pub mod batch;
 pub mod bootstrap;
 pub mod broker;
@@ -32,6 +33,7 @@ pub mod log;
 pub mod node;
 pub mod offsets;
 pub mod peer;
+pub mod pki;
 #[doc(hidden)]
 pub mod planted;
 pub mod program;
@@ -41,3 +43,4 @@ pub mod service;
 pub mod shard;
 pub mod tasks;
 pub mod telemetry;
+pub mod tls;

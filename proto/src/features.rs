@@ -14,8 +14,10 @@ impl FeatureLevel {
     pub const FIRST: Self = Self(1);
     /// Parks messages that exhaust their attempts, instead of dropping them.
     pub const SECOND: Self = Self(2);
+    /// Has users, namespaces and quotas, and names of any text.
+    pub const THIRD: Self = Self(3);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::SECOND;
+    pub const NEWEST: Self = Self::THIRD;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

@@ -47,6 +47,14 @@ id! {
     TopicId(u64)
 }
 id! {
+    /// A user, over its whole life.
+    UserId(u64)
+}
+id! {
+    /// A namespace, over its whole life.
+    NamespaceId(u64)
+}
+id! {
     /// A consumer group of one queue, numbered within it.
     GroupId(u32)
 }

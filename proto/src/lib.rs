@@ -8,8 +8,10 @@ pub mod features;
 pub mod ids;
 pub mod leaders;
 pub mod limits;
+pub mod names;
 pub mod partitions;
 pub mod patterns;
+mod secrets;
 pub mod status;
 
 /// The client API, package `skein.broker.v1`, with every message decoded.
@@ -74,3 +76,6 @@ pub const FAILOVER_METADATA: &str = "skein-failover";
 
 /// The metadata in which `GetCluster` names the node whose view is wanted. Any other node passes the call on to it.
 pub const ASKED_NODE_METADATA: &str = "skein-asked-node-id";
+
+/// The metadata in which a call names its namespace, percent-encoded. Nodes below feature level 3 ignore it.
+pub const NAMESPACE_METADATA: &str = "skein-namespace";

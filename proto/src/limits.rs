@@ -18,8 +18,8 @@ pub const GRPC_MESSAGE_BYTES_MAX: usize = 2 * BATCH_BYTES_MAX;
 /// The largest response that a node sends to a client, encoded, in bytes: what gRPC libraries accept by default.
 pub const RESPONSE_BYTES_MAX: usize = 4 << 20;
 
-/// The longest name of a queue or group, in bytes. Fits a file name and a metric label.
-pub const NAME_BYTES_MAX: usize = 200;
+/// The longest name of a queue, topic, group, namespace or user, in bytes: AMQP's limit.
+pub const NAME_BYTES_MAX: usize = 255;
 
 /// The most unconfirmed batches of a producer. A node remembers this many outcomes for each producer.
 pub const PRODUCER_BATCHES_IN_FLIGHT_MAX: usize = 64;
@@ -80,14 +80,11 @@ const _: () = assert!(MESSAGE_BYTES_MAX_DEFAULT <= MESSAGE_BYTES_MAX_CEILING);
 const _: () = assert!(GROUP_CONSUMERS_LISTED_MAX * (NAME_BYTES_MAX + 100) < RESPONSE_BYTES_MAX);
 const _: () = assert!(BATCH_BYTES_MAX < GRPC_MESSAGE_BYTES_MAX);
 
-/// Whether a queue or group may have this name: 1 to [`NAME_BYTES_MAX`] of `a-z A-Z 0-9 . _ - :` or `/`, beginning with
-/// a letter or a digit.
+/// Whether a queue, topic, group or namespace may have this name: 1 to [`NAME_BYTES_MAX`] bytes without control
+/// characters. Below feature level 3, it must also be [plain](crate::names::is_plain).
 #[must_use]
 pub fn is_valid_name(name: &str) -> bool {
-    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:/".contains(&byte);
-    name.len() <= NAME_BYTES_MAX
-        && name.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric())
-        && name.bytes().all(allowed)
+    (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control)
 }
 
 /// The most bytes of filters in the bindings of one topic, counting 16 more for each binding.

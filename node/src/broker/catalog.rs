@@ -18,8 +18,8 @@ use skein_proto::{
 
 use self::recent::RecentChanges;
 use super::{
-    CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode, EntryMeta, NodeCommand, NodeOutcome,
-    Settings, Topic, nodes::Nodes, settings::CommonSettings, topics::Topics,
+    Access, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode, EntryMeta, NodeCommand,
+    NodeOutcome, Settings, Topic, nodes::Nodes, settings::CommonSettings, topics::Topics,
 };
 
 /// The names, ids, places and settings of all queues; the topics; the nodes.
@@ -31,6 +31,7 @@ pub struct Catalog {
     queue_names: BTreeMap<QueueId, String>,
     topics: Topics,
     nodes: Nodes,
+    access: Arc<Access>,
     next_queue: QueueId,
     revision: u64,
     replicated_index: u64,
@@ -69,6 +70,7 @@ impl Catalog {
             queue_names: BTreeMap::new(),
             topics: Topics::new(),
             nodes: Nodes::new(),
+            access: Arc::default(),
             next_queue: QueueId::new(1),
             revision: 0,
             replicated_index: 0,
@@ -154,6 +156,12 @@ impl Catalog {
     /// Returns the topics whose names come after `after`, by name.
     pub fn topics_after(&self, after: &str) -> impl Iterator<Item = &Topic> {
         self.topics.after(after)
+    }
+
+    /// Returns the users and namespaces. While a clone is held, each change of them gives another `Arc`.
+    #[must_use]
+    pub const fn access(&self) -> &Arc<Access> {
+        &self.access
     }
 
     /// Returns the nodes of the cluster, by id, including those that are invited or leaving. Empty until the nodes that

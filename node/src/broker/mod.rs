@@ -3,6 +3,7 @@
 //! Deterministic: no I/O, clock, randomness, async or hash order. The same entries give the same state on every
 //! replica. Message bodies are never here; a queue refers to the place in the log where a batch lies.
 
+mod access;
 mod blocks;
 mod catalog;
 mod closed_queues;
@@ -29,6 +30,9 @@ mod spill;
 mod tests;
 mod topics;
 
+pub use access::{
+    Access, ApiToken, Namespace, PasswordVerifier, Permission, Quota, Role, ScramVerifier, SecretBytes, User,
+};
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use command::{

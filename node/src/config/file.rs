@@ -13,7 +13,7 @@ use serde::Deserialize;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
-use super::{Config, Limits, LogConfig, NodeConfig, ServiceLimits, raft::RaftFile};
+use super::{AuthConfig, Config, Limits, LogConfig, NodeConfig, ServiceLimits, TlsConfig, raft::RaftFile};
 use crate::{
     broker::NodeAddresses,
     peer::{Members, is_host_and_port},
@@ -39,6 +39,8 @@ pub(super) struct File {
     raft: RaftFile,
     #[serde(default)]
     runtime: RuntimeFile,
+    tls: Option<Spanned<TlsConfig>>,
+    auth: Option<Spanned<AuthConfig>>,
 }
 
 #[derive(Deserialize)]
@@ -198,7 +200,10 @@ impl File {
     pub(super) fn check_all(mut self, given: Option<NodeId>) -> Result<NodeConfig, Contradiction> {
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
         let service_limits = self.limits.check_service_limits()?;
+        let (tls, auth) = (self.tls.take(), self.auth.take());
         let mut config = NodeConfig::from(self.check_base(given)?);
+        config.tls = tls.map(Spanned::into_inner);
+        config.auth = auth.map(Spanned::into_inner).unwrap_or_default();
         config.service_limits = service_limits;
         config.connections_max = (connections_max > 0).then_some(connections_max);
         let Some(peer) = peer else { return Ok(config) };
@@ -210,6 +215,12 @@ impl File {
     /// Checks a file that must have no settings beyond those of [`Config`].
     pub(super) fn check_base_only(self, given: Option<NodeId>) -> Result<Config, Contradiction> {
         let message = |field| format!("{field} needs NodeConfig and Node::start_in; Config cannot hold it");
+        if let Some(tls) = &self.tls {
+            return refuse(tls, message("[tls]"));
+        }
+        if let Some(auth) = &self.auth {
+            return refuse(auth, message("[auth]"));
+        }
         if let Some(peer) = &self.listen.peer {
             return refuse(peer, message("listen.peer"));
         }

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::Path};
 
 use skein_proto::ids::NodeId;
 
-use super::{Config, ConfigError};
+use super::{AuthConfig, Config, ConfigError, TlsConfig};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -16,6 +16,10 @@ pub struct NodeConfig {
     pub connections_max: Option<usize>,
     /// The limits for streams and deliveries.
     pub service_limits: ServiceLimits,
+    /// The certificates. `None`: the node speaks only plain text.
+    pub tls: Option<TlsConfig>,
+    /// How clients authenticate.
+    pub auth: AuthConfig,
     listen_peer: Option<SocketAddr>,
 }
 
@@ -42,7 +46,8 @@ pub struct PeerPortError(String);
 
 impl From<Config> for NodeConfig {
     fn from(base: Config) -> Self {
-        Self { base, connections_max: None, service_limits: ServiceLimits::default(), listen_peer: None }
+        let (service_limits, auth) = (ServiceLimits::default(), AuthConfig::default());
+        Self { base, connections_max: None, service_limits, tls: None, auth, listen_peer: None }
     }
 }
 

@@ -4,7 +4,7 @@
 pub(crate) mod memory;
 mod tcp;
 
-use std::{io, net::SocketAddr, time::Duration};
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -50,6 +50,11 @@ pub struct ConnectionInfo {
     pub remote_addr: SocketAddr,
     /// Cancelled when the connection ends. Cancelling it resets the connection at once, with all its streams.
     pub closed: CancellationToken,
+    /// The common name in the client's certificate, if `tls.client_ca` has signed it.
+    pub client_certificate: Option<Arc<str>>,
+    /// To be cancelled once a call on the connection has authenticated. Until then it has a deadline, and little is
+    /// read from it.
+    pub authenticated: CancellationToken,
 }
 
 /// Whom a gRPC listener serves. It is in the extensions of every gRPC request.

@@ -48,7 +48,9 @@ impl Acceptor {
                 self.warn_full();
             }
             if let Some(slot) = slot {
-                return (Connection::new(socket, ConnectionInfo { remote_addr, closed }, slot), remote_addr);
+                let authenticated = CancellationToken::new();
+                let info = ConnectionInfo { remote_addr, closed, client_certificate: None, authenticated };
+                return (Connection::new(socket, info, slot), remote_addr);
             }
         }
     }

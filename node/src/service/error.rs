@@ -46,6 +46,8 @@ pub enum ErrorKind {
     Unavailable = 14,
     /// Stored data cannot be read.
     DataLoss = 15,
+    /// The caller has not proved who it is.
+    Unauthenticated = 16,
 }
 
 /// What a failed call has done.
@@ -119,6 +121,7 @@ impl ErrorKind {
             Self::Internal,
             Self::Unavailable,
             Self::DataLoss,
+            Self::Unauthenticated,
         ];
         all.into_iter().find(|kind| *kind as i32 == code)
     }

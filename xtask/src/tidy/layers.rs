@@ -19,10 +19,13 @@ struct Layer {
 const AMBIENT: [&str; 6] = ["clock", "env", "planted", "random", "tasks", "telemetry"];
 
 /// All modules, from the top down. Dependencies point down only.
-const LAYERS: [Layer; 32] = [
+const LAYERS: [Layer; 35] = [
     layer("main", &["program"]),
     // One file for each subcommand.
-    layer("program", &["node", "config", "raft", "log", "checkpoint", "disk"]),
+    layer(
+        "program",
+        &["node", "config", "raft", "log", "checkpoint", "disk", "auth", "tls", "pki", "datadir", "joining"],
+    ),
     layer("lib", &[]),
     // Gives fuzz targets access to the decoders, and tests the inputs that the fuzzer found.
     layer("fuzz", &["peer", "raft", "log", "batch"]),
@@ -39,6 +42,9 @@ const LAYERS: [Layer; 32] = [
             "joining",
             "datadir",
             "config",
+            "auth",
+            "tls",
+            "pki",
             "peer",
             "shard",
             "raft",
@@ -49,20 +55,36 @@ const LAYERS: [Layer; 32] = [
             "free_space",
         ],
     ),
-    layer("http", &["service", "shard", "raft", "log"]),
+    layer("http", &["service", "auth", "tls", "shard", "raft", "log"]),
     // Only deprecated re-exports, and an adapter for a trait of `shard`.
     layer("api", &["listener", "service", "shard"]),
     // One module for each protocol: framing, and the mapping of errors.
-    layer("listener", &["service", "peer"]),
+    layer("listener", &["service", "auth", "peer"]),
     layer(
         "service",
-        &["config", "peer", "shard", "raft", "broker", "dispatch", "offsets", "batch", "free_space"],
+        &[
+            "config",
+            "auth",
+            "tls",
+            "pki",
+            "peer",
+            "shard",
+            "raft",
+            "broker",
+            "dispatch",
+            "offsets",
+            "batch",
+            "free_space",
+        ],
     ),
     layer("controller", &["shard", "peer", "raft", "broker", "free_space"]),
     // The deprecated name of `bootstrap`.
     layer("formation", &["bootstrap", "datadir", "config", "peer"]),
     layer("bootstrap", &["datadir", "config", "peer"]),
-    layer("joining", &["datadir", "config", "peer"]),
+    layer("joining", &["datadir", "config", "peer", "tls", "pki", "disk"]),
+    layer("auth", &["config", "broker", "disk"]),
+    layer("tls", &["config", "pki", "disk"]),
+    layer("pki", &["disk"]),
     layer("datadir", &["disk"]),
     layer("config", &["peer", "raft", "broker", "disk"]),
     layer("peer", &["raft", "broker", "log", "free_space"]),

@@ -1,0 +1,196 @@
+//! Who may do what: the users and namespaces of the catalog. Secrets are kept only as verifiers.
+
+use std::{collections::BTreeMap, fmt, sync::Arc};
+
+use skein_proto::{
+    ids::{NamespaceId, UserId},
+    names::DEFAULT_NAMESPACE,
+};
+
+/// The users and namespaces at one moment. The catalog replaces it with each change, so readers hold no lock.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Access {
+    users: BTreeMap<String, Arc<User>>,
+    /// Derived from `users`.
+    user_names: BTreeMap<UserId, String>,
+    namespaces: BTreeMap<String, Namespace>,
+    is_authentication_required: bool,
+}
+
+/// A user.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct User {
+    /// Never given to another user, even of the same name.
+    pub id: UserId,
+    /// Its name.
+    pub name: String,
+    /// What it may do in all namespaces.
+    pub role: Role,
+    /// `None` if it cannot log in with a password.
+    pub password: Option<PasswordVerifier>,
+    /// Its API tokens, by name.
+    pub tokens: BTreeMap<String, ApiToken>,
+    /// What it may do, by namespace.
+    pub permissions: BTreeMap<String, Permission>,
+    /// Its limits.
+    pub quota: Quota,
+}
+
+/// What a user may do in all namespaces. Each role includes those before it.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Role {
+    /// Only what its permissions allow.
+    #[default]
+    None,
+    /// Describes everything, but reads no messages and changes nothing.
+    Monitor,
+    /// Everything.
+    Admin,
+}
+
+/// Patterns for the names that a user may use in one namespace.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Permission {
+    /// To create, change, purge and delete.
+    pub configure: Vec<String>,
+    /// To put messages into.
+    pub publish: Vec<String>,
+    /// To take messages from.
+    pub consume: Vec<String>,
+}
+
+/// What verifies a password, whether it is sent as it is or proved by SCRAM.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PasswordVerifier {
+    /// For SCRAM-SHA-256, and for passwords that are sent as they are.
+    pub sha256: ScramVerifier,
+    /// For SCRAM-SHA-512.
+    pub sha512: ScramVerifier,
+}
+
+/// What a server stores of a password, by RFC 5802.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ScramVerifier {
+    /// The iterations of PBKDF2.
+    pub iterations: u32,
+    /// Random, for each password.
+    pub salt: SecretBytes,
+    /// Verifies the client.
+    pub stored_key: SecretBytes,
+    /// Proves the server to the client.
+    pub server_key: SecretBytes,
+}
+
+/// An API token.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiToken {
+    /// The SHA-256 of its secret, which is too random to need a slow hash.
+    pub digest: SecretBytes,
+    /// When it was created, in milliseconds since the Unix epoch.
+    pub created_at_ms: u64,
+    /// When it expires; `None` if it does not.
+    pub expires_at_ms: Option<u64>,
+}
+
+/// Bytes that are never printed.
+#[derive(Clone, PartialEq, Eq)]
+pub struct SecretBytes(pub Vec<u8>);
+
+/// A namespace of queues and topics.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Namespace {
+    /// Never given to another namespace. 0 for the default one.
+    pub id: NamespaceId,
+    /// Its name.
+    pub name: String,
+    /// Its limits.
+    pub quota: Quota,
+}
+
+/// Limits of a user or a namespace. 0 means no limit.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Quota {
+    /// Connections to each node.
+    pub connections: u64,
+    /// Queues, counting each partition. For a user: those that it owns, because it created them.
+    pub queues: u64,
+    /// Bytes of the messages in those queues.
+    pub stored_bytes: u64,
+    /// Messages a second that are published through each node.
+    pub publish_messages_per_s: u64,
+    /// The same in bytes.
+    pub publish_bytes_per_s: u64,
+}
+
+impl Access {
+    /// Returns the user of this name.
+    #[must_use]
+    pub fn user(&self, name: &str) -> Option<&User> {
+        self.users.get(name).map(Arc::as_ref)
+    }
+
+    /// Returns the user with this id.
+    #[must_use]
+    pub fn user_by_id(&self, id: UserId) -> Option<&User> {
+        self.user(self.user_names.get(&id)?)
+    }
+
+    /// Returns all users, by name.
+    pub fn users(&self) -> impl Iterator<Item = &User> {
+        self.users.values().map(Arc::as_ref)
+    }
+
+    /// Returns the namespace of this name.
+    #[must_use]
+    pub fn namespace(&self, name: &str) -> Option<&Namespace> {
+        self.namespaces.get(name)
+    }
+
+    /// Returns all namespaces, by name. The default one is among them.
+    pub fn namespaces(&self) -> impl Iterator<Item = &Namespace> {
+        self.namespaces.values()
+    }
+
+    /// Whether every node refuses anonymous clients, whatever its configuration says.
+    #[must_use]
+    pub const fn is_authentication_required(&self) -> bool {
+        self.is_authentication_required
+    }
+
+    /// Returns a state with these users.
+    #[cfg(test)]
+    pub(crate) fn with_users(users: impl IntoIterator<Item = User>) -> Self {
+        let users: BTreeMap<_, _> =
+            users.into_iter().map(|user| (user.name.clone(), Arc::new(user))).collect();
+        let user_names = users.values().map(|user| (user.id, user.name.clone())).collect();
+        Self { users, user_names, ..Self::default() }
+    }
+}
+
+impl Default for Access {
+    fn default() -> Self {
+        let name = DEFAULT_NAMESPACE.to_owned();
+        let default = Namespace { id: NamespaceId::new(0), name: name.clone(), quota: Quota::default() };
+        Self {
+            users: BTreeMap::new(),
+            user_names: BTreeMap::new(),
+            namespaces: [(name, default)].into(),
+            is_authentication_required: false,
+        }
+    }
+}
+
+impl User {
+    /// Returns a user without a role, secrets, permissions or limits.
+    #[must_use]
+    pub fn new(id: UserId, name: String) -> Self {
+        let (tokens, permissions) = (BTreeMap::new(), BTreeMap::new());
+        Self { id, name, role: Role::None, password: None, tokens, permissions, quota: Quota::default() }
+    }
+}
+
+impl fmt::Debug for SecretBytes {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str("<secret>")
+    }
+}

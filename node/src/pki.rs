@@ -1,0 +1,1 @@
+//! A certificate authority: issues the certificates of nodes and of clients.

@@ -1,0 +1,1 @@
+//! TLS for the listeners, and mutual TLS between nodes.

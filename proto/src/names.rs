@@ -1,0 +1,88 @@
+//! Names of queues, topics and namespaces, and the keys under which nodes keep them.
+//!
+//! Clients use a name within a namespace. Inside a node both form one *qualified name*. In the default namespace that
+//! is the name itself. In any other it is the namespace between two separators, and then the name. No name has the
+//! separator, so a client cannot name anything outside its namespace, and the names of one namespace sort together.
+
+/// The namespace of calls that name none. It always exists.
+pub const DEFAULT_NAMESPACE: &str = "default";
+
+/// The unit separator. It sorts before every character of a name.
+const SEPARATOR: char = '\u{1f}';
+
+/// The longest name at the first two feature levels, in bytes.
+const PLAIN_BYTES_MAX: usize = 200;
+
+/// Returns the qualified name of a queue or topic.
+#[must_use]
+pub fn qualify(namespace: &str, name: &str) -> String {
+    match namespace {
+        DEFAULT_NAMESPACE => name.to_owned(),
+        _ => format!("{SEPARATOR}{namespace}{SEPARATOR}{name}"),
+    }
+}
+
+/// Splits a qualified name into its namespace and the name that clients use.
+#[must_use]
+pub fn split(qualified: &str) -> (&str, &str) {
+    let parts = qualified.strip_prefix(SEPARATOR).and_then(|rest| rest.split_once(SEPARATOR));
+    parts.unwrap_or((DEFAULT_NAMESPACE, qualified))
+}
+
+/// Returns the name that clients use.
+#[must_use]
+pub fn local(qualified: &str) -> &str {
+    split(qualified).1
+}
+
+/// Returns a text that sorts before all qualified names of a namespace, with no name of another one in between.
+#[must_use]
+pub fn before_namespace(namespace: &str) -> String {
+    match namespace {
+        // No namespace is that long.
+        DEFAULT_NAMESPACE => format!("{SEPARATOR}{}", char::MAX.to_string().repeat(64)),
+        _ => qualify(namespace, ""),
+    }
+}
+
+/// Whether nodes below the third feature level accept this name: 1 to 200 of `a-z A-Z 0-9 . _ - : /`, beginning with a
+/// letter or a digit. No name outside the default namespace is plain.
+#[must_use]
+pub fn is_plain(name: &str) -> bool {
+    let allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:/".contains(&byte);
+    name.len() <= PLAIN_BYTES_MAX
+        && name.bytes().next().is_some_and(|first| first.is_ascii_alphanumeric())
+        && name.bytes().all(allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::is_valid_name;
+
+    #[test]
+    fn the_names_of_a_namespace_sort_together_and_split_again() {
+        let last = char::MAX.to_string().repeat(63);
+        let namespaces = [DEFAULT_NAMESPACE, " ", "a", "a b", "a/b", "ü", last.as_str()];
+        let names = [" ", "a", "orders/1", "ü"];
+        let mut all: Vec<_> =
+            namespaces.iter().flat_map(|namespace| names.map(|name| qualify(namespace, name))).collect();
+        all.sort();
+        for namespace in namespaces {
+            let before = before_namespace(namespace);
+            let next = all.iter().filter(|name| **name > before).take(names.len()).map(|name| split(name));
+            assert_eq!(next.collect::<Vec<_>>(), names.map(|name| (namespace, name)));
+        }
+    }
+
+    #[test]
+    fn a_client_cannot_write_a_qualified_name() {
+        assert!(!is_valid_name(&qualify("shop", "orders")));
+        for name in ["celery@host.pidbox", "_schemas", "bestellungen-ü", "two words", &"q".repeat(255)] {
+            assert!(is_valid_name(name) && !is_plain(name), "{name}");
+        }
+        for name in ["", "a\nb", "a\0", "\u{9b}", &"ü".repeat(128)] {
+            assert!(!is_valid_name(name), "{name:?}");
+        }
+    }
+}
