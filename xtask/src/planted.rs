@@ -35,7 +35,7 @@ const PLANTS: [Plant; 30] = [
     ),
     sampled("removed-node-heard", "membership::a_node_that_was_removed_while_it_was_away_stays_out"),
     sampled("empty-directory-taken", "damage::a_node_whose_directory_was_emptied_refuses_to_start"),
-    plant("sequence-ignored", "failover::the_leader_dies"),
+    plant("sequence-ignored", "forwarding::streams_work_through_any_node"),
     plant("ack-answered-early", "failover::nodes_die_again_and_again"),
     sampled("lease-cut-short", "delivery::a_lease_that_runs_out_gives_the_message_to_the_next"),
     plant("lease-granted-twice", "succession::busy_consumers_get_nothing_twice_when_the_leader_dies"),

@@ -59,6 +59,9 @@ const ROUND: [&str; 8] = [
     "queue delete {}",
 ];
 
+/// A lease token ends with its leader's term, so a `Settle` fails if the leader has moved since the `Receive`.
+const LEASE_ENDED: &str = "it was leased by a leader that is gone";
+
 /// Each publisher gets this many lines at a time, this often: 250 messages a second.
 const LINES: u64 = 5;
 const LINES_EVERY: Duration = Duration::from_millis(20);
@@ -242,7 +245,10 @@ async fn call(skein: CommandLine, stop: watch::Receiver<bool>) -> Result<(&'stat
     while !*stop.borrow() {
         let queue = format!("short-{count}");
         for command in ROUND {
-            skein.run(&command.replace("{}", &queue)).await?;
+            match skein.run(&command.replace("{}", &queue)).await {
+                Err(error) if error.to_string().contains(LEASE_ENDED) => println!("  as documented: {error}"),
+                done => drop(done?),
+            }
             count += 1;
             time::sleep(CALL_PAUSE).await;
         }
