@@ -8,7 +8,7 @@ mod text;
 use std::{fmt, io, path::Path, sync::Arc};
 
 pub use real::RealDisk;
-pub use text::{read_text, read_text_from, replace_text};
+pub use text::{read_text, read_text_from, replace_secret, replace_text};
 
 /// Offsets, lengths and buffer addresses of writes to a file opened with [`Access::Write`] must be multiples of this.
 /// It is the page size of the machines we run on, and no smaller than the logical block of any disk in use.
@@ -45,6 +45,23 @@ pub trait Disk: Send + Sync + 'static {
     /// # Errors
     /// See [`create_dir_all`](Disk::create_dir_all).
     fn create(&self, path: &Path, bytes: u64) -> io::Result<()>;
+
+    /// Like [`create`](Disk::create), for a file that only its owner may read, if the disk knows owners.
+    ///
+    /// # Errors
+    /// See [`create_dir_all`](Disk::create_dir_all).
+    fn create_private(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        self.create(path, bytes)
+    }
+
+    /// Like [`create_dir_all`](Disk::create_dir_all), for a directory that only its owner may enter, if the disk knows
+    /// owners. One that exists stays as it is.
+    ///
+    /// # Errors
+    /// See [`create_dir_all`](Disk::create_dir_all).
+    fn create_private_dir(&self, dir: &Path) -> io::Result<()> {
+        self.create_dir_all(dir)
+    }
 
     /// Opens an existing file.
     ///

@@ -2,9 +2,9 @@
 #![allow(clippy::disallowed_methods, reason = "the one place that touches files")]
 
 use std::{
-    fs::{self, File, OpenOptions},
+    fs::{self, DirBuilder, File, OpenOptions},
     io,
-    os::unix::fs::{FileExt, OpenOptionsExt},
+    os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt},
     path::Path,
     sync::Arc,
 };
@@ -60,14 +60,17 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path, bytes: u64) -> io::Result<()> {
-        let file = OpenOptions::new().create_new(true).write(true).open(path)?;
-        match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-            Ok(()) => {}
-            // Without reservation, a full disk shows later as a failed write, which is handled as well.
-            Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
-            Err(errno) => return Err(errno.into()),
-        }
-        file.sync_all()
+        create_with_mode(path, bytes, 0o666)
+    }
+
+    fn create_private(&self, path: &Path, bytes: u64) -> io::Result<()> {
+        create_with_mode(path, bytes, 0o600)
+    }
+
+    fn create_private_dir(&self, dir: &Path) -> io::Result<()> {
+        dir.parent().map_or(Ok(()), fs::create_dir_all)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        self.create_dir_all(dir)
     }
 
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
@@ -107,6 +110,17 @@ impl Disk for RealDisk {
             total_bytes: found.f_blocks.saturating_mul(found.f_frsize),
         })
     }
+}
+
+fn create_with_mode(path: &Path, bytes: u64, mode: u32) -> io::Result<()> {
+    let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(path)?;
+    match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
+        Ok(()) => {}
+        // Without reservation, a full disk shows later as a failed write, which is handled as well.
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
+        Err(errno) => return Err(errno.into()),
+    }
+    file.sync_all()
 }
 
 fn open_direct(path: &Path) -> io::Result<Arc<dyn DiskFile>> {

@@ -29,6 +29,24 @@ pub fn read_text_from(disk: &dyn Disk, path: &Path) -> io::Result<String> {
 /// # Errors
 /// Whatever the disk reports. It is then unknown which of the two texts is on disk.
 pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    replace(disk, dir, name, text, |path, bytes| disk.create(path, bytes))
+}
+
+/// Like [`replace_text`], for a file that only its owner may read.
+///
+/// # Errors
+/// See [`replace_text`].
+pub fn replace_secret(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::Result<()> {
+    replace(disk, dir, name, text, |path, bytes| disk.create_private(path, bytes))
+}
+
+fn replace(
+    disk: &dyn Disk,
+    dir: &Path,
+    name: &str,
+    text: &str,
+    create: impl FnOnce(&Path, u64) -> io::Result<()>,
+) -> io::Result<()> {
     let new = dir.join(format!("{name}.new"));
     // An attempt that was interrupted may have left it.
     match disk.remove(&new) {
@@ -41,7 +59,7 @@ pub fn replace_text(disk: &dyn Disk, dir: &Path, name: &str, text: &str) -> io::
     let start = buffer.as_ptr().addr().wrapping_neg() % WRITE_ALIGNMENT_BYTES;
     let padded = &mut buffer[start..start + padded_bytes];
     padded[..text.len()].copy_from_slice(text.as_bytes());
-    disk.create(&new, padded_bytes as u64)?;
+    create(&new, padded_bytes as u64)?;
     let file = disk.open(&new, Access::Write { direct: false })?;
     file.write_at(padded, 0)?;
     disk.shorten(&new, text.len() as u64)?;
