@@ -1,0 +1,96 @@
+//! A successful login, and the check that it still holds.
+
+use std::sync::Arc;
+
+use skein_proto::ids::UserId;
+
+use super::{error::LoginError, jwt::Key};
+use crate::broker::{Access, SecretBytes, User};
+
+/// A user who has logged in, and with what. Cheap to clone. It holds nothing with which one could log in.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Login(Arc<Inner>);
+
+#[derive(Debug, PartialEq)]
+struct Inner {
+    user_id: UserId,
+    name: Arc<str>,
+    proof: Proof,
+}
+
+/// What a login rests on.
+#[derive(Debug, PartialEq)]
+pub(super) enum Proof {
+    /// The stored key of SHA-256, which differs each time that a password is set.
+    Password(SecretBytes),
+    Token {
+        name: String,
+        digest: SecretBytes,
+    },
+    Jwt {
+        key: Arc<Key>,
+        valid_until_ms: u64,
+    },
+    Certificate,
+}
+
+impl Login {
+    pub(super) fn new(user: &User, proof: Proof) -> Self {
+        Self(Arc::new(Inner { user_id: user.id, name: user.name.as_str().into(), proof }))
+    }
+
+    /// Returns the id of the user.
+    #[must_use]
+    pub fn user_id(&self) -> UserId {
+        self.0.user_id
+    }
+
+    /// Returns the name of the user.
+    #[must_use]
+    pub fn name(&self) -> &Arc<str> {
+        &self.0.name
+    }
+
+    /// Returns `password`, `token`, `jwt` or `certificate`.
+    #[must_use]
+    pub fn method(&self) -> &'static str {
+        match self.0.proof {
+            Proof::Password(_) => "password",
+            Proof::Token { .. } => "token",
+            Proof::Jwt { .. } => "jwt",
+            Proof::Certificate => "certificate",
+        }
+    }
+
+    /// Returns the user as it is in `access`, if the login still holds at the wall time `now_ms`. Hashes nothing.
+    ///
+    /// # Errors
+    /// When the user is deleted, or the credentials are changed, revoked or expired.
+    pub fn check<'a>(&self, access: &'a Access, now_ms: u64) -> Result<&'a User, LoginError> {
+        let Some(user) = access.user(&self.0.name).filter(|user| user.id == self.0.user_id) else {
+            return Err(LoginError::Invalid(format!("the user {:?} has been deleted", self.0.name)));
+        };
+        let refusal = match &self.0.proof {
+            Proof::Password(stored_key) => {
+                let is_current =
+                    user.password.as_ref().is_some_and(|now| now.sha256.stored_key == *stored_key);
+                (!is_current).then_some("the password has been changed; log in with the new one")
+            }
+            Proof::Token { name, digest } => {
+                match user.tokens.get(name).filter(|now| now.digest == *digest) {
+                    None => Some("the API token has been revoked; use another one"),
+                    Some(token) => (token.expires_at_ms.is_some_and(|end_ms| end_ms <= now_ms))
+                        .then_some("the API token has expired; create a new one (skein user token create)"),
+                }
+            }
+            Proof::Jwt { key, .. } if key.is_removed() => {
+                Some("the key that signed the JWT has been removed from the key set; get a new JWT")
+            }
+            Proof::Jwt { valid_until_ms, .. } => {
+                (*valid_until_ms <= now_ms).then_some("the JWT has expired; get a new one")
+            }
+            Proof::Certificate => None,
+        };
+        refusal.map_or(Ok(user), |sentence| Err(LoginError::invalid(sentence)))
+    }
+}

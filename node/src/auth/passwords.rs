@@ -1,0 +1,138 @@
+//! Hashes passwords off the runtime, a few at a time, behind a bounded queue.
+
+use std::{
+    collections::BTreeMap,
+    num::NonZeroUsize,
+    sync::{Arc, Mutex, PoisonError},
+};
+
+use tokio::sync::Semaphore;
+
+use super::{error::Busy, fingerprint::random_bytes, scram::Mechanism, throttle::Address};
+use crate::{
+    broker::{PasswordVerifier, ScramVerifier, SecretBytes},
+    env::Env,
+    random::Random,
+    tasks,
+};
+
+/// The iterations of PBKDF2: some tens of milliseconds. A verifier records its own, so this can be raised.
+const ITERATIONS: u32 = 100_000;
+
+/// 128 bits, as NIST SP 800-132 asks.
+const SALT_BYTES: usize = 16;
+
+/// Hashes that wait or run. One thread works them off in a few seconds, before clients give up.
+pub(super) const QUEUED_MAX: usize = 128;
+
+/// Of those, for one source: it takes eight to fill the queue.
+pub(super) const QUEUED_PER_SOURCE_MAX: usize = 16;
+
+/// Hashing gets one core in this many, and at least one thread, so that it never starves Raft.
+const CORES_PER_THREAD: usize = 4;
+
+/// Hashes passwords. Cheap to clone; clones share one queue.
+#[derive(Clone)]
+pub struct Passwords {
+    random: Random,
+    iterations: u32,
+    queue: Arc<Queue>,
+}
+
+/// Who asks for a hash.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Source {
+    Login(Address),
+    NewPassword,
+}
+
+/// A place in the queue, which is freed when this is dropped.
+pub(super) struct Ticket {
+    queue: Arc<Queue>,
+    source: Source,
+}
+
+struct Queue {
+    threads: Arc<Semaphore>,
+    tickets: Mutex<BTreeMap<Source, usize>>,
+}
+
+/// Returns the verifier of a password, with new salts. Blocks: a running node uses [`Passwords::hash`].
+#[must_use]
+pub fn hash_password(random: &Random, password: &str) -> PasswordVerifier {
+    derive(random, password, ITERATIONS)
+}
+
+impl Passwords {
+    /// Returns a hasher with a queue of its own.
+    #[must_use]
+    pub fn new(env: &Env) -> Self {
+        Self::with_iterations(env, ITERATIONS)
+    }
+
+    /// Tests save time with fewer iterations.
+    pub(crate) fn with_iterations(env: &Env, iterations: u32) -> Self {
+        let cores = std::thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let threads = Arc::new(Semaphore::new((cores / CORES_PER_THREAD).max(1)));
+        let queue = Arc::new(Queue { threads, tickets: Mutex::default() });
+        Self { random: env.random().clone(), iterations, queue }
+    }
+
+    /// Returns the verifier of a password, with new salts.
+    ///
+    /// # Errors
+    /// When too many passwords wait to be hashed.
+    pub async fn hash(&self, password: &str) -> Result<PasswordVerifier, Busy> {
+        let ticket = self.enqueue(Source::NewPassword)?;
+        let (random, password, iterations) = (self.random.clone(), password.to_owned(), self.iterations);
+        ticket.run(move || derive(&random, &password, iterations)).await
+    }
+
+    /// Returns a verifier that no password matches, and that takes as long as any other to say so.
+    pub(super) fn decoy(&self) -> ScramVerifier {
+        let bytes = |count| SecretBytes(random_bytes(&self.random, count));
+        let iterations = self.iterations;
+        ScramVerifier { iterations, salt: bytes(SALT_BYTES), stored_key: bytes(32), server_key: bytes(32) }
+    }
+
+    pub(super) fn enqueue(&self, source: Source) -> Result<Ticket, Busy> {
+        let mut tickets = self.queue.tickets.lock().unwrap_or_else(PoisonError::into_inner);
+        if tickets.values().sum::<usize>() >= QUEUED_MAX
+            || tickets.get(&source).is_some_and(|count| *count >= QUEUED_PER_SOURCE_MAX)
+        {
+            return Err(Busy);
+        }
+        *tickets.entry(source).or_default() += 1;
+        Ok(Ticket { queue: Arc::clone(&self.queue), source })
+    }
+}
+
+impl Ticket {
+    /// Runs `work` when a thread is free. Fails only if the runtime shuts down.
+    pub(super) async fn run<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Busy> {
+        let thread = Arc::clone(&self.queue.threads).acquire_owned().await.map_err(|_| Busy)?;
+        let running = tasks::spawn_blocking(move || {
+            // The work goes on if its caller leaves, so it is the work that holds these.
+            let _held = (self, thread);
+            work()
+        });
+        running.await.map_err(|_| Busy)
+    }
+}
+
+impl Drop for Ticket {
+    fn drop(&mut self) {
+        let mut tickets = self.queue.tickets.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(count @ 2..) = tickets.remove(&self.source) {
+            tickets.insert(self.source, count - 1);
+        }
+    }
+}
+
+fn derive(random: &Random, password: &str, iterations: u32) -> PasswordVerifier {
+    let of = |mechanism: Mechanism| mechanism.derive(password, &random_bytes(random, SALT_BYTES), iterations);
+    PasswordVerifier { sha256: of(Mechanism::Sha256), sha512: of(Mechanism::Sha512) }
+}

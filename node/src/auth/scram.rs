@@ -1,0 +1,129 @@
+//! The arithmetic of SCRAM (RFC 5802 and RFC 7677). Its messages are the business of a listener that speaks SASL.
+
+use std::{borrow::Cow, num::NonZeroU32};
+
+use ring::{digest, hmac, pbkdf2};
+use subtle::ConstantTimeEq as _;
+
+use crate::broker::{ScramVerifier, SecretBytes};
+
+/// A SCRAM mechanism.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mechanism {
+    /// SCRAM-SHA-256.
+    Sha256,
+    /// SCRAM-SHA-512.
+    Sha512,
+}
+
+impl Mechanism {
+    /// Returns the verifier of a password. Slow by design: not for the threads of the runtime.
+    #[must_use]
+    pub fn derive(self, password: &str, salt: &[u8], iterations: u32) -> ScramVerifier {
+        // A password that SASLprep prohibits is taken as it is, as PostgreSQL does.
+        let prepared = stringprep::saslprep(password).ok().filter(|prepared| !prepared.is_empty());
+        let password = prepared.unwrap_or(Cow::Borrowed(password));
+        let algorithm = match self {
+            Self::Sha256 => pbkdf2::PBKDF2_HMAC_SHA256,
+            Self::Sha512 => pbkdf2::PBKDF2_HMAC_SHA512,
+        };
+        let rounds = NonZeroU32::new(iterations).unwrap_or(NonZeroU32::MIN);
+        let mut salted = vec![0; self.algorithm().digest_algorithm().output_len()];
+        pbkdf2::derive(algorithm, rounds, salt, password.as_bytes(), &mut salted);
+        ScramVerifier {
+            iterations: rounds.get(),
+            salt: SecretBytes(salt.to_vec()),
+            stored_key: SecretBytes(self.hash(&self.hmac(&salted, b"Client Key"))),
+            server_key: SecretBytes(self.hmac(&salted, b"Server Key")),
+        }
+    }
+
+    /// Whether this is the verifier's password. As slow as [`derive`](Self::derive).
+    #[must_use]
+    pub fn verify_password(self, verifier: &ScramVerifier, password: &str) -> bool {
+        let derived = self.derive(password, &verifier.salt.0, verifier.iterations);
+        derived.stored_key.0.ct_eq(&verifier.stored_key.0).into()
+    }
+
+    /// Whether a `ClientProof` for this `AuthMessage` shows that the client knows the verifier's password.
+    #[must_use]
+    pub fn verify_proof(self, verifier: &ScramVerifier, auth_message: &[u8], proof: &[u8]) -> bool {
+        let signature = self.hmac(&verifier.stored_key.0, auth_message);
+        let client_key: Vec<u8> = proof.iter().zip(&signature).map(|(left, right)| left ^ right).collect();
+        proof.len() == signature.len() && bool::from(self.hash(&client_key).ct_eq(&verifier.stored_key.0))
+    }
+
+    /// Returns the `ServerSignature` for this `AuthMessage`, which shows the client that the server has the verifier.
+    #[must_use]
+    pub fn server_signature(self, verifier: &ScramVerifier, auth_message: &[u8]) -> Vec<u8> {
+        self.hmac(&verifier.server_key.0, auth_message)
+    }
+
+    fn hmac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
+        hmac::sign(&hmac::Key::new(self.algorithm(), key), message).as_ref().to_vec()
+    }
+
+    fn hash(self, bytes: &[u8]) -> Vec<u8> {
+        digest::digest(self.algorithm().digest_algorithm(), bytes).as_ref().to_vec()
+    }
+
+    fn algorithm(self) -> hmac::Algorithm {
+        match self {
+            Self::Sha256 => hmac::HMAC_SHA256,
+            Self::Sha512 => hmac::HMAC_SHA512,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use base64::{Engine as _, engine::general_purpose::STANDARD};
+
+    use super::*;
+
+    /// Runs the exchange of RFC 7677, section 3.
+    fn assert_exchange(mechanism: Mechanism, proof: &str, signature: &str) {
+        let (salt, nonce) =
+            ("W22ZaJ0SNY7soEsUEjb6gQ==", "rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0");
+        let message = format!("n=user,r=rOprNGfwEbeRWgbNEkqO,r={nonce},s={salt},i=4096,c=biws,r={nonce}");
+        let (message, proof) = (message.as_bytes(), STANDARD.decode(proof).unwrap());
+        let verifier = mechanism.derive("pencil", &STANDARD.decode(salt).unwrap(), 4_096);
+        assert!(mechanism.verify_proof(&verifier, message, &proof));
+        assert_eq!(STANDARD.encode(mechanism.server_signature(&verifier, message)), signature);
+
+        assert!(!mechanism.verify_proof(&verifier, b"another exchange", &proof));
+        for wrong in [&[], &proof[1..], &[proof.as_slice(), &[0]].concat(), &verifier.stored_key.0[..]] {
+            assert!(!mechanism.verify_proof(&verifier, message, wrong));
+        }
+        assert!(mechanism.verify_password(&verifier, "pencil"));
+        assert!(!mechanism.verify_password(&verifier, "Pencil"));
+    }
+
+    #[test]
+    fn a_verifier_serves_the_exchange_of_rfc_7677() {
+        assert_exchange(
+            Mechanism::Sha256,
+            "dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=",
+            "6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=",
+        );
+    }
+
+    /// No RFC has values for SHA-512. These were computed with Python's hashlib and hmac.
+    #[test]
+    fn a_verifier_serves_the_same_exchange_with_sha_512() {
+        assert_exchange(
+            Mechanism::Sha512,
+            "gMGXRcevScNtxZ6/8lQYpGtnsNAc3mGcmNomv+xnoOMw+3R2xNJdMNnzMlTN8PPC6wdp6dybEmDYXYTxwnYPJQ==",
+            "ZQnYEgWQMFmmsM8aQMF0nDDCy/AgCzkwk8CmMZYcMg0vSVlKDanekLtifDSeVGT4+5ZxXnJq199RVG2rR7N7Zw==",
+        );
+    }
+
+    #[test]
+    fn passwords_are_normalised_by_saslprep_or_else_taken_as_they_are() {
+        let are_same =
+            |set, given| Mechanism::Sha256.verify_password(&Mechanism::Sha256.derive(set, b"salt", 2), given);
+        assert!(are_same("IX", "I\u{ad}X") && are_same("IX", "\u{2168}") && are_same("ü", "u\u{308}"));
+        assert!(are_same("bell\u{7}", "bell\u{7}") && !are_same("bell\u{7}", "bell\u{8}"));
+        assert!(!are_same("\u{ad}", ""), "nothing is left of it, and yet it is not the empty password");
+    }
+}

@@ -1,0 +1,1 @@
+//! Tests of the authenticator as a whole.
