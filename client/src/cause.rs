@@ -106,6 +106,30 @@ impl Cause {
         self.never_sent || refused
     }
 
+    /// Whether no connection could be made.
+    pub(crate) const fn was_never_sent(&self) -> bool {
+        self.never_sent
+    }
+
+    /// Whether the cluster refuses the client itself: its credentials, its permissions or its namespace. Every node
+    /// would say the same, and failed logins are throttled, so nothing is tried again unless the application asks.
+    pub(crate) const fn is_denial(&self) -> bool {
+        matches!(
+            self.reason,
+            Reason::CredentialsMissing
+                | Reason::CredentialsInvalid
+                | Reason::LoginThrottled
+                | Reason::AccessDenied
+                | Reason::NamespaceNotFound
+        )
+    }
+
+    /// Whether a node is there, and the client cannot connect to it as things are. Other nodes may be different.
+    pub(crate) const fn bars_connection(&self) -> bool {
+        self.is_denial()
+            || matches!(self.reason, Reason::TlsFailed | Reason::TlsRequired | Reason::QuotaExceeded)
+    }
+
     /// Whether the same call may succeed a moment later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {

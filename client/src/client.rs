@@ -5,6 +5,7 @@ use std::{future::Future, sync::Arc, time::Duration};
 use skein_proto::{
     broker::{self, GetQueueRequest, cluster_client::ClusterClient, queues_client::QueuesClient},
     ids::{NodeId, ShardId},
+    names::DEFAULT_NAMESPACE,
 };
 use tokio::{
     task::JoinHandle,
@@ -13,7 +14,7 @@ use tokio::{
 use tonic::{Response, Status};
 
 use crate::{
-    config::{Servers, Timeouts},
+    config::{Security, Servers, Timeouts},
     error::{Cause, ConnectError, Error},
     long_poll::LongPolls,
     retry::Backoff,
@@ -95,8 +96,18 @@ impl Client {
         Ok(answer.term)
     }
 
-    pub(crate) async fn start(servers: Servers, timeouts: Timeouts) -> Result<Self, ConnectError> {
-        let router = Arc::new(Router::connect(servers, timeouts).await?);
+    /// Returns the namespace of all queues and topics that this client names.
+    #[must_use]
+    pub fn namespace(&self) -> &str {
+        self.router().security().namespace.as_ref().map_or(DEFAULT_NAMESPACE, |(name, _)| name)
+    }
+
+    pub(crate) async fn start(
+        servers: Servers,
+        timeouts: Timeouts,
+        security: Security,
+    ) -> Result<Self, ConnectError> {
+        let router = Arc::new(Router::connect(servers, timeouts, Arc::new(security)).await?);
         let watchers = (0..WATCHED_NODES).map(|_| tokio::spawn(Arc::clone(&router).watch())).collect();
         Ok(Self { inner: Arc::new(Inner { router, timeouts, watchers, long_polls: LongPolls::default() }) })
     }
@@ -167,12 +178,19 @@ impl Client {
         let mut unknown: Option<Cause> = None;
         let mut told: Option<Cause> = None;
         loop {
+            let renewals = self.router().security().renewals();
             let route = self.router().route_call(shard, backoff.attempt()).await;
             let cause = match time::timeout(self.attempt_timeout() + extra, call(route.channel)).await {
-                Ok(Ok(answer)) => return Ok(answer.into_inner()),
+                Ok(Ok(answer)) => {
+                    self.router().note_accepted();
+                    return Ok(answer.into_inner());
+                }
                 Ok(Err(status)) => Cause::of_node(&route.address, &status),
                 Err(_) => Cause::no_answer(&route.address),
             };
+            if self.router().security().is_renewed_since(renewals, &cause) && Instant::now() < deadline {
+                continue;
+            }
             let not_done = repeat == Repeat::Reads || cause.is_certainly_not_done();
             if !not_done {
                 unknown = Some(cause.clone().after(told.as_ref()));

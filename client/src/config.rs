@@ -1,6 +1,11 @@
-//! How a client reaches its cluster: addresses and timeouts.
+//! How a client reaches its cluster: addresses, timeouts, TLS and credentials.
 
 use std::time::Duration;
+
+use skein_proto::{broker::Reason, features::FeatureLevel};
+use tonic::{Code, metadata::AsciiMetadataValue};
+
+use crate::{cause::Cause, credentials::Credentials, tls::Tls};
 
 /// The request timeout is divided by this: a node has that long to answer a call before another one is tried.
 const ATTEMPTS_PER_REQUEST_TIMEOUT: u32 = 3;
@@ -16,6 +21,40 @@ pub(crate) struct Servers {
 pub(crate) struct Timeouts {
     pub(crate) connect: Duration,
     pub(crate) request: Duration,
+}
+
+/// How a client protects its connections, and whom and where its calls are for.
+#[derive(Debug, Default)]
+pub(crate) struct Security {
+    pub(crate) tls: Option<Tls>,
+    pub(crate) credentials: Option<Credentials>,
+    /// The name, and its percent-encoded form; `None` for the default namespace.
+    pub(crate) namespace: Option<(String, AsciiMetadataValue)>,
+}
+
+impl Security {
+    /// How often the token was replaced.
+    pub(crate) fn renewals(&self) -> u64 {
+        self.credentials.as_ref().map_or(0, Credentials::renewals)
+    }
+
+    /// Whether a call was refused for a token that has been replaced since, at `renewals`.
+    pub(crate) fn is_renewed_since(&self, renewals: u64, cause: &Cause) -> bool {
+        cause.reason == Reason::CredentialsInvalid && self.renewals() > renewals
+    }
+
+    /// Refuses a node that may ignore the namespace, and would then use the default one.
+    pub(crate) fn check_level(&self, address: &str, feature_level: u32) -> Result<(), Cause> {
+        if self.namespace.is_none() || feature_level >= FeatureLevel::THIRD.get() {
+            return Ok(());
+        }
+        let sentence = format!(
+            "the cluster at {address} has feature level {feature_level}, and namespaces need level {}; upgrade it, \
+             or use the default namespace",
+            FeatureLevel::THIRD
+        );
+        Err(Cause::new(Code::FailedPrecondition, Reason::NamespaceNotFound, sentence))
+    }
 }
 
 impl Timeouts {

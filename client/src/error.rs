@@ -8,7 +8,7 @@ use tonic::Status;
 pub use crate::cause::Cause;
 pub(crate) use crate::cause::reason_of;
 
-/// No node could be reached, or it is not clear which cluster is meant.
+/// No node could be reached or accepted the client, or it is not clear which cluster is meant.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConnectError {
@@ -40,6 +40,29 @@ pub enum ConnectError {
         /// The ids of their clusters.
         cluster_ids: [String; 2],
     },
+    /// A server is there, but TLS, the login, the namespace or a quota stands in the way.
+    #[error("{cause}")]
+    Refused {
+        /// The server.
+        server: String,
+        /// What stands in the way.
+        cause: Cause,
+    },
+    /// The settings for TLS, the credentials or the namespace cannot be used. No server was asked.
+    #[error("{0}")]
+    InvalidSettings(String),
+}
+
+impl ConnectError {
+    /// Returns the reason, for programs to decide by.
+    #[must_use]
+    pub fn reason(&self) -> Reason {
+        match self {
+            Self::NoneAnswered { cause, .. } | Self::Refused { cause, .. } => cause.reason,
+            Self::DifferentClusters { .. } => Reason::WrongCluster,
+            Self::NoServers | Self::InvalidAddress { .. } | Self::InvalidSettings(_) => Reason::Unspecified,
+        }
+    }
 }
 
 /// Declares an error that knows two outcomes, so that no operation can forget one of them.
@@ -128,6 +151,9 @@ pub enum SendError {
     /// The producer was closed.
     #[error("the producer is closed; build another one")]
     Closed,
+    /// The producer has ended, because the cluster refused its credentials, its permission or its namespace.
+    #[error("{0}")]
+    Denied(Cause),
 }
 
 impl SendError {
@@ -138,6 +164,7 @@ impl SendError {
             Self::TooLarge { .. } => Reason::MessageTooLarge,
             Self::TooHigh { .. } => Reason::InvalidProperty,
             Self::Closed => Reason::Unspecified,
+            Self::Denied(cause) => cause.reason,
         }
     }
 }

@@ -26,23 +26,28 @@
 //! # }
 //! ```
 //!
+//! For TLS, credentials and namespaces, see [`ClientBuilder`].
+//!
 //! Errors distinguish what certainly did not happen (`NotAccepted`) from what may have happened (`OutcomeUnknown`).
 //! They carry a [`Reason`] for programs and a sentence for people.
 //!
 //! The command line `skein` comes with the feature `cli`, which is on by default. Without default features
 //! (`default-features = false`) the library compiles without the dependencies that only the command line needs.
 
+mod access;
 mod browse;
 mod builder;
 mod cause;
 mod client;
 mod config;
 mod consumer;
+mod credentials;
 mod error;
 mod filter;
 mod long_poll;
 mod message;
 mod nodes;
+mod options;
 mod outcome;
 mod parking;
 mod position;
@@ -56,6 +61,7 @@ mod route_watch;
 mod routing;
 mod serve;
 mod settings;
+mod tls;
 mod topics;
 mod topology;
 mod unary;
@@ -70,10 +76,14 @@ pub use skein_proto::{
 pub use tonic::Code;
 
 pub use crate::{
+    access::{
+        Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
+    },
     browse::{BrowseOptions, Browsed},
     builder::ClientBuilder,
     client::Client,
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},
+    credentials::{RenewableToken, Secret},
     error::{
         Cause, ConfirmError, ConnectError, ConsumeError, Error, MalformedMessage, RedriveError, RequestError,
         SendError, ServeError, SettleError,
@@ -81,6 +91,7 @@ pub use crate::{
     filter::{Filter, ParseFilterError},
     message::Message,
     nodes::JoinTicket,
+    options::ConnectOptions,
     parking::{Parked, Parking},
     position::Position,
     producer::{Confirm, Producer, ProducerBuilder, TrySendError},
@@ -89,6 +100,7 @@ pub use crate::{
     request::Requester,
     serve::{HandlerError, SERVER_GROUP},
     settings::{Overflow, QueueSettings, QueueUpdate, Retention, Setting},
+    tls::{Tls, TlsError},
     topics::{Binding, Topic, TopicPublishResult},
     topology::{MemberState, Node, Shard, Topology},
     unary::{LeaseToken, NotSettled, Received, Settlement},

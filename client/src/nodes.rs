@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fmt::Display,
+    fmt::{self, Display},
 };
 
 use futures::future;
@@ -19,13 +19,19 @@ use crate::{
 };
 
 /// What a new node needs to join.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct JoinTicket {
     /// The id that the node will have.
     pub node: NodeId,
     /// The token to join with, valid once: `skein-node run --join-token`.
     pub join_token: String,
+}
+
+impl fmt::Debug for JoinTicket {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("JoinTicket").field("node", &self.node).finish_non_exhaustive()
+    }
 }
 
 impl Client {

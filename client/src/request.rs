@@ -59,10 +59,11 @@ struct Waits {
 }
 
 impl Client {
-    /// Creates a requester with a private reply queue.
+    /// Creates a requester with a private reply queue. The user needs the configure and consume permissions on
+    /// `reply.*`, and the publish permission on the queues that it asks.
     ///
     /// # Errors
-    /// When the cluster does not answer.
+    /// When the reply queue may not be created, or the cluster does not answer.
     pub async fn requester(&self) -> Result<Requester, RequestError> {
         let reply_queue = format!("reply.{:032x}", rand::random::<u128>());
         let settings = QueueSettings { expires: Some(REPLY_QUEUE_EXPIRES), ..QueueSettings::default() };

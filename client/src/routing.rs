@@ -4,6 +4,7 @@
 mod bootstrap;
 mod connection;
 mod pool;
+mod socket;
 mod watcher;
 
 use std::{
@@ -20,7 +21,7 @@ use skein_proto::{
     ids::{NodeId, ShardId},
 };
 use tokio::{
-    sync::{OwnedSemaphorePermit, Semaphore, watch},
+    sync::{Notify, OwnedSemaphorePermit, Semaphore, watch},
     time::{self, Instant},
 };
 use tonic::Request;
@@ -32,7 +33,8 @@ use self::{
 };
 pub(crate) use self::{connection::Channel, watcher::WATCHED_NODES};
 use crate::{
-    config::{Servers, Timeouts},
+    config::{Security, Servers, Timeouts},
+    credentials::Credentials,
     error::{Cause, ConnectError},
     topology::Topology,
 };
@@ -52,6 +54,7 @@ const OPENING_STREAMS_MAX: usize = 512;
 pub(crate) struct Router {
     servers: Servers,
     timeouts: Timeouts,
+    security: Arc<Security>,
     topology: watch::Sender<Topology>,
     pool: Pool,
     shards: Mutex<BTreeMap<String, ShardId>>,
@@ -59,6 +62,8 @@ pub(crate) struct Router {
     opening: Mutex<BTreeMap<ShardId, Arc<Semaphore>>>,
     /// The nodes that are watched.
     watched: Mutex<BTreeSet<NodeId>>,
+    /// Notified when a call succeeds.
+    accepted: Notify,
 }
 
 /// A node to talk to.
@@ -90,25 +95,41 @@ impl Route {
 
 impl Router {
     /// Asks the given servers for their cluster, and pins it: no call goes to another one.
-    pub(crate) async fn connect(servers: Servers, timeouts: Timeouts) -> Result<Self, ConnectError> {
+    pub(crate) async fn connect(
+        servers: Servers,
+        timeouts: Timeouts,
+        security: Arc<Security>,
+    ) -> Result<Self, ConnectError> {
         let asked_at = Instant::now();
-        let answers = bootstrap::find_cluster(&servers.given, timeouts).await?;
-        Ok(Self::new(servers, timeouts, answers, asked_at))
+        let answers = bootstrap::find_cluster(&servers.given, timeouts, &security).await?;
+        let router = Self::new(servers, timeouts, security, answers, asked_at);
+        router.log_in_ahead();
+        Ok(router)
     }
 
-    fn new(servers: Servers, timeouts: Timeouts, answers: Vec<Answer>, asked_at: Instant) -> Self {
+    fn new(
+        servers: Servers,
+        timeouts: Timeouts,
+        security: Arc<Security>,
+        answers: Vec<Answer>,
+        asked_at: Instant,
+    ) -> Self {
         let mut views = answers.iter().flatten().map(|(_, view)| view.clone());
         let mut topology = views.next().unwrap_or_default();
         for view in views {
             topology.learn(view);
         }
         let topology = watch::Sender::new(topology);
-        let pool = Pool::new(topology.clone(), timeouts);
+        let pool = Pool::new(topology.clone(), timeouts, Arc::clone(&security));
         for (server, answer) in servers.given.iter().zip(answers) {
             pool.record(server, answer.map(|(connection, _)| connection), asked_at);
         }
-        let (shards, opening, watched) = Default::default();
-        Self { servers, timeouts, topology, pool, shards, opening, watched }
+        let (shards, opening, watched, accepted) = Default::default();
+        Self { servers, timeouts, security, topology, pool, shards, opening, watched, accepted }
+    }
+
+    pub(crate) fn security(&self) -> &Security {
+        &self.security
     }
 
     /// Returns a receiver that is notified of every change of nodes and leaders, and of every new connection.
@@ -242,9 +263,19 @@ impl Router {
     /// Takes over the view that came from `address`. It is checked again, for a proxy may send each call elsewhere.
     fn learn(&self, address: &str, view: Topology) -> Result<(), Cause> {
         self.pool.check_cluster(address, &view)?;
-        self.topology.send_if_modified(|topology| topology.learn(view));
+        if self.topology.send_if_modified(|topology| topology.learn(view)) {
+            self.log_in_ahead();
+        }
         self.pool.prune(|| self.addresses());
         Ok(())
+    }
+
+    /// Connects to every node that is up, if the first login there takes longer than a failover.
+    fn log_in_ahead(&self) {
+        if self.security.credentials.as_ref().is_some_and(Credentials::is_password) {
+            let nodes = self.topology.borrow().nodes.clone();
+            nodes.iter().filter(|node| node.reachable).for_each(|node| drop(self.connection_to(node.id)));
+        }
     }
 
     /// Returns an open connection to a node: at the address that it advertises, or else through a given server. If
@@ -274,8 +305,12 @@ impl Router {
         Route::new(connections.swap_remove(turn as usize % connections.len()), false)
     }
 
-    /// Returns why there is no connection. That may pass, unless all given servers belong to another cluster by now.
+    /// Returns why there is no connection. That may pass, unless the nodes refuse the client, or all given servers
+    /// belong to another cluster by now.
     fn why_none(&self) -> Cause {
+        if let Some(refusal) = self.refusal() {
+            return refusal;
+        }
         let given = &self.servers.given;
         let mut failures: Vec<_> = given.iter().filter_map(|server| self.pool.failure(server)).collect();
         let foreign_count = failures.iter().filter(|cause| cause.reason == Reason::WrongCluster).count();
@@ -283,6 +318,27 @@ impl Router {
             failures.retain(Cause::is_retryable);
         }
         failures.pop().unwrap_or_else(|| Cause::unavailable(format!("{} is not connected", given.join(", "))))
+    }
+
+    /// Returns why TLS or the login fails at some address, if it does. That is retryable as long as another address
+    /// may yet work.
+    fn refusal(&self) -> Option<Cause> {
+        let failure = |address: String| (self.servers.given.contains(&address), self.pool.failure(&address));
+        let failures: Vec<_> = self.addresses().into_iter().map(failure).collect();
+        let barred =
+            failures.iter().filter_map(|(_, cause)| cause.as_ref().filter(|cause| cause.bars_connection()));
+        let cause = barred.min_by_key(|cause| !cause.is_denial())?;
+        // A given server that takes no connections may be restarting. An advertised address may be out of reach here.
+        let is_hopeless = |(is_given, failure): &(bool, Option<Cause>)| {
+            failure.as_ref().is_some_and(|failure| {
+                !failure.is_retryable() || failure.was_never_sent() && (cause.is_denial() || !is_given)
+            })
+        };
+        Some(if failures.iter().all(is_hopeless) {
+            cause.clone()
+        } else {
+            Cause::unavailable(cause.to_string())
+        })
     }
 
     /// Returns the open connections, those to try first in front: to nodes that the cluster can reach and, among these,
@@ -351,7 +407,7 @@ mod tests {
         let view = Topology { nodes, ..samples::topology(samples::shard(SHARD, leader, 1)) };
         let servers = Servers { given: vec![GIVEN.into()], only_given: false };
         let answers = vec![Ok((Connection::sample(GIVEN, 3), view))];
-        let router = Router::new(servers, timeouts, answers, Instant::now());
+        let router = Router::new(servers, timeouts, Arc::default(), answers, Instant::now());
         for id in connected {
             let address = format!("node:{id}");
             router.pool.record(&address, Ok(Connection::sample(&address, *id)), Instant::now());

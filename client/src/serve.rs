@@ -34,6 +34,8 @@ impl Client {
     /// full, that is a second later. A request whose answer no queue will ever take is rejected; an answer whose reply
     /// queue is gone is discarded.
     ///
+    /// The user needs the consume permission on the queue, and the publish permission on `reply.*`.
+    ///
     /// ```no_run
     /// # async fn run(client: skein_client::Client) -> Result<(), Box<dyn std::error::Error>> {
     /// use skein_client::Message;
@@ -87,8 +89,13 @@ impl Client {
                 tracing::warn!(%offset, attempt, reply_to, %error, "an answer is not stored yet");
                 drop(request.nack());
             }
-            Err(error) if error.reason() == Reason::QueueFull => {
+            Err(error) if is_full(&error) => {
                 tracing::warn!(%offset, attempt, reply_to, %error, "an answer waits for room");
+                drop(request.nack_after(FULL_AGAIN_AFTER));
+            }
+            // That is no fault of the request, so it stays for another server.
+            Err(error) if error.cause().bars_connection() && error.reason() != Reason::AccessDenied => {
+                tracing::warn!(%offset, attempt, reply_to, %error, "this server is refused");
                 drop(request.nack_after(FULL_AGAIN_AFTER));
             }
             // Another attempt would fail in the same way, and other requests are waiting.
@@ -109,4 +116,8 @@ impl Client {
             Err(error) => Err(error),
         }
     }
+}
+
+fn is_full(error: &Error) -> bool {
+    matches!(error.reason(), Reason::QueueFull | Reason::QuotaExceeded)
 }

@@ -103,6 +103,7 @@ impl Session {
     /// Runs one stream after the other.
     async fn go_on(&mut self) {
         loop {
+            let renewals = self.client.router().security().renewals();
             let cause = self.stream().await;
             self.shared.interruptions.fetch_add(1, Ordering::Relaxed);
             tracing::debug!(queue = self.subscribe.queue, %cause, "the consume stream ended");
@@ -115,7 +116,7 @@ impl Session {
                 self.lose(&cause);
                 continue;
             }
-            if !cause.is_retryable() {
+            if !cause.is_retryable() && !self.client.router().security().is_renewed_since(renewals, &cause) {
                 self.lose(&cause);
                 let reader = self.shared.lock().fail(ConsumeError::NotAccepted(cause));
                 return wake(reader);
@@ -139,6 +140,7 @@ impl Session {
             // leases.
             match self.client.shard_of(&self.subscribe.queue).await {
                 Ok(shard) => self.shard = shard,
+                Err(error) if error.cause().bars_connection() => return error.cause().clone(),
                 Err(error) => return unavailable(&format!("the partition is not found yet: {error}")),
             }
         }

@@ -42,6 +42,8 @@ pub(super) struct Limits {
     pub(super) message_bytes: usize,
     /// Whether nothing is published after a message that failed.
     pub(super) until_failure: bool,
+    /// Whether messages time out even while the node only slows the producer down.
+    pub(super) is_timeout_strict: bool,
 }
 
 /// Why a message was not taken.
@@ -88,6 +90,12 @@ pub(super) struct Batcher {
     /// The number of the current stream. Earlier streams have nothing to send any more.
     stream: u64,
     stream_waker: Option<Waker>,
+    /// Whether the node has accepted the current or last stream.
+    is_stream_open: bool,
+    /// When the timeout of all messages started again, unless it is strict.
+    progress_at: Option<Instant>,
+    /// Why the cluster has ended this producer.
+    denial: Option<Cause>,
     last_failure: Option<Cause>,
     first_failure: Option<ConfirmError>,
     is_closed: bool,
@@ -139,6 +147,9 @@ impl Batcher {
             buffer_bytes: BUFFER_BYTES_MIN,
             stream: 0,
             stream_waker: None,
+            is_stream_open: false,
+            progress_at: None,
+            denial: None,
             last_failure: None,
             first_failure: None,
             is_closed: false,
@@ -162,7 +173,7 @@ impl Batcher {
     ) -> Result<Confirm, Refused> {
         let (bytes, bytes_max) = (message.message_bytes(), self.limits.message_bytes);
         if self.is_closed {
-            return Err(Refused::For(SendError::Closed));
+            return Err(Refused::For(self.denial.clone().map_or(SendError::Closed, SendError::Denied)));
         }
         if bytes > bytes_max {
             return Err(Refused::For(SendError::TooLarge { bytes, bytes_max }));
@@ -217,6 +228,7 @@ impl Batcher {
     /// it with.
     pub(super) fn begin_stream(&mut self) -> (u64, ProducerId) {
         self.end_stream();
+        self.is_stream_open = false;
         let in_flight_count = std::mem::take(&mut self.in_flight_count);
         self.batches.iter_mut().take(in_flight_count).for_each(|batch| batch.was_sent = true);
         (self.stream, self.producer_id)
@@ -258,7 +270,7 @@ impl Batcher {
 
     /// Lowers the limits to those of the node.
     pub(super) fn opened(&mut self, opened: &node::PublishOpened) {
-        self.last_failure = None;
+        (self.last_failure, self.is_stream_open) = (None, true);
         let at_most = |limit: &mut usize, told: u64| {
             if told != 0 {
                 *limit = (*limit).min(usize::try_from(told).unwrap_or(usize::MAX));
@@ -289,6 +301,22 @@ impl Batcher {
         Ok(())
     }
 
+    /// Starts the timeout of all messages again, unless it is strict.
+    pub(super) fn note_progress(&mut self, now: Instant) {
+        self.progress_at = (!self.limits.is_timeout_strict).then_some(now);
+    }
+
+    /// Whether an open stream has confirmed nothing for this long, and progress would restart the timeout.
+    pub(super) fn is_held_back(&self, now: Instant, length: Duration) -> bool {
+        let has_waited = |batch: &Batch| self.waited(batch.created, now) >= length;
+        !self.limits.is_timeout_strict && self.is_stream_open && self.batches.front().is_some_and(has_waited)
+    }
+
+    /// How long a batch has waited, as far as the timeout counts it.
+    fn waited(&self, created: Instant, now: Instant) -> Duration {
+        now.duration_since(self.progress_at.map_or(created, |progress_at| progress_at.max(created)))
+    }
+
     pub(super) const fn unrouted_count(&self) -> u64 {
         self.unrouted_count
     }
@@ -301,6 +329,13 @@ impl Batcher {
             self.split_first(&mut settled);
             self.become_another_producer();
             return settled;
+        }
+        if cause.is_denial() {
+            (self.denial, self.is_closed) = (Some(cause.clone()), true);
+            // A revocation ends a stream at any point, even between storing a batch and confirming it.
+            if self.is_stream_open {
+                self.fail_while(Self::may_first_be_stored, cause, &mut settled);
+            }
         }
         match scope_of(cause.reason) {
             Scope::Batch => {
@@ -381,11 +416,11 @@ impl Batcher {
     /// Fails messages that have waited too long. Also returns whether the current stream has to be given up.
     pub(super) fn expire(&mut self, now: Instant) -> (Settled, bool) {
         let mut settled = Settled::default();
-        let has_expired = |created: Instant| now.duration_since(created) >= self.delivery_timeout;
+        let has_expired = |created: Instant| self.waited(created, now) >= self.delivery_timeout;
         if self.open.as_ref().is_some_and(|open| has_expired(open.created)) {
             self.seal();
         }
-        let has_expired = |batch: &Batch| now.duration_since(batch.created) >= self.delivery_timeout;
+        let has_expired = |batch: &Batch| self.waited(batch.created, now) >= self.delivery_timeout;
         let expired_count = self.batches.iter().take_while(|batch| has_expired(batch)).count();
         if expired_count == 0 {
             return (settled, false);

@@ -5,6 +5,7 @@ mod confirm;
 mod error;
 mod partition_stream;
 mod partitioner;
+mod rate_quota;
 mod session;
 
 use std::{sync::Arc, time::Duration};
@@ -36,7 +37,7 @@ const BATCH_BYTES: usize = 256 << 10;
 /// The default limit of messages in a batch.
 const BATCH_MESSAGES: usize = 4_096;
 
-/// The default time from [`Producer::send`] to the outcome. Long enough to restart a cluster.
+/// How long messages wait by default while the cluster takes none. Long enough to restart a cluster.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// How long the node has to end the stream once everything is confirmed. Nothing depends on the stream any more.
@@ -68,6 +69,7 @@ impl ProducerBuilder {
             batch_messages: BATCH_MESSAGES,
             message_bytes: limits::MESSAGE_BYTES_MAX_CEILING,
             until_failure: false,
+            is_timeout_strict: false,
         };
         let destination = Destination { name: queue, ..Destination::default() };
         Self { client, destination, limits, delivery_timeout: DELIVERY_TIMEOUT }
@@ -102,11 +104,20 @@ impl ProducerBuilder {
         self
     }
 
-    /// Sets how long a message may wait for its confirm. Default: 60 s. Checked in steps of a twentieth of that time,
-    /// at most 250 ms. See [`Producer`] for what happens then.
+    /// Sets how long a message may wait for its confirm, whatever it waits for. Checked in steps of a twentieth of that
+    /// time, at most 250 ms. See [`Producer`] for what happens then. Default: a [stall timeout](Self::stall_timeout) of
+    /// 60 s.
     #[must_use]
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
-        self.delivery_timeout = timeout;
+        (self.delivery_timeout, self.limits.is_timeout_strict) = (timeout, true);
+        self
+    }
+
+    /// Like [`Self::delivery_timeout`], which it replaces, but backpressure does not count: the time starts again with
+    /// each confirm, and stands still while a rate quota holds the stream back. Default: 60 s.
+    #[must_use]
+    pub fn stall_timeout(mut self, timeout: Duration) -> Self {
+        (self.delivery_timeout, self.limits.is_timeout_strict) = (timeout, false);
         self
     }
 
@@ -178,6 +189,11 @@ impl ProducerBuilder {
 /// everything that waits fails at once: nothing overtakes what was refused, and the publisher learns of it soon. A
 /// batch that does not fit is split first, so that the queue takes as many messages as it has room for.
 ///
+/// The same holds for a quota of stored bytes. A rate quota only slows the producer down: [`Producer::send`] waits.
+///
+/// When the cluster refuses the credentials, the permission or the namespace, the producer ends. Messages on their way
+/// fail with [`ConfirmError::OutcomeUnknown`], and later ones with [`SendError::Denied`].
+///
 /// After a producer is dropped, the messages that it has taken are published in the background, as long as the runtime
 /// lives and the delivery timeout allows; [`Producer::close`] waits for that.
 ///
@@ -211,7 +227,7 @@ impl Producer {
     /// whether that future is awaited or not.
     ///
     /// # Errors
-    /// When the message is too large for the cluster, or the producer is closed.
+    /// When the message is too large for the cluster, or the producer is closed or was denied.
     pub async fn send(&self, message: impl Into<Message>) -> Result<Confirm, SendError> {
         let message = EncodableMessage::new(message.into());
         loop {
@@ -226,7 +242,7 @@ impl Producer {
     /// Takes a message if the window has room.
     ///
     /// # Errors
-    /// When the window is full, the message is too large for the cluster, or the producer is closed.
+    /// When the window is full, the message is too large for the cluster, or the producer is closed or was denied.
     pub fn try_send(&self, message: impl Into<Message>) -> Result<Confirm, TrySendError> {
         let message = EncodableMessage::new(message.into());
         self.offer(&message).map_err(|refused| match refused {

@@ -25,6 +25,7 @@ use super::{
     batcher::{Settled, UnexpectedConfirm},
     partition_stream::Shared,
     partitioner::Partitioner,
+    rate_quota,
 };
 use crate::{
     client::Client, error::Cause, retry::Backoff, route_watch::RouteWatch, topology::Topology, unary::broker,
@@ -46,6 +47,7 @@ pub(super) struct Session {
     shared: Arc<Shared>,
     topology: watch::Receiver<Topology>,
     backoff: Backoff,
+    delivery_timeout: Duration,
     expiry_check_interval: Duration,
     /// The streams to all partitions, if the destination is one of them.
     partitioner: Option<Arc<Partitioner>>,
@@ -94,6 +96,7 @@ impl Session {
             shared,
             topology,
             backoff: Backoff::default(),
+            delivery_timeout,
             expiry_check_interval,
             partitioner,
         }
@@ -102,6 +105,7 @@ impl Session {
     /// Runs until the producer is closed and everything it took is settled.
     pub(super) async fn run(mut self) {
         loop {
+            let renewals = self.client.router().security().renewals();
             let end = self.stream_until_expiry().await;
             self.end_stream();
             match end {
@@ -110,6 +114,12 @@ impl Session {
                 // The current leader is then tried first, and directly.
                 End::Moved => self.backoff.reset(),
                 End::Expired => {}
+                End::Failed(cause) if self.client.router().security().is_renewed_since(renewals, &cause) => {}
+                End::Failed(cause) if cause.is_denial() => {
+                    tracing::debug!(destination = self.destination.name, %cause, "the producer is denied");
+                    let settled = self.shared.lock().refuse(&cause);
+                    return publish(&self.shared, settled);
+                }
                 End::Failed(cause) => self.on_failed(cause).await,
             }
         }
@@ -131,11 +141,14 @@ impl Session {
         let shared = Arc::clone(&self.shared);
         let mut checks = time::interval(self.expiry_check_interval);
         checks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        let mut held_back =
+            Box::pin(rate_quota::wait_out(self.client.clone(), &shared, self.delivery_timeout));
         let mut stream = std::pin::pin!(self.stream());
         let mut finished_since = None;
         loop {
             tokio::select! {
                 end = &mut stream => return end,
+                never = &mut held_back => match never {},
                 now = checks.tick() => {
                     if expire(&shared, now) {
                         return End::Expired;
@@ -198,8 +211,12 @@ impl Session {
             let mut batcher = self.shared.lock();
             if let Some(opened) = &response.opened {
                 batcher.opened(opened);
+                self.client.router().note_accepted();
                 self.shard = ShardId::new(opened.shard_id);
                 self.client.router().remember_shard(&self.destination.name, self.shard);
+            }
+            if !response.confirms.is_empty() {
+                batcher.note_progress(Instant::now());
             }
             let taken =
                 response.confirms.iter().try_for_each(|confirm| batcher.confirm(confirm, &mut settled));

@@ -1,10 +1,18 @@
 //! Finds out from the given servers which cluster is meant.
 
+use std::sync::Arc;
+
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use tokio::time::{self, Instant};
 
 use super::connection::Connection;
-use crate::{cause::Cause, config::Timeouts, error::ConnectError, retry::Backoff, topology::Topology};
+use crate::{
+    cause::Cause,
+    config::{Security, Timeouts},
+    error::ConnectError,
+    retry::Backoff,
+    topology::Topology,
+};
 
 /// What came of asking one server.
 pub(super) type Answer = Result<(Connection, Topology), Cause>;
@@ -14,40 +22,68 @@ pub(super) type Answer = Result<(Connection, Topology), Cause>;
 pub(super) async fn find_cluster(
     servers: &[String],
     timeouts: Timeouts,
+    security: &Arc<Security>,
 ) -> Result<Vec<Answer>, ConnectError> {
-    let deadline = Instant::now() + timeouts.request;
+    let started = Instant::now();
+    let deadline = started + timeouts.request;
     let mut backoff = Backoff::default();
+    let mut answers: Vec<Answer> = servers.iter().map(|server| Err(Cause::no_answer(server))).collect();
     loop {
-        let answers = ask_all(servers, timeouts, deadline).await;
+        ask_all(servers, &mut answers, timeouts, security, deadline).await;
         if answers.iter().any(Result::is_ok) {
             return check_one_cluster(&answers).map(|()| answers);
         }
-        // Another server may yet start, whatever one that is no node says.
-        let failures = answers.into_iter().filter_map(Result::err);
-        let cause = failures.max_by_key(Cause::is_retryable).ok_or(ConnectError::NoServers)?;
+        let failures: Vec<_> = answers.iter().filter_map(|answer| answer.as_ref().err()).collect();
         let delay = backoff.next_delay(rand::random());
-        if Instant::now() + delay >= deadline || !cause.is_retryable() {
-            return Err(ConnectError::NoneAnswered { servers: servers.to_vec(), cause });
+        let retry_at = Instant::now() + delay;
+        // Another server may yet start, whatever one that is no node says.
+        let cause =
+            *failures.iter().max_by_key(|cause| cause.is_retryable()).ok_or(ConnectError::NoServers)?;
+        let is_over = retry_at >= deadline || !cause.is_retryable();
+        let barred = servers.iter().zip(&failures).filter(|(_, cause)| cause.bars_connection());
+        if let Some((server, cause)) = barred.min_by_key(|(_, cause)| !cause.is_denial()) {
+            // A node that is starting is waited for. Addresses where nothing listens get only the connect timeout.
+            let is_starting = |cause: &&Cause| cause.is_retryable() && !cause.was_never_sent();
+            let has_hope = failures.iter().any(is_starting) || retry_at < started + timeouts.connect;
+            if is_over || cause.is_denial() || !has_hope {
+                return Err(ConnectError::Refused { server: server.clone(), cause: (*cause).clone() });
+            }
+        }
+        if is_over {
+            return Err(ConnectError::NoneAnswered { servers: servers.to_vec(), cause: cause.clone() });
         }
         time::sleep(delay).await;
     }
 }
 
-/// Asks all servers at once. After the first answer the others still get the connect timeout: if the fastest server
-/// decided, a list that names two clusters would lead to either.
-async fn ask_all(servers: &[String], timeouts: Timeouts, mut deadline: Instant) -> Vec<Answer> {
-    let mut answers: Vec<Answer> = servers.iter().map(|server| Err(Cause::no_answer(server))).collect();
+/// Asks all servers at once, but for those that have refused the client. After the first answer the others still get
+/// the connect timeout: if the fastest server decided, a list that names two clusters would lead to either.
+async fn ask_all(
+    servers: &[String],
+    answers: &mut [Answer],
+    timeouts: Timeouts,
+    security: &Arc<Security>,
+    mut deadline: Instant,
+) {
     let mut asked = FuturesUnordered::new();
     for (place, server) in servers.iter().enumerate() {
-        asked.push(async move { (place, Connection::open(server, timeouts).await) });
+        if !answers[place].as_ref().is_err_and(Cause::bars_connection) {
+            answers[place] = Err(Cause::no_answer(server));
+            asked.push(async move { (place, ask(server, timeouts, security).await) });
+        }
     }
     while let Ok(Some((place, answer))) = time::timeout_at(deadline, asked.next()).await {
-        if answer.is_ok() {
+        if answer.as_ref().err().is_none_or(Cause::is_denial) {
             deadline = deadline.min(Instant::now() + timeouts.connect);
         }
         answers[place] = answer;
     }
-    answers
+}
+
+async fn ask(server: &str, timeouts: Timeouts, security: &Arc<Security>) -> Answer {
+    let (connection, view) = Connection::open(server, timeouts, security).await?;
+    security.check_level(server, view.feature_level)?;
+    Ok((connection, view))
 }
 
 fn check_one_cluster(answers: &[Answer]) -> Result<(), ConnectError> {

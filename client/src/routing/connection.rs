@@ -5,12 +5,7 @@
 
 use std::{
     error::Error,
-    io,
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::Arc,
     task::{Context, Poll},
     time::Duration,
 };
@@ -18,16 +13,12 @@ use std::{
 use futures::future::{BoxFuture, FutureExt as _};
 use hyper_util::{client::legacy::connect::HttpConnector, rt::TokioIo};
 use skein_proto::{
-    CLUSTER_ID_METADATA,
+    CLUSTER_ID_METADATA, NAMESPACE_METADATA,
     broker::{GetClusterRequest, cluster_client::ClusterClient},
     ids::NodeId,
     limits,
 };
-use tokio::{
-    io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
-    time,
-};
+use tokio::time;
 use tonic::{
     Request, Status,
     codegen::Service,
@@ -36,9 +27,12 @@ use tonic::{
     transport::{self, Endpoint, Uri},
 };
 
+use super::socket::{Socket, SocketState};
 use crate::{
     cause::{Cause, NotSent},
-    config::Timeouts,
+    config::{Security, Timeouts},
+    error::ConnectError,
+    tls::Tls,
     topology::Topology,
 };
 
@@ -47,17 +41,32 @@ use crate::{
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What calls are made on. Each names the cluster that it is meant for: a proxy that speaks HTTP/2 may send it to
-/// another node than the one that answered first.
-pub(crate) type Channel = InterceptedService<transport::Channel, ClusterMark>;
+/// The longest TLS handshake: as long as a connection may be silent.
+const HANDSHAKE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEPALIVE_TIMEOUT);
 
-#[derive(Debug, Clone)]
-pub(crate) struct ClusterMark(Option<AsciiMetadataValue>);
+/// What calls are made on.
+pub(crate) type Channel = InterceptedService<transport::Channel, CallMetadata>;
 
-impl Interceptor for ClusterMark {
+/// Adds to each call the credentials, the namespace, and the cluster that it is meant for: a proxy that speaks HTTP/2
+/// may send it to another node than the one that answered first.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct CallMetadata {
+    cluster_id: Option<AsciiMetadataValue>,
+    security: Arc<Security>,
+}
+
+impl Interceptor for CallMetadata {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        if let Some(cluster_id) = &self.0 {
-            request.metadata_mut().insert(CLUSTER_ID_METADATA, cluster_id.clone());
+        let metadata = request.metadata_mut();
+        if let Some(cluster_id) = &self.cluster_id {
+            metadata.insert(CLUSTER_ID_METADATA, cluster_id.clone());
+        }
+        if let Some((_, namespace)) = &self.security.namespace {
+            metadata.insert(NAMESPACE_METADATA, namespace.clone());
+        }
+        if let Some(credentials) = &self.security.credentials {
+            let malformed = |error: ConnectError| Status::unauthenticated(error.to_string());
+            metadata.insert("authorization", credentials.authorization().map_err(malformed)?);
         }
         Ok(request)
     }
@@ -70,57 +79,73 @@ pub(super) struct Connection {
     /// The node that answered. Behind a proxy, that need not be one which advertises the address.
     pub(super) node: NodeId,
     pub(super) channel: Channel,
-    is_closed: Arc<AtomicBool>,
+    socket: Arc<SocketState>,
 }
 
 impl Connection {
-    /// Connects, and returns the cluster as the node at the other end sees it.
-    pub(super) async fn open(address: &str, timeouts: Timeouts) -> Result<(Self, Topology), Cause> {
-        let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|_| Cause::unavailable(format!("{address:?} is not an address")))?
-            .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(limits::CONNECTION_WINDOW_BYTES)
-            .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
-            .keep_alive_timeout(KEEPALIVE_TIMEOUT)
-            .keep_alive_while_idle(true);
+    /// Connects and logs in, and returns the cluster as the node at the other end sees it.
+    pub(super) async fn open(
+        address: &str,
+        timeouts: Timeouts,
+        security: &Arc<Security>,
+    ) -> Result<(Self, Topology), Cause> {
+        let endpoint = endpoint(address, security.tls.is_some())
+            .ok_or_else(|| Cause::unavailable(format!("{address:?} is not an address")))?;
         let mut tcp = HttpConnector::new();
         tcp.set_nodelay(true);
         tcp.set_connect_timeout(Some(timeouts.connect));
-        let is_closed = Arc::<AtomicBool>::default();
+        let socket = SocketState::new(address);
         let channel = endpoint.connect_with_connector_lazy(DialOnce {
             tcp: Some(tcp),
+            tls: security.tls.clone(),
             afterwards: Cause::unavailable(format!("the connection to {address} was lost")),
-            is_closed: Arc::clone(&is_closed),
+            socket: Arc::clone(&socket),
         });
-        let mut cluster = ClusterClient::new(channel.clone());
+        let mut metadata = CallMetadata { cluster_id: None, security: Arc::clone(security) };
+        let mut cluster = ClusterClient::new(Channel::new(channel.clone(), metadata.clone()));
         let answer = time::timeout(timeouts.attempt(), cluster.get_cluster(GetClusterRequest {}))
             .await
             .map_err(|_| Cause::no_answer(address))?
-            .map_err(|status| Cause::of_node(address, &status))?;
+            .map_err(|status| socket.tls_failure().unwrap_or_else(|| Cause::of_node(address, &status)))?;
         let view = answer.into_inner().topology.unwrap_or_default();
-        let channel = Channel::new(channel, ClusterMark(view.cluster_id.parse().ok()));
-        let node = NodeId::new(view.answering_node_id);
-        Ok((Self { address: address.to_owned(), node, channel, is_closed }, view.into()))
+        metadata.cluster_id = view.cluster_id.parse().ok();
+        let (node, channel) = (NodeId::new(view.answering_node_id), Channel::new(channel, metadata));
+        Ok((Self { address: address.to_owned(), node, channel, socket }, view.into()))
     }
 
     pub(super) fn is_open(&self) -> bool {
-        !self.is_closed.load(Ordering::Relaxed)
+        !self.socket.is_closed()
     }
 }
 
 /// Returns a channel on which every call fails with `cause`, without leaving this machine.
 pub(super) fn to_nowhere(cause: Cause) -> Channel {
-    let never = DialOnce { tcp: None, afterwards: cause, is_closed: Arc::default() };
+    let never = DialOnce { tcp: None, tls: None, afterwards: cause, socket: Arc::default() };
     let channel = Endpoint::from_static("http://nowhere.invalid").connect_with_connector_lazy(never);
-    Channel::new(channel, ClusterMark(None))
+    Channel::new(channel, CallMetadata::default())
+}
+
+fn endpoint(address: &str, has_tls: bool) -> Option<Endpoint> {
+    // The connector adds TLS itself. Only the calls name the scheme, which proxies look at.
+    let scheme = if has_tls { "https" } else { "http" };
+    let endpoint = Endpoint::from_shared(format!("http://{address}"))
+        .ok()?
+        .origin(format!("{scheme}://{address}").parse().ok()?)
+        .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
+        .initial_connection_window_size(limits::CONNECTION_WINDOW_BYTES)
+        .http2_keep_alive_interval(KEEPALIVE_INTERVAL)
+        .keep_alive_timeout(KEEPALIVE_TIMEOUT)
+        .keep_alive_while_idle(true);
+    Some(endpoint)
 }
 
 /// A connector that keeps a channel from reconnecting by itself.
 struct DialOnce {
     tcp: Option<HttpConnector>,
+    tls: Option<Tls>,
     /// Why calls fail once `tcp` is used up.
     afterwards: Cause,
-    is_closed: Arc<AtomicBool>,
+    socket: Arc<SocketState>,
 }
 
 impl Service<Uri> for DialOnce {
@@ -135,59 +160,17 @@ impl Service<Uri> for DialOnce {
     fn call(&mut self, uri: Uri) -> Self::Future {
         let Some(mut tcp) = self.tcp.take() else {
             // After a GOAWAY the socket stays for the streams that it has, and takes no new ones.
-            self.is_closed.store(true, Ordering::Relaxed);
+            self.socket.close();
             return std::future::ready(Err(NotSent(self.afterwards.clone()).into())).boxed();
         };
-        let (dialled, is_closed) = (tcp.call(uri), Arc::clone(&self.is_closed));
-        async move { Ok(TokioIo::new(Socket { stream: dialled.await?.into_inner(), is_closed })) }.boxed()
-    }
-}
-
-/// A socket that tells when it is closed.
-struct Socket {
-    stream: TcpStream,
-    is_closed: Arc<AtomicBool>,
-}
-
-impl Drop for Socket {
-    fn drop(&mut self) {
-        self.is_closed.store(true, Ordering::Relaxed);
-    }
-}
-
-impl AsyncRead for Socket {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_read(cx, buffer)
-    }
-}
-
-impl AsyncWrite for Socket {
-    fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
-    }
-
-    fn poll_write_vectored(
-        mut self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        parts: &[io::IoSlice<'_>],
-    ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write_vectored(cx, parts)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
+        let (dialled, tls, state) = (tcp.call(uri), self.tls.take(), Arc::clone(&self.socket));
+        async move {
+            let tcp = dialled.await?.into_inner();
+            // The channel's task outlives a call that has timed out, so a silent server must not hold it.
+            let socket = time::timeout(HANDSHAKE_TIMEOUT, Socket::new(tcp, tls, state)).await?;
+            Ok(TokioIo::new(socket.map_err(NotSent)?))
+        }
+        .boxed()
     }
 }
 
@@ -196,6 +179,6 @@ impl Connection {
     /// Returns a connection that counts as open, for tests of who is chosen.
     pub(super) fn sample(address: &str, node: u64) -> Self {
         let channel = to_nowhere(Cause::unavailable("it is a sample"));
-        Self { address: address.to_owned(), node: NodeId::new(node), channel, is_closed: Arc::default() }
+        Self { address: address.to_owned(), node: NodeId::new(node), channel, socket: Arc::default() }
     }
 }

@@ -11,7 +11,11 @@ use tokio::{
 use tonic::Code;
 
 use super::connection::Connection;
-use crate::{cause::Cause, config::Timeouts, topology::Topology};
+use crate::{
+    cause::Cause,
+    config::{Security, Timeouts},
+    topology::Topology,
+};
 
 /// How long a leader that is dialled for the first time is waited for, before another node forwards to it. Enough
 /// within a region; from further away, streams move to the leader once it has answered.
@@ -19,6 +23,10 @@ pub(super) const HEAD_START: Duration = Duration::from_millis(100);
 
 /// The least time between two dials of an address, however many calls would like to go there.
 const REDIAL_AFTER: Duration = Duration::from_millis(100);
+
+/// The least time from a dial that TLS or the login has failed to the next one. Longer than the longest backoff, so
+/// that a call which waits for the dial sees its outcome.
+const REDIAL_BARRED_AFTER: Duration = Duration::from_secs(1);
 
 /// The most addresses that are remembered. Beyond that, those that have left the topology are forgotten.
 const ADDRESSES_MAX: usize = 256;
@@ -28,6 +36,7 @@ const ADDRESSES_MAX: usize = 256;
 pub(super) struct Pool {
     cluster_id: Arc<str>,
     timeouts: Timeouts,
+    security: Arc<Security>,
     entries: watch::Sender<BTreeMap<String, Entry>>,
     /// Streams wait for this to change when they have no route, or not the best one.
     topology: watch::Sender<Topology>,
@@ -41,13 +50,21 @@ struct Entry {
     was_silent: bool,
     is_dialling: bool,
     dialled_at: Instant,
+    /// When the last dial ended.
+    ended_at: Instant,
+    /// How often the token had been replaced when the last dial began.
+    renewals: u64,
 }
 
 impl Pool {
     /// Creates a pool that is pinned to the cluster of `topology`.
-    pub(super) fn new(topology: watch::Sender<Topology>, timeouts: Timeouts) -> Self {
+    pub(super) fn new(
+        topology: watch::Sender<Topology>,
+        timeouts: Timeouts,
+        security: Arc<Security>,
+    ) -> Self {
         let cluster_id = topology.borrow().cluster_id.as_str().into();
-        Self { cluster_id, timeouts, entries: watch::Sender::default(), topology }
+        Self { cluster_id, timeouts, security, entries: watch::Sender::default(), topology }
     }
 
     /// Returns the connection to an address, if it is open.
@@ -55,9 +72,12 @@ impl Pool {
         self.entries.borrow().get(address)?.open().cloned()
     }
 
-    /// Returns why the last dial of an address failed, if it did.
+    /// Returns why the last dial of an address failed, if it did. A refusal does not count while it is being checked.
     pub(super) fn failure(&self, address: &str) -> Option<Cause> {
-        self.entries.borrow().get(address)?.outcome.as_ref()?.as_ref().err().cloned()
+        let entries = self.entries.borrow();
+        let entry = entries.get(address)?;
+        let is_stale = entry.is_dialling || entry.renewals != self.security.renewals();
+        entry.failure().filter(|cause| !(is_stale && cause.bars_connection())).cloned()
     }
 
     /// Dials an address in the background, unless it is connected or was dialled a moment ago.
@@ -93,8 +113,10 @@ impl Pool {
     pub(super) fn record(&self, address: &str, outcome: Result<Connection, Cause>, dialled_at: Instant) {
         let mut is_news = outcome.is_ok();
         let was_silent = outcome.is_err() && dialled_at.elapsed() >= self.timeouts.connect.min(HEAD_START);
-        let entry = Entry { outcome: Some(outcome), was_silent, is_dialling: false, dialled_at };
         self.entries.send_modify(|entries| {
+            let renewals = entries.get(address).map_or(0, |entry| entry.renewals);
+            let (outcome, ended_at) = (Some(outcome), Instant::now());
+            let entry = Entry { outcome, was_silent, is_dialling: false, dialled_at, ended_at, renewals };
             let before = entries.insert(address.to_owned(), entry);
             is_news |= before.is_some_and(|before| before.head_start_end().is_some());
         });
@@ -123,18 +145,28 @@ impl Pool {
     }
 
     fn dial_after(&self, address: &str, pause: Duration) {
-        let dialled_at = Instant::now();
+        let (dialled_at, renewals) = (Instant::now(), self.security.renewals());
         let is_due = self.entries.send_if_modified(|entries| match entries.get_mut(address) {
             Some(entry) => {
-                let is_due =
-                    !entry.is_dialling && entry.open().is_none() && entry.dialled_at + pause <= dialled_at;
+                let is_barred =
+                    entry.failure().is_some_and(Cause::bars_connection) && entry.renewals == renewals;
+                let due_at =
+                    if is_barred { entry.ended_at + REDIAL_BARRED_AFTER } else { entry.dialled_at + pause };
+                let is_due = !entry.is_dialling && entry.open().is_none() && due_at <= dialled_at;
                 if is_due {
-                    (entry.is_dialling, entry.dialled_at) = (true, dialled_at);
+                    (entry.is_dialling, entry.dialled_at, entry.renewals) = (true, dialled_at, renewals);
                 }
                 is_due
             }
             None => {
-                let first = Entry { outcome: None, was_silent: false, is_dialling: true, dialled_at };
+                let first = Entry {
+                    outcome: None,
+                    was_silent: false,
+                    is_dialling: true,
+                    dialled_at,
+                    ended_at: dialled_at,
+                    renewals,
+                };
                 entries.insert(address.to_owned(), first);
                 true
             }
@@ -146,13 +178,22 @@ impl Pool {
     }
 
     async fn open(&self, address: &str) -> Result<Connection, Cause> {
-        let (connection, view) = Connection::open(address, self.timeouts).await?;
-        self.check_cluster(address, &view).inspect_err(|cause| {
-            if self.failure(address).as_ref() != Some(cause) {
+        let opened = Connection::open(address, self.timeouts, &self.security).await;
+        let checked = opened.and_then(|(connection, view)| {
+            self.check_cluster(address, &view)?;
+            // The cluster has had the level, so this node is only behind.
+            let is_behind = |cause: Cause| Cause::unavailable(cause.message);
+            self.security.check_level(address, view.feature_level).map_err(is_behind)?;
+            Ok(connection)
+        });
+        checked.inspect_err(|cause| {
+            let known = self.entries.borrow().get(address).and_then(Entry::failure).map(|known| known.reason);
+            if (cause.bars_connection() || cause.reason == Reason::WrongCluster)
+                && known != Some(cause.reason)
+            {
                 tracing::warn!(%cause, "an address is not used");
             }
-        })?;
-        Ok(connection)
+        })
     }
 
     async fn wait_dialled(&self, address: &str, until: Option<Instant>) {
@@ -167,6 +208,10 @@ impl Pool {
 impl Entry {
     fn open(&self) -> Option<&Connection> {
         self.outcome.as_ref()?.as_ref().ok().filter(|connection| connection.is_open())
+    }
+
+    fn failure(&self) -> Option<&Cause> {
+        self.outcome.as_ref()?.as_ref().err()
     }
 
     fn head_start_end(&self) -> Option<Instant> {

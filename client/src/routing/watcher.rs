@@ -29,11 +29,30 @@ impl Router {
                 let _ = time::timeout(WATCH_AGAIN_AFTER, changes.changed()).await;
                 continue;
             };
+            let renewals = self.security.renewals();
             let Err(cause) = self.watch_node(&connection, &mut backoff).await;
+            if cause.is_denial() {
+                // The node stays taken, so that no other watcher tries it either.
+                self.wait_accepted(renewals).await;
+            }
             lock(&self.watched).remove(&connection.node);
             tracing::debug!(address = connection.address, %cause, "lost sight of the topology");
             self.dial_some(turn);
             time::sleep(backoff.next_delay(rand::random())).await;
+        }
+    }
+
+    /// Tells watchers that were denied that the cluster accepts the client.
+    pub(crate) fn note_accepted(&self) {
+        self.accepted.notify_waiters();
+    }
+
+    /// Waits until a call succeeds, or the token is replaced.
+    async fn wait_accepted(&self, renewals: u64) {
+        let Some(credentials) = &self.security.credentials else { return self.accepted.notified().await };
+        tokio::select! {
+            () = self.accepted.notified() => {}
+            () = credentials.renewed(renewals) => {}
         }
     }
 
@@ -47,10 +66,11 @@ impl Router {
         Some(connection)
     }
 
-    /// Dials a few of the addresses without a connection, other ones each turn.
+    /// Dials a few of the addresses without a connection, other ones each turn. Only calls repeat a failed login.
     fn dial_some(&self, turn: usize) {
         let mut addresses = self.addresses();
-        addresses.retain(|address| self.pool.get(address).is_none());
+        let is_denied = |address: &str| self.pool.failure(address).is_some_and(|cause| cause.is_denial());
+        addresses.retain(|address| self.pool.get(address).is_none() && !is_denied(address));
         let first = turn * WATCHED_NODES % addresses.len().max(1);
         addresses.iter().cycle().skip(first).take(WATCHED_NODES).for_each(|address| self.pool.dial(address));
     }

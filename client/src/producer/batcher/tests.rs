@@ -17,6 +17,7 @@ fn batcher(batch_messages: usize) -> Batcher {
         batch_messages,
         message_bytes: 1 << 10,
         until_failure: false,
+        is_timeout_strict: true,
     };
     Batcher::new(limits, TIMEOUT)
 }
@@ -39,6 +40,39 @@ fn sequences(batcher: &mut Batcher) -> Vec<u64> {
 
 fn cause(reason: Reason) -> Cause {
     Cause::new(Code::InvalidArgument, reason, "refused")
+}
+
+#[test]
+fn a_denial_ends_the_producer_and_leaves_unknown_what_an_open_stream_carried() {
+    for is_open in [false, true] {
+        let (mut batcher, now) = (batcher(1), Instant::now());
+        batcher.begin_stream();
+        if is_open {
+            batcher.opened(&node::PublishOpened::default());
+        }
+        let sent = push(&mut batcher, now);
+        assert_eq!(sequences(&mut batcher), [1]);
+        let waiting = push(&mut batcher, now);
+        let denied = cause(Reason::AccessDenied);
+        batcher.refuse(&denied).publish();
+        assert_eq!(matches!(sent.try_get(), Some(Err(ConfirmError::OutcomeUnknown(_)))), is_open);
+        assert_eq!(waiting.try_get(), Some(Err(ConfirmError::NotAccepted(denied.clone()))));
+        let later = batcher.push(&EncodableMessage::new(Message::new("body")), || now);
+        assert_eq!(later.unwrap_err(), Refused::For(SendError::Denied(denied)));
+        assert!(batcher.is_finished());
+    }
+}
+
+#[test]
+fn progress_restarts_the_timeout_unless_it_is_strict() {
+    for is_strict in [false, true] {
+        let (mut batcher, now) = (batcher(1), Instant::now());
+        batcher.limits.is_timeout_strict = is_strict;
+        drop(push(&mut batcher, now));
+        batcher.note_progress(now + TIMEOUT / 2);
+        assert_eq!(batcher.expire(now + TIMEOUT).0.is_empty(), !is_strict);
+        assert_eq!(batcher.expire(now + TIMEOUT / 2 + TIMEOUT).0.is_empty(), is_strict);
+    }
 }
 
 #[test]

@@ -1,0 +1,281 @@
+//! Manages users, their tokens and permissions, and namespaces.
+
+mod types;
+
+use std::time::Duration;
+
+use skein_proto::{
+    broker::{self, Reason, access_client::AccessClient},
+    limits,
+};
+use tonic::{Code, Response, Status};
+
+pub use self::types::{
+    Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
+};
+use crate::{
+    client::{Client, Repeat},
+    credentials::Secret,
+    error::{Cause, Error},
+    routing::Channel,
+};
+
+impl Client {
+    /// Returns whom the cluster takes this client for.
+    ///
+    /// # Errors
+    /// When the cluster does not answer, or its version has no users ([`Reason::NodeTooOld`]). That holds for all calls
+    /// about users and namespaces.
+    pub async fn who_am_i(&self) -> Result<Identity, Error> {
+        let request = broker::WhoAmIRequest {};
+        let answer =
+            self.access(Repeat::Reads, request, |mut to, request| async move { to.who_am_i(request).await });
+        Ok(answer.await?.into())
+    }
+
+    /// Returns whether the cluster requires authentication, and what leaves its nodes open.
+    ///
+    /// # Errors
+    /// When the caller may not see that.
+    pub async fn security(&self) -> Result<SecurityStatus, Error> {
+        let request = broker::GetSecurityRequest {};
+        let answer = self
+            .access(Repeat::Reads, request, |mut to, request| async move { to.get_security(request).await });
+        Ok(answer.await?.into())
+    }
+
+    /// Makes every node refuse anonymous clients and end their streams, or admit them again.
+    ///
+    /// # Errors
+    /// When the caller is no administrator, or the cluster has none.
+    pub async fn require_authentication(&self, required: bool) -> Result<(), Error> {
+        let request = broker::RequireAuthenticationRequest { required };
+        self.access(Repeat::Always, request, |mut to, request| async move {
+            to.require_authentication(request).await
+        })
+        .await
+        .map(drop)
+    }
+
+    /// Creates a user, who has no permissions yet.
+    ///
+    /// # Errors
+    /// When the user exists, its name or password is invalid, or the caller is no administrator.
+    pub async fn create_user(&self, user: NewUser) -> Result<User, Error> {
+        let request = broker::CreateUserRequest::from(user);
+        let answer = self.access(Repeat::IfNotDone, request, |mut to, request| async move {
+            to.create_user(request).await
+        });
+        Ok(answer.await?.user.unwrap_or_default().into())
+    }
+
+    /// Changes the role of a user, all of its limits, or both.
+    ///
+    /// # Errors
+    /// When there is no such user, the cluster would be left without an administrator, or the caller is none.
+    pub async fn update_user(
+        &self,
+        name: &str,
+        role: Option<Role>,
+        quota: Option<Quota>,
+    ) -> Result<User, Error> {
+        let role = role.map(|role| broker::Role::from(role).into());
+        let request = broker::UpdateUserRequest { name: name.to_owned(), role, quota: quota.map(Into::into) };
+        let answer = self
+            .access(Repeat::Always, request, |mut to, request| async move { to.update_user(request).await });
+        Ok(answer.await?.user.unwrap_or_default().into())
+    }
+
+    /// Deletes a user with its tokens and permissions, and ends its streams. Its queues stay.
+    ///
+    /// # Errors
+    /// When there is no such user, the cluster would be left without an administrator, or the caller is none.
+    pub async fn delete_user(&self, name: &str) -> Result<(), Error> {
+        let request = broker::DeleteUserRequest { name: name.to_owned() };
+        let deleted = self
+            .access(Repeat::Always, request, |mut to, request| async move { to.delete_user(request).await });
+        gone(deleted.await, Reason::UserNotFound)
+    }
+
+    /// Describes a user.
+    ///
+    /// # Errors
+    /// When there is no such user, or the caller may not see it.
+    pub async fn get_user(&self, name: &str) -> Result<User, Error> {
+        let request = broker::GetUserRequest { name: name.to_owned() };
+        let answer =
+            self.access(Repeat::Reads, request, |mut to, request| async move { to.get_user(request).await });
+        Ok(answer.await?.user.unwrap_or_default().into())
+    }
+
+    /// Returns all users, sorted by name.
+    ///
+    /// # Errors
+    /// When the caller may not see them.
+    pub async fn list_users(&self) -> Result<Vec<User>, Error> {
+        let mut users: Vec<User> = Vec::new();
+        loop {
+            let after = users.last().map(|user| user.name.clone()).unwrap_or_default();
+            let request = broker::ListUsersRequest { after };
+            let page =
+                self.access(
+                    Repeat::Reads,
+                    request,
+                    |mut to, request| async move { to.list_users(request).await },
+                );
+            let page = page.await?;
+            let is_last = !page.more || page.users.is_empty();
+            users.extend(page.users.into_iter().map(User::from));
+            if is_last {
+                return Ok(users);
+            }
+        }
+    }
+
+    /// Sets a user's password, or removes it with `None`. Clients that use the old one are refused from then on, this
+    /// one included.
+    ///
+    /// # Errors
+    /// When there is no such user, the password is invalid, or the caller may not change it.
+    pub async fn set_password(&self, user: &str, password: Option<&str>) -> Result<(), Error> {
+        if password == Some("") {
+            // On the wire, that removes the password.
+            let cause = Cause::new(Code::InvalidArgument, Reason::Unspecified, "a password cannot be empty");
+            return Err(Error::NotAccepted(cause));
+        }
+        let request = broker::SetPasswordRequest {
+            user: user.to_owned(),
+            password: password.unwrap_or_default().to_owned(),
+        };
+        self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
+            .await
+            .map(drop)
+    }
+
+    /// Replaces all that a user may do in the permission's namespace. Without patterns, the user loses access to it.
+    ///
+    /// # Errors
+    /// When there is no such user or namespace, or the caller is no administrator.
+    pub async fn set_permission(&self, user: &str, permission: Permission) -> Result<(), Error> {
+        let request =
+            broker::SetPermissionRequest { user: user.to_owned(), permission: Some(permission.into()) };
+        self.access(
+            Repeat::Always,
+            request,
+            |mut to, request| async move { to.set_permission(request).await },
+        )
+        .await
+        .map(drop)
+    }
+
+    /// Creates an API token with the rights of its user, valid for `ttl` or until it is revoked. This is the only time
+    /// that its secret is returned.
+    ///
+    /// # Errors
+    /// When there is no such user, it has a token of that name, or the caller may not create one. After
+    /// [`Error::OutcomeUnknown`] a token may exist whose secret is lost; revoke it.
+    pub async fn create_token(
+        &self,
+        user: &str,
+        name: &str,
+        ttl: Option<Duration>,
+    ) -> Result<(Token, Secret), Error> {
+        // On the wire, 0 means for ever.
+        let ttl_ms = ttl.map_or(0, |ttl| u64::try_from(ttl.as_millis()).unwrap_or(u64::MAX).max(1));
+        let request = broker::CreateTokenRequest { user: user.to_owned(), name: name.to_owned(), ttl_ms };
+        let answer = self.access(Repeat::IfNotDone, request, |mut to, request| async move {
+            to.create_token(request).await
+        });
+        let answer = answer.await?;
+        Ok((answer.token.unwrap_or_default().into(), answer.secret.into()))
+    }
+
+    /// Revokes an API token, and ends the streams that were opened with it.
+    ///
+    /// # Errors
+    /// When there is no such user or token, or the caller may not revoke it.
+    pub async fn revoke_token(&self, user: &str, name: &str) -> Result<(), Error> {
+        let request = broker::RevokeTokenRequest { user: user.to_owned(), name: name.to_owned() };
+        let revoked = self
+            .access(Repeat::Always, request, |mut to, request| async move { to.revoke_token(request).await });
+        gone(revoked.await, Reason::ApiTokenNotFound)
+    }
+
+    /// Creates a namespace. Returns it, and whether it is new: one that exists is left as it is.
+    ///
+    /// # Errors
+    /// When the name is invalid, or the caller is no administrator.
+    pub async fn create_namespace(&self, name: &str, quota: Quota) -> Result<(Namespace, bool), Error> {
+        let request = broker::CreateNamespaceRequest { name: name.to_owned(), quota: Some(quota.into()) };
+        let answer = self.access(Repeat::Always, request, |mut to, request| async move {
+            to.create_namespace(request).await
+        });
+        let answer = answer.await?;
+        Ok((answer.namespace.unwrap_or_default().into(), answer.created))
+    }
+
+    /// Replaces all limits of a namespace.
+    ///
+    /// # Errors
+    /// When there is no such namespace, or the caller is no administrator.
+    pub async fn update_namespace(&self, name: &str, quota: Quota) -> Result<Namespace, Error> {
+        let request = broker::UpdateNamespaceRequest { name: name.to_owned(), quota: Some(quota.into()) };
+        let answer = self.access(Repeat::Always, request, |mut to, request| async move {
+            to.update_namespace(request).await
+        });
+        Ok(answer.await?.namespace.unwrap_or_default().into())
+    }
+
+    /// Deletes a namespace, and all permissions in it.
+    ///
+    /// # Errors
+    /// When there is no such namespace, it has queues or topics, or the caller is no administrator.
+    pub async fn delete_namespace(&self, name: &str) -> Result<(), Error> {
+        let request = broker::DeleteNamespaceRequest { name: name.to_owned() };
+        let deleted = self.access(Repeat::Always, request, |mut to, request| async move {
+            to.delete_namespace(request).await
+        });
+        gone(deleted.await, Reason::NamespaceNotFound)
+    }
+
+    /// Returns the namespaces in which the caller has a permission, or all of them if it has a role, sorted by name.
+    ///
+    /// # Errors
+    /// When the cluster does not answer.
+    pub async fn list_namespaces(&self) -> Result<Vec<Namespace>, Error> {
+        let request = broker::ListNamespacesRequest {};
+        let answer = self.access(Repeat::Reads, request, |mut to, request| async move {
+            to.list_namespaces(request).await
+        });
+        Ok(answer.await?.namespaces.into_iter().map(Namespace::from).collect())
+    }
+
+    async fn access<R: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
+        &self,
+        repeat: Repeat,
+        request: R,
+        call: impl Fn(AccessClient<Channel>, R) -> F,
+    ) -> Result<T, Error> {
+        let answer = self.call(repeat, None, |channel| {
+            call(
+                AccessClient::new(channel).max_decoding_message_size(limits::GRPC_MESSAGE_BYTES_MAX),
+                request.clone(),
+            )
+        });
+        answer.await.map_err(|error| match error.cause().code {
+            Code::Unimplemented => {
+                let sentence = "the node runs a version without users and namespaces; upgrade every node";
+                Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::NodeTooOld, sentence))
+            }
+            _ => error,
+        })
+    }
+}
+
+/// Takes it for success if an attempt without an answer is followed by one that finds nothing left to delete.
+fn gone<T>(deleted: Result<T, Error>, not_found: Reason) -> Result<(), Error> {
+    match deleted {
+        Err(Error::OutcomeUnknown(cause)) if cause.reason == not_found => Ok(()),
+        deleted => deleted.map(drop),
+    }
+}
