@@ -27,12 +27,20 @@ const FILES: [&str; 10] = [
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 5] = [
+const WITH_SECRETS: [&str; 13] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
     ".skein.broker.v1.CreateTokenResponse",
     ".skein.broker.v1.EnrollNodeRequest",
     ".skein.broker.v1.EnrollNodeResponse",
+    ".skein.broker.v1.AddNodeResponse",
+    ".skein.broker.v1.JoinNodeRequest",
+    ".skein.peer.v1.ProposeAccessRequest",
+    ".skein.storage.v1.ScramVerifier",
+    ".skein.storage.v1.ApiToken",
+    ".skein.storage.v1.CatalogInviteNode",
+    ".skein.storage.v1.CatalogJoinNode",
+    ".skein.storage.v1.CatalogNodeRecord",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -11,6 +11,7 @@ mod jwt;
 mod login;
 mod password_logins;
 mod passwords;
+pub mod recovery;
 pub mod scram;
 #[cfg(test)]
 mod tests;

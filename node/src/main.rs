@@ -26,6 +26,9 @@ enum Command {
     /// Show what a stopped node has on disk, and check all of it. Never writes there. Ends with an error when something
     /// is damaged.
     Dump(program::DumpOptions),
+    /// Make a user an administrator with a new password, through the data directory of a node that runs on this
+    /// machine. Needs no login.
+    ResetPassword(program::ResetPasswordOptions),
 }
 
 fn main() -> ExitCode {
@@ -37,6 +40,7 @@ fn main() -> ExitCode {
         Command::Dev(options) => program::dev(&options),
         Command::Demo(options) => program::demo(&options),
         Command::Dump(options) => program::dump(&options),
+        Command::ResetPassword(options) => program::reset_password(&options),
     };
     match result {
         Ok(()) => ExitCode::SUCCESS,

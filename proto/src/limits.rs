@@ -112,3 +112,34 @@ pub const NODE_TEXT_BYTES_MAX: usize = 300;
 
 /// The most bindings of one topic.
 pub const TOPIC_BINDINGS_MAX: usize = 10_000;
+
+/// The most users of a cluster. Each change of a user may copy the map of all.
+pub const USERS_MAX: usize = 10_000;
+
+/// The most namespaces of a cluster, the default one included. One response lists them all.
+pub const NAMESPACES_MAX: usize = 1_000;
+
+/// The most API tokens of one user that have not expired. A login compares its token with each.
+pub const USER_TOKENS_MAX: usize = 100;
+
+/// The most patterns in each list of one permission. A call is checked against each.
+pub const PERMISSION_PATTERNS_MAX: usize = 100;
+
+/// The most bytes of one user's permissions, counting 8 more for each namespace and pattern: a few patterns in every
+/// namespace, or the largest permission three times.
+pub const USER_PERMISSION_BYTES_MAX: usize = 256 << 10;
+
+/// The longest password, in bytes: far more than a passphrase, and little enough for a header.
+pub const PASSWORD_BYTES_MAX: usize = 1_024;
+
+// Beside its name, a token or a namespace has at most six numbers.
+const _: () =
+    assert!(USER_PERMISSION_BYTES_MAX + USER_TOKENS_MAX * (NAME_BYTES_MAX + 100) < RESPONSE_BYTES_MAX / 2);
+const _: () = assert!(NAMESPACES_MAX * (NAME_BYTES_MAX + 100) < RESPONSE_BYTES_MAX / 2);
+
+/// Whether a user may have this name: a [valid name](is_valid_name) without a colon, which ends the name in Basic
+/// authentication.
+#[must_use]
+pub fn is_valid_user_name(name: &str) -> bool {
+    is_valid_name(name) && !name.contains(':')
+}

@@ -7,13 +7,16 @@ macro_rules! redact {
         redact!(@ broker $message);
         redact!(@ node $message);
     )*};
-    (@ $module:ident $message:ident) => {
+    (@ $module:ident $($message:ident),*) => {$(
         impl fmt::Debug for crate::$module::$message {
             fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
                 formatter.debug_struct(stringify!($message)).finish_non_exhaustive()
             }
         }
-    };
+    )*};
 }
 
 redact!(CreateUserRequest, SetPasswordRequest, CreateTokenResponse, EnrollNodeRequest, EnrollNodeResponse);
+redact!(AddNodeResponse, JoinNodeRequest);
+redact!(@ peer ProposeAccessRequest);
+redact!(@ storage ScramVerifier, ApiToken, CatalogInviteNode, CatalogJoinNode, CatalogNodeRecord);

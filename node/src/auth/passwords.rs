@@ -88,6 +88,14 @@ impl Passwords {
         ticket.run(move || derive(&random, &password, iterations)).await
     }
 
+    /// Whether a new password is the one that a verifier was made of. Not for logins: nothing throttles it.
+    pub(crate) async fn verify(&self, password: &str, verifier: &PasswordVerifier) -> Result<bool, Busy> {
+        let (password, verifier) = (password.to_owned(), verifier.sha256.clone());
+        self.enqueue(Source::NewPassword)?
+            .run(move || Mechanism::Sha256.verify_password(&verifier, &password))
+            .await
+    }
+
     /// Returns a verifier that no password matches, and that takes as long as any other to say so.
     pub(super) fn decoy(&self) -> ScramVerifier {
         let bytes = |count| SecretBytes(random_bytes(&self.random, count));

@@ -1,10 +1,20 @@
 //! Who may do what: the users and namespaces of the catalog. Secrets are kept only as verifiers.
 
+mod command;
+mod record;
+mod store;
+
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
 use skein_proto::{
     ids::{NamespaceId, UserId},
     names::DEFAULT_NAMESPACE,
+};
+
+pub(super) use self::store::AccessStore;
+pub use self::{
+    command::{AccessCommand, AccessOutcome},
+    record::{AccessKey, AccessRecord},
 };
 
 /// The users and namespaces at one moment. The catalog replaces it with each change, so readers hold no lock.
@@ -138,6 +148,18 @@ impl Access {
     /// Returns all users, by name.
     pub fn users(&self) -> impl Iterator<Item = &User> {
         self.users.values().map(Arc::as_ref)
+    }
+
+    /// Returns the users whose names come after `after`, by name.
+    pub fn users_after(&self, after: &str) -> impl Iterator<Item = &User> {
+        use std::ops::Bound::{Excluded, Unbounded};
+        self.users.range::<str, _>((Excluded(after), Unbounded)).map(|(_, user)| user.as_ref())
+    }
+
+    /// Whether some user is an administrator.
+    #[must_use]
+    pub fn has_admin(&self) -> bool {
+        self.users().any(|user| user.role == Role::Admin)
     }
 
     /// Returns the namespace of this name.

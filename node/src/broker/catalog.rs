@@ -1,9 +1,10 @@
-//! The state of shard 0: which queues there are, which shard carries each, and which nodes the cluster has.
+//! The state of shard 0: which queues there are, which shard carries each, and the cluster's nodes and users.
 
 mod checkpoint;
 mod partitioned;
 mod recent;
 mod topics;
+mod usage;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,17 +13,18 @@ use std::{
 
 use skein_proto::{
     features::FeatureLevel,
-    ids::{NodeId, QueueId, ShardId},
-    partitions,
+    ids::{NodeId, QueueId, ShardId, UserId},
+    names, partitions,
 };
 
-use self::recent::RecentChanges;
+use self::{recent::RecentChanges, usage::Usage};
 use super::{
-    Access, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode, EntryMeta, NodeCommand,
-    NodeOutcome, Settings, Topic, nodes::Nodes, settings::CommonSettings, topics::Topics,
+    Access, AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode,
+    EntryMeta, NodeCommand, NodeOutcome, Settings, Topic, access::AccessStore, nodes::Nodes,
+    settings::CommonSettings, topics::Topics,
 };
 
-/// The names, ids, places and settings of all queues; the topics; the nodes.
+/// The names, ids, places and settings of all queues; the topics; the nodes; the users and namespaces.
 #[derive(Debug)]
 pub struct Catalog {
     /// Boxed, since tree nodes have more room than they use.
@@ -31,7 +33,8 @@ pub struct Catalog {
     queue_names: BTreeMap<QueueId, String>,
     topics: Topics,
     nodes: Nodes,
-    access: Arc<Access>,
+    access: AccessStore,
+    usage: Usage,
     next_queue: QueueId,
     revision: u64,
     replicated_index: u64,
@@ -70,7 +73,8 @@ impl Catalog {
             queue_names: BTreeMap::new(),
             topics: Topics::new(),
             nodes: Nodes::new(),
-            access: Arc::default(),
+            access: AccessStore::new(),
+            usage: Usage::default(),
             next_queue: QueueId::new(1),
             revision: 0,
             replicated_index: 0,
@@ -91,7 +95,11 @@ impl Catalog {
             .iter()
             .map(|command| match command {
                 CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with } => {
-                    self.create_queue(name, settings, *shard_count, colocated_with.as_deref())
+                    self.create_queue(name, settings, *shard_count, colocated_with.as_deref(), None)
+                }
+                CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count, colocated_with } => {
+                    let owner = self.access().user(owner).map(|user| user.id);
+                    self.create_queue(name, settings, *shard_count, colocated_with.as_deref(), owner)
                 }
                 CatalogCommand::UpdateQueue { name, expected, settings, shard_count } => {
                     self.update_queue(name, expected, settings, *shard_count)
@@ -107,6 +115,9 @@ impl Catalog {
                 CatalogCommand::Bind { topic, queue, filter } => self.bind(topic, queue, filter),
                 CatalogCommand::Unbind { topic, queue, filter } => self.unbind(topic, queue, filter),
                 CatalogCommand::Node(command) => self.change_nodes(command),
+                CatalogCommand::Access(command) => {
+                    CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
+                }
             })
             .collect()
     }
@@ -161,7 +172,30 @@ impl Catalog {
     /// Returns the users and namespaces. While a clone is held, each change of them gives another `Arc`.
     #[must_use]
     pub const fn access(&self) -> &Arc<Access> {
-        &self.access
+        self.access.current()
+    }
+
+    /// Whether the cluster has, or has ever had, a user.
+    #[must_use]
+    pub fn has_had_users(&self) -> bool {
+        self.access.has_had_users()
+    }
+
+    /// Returns the user that created a queue or a partition's queue; `None` if none did, or it was deleted.
+    #[must_use]
+    pub fn owner_of(&self, queue: QueueId) -> Option<UserId> {
+        self.usage.owner_of(queue)
+    }
+
+    /// Returns the queues and partitions that a user owns, by id.
+    pub fn queues_owned_by(&self, user: UserId) -> impl Iterator<Item = QueueId> {
+        self.usage.owned_by(user)
+    }
+
+    /// Returns how many queues a namespace has, counting each partition.
+    #[must_use]
+    pub fn queue_count_in(&self, namespace: &str) -> u64 {
+        self.usage.in_namespace(namespace)
     }
 
     /// Returns the nodes of the cluster, by id, including those that are invited or leaving. Empty until the nodes that
@@ -212,7 +246,11 @@ impl Catalog {
         settings: &Settings,
         shard_count: u32,
         colocated_with: Option<&str>,
+        owner: Option<UserId>,
     ) -> CatalogOutcome {
+        if let Some(refused) = self.refuse_namespace(name) {
+            return refused;
+        }
         if let Some(queue) = self.partitioned_queue_of(name) {
             return CatalogOutcome::IsPartition { of: queue.to_owned() };
         }
@@ -235,15 +273,18 @@ impl Catalog {
             return refused;
         }
         if settings.partitions > 0 {
-            return self.create_partitions(name, settings, shard_count);
+            return self.create_partitions(name, settings, shard_count, owner);
         }
         let shard = match colocated_with.map(|other| self.queues.get(other)) {
             Some(None) => return CatalogOutcome::NotFound,
             Some(Some(other)) => other.shard,
             None => self.place(shard_count),
         };
+        if let Some(refused) = self.usage.refuse(self.access(), name, owner, 1) {
+            return CatalogOutcome::Access(refused);
+        }
         self.revision += 1;
-        let queue = self.add_queue(name, settings, shard, 0);
+        let queue = self.add_queue(name, settings, shard, 0, owner);
         CatalogOutcome::Created { queue, shard }
     }
 
@@ -254,6 +295,7 @@ impl Catalog {
         settings: &Settings,
         shard: ShardId,
         partitions_before: u32,
+        owner: Option<UserId>,
     ) -> QueueId {
         let queue = self.next_queue;
         self.next_queue = QueueId::new(queue.get() + 1);
@@ -261,6 +303,9 @@ impl Catalog {
         let created = CatalogQueue { queue, shard, settings, settings_revision, partitions_before };
         self.note_change(queue, Some(created.record(name)));
         self.insert(name.to_owned(), created);
+        if let Some(owner) = owner {
+            self.usage.set_owner(queue, owner);
+        }
         queue
     }
 
@@ -332,6 +377,7 @@ impl Catalog {
         for name in names {
             if let Some(CatalogQueue { queue, .. }) = self.remove(&name) {
                 self.note_change(queue, None);
+                self.usage.disown(queue);
                 self.topics.unbind_queue(queue, self.revision);
             }
         }
@@ -369,6 +415,38 @@ impl Catalog {
         CatalogOutcome::Node(outcome)
     }
 
+    fn change_access(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
+        let to_delete = match command {
+            AccessCommand::DeleteNamespace { name } if !self.is_empty(name) => {
+                return AccessOutcome::NamespaceInUse;
+            }
+            AccessCommand::DeleteUser { name } => self.access().user(name).map(|user| user.id),
+            _ => None,
+        };
+        let outcome = self.access.apply(command, now_ms);
+        if outcome == AccessOutcome::Changed {
+            self.revision += 1;
+            if let Some(user) = to_delete {
+                self.usage.disown_all(user);
+            }
+        }
+        outcome
+    }
+
+    /// Whether a namespace has neither queues nor topics.
+    fn is_empty(&self, namespace: &str) -> bool {
+        let before = names::before_namespace(namespace);
+        let next_topic = self.topics.after(&before).next();
+        self.usage.in_namespace(namespace) == 0
+            && next_topic.is_none_or(|topic| names::split(&topic.name).0 != namespace)
+    }
+
+    /// Refuses a qualified name whose namespace does not exist.
+    fn refuse_namespace(&self, name: &str) -> Option<CatalogOutcome> {
+        let is_missing = self.access().namespace(names::split(name).0).is_none();
+        is_missing.then_some(CatalogOutcome::Access(AccessOutcome::NamespaceNotFound))
+    }
+
     /// Refuses settings whose dead-letter queue does not exist, or would lead messages back to where they were given
     /// up.
     fn refuse_dead_letter_queue(&self, name: &str, settings: &Settings) -> Option<CatalogOutcome> {
@@ -390,6 +468,7 @@ impl Catalog {
     fn remove(&mut self, name: &str) -> Option<CatalogQueue> {
         let queue = self.queues.remove(name)?;
         self.queue_names.remove(&queue.queue);
+        self.usage.remove_name(name);
         if let Some(load) = self.shard_loads.get_mut(&queue.shard) {
             *load -= 1;
         }
@@ -409,6 +488,7 @@ impl Catalog {
         if let Some(dead_letter_queue) = &queue.settings.dead_letter_queue {
             self.dead_letter_sources.entry(dead_letter_queue.clone()).or_default().insert(name.clone());
         }
+        self.usage.add_name(&name);
         self.queue_names.insert(queue.queue, name.clone());
         self.queues.insert(name, Box::new(queue));
     }

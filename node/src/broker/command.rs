@@ -5,7 +5,7 @@ use skein_proto::{
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
 };
 
-use super::{BatchRun, IdHash, NodeCommand, Properties, Settings};
+use super::{AccessCommand, BatchRun, IdHash, NodeCommand, Properties, Settings};
 use crate::offsets::OffsetRange;
 
 /// What an entry says besides its commands.
@@ -330,4 +330,19 @@ pub enum CatalogCommand {
     },
     /// Changes the cluster's nodes.
     Node(NodeCommand),
+    /// Changes the users or the namespaces.
+    Access(AccessCommand),
+    /// Like [`CatalogCommand::CreateQueue`], for a user against whose quota the queue counts.
+    CreateOwnedQueue {
+        /// The name of the user. If there is none, the queue has no owner.
+        owner: String,
+        /// As in [`CatalogCommand::CreateQueue`].
+        name: String,
+        /// As in [`CatalogCommand::CreateQueue`].
+        settings: Settings,
+        /// As in [`CatalogCommand::CreateQueue`].
+        shard_count: u32,
+        /// As in [`CatalogCommand::CreateQueue`].
+        colocated_with: Option<String>,
+    },
 }

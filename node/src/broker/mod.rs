@@ -31,7 +31,8 @@ mod tests;
 mod topics;
 
 pub use access::{
-    Access, ApiToken, Namespace, PasswordVerifier, Permission, Quota, Role, ScramVerifier, SecretBytes, User,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
+    Permission, Quota, Role, ScramVerifier, SecretBytes, User,
 };
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};

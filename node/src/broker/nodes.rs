@@ -1,6 +1,9 @@
 //! The catalog's nodes: which belong to the cluster, which were invited to it, and which are leaving it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use skein_proto::{
     features::FeatureLevel,
@@ -9,7 +12,7 @@ use skein_proto::{
 };
 
 /// A node as the catalog knows it.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub struct ClusterNode {
     /// Whether it belongs to the cluster.
     pub standing: MemberState,
@@ -50,7 +53,7 @@ pub struct NodeAddresses {
 }
 
 /// One change of the cluster's nodes.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Clone, PartialEq, Eq)]
 pub enum NodeCommand {
     /// Notes the nodes that formed the cluster, unless some are known already.
     Found {
@@ -407,6 +410,45 @@ impl Nodes {
     pub(super) fn restore(&mut self, id: NodeId, node: ClusterNode) {
         self.insert(id, node);
         self.changed.remove(&id);
+    }
+}
+
+/// Leaves the join token out.
+impl fmt::Debug for ClusterNode {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { standing, addresses, token: _, directory, replaces, seat, is_drained } = self;
+        formatter
+            .debug_struct("ClusterNode")
+            .field("standing", standing)
+            .field("addresses", addresses)
+            .field("directory", directory)
+            .field("replaces", replaces)
+            .field("seat", seat)
+            .field("is_drained", is_drained)
+            .finish_non_exhaustive()
+    }
+}
+
+/// Leaves join tokens out.
+impl fmt::Debug for NodeCommand {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Found { nodes } => write!(f, "Found {{ nodes: {nodes:?} }}"),
+            Self::Invite { token: _, replaces } => write!(f, "Invite {{ replaces: {replaces:?}, .. }}"),
+            Self::Join { token: _, directory, addresses } => {
+                write!(f, "Join {{ directory: {directory:?}, addresses: {addresses:?}, .. }}")
+            }
+            Self::Remove { node } => write!(f, "Remove {{ node: {node} }}"),
+            Self::Keep { node } => write!(f, "Keep {{ node: {node} }}"),
+            Self::Forget { node } => write!(f, "Forget {{ node: {node} }}"),
+            Self::Drain { node, is_drained } => {
+                write!(f, "Drain {{ node: {node}, is_drained: {is_drained} }}")
+            }
+            Self::SetReplicas { replicas } => write!(f, "SetReplicas {{ replicas: {replicas} }}"),
+            Self::RaiseFeatureLevel { level, nodes } => {
+                write!(f, "RaiseFeatureLevel {{ level: {level}, nodes: {nodes:?} }}")
+            }
+        }
     }
 }
 

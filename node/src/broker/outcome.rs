@@ -2,7 +2,7 @@
 
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence, ShardId};
 
-use super::{NodeOutcome, PublishedBatch, Settings};
+use super::{AccessOutcome, NodeOutcome, PublishedBatch, Settings};
 
 /// What became of a [`Command`](super::Command).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -201,4 +201,7 @@ pub enum CatalogOutcome {
     TooManyBindings,
     /// The outcome of a [`NodeCommand`](super::NodeCommand).
     Node(NodeOutcome),
+    /// The outcome of an [`AccessCommand`](super::AccessCommand), or the refusal of a queue or topic by its namespace
+    /// or a quota.
+    Access(AccessOutcome),
 }

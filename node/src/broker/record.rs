@@ -6,8 +6,8 @@ use skein_proto::{
 };
 
 use super::{
-    Binding, Block, ClusterNode, DeadLetterRun, DropCounts, Growth, IdHash, LogTime, PublishedBatch,
-    Returned, Settings,
+    AccessKey, AccessRecord, Binding, Block, ClusterNode, DeadLetterRun, DropCounts, Growth, IdHash, LogTime,
+    PublishedBatch, Returned, Settings,
 };
 use crate::offsets::OffsetRange;
 
@@ -40,6 +40,8 @@ pub enum RecordKey {
         /// The node.
         node: NodeId,
     },
+    /// An [`AccessRecord`].
+    Access(AccessKey),
 }
 
 /// The parts that a queue is cut into.
@@ -80,6 +82,8 @@ pub enum Record {
     CatalogTopic(CatalogTopicRecord),
     /// Under [`RecordKey::CatalogNode`].
     CatalogNode(ClusterNode),
+    /// Under [`RecordKey::Access`].
+    Access(AccessRecord),
 }
 
 /// What concerns a whole shard.

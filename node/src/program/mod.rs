@@ -6,6 +6,7 @@ mod demo;
 mod dev;
 mod dump;
 mod health;
+mod reset_password;
 mod run;
 mod teardown;
 
@@ -13,4 +14,5 @@ pub use demo::{DemoOptions, demo};
 pub use dev::{DevOptions, dev};
 pub use dump::{DumpOptions, dump};
 pub use health::{HealthOptions, health};
+pub use reset_password::{ResetPasswordOptions, reset_password};
 pub use run::{RunOptions, exit_code, run};

@@ -1,5 +1,6 @@
 //! Entries and checkpoint records as bytes. The only user of the generated storage types.
 
+mod access;
 mod catalog;
 pub(super) mod digest;
 mod entry;
@@ -13,6 +14,7 @@ mod tests;
 
 use skein_proto::{features::FeatureLevel, ids::Offset, storage as wire};
 
+pub use access::{decode_access_command, encode_access_command};
 pub use entry::{Commands, DecodedEntry, EntryHead, Proposed, decode_entry, encode_entry};
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 

@@ -30,7 +30,7 @@ mod stream;
 use std::sync::Arc;
 
 pub use self::{
-    admin::{ClusterAdmin, GroupAdmin, NodeAdmin, QueueAdmin, TopicAdmin},
+    admin::{AccessAdmin, ClusterAdmin, GroupAdmin, NodeAdmin, QueueAdmin, TopicAdmin},
     admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
     consume::Consuming,
     context::{Origin, Principal, RequestContext},
@@ -53,6 +53,7 @@ pub struct Service {
     topics: TopicAdmin,
     cluster: ClusterAdmin,
     nodes: NodeAdmin,
+    access: AccessAdmin,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
     handles: Arc<NodeHandles>,
@@ -74,6 +75,12 @@ impl Service {
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
             nodes: NodeAdmin::new(&handles, &router),
+            access: AccessAdmin::new(
+                &handles,
+                &router,
+                &crate::config::AuthConfig::default(),
+                &crate::auth::Passwords::new(handles.connections.env()),
+            ),
             streams,
             deliveries,
             handles,
@@ -120,6 +127,12 @@ impl Service {
     #[must_use]
     pub const fn nodes(&self) -> &NodeAdmin {
         &self.nodes
+    }
+
+    /// Manages users and namespaces.
+    #[must_use]
+    pub const fn access(&self) -> &AccessAdmin {
+        &self.access
     }
 
     /// Counts the open streams.

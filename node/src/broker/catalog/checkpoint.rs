@@ -1,7 +1,9 @@
 //! Turns the catalog into the records of a checkpoint or a snapshot, and back.
 
 use super::{
-    super::{CatalogQueueRecord, CatalogRecord, Record, RecordKey, RestoreError, Settings},
+    super::{
+        AccessKey, AccessRecord, CatalogQueueRecord, CatalogRecord, Record, RecordKey, RestoreError, Settings,
+    },
     Catalog, CatalogQueue, RecentChanges,
 };
 
@@ -20,8 +22,13 @@ impl Catalog {
         let nodes = self.nodes.iter();
         let nodes = nodes
             .map(|(node, record)| (RecordKey::CatalogNode { node }, Record::CatalogNode(record.clone())));
+        let owners =
+            self.usage.owners().map(|(queue, user)| (AccessKey::Owner(queue), AccessRecord::Owner(user)));
+        let access = self.access.records().chain(owners);
+        let access = access.map(|(key, record)| (RecordKey::Access(key), Record::Access(record)));
         let head = [(RecordKey::Catalog, self.head())];
-        let mut records: Vec<_> = head.into_iter().chain(queues).chain(topics).chain(nodes).collect();
+        let mut records: Vec<_> =
+            head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).collect();
         records.sort_unstable_by_key(|(key, _)| *key);
         records
     }
@@ -39,7 +46,11 @@ impl Catalog {
         let nodes = self.nodes.take_changes().into_iter();
         let nodes =
             nodes.map(|(node, record)| (RecordKey::CatalogNode { node }, record.map(Record::CatalogNode)));
-        head.into_iter().chain(queues).chain(topics).chain(nodes).collect()
+        let owners = self.usage.take_changes().into_iter();
+        let owners = owners.map(|(queue, user)| (AccessKey::Owner(queue), user.map(AccessRecord::Owner)));
+        let access = self.access.take_changes().into_iter().chain(owners);
+        let access = access.map(|(key, record)| (RecordKey::Access(key), record.map(Record::Access)));
+        head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).collect()
     }
 
     /// Restores the state from its records, which may come in any order.
@@ -82,6 +93,13 @@ impl Catalog {
                 }
                 (RecordKey::CatalogNode { node }, Record::CatalogNode(record)) => {
                     catalog.nodes.restore(node, record);
+                }
+                (RecordKey::Access(AccessKey::Owner(queue)), Record::Access(AccessRecord::Owner(user))) => {
+                    catalog.usage.restore_owner(queue, user);
+                }
+                (RecordKey::Access(part), Record::Access(record)) => {
+                    let restored = catalog.access.restore(part, record);
+                    restored.map_err(|what| RestoreError::Contradiction { key, what })?;
                 }
                 _ => return Err(RestoreError::Misplaced(key)),
             }

@@ -1,7 +1,7 @@
 //! Partitioned queues in the catalog. Such a queue exists only as its partitions, which are queues themselves, all with
 //! the same settings.
 
-use skein_proto::partitions;
+use skein_proto::{ids::UserId, partitions};
 
 use super::{Catalog, CatalogOutcome, CatalogQueue, Settings};
 
@@ -34,12 +34,13 @@ impl Catalog {
         name: &str,
         settings: &Settings,
         shard_count: u32,
+        owner: Option<UserId>,
     ) -> CatalogOutcome {
-        if let Some(refused) = self.refuse_partitions(name, 0, settings) {
+        if let Some(refused) = self.refuse_partitions(name, 0, settings, owner) {
             return refused;
         }
         self.revision += 1;
-        self.add_partitions(name, 0, settings, shard_count);
+        self.add_partitions(name, 0, settings, shard_count, owner);
         match self.queue(&partitions::name(name, 0)) {
             Some(&CatalogQueue { queue, shard, .. }) => CatalogOutcome::Created { queue, shard },
             None => CatalogOutcome::NotFound,
@@ -53,14 +54,16 @@ impl Catalog {
         settings: &Settings,
         shard_count: u32,
     ) -> CatalogOutcome {
-        if let Some(refused) = self.refuse_partitions(name, existing, settings) {
+        // New partitions belong to the owner of the queue, whoever adds them.
+        let owner = self.first_partition(name).and_then(|first| self.owner_of(first.queue));
+        if let Some(refused) = self.refuse_partitions(name, existing, settings, owner) {
             return refused;
         }
         self.revision += 1;
         for partition in 0..existing {
             self.change_settings(&partitions::name(name, partition), settings);
         }
-        self.add_partitions(name, existing, settings, shard_count);
+        self.add_partitions(name, existing, settings, shard_count, owner);
         match self.queue(&partitions::name(name, 0)) {
             Some(&CatalogQueue { queue, shard, settings_revision: revision, .. }) => {
                 CatalogOutcome::Updated { queue, shard, revision }
@@ -70,15 +73,28 @@ impl Catalog {
     }
 
     /// Adds partitions, each in the shard with the fewest queues, so that they spread over the shards.
-    fn add_partitions(&mut self, name: &str, existing: u32, settings: &Settings, shard_count: u32) {
+    fn add_partitions(
+        &mut self,
+        name: &str,
+        existing: u32,
+        settings: &Settings,
+        shard_count: u32,
+        owner: Option<UserId>,
+    ) {
         for partition in existing..settings.partitions {
             let shard = self.place(shard_count);
-            self.add_queue(&partitions::name(name, partition), settings, shard, existing);
+            self.add_queue(&partitions::name(name, partition), settings, shard, existing, owner);
         }
     }
 
     /// Returns why there cannot be as many partitions as these settings say, of which `existing` exist already.
-    fn refuse_partitions(&self, name: &str, existing: u32, settings: &Settings) -> Option<CatalogOutcome> {
+    fn refuse_partitions(
+        &self,
+        name: &str,
+        existing: u32,
+        settings: &Settings,
+        owner: Option<UserId>,
+    ) -> Option<CatalogOutcome> {
         let names = (0..settings.partitions).map(|partition| partitions::name(name, partition));
         for (partition, name) in (0..).zip(names) {
             let is_taken = self.queue_or_first_partition(&name).is_some() || self.topics.get(&name).is_some();
@@ -89,6 +105,7 @@ impl Catalog {
                 return Some(refused);
             }
         }
-        None
+        let added = settings.partitions.saturating_sub(existing);
+        self.usage.refuse(self.access(), name, owner, added).map(CatalogOutcome::Access)
     }
 }

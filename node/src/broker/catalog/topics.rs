@@ -26,6 +26,9 @@ impl From<NoTarget> for CatalogOutcome {
 
 impl Catalog {
     pub(super) fn create_topic(&mut self, name: &str, alternate: Option<&str>) -> CatalogOutcome {
+        if let Some(refused) = self.refuse_namespace(name) {
+            return refused;
+        }
         if let Some(topic) = self.topics.get(name) {
             let alternate = topic.alternate.and_then(|queue| self.target_name(queue));
             return CatalogOutcome::TopicExists { alternate: alternate.map(str::to_owned) };

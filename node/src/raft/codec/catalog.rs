@@ -6,19 +6,26 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, nodes,
+    DecodeError, access, nodes,
     settings::{settings_from_wire, settings_to_wire},
 };
-use crate::broker::CatalogCommand;
+use crate::broker::{CatalogCommand, Settings};
 
 pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
     match command {
         CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with } => {
-            WireCommand::CatalogCreateQueue(wire::CatalogCreateQueue {
-                name: name.clone(),
-                settings: Some(settings_to_wire(settings)),
-                shard_count: *shard_count,
-                colocated_with: colocated_with.clone().unwrap_or_default(),
+            WireCommand::CatalogCreateQueue(create_to_wire(
+                name,
+                settings,
+                *shard_count,
+                colocated_with.as_deref(),
+            ))
+        }
+        CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count, colocated_with } => {
+            let queue = Some(create_to_wire(name, settings, *shard_count, colocated_with.as_deref()));
+            WireCommand::CatalogCreateOwnedQueue(wire::CatalogCreateOwnedQueue {
+                owner: owner.clone(),
+                queue,
             })
         }
         CatalogCommand::UpdateQueue { name, expected, settings, shard_count } => {
@@ -51,6 +58,7 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
             WireCommand::CatalogUnbind(bind_to_wire(topic, queue, filter))
         }
         CatalogCommand::Node(command) => nodes::command_to_wire(command),
+        CatalogCommand::Access(command) => WireCommand::CatalogAccess(access::command_to_wire(command)),
     }
 }
 
@@ -64,6 +72,16 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
             shard_count: command.shard_count,
             colocated_with: Some(command.colocated_with.clone()).filter(|other| !other.is_empty()),
         },
+        WireCommand::CatalogCreateOwnedQueue(wire::CatalogCreateOwnedQueue { owner, queue }) => {
+            let queue = queue.as_ref().ok_or(DecodeError::Missing("queue"))?;
+            CatalogCommand::CreateOwnedQueue {
+                owner: owner.clone(),
+                name: queue.name.clone(),
+                settings: settings_from_wire(queue.settings.clone())?,
+                shard_count: queue.shard_count,
+                colocated_with: Some(queue.colocated_with.clone()).filter(|other| !other.is_empty()),
+            }
+        }
         WireCommand::CatalogUpdateQueue(command) => CatalogCommand::UpdateQueue {
             name: command.name.clone(),
             expected: settings_from_wire(command.expected.clone())?,
@@ -95,8 +113,25 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
             queue: command.queue.clone(),
             filter: command.filter.to_vec(),
         },
+        WireCommand::CatalogAccess(command) => {
+            CatalogCommand::Access(access::command_from_wire(command.clone())?)
+        }
         command => return Ok(nodes::command_from_wire(command)?.map(CatalogCommand::Node)),
     }))
+}
+
+fn create_to_wire(
+    name: &str,
+    settings: &Settings,
+    shard_count: u32,
+    colocated_with: Option<&str>,
+) -> wire::CatalogCreateQueue {
+    wire::CatalogCreateQueue {
+        name: name.to_owned(),
+        settings: Some(settings_to_wire(settings)),
+        shard_count,
+        colocated_with: colocated_with.unwrap_or_default().to_owned(),
+    }
 }
 
 fn bind_to_wire(topic: &str, queue: &str, filter: &[u8]) -> wire::CatalogBind {

@@ -5,6 +5,8 @@
 
 use skein_proto::{
     features::FeatureLevel,
+    limits::PARTITIONS_MAX,
+    names, partitions,
     storage::{Settings, command::Command},
 };
 
@@ -14,15 +16,26 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
         Command::Unpark(_) => FeatureLevel::SECOND,
-        Command::OpenQueue(open) => needed_by_settings(open.settings.as_ref()),
-        Command::CatalogCreateQueue(create) => needed_by_settings(create.settings.as_ref()),
-        Command::CatalogUpdateQueue(update) => {
-            needed_by_settings(update.expected.as_ref()).max(needed_by_settings(update.settings.as_ref()))
+        Command::CatalogAccess(_) | Command::CatalogCreateOwnedQueue(_) => FeatureLevel::THIRD,
+        // The name is that of one partition, if the queue has any.
+        Command::OpenQueue(open) => {
+            needed_by_names([&open.name]).max(needed_by_settings(open.settings.as_ref()))
+        }
+        Command::CatalogCreateQueue(create) => needed_by_queue(&create.name, create.settings.as_ref())
+            .max(needed_by_names([&create.colocated_with])),
+        Command::CatalogUpdateQueue(update) => needed_by_queue(&update.name, update.settings.as_ref())
+            .max(needed_by_settings(update.expected.as_ref())),
+        Command::CreateGroup(create) => needed_by_names([&create.name]),
+        Command::CatalogDeleteQueue(delete) => needed_by_names([&delete.name]),
+        Command::CatalogCreateTopic(create) => needed_by_names([&create.name, &create.alternate_queue]),
+        Command::CatalogUpdateTopic(update) => needed_by_names([&update.name, &update.alternate_queue]),
+        Command::CatalogDeleteTopic(delete) => needed_by_names([&delete.name]),
+        Command::CatalogBind(bind) | Command::CatalogUnbind(bind) => {
+            needed_by_names([&bind.topic, &bind.queue])
         }
         Command::CloseQueue(_)
         | Command::PurgeQueue(_)
         | Command::Publish(_)
-        | Command::CreateGroup(_)
         | Command::DeleteGroup(_)
         | Command::Settle(_)
         | Command::DeadLettersMoved(_)
@@ -33,12 +46,6 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
         | Command::PublishTogether(_)
         | Command::RetireQueue(_)
         | Command::ReviveQueue(_)
-        | Command::CatalogDeleteQueue(_)
-        | Command::CatalogCreateTopic(_)
-        | Command::CatalogUpdateTopic(_)
-        | Command::CatalogDeleteTopic(_)
-        | Command::CatalogBind(_)
-        | Command::CatalogUnbind(_)
         | Command::CatalogFoundNodes(_)
         | Command::CatalogInviteNode(_)
         | Command::CatalogJoinNode(_)
@@ -50,7 +57,24 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     }
 }
 
+/// The names of all partitions that a queue may get must be plain too.
+fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
+    let longest = match settings.map_or(0, |settings| settings.partitions) {
+        0 => name.to_owned(),
+        _ => partitions::name(name, PARTITIONS_MAX - 1),
+    };
+    needed_by_names([&longest]).max(needed_by_settings(settings))
+}
+
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
-    let sets_parking = settings.is_some_and(|settings| settings.park_ms != 0 || settings.drop_exhausted);
-    if sets_parking { FeatureLevel::SECOND } else { FeatureLevel::FIRST }
+    let Some(settings) = settings else { return FeatureLevel::FIRST };
+    let sets_parking = settings.park_ms != 0 || settings.drop_exhausted;
+    let parking = if sets_parking { FeatureLevel::SECOND } else { FeatureLevel::FIRST };
+    parking.max(needed_by_names([&settings.dead_letter_queue]))
+}
+
+/// An older node would apply any name, but refuse every call that uses it. An empty name stands for none.
+fn needed_by_names<const N: usize>(all: [&String; N]) -> FeatureLevel {
+    let are_plain = all.iter().all(|name| name.is_empty() || names::is_plain(name));
+    if are_plain { FeatureLevel::FIRST } else { FeatureLevel::THIRD }
 }

@@ -4,20 +4,20 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     features::FeatureLevel,
-    ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId},
+    ids::{GroupId, NamespaceId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId, UserId},
     limits::SHARD_REPLICAS_DEFAULT,
     storage as wire,
 };
 
 use super::{
-    DecodeError, id_from_wire, nodes, range_from_wire, range_to_wire, required_range,
+    DecodeError, access, id_from_wire, nodes, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
 };
 use crate::broker::{
-    Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, DeadLetterInfo,
-    DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, LogTime, PageRecord,
-    ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned, RoutedBatch,
-    ShardRecord,
+    AccessKey, Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord,
+    DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, LogTime,
+    PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
+    RoutedBatch, ShardRecord,
 };
 
 /// The version that values begin with. A change that old readers would misread needs a new version.
@@ -34,6 +34,10 @@ mod kind {
     pub(super) const CATALOG_QUEUE: u8 = 4;
     pub(super) const CATALOG_TOPIC: u8 = 5;
     pub(super) const CATALOG_NODE: u8 = 6;
+    pub(super) const ACCESS: u8 = 7;
+    pub(super) const USER: u8 = 8;
+    pub(super) const NAMESPACE: u8 = 9;
+    pub(super) const OWNER: u8 = 10;
 }
 
 /// The byte after the queue id in the keys of a queue: which part it is.
@@ -86,6 +90,16 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.push(kind::CATALOG_NODE);
             bytes.extend(node.get().to_be_bytes());
         }
+        RecordKey::Access(key) => {
+            let (kind, id) = match key {
+                AccessKey::Head => (kind::ACCESS, None),
+                AccessKey::User(user) => (kind::USER, Some(user.get())),
+                AccessKey::Namespace(namespace) => (kind::NAMESPACE, Some(namespace.get())),
+                AccessKey::Owner(queue) => (kind::OWNER, Some(queue.get())),
+            };
+            bytes.push(kind);
+            bytes.extend(id.into_iter().flat_map(u64::to_be_bytes));
+        }
     }
     bytes
 }
@@ -118,6 +132,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
             shard_replicas: record.shard_replicas,
             feature_level: record.feature_level.stored(),
         }),
+        Record::Access(record) => [vec![VERSION], access::encode_record(record)].concat(),
         Record::CatalogTopic(record) => encode_value(&topic_to_wire(record)),
         Record::CatalogNode(record) => encode_value(&nodes::record_to_wire(record)),
         Record::CatalogQueue(record) => encode_value(&wire::CatalogQueueRecord {
@@ -173,6 +188,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
                 feature_level: FeatureLevel::new(record.feature_level),
             })
         }
+        RecordKey::Access(key) => Record::Access(access::decode_record(key, value)?),
         RecordKey::CatalogTopic { .. } => Record::CatalogTopic(topic_from_wire(Message::decode(value)?)),
         RecordKey::CatalogNode { .. } => {
             Record::CatalogNode(nodes::record_from_wire(Message::decode(value)?)?)
@@ -197,21 +213,17 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
 fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
     let length = || DecodeError::KeyLength(key.len());
     let (&kind, rest) = key.split_first().ok_or_else(length)?;
+    let id = || rest.try_into().map(u64::from_be_bytes).map_err(|_| length());
     match kind {
         kind::SHARD if rest.is_empty() => Ok(RecordKey::Shard),
         kind::CATALOG if rest.is_empty() => Ok(RecordKey::Catalog),
-        kind::CATALOG_QUEUE => {
-            let queue = rest.try_into().map_err(|_| length())?;
-            Ok(RecordKey::CatalogQueue { queue: QueueId::new(u64::from_be_bytes(queue)) })
-        }
-        kind::CATALOG_TOPIC => {
-            let topic = rest.try_into().map_err(|_| length())?;
-            Ok(RecordKey::CatalogTopic { topic: TopicId::new(u64::from_be_bytes(topic)) })
-        }
-        kind::CATALOG_NODE => {
-            let node = rest.try_into().map_err(|_| length())?;
-            Ok(RecordKey::CatalogNode { node: NodeId::new(u64::from_be_bytes(node)) })
-        }
+        kind::CATALOG_QUEUE => Ok(RecordKey::CatalogQueue { queue: QueueId::new(id()?) }),
+        kind::CATALOG_TOPIC => Ok(RecordKey::CatalogTopic { topic: TopicId::new(id()?) }),
+        kind::CATALOG_NODE => Ok(RecordKey::CatalogNode { node: NodeId::new(id()?) }),
+        kind::ACCESS if rest.is_empty() => Ok(RecordKey::Access(AccessKey::Head)),
+        kind::USER => Ok(RecordKey::Access(AccessKey::User(UserId::new(id()?)))),
+        kind::NAMESPACE => Ok(RecordKey::Access(AccessKey::Namespace(NamespaceId::new(id()?)))),
+        kind::OWNER => Ok(RecordKey::Access(AccessKey::Owner(QueueId::new(id()?)))),
         kind::QUEUE => {
             let (&queue, rest) = rest.split_first_chunk().ok_or_else(length)?;
             let (&part, rest) = rest.split_first().ok_or_else(length)?;
@@ -232,7 +244,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
             };
             Ok(RecordKey::Queue { queue: QueueId::new(u64::from_be_bytes(queue)), part })
         }
-        kind::SHARD | kind::CATALOG => Err(length()),
+        kind::SHARD | kind::CATALOG | kind::ACCESS => Err(length()),
         unknown => Err(DecodeError::Unknown { field: "key kind", value: unknown.into() }),
     }
 }

@@ -1,5 +1,6 @@
 //! Manages queues, consumer groups, topics and the cluster.
 
+mod access;
 mod catalog_writer;
 mod cluster;
 mod cluster_view;
@@ -10,7 +11,8 @@ mod queues;
 mod settings;
 mod topics;
 
-pub(super) use self::local_view::LocalView;
 pub use self::{
-    cluster::ClusterAdmin, groups::GroupAdmin, nodes::NodeAdmin, queues::QueueAdmin, topics::TopicAdmin,
+    access::AccessAdmin, cluster::ClusterAdmin, groups::GroupAdmin, nodes::NodeAdmin, queues::QueueAdmin,
+    topics::TopicAdmin,
 };
+pub(super) use self::{access::describe_user, local_view::LocalView};

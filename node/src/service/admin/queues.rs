@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future;
 use skein_proto::{
+    features::FeatureLevel,
     ids::QueueId,
     node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
@@ -13,11 +14,11 @@ use skein_proto::{
     partitions,
 };
 
-use super::{catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
+use super::{access, catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
 use crate::{
     broker::{CatalogCommand, CatalogOutcome, Command, Outcome, Settings},
     service::{
-        Error, ErrorKind, NodeHandles, Origin, RequestContext, errors,
+        Error, ErrorKind, NodeHandles, Origin, Principal, RequestContext, errors,
         partition::{self, Expansion},
         resolver::{self, Destination, QueueRef, Resolver},
         response_size,
@@ -173,12 +174,7 @@ impl QueueAdmin {
                            one of them out";
             return Err(errors::invalid_setting(message));
         }
-        let command = CatalogCommand::CreateQueue {
-            name: request.name.clone(),
-            settings: settings.clone(),
-            shard_count: self.handles.shard_count,
-            colocated_with: Some(colocated_with.clone()).filter(|other| !other.is_empty()),
-        };
+        let command = self.creation(context, request.name.clone(), settings.clone(), &colocated_with);
         let created = match self.catalog.propose(&command).await? {
             CatalogOutcome::Created { .. } => true,
             CatalogOutcome::Exists { shard, .. } => {
@@ -202,6 +198,26 @@ impl QueueAdmin {
             outcome => return Err(self.refused_by_catalog(&outcome, &request.name, &settings)),
         };
         Ok(CreateQueueResponse { queue: Some(self.wait_all_open(context, &request.name).await?), created })
+    }
+
+    /// Returns the command that creates a queue, which belongs to the caller if that is a user.
+    fn creation(
+        &self,
+        context: &RequestContext,
+        name: String,
+        settings: Settings,
+        colocated_with: &str,
+    ) -> CatalogCommand {
+        let shard_count = self.handles.shard_count;
+        let colocated_with = (!colocated_with.is_empty()).then(|| colocated_with.to_owned());
+        let has_users = self.handles.groups.catalog().feature_level() >= FeatureLevel::THIRD;
+        match &context.principal {
+            Principal::User(owner) if has_users => {
+                let owner = owner.to_string();
+                CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count, colocated_with }
+            }
+            _ => CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with },
+        }
     }
 
     /// Changes a queue's settings. This node leads the catalog.
@@ -405,6 +421,7 @@ impl QueueAdmin {
                 "dead_letter_queue {dead_letter_queue:?} would send messages back to {name:?}; name one \
                 that does not"
             )),
+            CatalogOutcome::Access(refused) => access::refused_name(refused, name),
             outcome => unreachable!("creating or changing a queue came out as {outcome:?}"),
         }
     }

@@ -9,7 +9,7 @@ use skein_proto::node::{
     UpdateTopicResponse,
 };
 
-use super::catalog_writer::CatalogWriter;
+use super::{access, catalog_writer::CatalogWriter};
 use crate::{
     broker::{Catalog, CatalogCommand, CatalogOutcome, Topic},
     service::{
@@ -280,6 +280,7 @@ impl TopicAdmin {
                 );
                 Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message)
             }
+            CatalogOutcome::Access(refused) => access::refused_name(refused, topic),
             outcome => unreachable!("changing a topic came out as {outcome:?}"),
         }
     }

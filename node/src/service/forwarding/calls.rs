@@ -3,6 +3,8 @@
 use prost::Message;
 use skein_proto::node;
 
+use crate::peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
+
 pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
 pub(in crate::service) const CONSUME: &str = "Broker/Consume";
 pub(in crate::service) const BROWSE: &str = "Broker/Browse";
@@ -71,4 +73,21 @@ calls! {
     "Cluster/SetReplicas": SetReplicasRequest => SetReplicasResponse;
     "Cluster/RaiseFeatureLevel": RaiseFeatureLevelRequest => RaiseFeatureLevelResponse;
     "Cluster/TransferLeader": TransferLeaderRequest => TransferLeaderResponse;
+    "Access/RequireAuthentication": RequireAuthenticationRequest => RequireAuthenticationResponse;
+    "Access/CreateUser": CreateUserRequest => CreateUserResponse;
+    "Access/UpdateUser": UpdateUserRequest => UpdateUserResponse;
+    "Access/DeleteUser": DeleteUserRequest => DeleteUserResponse;
+    "Access/SetPassword": SetPasswordRequest => SetPasswordResponse;
+    "Access/SetPermission": SetPermissionRequest => SetPermissionResponse;
+    "Access/CreateToken": CreateTokenRequest => CreateTokenResponse;
+    "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;
+    "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
+    "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;
+    "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
+}
+
+/// Only nodes make this call.
+impl Call for ProposeAccessRequest {
+    const METHOD: &'static str = "Access/Propose";
+    type Response = ProposeAccessResponse;
 }

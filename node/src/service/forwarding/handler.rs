@@ -10,7 +10,9 @@ use tokio_util::sync::CancellationToken;
 
 use super::{BROWSE, CONSUME, Call, PUBLISH};
 use crate::{
-    peer::forward::{CallHeader, CallReceiver, CallSender, ForwardHandler, IncomingCall},
+    peer::forward::{
+        CallHeader, CallReceiver, CallSender, ForwardHandler, IncomingCall, ProposeAccessRequest,
+    },
     service::{
         Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
         ServiceSlot, errors,
@@ -85,6 +87,7 @@ impl<'a> Forwarded<'a> {
             node::SendRequest::METHOD if header.dead_letter => {
                 self.unary(service.publishing().send_dead_letters(context, decode(first)?))
             }
+            ProposeAccessRequest::METHOD => self.unary(service.access().propose(context, decode(first)?)),
             method => return self.start_unary(method, first),
         })
     }
@@ -128,6 +131,17 @@ impl<'a> Forwarded<'a> {
             DrainNodeRequest => nodes.drain,
             SetReplicasRequest => nodes.set_replicas,
             RaiseFeatureLevelRequest => nodes.raise_feature_level,
+            RequireAuthenticationRequest => access.require_authentication,
+            CreateUserRequest => access.create_user,
+            UpdateUserRequest => access.update_user,
+            DeleteUserRequest => access.delete_user,
+            SetPasswordRequest => access.set_password,
+            SetPermissionRequest => access.set_permission,
+            CreateTokenRequest => access.create_token,
+            RevokeTokenRequest => access.revoke_token,
+            CreateNamespaceRequest => access.create_namespace,
+            UpdateNamespaceRequest => access.update_namespace,
+            DeleteNamespaceRequest => access.delete_namespace,
         }
     }
 

@@ -1,0 +1,149 @@
+//! The replicated commands that change users and namespaces, and what becomes of them.
+
+use skein_proto::ids::UserId;
+
+use super::{ApiToken, PasswordVerifier, Permission, Quota, Role};
+
+/// One change of the users or namespaces.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AccessCommand {
+    /// Creates a user, unless one of that name exists.
+    CreateUser {
+        /// Its name.
+        name: String,
+        /// What it may do in all namespaces.
+        role: Role,
+        /// `None` if it cannot log in with a password.
+        password: Option<PasswordVerifier>,
+        /// Its limits.
+        quota: Quota,
+    },
+    /// Creates an administrator, unless the cluster has ever had a user.
+    CreateFirstAdmin {
+        /// Its name.
+        name: String,
+        /// Its password.
+        password: PasswordVerifier,
+    },
+    /// Makes a user an administrator with a new password. Creates the user if there is none.
+    ResetAdmin {
+        /// Its name.
+        name: String,
+        /// Its password.
+        password: PasswordVerifier,
+    },
+    /// Changes the role or the quota of a user.
+    UpdateUser {
+        /// Its name.
+        name: String,
+        /// `None` leaves the role as it is.
+        role: Option<Role>,
+        /// `None` leaves the quota as it is.
+        quota: Option<Quota>,
+    },
+    /// Deletes a user. Its queues stay, without an owner.
+    DeleteUser {
+        /// Its name.
+        name: String,
+    },
+    /// Sets or removes a password.
+    SetPassword {
+        /// The name of the user.
+        user: String,
+        /// `None` removes it.
+        password: Option<PasswordVerifier>,
+    },
+    /// Replaces what a user may do in a namespace.
+    SetPermission {
+        /// The name of the user.
+        user: String,
+        /// The name of the namespace.
+        namespace: String,
+        /// Without patterns, the permission is removed.
+        permission: Permission,
+    },
+    /// Adds an API token. Tokens that had expired when it was created give up their name and their place to it.
+    CreateToken {
+        /// The user, by the id that is part of the token's secret.
+        user: UserId,
+        /// The name of the token.
+        name: String,
+        /// The token.
+        token: ApiToken,
+    },
+    /// Removes an API token.
+    RevokeToken {
+        /// The name of the user.
+        user: String,
+        /// The name of the token.
+        name: String,
+    },
+    /// Creates a namespace, unless one of that name exists.
+    CreateNamespace {
+        /// Its name.
+        name: String,
+        /// Its limits.
+        quota: Quota,
+    },
+    /// Changes the quota of a namespace.
+    UpdateNamespace {
+        /// Its name.
+        name: String,
+        /// Its limits.
+        quota: Quota,
+    },
+    /// Deletes an empty namespace, and all permissions in it.
+    DeleteNamespace {
+        /// Its name.
+        name: String,
+    },
+    /// Sets whether every node refuses anonymous clients.
+    RequireAuthentication {
+        /// Whether they are refused.
+        is_required: bool,
+    },
+}
+
+/// What became of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AccessOutcome {
+    /// It was done.
+    Changed,
+    /// Nothing had to change.
+    Unchanged,
+    /// There is no such user.
+    UserNotFound,
+    /// A user of that name exists.
+    UserExists,
+    /// The cluster has as many users as allowed.
+    TooManyUsers,
+    /// The user has no token of that name.
+    TokenNotFound,
+    /// The user has a token of that name.
+    TokenExists,
+    /// The user has as many tokens as allowed.
+    TooManyTokens,
+    /// The user's permissions would be larger than allowed.
+    PermissionsTooLarge,
+    /// There is no such namespace.
+    NamespaceNotFound,
+    /// The namespace has queues or topics, or is the default one.
+    NamespaceInUse,
+    /// The cluster has as many namespaces as allowed.
+    TooManyNamespaces,
+    /// Authentication would be required without an administrator.
+    NoAdmin,
+    /// Authentication is required, and the only administrator would lose its last password or token.
+    LastCredential,
+    /// The new queues do not fit a quota.
+    QueueQuotaExceeded {
+        /// The user whose quota it is; `None` if it is that of the namespace.
+        user: Option<String>,
+        /// How many queues count against it now.
+        used: u64,
+        /// How many it allows.
+        quota: u64,
+    },
+}

@@ -1,0 +1,323 @@
+//! Applies changes to the users and namespaces, and notes them for the next checkpoint.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use skein_proto::{
+    ids::{NamespaceId, UserId},
+    limits::{NAMESPACES_MAX, USER_PERMISSION_BYTES_MAX, USER_TOKENS_MAX, USERS_MAX},
+    names::DEFAULT_NAMESPACE,
+};
+
+use super::{
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
+    Permission, Quota, Role, User,
+};
+
+const FIRST_USER: UserId = UserId::new(1);
+
+/// The default namespace has the id before it.
+const FIRST_NAMESPACE: NamespaceId = NamespaceId::new(1);
+
+/// What a name or a pattern counts beyond its bytes: more than its framing in a record or a response.
+const TEXT_OVERHEAD_BYTES: usize = 8;
+
+/// The outcome of a command; an error if it was refused.
+type Applied = Result<AccessOutcome, AccessOutcome>;
+
+/// The owner of the catalog's [`Access`], which it copies only to change it while a reader holds it.
+#[derive(Debug)]
+pub(in crate::broker) struct AccessStore {
+    access: Arc<Access>,
+    next_user: UserId,
+    next_namespace: NamespaceId,
+    /// The records that were written or deleted since the last checkpoint.
+    changed: BTreeMap<AccessKey, Option<AccessRecord>>,
+}
+
+impl AccessStore {
+    pub(in crate::broker) fn new() -> Self {
+        let (next_user, next_namespace) = (FIRST_USER, FIRST_NAMESPACE);
+        Self { access: Arc::default(), next_user, next_namespace, changed: BTreeMap::new() }
+    }
+
+    pub(in crate::broker) const fn current(&self) -> &Arc<Access> {
+        &self.access
+    }
+
+    pub(in crate::broker) fn has_had_users(&self) -> bool {
+        self.next_user != FIRST_USER
+    }
+
+    /// Applies a command at the time of its entry. The caller has checked that a namespace to delete is empty.
+    pub(in crate::broker) fn apply(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
+        let head = self.head();
+        let applied = match command {
+            AccessCommand::CreateUser { name, role, password, quota } => {
+                self.create_user(name, *role, password.as_ref(), *quota)
+            }
+            AccessCommand::CreateFirstAdmin { .. } if self.has_had_users() => Ok(AccessOutcome::Unchanged),
+            AccessCommand::ResetAdmin { name, password } if self.access.user(name).is_some() => self
+                .change_user(name, now_ms, |user| {
+                    (user.role, user.password) = (Role::Admin, Some(password.clone()));
+                    Ok(())
+                }),
+            AccessCommand::CreateFirstAdmin { name, password }
+            | AccessCommand::ResetAdmin { name, password } => {
+                self.create_user(name, Role::Admin, Some(password), Quota::default())
+            }
+            AccessCommand::UpdateUser { name, role, quota } => self.change_user(name, now_ms, |user| {
+                (user.role, user.quota) = (role.unwrap_or(user.role), quota.unwrap_or(user.quota));
+                Ok(())
+            }),
+            AccessCommand::DeleteUser { name } => self.delete_user(name),
+            AccessCommand::SetPassword { user, password } => self.change_user(user, now_ms, |user| {
+                user.password.clone_from(password);
+                Ok(())
+            }),
+            AccessCommand::SetPermission { user, namespace, permission } => {
+                let exists = self.access.namespace(namespace).is_some();
+                self.change_user(user, now_ms, |user| match exists {
+                    true => set_permission(user, namespace, permission),
+                    false => Err(AccessOutcome::NamespaceNotFound),
+                })
+            }
+            AccessCommand::CreateToken { user, name, token } => {
+                match self.access.user_names.get(user).cloned() {
+                    Some(user) => self.change_user(&user, now_ms, |user| add_token(user, name, token)),
+                    None => Err(AccessOutcome::UserNotFound),
+                }
+            }
+            AccessCommand::RevokeToken { user, name } => self.change_user(user, now_ms, |user| {
+                user.tokens.remove(name).map(drop).ok_or(AccessOutcome::TokenNotFound)
+            }),
+            AccessCommand::CreateNamespace { name, quota } => self.create_namespace(name, *quota),
+            AccessCommand::UpdateNamespace { name, quota } => self.update_namespace(name, *quota),
+            AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
+            AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
+        };
+        if self.head() != head {
+            self.changed.insert(AccessKey::Head, self.head());
+        }
+        applied.unwrap_or_else(|refused| refused)
+    }
+
+    /// Returns all records, in no particular order.
+    pub(in crate::broker) fn records(&self) -> impl Iterator<Item = (AccessKey, AccessRecord)> {
+        let users = self.access.users.values();
+        let users = users.map(|user| (AccessKey::User(user.id), AccessRecord::User(Arc::clone(user))));
+        let namespaces = self
+            .access
+            .namespaces()
+            .filter_map(|namespace| Some((AccessKey::Namespace(namespace.id), namespace_record(namespace)?)));
+        self.head().map(|head| (AccessKey::Head, head)).into_iter().chain(users).chain(namespaces)
+    }
+
+    /// Takes the records that changed since the last call; `None` for those that are gone.
+    pub(in crate::broker) fn take_changes(&mut self) -> BTreeMap<AccessKey, Option<AccessRecord>> {
+        std::mem::take(&mut self.changed)
+    }
+
+    /// Takes a record back. The error says why it does not fit.
+    pub(in crate::broker) fn restore(
+        &mut self,
+        key: AccessKey,
+        record: AccessRecord,
+    ) -> Result<(), &'static str> {
+        let access = Arc::make_mut(&mut self.access);
+        match (key, record) {
+            (
+                AccessKey::Head,
+                AccessRecord::Head { next_user, next_namespace, is_authentication_required },
+            ) => {
+                (self.next_user, self.next_namespace) = (next_user, next_namespace);
+                access.is_authentication_required = is_authentication_required;
+            }
+            (AccessKey::User(id), AccessRecord::User(user)) if user.id == id => {
+                access.user_names.insert(id, user.name.clone());
+                if access.users.insert(user.name.clone(), user).is_some() {
+                    return Err("another user has the same name");
+                }
+            }
+            (AccessKey::Namespace(id), AccessRecord::Namespace { name, quota }) => {
+                let replaced = access.namespaces.insert(name.clone(), Namespace { id, name, quota });
+                if replaced.is_some_and(|other| other.id != id) {
+                    return Err("another namespace has the same name");
+                }
+            }
+            _ => return Err("it belongs under another key"),
+        }
+        Ok(())
+    }
+
+    /// `None` while it would say nothing, so that the catalog has the records of the levels before the third.
+    fn head(&self) -> Option<AccessRecord> {
+        let Self { next_user, next_namespace, .. } = *self;
+        let is_authentication_required = self.access.is_authentication_required;
+        let head = AccessRecord::Head { next_user, next_namespace, is_authentication_required };
+        // Authentication is not required without a user.
+        ((next_user, next_namespace) != (FIRST_USER, FIRST_NAMESPACE)).then_some(head)
+    }
+
+    fn create_user(
+        &mut self,
+        name: &str,
+        role: Role,
+        password: Option<&PasswordVerifier>,
+        quota: Quota,
+    ) -> Applied {
+        if self.access.user(name).is_some() {
+            return Err(AccessOutcome::UserExists);
+        }
+        if self.access.users.len() >= USERS_MAX {
+            return Err(AccessOutcome::TooManyUsers);
+        }
+        let id = self.next_user;
+        self.next_user = UserId::new(id.get().saturating_add(1));
+        self.put_user(User { role, password: password.cloned(), quota, ..User::new(id, name.to_owned()) });
+        Ok(AccessOutcome::Changed)
+    }
+
+    /// Changes a copy of a user, and keeps it unless that would lock the administrators out.
+    fn change_user(
+        &mut self,
+        name: &str,
+        now_ms: u64,
+        change: impl FnOnce(&mut User) -> Result<(), AccessOutcome>,
+    ) -> Applied {
+        let before = self.access.user(name).ok_or(AccessOutcome::UserNotFound)?;
+        let mut after = before.clone();
+        change(&mut after)?;
+        if after == *before {
+            return Ok(AccessOutcome::Unchanged);
+        }
+        if after.role != Role::Admin && self.is_indispensable(before) {
+            return Err(AccessOutcome::NoAdmin);
+        }
+        if has_credential(before, now_ms) && !has_credential(&after, now_ms) && self.is_indispensable(before)
+        {
+            return Err(AccessOutcome::LastCredential);
+        }
+        self.put_user(after);
+        Ok(AccessOutcome::Changed)
+    }
+
+    fn delete_user(&mut self, name: &str) -> Applied {
+        let user = self.access.user(name).ok_or(AccessOutcome::UserNotFound)?;
+        if self.is_indispensable(user) {
+            return Err(AccessOutcome::NoAdmin);
+        }
+        let id = user.id;
+        let access = Arc::make_mut(&mut self.access);
+        access.users.remove(name);
+        access.user_names.remove(&id);
+        self.changed.insert(AccessKey::User(id), None);
+        Ok(AccessOutcome::Changed)
+    }
+
+    /// Whether a user is the only administrator of a cluster that requires authentication.
+    fn is_indispensable(&self, user: &User) -> bool {
+        self.access.is_authentication_required
+            && user.role == Role::Admin
+            && self.access.users().all(|other| other.role != Role::Admin || other.id == user.id)
+    }
+
+    fn put_user(&mut self, user: User) {
+        let (user, access) = (Arc::new(user), Arc::make_mut(&mut self.access));
+        self.changed.insert(AccessKey::User(user.id), Some(AccessRecord::User(Arc::clone(&user))));
+        access.user_names.insert(user.id, user.name.clone());
+        access.users.insert(user.name.clone(), user);
+    }
+
+    fn create_namespace(&mut self, name: &str, quota: Quota) -> Applied {
+        if self.access.namespace(name).is_some() {
+            return Ok(AccessOutcome::Unchanged);
+        }
+        if self.access.namespaces.len() >= NAMESPACES_MAX {
+            return Err(AccessOutcome::TooManyNamespaces);
+        }
+        let id = self.next_namespace;
+        self.next_namespace = NamespaceId::new(id.get().saturating_add(1));
+        self.put_namespace(Namespace { id, name: name.to_owned(), quota });
+        Ok(AccessOutcome::Changed)
+    }
+
+    fn update_namespace(&mut self, name: &str, quota: Quota) -> Applied {
+        let namespace = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?;
+        if namespace.quota == quota {
+            return Ok(AccessOutcome::Unchanged);
+        }
+        self.put_namespace(Namespace { quota, ..namespace.clone() });
+        Ok(AccessOutcome::Changed)
+    }
+
+    fn delete_namespace(&mut self, name: &str) -> Applied {
+        if name == DEFAULT_NAMESPACE {
+            return Err(AccessOutcome::NamespaceInUse);
+        }
+        let id = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?.id;
+        Arc::make_mut(&mut self.access).namespaces.remove(name);
+        self.changed.insert(AccessKey::Namespace(id), None);
+        let permitted: Vec<_> =
+            self.access.users().filter(|user| user.permissions.contains_key(name)).cloned().collect();
+        for mut user in permitted {
+            user.permissions.remove(name);
+            self.put_user(user);
+        }
+        Ok(AccessOutcome::Changed)
+    }
+
+    fn put_namespace(&mut self, namespace: Namespace) {
+        self.changed.insert(AccessKey::Namespace(namespace.id), namespace_record(&namespace));
+        Arc::make_mut(&mut self.access).namespaces.insert(namespace.name.clone(), namespace);
+    }
+
+    fn require_authentication(&mut self, is_required: bool) -> Applied {
+        if self.access.is_authentication_required == is_required {
+            return Ok(AccessOutcome::Unchanged);
+        }
+        if is_required && !self.access.has_admin() {
+            return Err(AccessOutcome::NoAdmin);
+        }
+        Arc::make_mut(&mut self.access).is_authentication_required = is_required;
+        Ok(AccessOutcome::Changed)
+    }
+}
+
+fn namespace_record(Namespace { name, quota, .. }: &Namespace) -> Option<AccessRecord> {
+    let is_implied = name == DEFAULT_NAMESPACE && *quota == Quota::default();
+    (!is_implied).then(|| AccessRecord::Namespace { name: name.clone(), quota: *quota })
+}
+
+fn set_permission(user: &mut User, namespace: &str, permission: &Permission) -> Result<(), AccessOutcome> {
+    if *permission == Permission::default() {
+        user.permissions.remove(namespace);
+        return Ok(());
+    }
+    user.permissions.insert(namespace.to_owned(), permission.clone());
+    let texts =
+        user.permissions.iter().flat_map(|(namespace, Permission { configure, publish, consume })| {
+            [namespace].into_iter().chain(configure).chain(publish).chain(consume)
+        });
+    let bytes: usize = texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum();
+    if bytes > USER_PERMISSION_BYTES_MAX { Err(AccessOutcome::PermissionsTooLarge) } else { Ok(()) }
+}
+
+fn add_token(user: &mut User, name: &str, token: &ApiToken) -> Result<(), AccessOutcome> {
+    let now_ms = token.created_at_ms;
+    if user.tokens.get(name).is_some_and(|existing| is_valid(existing, now_ms)) {
+        return Err(AccessOutcome::TokenExists);
+    }
+    user.tokens.insert(name.to_owned(), token.clone());
+    if user.tokens.len() > USER_TOKENS_MAX {
+        user.tokens.retain(|_, token| is_valid(token, now_ms));
+    }
+    if user.tokens.len() > USER_TOKENS_MAX { Err(AccessOutcome::TooManyTokens) } else { Ok(()) }
+}
+
+fn has_credential(user: &User, now_ms: u64) -> bool {
+    user.password.is_some() || user.tokens.values().any(|token| is_valid(token, now_ms))
+}
+
+fn is_valid(token: &ApiToken, now_ms: u64) -> bool {
+    token.expires_at_ms.is_none_or(|expires_at_ms| now_ms < expires_at_ms)
+}

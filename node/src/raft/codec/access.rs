@@ -1,0 +1,263 @@
+//! Encodes and decodes the commands and records of users, namespaces and the owners of queues.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use prost::Message;
+use skein_proto::{
+    ids::{NamespaceId, UserId},
+    storage::{self as wire, catalog_access::Command as WireCommand},
+};
+
+use super::DecodeError;
+use crate::broker::{
+    AccessCommand, AccessKey, AccessRecord, ApiToken, PasswordVerifier, Permission, Quota, Role,
+    ScramVerifier, SecretBytes, User,
+};
+
+/// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
+#[must_use]
+pub fn encode_access_command(command: &AccessCommand) -> Bytes {
+    command_to_wire(command).encode_to_vec().into()
+}
+
+/// Reads what [`encode_access_command`] wrote.
+///
+/// # Errors
+/// If the bytes are not a command that this version knows.
+pub fn decode_access_command(bytes: Bytes) -> Result<AccessCommand, DecodeError> {
+    command_from_wire(Message::decode(bytes)?)
+}
+
+pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
+    let set_password =
+        |user, password: Option<_>| wire::SetPassword { user, password: password.map(password_to_wire) };
+    let command = match command.clone() {
+        AccessCommand::CreateUser { name, role, password, quota } => {
+            WireCommand::CreateUser(wire::CreateUser {
+                name,
+                role: role_to_wire(role),
+                password: password.map(password_to_wire),
+                quota: Some(quota_to_wire(quota)),
+            })
+        }
+        AccessCommand::CreateFirstAdmin { name, password } => {
+            WireCommand::CreateFirstAdmin(set_password(name, Some(password)))
+        }
+        AccessCommand::ResetAdmin { name, password } => {
+            WireCommand::ResetAdmin(set_password(name, Some(password)))
+        }
+        AccessCommand::UpdateUser { name, role, quota } => {
+            let (role, quota) = (role.map(role_to_wire), quota.map(quota_to_wire));
+            WireCommand::UpdateUser(wire::UpdateUser { name, role, quota })
+        }
+        AccessCommand::DeleteUser { name } => WireCommand::DeleteUser(name),
+        AccessCommand::SetPassword { user, password } => {
+            WireCommand::SetPassword(set_password(user, password))
+        }
+        AccessCommand::SetPermission { user, namespace, permission } => {
+            let permission = Some(permission_to_wire((namespace, permission)));
+            WireCommand::SetPermission(wire::SetPermission { user, permission })
+        }
+        AccessCommand::CreateToken { user, name, token } => {
+            let token = Some(token_to_wire((name, token)));
+            WireCommand::CreateToken(wire::CreateToken { user_id: user.get(), token })
+        }
+        AccessCommand::RevokeToken { user, name } => {
+            WireCommand::RevokeToken(wire::RevokeToken { user, name })
+        }
+        AccessCommand::CreateNamespace { name, quota } => {
+            WireCommand::CreateNamespace(namespace_to_wire(name, quota))
+        }
+        AccessCommand::UpdateNamespace { name, quota } => {
+            WireCommand::UpdateNamespace(namespace_to_wire(name, quota))
+        }
+        AccessCommand::DeleteNamespace { name } => WireCommand::DeleteNamespace(name),
+        AccessCommand::RequireAuthentication { is_required } => {
+            WireCommand::RequireAuthentication(is_required)
+        }
+    };
+    wire::CatalogAccess { command: Some(command) }
+}
+
+pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCommand, DecodeError> {
+    let required =
+        |password: Option<_>| password_from_wire(password.ok_or(DecodeError::Missing("password"))?);
+    Ok(match command.command.ok_or(DecodeError::Missing("command"))? {
+        WireCommand::CreateUser(wire::CreateUser { name, role, password, quota }) => {
+            AccessCommand::CreateUser {
+                name,
+                role: role_from_wire(role)?,
+                password: password.map(password_from_wire).transpose()?,
+                quota: quota_from_wire(quota.unwrap_or_default()),
+            }
+        }
+        WireCommand::CreateFirstAdmin(wire::SetPassword { user, password }) => {
+            AccessCommand::CreateFirstAdmin { name: user, password: required(password)? }
+        }
+        WireCommand::ResetAdmin(wire::SetPassword { user, password }) => {
+            AccessCommand::ResetAdmin { name: user, password: required(password)? }
+        }
+        WireCommand::UpdateUser(wire::UpdateUser { name, role, quota }) => {
+            let (role, quota) = (role.map(role_from_wire).transpose()?, quota.map(quota_from_wire));
+            AccessCommand::UpdateUser { name, role, quota }
+        }
+        WireCommand::DeleteUser(name) => AccessCommand::DeleteUser { name },
+        WireCommand::SetPassword(wire::SetPassword { user, password }) => {
+            AccessCommand::SetPassword { user, password: password.map(password_from_wire).transpose()? }
+        }
+        WireCommand::SetPermission(wire::SetPermission { user, permission }) => {
+            let (namespace, permission) =
+                permission_from_wire(permission.ok_or(DecodeError::Missing("permission"))?);
+            AccessCommand::SetPermission { user, namespace, permission }
+        }
+        WireCommand::CreateToken(wire::CreateToken { user_id, token }) => {
+            let (name, token) = token_from_wire(token.ok_or(DecodeError::Missing("token"))?);
+            AccessCommand::CreateToken { user: UserId::new(user_id), name, token }
+        }
+        WireCommand::RevokeToken(wire::RevokeToken { user, name }) => {
+            AccessCommand::RevokeToken { user, name }
+        }
+        WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota }) => {
+            AccessCommand::CreateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+        }
+        WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota }) => {
+            AccessCommand::UpdateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+        }
+        WireCommand::DeleteNamespace(name) => AccessCommand::DeleteNamespace { name },
+        WireCommand::RequireAuthentication(is_required) => {
+            AccessCommand::RequireAuthentication { is_required }
+        }
+    })
+}
+
+/// Returns the message of a record, without the version before it.
+pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
+    match record {
+        AccessRecord::Head { next_user, next_namespace, is_authentication_required } => wire::AccessRecord {
+            next_user_id: next_user.get(),
+            next_namespace_id: next_namespace.get(),
+            authentication_required: *is_authentication_required,
+        }
+        .encode_to_vec(),
+        AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
+        AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
+        AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
+    }
+}
+
+pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord, DecodeError> {
+    Ok(match key {
+        AccessKey::Head => {
+            let record = wire::AccessRecord::decode(value)?;
+            AccessRecord::Head {
+                next_user: UserId::new(record.next_user_id),
+                next_namespace: NamespaceId::new(record.next_namespace_id),
+                is_authentication_required: record.authentication_required,
+            }
+        }
+        AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
+        AccessKey::Namespace(_) => {
+            let wire::NamespaceRecord { name, quota } = Message::decode(value)?;
+            AccessRecord::Namespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+        }
+        AccessKey::Owner(_) => AccessRecord::Owner(UserId::new(wire::OwnerRecord::decode(value)?.user_id)),
+    })
+}
+
+fn user_to_wire(user: User) -> wire::UserRecord {
+    wire::UserRecord {
+        name: user.name,
+        role: role_to_wire(user.role),
+        password: user.password.map(password_to_wire),
+        tokens: user.tokens.into_iter().map(token_to_wire).collect(),
+        permissions: user.permissions.into_iter().map(permission_to_wire).collect(),
+        quota: Some(quota_to_wire(user.quota)),
+    }
+}
+
+fn user_from_wire(id: UserId, user: wire::UserRecord) -> Result<User, DecodeError> {
+    Ok(User {
+        id,
+        name: user.name,
+        role: role_from_wire(user.role)?,
+        password: user.password.map(password_from_wire).transpose()?,
+        tokens: user.tokens.into_iter().map(token_from_wire).collect(),
+        permissions: user.permissions.into_iter().map(permission_from_wire).collect(),
+        quota: quota_from_wire(user.quota.unwrap_or_default()),
+    })
+}
+
+fn role_to_wire(role: Role) -> i32 {
+    match role {
+        Role::None => wire::Role::None,
+        Role::Monitor => wire::Role::Monitor,
+        Role::Admin => wire::Role::Admin,
+    }
+    .into()
+}
+
+fn role_from_wire(role: i32) -> Result<Role, DecodeError> {
+    match wire::Role::try_from(role) {
+        Ok(wire::Role::None) => Ok(Role::None),
+        Ok(wire::Role::Monitor) => Ok(Role::Monitor),
+        Ok(wire::Role::Admin) => Ok(Role::Admin),
+        Err(_) => Err(DecodeError::Unknown { field: "role", value: role.into() }),
+    }
+}
+
+fn password_to_wire(password: PasswordVerifier) -> wire::PasswordVerifier {
+    let scram = |ScramVerifier { iterations, salt, stored_key, server_key }| {
+        let [salt, stored_key, server_key] =
+            [salt, stored_key, server_key].map(|secret| Bytes::from(secret.0));
+        Some(wire::ScramVerifier { iterations, salt, stored_key, server_key })
+    };
+    wire::PasswordVerifier { sha256: scram(password.sha256), sha512: scram(password.sha512) }
+}
+
+fn password_from_wire(password: wire::PasswordVerifier) -> Result<PasswordVerifier, DecodeError> {
+    let scram = |wire::ScramVerifier { iterations, salt, stored_key, server_key }| {
+        let [salt, stored_key, server_key] =
+            [salt, stored_key, server_key].map(|bytes| SecretBytes(bytes.to_vec()));
+        ScramVerifier { iterations, salt, stored_key, server_key }
+    };
+    let verifiers = password.sha256.map(scram).zip(password.sha512.map(scram));
+    verifiers
+        .map(|(sha256, sha512)| PasswordVerifier { sha256, sha512 })
+        .ok_or(DecodeError::Missing("verifier"))
+}
+
+fn token_to_wire((name, token): (String, ApiToken)) -> wire::ApiToken {
+    let ApiToken { digest, created_at_ms, expires_at_ms } = token;
+    wire::ApiToken { name, digest: digest.0.into(), created_at_ms, expires_at_ms }
+}
+
+fn token_from_wire(token: wire::ApiToken) -> (String, ApiToken) {
+    let wire::ApiToken { name, digest, created_at_ms, expires_at_ms } = token;
+    (name, ApiToken { digest: SecretBytes(digest.to_vec()), created_at_ms, expires_at_ms })
+}
+
+fn permission_to_wire((namespace, permission): (String, Permission)) -> wire::Permission {
+    let Permission { configure, publish, consume } = permission;
+    wire::Permission { namespace, configure, publish, consume }
+}
+
+fn permission_from_wire(permission: wire::Permission) -> (String, Permission) {
+    let wire::Permission { namespace, configure, publish, consume } = permission;
+    (namespace, Permission { configure, publish, consume })
+}
+
+const fn namespace_to_wire(name: String, quota: Quota) -> wire::NamespaceRecord {
+    wire::NamespaceRecord { name, quota: Some(quota_to_wire(quota)) }
+}
+
+const fn quota_to_wire(quota: Quota) -> wire::Quota {
+    let Quota { connections, queues, stored_bytes, publish_messages_per_s, publish_bytes_per_s } = quota;
+    wire::Quota { connections, queues, stored_bytes, publish_messages_per_s, publish_bytes_per_s }
+}
+
+const fn quota_from_wire(quota: wire::Quota) -> Quota {
+    let wire::Quota { connections, queues, stored_bytes, publish_messages_per_s, publish_bytes_per_s } =
+        quota;
+    Quota { connections, queues, stored_bytes, publish_messages_per_s, publish_bytes_per_s }
+}
