@@ -19,8 +19,8 @@ use rand::{
     rngs::SmallRng,
     seq::{IndexedRandom as _, SliceRandom as _},
 };
-use skein_client::NodeId;
-use skein_proto::limits::SHARD_REPLICAS_DEFAULT;
+use skein_client::{Client, NodeId};
+use skein_proto::{limits::SHARD_REPLICAS_DEFAULT, names::DEFAULT_NAMESPACE};
 use tokio::time;
 
 pub use self::{
@@ -37,7 +37,7 @@ use crate::{
     rules::Rule,
     scenario::{self, Scenario},
     scopes::Scope,
-    wait,
+    security, wait,
     workload::Plan,
 };
 
@@ -92,19 +92,31 @@ const QUEUES: [&str; 2] = ["orders", "invoices"];
 /// # Errors
 /// With what was seen to be wrong, or why the run could not show that all is well.
 pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
+    run_on(Setup::default(), plan).await
+}
+
+/// Like [`run`], on a cluster with TLS, where the load is that of a user with permissions and no role.
+///
+/// # Errors
+/// Like [`run`].
+pub async fn run_secure(plan: &FaultPlan) -> Result<Report, (Report, String)> {
+    run_on(Setup::secure(), plan).await
+}
+
+async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String)> {
     // Links, machines and networks take time of their own, so a cluster has only those that its faults need.
     let links = plan.faults.iter().any(|fault| fault.needs_links());
     let machines = plan.faults.iter().any(|fault| fault.needs_machines());
     let network = plan.faults.iter().any(|fault| fault.needs_network());
     // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
     let settings = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned();
-    let setup = Setup { node_count: plan.nodes, links, machines, network, settings, ..Setup::default() };
+    let setup = Setup { node_count: plan.nodes, links, machines, network, settings, ..base };
     let limit = plan.length + OVERHEAD;
     let mut report = Report::default();
     let ended = scenario::attempt(&setup, plan.seed, limit, async |scenario| {
-        let client = scenario.client().await?;
+        let client = application(&scenario.cluster).await?;
         let workload = Plan { queues: QUEUES.map(str::to_owned).into(), ..Plan::default() };
-        let mut work = scenario.start(&workload).await?;
+        let mut work = scenario.start_as(client.clone(), &workload).await?;
         if plan.order == Order::Drawn {
             for (seed, rule) in (plan.seed.wrapping_add(1)..).zip(Rule::ALL) {
                 work.0.add(&rule.plan(), seed).await?;
@@ -147,6 +159,17 @@ pub async fn run(plan: &FaultPlan) -> Result<Report, (Report, String)> {
         Ok(()) => Ok(report),
         Err(why) => Err((report, why)),
     }
+}
+
+/// Returns the client of the load. On a secure cluster it may use the queues of one namespace, and nothing else.
+async fn application(cluster: &Cluster) -> Result<Client> {
+    let mut builder = cluster.client_builder();
+    if cluster.security().is_some() {
+        let (user, password) = ("application", format!("{:032x}", rand::random::<u128>()));
+        cluster.create_user(user, &password, &[security::all_in(DEFAULT_NAMESPACE)]).await?;
+        builder = builder.password(user, password);
+    }
+    Ok(builder.connect().await?)
 }
 
 /// The state of a cluster under faults.

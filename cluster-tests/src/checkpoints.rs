@@ -7,7 +7,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use futures::future::try_join_all;
-use skein_client::{Client, ShardId};
+use skein_client::ShardId;
 use skein_proto::peer::{
     DigestsRequest, ReadIndexRequest, RenewSnapshotRequest, StateDigest, peer_client::PeerClient,
 };
@@ -28,12 +28,15 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_secs(3);
 pub async fn mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
     let mut before = 0;
     for node_id in cluster.running() {
-        before = before.max(newest_mark(cluster.channel(node_id)?, shard_id).await?);
+        before = before.max(newest_mark(cluster.peer_channel(node_id)?, shard_id).await?);
     }
     ask_for_mark(cluster, shard_id).await?;
     wait::until("every replica to save a checkpoint", SAVE_LIMIT, async || {
         for node_id in cluster.running() {
-            ensure!(newest_mark(cluster.channel(node_id)?, shard_id).await? > before, "not node {node_id}");
+            ensure!(
+                newest_mark(cluster.peer_channel(node_id)?, shard_id).await? > before,
+                "not node {node_id}"
+            );
         }
         Ok(())
     })
@@ -46,7 +49,7 @@ pub async fn mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
 /// When they differ, or do not have a digest in time. Nodes of the first release have none, and pass.
 pub async fn compare(cluster: &Cluster) -> Result<()> {
     let first = *cluster.running().first().context("no node runs")?;
-    let asked = PeerClient::new(cluster.channel(first)?).digests(DigestsRequest::default()).await;
+    let asked = PeerClient::new(cluster.peer_channel(first)?).digests(DigestsRequest::default()).await;
     if asked.is_err_and(|status| status.code() == Code::Unimplemented) {
         return Ok(());
     }
@@ -62,8 +65,11 @@ pub async fn compare(cluster: &Cluster) -> Result<()> {
             let mut newest = BTreeSet::new();
             for node_id in &shard.replica_node_ids {
                 let request = DigestsRequest { shard_ids: vec![shard_id] };
-                let mut digests =
-                    PeerClient::new(cluster.channel(*node_id)?).digests(request).await?.into_inner().digests;
+                let mut digests = PeerClient::new(cluster.peer_channel(*node_id)?)
+                    .digests(request)
+                    .await?
+                    .into_inner()
+                    .digests;
                 let digest = digests.pop().filter(|digest| digest.index > shard.applied_index);
                 newest
                     .insert(digest.map(|digest| (digest.index, digest.digest)).context("one has none yet")?);
@@ -91,7 +97,7 @@ pub async fn ask_for_mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
     // A leadership transfer returns before the new leader has won, and only a leader writes a mark.
     let leader = wait::until("a leader that a quorum confirms", SAVE_LIMIT, async || {
         for node_id in cluster.running() {
-            if PeerClient::new(cluster.channel(node_id)?)
+            if PeerClient::new(cluster.peer_channel(node_id)?)
                 .read_index(ReadIndexRequest { shard_id })
                 .await
                 .is_ok()
@@ -110,7 +116,7 @@ pub async fn ask_for_mark(cluster: &Cluster, shard_id: u32) -> Result<()> {
 /// # Errors
 /// When a node does not in time.
 pub async fn purge(cluster: &Cluster, shard_id: u32) -> Result<()> {
-    let client = Client::connect(cluster.addresses()).await?;
+    let client = cluster.admin_client().await?;
     for node_id in cluster.running() {
         hand_over(&client, ShardId::new(shard_id), node_id).await?;
         mark(cluster, shard_id).await?;
@@ -121,7 +127,7 @@ pub async fn purge(cluster: &Cluster, shard_id: u32) -> Result<()> {
 
 async fn renew_snapshot(cluster: &Cluster, node_id: u64, shard_id: u32, after_index: u64) -> Result<()> {
     let request = RenewSnapshotRequest { shard_id, after_index };
-    PeerClient::new(cluster.channel(node_id)?)
+    PeerClient::new(cluster.peer_channel(node_id)?)
         .renew_snapshot(request)
         .await
         .context("renewing a snapshot")?;

@@ -1,8 +1,10 @@
 //! Starts, heals and queries a cluster of real node processes on loopback.
 
 mod addresses;
+mod channels;
 pub mod membership;
 mod ready;
+mod secure;
 mod setup;
 
 use std::{
@@ -21,20 +23,24 @@ use skein_proto::broker::{
 };
 use tempfile::TempDir;
 use tokio::sync::{Semaphore, SemaphorePermit};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use self::addresses::{free_addresses, links};
+use self::{
+    addresses::{free_addresses, links},
+    channels::Channels,
+};
 pub use self::{
+    channels::channel,
     ready::READY_LIMIT,
     setup::{HOLD_LEVEL, NO_PAGE_MEMORY, Setup},
 };
 use crate::{
-    http,
     links::Links,
     machine::Machine,
     mount::Mount,
     network::{Host, Network},
     process::{Process, Surroundings, log_tail},
+    security::Security,
     wait,
 };
 
@@ -49,9 +55,6 @@ pub const LEADER_LIMIT: Duration = Duration::from_secs(15);
 /// A node that was asked to leave has left within this time.
 pub const LEAVE_LIMIT: Duration = Duration::from_secs(20);
 
-/// Limit for connecting to a node, and for one call to it.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
-
 /// The name of the data directory, which lies beside the configuration.
 const DATA_DIR: &str = "data";
 
@@ -62,6 +65,7 @@ pub struct Cluster {
     links: Option<Links>,
     /// Declared, and so dropped, after the nodes that run there.
     network: Option<Network>,
+    security: Option<Security>,
     dir: TempDir,
     _permit: SemaphorePermit<'static>,
 }
@@ -74,8 +78,7 @@ struct Node {
     log: PathBuf,
     /// How long the log was when the node was last started.
     log_start: u64,
-    /// Connects when it is used, and again after the node was restarted.
-    channel: Channel,
+    channels: Channels,
     process: Option<Process>,
     host: Option<Host>,
     machine: Option<Machine>,
@@ -149,7 +152,7 @@ impl Cluster {
             let node_dir = dir.path().join(format!("node-{node_id}"));
             fs::create_dir(&node_dir).context("cannot make a node's directory")?;
             let (config, log) = (node_dir.join("node.toml"), node_dir.join("log"));
-            let channel = channel(&grpc.to_string())?;
+            let channels = Channels::new(node_id, grpc, None)?;
             let mount = setup.disk.mount(&node_dir.join(DATA_DIR))?;
             let machine = setup.machines.then(|| Machine::new(&node_dir)).transpose()?;
             let (log_start, process, variables) = (0, None, setup.variables.clone());
@@ -159,7 +162,7 @@ impl Cluster {
                 config,
                 log,
                 log_start,
-                channel,
+                channels,
                 process,
                 host,
                 machine,
@@ -170,10 +173,13 @@ impl Cluster {
             nodes.insert(node_id, node);
         }
         let links = setup.links.then(|| links(&nodes)).transpose()?;
-        let cluster = Self { nodes, links, network, dir, _permit: permit };
+        let mut cluster = Self { nodes, links, network, security: None, dir, _permit: permit };
         for node_id in cluster.node_ids() {
             fs::write(&cluster.node(node_id)?.config, cluster.config_of(node_id, setup)?)
                 .context("cannot configure")?;
+        }
+        if setup.is_secure() {
+            cluster.secure()?;
         }
         Ok(cluster)
     }
@@ -196,12 +202,13 @@ impl Cluster {
         self.nodes.values().map(|node| node.grpc.to_string()).collect()
     }
 
-    /// Returns a connection to one node, which comes back by itself after a restart.
+    /// Returns a connection to one node, which comes back by itself after a restart. It speaks TLS if the cluster is
+    /// secure, and has no credentials.
     ///
     /// # Errors
     /// When there is no such node.
     pub fn channel(&self, node_id: u64) -> Result<Channel> {
-        Ok(self.node(node_id)?.channel.clone())
+        Ok(self.node(node_id)?.channels.anonymous.clone())
     }
 
     /// Returns the address of a node's gRPC listener.
@@ -264,7 +271,7 @@ impl Cluster {
         let shard_id = self.shard_of(queue).await?;
         wait::until(&format!("node {node_id} to lead {queue}"), LEADER_LIMIT, async || {
             let request = TransferLeaderRequest { shard_id, node_id };
-            ClusterClient::new(self.channel(node_id)?).transfer_leader(request).await?;
+            ClusterClient::new(self.admin_channel(node_id)?).transfer_leader(request).await?;
             let leader = self.leader_of(queue).await?;
             ensure!(leader == node_id, "node {leader} leads");
             Ok(())
@@ -348,7 +355,7 @@ impl Cluster {
     /// # Errors
     /// When the node does not answer, or has no such metric.
     pub async fn metric(&self, node_id: u64, name: &str) -> Result<u64> {
-        let figure = http::metric(self.node(node_id)?.http, name).await;
+        let figure = self.admin_http_caller()?.metric(self.node(node_id)?.http, name).await;
         figure.with_context(|| format!("{name} of node {node_id}"))
     }
 
@@ -357,15 +364,21 @@ impl Cluster {
     /// # Errors
     /// When the node does not answer.
     pub async fn metrics(&self, node_id: u64) -> Result<String> {
-        http::metrics(self.node(node_id)?.http).await.with_context(|| format!("node {node_id}"))
+        self.admin_http_caller()?
+            .metrics(self.node(node_id)?.http)
+            .await
+            .with_context(|| format!("node {node_id}"))
     }
 
-    /// Returns the status and the text with which a running node answers a GET.
+    /// Returns the status and the text with which a running node answers a GET of the administrator.
     ///
     /// # Errors
     /// When the node does not answer.
     pub async fn get(&self, node_id: u64, path: &str) -> Result<(u16, String)> {
-        http::get(self.node(node_id)?.http, path).await.with_context(|| format!("{path} of node {node_id}"))
+        self.admin_http_caller()?
+            .get(self.node(node_id)?.http, path)
+            .await
+            .with_context(|| format!("{path} of node {node_id}"))
     }
 
     /// Returns the directory where a node keeps its data.
@@ -421,7 +434,8 @@ impl Cluster {
     /// # Errors
     /// When it does not answer.
     pub async fn topology(&self, node_id: u64) -> Result<Topology> {
-        let answer = ClusterClient::new(self.channel(node_id)?).get_cluster(GetClusterRequest {}).await?;
+        let answer =
+            ClusterClient::new(self.admin_channel(node_id)?).get_cluster(GetClusterRequest {}).await?;
         answer.into_inner().topology.context("an answer without a topology")
     }
 
@@ -451,7 +465,7 @@ impl Cluster {
         let mut last = None;
         for node_id in self.running() {
             let request = GetQueueRequest { name: queue.to_owned() };
-            match QueuesClient::new(self.channel(node_id)?).get_queue(request).await {
+            match QueuesClient::new(self.admin_channel(node_id)?).get_queue(request).await {
                 Ok(answer) => {
                     return Ok(answer.into_inner().queue.context("an answer without a queue")?.shard_id);
                 }
@@ -497,9 +511,4 @@ impl Cluster {
 
 fn data_dir(config: &Path) -> PathBuf {
     config.with_file_name(DATA_DIR)
-}
-
-fn channel(address: &str) -> Result<Channel> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).context("not an address")?;
-    Ok(endpoint.connect_timeout(CALL_LIMIT).timeout(CALL_LIMIT).tcp_nodelay(true).connect_lazy())
 }

@@ -59,7 +59,8 @@ fn segments(cluster: &Cluster, node_id: u64) -> Result<Vec<u64>> {
 /// # Errors
 /// When it does not answer.
 pub async fn live_bytes(cluster: &Cluster, node_id: u64) -> Result<u64> {
-    let answer = QueuesClient::new(cluster.channel(node_id)?).list_queues(ListQueuesRequest::default()).await;
+    let answer =
+        QueuesClient::new(cluster.admin_channel(node_id)?).list_queues(ListQueuesRequest::default()).await;
     let answer = answer.with_context(|| format!("ListQueues on node {node_id}"))?.into_inner();
     ensure!(!answer.more, "more queues than fit a page");
     Ok(answer.queues.into_iter().map(|queue| queue.counts.unwrap_or_default().bytes).sum())

@@ -7,7 +7,12 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use tokio::time;
-use tonic::codegen::http::HeaderValue;
+use tonic::{
+    codegen::http::{HeaderValue, Request, header::AUTHORIZATION},
+    metadata::{Ascii, MetadataValue},
+};
+
+use crate::tls::Connector;
 
 /// An answer comes within this time.
 const ANSWER_LIMIT: Duration = Duration::from_secs(5);
@@ -15,7 +20,73 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(5);
 /// The most bytes of an answer: more than a node has to say about 256 shards.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 
-/// Returns the status of a GET.
+/// How requests are sent. By default in plain text, and without credentials.
+#[derive(Debug, Clone, Default)]
+pub struct Caller {
+    /// Makes the connections, if they have TLS.
+    pub tls: Option<Connector>,
+    /// The header `authorization`.
+    pub authorization: Option<MetadataValue<Ascii>>,
+}
+
+impl Caller {
+    /// Returns a node's answer to a GET of `/metrics`.
+    ///
+    /// # Errors
+    /// When the node does not answer, or refuses.
+    pub async fn metrics(&self, address: SocketAddr) -> Result<String> {
+        let (status, text) = self.get(address, "/metrics").await?;
+        ensure!(status == 200, "/metrics answers {status}");
+        Ok(text)
+    }
+
+    /// Returns a metric that a node's `/metrics` shows without labels.
+    ///
+    /// # Errors
+    /// When the node does not answer, or has no such metric.
+    pub async fn metric(&self, address: SocketAddr, name: &str) -> Result<u64> {
+        let text = self.metrics(address).await?;
+        let mut lines = text.lines().filter_map(|line| line.split_once(' '));
+        let (_, value) =
+            lines.find(|(found, _)| *found == name).with_context(|| format!("there is no {name}"))?;
+        value.trim().parse().with_context(|| format!("{name} is {value}"))
+    }
+
+    /// Returns the status of a GET, and the whole answer: status line, headers and body.
+    ///
+    /// # Errors
+    /// When there is no answer.
+    pub async fn get(&self, address: SocketAddr, path: &str) -> Result<(u16, String)> {
+        let mut request = Request::get(format!("http://{address}{path}"));
+        if let Some(authorization) = &self.authorization {
+            request = request.header(AUTHORIZATION, authorization.as_encoded_bytes());
+        }
+        let request = request.body(Empty::<Bytes>::new())?;
+        let get = async {
+            let mut client = Client::builder(TokioExecutor::new());
+            client.pool_max_idle_per_host(0);
+            let answer = match &self.tls {
+                Some(connector) => client.build(connector.with_alpn("http/1.1")).request(request),
+                None => client.build_http().request(request),
+            };
+            let answer = answer.await?;
+            let status = answer.status();
+            let header = |(name, value): (_, &HeaderValue)| {
+                format!("{name}: {}\r\n", String::from_utf8_lossy(value.as_bytes()))
+            };
+            let headers: String = answer.headers().iter().map(header).collect();
+            let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
+            let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
+            Ok((
+                status.as_u16(),
+                format!("HTTP/1.1 {status}\r\n{headers}\r\n{}", String::from_utf8_lossy(&body)),
+            ))
+        };
+        time::timeout(ANSWER_LIMIT, get).await.context("no answer")?
+    }
+}
+
+/// Returns the status of a GET in plain text.
 ///
 /// # Errors
 /// When there is no answer.
@@ -23,47 +94,28 @@ pub async fn status(address: SocketAddr, path: &str) -> Result<u16> {
     Ok(get(address, path).await?.0)
 }
 
-/// Returns a node's answer to a GET of `/metrics`.
+/// [`Caller::metrics`] in plain text.
 ///
 /// # Errors
 /// When the node does not answer.
 pub async fn metrics(address: SocketAddr) -> Result<String> {
-    let (status, text) = get(address, "/metrics").await?;
-    ensure!(status == 200, "/metrics answers {status}");
-    Ok(text)
+    Caller::default().metrics(address).await
 }
 
-/// Returns a metric that a node's `/metrics` shows without labels.
+/// [`Caller::metric`] in plain text.
 ///
 /// # Errors
 /// When the node does not answer, or has no such metric.
 pub async fn metric(address: SocketAddr, name: &str) -> Result<u64> {
-    let text = metrics(address).await?;
-    let mut lines = text.lines().filter_map(|line| line.split_once(' '));
-    let (_, value) =
-        lines.find(|(found, _)| *found == name).with_context(|| format!("there is no {name}"))?;
-    value.trim().parse().with_context(|| format!("{name} is {value}"))
+    Caller::default().metric(address, name).await
 }
 
-/// Returns the status of a GET, and the whole answer: status line, headers and body.
+/// [`Caller::get`] in plain text.
 ///
 /// # Errors
 /// When there is no answer.
 pub async fn get(address: SocketAddr, path: &str) -> Result<(u16, String)> {
-    let get = async {
-        let client =
-            Client::builder(TokioExecutor::new()).pool_max_idle_per_host(0).build_http::<Empty<Bytes>>();
-        let answer = client.get(format!("http://{address}{path}").parse()?).await?;
-        let status = answer.status();
-        let header = |(name, value): (_, &HeaderValue)| {
-            format!("{name}: {}\r\n", String::from_utf8_lossy(value.as_bytes()))
-        };
-        let headers: String = answer.headers().iter().map(header).collect();
-        let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
-        let body = body.map_err(anyhow::Error::from_boxed)?.to_bytes();
-        Ok((status.as_u16(), format!("HTTP/1.1 {status}\r\n{headers}\r\n{}", String::from_utf8_lossy(&body))))
-    };
-    time::timeout(ANSWER_LIMIT, get).await.context("no answer")?
+    Caller::default().get(address, path).await
 }
 
 #[cfg(test)]

@@ -113,7 +113,7 @@ async fn wait_applied(cluster: &Cluster) -> Result<()> {
 /// Returns what a node counts in each queue. A node without a replica asks another one, and may not know yet which.
 async fn counts(cluster: &Cluster, node_id: u64) -> Result<Vec<Counts>> {
     wait::until(&format!("node {node_id} to know all counts"), CATCH_UP_LIMIT, async || {
-        let mut queues = QueuesClient::new(cluster.channel(node_id)?);
+        let mut queues = QueuesClient::new(cluster.admin_channel(node_id)?);
         let answer = queues.list_queues(ListQueuesRequest::default()).await;
         let answer = answer.with_context(|| format!("ListQueues on node {node_id}"))?.into_inner();
         ensure!(!answer.more, "more queues than fit a page");
@@ -160,7 +160,7 @@ async fn view(cluster: &Cluster, recorder: &Recorder, queue: &str) -> Result<u64
     let node_id = cluster.leader_of(queue).await?;
     let invoked = recorder.now();
     let request = BrowseRequest { queue: queue.to_owned(), ..BrowseRequest::default() };
-    let mut client = BrokerClient::new(cluster.channel(node_id)?)
+    let mut client = BrokerClient::new(cluster.admin_channel(node_id)?)
         .max_decoding_message_size(skein_proto::limits::GRPC_MESSAGE_BYTES_MAX);
     let browse = async {
         let mut contents = Vec::new();

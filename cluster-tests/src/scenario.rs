@@ -153,12 +153,12 @@ pub fn skip(why: &str) {
 }
 
 impl Scenario {
-    /// Returns a client that knows all nodes.
+    /// Returns a client that knows all nodes, and may do everything.
     ///
     /// # Errors
     /// When no node answers.
     pub async fn client(&self) -> Result<Client> {
-        Ok(Client::connect(self.cluster.addresses()).await?)
+        self.cluster.admin_client().await
     }
 
     /// Starts a workload, and a watch over who leads. Both run until [`Scenario::finish`].
@@ -166,9 +166,17 @@ impl Scenario {
     /// # Errors
     /// When the cluster refuses.
     pub async fn start(&self, plan: &Plan) -> Result<(Workload, Observer)> {
-        let channels = self.cluster.node_ids().into_iter().map(|node_id| self.cluster.channel(node_id));
+        self.start_as(self.client().await?, plan).await
+    }
+
+    /// Like [`Scenario::start`], with a workload that uses this client.
+    ///
+    /// # Errors
+    /// When the cluster refuses.
+    pub async fn start_as(&self, client: Client, plan: &Plan) -> Result<(Workload, Observer)> {
+        let channels = self.cluster.node_ids().into_iter().map(|node_id| self.cluster.admin_channel(node_id));
         let observer = Observer::start(channels.collect::<Result<_>>()?, &self.recorder);
-        let workload = Workload::start(self.client().await?, &self.recorder, plan, self.seed).await?;
+        let workload = Workload::start(client, &self.recorder, plan, self.seed).await?;
         Ok((workload, observer))
     }
 

@@ -43,6 +43,9 @@ struct Arguments {
     /// How many messages of 1 KiB a second to publish and consume on top of those that are judged.
     #[arg(long, value_name = "N", default_value_t = 0)]
     load: u64,
+    /// Runs the cluster with TLS and authentication, and the load as a user with permissions and no role.
+    #[arg(long, conflicts_with = "containers")]
+    secure: bool,
 }
 
 #[tokio::main(flavor = "multi_thread")]
@@ -107,7 +110,8 @@ async fn run_in_containers(times: usize, seed: u64) -> ExitCode {
 /// Runs one cluster, and adds its report to `total`. Returns false if the run failed.
 async fn run(plan: &FaultPlan, total: &mut Report, arguments: &Arguments) -> bool {
     print(&format!("seed {}, up to {} s", plan.seed, plan.length.as_secs()));
-    match chaos::run(plan).await {
+    let ended = if arguments.secure { chaos::run_secure(plan).await } else { chaos::run(plan).await };
+    match ended {
         Ok(report) => {
             print(&format!("{} faults, {} confirmed: passed", report.fault_count(), report.confirmed));
             total.add(report);
@@ -173,8 +177,9 @@ impl Arguments {
             [] => String::new(),
             chosen => format!(" --faults {}", names(chosen)),
         };
+        let secure = if self.secure { " --secure" } else { "" };
         let program = "cargo run --release -p skein-cluster-tests --bin chaos --";
-        format!("{program} --seed {seed} {how}{nodes}{load}{faults}")
+        format!("{program} --seed {seed} {how}{nodes}{load}{faults}{secure}")
     }
 }
 

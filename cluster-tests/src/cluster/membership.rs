@@ -10,7 +10,7 @@ use skein_proto::{
 };
 use tonic::Status;
 
-use super::{Cluster, DATA_DIR, Node, addresses::free_addresses, channel, data_dir};
+use super::{Cluster, DATA_DIR, Node, addresses::free_addresses, channels::Channels, data_dir};
 use crate::wait;
 
 /// An invitation is given within this time: the catalog may have to find a leader first.
@@ -34,7 +34,7 @@ impl Cluster {
         let request = AddNodeRequest { replaces_node_id: replaces.unwrap_or_default() };
         let answer = wait::until("an invitation", INVITE_LIMIT, async || {
             let any = *self.running().first().context("no node is running")?;
-            match ClusterClient::new(self.channel(any)?).add_node(request).await {
+            match ClusterClient::new(self.admin_channel(any)?).add_node(request).await {
                 Ok(answer) => Ok(Ok(answer.into_inner())),
                 Err(refused) if is_not_done(&refused) => Err(refused.into()),
                 // The invitation may have been given, and its token lost with the answer: then no node can join with
@@ -64,7 +64,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Starts an invited node in a new directory. Its configuration lists the nodes that the cluster has now.
+    /// Starts an invited node in a new directory. Its configuration lists the nodes that the cluster has now, and
+    /// has neither `[tls]` nor `[auth]`: the token is all that it needs.
     ///
     /// # Errors
     /// When it cannot be started.
@@ -90,14 +91,14 @@ impl Cluster {
              [advertise]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\n\n[cluster]\nmembers = [\n{members}]\n\n{settings}"
         );
         fs::write(&config, text).context("cannot configure")?;
-        let channel = channel(&grpc.to_string())?;
+        let channels = Channels::new(node_id, grpc, self.security())?;
         let node = Node {
             grpc,
             http,
             config,
             log,
             log_start: 0,
-            channel,
+            channels,
             process: None,
             host: None,
             machine: None,
@@ -114,9 +115,12 @@ impl Cluster {
     /// # Errors
     /// When the old node is running, or the new one cannot be started.
     pub fn join_where_was(&mut self, gone: u64, invitation: &Invitation) -> Result<()> {
-        let node = self.forget(gone)?;
+        let mut node = self.forget(gone)?;
+        node.channels = Channels::new(invitation.node_id, node.grpc, self.security())?;
         fs::remove_dir_all(data_dir(&node.config)).context("cannot delete a node's data")?;
         self.nodes.insert(invitation.node_id, node);
+        // The old certificate names the old node. The token gets the new one its own.
+        self.set_section(invitation.node_id, "tls", None)?;
         if let Some(network) = &mut self.network {
             network.hand_on(gone, invitation.node_id);
         }
@@ -138,7 +142,7 @@ impl Cluster {
     /// When the cluster refuses.
     pub async fn remove(&self, node_id: u64) -> Result<()> {
         let asked = self.running().into_iter().find(|running| *running != node_id);
-        let channel = self.channel(asked.context("no other node is running")?)?;
+        let channel = self.admin_channel(asked.context("no other node is running")?)?;
         ClusterClient::new(channel).remove_node(RemoveNodeRequest { node_id, undo: false }).await?;
         Ok(())
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, bail, ensure};
 
 use super::Cluster;
-use crate::{http, wait};
+use crate::wait;
 
 /// Every shard of a fresh or healed cluster has a leader within this time. Elections take 1.0–1.5 s on an idle machine.
 pub const READY_LIMIT: Duration = Duration::from_secs(30);
@@ -17,6 +17,7 @@ impl Cluster {
     /// # Errors
     /// When a node ended by itself, or is not ready within [`READY_LIMIT`].
     pub async fn wait_ready(&mut self) -> Result<()> {
+        let caller = self.http_caller()?;
         for node_id in self.running() {
             let node = self.nodes.get_mut(&node_id).context("no such node")?;
             let http = node.http;
@@ -26,7 +27,7 @@ impl Cluster {
                 if let Some(status) = process.ended()? {
                     return Ok(Some(status));
                 }
-                let status = http::status(http, "/readyz").await?;
+                let (status, _) = caller.get(http, "/readyz").await?;
                 ensure!(status == 200, "/readyz answers {status}");
                 Ok(None)
             })
@@ -60,6 +61,6 @@ impl Cluster {
     /// # Errors
     /// When the node does not answer.
     pub async fn is_ready(&self, node_id: u64) -> Result<bool> {
-        Ok(http::status(self.node(node_id)?.http, "/readyz").await? == 200)
+        Ok(self.http_caller()?.get(self.node(node_id)?.http, "/readyz").await?.0 == 200)
     }
 }

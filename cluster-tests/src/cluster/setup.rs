@@ -1,5 +1,7 @@
 //! Describes the cluster that a test wants.
 
+use std::env;
+
 use crate::{mount::DiskKind, network::Network};
 
 /// The default number of nodes: the fewest that survive the loss of one.
@@ -13,6 +15,9 @@ pub const NO_PAGE_MEMORY: &str = "[runtime]\npage_memory_bytes = 0\n";
 
 /// The environment variable with which a node keeps its cluster at its feature level: the first, if the cluster is new.
 pub const HOLD_LEVEL: (&str, &str) = ("SKEIN_AUTO_RAISE_FEATURE_LEVEL", "false");
+
+/// Among a setup's variables, this makes its cluster secure. In the environment of a test, it does so by default.
+const SECURE: (&str, &str) = ("SKEIN_TEST_SECURE", "1");
 
 /// The cluster that a test wants.
 #[derive(Debug, Clone)]
@@ -37,6 +42,7 @@ pub struct Setup {
 
 impl Default for Setup {
     fn default() -> Self {
+        let is_secure = env::var(SECURE.0).is_ok_and(|value| value == SECURE.1);
         Self {
             node_count: NODES,
             shards: SHARDS,
@@ -45,7 +51,7 @@ impl Default for Setup {
             links: false,
             machines: false,
             network: false,
-            variables: Vec::new(),
+            variables: is_secure.then_some(SECURE).into_iter().collect(),
         }
     }
 }
@@ -57,6 +63,25 @@ impl Setup {
     pub fn patient() -> Self {
         let settings = "[raft]\nelection_min_ms = 6000\nelection_max_ms = 9000\n".to_owned();
         Self { settings, ..Self::default() }
+    }
+
+    /// Returns the default setup with TLS, and with authentication required.
+    #[must_use]
+    pub fn secure() -> Self {
+        Self::default().secured()
+    }
+
+    /// Returns this setup with TLS, and with authentication required. That is noted in `variables`, so set those first.
+    #[must_use]
+    pub fn secured(mut self) -> Self {
+        self.variables.push(SECURE);
+        self
+    }
+
+    /// Whether the cluster has TLS, and requires authentication.
+    #[must_use]
+    pub fn is_secure(&self) -> bool {
+        self.variables.contains(&SECURE)
     }
 
     /// Returns why there can be no such cluster here; `None` if there can.

@@ -1,7 +1,6 @@
 //! Kills nodes, asks them to leave, and pauses them.
 
 use anyhow::{Result, anyhow, ensure};
-use skein_client::Client;
 
 use crate::{
     cluster::{Cluster, READY_LIMIT},
@@ -99,7 +98,7 @@ pub fn kill_all(cluster: &mut Cluster, recorder: &Recorder) -> Result<()> {
 /// # Errors
 /// When a node does not leave with exit code 0, or does not come back.
 pub async fn rolling_restart(cluster: &mut Cluster, recorder: &Recorder) -> Result<()> {
-    let client = Client::connect(cluster.addresses()).await?;
+    let client = cluster.admin_client().await?;
     for node_id in cluster.node_ids() {
         wait::until("a node to be dispensable", READY_LIMIT, async || {
             let why = client.topology_of_leaders().await?.shutdown_blocker();

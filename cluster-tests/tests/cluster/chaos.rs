@@ -1,5 +1,5 @@
-//! Tests a minute of faults of every kind. For more time, and for more nodes:
-//! `cargo run --release -p skein-cluster-tests --bin chaos -- --minutes 60`.
+//! Tests a minute of faults of every kind, on a secure cluster. For more time, and for more nodes:
+//! `cargo run --release -p skein-cluster-tests --bin chaos -- --secure --minutes 60`.
 
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ async fn whatever_happens_for_a_minute_nothing_is_lost() {
         order: Order::Drawn,
         load_per_s: 0,
     };
-    if let Err((report, why)) = chaos::run(&plan).await {
+    if let Err((report, why)) = chaos::run_secure(&plan).await {
         panic!("{report}\n{why}\nto repeat it: SKEIN_SEED={} and this test", plan.seed);
     }
 }
