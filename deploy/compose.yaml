@@ -1,4 +1,4 @@
-# A cluster of three nodes on this machine:
+# An open cluster of three nodes on this machine; compose.secure.yaml adds TLS and logins.
 #
 #   docker compose --file deploy/compose.yaml up --detach
 #
@@ -43,7 +43,7 @@ services:
       <<: *environment
       SKEIN_NODE_ID: "1"
     volumes: ["${SKEIN_CONFIG:-./compose.toml}:/etc/skein/node.toml:ro", "skein-1:/var/lib/skein"]
-    # There is no encryption and no login: publish to loopback or a private network only.
+    # Without encryption and logins, publish to loopback or a private network only.
     ports:
       - "127.0.0.1:${SKEIN_1_GRPC_PORT:-7101}:7101"
       - "127.0.0.1:${SKEIN_1_HTTP_PORT:-7201}:7201"

@@ -1,4 +1,5 @@
-# A cluster of three nodes: kubectl apply --kustomize deploy/kubernetes
+# An open cluster of three nodes: kubectl apply --kustomize deploy/kubernetes
+# ../kubernetes-secure adds TLS and logins to it.
 # Needs Kubernetes 1.28 or newer, for ordinals that begin at 1 and their label. The names of the nodes in node.toml
 # contain the namespace: if you change one, change the other.
 apiVersion: kustomize.config.k8s.io/v1beta1

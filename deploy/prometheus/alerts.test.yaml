@@ -28,3 +28,67 @@ tests:
           - exp_labels: {job: skein, queue: q, group: g, severity: warning}
             exp_annotations: {summary: Group g of queue q gives messages up.}
       - {alertname: SkeinMessagesGivenUp, eval_time: 26m, exp_alerts: []}
+
+  - name: queues of the same name in two namespaces are not merged
+    interval: 15s
+    input_series:
+      - series: skein_group_dropped_total{job="skein", instance="1", queue="q", group="g"}
+        values: 0x80
+      - series: skein_group_dropped_total{job="skein", instance="1", queue_namespace="shop", queue="q", group="g"}
+        values: 7x80
+      - series: skein_group_parked_messages{job="skein", instance="1", queue="q", group="g"}
+        values: 1x80
+      - series: skein_group_parked_messages{job="skein", instance="1", queue_namespace="shop", queue="q", group="g"}
+        values: 2x80
+    alert_rule_test:
+      - {alertname: SkeinMessagesGivenUp, eval_time: 10m, exp_alerts: []}
+      - alertname: SkeinMessagesParked
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: skein, queue: q, group: g, severity: warning}
+            exp_annotations: {summary: "Group g of queue q has 1 parked messages, which are dropped unless redriven."}
+          - exp_labels: {job: skein, queue_namespace: shop, queue: q, group: g, severity: warning}
+            exp_annotations: {summary: "Group g of queue q in shop has 2 parked messages, which are dropped unless redriven."}
+
+  - name: a certificate with 15 days left is fine, with 13 a warning, and with 1 critical
+    interval: 1m
+    input_series:
+      - series: skein_tls_certificate_expiry_timestamp_seconds{job="skein", instance="1", file="cert"}
+        values: 1296000x9 1123200x9 86400x9
+    alert_rule_test:
+      - {alertname: SkeinCertificateExpires, eval_time: 5m, exp_alerts: []}
+      - alertname: SkeinCertificateExpires
+        eval_time: 15m
+        exp_alerts:
+          - &expires
+            exp_labels: {job: skein, instance: "1", file: cert, severity: warning}
+            exp_annotations: {summary: A certificate of node 1 (cert) expires within two weeks.}
+      - alertname: SkeinCertificateExpires
+        eval_time: 25m
+        exp_alerts:
+          - *expires
+          - exp_labels: {job: skein, instance: "1", file: cert, severity: critical}
+            exp_annotations: {summary: "A certificate of node 1 (cert) expires within two days; then new connections fail."}
+
+  - name: one refused reload is reported, and failed logins once they are many over all nodes
+    interval: 1m
+    input_series:
+      - series: skein_tls_reload_failures_total{job="skein", instance="1"}
+        values: 0x9 1x30
+      - series: skein_logins_failed_total{job="skein", instance="1"}
+        values: 0+4x40
+      - series: skein_logins_failed_total{job="skein", instance="2"}
+        values: 0x19 0+4x20
+    alert_rule_test:
+      - {alertname: SkeinCertificateNotReloaded, eval_time: 9m, exp_alerts: []}
+      - alertname: SkeinCertificateNotReloaded
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", severity: warning}
+            exp_annotations: {summary: Node 1 refused changed certificate files and keeps the old ones; it may not start again.}
+      - {alertname: SkeinLoginsFail, eval_time: 19m, exp_alerts: []}
+      - alertname: SkeinLoginsFail
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: skein, severity: warning}
+            exp_annotations: {summary: "Many logins fail: a client has outdated credentials, or somebody is guessing passwords."}

@@ -153,56 +153,83 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} has nearly all the streams and long polls that it may."
 
+      - alert: SkeinCertificateExpires
+        # Two weeks. cert-manager renews its certificates a month before their end.
+        expr: skein_tls_certificate_expiry_timestamp_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "A certificate of node {{ $labels.instance }} ({{ $labels.file }}) expires within two weeks."
+
+      - alert: SkeinCertificateExpires
+        expr: skein_tls_certificate_expiry_timestamp_seconds - time() < 2 * 86400
+        labels: {severity: critical}
+        annotations:
+          summary: "A certificate of node {{ $labels.instance }} ({{ $labels.file }}) expires within two days; then new connections fail."
+
+      - alert: SkeinCertificateNotReloaded
+        expr: increase(skein_tls_reload_failures_total[1h]) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} refused changed certificate files and keeps the old ones; it may not start again."
+
+      - alert: SkeinLoginsFail
+        # More than people mistype.
+        expr: sum by (job) (increase(skein_logins_failed_total[10m])) > 50
+        labels: {severity: warning}
+        annotations:
+          summary: "Many logins fail: a client has outdated credentials, or somebody is guessing passwords."
+
       # Only the leader of a shard reports its queues. So the rules below leave out the instance, and look back for a
       # minute, which bridges the scrapes between two leaders: an alert neither resolves nor waits anew when one moves.
+      # Queues of the default namespace have no label queue_namespace.
       - alert: SkeinQueueFull
         # Only queues that refuse publishes when they are full have these limits.
         expr: >-
-          max by (job, queue) (
+          max by (job, queue_namespace, queue) (
             last_over_time(skein_queue_messages[1m]) > 0.9 * last_over_time(skein_queue_messages_max[1m])
             or last_over_time(skein_queue_bytes[1m]) > 0.9 * last_over_time(skein_queue_bytes_max[1m])
           )
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Queue {{ $labels.queue }} has reached nine tenths of its limit, and refuses publishes when it is full."
+          summary: "Queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} has reached nine tenths of its limit, and refuses publishes when it is full."
 
       - alert: SkeinGroupBehind
         # A quarter of an hour; groups that are meant to be slow need a rule of their own. Messages that are only due
         # later, and dead letters that wait, are nobody's fault here.
         expr: >-
-          max by (job, queue, group) (
+          max by (job, queue_namespace, queue, group) (
             last_over_time(skein_group_oldest_unacked_age_seconds[1m]) > 900
             and (last_over_time(skein_group_ready_messages[1m]) + last_over_time(skein_group_leased_messages[1m])) > 0
           )
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} has a message that waits for {{ $value }} s."
+          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} has a message that waits for {{ $value }} s."
 
       - alert: SkeinDeadLettersWait
-        expr: max by (job, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
+        expr: max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_letters_waiting[1m])) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Queue {{ $labels.queue }} cannot get rid of {{ $value }} dead letters of group {{ $labels.group }}."
+          summary: "Queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} cannot get rid of {{ $value }} dead letters of group {{ $labels.group }}."
 
       - alert: SkeinMessagesGivenUp
         # These counters are replicated, so the samples of different leaders can be compared.
         expr: >-
-          max by (job, queue, group) (last_over_time(skein_group_dead_lettered_total[1m]))
-          > min by (job, queue, group) (min_over_time(skein_group_dead_lettered_total[15m]))
-          or max by (job, queue, group) (last_over_time(skein_group_dropped_total[1m]))
-          > min by (job, queue, group) (min_over_time(skein_group_dropped_total[15m]))
+          max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dead_lettered_total[1m]))
+          > min by (job, queue_namespace, queue, group) (min_over_time(skein_group_dead_lettered_total[15m]))
+          or max by (job, queue_namespace, queue, group) (last_over_time(skein_group_dropped_total[1m]))
+          > min by (job, queue_namespace, queue, group) (min_over_time(skein_group_dropped_total[15m]))
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} gives messages up."
+          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} gives messages up."
 
       - alert: SkeinMessagesParked
-        expr: max by (job, queue, group) (last_over_time(skein_group_parked_messages[1m])) > 0
+        expr: max by (job, queue_namespace, queue, group) (last_over_time(skein_group_parked_messages[1m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }} has {{ $value }} parked messages, which are dropped unless redriven."
+          summary: "Group {{ $labels.group }} of queue {{ $labels.queue }}{{ with $labels.queue_namespace }} in {{ . }}{{ end }} has {{ $value }} parked messages, which are dropped unless redriven."
 
       - alert: SkeinMessagesDropped
         # Also covers queues without groups, and those that are not reported. Retention drops by design.

@@ -76,9 +76,9 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
     };
     println!("==> to repeat this run: cargo xtask soak --seed {seed}");
     let seed = seed.to_string();
-    let chaos = |name, nodes: u32| {
+    let chaos = |name, options: &str| {
         let program = Command::new(env::current_exe()?.with_file_name("chaos"));
-        let step = Step::new(name, program, &format!("--seed {seed} --minutes 15 --nodes {nodes}"));
+        let step = Step::new(name, program, &format!("--seed {seed} --minutes 15 {options}"));
         anyhow::Ok(step.with("SKEIN_NODE_BIN", &suite::planted_node()?.to_string_lossy()))
     };
     let steps = vec![
@@ -95,8 +95,8 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         ),
         xtask("planted", "planted")?,
         cargo("build", CHAOS_BUILD),
-        chaos("chaos-3", 3)?,
-        chaos("chaos-5", 5)?,
+        chaos("chaos-3", "--nodes 3")?,
+        chaos("chaos-5", "--nodes 5 --secure")?,
         xtask("upgrade", "upgrade")?,
     ];
     run(root, steps)
