@@ -14,9 +14,15 @@ use anyhow::{Context as _, Result, ensure};
 use skein_client::Client;
 use tempfile::TempDir;
 use tokio::{process, time};
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-use crate::{cluster::LEADER_LIMIT, http, process as programs, wait};
+use crate::{
+    cluster::{LEADER_LIMIT, channel},
+    http::Caller,
+    process as programs,
+    security::{ADMIN, Security},
+    wait,
+};
 
 /// How many nodes `deploy/compose.yaml` has.
 const NODES: u64 = 3;
@@ -30,9 +36,6 @@ const READY_LIMIT: Duration = Duration::from_secs(40);
 /// A node that works is reported as healthy within this time: the engine runs the health check every 5 s.
 const HEALTHY_LIMIT: Duration = Duration::from_secs(20);
 
-/// Limit for connecting to a node, and for one call to it.
-const CALL_LIMIT: Duration = Duration::from_secs(5);
-
 /// Ways to call compose, the newer one first.
 const COMPOSE: [&[&str]; 2] = [&["docker", "compose"], &["docker-compose"]];
 
@@ -42,6 +45,7 @@ pub struct Containers {
     project: Project,
     nodes: BTreeMap<u64, Node>,
     network: String,
+    security: Option<Security>,
 }
 
 /// Everything that must be removed in the end. It is known before any of it exists.
@@ -50,6 +54,8 @@ struct Project {
     /// The name of the project, of its image, and of the container that takes addresses.
     name: String,
     compose: &'static [&'static str],
+    /// The Compose file, in `deploy/`.
+    file: &'static str,
     ports: BTreeMap<u64, [u16; 2]>,
     dir: TempDir,
 }
@@ -107,7 +113,24 @@ impl Containers {
     /// # Errors
     /// When the image cannot be built, or the cluster does not become ready.
     pub async fn up(programs: &Programs) -> Result<Self> {
-        let project = Project::new().await?;
+        Self::up_with(programs, "compose.yaml").await?.ready().await
+    }
+
+    /// Like [`Containers::up`], with TLS and logins.
+    ///
+    /// # Errors
+    /// Like [`Containers::up`].
+    pub async fn up_secure(programs: &Programs) -> Result<Self> {
+        let mut containers = Self::up_with(programs, "compose.secure.yaml").await?;
+        let from = format!("{}:/etc/skein-secrets/shared", containers.container(1)?);
+        let to = containers.project.dir.path().join("secrets");
+        run(Command::new("docker").args(["cp", &from]).arg(&to)).await?;
+        containers.security = Some(Security::written_by_init(&to)?);
+        containers.ready().await
+    }
+
+    async fn up_with(programs: &Programs, file: &'static str) -> Result<Self> {
+        let project = Project::new(file).await?;
         project.build_image(programs).await?;
         run(project.compose().args(["up", "--detach", "--no-build"])).await?;
         let mut nodes = BTreeMap::new();
@@ -116,13 +139,29 @@ impl Containers {
             let [grpc, http] = [grpc, http].map(|port| SocketAddr::from((Ipv4Addr::LOCALHOST, *port)));
             nodes.insert(*node_id, Node { container, grpc, http });
         }
-        let mut containers = Self { project, nodes, network: String::new() };
+        let mut containers = Self { project, nodes, network: String::new(), security: None };
         const NETWORKS: &str = "{{range $name, $_ := .NetworkSettings.Networks}}{{$name}}{{end}}";
         containers.network = containers.inspect(1, NETWORKS).await?;
-        match containers.wait_ready().await {
-            Ok(()) => Ok(containers),
-            Err(error) => Err(error.context(containers.logs().await)),
+        Ok(containers)
+    }
+
+    async fn ready(self) -> Result<Self> {
+        match self.wait_ready().await {
+            Ok(()) => Ok(self),
+            Err(error) => Err(error.context(self.logs().await)),
         }
+    }
+
+    /// Returns a client on the host that may do everything.
+    ///
+    /// # Errors
+    /// When no node answers.
+    pub async fn admin_client(&self) -> Result<Client> {
+        let mut builder = Client::builder().servers(self.addresses());
+        if let Some(security) = &self.security {
+            builder = builder.tls(security.tls()?).password(ADMIN, security.admin_password());
+        }
+        Ok(builder.connect().await?)
     }
 
     /// Returns the ids of all nodes, running or not.
@@ -142,11 +181,9 @@ impl Containers {
     /// # Errors
     /// When an address is invalid.
     pub fn channels(&self) -> Result<Vec<Channel>> {
-        let channels = self.addresses().into_iter().map(|address| {
-            let endpoint = Endpoint::from_shared(format!("http://{address}"))?;
-            Ok(endpoint.connect_timeout(CALL_LIMIT).timeout(CALL_LIMIT).connect_lazy())
-        });
-        channels.collect()
+        let as_admin = |security: &Security| security.connector(Some(&security.client_identity(ADMIN)?));
+        let tls = self.security.as_ref().map(as_admin).transpose()?;
+        self.nodes.values().map(|node| channel(node.grpc, tls.as_ref())).collect()
     }
 
     /// Waits until every node reports that every shard has a leader.
@@ -154,9 +191,11 @@ impl Containers {
     /// # Errors
     /// When that takes longer than [`READY_LIMIT`].
     pub async fn wait_ready(&self) -> Result<()> {
+        let tls = self.security.as_ref().map(|security| security.connector(None)).transpose()?;
+        let caller = Caller { tls, authorization: None };
         for (node_id, node) in &self.nodes {
             wait::until(&format!("node {node_id} ready"), READY_LIMIT, async || {
-                let status = http::status(node.http, "/readyz").await?;
+                let (status, _) = caller.get(node.http, "/readyz").await?;
                 ensure!(status == 200, "/readyz answers {status}");
                 Ok(())
             })
@@ -324,7 +363,7 @@ impl Containers {
 }
 
 impl Project {
-    async fn new() -> Result<Self> {
+    async fn new(file: &'static str) -> Result<Self> {
         let compose = find_compose().await.context("compose is gone")?;
         // All ports are held until all are known, so that none is returned twice.
         let listeners: Vec<_> = (0..2 * NODES)
@@ -336,7 +375,7 @@ impl Project {
         let ports = (1..=NODES).zip(ports.chunks(2).map(|pair| [pair[0], pair[1]])).collect();
         let dir = tempfile::Builder::new().prefix("skein-").tempdir().context("cannot make a directory")?;
         let name = format!("skein-test-{:08x}", rand::random::<u32>());
-        Ok(Self { name, compose, ports, dir })
+        Ok(Self { name, compose, file, ports, dir })
     }
 
     /// Builds the image: the programs on an empty base.
@@ -356,7 +395,7 @@ impl Project {
     fn compose(&self) -> Command {
         let mut command = Command::new(self.compose[0]);
         command.args(&self.compose[1..]).args(["--project-name", &self.name, "--file"]);
-        command.arg(deploy().join("compose.yaml"));
+        command.arg(deploy().join(self.file));
         command.env("SKEIN_IMAGE", &self.name);
         for (node_id, [grpc, http]) in &self.ports {
             command.env(format!("SKEIN_{node_id}_GRPC_PORT"), grpc.to_string());

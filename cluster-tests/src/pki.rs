@@ -59,6 +59,12 @@ impl Authority {
         Ok(Self { identity: Identity { cert, key: key.serialize_pem() }, chain: String::new() })
     }
 
+    /// Returns the root CA with this certificate and this key in PKCS #8, both as PEM.
+    #[must_use]
+    pub const fn from_pem(cert: String, key: String) -> Self {
+        Self { identity: Identity { cert, key }, chain: String::new() }
+    }
+
     /// Creates an intermediate CA below this one.
     ///
     /// # Errors

@@ -71,6 +71,20 @@ impl Security {
         Ok(security)
     }
 
+    /// Reads the CA and the password from the directory that `skein-node init` has written.
+    ///
+    /// # Errors
+    /// When a file is missing.
+    pub fn written_by_init(dir: &Path) -> Result<Self> {
+        let read = |name| fs::read_to_string(dir.join(name)).with_context(|| format!("cannot read {name}"));
+        let authority = Authority::from_pem(read("ca.crt")?, read("ca.key")?);
+        Ok(Self {
+            authority,
+            admin_password: read("admin-password")?.trim_end().to_owned(),
+            dir: dir.to_owned(),
+        })
+    }
+
     /// Returns the CA, which signs the certificates of both nodes and clients.
     #[must_use]
     pub const fn authority(&self) -> &Authority {

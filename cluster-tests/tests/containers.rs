@@ -1,6 +1,6 @@
-//! Tests the containers of `deploy/` under load: one is killed and comes back with another address, one stands still,
-//! one is cut off, one is asked to leave, and one is lost with its volume and replaced. Everything that was confirmed
-//! is consumed.
+//! Tests the containers of `deploy/compose.secure.yaml` under load: one is killed and comes back with another address,
+//! one stands still, one is cut off, one is asked to leave, and one is lost with its volume and replaced. Everything
+//! that was confirmed is consumed.
 
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ async fn what_containers_confirm_survives_their_faults() {
 }
 
 async fn run(programs: &Programs, recorder: &Recorder) -> Result<()> {
-    let containers = Containers::up(programs).await?;
-    let client = Client::connect(containers.addresses()).await?;
+    let containers = Containers::up_secure(programs).await?;
+    let client = containers.admin_client().await?;
     let mut trial = Trial { containers, client, recorder: recorder.clone() };
     match trial.run().await {
         Ok(()) => Ok(()),

@@ -2,7 +2,7 @@
 //! sections.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
     process::Command,
@@ -10,8 +10,13 @@ use std::{
 
 use serde::Deserialize;
 use serde_yaml_ng::Value;
-use skein_client::{Client, Position, QueueSettings};
-use skein_cluster_tests::{cluster::Cluster, scenario};
+use skein_client::{Position, QueueSettings};
+use skein_cluster_tests::{
+    cluster::{Cluster, Setup},
+    process::node_binary,
+    scenario,
+};
+use tempfile::TempDir;
 
 /// The most seconds that leaving takes: `raft.drain_ms`, then closing connections and the log.
 const LEAVE_S: u64 = 5 + 5;
@@ -28,7 +33,7 @@ struct Members {
     members: Vec<Member>,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 struct Member {
     node_id: i64,
     grpc: String,
@@ -115,10 +120,9 @@ fn alerts() -> Vec<Value> {
 
 #[tokio::test]
 async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
-    let mut cluster = Cluster::start(3).await.unwrap();
-    cluster.wait_ready().await.unwrap();
+    let cluster = Cluster::start_with(&Setup::secure()).await.unwrap();
     // A node shows metrics of queues, groups and followers only if there are any.
-    let client = Client::connect(cluster.addresses()).await.unwrap();
+    let client = cluster.admin_client().await.unwrap();
     let settings = QueueSettings { max_messages: Some(1), max_bytes: Some(1), ..QueueSettings::default() };
     client.create_queue("orders", settings).await.unwrap();
     client.create_group("orders", "mail", Position::First).await.unwrap();
@@ -138,6 +142,17 @@ async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
         for figure in figures(&expression) {
             assert!(given.contains(figure), "no node gives {figure}, which is asked for in {expression}");
         }
+    }
+}
+
+#[test]
+fn no_alert_or_panel_merges_the_queues_of_different_namespaces() {
+    for file in ["prometheus/alerts.yaml", "grafana/skein.json"] {
+        let text = text(file);
+        let lists = text.split(" by (").skip(1).map(|rest| rest.split_once(')').unwrap().0);
+        let by_queue: Vec<_> = lists.filter(|list| list.split(", ").any(|label| label == "queue")).collect();
+        assert!(!by_queue.is_empty());
+        assert!(by_queue.iter().all(|list| list.contains("queue_namespace")), "{file}: {by_queue:?}");
     }
 }
 
@@ -254,17 +269,17 @@ fn a_pod_is_probed_where_it_answers_and_has_what_it_needs() {
     assert_eq!(budget["spec"]["maxUnavailable"].as_u64(), Some(1));
 }
 
+/// Returns the manifests of a kustomization; `None` if the test is skipped.
+fn kustomized(dir: &str) -> Option<Vec<Value>> {
+    let output = Command::new("kubectl").arg("kustomize").arg(path(dir)).output();
+    let output = output.map_err(|error| scenario::skip(&format!("cannot run kubectl: {error}"))).ok()?;
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Some(parse(&String::from_utf8_lossy(&output.stdout)).unwrap_or_else(|error| panic!("{dir}: {error}")))
+}
+
 #[test]
 fn kustomize_joins_the_manifests() {
-    let output = match Command::new("kubectl").arg("kustomize").arg(path("kubernetes")).output() {
-        Ok(output) => output,
-        Err(error) => {
-            scenario::skip(&format!("cannot run kubectl: {error}"));
-            return;
-        }
-    };
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    let manifests = parse(&String::from_utf8(output.stdout).unwrap()).unwrap();
+    let Some(manifests) = kustomized("kubernetes") else { return };
     let of_kind = |kind: &str| -> Vec<&Value> {
         manifests.iter().filter(|manifest| manifest["kind"] == kind).collect()
     };
@@ -278,6 +293,122 @@ fn kustomize_joins_the_manifests() {
     }
     let config_map = &of_kind("ConfigMap")[0]["metadata"]["name"];
     assert_eq!(&set["spec"]["template"]["spec"]["volumes"][0]["configMap"]["name"], config_map);
+}
+
+/// Runs `skein-node init`, and returns the directory that it has written.
+fn init<'a>(arguments: impl IntoIterator<Item = &'a str>) -> anyhow::Result<TempDir> {
+    let dir = tempfile::tempdir()?;
+    let output = Command::new(node_binary()?).args(arguments).arg("--out").arg(dir.path()).output()?;
+    anyhow::ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    Ok(dir)
+}
+
+/// Checks that a configuration requires TLS and logins, and returns the files that its nodes read below `mount`.
+fn secret_files(name: &str, mount: &str) -> anyhow::Result<BTreeSet<String>> {
+    let settings: toml::Value = toml::from_str(&text(name))?;
+    assert_eq!(settings["auth"]["required"].as_bool(), Some(true));
+    assert_eq!(settings["tls"].get("mode"), None);
+    let tls = ["cert", "key", "ca", "ca_key", "client_ca"].map(|key| &settings["tls"][key]);
+    let mut files = BTreeSet::new();
+    for path in tls.into_iter().chain([&settings["auth"]["initial_admin_password_file"]]) {
+        let file = Path::new(path.as_str().unwrap_or_default()).strip_prefix(mount)?.to_string_lossy();
+        let members = config(name).cluster.members.into_iter();
+        files.extend(members.map(|member| file.replace("{node_id}", &member.node_id.to_string())));
+    }
+    Ok(files)
+}
+
+/// Checks that `init` has written the files that a configuration names, for the members that it names.
+fn assert_fits(name: &str, mount: &str, mounted: &Path, written_config: &Path) -> anyhow::Result<()> {
+    for file in secret_files(name, mount)? {
+        assert!(mounted.join(&file).is_file(), "init does not write {file}");
+    }
+    let written: Config = toml::from_str(&fs::read_to_string(written_config)?)?;
+    assert_eq!(config(name).cluster.members, written.cluster.members);
+    Ok(())
+}
+
+#[test]
+fn secure_compose_extends_every_node_and_mounts_what_init_writes() {
+    let (open, secure) = (document("compose.yaml"), document("compose.secure.yaml"));
+    for name in open["services"].as_mapping().unwrap().keys() {
+        let service = &secure["services"][name];
+        assert_eq!(&service["extends"]["service"], name);
+        assert_eq!(string(&service["depends_on"]["init"]["condition"]), "service_completed_successfully");
+        assert!(strings(&service["volumes"]).contains(&"secrets:/etc/skein-secrets:ro"));
+        assert!(secure["volumes"].as_mapping().unwrap().contains_key(name));
+    }
+    let service = &secure["services"]["init"];
+    let command = strings(&service["command"]);
+    let [arguments @ .., "--out", out] = command.as_slice() else { panic!("{command:?}") };
+    assert_eq!(strings(&service["volumes"]), [format!("secrets:{out}")]);
+    let dir = init(arguments.iter().copied()).unwrap();
+    let written = dir.path().join("shared/node.toml");
+    assert_fits("compose.secure.toml", "/etc/skein-secrets", dir.path(), &written).unwrap();
+}
+
+/// Returns the element of a list that has this name.
+fn named<'a>(list: &'a Value, name: &str) -> &'a Value {
+    sequence(list).iter().find(|element| element["name"] == name).unwrap_or_else(|| panic!("no {name}"))
+}
+
+/// Returns the pod of the StatefulSet among these manifests.
+fn pod(manifests: &[Value]) -> &Value {
+    let set = manifests.iter().find(|manifest| manifest["kind"] == "StatefulSet");
+    &set.unwrap_or_else(|| panic!("no StatefulSet"))["spec"]["template"]["spec"]
+}
+
+#[test]
+fn secure_pods_are_probed_with_tls_and_can_read_the_secret_that_the_readme_makes() {
+    let Some(manifests) = kustomized("kubernetes-secure") else { return };
+    let (pod, name) = (pod(&manifests), "kubernetes-secure/node.toml");
+    let container = &pod["containers"][0];
+    for probe in ["startupProbe", "livenessProbe", "readinessProbe"] {
+        assert_eq!(string(&container[probe]["httpGet"]["scheme"]), "HTTPS");
+    }
+    let config_map = manifests.iter().find(|manifest| manifest["kind"] == "ConfigMap").unwrap();
+    assert_eq!(string(&config_map["data"]["node.toml"]), text(name));
+    assert_eq!(named(&pod["volumes"], "config")["configMap"]["name"], config_map["metadata"]["name"]);
+    let peer_port = named(&container["ports"], "peer")["containerPort"].as_u64().unwrap();
+    assert!(text(name).contains(&format!("peer = \"0.0.0.0:{peer_port}\"")));
+
+    let volume = &named(&pod["volumes"], "secrets")["projected"];
+    assert_eq!(volume["defaultMode"].as_u64(), Some(0o440));
+    assert!(pod["securityContext"]["fsGroup"].is_u64());
+    let readme = text("README.md");
+    let secret = string(&volume["sources"][0]["secret"]["name"]);
+    assert!(readme.contains(&format!("create secret generic {secret} --from-file skein-cluster/shared")));
+    let command = readme.lines().find_map(|line| line.strip_prefix("$ skein-node init --shared ")).unwrap();
+    let arguments = command.split(' ').map(|argument| argument.trim_matches('\''));
+    let dir = init(["init", "--shared"].into_iter().chain(arguments)).unwrap();
+    let mount = string(&named(&container["volumeMounts"], "secrets")["mountPath"]);
+    let shared = dir.path().join("shared");
+    assert_fits(name, mount, &shared, &shared.join("node.toml")).unwrap();
+}
+
+#[test]
+fn cert_manager_gives_each_member_the_files_and_names_that_it_needs() {
+    let Some(manifests) = kustomized("kubernetes-cert-manager") else { return };
+    let (pod, name) = (pod(&manifests), "kubernetes-secure/node.toml");
+    let mut secret_of = BTreeMap::new();
+    for source in sequence(&named(&pod["volumes"], "secrets")["projected"]["sources"]) {
+        for item in sequence(&source["secret"]["items"]) {
+            secret_of.insert(string(&item["path"]).to_owned(), &source["secret"]["name"]);
+        }
+    }
+    let mount = string(&named(&pod["containers"][0]["volumeMounts"], "secrets")["mountPath"]);
+    assert_eq!(secret_of.keys().cloned().collect::<BTreeSet<_>>(), secret_files(name, mount).unwrap());
+    let certificate = |file: &str| {
+        let mut specs = manifests.iter().map(|manifest| &manifest["spec"]);
+        specs.find(|spec| &spec["secretName"] == secret_of[file]).unwrap()
+    };
+    assert_eq!(certificate("ca.crt")["isCA"].as_bool(), Some(true));
+    for Member { node_id, grpc, .. } in config(name).cluster.members {
+        let certificate = certificate(&format!("node-{node_id}.crt"));
+        assert_eq!(strings(&certificate["uris"]), [format!("skein://skein/node/{node_id}")]);
+        assert!(strings(&certificate["dnsNames"]).contains(&grpc.split_once(':').unwrap().0));
+        assert!(strings(&certificate["usages"]).ends_with(&["server auth", "client auth"]));
+    }
 }
 
 #[test]

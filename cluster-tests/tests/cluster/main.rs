@@ -37,6 +37,7 @@ mod relays;
 mod replay;
 mod requests;
 mod rules;
+mod securing;
 mod shop;
 mod space;
 mod spilling;
