@@ -1,6 +1,8 @@
 //! Metrics of queues and their groups. Only the node that leads a queue's shard reports them, so that each appears
 //! once.
 
+use skein_proto::names::{self, DEFAULT_NAMESPACE};
+
 use super::scrape::{Kind, Scrape};
 use crate::service::{GroupStats, NodeHandles, QueueStats, UNROUTED};
 
@@ -12,14 +14,13 @@ pub(super) async fn add_queues(scrape: &mut Scrape, api: &NodeHandles, queues_ma
     use Kind::Gauge;
     let queues = api.busiest_queues(queues_max).await;
     let mut by_queue = |name, help, value: fn(&QueueStats) -> u64| {
-        let samples = queues.iter().map(|queue| (vec![("queue", queue.name.clone())], value(queue)));
+        let samples = queues.iter().map(|queue| (labels(&queue.name, None), value(queue)));
         scrape.family(name, Gauge, help, samples);
     };
     by_queue("skein_queue_messages", "Messages that the queue keeps.", |queue| queue.messages);
     by_queue("skein_queue_bytes", "Bytes of the batches that hold them.", |queue| queue.bytes);
     let mut by_limit = |name, help, limit: fn(&QueueStats) -> Option<u64>| {
-        let samples =
-            queues.iter().filter_map(|queue| Some((vec![("queue", queue.name.clone())], limit(queue)?)));
+        let samples = queues.iter().filter_map(|queue| Some((labels(&queue.name, None), limit(queue)?)));
         scrape.family(name, Gauge, help, samples);
     };
     by_limit("skein_queue_messages_max", "Messages beyond which the queue refuses publishes.", |queue| {
@@ -92,9 +93,7 @@ fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
 fn add_drops(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
     let by_queue = queues.iter().flat_map(|queue| {
         let drops = queue.drops.by_reason().filter(|(_, count)| *count > 0);
-        drops.map(|(reason, count)| {
-            (vec![("queue", queue.name.clone()), ("reason", reason.name().to_owned())], count)
-        })
+        drops.map(|(reason, count)| (labels(&queue.name, Some(("reason", reason.name()))), count))
     });
     scrape.family("skein_queue_dropped_total", Kind::Counter, "Messages that the queue dropped.", by_queue);
     // These are complete, however few queues are reported, and begin at 0, so that the first drop is an increase.
@@ -114,7 +113,38 @@ fn each_group<V>(
     value: fn(&GroupStats) -> V,
 ) -> impl Iterator<Item = (Vec<(&'static str, String)>, V)> {
     queues.iter().flat_map(move |queue| {
-        let labels = |group: &GroupStats| vec![("queue", queue.name.clone()), ("group", group.name.clone())];
-        queue.groups.iter().map(move |group| (labels(group), value(group)))
+        queue
+            .groups
+            .iter()
+            .map(move |group| (labels(&queue.name, Some(("group", &group.name))), value(group)))
     })
+}
+
+/// Returns the labels of a queue, and one more. Only a queue outside the default namespace has `queue_namespace`;
+/// Kubernetes' service discovery sets `namespace` itself. The encoder escapes the values.
+fn labels(qualified: &str, more: Option<(&'static str, &str)>) -> Vec<(&'static str, String)> {
+    let (namespace, name) = names::split(qualified);
+    let namespace = (namespace != DEFAULT_NAMESPACE).then_some(("queue_namespace", namespace));
+    let all = [namespace, Some(("queue", name)), more].into_iter().flatten();
+    all.map(|(label, value)| (label, value.to_owned())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names_stay_text_and_only_other_namespaces_are_labelled() {
+        let queues = [(DEFAULT_NAMESPACE, "orders"), ("sh\"op", "bestellungen-ü \\\"} 1")];
+        let samples = queues
+            .map(|(namespace, name)| (labels(&names::qualify(namespace, name), Some(("group", "g"))), 7_u64));
+        let mut scrape = Scrape::default();
+        scrape.family("skein_a", Kind::Gauge, "Some.", samples);
+        let text = scrape.into_text();
+        let expected = [
+            r#"skein_a{queue="orders",group="g"} 7"#,
+            r#"skein_a{queue_namespace="sh\"op",queue="bestellungen-ü \\\"} 1",group="g"} 7"#,
+        ];
+        assert_eq!(text.lines().skip(2).collect::<Vec<_>>(), expected);
+    }
 }

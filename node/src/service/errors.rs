@@ -1,10 +1,12 @@
 //! The errors that several calls share. Each has a kind, a machine-readable reason, and a sentence that says what to
 //! do.
 
-use std::time::Duration;
+use std::{borrow::Cow, time::Duration};
 
 use skein_proto::{
     ids::{NodeId, ShardId},
+    limits::{NAME_BYTES_MAX, is_valid_name},
+    names::{self, DEFAULT_NAMESPACE},
     node::Reason,
 };
 
@@ -20,9 +22,41 @@ use crate::{
     shard::{BodyError, MalformedToken, SettleError, SubscribeError},
 };
 
+/// How much of an invalid name is quoted. Escaped, a character takes up to ten bytes.
+const SHOWN_CHARS_MAX: usize = 32;
+
+/// Returns a command to suggest for a queue or topic, in a form that is safe to paste into a shell. `name` is
+/// qualified, and `arguments` follow it.
+pub(super) fn command(subcommand: &str, name: &str, arguments: &str) -> String {
+    let (namespace, name) = names::split(name);
+    let namespace = match namespace {
+        DEFAULT_NAMESPACE => String::new(),
+        _ => format!("--namespace={}", shell_word(namespace)),
+    };
+    let word = shell_word(name);
+    // A name that looks like an option comes after `--`, and so after the options.
+    let words = match (name.starts_with('-'), arguments.starts_with('-')) {
+        (false, _) => ["skein", subcommand, &word, arguments, &namespace, ""],
+        (true, true) => ["skein", subcommand, arguments, &namespace, "--", &word],
+        (true, false) => ["skein", subcommand, &namespace, "--", &word, arguments],
+    };
+    words.into_iter().filter(|word| !word.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+/// Quotes a name for a POSIX shell, if it needs it. One that is not valid is not repeated.
+pub(super) fn shell_word(name: &str) -> Cow<'_, str> {
+    if !is_valid_name(name) {
+        "NAME".into()
+    } else if name.chars().all(|char| char.is_alphanumeric() || "._-:/@".contains(char)) {
+        name.into()
+    } else {
+        format!("'{}'", name.replace('\'', r"'\''")).into()
+    }
+}
+
 pub(super) fn queue_not_found(name: &str) -> Error {
-    let message =
-        format!("there is no queue {name:?}; correct the name, or create it (skein queue create {name})");
+    let create = command("queue create", name, "");
+    let message = format!("there is no queue {name:?}; correct the name, or create it ({create})");
     Error::new(ErrorKind::NotFound, Reason::QueueNotFound, message)
 }
 
@@ -33,17 +67,18 @@ pub(super) fn no_queue_to_delete(name: &str) -> Error {
 
 pub(super) fn is_a_topic(name: &str) -> Error {
     let message = format!(
-        "{name:?} is a topic and keeps no messages; name one of the queues that are bound to it (skein topic show \
-         {name})"
+        "{name:?} is a topic and keeps no messages; name one of the queues that are bound to it ({})",
+        command("topic show", name, "")
     );
     Error::new(ErrorKind::NotFound, Reason::QueueNotFound, message)
 }
 
 /// Refuses a call on a partitioned queue that only a single partition can serve.
 pub(super) fn is_partitioned(name: &str, partitions: u32) -> Error {
+    let local = names::local(name);
     let message = format!(
-        "queue {name:?} has {partitions} partitions; name one of them, {name}/0 to {name}/{}, or use a client library \
-         that knows of them",
+        "queue {name:?} has {partitions} partitions; name one of them, {local}/0 to {local}/{}, or use a client \
+         library that knows of them",
         partitions.saturating_sub(1)
     );
     Error::new(ErrorKind::FailedPrecondition, Reason::Partitioned, message)
@@ -95,16 +130,17 @@ pub(super) fn partitions_changed(queue: &str) -> Error {
 }
 
 pub(super) fn topic_not_found(name: &str) -> Error {
-    let message =
-        format!("there is no topic {name:?}; correct the name, or create it (skein topic create {name})");
+    let create = command("topic create", name, "");
+    let message = format!("there is no topic {name:?}; correct the name, or create it ({create})");
     Error::new(ErrorKind::NotFound, Reason::TopicNotFound, message)
 }
 
 /// There is neither a queue nor a topic. The reason names the queue, which publishers mean more often.
 pub(super) fn destination_not_found(name: &str) -> Error {
     let message = format!(
-        "there is no queue or topic {name:?}; correct the name, or create it (skein queue create {name}, or skein \
-         topic create {name})"
+        "there is no queue or topic {name:?}; correct the name, or create it ({}, or {})",
+        command("queue create", name, ""),
+        command("topic create", name, "")
     );
     Error::new(ErrorKind::NotFound, Reason::QueueNotFound, message)
 }
@@ -120,11 +156,11 @@ pub(super) fn invalid_name(kind: &str, name: &str) -> Error {
     let message = if name.is_empty() {
         format!("the {kind} name is empty; give one")
     } else {
-        let shown: String = name.chars().take(40).collect();
+        let shown: String = name.chars().take(SHOWN_CHARS_MAX).collect();
+        let ellipsis = if shown.len() < name.len() { "..." } else { "" };
         format!(
-            "{shown:?} cannot name a {kind}: use 1 to {} letters, digits and . _ - : /, a letter or \
-            digit first",
-            skein_proto::limits::NAME_BYTES_MAX
+            "{shown:?}{ellipsis} cannot name a {kind}: use 1 to {NAME_BYTES_MAX} bytes of UTF-8 without control \
+             characters"
         )
     };
     Error::new(ErrorKind::InvalidArgument, Reason::InvalidName, message)
@@ -352,8 +388,8 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Error {
             format!(
                 "queue {queue:?} has no room for these messages within its max_messages and max_bytes; let its groups \
                  ack some (with retention limits: purge it, or set max_age_ms), redrive or purge its parked messages, \
-                 publish fewer at once, raise the limits, or let the oldest go (skein queue update {queue} --overflow \
-                 drop-oldest)"
+                 publish fewer at once, raise the limits, or let the oldest go ({})",
+                command("queue update", queue, "--overflow drop-oldest")
             ),
         ),
         Outcome::PartitionsChanged => partitions_changed(queue),
@@ -362,7 +398,8 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Error {
             Reason::QueueFull,
             format!(
                 "queue {queue:?} remembers {QUEUE_IDS_MAX} message ids, as many as it may; publish more slowly, or \
-                 shorten its dedup_window_ms (skein queue update {queue} --dedup-window 10s)"
+                 shorten its dedup_window_ms ({})",
+                command("queue update", queue, "--dedup-window 10s")
             ),
         ),
         Outcome::PositionAfterEnd { next_offset } => Error::new(
@@ -377,8 +414,8 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Error {
             Reason::Busy,
             format!(
                 "dead letters of the group still wait to be moved to the dead-letter queue; see that it has \
-                 room, and try again in a moment, or drop them by naming no dead-letter queue any more (skein queue \
-                 update {queue} --clear dead-letter-queue)"
+                 room, and try again in a moment, or drop them by naming no dead-letter queue any more ({})",
+                command("queue update", queue, "--clear dead-letter-queue")
             ),
         ),
         Outcome::TooManyGroups => Error::new(
@@ -445,4 +482,35 @@ pub(super) const TOKEN_OF_ANOTHER_LEADER: (Reason, &str) =
 
 pub(super) fn malformed_token(error: MalformedToken) -> (Reason, String) {
     (Reason::LeaseTokenMalformed, error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_suggested_command_quotes_the_names_that_need_it() {
+        let in_shop = |name| names::qualify("my shop", name);
+        for (name, arguments, expected) in [
+            ("orders/1", "", "orders/1"),
+            ("bestellungen-ü@host", "--flag", "bestellungen-ü@host --flag"),
+            ("it's $(due)", "", r"'it'\''s $(due)'"),
+            ("-x", "--flag", "--flag -- -x"),
+            ("-x", "QUEUE", "-- -x QUEUE"),
+            ("two\nlines", "", "NAME"),
+            (&in_shop("a b"), "--flag", "'a b' --flag --namespace='my shop'"),
+            (&in_shop("-x"), "", "--namespace='my shop' -- -x"),
+        ] {
+            assert_eq!(command("do", name, arguments), format!("skein do {expected}"));
+        }
+        assert!(queue_not_found("a;b").message().ends_with("(skein queue create 'a;b')"));
+    }
+
+    #[test]
+    fn an_invalid_name_is_quoted_as_text_and_only_in_part() {
+        let error = invalid_name("queue", "a\u{1b}[2J");
+        let rule = "use 1 to 255 bytes of UTF-8 without control characters";
+        assert_eq!(error.message(), format!(r#""a\u{{1b}}[2J" cannot name a queue: {rule}"#));
+        assert!(invalid_name("queue", &"\u{10ffff}".repeat(10_000)).message().len() < 500);
+    }
 }
