@@ -16,8 +16,9 @@ use skein_proto::ids::NodeId;
 use self::file::{Contradiction, File};
 pub use self::{
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
-    security::{AuthConfig, JwtConfig, TlsConfig, TlsMode},
+    security::{AuthConfig, JwtConfig},
 };
+pub use crate::tls::{TlsConfig, TlsMode};
 use crate::{
     broker::NodeAddresses,
     disk,

@@ -12,6 +12,9 @@ mod initial_groups;
 mod level;
 mod listeners;
 mod local;
+mod opening;
+mod pending;
+mod security;
 mod services;
 #[cfg(test)]
 mod tests;
@@ -51,6 +54,7 @@ use crate::{
     service::{Admission, NodeHandles, RoutingTables, Service, ServiceSlot, WriteBacklog},
     shard::{InternalClient, ShardServers},
     tasks::{self, TaskGroup},
+    tls::TlsError,
 };
 
 /// What a leader may have sent to a follower before the first of it is on disk there: 64 requests of 1 MiB.
@@ -112,6 +116,9 @@ pub enum StartError {
     /// A group failed while the cluster was formed.
     #[error(transparent)]
     Group(#[from] GroupFailure),
+    /// A file of `[tls]` is refused.
+    #[error(transparent)]
+    Tls(#[from] TlsError),
 }
 
 impl StartError {
@@ -199,16 +206,20 @@ impl Node {
         let (grpc_ports, http_port) = listeners::bind(&env, &node_config).await?;
         let local = LocalNode::new(config, joining::join_in(&env, config, token, &dir).await?);
         let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
-        let connections = Connections::new_in(env.clone(), local.members.clone(), identity_watch.clone());
+        let background = TaskGroup::default();
+        let tls = security::load_tls(&env, &node_config, local.node, &background)?;
+        let listeners = Listeners::new(tls.clone());
+        let connections =
+            Connections::with_tls(env.clone(), local.members.clone(), identity_watch.clone(), tls);
         let connections = Arc::new(connections?);
-        let (listeners, background) = (Listeners::default(), TaskGroup::default());
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let late = LateParts::default();
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
         let limits = node_config.service_limits;
         let (services, health) =
             services(peers, &identity_watch, &late.service, limits, listeners.closed()).await;
-        listeners.serve_grpc(grpc_ports, &services);
+        let is_required = node_config.auth.required;
+        listeners.serve_grpc(grpc_ports, &services, move || is_required);
 
         let mut owner = match local.owner.clone() {
             Some(owner) if owner.has_joined() => owner,

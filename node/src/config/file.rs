@@ -5,7 +5,7 @@ use std::{
     net::{SocketAddr, ToSocketAddrs as _},
     num::NonZero,
     ops::Range,
-    path::PathBuf,
+    path::{Path, PathBuf},
     time::Duration,
 };
 
@@ -13,7 +13,11 @@ use serde::Deserialize;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
-use super::{AuthConfig, Config, Limits, LogConfig, NodeConfig, ServiceLimits, TlsConfig, raft::RaftFile};
+use super::{
+    Config, Limits, LogConfig, NodeConfig, ServiceLimits,
+    raft::RaftFile,
+    security::{AuthFile, Paths, TlsFile},
+};
 use crate::{
     broker::NodeAddresses,
     peer::{Members, is_host_and_port},
@@ -30,6 +34,7 @@ pub(super) struct File {
     data_dir: Spanned<PathBuf>,
     listen: ListenFile,
     advertise: Option<Spanned<AdvertiseFile>>,
+    #[serde(default)]
     cluster: ClusterFile,
     #[serde(default)]
     limits: LimitsFile,
@@ -39,8 +44,8 @@ pub(super) struct File {
     raft: RaftFile,
     #[serde(default)]
     runtime: RuntimeFile,
-    tls: Option<Spanned<TlsConfig>>,
-    auth: Option<Spanned<AuthConfig>>,
+    tls: Option<Spanned<TlsFile>>,
+    auth: Option<Spanned<AuthFile>>,
 }
 
 #[derive(Deserialize)]
@@ -60,9 +65,8 @@ struct AdvertiseFile {
 }
 
 #[derive(Deserialize)]
-#[serde(deny_unknown_fields)]
+#[serde(deny_unknown_fields, default)]
 struct ClusterFile {
-    #[serde(default = "shards_default")]
     shards: Spanned<u32>,
     members: Spanned<Vec<Spanned<MemberFile>>>,
     auto_raise_feature_level: Option<bool>,
@@ -111,17 +115,19 @@ struct RuntimeFile {
 /// The lowest speed for sending snapshots, in bytes a second: at this speed, a piece waits for a quarter of a second.
 const SNAPSHOT_BYTES_PER_S_MIN: u64 = 1 << 20;
 
-/// Stands in `advertise` for the id that a node is started with, in a file that nodes share.
-const NODE_ID: &str = "{node_id}";
+/// Stands in `advertise`, `tls` and `auth` for the id that a node is started with, in a file that nodes share.
+pub(super) const NODE_ID: &str = "{node_id}";
 
 /// Wraps a value that the file does not have. Its position is the file's beginning.
 pub(super) fn unwritten<T>(value: T) -> Spanned<T> {
     Spanned::new(0..0, value)
 }
 
-/// Enough to spread the work over the cores of a few nodes, few enough that an idle cluster is quiet.
-fn shards_default() -> Spanned<u32> {
-    unwritten(8)
+impl Default for ClusterFile {
+    fn default() -> Self {
+        // Enough shards to spread the work over the cores of a few nodes, few enough that an idle cluster is quiet.
+        Self { shards: unwritten(8), members: unwritten(Vec::new()), auto_raise_feature_level: None }
+    }
 }
 
 impl LimitsFile {
@@ -197,13 +203,18 @@ pub(super) fn refuse<T, R>(value: &Spanned<T>, message: impl Into<String>) -> Re
 
 impl File {
     /// Checks the file. `given` is the id that the node was started with, if any; the file may leave it out.
-    pub(super) fn check_all(mut self, given: Option<NodeId>) -> Result<NodeConfig, Contradiction> {
+    pub(super) fn check_all(
+        mut self,
+        dir: &Path,
+        given: Option<NodeId>,
+    ) -> Result<NodeConfig, Contradiction> {
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
         let service_limits = self.limits.check_service_limits()?;
         let (tls, auth) = (self.tls.take(), self.auth.take());
         let mut config = NodeConfig::from(self.check_base(given)?);
-        config.tls = tls.map(Spanned::into_inner);
-        config.auth = auth.map(Spanned::into_inner).unwrap_or_default();
+        let paths = Paths { dir, node: config.base.node.or(given) };
+        config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
+        config.auth = auth.map(|auth| auth.get_ref().check(&paths)).transpose()?.unwrap_or_default();
         config.service_limits = service_limits;
         config.connections_max = (connections_max > 0).then_some(connections_max);
         let Some(peer) = peer else { return Ok(config) };
@@ -239,6 +250,11 @@ impl File {
         let (node, advertised) = match &self.advertise {
             // If nodes share the file, this section is for those that join later.
             Some(advertise) if !is_listed => (None, self.check_advertise(advertise, given)?),
+            _ if members.is_empty() => {
+                let message = "cluster.members lists no node; list the nodes that form the cluster. A node that joins \
+                               a running cluster says in [advertise] where it is reached";
+                return refuse(&self.cluster.members, message);
+            }
             _ => {
                 let node = self.check_node(given, &members)?;
                 self.cluster.check_founders(&members)?;

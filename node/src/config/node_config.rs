@@ -60,12 +60,14 @@ impl NodeConfig {
         Self::parse(path, &super::read(path)?, given)
     }
 
-    /// Checks a configuration's text; `path` is for messages.
+    /// Checks a configuration's text; `path` is for messages, and relative paths in `[tls]` and `[auth]` begin at its
+    /// directory.
     ///
     /// # Errors
     /// See [`ConfigError`].
     pub fn parse(path: &Path, text: &str, given: Option<NodeId>) -> Result<Self, ConfigError> {
-        super::parse_with(path, text, |file| file.check_all(given))
+        let dir = path.parent().unwrap_or(Path::new(""));
+        super::parse_with(path, text, |file| file.check_all(dir, given))
     }
 
     /// Returns where peers connect. `None` if they share `listen_grpc` with clients.

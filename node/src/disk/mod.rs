@@ -2,11 +2,13 @@
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod faulty;
+mod mode;
 mod real;
 mod text;
 
 use std::{fmt, io, path::Path, sync::Arc};
 
+pub use mode::is_readable_by_others;
 pub use real::RealDisk;
 pub use text::{read_text, read_text_from, replace_secret, replace_text};
 

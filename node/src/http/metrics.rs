@@ -25,6 +25,7 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     let mut scrape = Scrape::default();
     add_node(&mut scrape, &state);
     add_clients(&mut scrape, &state);
+    add_tls(&mut scrape, &state);
     add_disk(&mut scrape, &state);
     add_integrity(&mut scrape, &state);
     add_latencies(&mut scrape, &state);
@@ -144,6 +145,18 @@ fn add_clients(scrape: &mut Scrape, state: &HttpState) {
         ),
     ];
     add_all(scrape, &singles);
+}
+
+fn add_tls(scrape: &mut Scrape, state: &HttpState) {
+    let Some(tls) = state.api.connections.tls() else { return };
+    scrape.family(
+        "skein_tls_certificate_expiry_timestamp_seconds",
+        Gauge,
+        "When the first certificate in a file of [tls] expires, in seconds since the Unix epoch.",
+        tls.expiries().into_iter().map(|expiry| (vec![("file", expiry.file.to_owned())], expiry.at_s)),
+    );
+    let help = "Times that changed files of [tls] were refused, and the earlier ones stayed in use.";
+    scrape.single("skein_tls_reload_failures_total", Counter, help, tls.reload_failures());
 }
 
 fn add_disk(scrape: &mut Scrape, state: &HttpState) {

@@ -1,40 +1,116 @@
-//! Accepts the connections of one listener, within its limit.
+//! Accepts the connections of one listener, within its limits.
+//!
+//! Until a connection has a slot it is pending, in one of three pools: silent, in its TLS handshake, or speaking. Each
+//! pool evicts only its own, so a flood does not reach connections that have come further than it does.
 
-use std::{io, net::SocketAddr, time::Duration};
+#[cfg(test)]
+mod tests;
+
+use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::{Stream, stream};
-use tokio::time::{self, Instant};
+use tokio::{
+    sync::mpsc,
+    time::{self, Instant},
+};
 use tokio_util::sync::CancellationToken;
+use tonic::transport::server::Connected as _;
 
 use super::{
     connection::Connection,
-    connection_limit::{Slot, Slots},
+    connection_limit::{Admission, Slots},
+    opening::{Encryption, Opener},
+    pending::{Pending, PendingPool},
 };
-use crate::env::net::{ConnectionInfo, Listener};
+use crate::{
+    env::net::{Listener, Socket},
+    tasks,
+    tls::{NodeTls, Protocol},
+};
 
 /// The pause after a connection could not be accepted, for example because the whole system has no file left.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
-/// How often to log that a listener is full.
-const WARN_EVERY: Duration = Duration::from_secs(10);
+/// How long a connection has for its handshake, its first bytes and, where that is required, its first login.
+const DEADLINE: Duration = Duration::from_secs(10);
 
-/// Accepts connections for which there is a slot, and closes others at once: their clients try another node.
+/// How long a connection that finds the limit reached has to show that it is a peer's. A peer connects because it has a
+/// call to make.
+const PROBATION: Duration = Duration::from_secs(2);
+
+/// After so many connections other tasks run, so that a burst of handshakes delays them by a few milliseconds at most.
+const BURST: usize = 16;
+
+/// How many connections may be pending on a listener.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PendingLimits {
+    pub(super) silent: usize,
+    pub(super) handshakes: usize,
+    /// Those that speak the protocol. On the HTTP listener, that is all that they ever are.
+    pub(super) speaking: usize,
+}
+
+/// What a listener serves.
+pub(super) enum Serves {
+    Grpc {
+        slots: Slots,
+        requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
+    },
+    /// Probes need no login, so no connection is safe from eviction: idle ones would otherwise keep probes out.
+    Http,
+}
+
+/// Accepts connections, and returns them once they have begun to speak.
 pub(super) struct Acceptor {
     listener: Box<dyn Listener>,
-    slots: Slots,
+    entrance: Arc<Entrance>,
+    silent: PendingPool,
+    /// Bounded by the slots and the pool, of which each connection in it has a part.
+    ready: mpsc::UnboundedReceiver<Connection>,
     /// The parent of the connections' tokens.
     close_all: CancellationToken,
-    warned_at: Option<Instant>,
+    accepted_count: usize,
+}
+
+/// What the tasks of a listener's pending connections share.
+struct Entrance {
+    serves: Serves,
+    opener: Opener,
+    speaking: PendingPool,
+    ready: mpsc::UnboundedSender<Connection>,
 }
 
 impl Acceptor {
-    pub(super) fn new(listener: Box<dyn Listener>, slots: Slots, close_all: CancellationToken) -> Self {
-        Self { listener, slots, close_all, warned_at: None }
+    pub(super) fn new(
+        listener: Box<dyn Listener>,
+        serves: Serves,
+        limits: PendingLimits,
+        tls: Option<NodeTls>,
+        close_all: CancellationToken,
+    ) -> Self {
+        let (protocol, speaking) = match serves {
+            Serves::Grpc { .. } => (Protocol::Http2, "connections without a login or beyond the limit"),
+            Serves::Http => (Protocol::Http1, "HTTP connections"),
+        };
+        let (sender, ready) = mpsc::unbounded_channel();
+        let entrance = Arc::new(Entrance {
+            serves,
+            opener: Opener::new(protocol, tls, limits.handshakes),
+            speaking: PendingPool::new(limits.speaking, speaking),
+            ready: sender,
+        });
+        let silent = PendingPool::new(limits.silent, "silent connections");
+        Self { listener, entrance, silent, ready, close_all, accepted_count: 0 }
     }
 
-    async fn next(&mut self) -> (Connection, SocketAddr) {
+    async fn next(&mut self) -> Connection {
         loop {
-            let (socket, remote_addr) = match self.listener.accept().await {
+            let accepted = tokio::select! {
+                biased;
+                Some(connection) = self.ready.recv() => return connection,
+                accepted = self.listener.accept() => accepted,
+            };
+            let (socket, remote_addr) = match accepted {
                 Ok(accepted) => accepted,
                 Err(error) => {
                     tracing::warn!(%error, "a connection cannot be accepted");
@@ -43,35 +119,76 @@ impl Acceptor {
                 }
             };
             let closed = self.close_all.child_token();
-            let slot = self.slots.take(&closed).await;
-            if !matches!(slot, Some(Slot::Regular { .. })) {
-                self.warn_full();
+            let pending = self.silent.enter(remote_addr.ip(), &closed).await;
+            tasks::spawn(Arc::clone(&self.entrance).receive((socket, remote_addr), closed, pending));
+            self.accepted_count += 1;
+            if self.accepted_count.is_multiple_of(BURST) {
+                tokio::task::yield_now().await;
             }
-            if let Some(slot) = slot {
-                let authenticated = CancellationToken::new();
-                let info = ConnectionInfo { remote_addr, closed, client_certificate: None, authenticated };
-                return (Connection::new(socket, info, slot), remote_addr);
-            }
-        }
-    }
-
-    fn warn_full(&mut self) {
-        if self.warned_at.is_none_or(|at| at.elapsed() >= WARN_EVERY) {
-            self.warned_at = Some(Instant::now());
-            tracing::warn!(
-                listener = %self.listener.local_addr(),
-                "too many connections: new clients are refused; see that clients close theirs, or raise \
-                 limits.connections_max and the limit of open files (ulimit -Hn)"
-            );
         }
     }
 
     /// Returns the connections for gRPC.
     pub(super) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> {
-        stream::unfold(self, async |mut acceptor| {
-            let (connection, _) = acceptor.next().await;
-            Some((Ok(connection), acceptor))
-        })
+        stream::unfold(self, async |mut acceptor| Some((Ok(acceptor.next().await), acceptor)))
+    }
+}
+
+impl Entrance {
+    /// Looks after a connection for as long as it is pending.
+    async fn receive(
+        self: Arc<Self>,
+        accepted: (Box<dyn Socket>, SocketAddr),
+        closed: CancellationToken,
+        mut pending: Pending,
+    ) {
+        let (remote_addr, deadline) = (accepted.1, Instant::now() + DEADLINE);
+        let opening = async {
+            let opened = self.opener.open(accepted, &closed, &mut pending).await.ok()?;
+            let (admission, deadline) =
+                self.admit(&opened.encryption, remote_addr, &closed, deadline).await?;
+            Some((Connection::new(opened, remote_addr, closed.clone(), admission), deadline))
+        };
+        let opened = tokio::select! {
+            biased;
+            () = closed.cancelled() => None,
+            opened = opening => opened,
+            () = time::sleep_until(deadline) => None,
+            () = self.ready.closed() => None,
+        };
+        drop(pending);
+        let Some((connection, deadline)) = opened else { return };
+        let accepted = connection.connect_info();
+        if self.ready.send(connection).is_ok() {
+            accepted.admission.supervise(&accepted.info, deadline).await;
+        }
+    }
+
+    /// Returns what a connection that has begun to speak takes, and until when it may be pending. `None` if it is
+    /// closed at once: its client tries another node.
+    async fn admit(
+        &self,
+        encryption: &Encryption,
+        remote_addr: SocketAddr,
+        closed: &CancellationToken,
+        deadline: Instant,
+    ) -> Option<(Admission, Instant)> {
+        let pending = || self.speaking.enter(remote_addr.ip(), closed);
+        let Serves::Grpc { slots, requires_authentication } = &self.serves else {
+            let admission = Slots::new([]).pending(pending().await, false);
+            admission.admitted().cancel();
+            return Some((admission, deadline));
+        };
+        if *encryption == Encryption::Missing || requires_authentication() {
+            return Some((slots.pending(pending().await, true), deadline));
+        }
+        if let Some(admission) = slots.try_admit() {
+            return Some((admission, deadline));
+        }
+        if !slots.has_peer_reserve() {
+            return None;
+        }
+        Some((slots.pending(pending().await, false), deadline.min(Instant::now() + PROBATION)))
     }
 }
 
@@ -80,73 +197,12 @@ impl axum::serve::Listener for Acceptor {
     type Addr = SocketAddr;
 
     async fn accept(&mut self) -> (Connection, SocketAddr) {
-        self.next().await
+        let connection = self.next().await;
+        let remote_addr = connection.connect_info().info.remote_addr;
+        (connection, remote_addr)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.listener.local_addr())
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use futures::FutureExt as _;
-    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-    use tonic::transport::server::Connected as _;
-
-    use super::*;
-    use crate::{
-        env::net::{Network as _, Socket, Tcp},
-        node::connection_limit::ConnectionLimit,
-        tasks,
-    };
-
-    async fn acceptor_of_one() -> (Acceptor, impl AsyncFn() -> Box<dyn Socket>) {
-        let listener = Tcp.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
-        let address = listener.local_addr().to_string();
-        let acceptor =
-            Acceptor::new(listener, Slots::new([ConnectionLimit::new(1)]), CancellationToken::new());
-        (acceptor, async move || Tcp.connect(&address, Duration::from_secs(10)).await.unwrap())
-    }
-
-    #[tokio::test]
-    async fn connections_beyond_the_limit_are_closed_until_others_are() {
-        let (mut acceptor, connect) = acceptor_of_one().await;
-        let _first = connect().await;
-        let (taken, _) = acceptor.next().await;
-        let mut refused = connect().await;
-        let is_refused = async { refused.read(&mut [0]).await.map_or(true, |count| count == 0) };
-        tokio::select! {
-            is_refused = is_refused => assert!(is_refused),
-            _ = acceptor.next() => panic!("there is no slot"),
-        }
-        let closed = taken.connect_info().info.closed;
-        assert!(!closed.is_cancelled());
-        drop(taken);
-        assert!(closed.is_cancelled());
-        let _third = connect().await;
-        acceptor.next().await;
-    }
-
-    #[tokio::test]
-    async fn the_token_resets_a_connection_whose_client_does_not_read() {
-        let (mut acceptor, connect) = acceptor_of_one().await;
-        let mut client = connect().await;
-        let (mut connection, _) = acceptor.next().await;
-        let (closed, bytes) = (connection.connect_info().info.closed, vec![0; 64 << 10]);
-        connection.write_all(&bytes).await.unwrap();
-        while tokio::task::unconstrained(connection.write(&bytes)).now_or_never().is_some() {}
-        let blocked = tasks::spawn(async move {
-            loop {
-                if let Err(error) = connection.write(&bytes).await {
-                    return error.kind();
-                }
-            }
-        });
-        tokio::task::yield_now().await;
-        closed.cancel();
-        assert_eq!(blocked.await.unwrap(), io::ErrorKind::ConnectionAborted);
-        let ended = client.read_to_end(&mut Vec::new()).await;
-        assert_eq!(ended.unwrap_err().kind(), io::ErrorKind::ConnectionReset);
     }
 }

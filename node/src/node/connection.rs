@@ -1,35 +1,54 @@
-//! An accepted connection: it holds a slot of its listener, and a token closes it from anywhere.
+//! An accepted connection: it holds a part of its listener, and a token closes it from anywhere.
 
 use std::{
     io,
+    net::SocketAddr,
     pin::Pin,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, ready},
 };
 
+use bytes::Bytes;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio_util::sync::WaitForCancellationFutureOwned;
+use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 use tonic::transport::server::Connected;
 
-use super::connection_limit::{Reservation, Slot};
-use crate::env::net::{ConnectionInfo, Socket};
+use super::{
+    connection_limit::Admission,
+    opening::{Encryption, Opened},
+};
+use crate::{
+    env::net::{ConnectionInfo, Socket},
+    tls::Caller,
+};
+
+/// The most that is read from a pending connection: twice the largest headers, with which a call authenticates.
+pub(super) const PENDING_BYTES_MAX: usize = 64 << 10;
 
 /// A socket whose reads and writes fail once its token is cancelled, and that cancels the token when it is dropped.
 pub(super) struct Connection {
     socket: Box<dyn Socket>,
-    info: ConnectionInfo,
+    /// What was read from the socket before the server got it.
+    received: Bytes,
+    accepted: Accepted,
     /// One for each direction, since different tasks may wait for them.
     read_closed: Closed,
     write_closed: Closed,
-    slot: Slot,
+    /// `None` once the connection is no longer pending.
+    budget: Option<ReadBudget>,
 }
 
 /// What the requests of a connection know about it.
 #[derive(Clone)]
 pub(super) struct Accepted {
     pub(super) info: ConnectionInfo,
-    /// Set if the connection was accepted beyond the limit.
-    pub(super) reservation: Option<Arc<Reservation>>,
+    pub(super) encryption: Encryption,
+    pub(super) admission: Arc<Admission>,
+}
+
+struct ReadBudget {
+    bytes_left: usize,
+    lifted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
 struct Closed(Pin<Box<WaitForCancellationFutureOwned>>);
@@ -45,19 +64,38 @@ impl Closed {
 }
 
 impl Connection {
-    pub(super) fn new(socket: Box<dyn Socket>, info: ConnectionInfo, slot: Slot) -> Self {
-        let closed = || Closed(Box::pin(info.closed.clone().cancelled_owned()));
-        Self { socket, read_closed: closed(), write_closed: closed(), info, slot }
+    pub(super) fn new(
+        opened: Opened,
+        remote_addr: SocketAddr,
+        closed: CancellationToken,
+        admission: Admission,
+    ) -> Self {
+        let Opened { socket, received, encryption } = opened;
+        let client_certificate = match &encryption {
+            Encryption::Tls(Caller::User(name)) => Some(Arc::clone(name)),
+            _ => None,
+        };
+        let [read_closed, write_closed] =
+            [(); 2].map(|()| Closed(Box::pin(closed.clone().cancelled_owned())));
+        let lifted = Box::pin(admission.admitted().clone().cancelled_owned());
+        let budget =
+            Some(ReadBudget { bytes_left: PENDING_BYTES_MAX.saturating_sub(received.len()), lifted });
+        let authenticated = CancellationToken::new();
+        let info = ConnectionInfo { remote_addr, closed, client_certificate, authenticated };
+        let accepted = Accepted { info, encryption, admission: Arc::new(admission) };
+        Self { socket, received, accepted, read_closed, write_closed, budget }
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        if self.info.closed.is_cancelled() {
+        let Accepted { info, admission, .. } = &self.accepted;
+        if info.closed.is_cancelled() {
             // Otherwise the kernel would keep the send buffer for a client that does not read, and not tell it.
             self.socket.reset_on_drop();
         }
-        self.info.closed.cancel();
+        admission.release();
+        info.closed.cancel();
     }
 }
 
@@ -65,18 +103,36 @@ impl Connected for Connection {
     type ConnectInfo = Accepted;
 
     fn connect_info(&self) -> Accepted {
-        Accepted { info: self.info.clone(), reservation: self.slot.reservation() }
+        self.accepted.clone()
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(
-        mut self: Pin<&mut Self>,
+        self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        self.read_closed.check(cx)?;
-        Pin::new(&mut self.socket).poll_read(cx, buffer)
+        let Self { socket, received, accepted, read_closed, budget, .. } = self.get_mut();
+        read_closed.check(cx)?;
+        if !received.is_empty() {
+            buffer.put_slice(&received.split_to(received.len().min(buffer.remaining())));
+            return Poll::Ready(Ok(()));
+        }
+        budget.take_if(|budget| budget.lifted.as_mut().poll(cx).is_ready());
+        let Some(ReadBudget { bytes_left, .. }) = budget else {
+            return Pin::new(socket).poll_read(cx, buffer);
+        };
+        if *bytes_left == 0 {
+            accepted.admission.stall();
+            return Poll::Pending;
+        }
+        let mut part = ReadBuf::new(buffer.initialize_unfilled_to(buffer.remaining().min(*bytes_left)));
+        ready!(Pin::new(socket).poll_read(cx, &mut part))?;
+        let count = part.filled().len();
+        buffer.advance(count);
+        *bytes_left -= count;
+        Poll::Ready(Ok(()))
     }
 }
 

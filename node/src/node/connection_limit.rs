@@ -1,12 +1,14 @@
-//! Limits the connections of a listener, and keeps a reserve for peers that clients cannot use up.
+//! Limits the connections of a gRPC listener, and keeps a reserve for peers that clients cannot use up.
 //!
-//! A new connection does not say whose it is. So when the limit is reached, it is still accepted, on probation. A call
-//! of a peer moves it into the reserve; without one it is closed after [`PROBATION`], or sooner if newer connections
-//! need its slot. Clients are served neither on probation nor in the reserve.
+//! A new connection does not say whose it is. So one that has yet to authenticate, or that finds the limit reached, is
+//! served as pending: for a short time, and with little read from it. Its calls may earn it a slot. A call of a peer
+//! moves it into the reserve, in which no client is served.
 
 use std::{
-    collections::VecDeque,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
     time::Duration,
 };
 
@@ -16,53 +18,56 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::tasks;
+use super::pending::Pending;
+use crate::{env::net::ConnectionInfo, telemetry::LogLimit};
 
-/// How long a connection may stay on probation. A peer connects because it has a call to make.
-const PROBATION: Duration = Duration::from_secs(2);
-
-/// How long a connection on probation is safe from newer ones: some round trips, so that a peer can make its call, and
-/// a probe gets its greeting, while clients flood the listener.
-const PROBATION_MIN: Duration = Duration::from_millis(20);
+/// How long a connection stays open when no more is read from it and all its calls have been answered: time for the
+/// client to read why they were refused. Further calls on it would hang.
+const STALLED_FOR: Duration = Duration::from_secs(1);
 
 /// A number of connections that may be open at a time. Clones share it.
 #[derive(Debug, Clone)]
 pub(super) struct ConnectionLimit(Arc<Semaphore>);
 
-/// The slots that one listener has for connections.
+/// The slots that one listener has for connections. Clones share them.
+#[derive(Clone)]
 pub(super) struct Slots {
     /// For any connection; used in this order.
     limits: Arc<[ConnectionLimit]>,
-    reserve: Option<PeerReserve>,
+    peers: Option<ConnectionLimit>,
+    warnings: LogLimit,
 }
 
-struct PeerReserve {
-    peers: ConnectionLimit,
-    probation: ConnectionLimit,
-    /// The connections on probation and when they were accepted, oldest first.
-    on_probation: VecDeque<(Instant, Arc<Reservation>)>,
+/// What one connection takes of its listener. Its calls decide what becomes of it.
+pub(super) struct Admission {
+    held: Mutex<Held>,
+    slots: Slots,
+    /// Whether only an authenticated call earns it a slot.
+    needs_authentication: bool,
+    /// Cancelled once it is no longer pending.
+    admitted: CancellationToken,
+    /// Cancelled once all that is allowed while it is pending has been read.
+    stalled: CancellationToken,
+    /// Of its time as pending: the calls that have no answer yet, and all calls that needed no login.
+    open_calls: AtomicUsize,
+    public_calls: AtomicUsize,
 }
 
-/// What a connection takes of its listener, until it is dropped.
-pub(super) enum Slot {
-    Regular { _permit: OwnedSemaphorePermit },
-    Reserved(Arc<Reservation>),
-}
+/// A call on a pending connection, until it is answered.
+pub(super) struct PendingCall(Arc<Admission>);
 
-/// The slot of a connection that was accepted beyond the limit. Its calls decide what becomes of it.
-pub(super) struct Reservation {
-    /// `None` once the connection has ended: its requests may outlive it.
-    held: Mutex<Option<(Kind, OwnedSemaphorePermit)>>,
-    limits: Arc<[ConnectionLimit]>,
-    peers: ConnectionLimit,
-    closed: CancellationToken,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Kind {
-    Probation,
-    Peer,
-    Regular,
+enum Held {
+    Pending {
+        _pending: Pending,
+    },
+    Peer {
+        _permit: OwnedSemaphorePermit,
+    },
+    Regular {
+        _permit: OwnedSemaphorePermit,
+    },
+    /// The connection has ended. Its requests may outlive it.
+    Nothing,
 }
 
 impl ConnectionLimit {
@@ -77,165 +82,148 @@ impl ConnectionLimit {
 
 impl Slots {
     pub(super) fn new(limits: impl Into<Arc<[ConnectionLimit]>>) -> Self {
-        Self { limits: limits.into(), reserve: None }
+        Self { limits: limits.into(), peers: None, warnings: LogLimit::default() }
     }
 
-    /// Adds slots for `count` connections of peers, and for as many on probation.
+    /// Adds slots for `count` connections of peers.
     pub(super) fn with_peer_reserve(self, count: usize) -> Self {
-        let (peers, probation) = (ConnectionLimit::new(count), ConnectionLimit::new(count));
-        Self { reserve: Some(PeerReserve { peers, probation, on_probation: VecDeque::new() }), ..self }
+        Self { peers: Some(ConnectionLimit::new(count)), ..self }
     }
 
-    /// Returns a slot for the connection that `closed` closes; `None` if it is refused.
-    pub(super) async fn take(&mut self, closed: &CancellationToken) -> Option<Slot> {
-        if let Some(permit) = self.limits.iter().find_map(ConnectionLimit::try_take) {
-            return Some(Slot::Regular { _permit: permit });
+    pub(super) const fn has_peer_reserve(&self) -> bool {
+        self.peers.is_some()
+    }
+
+    /// Admits a connection at once, if a regular slot is free.
+    pub(super) fn try_admit(&self) -> Option<Admission> {
+        let admission = self.admission(self.take_regular()?, false);
+        admission.admitted.cancel();
+        Some(admission)
+    }
+
+    pub(super) fn pending(&self, pending: Pending, needs_authentication: bool) -> Admission {
+        self.admission(Held::Pending { _pending: pending }, needs_authentication)
+    }
+
+    fn admission(&self, held: Held, needs_authentication: bool) -> Admission {
+        Admission {
+            held: Mutex::new(held),
+            slots: self.clone(),
+            needs_authentication,
+            admitted: CancellationToken::new(),
+            stalled: CancellationToken::new(),
+            open_calls: AtomicUsize::new(0),
+            public_calls: AtomicUsize::new(0),
         }
-        let reserve = self.reserve.as_mut()?;
-        let permit = reserve.free_probation_slot().await?;
-        let reservation = Arc::new(Reservation {
-            held: Mutex::new(Some((Kind::Probation, permit))),
-            limits: Arc::clone(&self.limits),
-            peers: reserve.peers.clone(),
-            closed: closed.clone(),
-        });
-        reserve.on_probation.push_back((Instant::now(), Arc::clone(&reservation)));
-        let timed = Arc::clone(&reservation);
-        tasks::spawn(closed.clone().run_until_cancelled_owned(async move {
-            time::sleep(PROBATION).await;
-            timed.close_if_on_probation();
-        }));
-        Some(Slot::Reserved(reservation))
+    }
+
+    fn take_regular(&self) -> Option<Held> {
+        let permit = self.limits.iter().find_map(ConnectionLimit::try_take);
+        if permit.is_none() && self.warnings.allows() {
+            tracing::warn!(
+                "too many connections: new clients are refused; see that clients close theirs, or raise \
+                 limits.connections_max and the limit of open files (ulimit -Hn)"
+            );
+        }
+        permit.map(|permit| Held::Regular { _permit: permit })
     }
 }
 
-impl PeerReserve {
-    /// Returns a slot on probation, for which it closes the oldest connection there if it has to.
-    async fn free_probation_slot(&mut self) -> Option<OwnedSemaphorePermit> {
-        self.on_probation.retain(|(_, reservation)| reservation.is_on_probation());
-        let evict_oldest = async {
-            if let Some((since, oldest)) = self.on_probation.front() {
-                time::sleep_until(*since + PROBATION_MIN).await;
-                oldest.close_if_on_probation();
-            }
-            std::future::pending().await
-        };
-        tokio::select! {
-            biased;
-            permit = Arc::clone(&self.probation.0).acquire_owned() => permit.ok(),
-            never = evict_oldest => never,
-        }
-    }
-}
-
-impl Slot {
-    pub(super) fn reservation(&self) -> Option<Arc<Reservation>> {
-        match self {
-            Self::Regular { .. } => None,
-            Self::Reserved(reservation) => Some(Arc::clone(reservation)),
-        }
-    }
-}
-
-impl Drop for Slot {
-    fn drop(&mut self) {
-        if let Self::Reserved(reservation) = self {
-            *reservation.held() = None;
-        }
-    }
-}
-
-impl Reservation {
-    /// Moves a connection on probation into the reserve for peers, unless that is full.
+impl Admission {
+    /// Moves a pending connection into the reserve for peers or, if that is full, into a regular slot.
     pub(super) fn admit_peer(&self) {
-        if let Some(held @ (Kind::Probation, _)) = &mut *self.held()
-            && let Some(permit) = self.peers.try_take()
-        {
-            *held = (Kind::Peer, permit);
+        let mut held = self.held();
+        if !matches!(*held, Held::Pending { .. }) {
+            return;
+        }
+        let reserved = self.slots.peers.as_ref().and_then(ConnectionLimit::try_take);
+        let reserved = reserved.map(|permit| Held::Peer { _permit: permit });
+        if let Some(slot) = reserved.or_else(|| self.slots.take_regular()) {
+            *held = slot;
+            self.admitted.cancel();
         }
     }
 
-    /// Returns whether the connection may serve a client: it takes a regular slot if one has become free.
-    pub(super) fn admit_client(&self) -> bool {
+    /// Returns whether the connection may serve a client: it has a regular slot, or one is free. It takes that slot,
+    /// unless it has yet to authenticate.
+    pub(super) fn admit_client(&self, connection: &ConnectionInfo) -> bool {
         let mut held = self.held();
-        let Some(held) = &mut *held else { return false };
-        if held.0 != Kind::Regular {
-            let Some(permit) = self.limits.iter().find_map(ConnectionLimit::try_take) else { return false };
-            *held = (Kind::Regular, permit);
+        match *held {
+            Held::Regular { .. } => return true,
+            Held::Nothing => return false,
+            Held::Pending { .. } | Held::Peer { .. } => {}
+        }
+        let Some(slot) = self.slots.take_regular() else { return false };
+        if !self.needs_authentication || connection.authenticated.is_cancelled() {
+            *held = slot;
+            self.admitted.cancel();
         }
         true
     }
 
-    fn is_on_probation(&self) -> bool {
-        matches!(*self.held(), Some((Kind::Probation, _)))
+    /// Counts a call as open, if the connection is pending.
+    pub(super) fn begin_call(self: &Arc<Self>) -> Option<PendingCall> {
+        (!self.admitted.is_cancelled()).then(|| {
+            self.open_calls.fetch_add(1, Ordering::Relaxed);
+            PendingCall(Arc::clone(self))
+        })
     }
 
-    fn close_if_on_probation(&self) {
-        if self.is_on_probation() {
-            self.closed.cancel();
+    /// Returns the token that is cancelled once the connection is no longer pending.
+    pub(super) const fn admitted(&self) -> &CancellationToken {
+        &self.admitted
+    }
+
+    /// Notes that no more is read from the connection while it is pending.
+    pub(super) fn stall(&self) {
+        self.stalled.cancel();
+    }
+
+    pub(super) fn release(&self) {
+        *self.held() = Held::Nothing;
+    }
+
+    /// Gives the connection a slot once it has authenticated, and closes it if it has none by the deadline.
+    pub(super) async fn supervise(&self, connection: &ConnectionInfo, deadline: Instant) {
+        let authenticated = async {
+            connection.authenticated.cancelled().await;
+            if !self.admitted.is_cancelled() {
+                self.admit_client(connection);
+            }
+            std::future::pending::<()>().await;
+        };
+        let stalled = async {
+            self.stalled.cancelled().await;
+            let mut was_idle = false;
+            while !was_idle {
+                was_idle = self.open_calls.load(Ordering::Relaxed) == 0;
+                time::sleep(STALLED_FOR).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = authenticated => {}
+            () = self.admitted.cancelled() => {}
+            () = connection.closed.cancelled() => {}
+            () = time::sleep_until(deadline) => connection.closed.cancel(),
+            () = stalled => connection.closed.cancel(),
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Option<(Kind, OwnedSemaphorePermit)>> {
+    fn held(&self) -> MutexGuard<'_, Held> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// Takes a slot, which is released when its token is cancelled, as a connection's is.
-    async fn connect(slots: &mut Slots) -> (CancellationToken, Option<Arc<Reservation>>) {
-        let closed = CancellationToken::new();
-        let slot = slots.take(&closed).await.unwrap();
-        let (reservation, cancelled) = (slot.reservation(), closed.clone().cancelled_owned());
-        tasks::spawn(async move {
-            cancelled.await;
-            drop(slot);
-        });
-        (closed, reservation)
+impl PendingCall {
+    /// Counts this call as one that needs no login, and returns how many the connection has made.
+    pub(super) fn count_public(&self) -> usize {
+        self.0.public_calls.fetch_add(1, Ordering::Relaxed) + 1
     }
+}
 
-    #[tokio::test(start_paused = true)]
-    async fn a_peer_keeps_its_connection_however_many_clients_come() {
-        let mut slots = Slots::new([ConnectionLimit::new(1)]).with_peer_reserve(2);
-        let (client, reservation) = connect(&mut slots).await;
-        assert!(reservation.is_none());
-        let mut flood = Vec::new();
-        for _ in 0..5 {
-            flood.push(connect(&mut slots).await.0);
-        }
-        let (peer, reservation) = connect(&mut slots).await;
-        let reservation = reservation.unwrap();
-        reservation.admit_peer();
-        assert!(!reservation.admit_client(), "the reserve serves no clients");
-        for _ in 0..5 {
-            flood.push(connect(&mut slots).await.0);
-        }
-        let open = || (0..flood.len()).filter(|at| !flood[*at].is_cancelled()).collect::<Vec<_>>();
-        assert_eq!(open(), [8, 9], "the newest are on probation");
-        time::sleep(2 * PROBATION).await;
-        assert!(open().is_empty() && !peer.is_cancelled() && !client.is_cancelled());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn the_reserve_is_bounded_and_a_client_on_probation_gets_a_slot_that_becomes_free() {
-        let mut slots = Slots::new([ConnectionLimit::new(1)]).with_peer_reserve(1);
-        let (first, _) = connect(&mut slots).await;
-        let mut peers = Vec::new();
-        for _ in 0..2 {
-            let (closed, reservation) = connect(&mut slots).await;
-            reservation.unwrap().admit_peer();
-            peers.push(closed);
-        }
-        let (second, reservation) = connect(&mut slots).await;
-        let reservation = reservation.unwrap();
-        assert!(!peers[0].is_cancelled() && peers[1].is_cancelled() && !reservation.admit_client());
-        first.cancel();
-        time::sleep(PROBATION / 2).await;
-        assert!(reservation.admit_client());
-        time::sleep(PROBATION).await;
-        assert!(!second.is_cancelled());
+impl Drop for PendingCall {
+    fn drop(&mut self) {
+        self.0.open_calls.fetch_sub(1, Ordering::Relaxed);
     }
 }

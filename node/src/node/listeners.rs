@@ -1,13 +1,13 @@
 //! The node's listeners: their ports, their shares of the open files, and their shutdown.
 
-use std::{net::SocketAddr, time::Duration};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, getrlimit};
 use tokio_util::sync::CancellationToken;
 
 use super::{
     StartError,
-    acceptor::Acceptor,
+    acceptor::{Acceptor, PendingLimits, Serves},
     connection_limit::{ConnectionLimit, Slots},
     services::Services,
 };
@@ -19,6 +19,7 @@ use crate::{
     },
     http::{self, HttpState},
     tasks::TaskGroup,
+    tls::NodeTls,
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.
@@ -41,9 +42,21 @@ const PEER_CONNECTIONS_MAX: usize = 64;
 /// there are.
 const HTTP_CONNECTIONS_MAX: usize = 128;
 
+/// Silent connections may take this part of a listener's share of the files. Each costs about 2 KiB.
+const SILENT_PART: usize = 16;
+const SILENT_MAX: usize = 4_096;
+
+/// The same for handshakes, and again for pending connections that speak. Each may cost a few times 64 KiB.
+const TALKING_PART: usize = 32;
+const TALKING_MAX: usize = 1_024;
+
+/// The shares of the peer port and of the HTTP listener, as parts of the client port's.
+const PEER_PORT_PART: usize = 2;
+const HTTP_PORT_PART: usize = 8;
+
 /// The listeners of a node. Dropping them stops them from accepting.
-#[derive(Default)]
 pub(super) struct Listeners {
+    tls: Option<NodeTls>,
     tasks: TaskGroup,
     /// Resets every connection that is still open.
     close_all: CancellationToken,
@@ -78,15 +91,34 @@ async fn listen(
     env.network().listen(address).await.map_err(|source| StartError::Listen { field, address, source })
 }
 
+fn files_max() -> usize {
+    getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok()).unwrap_or(usize::MAX)
+}
+
+fn pending_limits(files: usize) -> PendingLimits {
+    let talking = (files / TALKING_PART).clamp(PEER_CONNECTIONS_MIN, TALKING_MAX);
+    let silent = (files / SILENT_PART).clamp(PEER_CONNECTIONS_MIN, SILENT_MAX);
+    PendingLimits { silent, handshakes: talking, speaking: talking }
+}
+
 impl Listeners {
+    pub(super) fn new(tls: Option<NodeTls>) -> Self {
+        Self { tls, tasks: TaskGroup::default(), close_all: CancellationToken::new() }
+    }
+
     /// Returns the token that is cancelled when the listeners close.
     pub(super) fn closed(&self) -> CancellationToken {
         self.tasks.token().clone()
     }
 
-    pub(super) fn serve_grpc(&self, ports: GrpcPorts, services: &Services) {
-        let files = getrlimit(Resource::Nofile).current.and_then(|files| usize::try_from(files).ok());
-        let files = files.unwrap_or(usize::MAX);
+    pub(super) fn serve_grpc(
+        &self,
+        ports: GrpcPorts,
+        services: &Services,
+        requires_authentication: impl Fn() -> bool + Send + Sync + 'static,
+    ) {
+        let requires_authentication: Arc<dyn Fn() -> bool + Send + Sync> = Arc::new(requires_authentication);
+        let files = files_max();
         let clients_max = ports.connections_max.unwrap_or(usize::MAX).min(files / CLIENTS_PART);
         if ports.connections_max.is_some_and(|configured| configured > clients_max) {
             tracing::warn!(
@@ -97,7 +129,10 @@ impl Listeners {
         let clients = ConnectionLimit::new(clients_max);
         let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
         let serve = |listener, role, slots| {
-            let acceptor = Acceptor::new(listener, slots, self.close_all.clone());
+            let requires_authentication = Arc::clone(&requires_authentication);
+            let limits =
+                pending_limits(if role == ListenerRole::Peers { files / PEER_PORT_PART } else { files });
+            let acceptor = self.acceptor(listener, Serves::Grpc { slots, requires_authentication }, limits);
             self.tasks.spawn_graceful(services.serve(acceptor, role, self.closed()));
         };
         let Some(peer_port) = ports.peers else {
@@ -114,13 +149,18 @@ impl Listeners {
     }
 
     pub(super) fn serve_http(&self, listener: Box<dyn Listener>, state: HttpState) {
-        let slots = Slots::new([ConnectionLimit::new(HTTP_CONNECTIONS_MAX)]);
-        let (acceptor, closed) = (Acceptor::new(listener, slots, self.close_all.clone()), self.closed());
+        let limits =
+            PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
+        let (acceptor, closed) = (self.acceptor(listener, Serves::Http, limits), self.closed());
         self.tasks.spawn_graceful(async move {
             if let Err(error) = http::serve(acceptor, state, closed.cancelled_owned()).await {
                 tracing::error!(%error, "the HTTP listener failed");
             }
         });
+    }
+
+    fn acceptor(&self, listener: Box<dyn Listener>, serves: Serves, limits: PendingLimits) -> Acceptor {
+        Acceptor::new(listener, serves, limits, self.tls.clone(), self.close_all.clone())
     }
 
     /// Stops accepting, gives connections a moment to end, and resets those that do not.

@@ -28,6 +28,7 @@ use crate::{
         forward::{FRAMES_BYTES_MAX, ForwardService},
     },
     service::{NodeHandles, Service, ServiceLimits, ServiceSlot},
+    telemetry::LogLimit,
 };
 
 /// How often to check that a silent connection is still alive.
@@ -42,8 +43,14 @@ const HEALTH_OF: [&str; 5] = [
     "skein.broker.v1.Cluster",
 ];
 
-/// The reason that a client is given when the node has no slot for its connection.
-const BUSY: Reason = Reason::Busy;
+/// The most bytes of a call's metadata: a JWT of 8 KiB, and plenty for what proxies add.
+const HEADER_BYTES_MAX: u32 = 32 << 10;
+
+/// The most streams that a client may open and reset before the server has looked at them, and the most that the
+/// server resets because of a client's mistakes. Beyond either, the connection is closed. These are the defaults of h2;
+/// tonic would lift the second.
+const UNSEEN_RESETS_MAX: usize = 20;
+const ERROR_RESETS_MAX: usize = 1_024;
 
 /// The gRPC services of a node.
 pub(super) struct Services {
@@ -118,12 +125,16 @@ impl Services {
         closed: CancellationToken,
     ) -> impl Future<Output = ()> + use<> {
         let routes = if role == ListenerRole::Clients { &self.public } else { &self.all };
-        let gate = Gate { routes: routes.clone().prepare(), role, peers: self.identity_check.clone() };
+        let (peers, refusals) = (self.identity_check.clone(), LogLimit::default());
+        let gate = Gate { routes: routes.clone().prepare(), role, peers, refusals };
         let server = Server::builder()
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
             .max_frame_size(FRAME_BYTES_MAX)
             .max_concurrent_streams(self.http2_streams_max)
+            .http2_max_header_list_size(HEADER_BYTES_MAX)
+            .http2_max_pending_accept_reset_streams(Some(UNSEEN_RESETS_MAX))
+            .http2_max_local_error_reset_streams(Some(ERROR_RESETS_MAX))
             .http2_keepalive_interval(Some(KEEPALIVE_EVERY))
             .http2_keepalive_timeout(Some(KEEPALIVE_EVERY));
         async move {
@@ -177,7 +188,10 @@ mod tests {
             ConnectionInfo, Network,
             memory::{MemoryNetwork, REMOTE_ADDR},
         },
-        node::connection_limit::{ConnectionLimit, Slots},
+        node::{
+            acceptor::{PendingLimits, Serves},
+            connection_limit::{ConnectionLimit, Slots},
+        },
         peer::{Members, NodeVersion, dial},
         tasks,
     };
@@ -206,8 +220,10 @@ mod tests {
             Services { public: Routes::default(), all: routes, identity_check, http2_streams_max: 8 };
         let network: Arc<dyn Network> = Arc::new(MemoryNetwork::default());
         let listener = network.listen(([127, 0, 0, 1], 7).into()).await.unwrap();
-        let acceptor =
-            Acceptor::new(listener, Slots::new([ConnectionLimit::new(2)]), CancellationToken::new());
+        let slots = Slots::new([ConnectionLimit::new(2)]);
+        let serves = Serves::Grpc { slots, requires_authentication: Arc::new(|| false) };
+        let limits = PendingLimits { silent: 2, handshakes: 2, speaking: 2 };
+        let acceptor = Acceptor::new(listener, serves, limits, None, CancellationToken::new());
         tasks::spawn(services.serve(acceptor, ListenerRole::Shared, CancellationToken::new()));
 
         let mut call = async || {

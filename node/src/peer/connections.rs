@@ -2,6 +2,8 @@
 
 use std::{
     collections::BTreeMap,
+    error::Error as _,
+    iter,
     sync::{PoisonError, RwLock},
     time::Duration,
 };
@@ -13,12 +15,18 @@ use skein_proto::{
 };
 use tokio::sync::watch;
 use tonic::{
+    Code, Status,
     service::interceptor::InterceptedService,
     transport::{Channel, Endpoint},
 };
 
-use super::{Identity, dial, identity_check::IdentityStamp, probe};
-use crate::{broker::NodeAddresses, env::Env};
+use super::{Identity, dial::Dialer, identity_check::IdentityStamp, probe};
+use crate::{
+    broker::NodeAddresses,
+    env::Env,
+    telemetry::LogLimit,
+    tls::{self, NodeTls},
+};
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -33,6 +41,7 @@ pub type Members = BTreeMap<NodeId, NodeAddresses>;
 /// Connections to every other node.
 pub struct Connections {
     env: Env,
+    tls: Option<NodeTls>,
     identity: watch::Receiver<Identity>,
     members: watch::Sender<Members>,
     peers: RwLock<BTreeMap<NodeId, PeerChannels>>,
@@ -50,6 +59,7 @@ struct PeerChannels {
     /// For large transfers that can wait, so that raft never waits behind them.
     bulk: Channel,
     clients: Channel,
+    refusals: LogLimit,
 }
 
 impl Connections {
@@ -73,18 +83,44 @@ impl Connections {
         members: Members,
         identity: watch::Receiver<Identity>,
     ) -> Result<Self, tonic::transport::Error> {
+        Self::with_tls(env, members, identity, None)
+    }
+
+    /// Like [`new_in`](Self::new_in), with mutual TLS if its mode says so.
+    ///
+    /// # Errors
+    /// See [`new`](Self::new).
+    pub fn with_tls(
+        env: Env,
+        members: Members,
+        identity: watch::Receiver<Identity>,
+        tls: Option<NodeTls>,
+    ) -> Result<Self, tonic::transport::Error> {
         let peers = members
             .iter()
-            .map(|(id, member)| Ok((*id, PeerChannels::new(&env, &member.grpc)?)))
+            .map(|(id, member)| Ok((*id, PeerChannels::new(&env, tls.as_ref(), *id, &member.grpc)?)))
             .collect::<Result<_, tonic::transport::Error>>()?;
         let members = watch::Sender::new(members);
-        Ok(Self { env, identity, members, peers: RwLock::new(peers), heard_at: watch::Sender::default() })
+        Ok(Self {
+            env,
+            tls,
+            identity,
+            members,
+            peers: RwLock::new(peers),
+            heard_at: watch::Sender::default(),
+        })
     }
 
     /// Returns the environment of the node.
     #[must_use]
     pub const fn env(&self) -> &Env {
         &self.env
+    }
+
+    /// Returns the node's certificates. `None` if it speaks only plain text.
+    #[must_use]
+    pub const fn tls(&self) -> Option<&NodeTls> {
+        self.tls.as_ref()
     }
 
     /// Whether something accepts a connection at `host:port` in time. It need not be a member.
@@ -105,7 +141,7 @@ impl Connections {
             if let Some(known) = peers.get(id).filter(|known| known.address == member.grpc) {
                 return Some((*id, known.clone()));
             }
-            let made = PeerChannels::new(&self.env, &member.grpc);
+            let made = PeerChannels::new(&self.env, self.tls(), *id, &member.grpc);
             if let Err(error) = &made {
                 tracing::error!(node = %id, address = member.grpc, %error, "the address of a node is malformed");
             }
@@ -145,6 +181,21 @@ impl Connections {
         self.heard_at.send_modify(|heard_at| {
             heard_at.insert(node, at);
         });
+    }
+
+    /// Logs that a call has failed because of TLS, if it has. In TLS 1.3 the caller's certificate is checked after the
+    /// caller's side of the handshake is over, so a refusal shows only here.
+    pub(super) fn report_tls_refusal(&self, node: NodeId, status: &Status) {
+        let mut causes = iter::successors(status.source(), |&cause| cause.source());
+        let why = match status.code() {
+            Code::Unauthenticated => Some(status.message().to_owned()),
+            _ => causes.find_map(|cause| tls::explain(cause.downcast_ref()?)),
+        };
+        if let Some(why) = why
+            && self.channels(node).is_some_and(|peer| peer.refusals.allows())
+        {
+            tracing::warn!(%node, why, "a peer refuses this node; check [tls] of both nodes");
+        }
     }
 
     fn channels(&self, node: NodeId) -> Option<PeerChannels> {
@@ -201,9 +252,16 @@ impl Connections {
 }
 
 impl PeerChannels {
-    fn new(env: &Env, address: &str) -> Result<Self, tonic::transport::Error> {
-        let channel = || channel(env, address);
-        Ok(Self { address: address.to_owned(), raft: channel()?, bulk: channel()?, clients: channel()? })
+    fn new(
+        env: &Env,
+        tls: Option<&NodeTls>,
+        node: NodeId,
+        address: &str,
+    ) -> Result<Self, tonic::transport::Error> {
+        let (dialer, endpoint) =
+            (Dialer::new(env.network(), CONNECT_TIMEOUT, tls, Some(node)), endpoint(address)?);
+        let [raft, bulk, clients] = [(); 3].map(|()| dialer.dial(&endpoint));
+        Ok(Self { address: address.to_owned(), raft, bulk, clients, refusals: LogLimit::default() })
     }
 }
 
@@ -213,12 +271,11 @@ pub fn is_host_and_port(address: &str) -> bool {
     address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok())
 }
 
-fn channel(env: &Env, address: &str) -> Result<Channel, tonic::transport::Error> {
-    let endpoint = Endpoint::from_shared(format!("http://{address}"))?
+fn endpoint(address: &str) -> Result<Endpoint, tonic::transport::Error> {
+    Ok(Endpoint::from_shared(format!("http://{address}"))?
         .http2_keep_alive_interval(KEEPALIVE_EVERY)
         .keep_alive_timeout(KEEPALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
         .initial_stream_window_size(STREAM_WINDOW_BYTES)
-        .initial_connection_window_size(CONNECTION_WINDOW_BYTES);
-    Ok(dial(env.network(), &endpoint, CONNECT_TIMEOUT))
+        .initial_connection_window_size(CONNECTION_WINDOW_BYTES))
 }

@@ -1,4 +1,4 @@
-//! Runs gRPC channels over the network of the node's environment.
+//! Runs gRPC channels over the network of the node's environment, in plain text or with TLS.
 
 use std::{
     io,
@@ -9,27 +9,108 @@ use std::{
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
+use rustls::ClientConfig;
+use skein_proto::ids::NodeId;
+use tokio::time;
 use tonic::{
     codegen::Service,
     transport::{Channel, Endpoint, Uri},
 };
 
-use crate::env::net::{Network, Socket};
+use crate::{
+    env::net::{Network, Socket},
+    telemetry::LogLimit,
+    tls::{self, NodeTls},
+};
 
-/// Returns a channel that connects on first use, and again whenever its connection is lost.
+/// As long as keepalive takes to close a connection in plain text. A frozen node accepts connections and makes no
+/// handshake: the failure detector, which waits less, must see that as silence and not as a refusal.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Returns a channel in plain text that connects on first use, and again whenever its connection is lost.
 ///
 /// The endpoint must have no connect timeout of its own: tonic would report that as another error than
 /// [`tonic::ConnectError`], by which [`skein_proto::status::was_never_sent`] knows a call that had no effect.
 pub(crate) fn dial(network: &Arc<dyn Network>, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
-    endpoint.connect_with_connector_lazy(Connector { network: Arc::clone(network), connect_timeout })
+    Dialer::new(network, connect_timeout, None, None).dial(endpoint)
 }
 
-struct Connector {
+/// Like [`dial`], to any node of the cluster that this node's certificate names, and with TLS if its mode says so.
+pub(crate) fn dial_member(
+    network: &Arc<dyn Network>,
+    endpoint: &Endpoint,
+    connect_timeout: Duration,
+    tls: Option<&NodeTls>,
+) -> Channel {
+    Dialer::new(network, connect_timeout, tls, None).dial(endpoint)
+}
+
+/// Like [`dial`], with TLS as `config` says. The endpoint's scheme stays `http`.
+pub(crate) fn dial_with_config(
+    network: &Arc<dyn Network>,
+    endpoint: &Endpoint,
+    connect_timeout: Duration,
+    config: Arc<ClientConfig>,
+) -> Channel {
+    Dialer { encryption: Encryption::Fixed(config), ..Dialer::new(network, connect_timeout, None, None) }
+        .dial(endpoint)
+}
+
+/// Makes the connections to one node.
+#[derive(Clone)]
+pub(super) struct Dialer {
     network: Arc<dyn Network>,
     connect_timeout: Duration,
+    encryption: Encryption,
+    failures: LogLimit,
 }
 
-impl Service<Uri> for Connector {
+#[derive(Clone)]
+enum Encryption {
+    None,
+    /// With the files that are in use when a connection is made, to this node or to any.
+    Node(NodeTls, Option<NodeId>),
+    Fixed(Arc<ClientConfig>),
+}
+
+impl Dialer {
+    pub(super) fn new(
+        network: &Arc<dyn Network>,
+        connect_timeout: Duration,
+        tls: Option<&NodeTls>,
+        target: Option<NodeId>,
+    ) -> Self {
+        let encryption = tls.map_or(Encryption::None, |tls| Encryption::Node(tls.clone(), target));
+        Self { network: Arc::clone(network), connect_timeout, encryption, failures: LogLimit::default() }
+    }
+
+    pub(super) fn dial(&self, endpoint: &Endpoint) -> Channel {
+        endpoint.connect_with_connector_lazy(self.clone())
+    }
+
+    async fn connect(self, uri: Uri) -> io::Result<Box<dyn Socket>> {
+        let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
+        let socket = self.network.connect(address.as_str(), self.connect_timeout).await?;
+        let config = match &self.encryption {
+            Encryption::None => None,
+            Encryption::Node(tls, target) => tls.peer_config(*target),
+            Encryption::Fixed(config) => Some(Arc::clone(config)),
+        };
+        let Some(config) = config else { return Ok(socket) };
+        let connected =
+            time::timeout(HANDSHAKE_TIMEOUT, tls::connect(config, address.host(), socket)).await?;
+        connected.map_err(|error| {
+            // Other errors are those of a node that is down, which the failure detector reports.
+            let Some(why) = tls::explain(&error) else { return error };
+            if self.failures.allows() {
+                tracing::warn!(%address, why, "the TLS handshake with a peer fails; check [tls] of both nodes");
+            }
+            io::Error::new(error.kind(), format!("the TLS handshake with {address} fails: {why}"))
+        })
+    }
+}
+
+impl Service<Uri> for Dialer {
     type Response = TokioIo<Box<dyn Socket>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
@@ -39,12 +120,7 @@ impl Service<Uri> for Connector {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        let (network, timeout) = (Arc::clone(&self.network), self.connect_timeout);
-        async move {
-            let address = uri.authority().ok_or(io::ErrorKind::InvalidInput)?;
-            network.connect(address.as_str(), timeout).await.map(TokioIo::new)
-        }
-        .boxed()
+        self.clone().connect(uri).map(|socket| socket.map(TokioIo::new)).boxed()
     }
 }
 

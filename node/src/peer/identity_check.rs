@@ -1,5 +1,5 @@
 //! Marks every call between nodes with the cluster it belongs to and the node it is meant for, and refuses stray calls.
-//! This guards against mistakes, and is no authentication: any caller can set these headers.
+//! Any caller can set these headers: only with TLS does a certificate prove the sender.
 //!
 //! Addresses get reused and moved. Entries from another cluster's leader, or an answer counted for the wrong node,
 //! would cost confirmed messages. So would a replica that applies entries of a feature level that it does not support:
@@ -57,6 +57,20 @@ impl IdentityCheck {
         text(SOURCE).is_some()
             && target == Some(&identity.node.to_string())
             && identity.cluster_id.as_deref().is_none_or(|ours| text(CLUSTER) == Some(ours))
+    }
+
+    /// Refuses a call on a connection with the certificate of `node`, if it names another sender or if that node was
+    /// removed. A call that names no sender is that node's.
+    pub(crate) fn check_certified(&self, headers: &HeaderMap, node: NodeId) -> Result<(), Status> {
+        if headers.get_all(SOURCE).iter().any(|source| *source != node.to_string()) {
+            return Err(Status::permission_denied(format!(
+                "the call names another sender than node {node}, whose certificate its connection has"
+            )));
+        }
+        if self.identity.borrow().has_removed(node) && !is_planted(Bug::RemovedNodeHeard) {
+            return Err(removed(node));
+        }
+        Ok(())
     }
 }
 
@@ -245,6 +259,20 @@ mod tests {
         assert_eq!(target(outgoing(at_levels(1, 2, 1), 2)), "2");
         assert_eq!(target(outgoing(at_levels(1, 2, 2), 2)), "2 with feature level 2");
         assert_eq!(target(IdentityStamp { at_any_level: true, ..outgoing(at_levels(1, 2, 2), 2) }), "2");
+    }
+
+    #[test]
+    fn a_certificate_is_good_only_for_its_own_node_and_only_until_that_is_removed() {
+        let mut known = identity(2, Some("flock")).borrow().clone();
+        known.roster = Some(MemberList { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });
+        let check = IdentityCheck { identity: watch::Sender::new(known).subscribe() };
+        let call = |certified, sources: &[&'static str]| {
+            let headers = sources.iter().map(|source| (SOURCE.parse().unwrap(), source.parse().unwrap()));
+            check.check_certified(&headers.collect(), NodeId::new(certified))
+        };
+        assert!(call(3, &["3"]).is_ok() && call(3, &[]).is_ok());
+        assert!(call(3, &["2"]).is_err() && call(3, &["3", "2"]).is_err() && call(3, &["three"]).is_err());
+        assert!(says_removed(&call(1, &["1"]).unwrap_err()) && says_removed(&call(1, &[]).unwrap_err()));
     }
 
     #[test]

@@ -1,7 +1,8 @@
 //! Finds out whether a process still listens at a node's address.
 //!
 //! An accepted connection proves nothing: a TCP relay, such as a sidecar or a load balancer, accepts for a dead node
-//! too, and closes the connection once the node has refused its own. So the probe asks for an HTTP/2 greeting.
+//! too, and closes the connection once the node has refused its own. So the probe asks for an HTTP/2 greeting. It
+//! does so in plain text, which costs no handshake: a node that requires TLS greets too, in order to say so.
 
 use std::time::Duration;
 

@@ -1,6 +1,7 @@
 //! What the node reports about itself: log lines and traces on stderr, and its registry of metrics.
 
 mod histogram;
+mod log_limit;
 mod metrics;
 mod traces;
 
@@ -9,6 +10,7 @@ use std::{env, io::IsTerminal as _};
 use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::format::FmtSpan};
 
 pub use histogram::{Counted, Histogram};
+pub(crate) use log_limit::LogLimit;
 pub use metrics::Metrics;
 pub use traces::{TraceId, Traces};
 

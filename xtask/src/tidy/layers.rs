@@ -83,11 +83,11 @@ const LAYERS: [Layer; 35] = [
     layer("bootstrap", &["datadir", "config", "peer"]),
     layer("joining", &["datadir", "config", "peer", "tls", "pki", "disk"]),
     layer("auth", &["config", "broker", "disk"]),
-    layer("tls", &["config", "pki", "disk"]),
-    layer("pki", &["disk"]),
     layer("datadir", &["disk"]),
-    layer("config", &["peer", "raft", "broker", "disk"]),
-    layer("peer", &["raft", "broker", "log", "free_space"]),
+    layer("config", &["peer", "tls", "raft", "broker", "disk"]),
+    layer("peer", &["tls", "raft", "broker", "log", "free_space"]),
+    layer("tls", &["pki", "disk"]),
+    layer("pki", &["disk"]),
     // Joins raft groups, cores, dispatchers and log reads on one node.
     layer("shard", &["raft", "broker", "dispatch", "log", "offsets", "batch"]),
     // `disk` is only for opening a real log in tests.
@@ -138,6 +138,7 @@ const DOORS: [Door; 7] = [
             "formation.rs",
             "joining.rs",
             "env/net/tcp.rs",
+            "program/health.rs",
         ],
     },
     // Only `dev` and `demo` drive nodes through the client.

@@ -5,10 +5,14 @@ use std::{error::Error, io, iter, net::SocketAddr, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::client::legacy::connect::HttpConnector;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tonic::codegen::{Service as _, http::Uri};
 
 use super::{Listener, Network, Socket};
+
+/// The connections that may wait to be accepted, which is the most that Linux allows by default. Beyond that it drops
+/// packets, so that with the usual 128 a burst of connections would cost others a second.
+const BACKLOG: u32 = 4_096;
 
 /// TCP, without Nagle's algorithm: small answers must not wait for larger ones.
 #[derive(Debug, Clone, Copy, Default)]
@@ -22,7 +26,10 @@ struct Bound {
 impl Network for Tcp {
     fn listen(&self, address: SocketAddr) -> BoxFuture<'_, io::Result<Box<dyn Listener>>> {
         async move {
-            let listener = TcpListener::bind(address).await?;
+            let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            socket.set_reuseaddr(true)?;
+            socket.bind(address)?;
+            let listener = socket.listen(BACKLOG)?;
             Ok(Box::new(Bound { address: listener.local_addr()?, listener }) as Box<dyn Listener>)
         }
         .boxed()

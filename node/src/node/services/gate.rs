@@ -6,31 +6,44 @@ use std::{
     task::{Context, Poll},
 };
 
-use futures::future::{self, Either, Ready};
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture, Either},
+};
+use http_body_util::Limited;
 use skein_proto::REASON_TRAILER;
 use tonic::{
-    Status,
+    Code, Status,
     body::Body,
     codegen::{
         Service,
-        http::{Request, Response},
+        http::{HeaderMap, Request, Response},
     },
     metadata::MetadataValue,
     service::Routes,
     transport::server::TcpConnectInfo,
 };
 
-use super::{BUSY, IdentityCheck};
+use super::{IdentityCheck, Reason};
 use crate::{
     env::net::ListenerRole,
-    node::{connection::Accepted, connection_limit::Reservation},
+    node::{connection::Accepted, connection_limit::PendingCall, opening::Encryption},
+    telemetry::LogLimit,
+    tls::Caller,
 };
 
-/// How the paths of the peer services begin.
+/// How the paths of the peer services begin, and those of the services for clients.
 const PEER_SERVICE: &str = "/skein.peer.v1.";
+const CLIENT_SERVICE: &str = "/skein.broker.v1.";
 
-/// The call of a node that is no peer yet.
-const JOIN_NODE: &str = "/skein.broker.v1.Cluster/JoinNode";
+/// The calls of a node that is no peer yet.
+const JOINING: [&str; 2] = ["/skein.broker.v1.Cluster/JoinNode", "/skein.broker.v1.Enrollment/EnrollNode"];
+
+/// Their largest request: a token, some addresses, and a signing request with an RSA key.
+const JOINING_BYTES_MAX: usize = 16 << 10;
+
+/// The most calls that need no login on a pending connection. Nothing else bounds them, and they may stay open.
+const PUBLIC_CALLS_MAX: usize = 64;
 
 /// The services of one listener, with the gate in front of them.
 #[derive(Clone)]
@@ -38,55 +51,103 @@ pub(super) struct Gate {
     pub(super) routes: Routes,
     pub(super) role: ListenerRole,
     pub(super) peers: IdentityCheck,
+    pub(super) refusals: LogLimit,
 }
 
 impl Gate {
-    fn admit(&self, request: &Request<Body>, reservation: Option<&Reservation>) -> Result<(), Status> {
+    /// Returns the call's mark if its connection is still pending.
+    fn admit(&self, request: &Request<Body>, connection: &Accepted) -> Result<Option<PendingCall>, Status> {
         let path = request.uri().path();
-        let is_for_peers = path.starts_with(PEER_SERVICE);
-        if is_for_peers && self.role == ListenerRole::Clients {
+        if path.starts_with(PEER_SERVICE) {
+            self.admit_peer(request.headers(), connection).inspect_err(|refused| {
+                if self.refusals.allows() {
+                    let (remote_addr, why) = (connection.info.remote_addr, refused.message());
+                    tracing::info!(target: "audit", event = "peer_refused", %remote_addr, why);
+                }
+            })?;
+        } else if connection.encryption == Encryption::Missing {
+            return Err(tls_required());
+        } else if !JOINING.contains(&path) && !connection.admission.admit_client(&connection.info) {
+            let why = "the node has reached its limit of connections, and nothing was done; retry, or use another node";
+            return Err(refusal(Code::Unavailable, Reason::Busy, why));
+        }
+        let Some(call) = connection.admission.begin_call() else { return Ok(None) };
+        let needs_login = path.starts_with(CLIENT_SERVICE) && !JOINING.contains(&path);
+        if !needs_login && call.count_public() > PUBLIC_CALLS_MAX {
+            let why = "the connection has made too many calls without a login; open another one";
+            return Err(refusal(Code::Unavailable, Reason::Busy, why));
+        }
+        Ok(Some(call))
+    }
+
+    fn admit_peer(&self, headers: &HeaderMap, connection: &Accepted) -> Result<(), Status> {
+        if self.role == ListenerRole::Clients {
             return Err(Status::unimplemented(
                 "this is a client port (listen.grpc), and the peer service is at listen.peer; check cluster.members",
             ));
         }
-        let Some(reservation) = reservation else { return Ok(()) };
-        if is_for_peers {
-            if self.peers.is_from_peer(request.headers()) {
-                reservation.admit_peer();
+        match connection.encryption {
+            Encryption::Missing => return Err(tls_required()),
+            Encryption::Tls(Caller::Node(node)) => self.peers.check_certified(headers, node)?,
+            Encryption::Tls(_) => {
+                return Err(Status::unauthenticated(
+                    "the peer service needs a node certificate of this cluster, signed by tls.ca",
+                ));
             }
-        } else if path != JOIN_NODE && !reservation.admit_client() {
-            let mut refused = Status::unavailable(
-                "the node has reached its limit of connections, and nothing was done; retry, or use another node",
-            );
-            refused.metadata_mut().insert(REASON_TRAILER, MetadataValue::from_static(BUSY.as_str_name()));
-            return Err(refused);
+            Encryption::None if self.peers.is_from_peer(headers) => {}
+            // Nothing proves a peer in plain text, so this is served too.
+            Encryption::None => return Ok(()),
         }
+        connection.admission.admit_peer();
+        connection.info.authenticated.cancel();
         Ok(())
     }
+}
+
+fn tls_required() -> Status {
+    let why =
+        "the node speaks only TLS, and this call came in plain text; connect with TLS and the cluster's CA";
+    refusal(Code::Unauthenticated, Reason::TlsRequired, why)
+}
+
+fn refusal(code: Code, reason: Reason, why: &str) -> Status {
+    let mut refused = Status::new(code, why);
+    refused.metadata_mut().insert(REASON_TRAILER, MetadataValue::from_static(reason.as_str_name()));
+    refused
 }
 
 impl Service<Request<Body>> for Gate {
     type Response = Response<Body>;
     type Error = Infallible;
-    type Future =
-        Either<<Routes as Service<Request<Body>>>::Future, Ready<Result<Response<Body>, Infallible>>>;
+    type Future = Either<
+        <Routes as Service<Request<Body>>>::Future,
+        BoxFuture<'static, Result<Response<Body>, Infallible>>,
+    >;
 
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Infallible>> {
         Service::<Request<Body>>::poll_ready(&mut self.routes, cx)
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let accepted = request.extensions_mut().remove();
-        let Accepted { info, reservation } =
-            accepted.expect("tonic gives each request its connection's info");
-        if let Err(refused) = self.admit(&request, reservation.as_deref()) {
-            return Either::Right(future::ok(refused.into_http()));
+        let connection = request.extensions_mut().remove::<Accepted>();
+        let connection = connection.expect("tonic gives each request its connection's info");
+        let pending = match self.admit(&request, &connection) {
+            Ok(pending) => pending,
+            Err(refused) => return Either::Right(future::ok(refused.into_http()).boxed()),
+        };
+        if JOINING.contains(&request.uri().path()) {
+            request = request.map(|body| Body::new(Limited::new(body, JOINING_BYTES_MAX)));
         }
         let extensions = request.extensions_mut();
         // `tonic::Request::remote_addr` reads this one.
-        extensions.insert(TcpConnectInfo { local_addr: None, remote_addr: Some(info.remote_addr) });
-        extensions.insert(info);
+        extensions
+            .insert(TcpConnectInfo { local_addr: None, remote_addr: Some(connection.info.remote_addr) });
+        extensions.insert(connection.info);
         extensions.insert(self.role);
-        Either::Left(self.routes.call(request))
+        let answer = self.routes.call(request);
+        match pending {
+            None => Either::Left(answer),
+            Some(pending) => Either::Right(answer.inspect(move |_| drop(pending)).boxed()),
+        }
     }
 }

@@ -8,11 +8,12 @@ mod groups;
 mod local_view;
 mod nodes;
 mod queues;
+mod security;
 mod settings;
 mod topics;
 
 pub use self::{
     access::AccessAdmin, cluster::ClusterAdmin, groups::GroupAdmin, nodes::NodeAdmin, queues::QueueAdmin,
-    topics::TopicAdmin,
+    security::SecurityAdmin, topics::TopicAdmin,
 };
 pub(super) use self::{access::describe_user, local_view::LocalView};

@@ -65,6 +65,7 @@ calls! {
     "Topics/DeleteTopic": DeleteTopicRequest => DeleteTopicResponse;
     "Topics/Bind": BindRequest => BindResponse;
     "Topics/Unbind": UnbindRequest => UnbindResponse;
+    "Access/GetSecurity": GetSecurityRequest => GetSecurityResponse;
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
     "Cluster/AddNode": AddNodeRequest => AddNodeResponse;
     "Cluster/JoinNode": JoinNodeRequest => JoinNodeResponse;

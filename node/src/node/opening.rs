@@ -1,0 +1,119 @@
+//! The beginning of an accepted connection: its first bytes tell TLS from plain text, and TLS makes its handshake.
+
+use std::{io, net::SocketAddr};
+
+use bytes::{Bytes, BytesMut};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
+
+use super::pending::{Pending, PendingPool};
+use crate::{
+    env::net::Socket,
+    telemetry::LogLimit,
+    tls::{self, Caller, HANDSHAKE_RECORD, NodeTls, Protocol, TlsMode},
+};
+
+/// What an HTTP/2 client sends first. The server has no timer until it has read that.
+const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+
+/// The most that is waited for of an HTTP request's head: enough for a JWT of 8 KiB.
+const HTTP1_HEAD_BYTES_MAX: usize = 16 << 10;
+
+const HTTP1_TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text/plain\r\nconnection: close\r\n\r\n\
+                                  this node speaks only TLS; use https:// and the CA of its cluster\n";
+
+/// Opens the connections of one listener.
+pub(super) struct Opener {
+    protocol: Protocol,
+    tls: Option<NodeTls>,
+    handshakes: PendingPool,
+    failures: LogLimit,
+}
+
+/// A connection that has begun to speak its listener's protocol, or something that the server will refuse.
+pub(super) struct Opened {
+    pub(super) socket: Box<dyn Socket>,
+    /// What has been read of that.
+    pub(super) received: Bytes,
+    pub(super) encryption: Encryption,
+}
+
+/// How a connection is protected.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Encryption {
+    /// Plain text, which the node accepts.
+    None,
+    /// Plain text, and the node requires TLS. Its calls are only told so.
+    Missing,
+    Tls(Caller),
+}
+
+impl Opener {
+    pub(super) fn new(protocol: Protocol, tls: Option<NodeTls>, handshakes_max: usize) -> Self {
+        let handshakes = PendingPool::new(handshakes_max, "unfinished TLS handshakes");
+        Self { protocol, tls, handshakes, failures: LogLimit::default() }
+    }
+
+    /// Waits for a connection's first bytes, after a handshake if it begins one. `pending` is moved to the pool for
+    /// handshakes then, so that silent connections do not evict it.
+    pub(super) async fn open(
+        &self,
+        (mut socket, remote_addr): (Box<dyn Socket>, SocketAddr),
+        closed: &CancellationToken,
+        pending: &mut Pending,
+    ) -> io::Result<Opened> {
+        let received = self.read_beginning(&mut socket).await?;
+        let encryption = match &self.tls {
+            Some(tls) if received.first() == Some(&HANDSHAKE_RECORD) => {
+                *pending = self.handshakes.enter(remote_addr.ip(), closed).await;
+                // Boxed, so that a silent connection does not pay for the size of a handshake.
+                let accepted = Box::pin(tls.accept(socket, received, self.protocol)).await;
+                let (mut socket, caller) = accepted.inspect_err(|error| self.report(remote_addr, error))?;
+                let received = self.read_beginning(&mut socket).await?.freeze();
+                return Ok(Opened { socket, received, encryption: Encryption::Tls(caller) });
+            }
+            Some(tls) if tls.config().mode == TlsMode::Require => Encryption::Missing,
+            _ => Encryption::None,
+        };
+        if encryption == Encryption::Missing && self.protocol == Protocol::Http1 {
+            socket.write_all(HTTP1_TLS_REQUIRED.as_bytes()).await?;
+            Box::pin(tls::hang_up(socket)).await;
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(Opened { socket, received: received.freeze(), encryption })
+    }
+
+    /// Reads the preface of HTTP/2 or the head of an HTTP/1 request, or until it is clear that this is neither.
+    async fn read_beginning(&self, socket: &mut Box<dyn Socket>) -> io::Result<BytesMut> {
+        let mut received = BytesMut::with_capacity(HTTP2_PREFACE.len());
+        loop {
+            let searched = received.len().saturating_sub(2);
+            if socket.read_buf(&mut received).await? == 0 {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+            let has_new = |end: &[u8]| received[searched..].windows(end.len()).any(|bytes| bytes == end);
+            let is_enough = match self.protocol {
+                Protocol::Http2 => {
+                    received.len() >= HTTP2_PREFACE.len() || !HTTP2_PREFACE.starts_with(&received)
+                }
+                Protocol::Http1 => {
+                    !received[0].is_ascii_alphabetic()
+                        || has_new(b"\n\r\n")
+                        || has_new(b"\n\n")
+                        || received.len() >= HTTP1_HEAD_BYTES_MAX
+                }
+            };
+            if is_enough {
+                return Ok(received);
+            }
+        }
+    }
+
+    fn report(&self, remote_addr: SocketAddr, error: &io::Error) {
+        if let Some(why) = tls::explain(error)
+            && self.failures.allows()
+        {
+            tracing::warn!(%remote_addr, why, "the TLS handshake of a caller has failed");
+        }
+    }
+}
