@@ -204,7 +204,7 @@ impl DataDir {
     /// See [`DataDirError`].
     pub fn open(dir: &Path, disk: Arc<dyn Disk>) -> Result<Self, DataDirError> {
         let failed = |doing| move |source| DataDirError::Io { dir: dir.to_owned(), doing, source };
-        disk.create_dir_all(dir).map_err(failed("make it"))?;
+        disk.create_private_dir(dir).map_err(failed("make it"))?;
         let lock = disk
             .lock_dir(dir)
             .map_err(failed("lock it"))?

@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     process::{Command, Output},
     time::{Duration, SystemTime},
@@ -10,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use skein_client::{Message, QueueSettings};
+use skein_client::{Message, NewUser, QueueSettings};
 use skein_cluster_tests::{
     cluster::Setup,
     faults::damage::{self, Place},
@@ -28,6 +29,9 @@ const LOAD_LIMIT: Duration = Duration::from_secs(45);
 const BODY_BYTES: usize = 500_000;
 
 const QUEUE: &str = "orders";
+
+/// Its records are in the log and in the checkpoint, and nothing of them is printed.
+const USER: &str = "somebody";
 
 /// What lies in a directory: when each file was changed last, and its bytes.
 type Contents = BTreeMap<PathBuf, (SystemTime, Vec<u8>)>;
@@ -63,7 +67,9 @@ fn dump_unchanged(dir: &Path, options: &[&str], temporary: &Path) -> Result<(boo
     let changed: Vec<_> = before.keys().chain(after.keys()).filter(is_changed).collect();
     ensure!(changed.is_empty(), "dump {options:?} wrote to {changed:?}");
     let text = |bytes: Vec<u8>| String::from_utf8(bytes).context("it prints text");
-    Ok((output.status.success(), text(output.stdout)?, text(output.stderr)?))
+    let (printed, said) = (text(output.stdout)?, text(output.stderr)?);
+    ensure!(!printed.contains(USER) && !said.contains(USER), "it prints a user's record: {printed}\n{said}");
+    Ok((output.status.success(), printed, said))
 }
 
 #[tokio::test]
@@ -75,6 +81,7 @@ async fn a_dump_tells_sound_from_damaged_and_writes_nothing() {
         let temporary = temporary.path();
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
+        client.create_user(NewUser::new(USER).password("a password")).await?;
         let mut sent_count = 0;
         wait::until("a checkpoint that has messages", LOAD_LIMIT, async || {
             client.send(QUEUE, vec![Message::new(vec![7; BODY_BYTES])]).await?;
@@ -88,6 +95,12 @@ async fn a_dump_tells_sound_from_damaged_and_writes_nothing() {
         })
         .await?;
         let dir = scenario.cluster.data_dir(1)?;
+        for part in ["log", "checkpoint"] {
+            ensure!(
+                fs::metadata(dir.join(part))?.mode() & 0o077 == 0,
+                "others can read the verifiers in {part}"
+            );
+        }
         let in_use = dump(&dir, &[], temporary)?;
         let said = String::from_utf8_lossy(&in_use.stderr).into_owned();
         ensure!(!in_use.status.success() && said.contains("in use by a running node"), "{said}");

@@ -12,6 +12,7 @@ use std::{
     ffi::{OsString, c_int, c_uint},
     fs::{self, File},
     io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     sync::{Arc, Mutex, PoisonError, Weak},
 };
@@ -131,7 +132,8 @@ extern "C" fn sync_file_range(file: c_int, _offset: i64, _length: i64, _flags: c
 /// would take the file for the newest of its kind, find it damaged, and never open again.
 #[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
 fn remove_unfinished(dir: &Path) -> io::Result<()> {
-    fs::create_dir_all(dir)?;
+    // The catalog has password verifiers and join tokens.
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     for file in fs::read_dir(dir)? {
         let path = file?.path();
         if path.extension().is_some_and(|extension| extension == "generating") {

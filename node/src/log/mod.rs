@@ -237,7 +237,8 @@ impl Log {
             let path = dir.to_owned();
             move |source| OpenError::Io { path, action, source }
         };
-        disk.create_dir_all(dir).map_err(io_error("create"))?;
+        // The log has messages, password verifiers and join tokens, and the data directory may be open to others.
+        disk.create_private_dir(dir).map_err(io_error("create"))?;
         let dir_lock = disk.lock_dir(dir).map_err(io_error("lock"))?;
         let dir_lock = dir_lock.ok_or_else(|| OpenError::Locked { dir: dir.to_owned() })?;
         let spare_bytes = Arc::<AtomicU64>::default();

@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs, io,
+    os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     slice,
     sync::Arc,
@@ -164,7 +165,8 @@ fn shards(inspection: &Inspection) -> BTreeSet<ShardId> {
 
 #[expect(clippy::disallowed_methods, reason = "copies a stopped node's files, as a person would")]
 fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
-    fs::create_dir_all(to)?;
+    // The catalog has password verifiers and join tokens, and the copy is in a directory that all users share.
+    fs::DirBuilder::new().mode(0o700).create(to)?;
     for entry in fs::read_dir(from)? {
         let entry = entry?;
         let target = to.join(entry.file_name());
