@@ -16,7 +16,7 @@ use skein_cluster_tests::{fixture, process::Programs};
 enum Arguments {
     /// Rolls a cluster from the old programs to the new ones, under the load of the old command line.
     Roll {
-        /// The directory with the first release's skein-node and skein.
+        /// The directory with the skein-node and skein of a version that has a lower feature level.
         old: PathBuf,
         /// The directory with those to upgrade to.
         new: PathBuf,

@@ -1,4 +1,4 @@
-//! Rolls a loaded cluster from the first release to a new version, back, and up again for good.
+//! Rolls a loaded cluster from an earlier version to a new version, back, and up again for good.
 
 use std::{
     fs,
@@ -41,12 +41,14 @@ struct Roll {
     cluster: Cluster,
     old: Programs,
     new: Programs,
+    /// The newest level of the old version.
+    old_level: u32,
     begun: Instant,
 }
 
 pub(crate) async fn run(old: Programs, new: Programs) -> Result<()> {
     let cluster = Cluster::prepare(&Setup { shards: 4, ..Setup::default() }).await?;
-    let mut roll = Roll { cluster, old, new, begun: Instant::now() };
+    let mut roll = Roll { cluster, old, new, old_level: FIRST, begun: Instant::now() };
     match roll.run().await {
         Ok(()) => {
             roll.say("passed: nothing is lost, and no call has failed");
@@ -66,6 +68,8 @@ impl Roll {
             self.choose(node_id, Version::Old)?;
         }
         self.cluster.heal().await?;
+        self.old_level = FeatureLevel::new(self.cluster.topology(1).await?.feature_level).get();
+        ensure!(self.old_level < NEWEST, "the old version has the newest feature level already");
         let mut load = Load::start(&self.skein(&self.old)).await?;
         load.wait_progress().await?;
         self.visit(Version::New, &mut load).await?;
@@ -73,7 +77,7 @@ impl Roll {
         self.say("up, with the feature level held");
         for node_id in NODES {
             self.restart(node_id, Version::Held, &mut load).await?;
-            self.check_level(FIRST).await?;
+            self.check_level(self.old_level).await?;
             if node_id == 1 {
                 self.check_raise_refused("nodes 2, 3 run a version that is too old").await?;
             }
@@ -88,12 +92,12 @@ impl Roll {
         self.say("up for good");
         for node_id in [1, 2] {
             self.restart(node_id, Version::New, &mut load).await?;
-            self.check_level(FIRST).await?;
+            self.check_level(self.old_level).await?;
         }
         self.cluster.terminate(3).await?;
         let backup = self.cluster.data_dir(3)?.with_extension("backup");
         copy(&self.cluster.data_dir(3)?, &backup)?;
-        self.check_level(FIRST).await?;
+        self.check_level(self.old_level).await?;
         self.start(3, Version::New, &mut load).await?;
         wait::until("the raise", LIMIT, async || self.check_level(NEWEST).await).await?;
         self.say(&format!("the feature level has risen to {NEWEST}"));
@@ -150,7 +154,9 @@ impl Roll {
         self.cluster.terminate(3).await?;
         self.choose(3, Version::Old)?;
         self.cluster.restart(3)?;
-        self.check_ends_saying(3, "run the version that wrote it, or a newer one").await?;
+        let is_first = self.old_level == FIRST;
+        let advice = if is_first { "run the version that wrote it, or a newer one" } else { "; upgrade it" };
+        self.check_ends_saying(3, advice).await?;
 
         let dir = self.cluster.data_dir(3)?;
         let aside = dir.with_extension("aside");
@@ -158,6 +164,22 @@ impl Roll {
         fs::rename(backup, &dir)?;
         self.cluster.set_variables(3, &[LOG_REFUSALS])?;
         self.cluster.restart(3)?;
+        match is_first {
+            true => self.check_shut_out(load).await?,
+            false => self.check_ends_saying(3, "says; upgrade it").await?,
+        }
+        self.say("an old node with a directory from before the raise is shut out");
+        fs::remove_dir_all(&dir)?;
+        fs::rename(&aside, &dir)?;
+        self.start(3, Version::New, load).await?;
+
+        let node_id = self.join(Version::Old).await?;
+        self.check_ends_saying(node_id, "the cluster refuses this node: the node is too old").await?;
+        self.cluster.remove(node_id).await
+    }
+
+    /// The first release runs on when it is refused.
+    async fn check_shut_out(&mut self, load: &mut Load) -> Result<()> {
         wait::until("node 3 to be shut out", LIMIT, async || {
             ensure!(self.cluster.log_text(3)?.contains("node 3 is too old"), "it does not say why");
             ensure!(self.cluster.log_text(1)?.contains("the node is too old"), "node 1 does not say why");
@@ -169,15 +191,7 @@ impl Roll {
         let before = self.applied_indexes(3).await?;
         load.wait_progress().await?;
         ensure!(self.applied_indexes(3).await? == before, "node 3 still gets entries");
-        self.say("an old node with a directory from before the raise is shut out");
-        self.cluster.kill(3)?;
-        fs::remove_dir_all(&dir)?;
-        fs::rename(&aside, &dir)?;
-        self.start(3, Version::New, load).await?;
-
-        let node_id = self.join(Version::Old).await?;
-        self.check_ends_saying(node_id, "the cluster refuses this node: the node is too old").await?;
-        self.cluster.remove(node_id).await
+        self.cluster.kill(3)
     }
 
     async fn check_ends_saying(&mut self, node_id: u64, words: &str) -> Result<()> {
@@ -188,9 +202,11 @@ impl Roll {
         Ok(())
     }
 
-    /// Checks that the command is refused with these words, whether an old or a new node is asked.
+    /// Checks that the command is refused with these words, whether node 1, which is new, or one of the first release
+    /// is asked. A later old node may answer that the cluster has all that it knows.
     async fn check_raise_refused(&self, words: &str) -> Result<()> {
-        for server in self.cluster.addresses() {
+        let asked = if self.old_level == FIRST { usize::MAX } else { 1 };
+        for server in self.cluster.addresses().into_iter().take(asked) {
             let skein = CommandLine { servers: vec![server], ..self.skein(&self.new) };
             let refused = skein.run("cluster raise-level").await.err().context("the level was raised")?;
             ensure!(refused.to_string().contains(words), "{refused}");
