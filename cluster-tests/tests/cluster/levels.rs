@@ -4,7 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use skein_client::Reason;
+use skein_client::{Client, NewUser, QueueSettings, Quota, Reason};
 use skein_cluster_tests::{
     cluster::{Cluster, HOLD_LEVEL, Setup},
     process::command_line_binary,
@@ -59,6 +59,17 @@ async fn skein(cluster: &Cluster, node_id: u64, arguments: &[&str]) -> Result<St
     let output = output.output().await?;
     ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
+}
+
+/// Makes calls that need the third level, and returns why each was refused.
+async fn use_third_level(client: &Client) -> Vec<Option<Reason>> {
+    let results = [
+        client.create_user(NewUser::new("ann")).await.map(drop),
+        client.create_namespace("shop", Quota::default()).await.map(drop),
+        client.create_queue("celery@host.pidbox", QueueSettings::default()).await.map(drop),
+        client.create_queue(&"q".repeat(201), QueueSettings::default()).await.map(drop),
+    ];
+    results.into_iter().map(|result| result.err().map(|error| error.reason())).collect()
 }
 
 fn identity_file(cluster: &Cluster, node_id: u64) -> Result<Value> {
@@ -126,6 +137,9 @@ async fn a_command_raises_a_held_level_unless_a_node_is_silent() {
     scenario::run_with(&held(), LIMIT, async |scenario| {
         let client = scenario.client().await?;
         let cluster = &mut scenario.cluster;
+        client.create_queue("plain", QueueSettings::default()).await?;
+        let reasons = use_third_level(&client).await;
+        ensure!(reasons.iter().all(|reason| *reason == Some(Reason::FeatureLevelTooLow)), "{reasons:?}");
         cluster.terminate(3).await?;
         wait_level(cluster, 1, "node 3 does not answer").await?;
         let refused = client.raise_feature_level().await.err().context("it was raised")?;
@@ -139,10 +153,13 @@ async fn a_command_raises_a_held_level_unless_a_node_is_silent() {
             ensure!(said == format!("the cluster has feature level {NEWEST}\n"), "{said}");
         }
         wait_level(cluster, NEWEST, "").await?;
+        let reasons = use_third_level(&client).await;
+        ensure!(reasons.iter().all(Option::is_none), "{reasons:?}");
         for node_id in cluster.node_ids() {
             cluster.kill(node_id)?;
         }
         cluster.heal().await?;
+        client.get_user("ann").await?;
         wait_level(cluster, NEWEST, "").await
     })
     .await;

@@ -33,6 +33,7 @@ mod power_loss;
 mod queue_partitions;
 mod reaching;
 mod rebuilding;
+mod recovery;
 mod relays;
 mod replay;
 mod requests;

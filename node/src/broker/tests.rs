@@ -1,5 +1,6 @@
 //! Tests the core against a naive model, against itself, and against its own checkpoints.
 
+mod access;
 mod blocks;
 mod catalog;
 mod clocks;

@@ -134,7 +134,7 @@ fn topics_name_queues_that_exist() {
     check(&mut catalog, steps);
 }
 
-fn found() -> NodeCommand {
+pub(super) fn found() -> NodeCommand {
     let founder = |id: u64| {
         let name = format!("node-{id}");
         (NodeId::new(id), NodeAddresses { grpc: name.clone(), http: name.clone(), clients: name })

@@ -1,5 +1,6 @@
 //! Tests that what is encoded can be decoded, and that anything else is refused.
 
+mod access;
 mod catalog;
 
 use bytes::Bytes;
@@ -434,7 +435,7 @@ fn what_a_newer_version_wrote_is_refused() {
     let unknown = DecodeError::Unknown { field: "version", value: 2 };
     assert_eq!(decode_record(&key, &[2]), Err(unknown));
     assert_eq!(decode_record(&key, &[]), Err(DecodeError::Missing("version")));
-    assert_eq!(decode_record(&[9], &[1]), Err(DecodeError::Unknown { field: "key kind", value: 9 }));
+    assert_eq!(decode_record(&[99], &[1]), Err(DecodeError::Unknown { field: "key kind", value: 99 }));
     // A command whose tag is not known here: field 3, length 3, field 31 as a varint.
     let entry = Bytes::from_static(&[0x1a, 3, 0xf8, 1, 1]);
     assert_eq!(decode_entry(&entry), Err(DecodeError::Missing("command")));

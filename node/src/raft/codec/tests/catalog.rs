@@ -6,7 +6,10 @@ use skein_proto::{
     ids::{NodeId, QueueId, ShardId, TopicId},
 };
 
-use super::settings;
+use super::{
+    access::{access_command, keyed_access_record},
+    settings,
+};
 use crate::broker::{
     Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode, MemberState,
     NodeAddresses, NodeCommand, Record, RecordKey,
@@ -51,7 +54,21 @@ pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
             }
         ),
         node_command().prop_map(CatalogCommand::Node),
+        access_command().prop_map(CatalogCommand::Access),
+        owned_queue(),
     ]
+}
+
+fn owned_queue() -> BoxedStrategy<CatalogCommand> {
+    let parts = (".{0,9}", ".{0,9}", settings(), any::<u32>(), option::of("[a-z]{1,8}"));
+    let command = |(owner, name, settings, shard_count, colocated_with)| CatalogCommand::CreateOwnedQueue {
+        owner,
+        name,
+        settings,
+        shard_count,
+        colocated_with,
+    };
+    parts.prop_map(command).boxed()
 }
 
 fn node_command() -> impl Strategy<Value = NodeCommand> {
@@ -121,5 +138,6 @@ pub(super) fn keyed_catalog_record() -> impl Strategy<Value = (RecordKey, Record
         (any::<u64>().prop_map(|id| RecordKey::CatalogQueue { queue: QueueId::new(id) }), queue),
         (any::<u64>().prop_map(|id| RecordKey::CatalogTopic { topic: TopicId::new(id) }), topic),
         (any::<u64>().prop_map(|id| RecordKey::CatalogNode { node: NodeId::new(id) }), cluster_node),
+        keyed_access_record(),
     ]
 }

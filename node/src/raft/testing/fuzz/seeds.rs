@@ -6,8 +6,9 @@ use skein_proto::ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, S
 
 use crate::{
     broker::{
-        BatchRun, Catalog, CatalogCommand, Command, Overflow, Position as ReadFrom, Properties, Retention,
-        Return, Settings, Shard,
+        AccessCommand, ApiToken, BatchRun, Catalog, CatalogCommand, Command, Overflow, PasswordVerifier,
+        Permission, Position as ReadFrom, Properties, Quota, Retention, Return, ScramVerifier, SecretBytes,
+        Settings, Shard,
     },
     log::{Entry, EntryId, KeptEntry, Parts},
     offsets::OffsetRange,
@@ -113,7 +114,36 @@ pub(crate) fn catalog_entries() -> Vec<Bytes> {
         entry(1, &[create("dead", None), create("orders", Some("dead"))]),
         entry(2, &[delete("dead"), create("gone", None)]),
         entry(3, &[delete("gone"), update]),
+        entry(4, &access_commands()),
     ]
+}
+
+/// An administrator with a token, a permission and a queue in a namespace.
+fn access_commands() -> Vec<Proposed> {
+    let secret = || SecretBytes(vec![1, 2]);
+    let scram = ScramVerifier { iterations: 1, salt: secret(), stored_key: secret(), server_key: secret() };
+    let password = PasswordVerifier { sha256: scram.clone(), sha512: scram };
+    let token = ApiToken { digest: secret(), created_at_ms: 1, expires_at_ms: Some(9_000) };
+    let permission = Permission { consume: vec!["*".into()], ..Permission::default() };
+    let changes = [
+        AccessCommand::CreateFirstAdmin { name: "admin".into(), password },
+        AccessCommand::CreateToken { user: skein_proto::ids::UserId::new(1), name: "ci".into(), token },
+        AccessCommand::CreateNamespace {
+            name: "shop".into(),
+            quota: Quota { queues: 2, ..Quota::default() },
+        },
+        AccessCommand::SetPermission { user: "admin".into(), namespace: "shop".into(), permission },
+        AccessCommand::RequireAuthentication { is_required: true },
+    ];
+    let queue = CatalogCommand::CreateOwnedQueue {
+        owner: "admin".into(),
+        name: skein_proto::names::qualify("shop", "ü"),
+        settings: Settings { partitions: 2, ..Settings::default() },
+        shard_count: 4,
+        colocated_with: None,
+    };
+    let commands = changes.into_iter().map(CatalogCommand::Access).chain([queue]);
+    commands.map(|command| Proposed::catalog(&command)).collect()
 }
 
 /// A checkpoint of the state that these entries make: its position, and its records.
