@@ -22,7 +22,10 @@ use crate::clock::Clock;
 
 /// ring, with AES-128 first: every message is encrypted several times on its way, and that is the fastest cipher.
 pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
-    #[expect(deprecated, reason = "only for its lack of post-quantum key exchange; ring does all our cryptography")]
+    #[expect(
+        deprecated,
+        reason = "only for its lack of post-quantum key exchange; ring does all our cryptography"
+    )]
     let mut provider = crypto::ring::default_provider();
     provider.cipher_suites.sort_by_key(|suite| suite.suite() != CipherSuite::TLS13_AES_128_GCM_SHA256);
     Arc::new(provider)

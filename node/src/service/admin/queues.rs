@@ -287,16 +287,18 @@ impl QueueAdmin {
             CatalogOutcome::InUseByTopic { by } => {
                 let name = request.name;
                 let message = format!(
-                    "queue {name:?} is the alternate queue of topic {by:?}; take it away there first \
-                     (skein topic update {by} --no-alternate), or delete that topic"
+                    "queue {name:?} is the alternate queue of topic {by:?}; take it away there first ({}), or delete \
+                     that topic",
+                    errors::command("topic update", &by, "--no-alternate")
                 );
                 Err(Error::new(ErrorKind::FailedPrecondition, Reason::QueueInUse, message))
             }
             CatalogOutcome::InUse { by } => {
                 let name = request.name;
                 let message = format!(
-                    "queue {name:?} is the dead-letter queue of {by:?}; take it away there first \
-                    (skein queue update {by} --clear dead-letter-queue), or delete that one"
+                    "queue {name:?} is the dead-letter queue of {by:?}; take it away there first ({}), or delete that \
+                     one",
+                    errors::command("queue update", &by, "--clear dead-letter-queue")
                 );
                 Err(Error::new(ErrorKind::FailedPrecondition, Reason::QueueInUse, message))
             }
@@ -370,9 +372,9 @@ impl QueueAdmin {
                 ErrorKind::AlreadyExists,
                 Reason::QueueExists,
                 format!(
-                    "queue {name:?} exists with other settings: {}; use those, or change them (skein queue update \
-                     {name})",
-                    settings::differences(existing, asked)
+                    "queue {name:?} exists with other settings: {}; use those, or change them ({})",
+                    settings::differences(existing, asked),
+                    errors::command("queue update", name, "")
                 ),
             ),
             CatalogOutcome::NameTaken => {
