@@ -190,7 +190,8 @@ impl TlsFiles {
     pub fn section(&self, mode: &str) -> String {
         let Self { cert, key, ca, ca_key, client_ca } = self;
         format!(
-            "cert = {cert:?}\nkey = {key:?}\nca = {ca:?}\nca_key = {ca_key:?}\nclient_ca = {client_ca:?}\nmode = {mode:?}\n"
+            "cert = {cert:?}\nkey = {key:?}\nca = {ca:?}\nca_key = {ca_key:?}\n\
+             client_ca = {client_ca:?}\nmode = {mode:?}\n"
         )
     }
 }

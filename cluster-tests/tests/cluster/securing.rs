@@ -272,9 +272,9 @@ impl Operator<'_> {
         let mut ledger = self.ledger.subscribe();
         let wanted = ledger.borrow().consumed.len() + CARRIES_ON;
         let consumed = async { ledger.wait_for(|ledger| ledger.consumed.len() >= wanted).await.map(drop) };
-        let name = self.application.name;
+        let context = || format!("the application {}", self.application.name);
         tokio::select! {
-            Some(ended) = self.application.tasks.join_next() => ended?.with_context(|| format!("the application {name}")),
+            Some(ended) = self.application.tasks.join_next() => ended?.with_context(context),
             consumed = time::timeout(STEP_LIMIT, consumed) => Ok(consumed.context("the application stands still")??),
         }
     }
