@@ -20,6 +20,7 @@ mod isolation;
 mod keys;
 mod levels;
 mod limits;
+mod logins;
 mod lost_writes;
 mod machines;
 mod membership;
