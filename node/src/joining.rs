@@ -3,31 +3,32 @@
 //!
 //! The directory gets a name before the cluster is asked. A node that did not get the answer asks again under the same
 //! name, and gets the same id; a directory that was lost cannot come back under its node's id.
+//!
+//! The token of a cluster with TLS also names the members and their CA. With it, the node first [enrolls](enrollment).
 
-use std::time::Duration;
+mod enrollment;
+mod members;
+mod trust;
 
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
     node::{JoinNodeRequest, JoinNodeResponse, cluster_client::ClusterClient},
 };
-use tonic::{Code, transport::Endpoint};
+use tonic::transport::Channel;
 
+use self::{
+    enrollment::Enrollment,
+    members::{CALL_TIMEOUT, Failure, ask_all, endpoint},
+};
 use crate::{
-    config::Config,
+    config::{Config, NodeConfig, TlsMode},
     datadir::{DataDir, DataDirError, NodeIdentity},
     env::Env,
-    peer::dial,
+    peer::dial_member,
+    pki::JoinToken,
+    tls::NodeTls,
 };
-
-/// How long to wait for a node's answer before asking the next one.
-const CALL_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The pause before all nodes are asked again.
-const RETRY_AFTER: Duration = Duration::from_millis(500);
-
-/// How many rounds pass between two log lines that say that no node lets this one in.
-const LOG_EVERY: u32 = 20;
 
 /// Why a node cannot join.
 #[derive(Debug, thiserror::Error)]
@@ -69,74 +70,103 @@ pub async fn join_in(
     token: Option<&str>,
     dir: &DataDir,
 ) -> Result<Option<NodeIdentity>, JoinError> {
+    find_owner(env, &config.clone().into(), token, dir).await
+}
+
+/// Like [`join_in`], and adds to the configuration what the node got from its cluster: certificates, whether clients
+/// must log in, and the members.
+///
+/// # Errors
+/// See [`JoinError`].
+pub async fn join_node(
+    env: &Env,
+    config: &mut NodeConfig,
+    token: Option<&str>,
+    dir: &DataDir,
+) -> Result<Option<NodeIdentity>, JoinError> {
+    let owner = find_owner(env, config, token, dir).await?;
+    if let Some(owner) = owner.as_ref().filter(|owner| owner.has_joined())
+        && let Some(enrollment) = Enrollment::load(env, &config.base.data_dir)?
+    {
+        enrollment.apply(env, owner.node(), config);
+    }
+    Ok(owner)
+}
+
+async fn find_owner(
+    env: &Env,
+    node_config: &NodeConfig,
+    token: Option<&str>,
+    dir: &DataDir,
+) -> Result<Option<NodeIdentity>, JoinError> {
+    let config = &node_config.base;
     if let Some(owner) = dir.owner(config.node, config.shard_count)? {
         return Ok(Some(owner));
     }
     let Some(token) = token else {
         return if config.node.is_some() { Ok(None) } else { Err(JoinError::NotInvited) };
     };
+    let secure = JoinToken::decode(token).map_err(|error| JoinError::Refused(error.to_string()))?;
     let request = JoinNodeRequest {
-        join_token: token.to_owned(),
+        join_token: secure.as_ref().map_or(token.trim(), |token| &token.secret).to_owned(),
         directory: dir.name_from(env.random())?,
         grpc_address: config.advertised.grpc.clone(),
         http_address: config.advertised.http.clone(),
         client_address: config.advertised.clients.clone(),
         feature_level: FeatureLevel::NEWEST.get(),
     };
-    let JoinNodeResponse { node_id, cluster_id, shard_count } = ask_all(env, config, &request).await?;
+    // Boxed, since handshakes make these futures large.
+    let JoinNodeResponse { node_id, cluster_id, shard_count } = match &secure {
+        Some(token) => Box::pin(enroll_and_join(env, node_config, token, &request)).await?,
+        None => Box::pin(join_as_configured(env, node_config, &request)).await?,
+    };
     tracing::info!(node = node_id, cluster_id, "joined the cluster");
     let owner = NodeIdentity::joined(NodeId::new(node_id), config.node, cluster_id, shard_count);
     dir.claim(&owner)?;
     Ok(Some(owner))
 }
 
-/// Asks one member after the other, until one lets this node in or refuses it for good.
-async fn ask_all(
+async fn enroll_and_join(
     env: &Env,
-    config: &Config,
+    config: &NodeConfig,
+    token: &JoinToken,
     request: &JoinNodeRequest,
 ) -> Result<JoinNodeResponse, JoinError> {
-    let others: Vec<_> = config
-        .members
-        .values()
-        .map(|member| member.grpc.as_str())
-        .filter(|address| *address != config.advertised.grpc)
-        .collect();
-    for round in 0_u32.. {
-        let mut last = "cluster.members lists no other node".to_owned();
-        for address in &others {
-            match ask(env, address, request.clone()).await {
-                Ok(response) => return Ok(response),
-                Err(status) if is_final(status.code()) => {
-                    return Err(JoinError::Refused(status.message().to_owned()));
-                }
-                Err(status) => last = format!("{address}: {}", status.message()),
-            }
+    let members = others(&config.base, &token.members);
+    Enrollment::ensure(env, config, token, &members).await?;
+    let ask = |address: String| async move {
+        trust::call_member(env, &address, token, |channel| ask(channel, request.clone())).await
+    };
+    ask_all(&members, ask).await
+}
+
+/// Joins with a token that is only a secret: the configuration says whom to ask, and how.
+async fn join_as_configured(
+    env: &Env,
+    config: &NodeConfig,
+    request: &JoinNodeRequest,
+) -> Result<JoinNodeResponse, JoinError> {
+    let tls = config.tls.as_ref().filter(|tls| tls.mode != TlsMode::Allow);
+    let tls = tls.map(|tls| NodeTls::load_for_any_node(env, tls)).transpose();
+    let tls = tls.map_err(|error| JoinError::Refused(format!("{:#}", anyhow::Error::from(error))))?;
+    let tls = tls.as_ref();
+    let ask = |address: String| async move {
+        ask(dial_member(env.network(), &endpoint(&address)?, CALL_TIMEOUT, tls), request.clone()).await
+    };
+    ask_all(&others(&config.base, &[]), ask).await
+}
+
+/// Returns the addresses to ask: those of the configuration, and then those of the token.
+fn others(config: &Config, of_token: &[String]) -> Vec<String> {
+    let mut others = Vec::new();
+    for address in config.members.values().map(|member| &member.grpc).chain(of_token) {
+        if *address != config.advertised.grpc && !others.contains(address) {
+            others.push(address.clone());
         }
-        if round % LOG_EVERY == 0 {
-            tracing::info!(reason = last, "no member has admitted this node yet; retrying");
-        }
-        tokio::time::sleep(RETRY_AFTER).await;
     }
-    unreachable!("members are asked until one answers")
+    others
 }
 
-async fn ask(env: &Env, address: &str, request: JoinNodeRequest) -> Result<JoinNodeResponse, tonic::Status> {
-    let unavailable = |error: tonic::transport::Error| tonic::Status::unavailable(error.to_string());
-    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(unavailable)?;
-    let channel = dial(env.network(), &endpoint.timeout(CALL_TIMEOUT), CALL_TIMEOUT);
+async fn ask(channel: Channel, request: JoinNodeRequest) -> Result<JoinNodeResponse, Failure> {
     Ok(ClusterClient::new(channel).join_node(request).await?.into_inner())
-}
-
-/// Whether asking again would bring the same answer.
-const fn is_final(code: Code) -> bool {
-    matches!(
-        code,
-        Code::InvalidArgument
-            | Code::NotFound
-            | Code::AlreadyExists
-            | Code::FailedPrecondition
-            | Code::PermissionDenied
-            | Code::Unimplemented
-    )
 }

@@ -3,6 +3,7 @@
 
 mod authority;
 mod certificate;
+pub mod files;
 mod key;
 mod names;
 mod token;
@@ -14,20 +15,6 @@ pub use self::{
     names::{Host, NodeName},
     token::JoinToken,
 };
-
-/// The names of the files in a directory of certificates.
-pub mod files {
-    /// The certificates of the CAs that sign those of nodes.
-    pub const CA: &str = "ca.crt";
-    /// The key of one of them.
-    pub const CA_KEY: &str = "ca.key";
-    /// The certificates of the CAs that sign those of users.
-    pub const CLIENT_CA: &str = "client-ca.crt";
-    /// A node's certificate and its chain.
-    pub const NODE: &str = "node.crt";
-    /// The node's key.
-    pub const NODE_KEY: &str = "node.key";
-}
 
 /// Why a certificate, a key, a name or a token is refused. No message holds a secret.
 #[derive(Debug, thiserror::Error)]

@@ -14,9 +14,9 @@ use skein_proto::{
     },
 };
 
-use super::catalog_writer::CatalogWriter;
+use super::{catalog_writer::CatalogWriter, enrollment};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, NodeAddresses, NodeCommand, NodeOutcome},
+    broker::{CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome},
     peer::is_host_and_port,
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router},
 };
@@ -112,10 +112,17 @@ impl NodeAdmin {
     /// Invites a node. This node leads the catalog, as for all calls below.
     async fn add_node(&self, request: AddNodeRequest) -> Result<AddNodeResponse, Error> {
         let replaces = (request.replaces_node_id != 0).then(|| NodeId::new(request.replaces_node_id));
-        let token = self.handles.connections.env().random().name();
-        let command = NodeCommand::Invite { token: token.clone(), replaces };
-        match self.change_nodes(command).await? {
-            NodeOutcome::Invited(node) => Ok(AddNodeResponse { node_id: node.get(), join_token: token }),
+        let secret = self.handles.connections.env().random().name();
+        // Made first, so that a failure leaves no invitation behind.
+        let draft = enrollment::draft_token(&self.handles, &secret, replaces)?;
+        match self.change_nodes(NodeCommand::Invite { token: secret.clone(), replaces }).await? {
+            NodeOutcome::Invited(node) => {
+                let join_token = draft.map_or(secret, |mut token| {
+                    token.name.node = node;
+                    token.encode()
+                });
+                Ok(AddNodeResponse { node_id: node.get(), join_token })
+            }
             outcome => Err(refused(outcome, request.replaces_node_id)),
         }
     }
@@ -123,13 +130,19 @@ impl NodeAdmin {
     /// Admits an invited node.
     async fn join_node(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Error> {
         let JoinNodeRequest {
-            join_token: token,
+            join_token,
             directory,
             grpc_address,
             http_address,
             client_address,
             feature_level,
         } = request;
+        // Anybody may call this, and only an invited node may make this one connect somewhere.
+        let token = enrollment::secret_of(&join_token)?;
+        let (id, invited) = enrollment::find_invitation(&self.handles, &token).await?;
+        if invited.standing != MemberState::Invited && invited.directory != directory {
+            return Err(refused(NodeOutcome::TokenUsed { by: id }, 0));
+        }
         let (supports, cluster) =
             (FeatureLevel::new(feature_level), self.handles.groups.catalog().feature_level());
         if supports < cluster {
@@ -272,7 +285,7 @@ fn is_address(text: &str) -> bool {
     text.len() <= NODE_TEXT_BYTES_MAX && is_plain && is_host_and_port(text)
 }
 
-fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
+pub(super) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
     let (kind, reason, message) = match outcome {
         NodeOutcome::NotFound => (
             ErrorKind::NotFound,
