@@ -15,6 +15,10 @@ struct Arguments {
 
 #[derive(Subcommand)]
 enum Command {
+    /// Write all that a secure cluster needs: a CA, certificates, configurations and the first admin's credentials.
+    Init(program::InitOptions),
+    /// Issue or renew the certificate of a node or a user.
+    Certificate(program::CertificateOptions),
     /// Run one node as its configuration says, until SIGTERM or SIGINT; a second one ends it at once.
     Run(program::RunOptions),
     /// Ask a running node whether it is well. Ends with an error when it is not, or does not answer.
@@ -33,6 +37,8 @@ enum Command {
 
 fn main() -> ExitCode {
     let result = match Arguments::parse().command {
+        Command::Init(options) => program::init(&options),
+        Command::Certificate(options) => program::certificate(&options),
         Command::Run(options) => {
             telemetry::start().map_err(anyhow::Error::from).and_then(|()| program::run(&options))
         }

@@ -75,7 +75,8 @@ impl Enrollment {
         }
         let refused = |error: PkiError| JoinError::Refused(error.to_string());
         let key = (!is_own).then(PrivateKey::generate).transpose().map_err(refused)?;
-        let mut request = EnrollNodeRequest { join_token: token.secret.clone(), ..EnrollNodeRequest::default() };
+        let mut request =
+            EnrollNodeRequest { join_token: token.secret.clone(), ..EnrollNodeRequest::default() };
         if let Some(key) = &key {
             request.signing_request = key.signing_request().map_err(refused)?.into();
             request.hosts = hosts(&config.base).map_err(refused)?;
@@ -88,10 +89,14 @@ impl Enrollment {
         if let Some(key) = &key {
             let issued = Certificate::from_pem(&answer.certificate).map_err(refused)?;
             if !issued.has_key(key.public()) || issued.node().as_ref() != Some(&token.name) {
-                return Err(JoinError::Refused(format!("it did not get a certificate for {}", token.name.uri())));
+                return Err(JoinError::Refused(format!(
+                    "it did not get a certificate for {}",
+                    token.name.uri()
+                )));
             }
         }
-        Self::save(env, data_dir, token, key.as_ref(), answer).map_err(failed(data_dir, "keep the enrollment"))?;
+        Self::save(env, data_dir, token, key.as_ref(), answer)
+            .map_err(failed(data_dir, "keep the enrollment"))?;
         tracing::info!(name = token.name.uri(), own_certificate = is_own, "enrolled in the cluster");
         Ok(())
     }
@@ -130,7 +135,9 @@ impl Enrollment {
         }
         // The catalog keeps the addresses that the founders had at first, and these may be newer.
         if config.base.members.is_empty() {
-            let entry = |Member { node_id, grpc, http, clients }| (NodeId::new(node_id), NodeAddresses { grpc, http, clients });
+            let entry = |Member { node_id, grpc, http, clients }| {
+                (NodeId::new(node_id), NodeAddresses { grpc, http, clients })
+            };
             config.base.members = self.members.into_iter().map(entry).collect();
         }
     }
@@ -193,7 +200,9 @@ async fn enroll(channel: Channel, request: EnrollNodeRequest) -> Result<EnrollNo
     match EnrollmentClient::new(channel).enroll_node(request).await {
         Ok(answer) => Ok(answer.into_inner()),
         // This member has no key to sign with.
-        Err(status) if status.code() == Code::FailedPrecondition => Err(Failure::Unfit(status.message().to_owned())),
+        Err(status) if status.code() == Code::FailedPrecondition => {
+            Err(Failure::Unfit(status.message().to_owned()))
+        }
         Err(status) => Err(status.into()),
     }
 }
@@ -206,7 +215,8 @@ fn has_own_certificate(env: &Env, config: &NodeConfig, name: &NodeName) -> bool 
 
 fn hosts(config: &Config) -> Result<Vec<String>, PkiError> {
     let own = [&config.advertised.grpc, &config.advertised.http, &config.advertised.clients];
-    let hosts = own.into_iter().map(|address| Host::of_address(address)).collect::<Result<BTreeSet<_>, _>>()?;
+    let hosts =
+        own.into_iter().map(|address| Host::of_address(address)).collect::<Result<BTreeSet<_>, _>>()?;
     Ok(hosts.iter().map(Host::to_string).collect())
 }
 

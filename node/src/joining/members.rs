@@ -53,7 +53,9 @@ pub(super) async fn ask_all<T, F: Future<Output = Result<T, Failure>>>(
     ask: impl Fn(String) -> F,
 ) -> Result<T, JoinError> {
     if addresses.is_empty() {
-        return Err(JoinError::Refused("neither the token nor cluster.members names another node".to_owned()));
+        return Err(JoinError::Refused(
+            "neither the token nor cluster.members names another node".to_owned(),
+        ));
     }
     for round in 0_u32.. {
         let (mut reasons, mut may_change) = (Vec::new(), false);
@@ -72,7 +74,8 @@ pub(super) async fn ask_all<T, F: Future<Output = Result<T, Failure>>>(
                 None => reasons.push((address.clone(), reason)),
             }
         }
-        let reasons: Vec<_> = reasons.iter().map(|(members, reason)| format!("{members}: {reason}")).collect();
+        let reasons: Vec<_> =
+            reasons.iter().map(|(members, reason)| format!("{members}: {reason}")).collect();
         let reason = reasons.join("; ");
         if !may_change {
             return Err(JoinError::Refused(reason));

@@ -81,10 +81,17 @@ impl Verifier {
     }
 
     /// Host names are not compared: as between peers, the URI says who answers.
-    fn check(&self, leaf: &CertificateDer<'_>, chain: &[CertificateDer<'_>], now: UnixTime) -> Result<(), String> {
+    fn check(
+        &self,
+        leaf: &CertificateDer<'_>,
+        chain: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<(), String> {
         let Some(Pin { roots, cluster }) = &self.pin else { return Ok(()) };
         ParsedCertificate::try_from(leaf)
-            .and_then(|leaf| verify_server_cert_signed_by_trust_anchor(&leaf, roots, chain, now, self.algorithms.all))
+            .and_then(|leaf| {
+                verify_server_cert_signed_by_trust_anchor(&leaf, roots, chain, now, self.algorithms.all)
+            })
             .map_err(|error| format!("the CA of the join token does not vouch for the server ({error})"))?;
         match Certificate::from_der(leaf).ok().and_then(|leaf| leaf.node()) {
             Some(name) if name.cluster == *cluster => Ok(()),
@@ -144,13 +151,16 @@ mod tests {
         let verifier = Verifier::new(Some(Pin { roots, cluster: "shop".to_owned() }));
         // Whoever has seen the CA's certificate can send it along.
         let chain = [ours.certificate().der().clone()];
-        let check = |pem: String| verifier.check(Certificate::from_pem(&pem).unwrap().der(), &chain, UnixTime::now());
+        let check =
+            |pem: String| verifier.check(Certificate::from_pem(&pem).unwrap().der(), &chain, UnixTime::now());
         let node = |ca: &Authority, uri| {
             ca.issue_node(&env, &NodeName::from_uri(uri).unwrap(), &[], key.public(), 1).unwrap()
         };
         assert_eq!(check(node(&ours, "skein://shop/node/1")), Ok(()));
         assert!(check(node(&theirs, "skein://shop/node/1")).unwrap_err().contains("does not vouch"));
-        assert!(check(node(&ours, "skein://bank/node/1")).unwrap_err().contains("not that of a node of cluster"));
+        assert!(
+            check(node(&ours, "skein://bank/node/1")).unwrap_err().contains("not that of a node of cluster")
+        );
         assert!(check(ours.issue_client(&env, "admin", key.public(), 1).unwrap()).is_err());
     }
 }

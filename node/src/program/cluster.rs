@@ -12,8 +12,13 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
-use serde::Serialize;
-use skein_client::Client;
+use skein_client::{Client, Tls};
+
+use super::credentials::{AdminLogin, ClusterFile, Credentials, NodeEntry, PASSWORD_FILE, sections};
+use crate::env::Env;
+
+/// The directory with the certificates and the admin's password of a secure cluster.
+const SECRETS_DIR: &str = "secrets";
 
 /// How long a cluster may take to form and elect its leaders.
 const READY_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -44,6 +49,8 @@ pub(super) struct LocalCluster {
     /// Whether the directory was made for this cluster, and is removed with it.
     temporary: bool,
     nodes: Vec<LocalNode>,
+    /// `None` unless the cluster is secure.
+    login: Option<AdminLogin>,
     /// Held for as long as the cluster runs.
     _lock: File,
     /// Also held for as long as the cluster runs. Its holder may use the well-known ports, which are free for a moment
@@ -62,19 +69,6 @@ pub(super) struct LocalNode {
     process: Option<Child>,
 }
 
-#[derive(Serialize)]
-struct ClusterFile<'a> {
-    nodes: Vec<NodeFile<'a>>,
-}
-
-#[derive(Serialize)]
-struct NodeFile<'a> {
-    id: u64,
-    pid: Option<u32>,
-    grpc: &'a str,
-    http: &'a str,
-}
-
 #[derive(serde::Deserialize)]
 struct SavedConfig {
     node_id: u64,
@@ -91,7 +85,12 @@ struct SavedListen {
 impl LocalCluster {
     /// Starts nodes with their data under `dir`, or else under a directory that is removed with the cluster. If a
     /// cluster was started in `dir` before, starts that cluster again.
-    pub(super) fn start(node_count: u64, dir: Option<&Path>, ports: Ports) -> anyhow::Result<Self> {
+    pub(super) fn start(
+        node_count: u64,
+        dir: Option<&Path>,
+        ports: Ports,
+        is_secure: bool,
+    ) -> anyhow::Result<Self> {
         if node_count == 0 || node_count.is_multiple_of(2) || node_count > 7 {
             bail!("a cluster has 1, 3, 5 or 7 nodes, not {node_count}");
         }
@@ -107,16 +106,24 @@ impl LocalCluster {
             Ports::WellKnown => UdpSocket::bind((Ipv4Addr::LOCALHOST, GRPC_PORT)).ok(),
             Ports::Any => None,
         };
+        let secrets = dir.join(SECRETS_DIR);
         let nodes = if dir.join("node-1.toml").exists() {
+            if is_secure && !is_secure_dir(&dir) {
+                bail!(
+                    "{} holds a cluster without TLS; leave --secure out, or give another --dir",
+                    dir.display()
+                );
+            }
             let mut nodes = load_nodes(&dir, node_count)?;
             nodes.retain(|node| !node.was_removed());
             nodes.iter().try_for_each(LocalNode::check_ports)?;
             nodes
         } else {
-            configure_nodes(&dir, node_count, if claim.is_some() { ports } else { Ports::Any })?
+            configure_nodes(&dir, node_count, if claim.is_some() { ports } else { Ports::Any }, is_secure)?
         };
+        let login = is_secure_dir(&dir).then(|| AdminLogin::read(&secrets)).transpose()?;
         let claim = claim.filter(|_| nodes.iter().all(LocalNode::is_well_known));
-        let mut cluster = Self { dir, temporary, nodes, _lock: lock, _claim: claim };
+        let mut cluster = Self { dir, temporary, nodes, login, _lock: lock, _claim: claim };
         for index in 0..cluster.nodes.len() {
             cluster.nodes[index].spawn()?;
         }
@@ -133,6 +140,10 @@ impl LocalCluster {
         &self.nodes
     }
 
+    pub(super) const fn login(&self) -> Option<&AdminLogin> {
+        self.login.as_ref()
+    }
+
     pub(super) fn addresses(&self) -> Vec<String> {
         self.nodes.iter().map(|node| node.grpc.clone()).collect()
     }
@@ -142,26 +153,49 @@ impl LocalCluster {
         self.nodes.iter().all(LocalNode::is_well_known)
     }
 
-    /// Waits until every shard has a leader, and returns a client.
+    /// Waits until every shard has a leader and, in a secure cluster, the admin can log in. Returns a client.
     pub(super) async fn wait_ready(&mut self) -> anyhow::Result<Client> {
+        let mut last = None;
         let ready = async {
             loop {
                 self.check_alive()?;
-                if let Ok(client) = Client::connect(self.addresses()).await
-                    && let Ok(topology) = client.topology().await
-                    && topology.shards.iter().all(|shard| shard.leader.is_some())
-                {
-                    return Ok(client);
+                match self.connect_if_ready().await {
+                    Ok(client) => return Ok(client),
+                    Err(error) => last = Some(error),
                 }
                 tokio::time::sleep(LOOK_AGAIN_AFTER).await;
             }
         };
-        tokio::time::timeout(READY_WAIT_MAX, ready).await.with_context(|| {
-            format!(
-                "the cluster did not get ready within {READY_WAIT_MAX:?}; see {}/node-*.log",
-                self.dir.display()
-            )
+        let ready = tokio::time::timeout(READY_WAIT_MAX, ready).await;
+        ready.map_err(|elapsed| last.unwrap_or_else(|| elapsed.into())).with_context(|| {
+            let dir = self.dir.display();
+            let hint = match self.login {
+                Some(_) => {
+                    format!(", and keep the admin's current password in {dir}/{SECRETS_DIR}/{PASSWORD_FILE}")
+                }
+                None => String::new(),
+            };
+            format!("the cluster did not get ready within {READY_WAIT_MAX:?}; see {dir}/node-*.log{hint}")
         })?
+    }
+
+    async fn connect_if_ready(&self) -> anyhow::Result<Client> {
+        // Each node learns of the admin by itself.
+        for node in self.nodes.iter().filter(|_| self.login.is_some()) {
+            self.connect(vec![node.grpc.clone()]).await?.topology().await?;
+        }
+        let client = self.connect(self.addresses()).await?;
+        let has_leaders = client.topology().await?.shards.iter().all(|shard| shard.leader.is_some());
+        anyhow::ensure!(has_leaders, "a shard has no leader");
+        Ok(client)
+    }
+
+    async fn connect(&self, addresses: Vec<String>) -> anyhow::Result<Client> {
+        let mut builder = Client::builder(addresses);
+        if let Some(AdminLogin { ca, user, password }) = &self.login {
+            builder = builder.tls(Tls::with_ca_pem(&fs::read(ca)?)?).password(*user, password);
+        }
+        Ok(builder.connect().await?)
     }
 
     /// Ends a node as a power cut would.
@@ -256,14 +290,13 @@ impl LocalCluster {
     }
 
     fn write_cluster_file(&self) -> anyhow::Result<()> {
-        let nodes = self.nodes.iter().map(|node| NodeFile {
+        let nodes = self.nodes.iter().map(|node| NodeEntry {
             id: node.id,
             pid: node.pid(),
             grpc: &node.grpc,
             http: &node.http,
         });
-        let text = serde_json::to_string(&ClusterFile { nodes: nodes.collect() })?;
-        fs::write(self.dir.join("cluster.json"), text + "\n").context("cluster.json cannot be written")
+        ClusterFile { nodes: nodes.collect(), login: self.login() }.write(&Env::real(), &self.dir)
     }
 }
 
@@ -347,12 +380,27 @@ fn lock(dir: &Path) -> anyhow::Result<File> {
     Ok(file)
 }
 
+fn is_secure_dir(dir: &Path) -> bool {
+    dir.join(SECRETS_DIR).join(PASSWORD_FILE).exists()
+}
+
 fn pid(process: &Child) -> Pid {
     Pid::from_child(process)
 }
 
 #[expect(clippy::disallowed_methods, reason = "sets up nodes from outside, as a person would")]
-fn configure_nodes(dir: &Path, node_count: u64, ports: Ports) -> anyhow::Result<Vec<LocalNode>> {
+fn configure_nodes(
+    dir: &Path,
+    node_count: u64,
+    ports: Ports,
+    is_secure: bool,
+) -> anyhow::Result<Vec<LocalNode>> {
+    if is_secure {
+        let (credentials, secrets) = (Credentials::generate(&Env::real(), None, &[])?, dir.join(SECRETS_DIR));
+        credentials.write_common(&secrets)?;
+        (1..=node_count)
+            .try_for_each(|id| credentials.write_node(&secrets, &format!("node-{id}"), id, &[]))?;
+    }
     let listeners = listen(node_count, ports).context("no free ports on loopback")?;
     let addresses = listeners
         .iter()
@@ -370,11 +418,14 @@ fn configure_nodes(dir: &Path, node_count: u64, ports: Ports) -> anyhow::Result<
         .map(|(id, pair)| {
             let node = local_node(dir, id, pair[0].clone(), pair[1].clone());
             let data_dir = dir.join(format!("node-{id}"));
-            let text = format!(
+            let mut text = format!(
                 "node_id = {id}\ndata_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{}\"\nhttp = \"{}\"\n\n\
                  [cluster]\nmembers = [\n{members}]\n",
                 node.grpc, node.http
             );
+            if is_secure_dir(dir) {
+                text += &format!("\n{}", sections(&format!("{SECRETS_DIR}/"), &format!("node-{id}"), false));
+            }
             fs::write(&node.config, text)
                 .with_context(|| format!("{} cannot be written", node.config.display()))?;
             Ok(node)

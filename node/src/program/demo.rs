@@ -51,6 +51,9 @@ pub struct DemoOptions {
     /// Fail if the median of the longest pauses after each kill exceeds this, such as 700ms.
     #[arg(long, value_name = "TIME", value_parser = parse_duration)]
     pause_max: Option<Duration>,
+    /// Run with TLS, and as a user who has logged in.
+    #[arg(long)]
+    secure: bool,
     /// Print nothing but one line of JSON at the end.
     #[arg(long)]
     json: bool,
@@ -89,7 +92,7 @@ pub fn demo(options: &DemoOptions) -> anyhow::Result<()> {
 async fn run(options: &DemoOptions) -> anyhow::Result<()> {
     let mut screen = Screen::new(options.json);
     screen.say("Starting three nodes...");
-    let mut cluster = LocalCluster::start(3, None, Ports::Any)?;
+    let mut cluster = LocalCluster::start(3, None, Ports::Any, options.secure)?;
     let client = cluster.wait_ready().await?;
     client.create_queue(QUEUE, QueueSettings::default()).await?;
     let shard = client.get_queue(QUEUE).await?.shard;

@@ -8,7 +8,10 @@ use tokio::{
     time::Instant,
 };
 
-use super::cluster::{LocalCluster, Ports};
+use super::{
+    cluster::{LocalCluster, Ports},
+    credentials::{PASSWORD_FILE, shell_word},
+};
 
 /// How often to check whether the nodes run.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
@@ -26,6 +29,9 @@ pub struct DevOptions {
     /// everything is in a temporary directory and deleted at the end.
     #[arg(long)]
     dir: Option<PathBuf>,
+    /// Speak only TLS, and refuse clients that do not log in. cluster.json then has the CA and the admin's password.
+    #[arg(long)]
+    secure: bool,
 }
 
 /// Runs a cluster until Ctrl-C or SIGTERM.
@@ -37,7 +43,8 @@ pub fn dev(options: &DevOptions) -> anyhow::Result<()> {
     runtime.block_on(async {
         let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be handled")?;
         let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be handled")?;
-        let mut cluster = LocalCluster::start(options.nodes, options.dir.as_deref(), Ports::WellKnown)?;
+        let mut cluster =
+            LocalCluster::start(options.nodes, options.dir.as_deref(), Ports::WellKnown, options.secure)?;
         tokio::select! {
             ready = cluster.wait_ready() => drop(ready?),
             _ = interrupt.recv() => return cluster.stop(),
@@ -92,6 +99,11 @@ fn tell(cluster: &LocalCluster) {
     if !cluster.is_well_known() {
         let servers = cluster.addresses().join(",");
         println!("  export SKEIN_SERVERS={servers}   # not on the default ports, 7101 to 7103");
+    }
+    if let Some(login) = cluster.login() {
+        let password = shell_word(&login.ca.with_file_name(PASSWORD_FILE));
+        println!("  export SKEIN_CA={} SKEIN_USER={}", shell_word(&login.ca), login.user);
+        println!("  export SKEIN_PASSWORD=\"$(cat {password})\"");
     }
     println!("  skein queue create orders\n  skein publish orders 'two geese'\n  skein consume orders");
     println!(

@@ -1,18 +1,24 @@
-//! The subcommands of `skein-node`: run a node, ask a node for its health, run a cluster for trying things out,
-//! demonstrate a cluster, and show what a node left on disk.
+//! The subcommands of `skein-node`: set up a secure cluster and its certificates, run a node, ask a node for its
+//! health, run a cluster for trying things out, demonstrate a cluster, and show what a node left on disk.
 
+mod certificate;
 mod cluster;
+mod credentials;
 mod demo;
 mod dev;
 mod dump;
 mod health;
+mod init;
 mod reset_password;
 mod run;
 mod teardown;
+mod unconfigured;
 
+pub use certificate::{CertificateOptions, certificate};
 pub use demo::{DemoOptions, demo};
 pub use dev::{DevOptions, dev};
 pub use dump::{DumpOptions, dump};
 pub use health::{HealthOptions, health};
+pub use init::{InitOptions, init};
 pub use reset_password::{ResetPasswordOptions, reset_password};
 pub use run::{RunOptions, exit_code, run};
