@@ -16,6 +16,7 @@ mod forwarding;
 mod founding;
 mod full_disk;
 mod growing;
+mod init;
 mod isolation;
 mod keys;
 mod levels;

@@ -105,7 +105,20 @@ impl PublicKey {
 
 #[cfg(test)]
 mod tests {
+    use base64::{Engine as _, prelude::BASE64_STANDARD};
+
     use super::*;
+
+    #[test]
+    fn a_key_is_read_as_openssl_ecparam_writes_it() {
+        let key = PrivateKey::generate().unwrap();
+        let pkcs8 = PrivateKeyDer::from_pem_slice(key.pem().as_bytes()).unwrap();
+        // PKCS #8 wraps the SEC 1 key in a header of this length.
+        let sec1 = BASE64_STANDARD.encode(&pkcs8.secret_der()[29..]);
+        let section = |label, body| format!("-----BEGIN {label}-----\r\n{body}\r\n-----END {label}-----\r\n");
+        let pem = section("EC PARAMETERS", "BggqhkjOPQMBBw==") + &section("EC PRIVATE KEY", &sec1);
+        assert_eq!(PrivateKey::from_pem(&pem).unwrap().public(), key.public());
+    }
 
     #[test]
     fn a_signing_request_proves_its_key() {

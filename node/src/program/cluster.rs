@@ -191,7 +191,7 @@ impl LocalCluster {
     }
 
     async fn connect(&self, addresses: Vec<String>) -> anyhow::Result<Client> {
-        let mut builder = Client::builder(addresses);
+        let mut builder = Client::builder().servers(addresses);
         if let Some(AdminLogin { ca, user, password }) = &self.login {
             builder = builder.tls(Tls::with_ca_pem(&fs::read(ca)?)?).password(*user, password);
         }

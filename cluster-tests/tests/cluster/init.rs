@@ -1,0 +1,379 @@
+//! Tests `skein-node init`, `certificate`, `dev --secure` and joining by a token, with the programs as users run them.
+
+use std::{
+    fs,
+    net::{Ipv4Addr, TcpListener},
+    os::unix::fs::PermissionsExt as _,
+    path::{Path, PathBuf},
+    process::Command,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use serde::Deserialize;
+use skein_client::{Client, ClientBuilder, NodeId, QueueSettings, Tls};
+use skein_cluster_tests::{
+    process::{Process, command_line_binary, log_tail, node_binary},
+    wait,
+};
+use tempfile::TempDir;
+
+/// One step of a test.
+const LIMIT: Duration = Duration::from_secs(40);
+
+const QUEUE: &str = "orders";
+
+/// The content of `cluster.json`.
+#[derive(Deserialize)]
+struct ClusterFile {
+    nodes: Vec<NodeEntry>,
+    ca: PathBuf,
+    user: String,
+    password: String,
+}
+
+#[derive(Deserialize)]
+struct NodeEntry {
+    grpc: String,
+}
+
+impl ClusterFile {
+    fn tls(&self) -> Result<Tls> {
+        Ok(Tls::with_ca_pem(&fs::read(&self.ca)?)?)
+    }
+
+    fn anonymous(&self, server: &str) -> Result<ClientBuilder> {
+        Ok(only(server).tls(self.tls()?))
+    }
+
+    fn admin(&self, server: &str) -> Result<ClientBuilder> {
+        Ok(self.anonymous(server)?.password(&self.user, &self.password))
+    }
+
+    /// Waits until the admin can use the cluster through this server.
+    async fn wait_admin(&self, server: &str) -> Result<Client> {
+        wait::until("the admin's login", LIMIT, async || {
+            let client = self.admin(server)?.connect().await?;
+            ensure!(client.topology().await?.is_settled(), "the cluster is not settled");
+            Ok(client)
+        })
+        .await
+    }
+
+    /// Calls a server that may be starting until it refuses an anonymous client. It must not answer before that.
+    async fn check_closed(&self, server: &str) -> Result<()> {
+        let refused =
+            wait::until("the refusal of an anonymous client", LIMIT, async || {
+                match look_at_queue(self.anonymous(server)?).await {
+                    Ok(()) => Ok(false),
+                    Err(error) if format!("{error:#?}").contains("Unauthenticated") => Ok(true),
+                    Err(error) => Err(error),
+                }
+            });
+        ensure!(refused.await?, "{server} served an anonymous client");
+        Ok(())
+    }
+}
+
+fn only(server: &str) -> ClientBuilder {
+    Client::builder().servers([server]).only_given_servers(true).connect_timeout(Duration::from_secs(3))
+}
+
+async fn look_at_queue(builder: ClientBuilder) -> Result<()> {
+    builder.connect().await?.get_queue(QUEUE).await?;
+    Ok(())
+}
+
+/// The directory in which a test runs the programs.
+struct Place(TempDir);
+
+impl Place {
+    fn new() -> Result<Self> {
+        Ok(Self(tempfile::tempdir()?))
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.0.path().join(name)
+    }
+
+    fn command(&self, program: &Path, arguments: &str) -> Command {
+        let mut command = Command::new(program);
+        command.current_dir(self.0.path()).args(arguments.split_whitespace());
+        // Saved contexts stay here.
+        command.env("HOME", self.0.path()).env("XDG_CONFIG_HOME", self.0.path());
+        command
+    }
+
+    /// Runs a program to its end. Returns what it printed, or fails with its error.
+    fn output(&self, program: &Path, arguments: &str) -> Result<String> {
+        let output = self.command(program, arguments).output()?;
+        ensure!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
+    fn node(&self, arguments: &str) -> Result<String> {
+        self.output(node_binary()?, arguments)
+    }
+
+    fn start(&self, log: &str, arguments: &str) -> Result<Process> {
+        Process::start(self.command(node_binary()?, arguments), &self.path(&format!("{log}.log")))
+    }
+
+    /// Checks that a node which is started with this token ends, and names the cause but not the token.
+    async fn check_refused(&self, name: &str, host: Ipv4Addr, token: &str, cause: &str) -> Result<()> {
+        let mut node =
+            self.start(name, &format!("run --data-dir {name} --advertise {host} --join-token {token}"))?;
+        let status = wait::until(name, LIMIT, async || node.ended()?.context("it still runs")).await?;
+        let log = fs::read_to_string(self.path(&format!("{name}.log")))?;
+        ensure!(!status.success() && log.contains(cause), "{name} ended with {status}: {log}");
+        ensure!(!log.contains(&token[token.len() / 2..]), "{name} printed its token");
+        Ok(())
+    }
+
+    fn cluster_file(&self, dir: &str) -> Result<ClusterFile> {
+        Ok(serde_json::from_slice(&fs::read(self.path(dir).join("cluster.json"))?)?)
+    }
+
+    fn check_modes(&self, mode: u32, names: &[&str]) -> Result<()> {
+        for name in names {
+            let found =
+                fs::metadata(self.path(name)).context((*name).to_owned())?.permissions().mode() & 0o777;
+            ensure!(found == mode, "{name} has mode {found:o}");
+        }
+        Ok(())
+    }
+
+    /// Writes a copy of a file with some text replaced.
+    fn edit(&self, from: &str, to: &str, changes: &[(&str, &str)]) -> Result<()> {
+        let mut text = fs::read_to_string(self.path(from))?;
+        for (old, new) in changes {
+            ensure!(text.contains(old), "{from} lacks {old:?}");
+            text = text.replace(old, new);
+        }
+        Ok(fs::write(self.path(to), text)?)
+    }
+
+    /// Adds the ends of the logs to a failure.
+    fn explain(&self, result: Result<()>) -> Result<()> {
+        let logs = fs::read_dir(self.0.path())?.filter_map(|entry| Some(entry.ok()?.path()));
+        let logs = logs.filter(|path| path.extension().is_some_and(|extension| extension == "log"));
+        result.with_context(|| {
+            logs.map(|log| format!("\n{}:\n{}\n", log.display(), log_tail(&log))).collect::<String>()
+        })
+    }
+}
+
+/// Returns a loopback address of this process alone, on which the usual ports are free.
+fn own_host(number: u8) -> Ipv4Addr {
+    let [_, _, middle, low] = std::process::id().to_be_bytes();
+    Ipv4Addr::new(127, 251 + middle % 4, low, number)
+}
+
+/// Returns the first of three free ports on 127.0.0.1, below those that connections take as their local end.
+fn free_ports() -> Result<u16> {
+    let are_free =
+        |first: &u16| (0..3).all(|next| TcpListener::bind((Ipv4Addr::LOCALHOST, first + next)).is_ok());
+    (20_000 + (std::process::id() % 3_000) as u16 * 3..30_000).find(are_free).context("no port is free")
+}
+
+/// Waits until a node has joined and has its replicas. Returns its address for clients.
+async fn wait_joined(admin: &Client, node: NodeId) -> Result<String> {
+    wait::until("a new node's replicas", LIMIT, async || {
+        let topology = admin.topology().await?;
+        let has_replicas = topology.shards.iter().skip(1).any(|shard| shard.replicas.contains(&node));
+        ensure!(has_replicas && topology.is_settled(), "node {node} is not settled: {topology:?}");
+        Ok(topology.node(node).context("it is not listed")?.grpc_address.clone())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn one_command_makes_a_secure_cluster_that_nodes_join_by_their_token_alone() -> Result<()> {
+    let place = Place::new()?;
+    let test = async {
+        let host = own_host(200);
+        let (file, _nodes) = init_and_start(&place, host)?;
+        let admin = file.wait_admin(&file.nodes[0].grpc).await?;
+        let skein = command_line_binary()?;
+        for command in
+            ["context add shop --from out/cluster.json", "queue create orders", "publish orders geese"]
+        {
+            place.output(&skein, command)?;
+        }
+        assert_eq!(place.output(&skein, "consume orders")?, "geese\n");
+        for node in &file.nodes {
+            file.check_closed(&node.grpc).await?;
+        }
+        renew_and_issue(&place, &file, host).await?;
+        Box::pin(join_two(&place, &file, &admin, host)).await
+    };
+    place.explain(Box::pin(test).await)
+}
+
+fn init_and_start(place: &Place, host: Ipv4Addr) -> Result<(ClusterFile, Vec<Process>)> {
+    assert!(place.node("init --out out --hosts a,b").is_err() && !place.path("out").exists());
+    let init = format!("init --out out --name shop --hosts {host},{host},{host} --san balancer.example");
+    let printed = place.node(&init)?;
+    let file = place.cluster_file("out")?;
+    assert!(printed.contains("skein context add shop --from out/cluster.json"), "{printed}");
+    assert!(!printed.contains(&file.password));
+    place.check_modes(0o700, &["out", "out/node-1"])?;
+    place.check_modes(
+        0o600,
+        &["out/cluster.json", "out/ca.key", "out/admin-password", "out/node-3/node.key"],
+    )?;
+    place.check_modes(0o600, &["out/node-1/ca.key", "out/node-1/admin-password"])?;
+    assert!(place.node(&init).is_err_and(|error| error.to_string().contains("overwrites nothing")));
+    place.node(&format!("{init} --if-absent"))?;
+    assert_eq!(place.cluster_file("out")?.password, file.password);
+    let commands = printed.lines().filter_map(|line| line.strip_prefix("  skein-node ")?.strip_suffix(" &"));
+    let nodes = commands.zip(["one", "two", "three"]).map(|(command, name)| place.start(name, command));
+    Ok((file, nodes.collect::<Result<_>>()?))
+}
+
+async fn renew_and_issue(place: &Place, file: &ClusterFile, host: Ipv4Addr) -> Result<()> {
+    let server = &file.nodes[0].grpc;
+    let renewed = || anyhow::Ok(file.admin(server)?.tls(file.tls()?.server_name("renewed.example")));
+    assert!(look_at_queue(renewed()?).await.is_err());
+    let key = fs::read(place.path("out/node-1/node.key"))?;
+    place.node(&format!("certificate --ca out --node 1 --hosts {host},renewed.example"))?;
+    // Without --hosts, they are kept.
+    assert!(place.node("certificate --ca out/node-1 --node 1 --days 5")?.starts_with("Renewed"));
+    assert_eq!(fs::read(place.path("out/node-1/node.key"))?, key);
+    wait::until("the renewed certificate", LIMIT, async || look_at_queue(renewed()?).await).await?;
+
+    for (others, cause) in [("--node 2", "not the certificate of node 2"), ("--user node", "does not belong")]
+    {
+        let refused = place.node(&format!("certificate --ca out --out out/node-1 {others}"));
+        assert!(refused.is_err_and(|error| error.to_string().contains(cause)), "{others}");
+    }
+    place.node("certificate --ca out --user admin")?;
+    place.check_modes(0o600, &["admin.key"])?;
+    let (certificate, key) = (fs::read(place.path("admin.crt"))?, fs::read(place.path("admin.key"))?);
+    look_at_queue(only(server).tls(file.tls()?.identity_pem(&certificate, &key)?)).await
+}
+
+async fn join_two(place: &Place, file: &ClusterFile, admin: &Client, host: Ipv4Addr) -> Result<()> {
+    let (four, port) = (admin.add_node(None).await?, free_ports()?);
+    let (token, address) = (&four.join_token, format!("127.0.0.1:{port}"));
+    let ports = format!("--port {port} --http-port {} --peer-port {}", port + 1, port + 2);
+    let join = format!("run {ports} --join-token {token}");
+    let node = place.start("four", &join)?;
+    file.check_closed(&address).await?;
+    assert_eq!(wait_joined(admin, four.node).await?, address);
+    place.check_modes(0o600, &["skein-data/tls/node.key", "skein-data/tls/ca.key"])?;
+    look_at_queue(file.admin(&address)?.tls(file.tls()?.server_name("balancer.example"))).await?;
+
+    place.check_refused("used", host, token, "node 4 has joined with this token").await?;
+    place.check_refused("cut", host, &token[..token.len() - 3], "the join token is damaged").await?;
+    let withdrawn = admin.add_node(None).await?;
+    admin.remove_node(withdrawn.node).await?;
+    place
+        .check_refused("withdrawn", host, &withdrawn.join_token, "nobody was invited with this token")
+        .await?;
+
+    node.kill()?;
+    let node = place.start("four", &join)?;
+    file.check_closed(&address).await?;
+    node.kill()?;
+    let _four = place.start("four", "run")?;
+    file.check_closed(&address).await?;
+    file.wait_admin(&address).await?;
+
+    // Only the node that joined can sign now.
+    (1..=3).try_for_each(|id| fs::remove_file(place.path(&format!("out/node-{id}/ca.key"))))?;
+    let five = admin.add_node(None).await?;
+    let _five = place
+        .start("five", &format!("run --data-dir five --advertise {host} --join-token {}", five.join_token))?;
+    let address = wait_joined(admin, five.node).await?;
+    assert_eq!(address, format!("{host}:7104"));
+    file.check_closed(&address).await?;
+    look_at_queue(file.admin(&address)?).await
+}
+
+#[tokio::test]
+async fn nodes_that_share_a_file_join_with_their_own_certificate_or_get_one() -> Result<()> {
+    let place = Place::new()?;
+    let test = async {
+        let [_, second, third, _] = own_host(0).octets();
+        let init = format!("init --shared --nodes 1 --hosts 127.{second}.{third}.{{node_id}} --data-dir");
+        // They are on one machine, so each needs its own address and directory.
+        let start = |out: &str, id: u8, changes: &[(&str, &str)], flags: &str| {
+            let (config, ip, dir) =
+                (format!("{out}/shared/{id}.toml"), own_host(id).to_string(), format!("/{out}-{id}\""));
+            let changes =
+                [&[("0.0.0.0", &*ip), ("/data\"", &*dir), ("[cluster]", "[cluster]\nshards = 1")], changes]
+                    .concat();
+            place.edit(&format!("{out}/shared/node.toml"), &config, &changes)?;
+            place.start(&format!("{out}-{id}"), &format!("run --config {config} --node-id {id} {flags}"))
+        };
+        place.node(&format!("{init} {} --out old", place.path("data").display()))?;
+        let mut nodes = vec![start("old", 1, &[("ca_key =", "# ca_key =")], "")?];
+        let file = place.cluster_file("old")?;
+        let admin = file.wait_admin(&file.nodes[0].grpc).await?;
+        admin.create_queue(QUEUE, QueueSettings::default()).await?;
+        let unused = admin.add_node(None).await?;
+        place.check_refused("unsigned", own_host(9), &unused.join_token, "no tls.ca_key").await?;
+        admin.remove_node(unused.node).await?;
+
+        let (three, host) = (admin.add_node(None).await?, own_host(3));
+        place.node(&format!("certificate --ca old --node 3 --hosts {host}"))?;
+        let members = fs::read_to_string(place.path("old/shared/node.toml"))?;
+        let members = &members
+            [members.find("members = [").context("no members")?..members.find("\n]").context("no end")? + 2];
+        nodes.push(start("old", 3, &[(members, "")], &format!("--join-token {}", three.join_token))?);
+        look_at_queue(file.admin(&wait_joined(&admin, three.node).await?)?).await?;
+        assert!(!place.path("old-3/tls").exists());
+
+        let four = admin.add_node(None).await?;
+        nodes.push(start("old", 4, &[], &format!("--join-token {}", four.join_token))?);
+        look_at_queue(file.admin(&wait_joined(&admin, four.node).await?)?).await?;
+        assert!(place.path("old-4/tls/node.crt").exists());
+
+        // Another cluster answers at the address in that token.
+        drop(nodes);
+        place.node(&format!("{init} {} --out new", place.path("data").display()))?;
+        let _node = start("new", 1, &[], "")?;
+        place
+            .check_refused("foreign", own_host(9), &unused.join_token, "another CA than the join token names")
+            .await
+    };
+    place.explain(Box::pin(test).await)
+}
+
+#[tokio::test]
+async fn dev_secure_is_ready_when_the_admin_can_log_in_and_continues_in_its_directory() -> Result<()> {
+    let place = Place::new()?;
+    for round in ["first", "second"] {
+        let mut dev = place.start(round, "dev --secure --dir dev")?;
+        let test = async {
+            let log = place.path(&format!("{round}.log"));
+            let printed =
+                wait::until("dev's instructions", LIMIT, async || match fs::read_to_string(&log)? {
+                    printed if printed.contains("kill -9") || dev.ended()?.is_some() => Ok(printed),
+                    _ => bail!("they are not printed"),
+                });
+            let (printed, file) = (printed.await?, place.cluster_file("dev")?);
+            ensure!(printed.contains("SKEIN_CA=") && !printed.contains(&file.password), "{printed}");
+            place.check_modes(0o600, &["dev/cluster.json"])?;
+            if round == "first" {
+                file.admin(&file.nodes[2].grpc)?
+                    .connect()
+                    .await?
+                    .create_queue(QUEUE, QueueSettings::default())
+                    .await?;
+            }
+            for node in &file.nodes {
+                look_at_queue(file.admin(&node.grpc)?).await?;
+                file.check_closed(&node.grpc).await?;
+            }
+            Ok(())
+        };
+        let result = Box::pin(test).await;
+        // Also after a failure: if it were killed, its nodes would stay.
+        let status = dev.terminate(LIMIT).await;
+        place.explain(result)?;
+        assert!(status?.success());
+    }
+    Ok(())
+}
