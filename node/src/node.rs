@@ -200,11 +200,11 @@ impl Node {
         config: impl Into<NodeConfig>,
         token: Option<&str>,
     ) -> Result<Self, StartError> {
-        let node_config = config.into();
-        let config = &node_config.base;
-        let dir = DataDir::open(&config.data_dir, Arc::clone(env.disk()))?;
+        let mut node_config = config.into();
+        let dir = DataDir::open(&node_config.base.data_dir, Arc::clone(env.disk()))?;
         let (grpc_ports, http_port) = listeners::bind(&env, &node_config).await?;
-        let local = LocalNode::new(config, joining::join_in(&env, config, token, &dir).await?);
+        let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
+        let (config, local) = (&node_config.base, LocalNode::new(&node_config.base, owner));
         let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
         let background = TaskGroup::default();
         let tls = security::load_tls(&env, &node_config, local.node, &background)?;

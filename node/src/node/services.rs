@@ -21,6 +21,7 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 use self::gate::Gate;
 use super::acceptor::Acceptor;
 use crate::{
+    broker::{Catalog, MemberState},
     env::net::ListenerRole,
     listener::grpc,
     peer::{
@@ -148,7 +149,7 @@ impl Services {
 }
 
 /// Opens the node to clients, and reports its health from then on. A node that joined a running cluster waits until its
-/// catalog lists it: before that, it would deny queues that it does not know yet.
+/// catalog has admitted it: before that, it would deny queues that it does not know yet, and serve anonymous clients.
 pub(super) async fn open_to_clients(
     service: Arc<Service>,
     handles: Arc<NodeHandles>,
@@ -158,8 +159,10 @@ pub(super) async fn open_to_clients(
 ) {
     let catalog = handles.groups.catalog().replica();
     let mut applied = catalog.applied_index();
-    while has_joined && !catalog.with_catalog(|catalog| catalog.nodes().any(|(node, _)| node == handles.node))
-    {
+    let is_admitted = |catalog: &Catalog| {
+        catalog.nodes().any(|(id, node)| id == handles.node && node.standing != MemberState::Invited)
+    };
+    while has_joined && !catalog.with_catalog(is_admitted) {
         // An error means that the node is stopping.
         if applied.changed().await.is_err() {
             return;

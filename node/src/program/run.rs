@@ -10,7 +10,7 @@ use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::client_ports::ClientPort;
-use super::teardown::DeferredTeardown;
+use super::{teardown::DeferredTeardown, unconfigured::UnconfiguredOptions};
 use crate::{
     checkpoint::Checkpoints,
     config::NodeConfig,
@@ -38,9 +38,10 @@ pub fn exit_code(error: &anyhow::Error) -> ExitCode {
 /// What `skein-node run` takes.
 #[derive(clap::Args)]
 pub struct RunOptions {
-    /// The configuration, in TOML; deploy/node.example.toml documents every field.
+    /// The configuration, in TOML; deploy/node.example.toml documents every field. Not needed by a node that
+    /// joins a cluster with TLS.
     #[arg(long, value_name = "FILE")]
-    config: PathBuf,
+    config: Option<PathBuf>,
     /// The number of this node in cluster.members, if nodes share a configuration that does not say it. For a node that
     /// joins a running cluster, the number that replaces {node_id} in its advertised addresses.
     #[arg(long, value_name = "ID", env = "SKEIN_NODE_ID", value_parser = node_id)]
@@ -60,6 +61,8 @@ pub struct RunOptions {
     /// Overrides listen.peer: where other nodes connect, apart from clients. An empty address overrides nothing.
     #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_PEER")]
     listen_peer: Option<String>,
+    #[command(flatten)]
+    unconfigured: UnconfiguredOptions,
 }
 
 fn node_id(text: &str) -> Result<NodeId, String> {
@@ -95,7 +98,11 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
 
 /// Reads the configuration, and applies the flags that override it.
 fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
-    let mut config = NodeConfig::load(&options.config, options.node_id)?;
+    let file = match &options.config {
+        Some(file) => file.clone(),
+        None => options.unconfigured.config_file(options.join_token.as_deref())?,
+    };
+    let mut config = NodeConfig::load(&file, options.node_id)?;
     if let Some(given) = options.auto_raise_feature_level {
         config.base.auto_raise_feature_level = given;
     }

@@ -81,7 +81,7 @@ const LAYERS: [Layer; 35] = [
     // The deprecated name of `bootstrap`.
     layer("formation", &["bootstrap", "datadir", "config", "peer"]),
     layer("bootstrap", &["datadir", "config", "peer"]),
-    layer("joining", &["datadir", "config", "peer", "tls", "pki", "disk"]),
+    layer("joining", &["datadir", "config", "peer", "tls", "pki", "broker", "disk"]),
     layer("auth", &["config", "broker", "disk"]),
     layer("datadir", &["disk"]),
     layer("config", &["peer", "tls", "raft", "broker", "disk"]),
@@ -125,7 +125,7 @@ const DOORS: [Door; 7] = [
         path: "skein_proto::peer",
         open_to: &["peer/", "bootstrap.rs", "formation.rs", "node/services.rs"],
     },
-    Door { path: "skein_proto::node", open_to: &["service", "listener", "joining.rs", "node/services.rs"] },
+    Door { path: "skein_proto::node", open_to: &["service", "listener", "joining", "node/services.rs"] },
     // gRPC is one protocol among others: its listener, the peer protocol, start-up, and the connector below them.
     Door {
         path: "tonic",
@@ -136,7 +136,7 @@ const DOORS: [Door; 7] = [
             "node/",
             "bootstrap.rs",
             "formation.rs",
-            "joining.rs",
+            "joining",
             "env/net/tcp.rs",
             "program/health.rs",
         ],

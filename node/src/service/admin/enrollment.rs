@@ -94,7 +94,9 @@ pub(super) fn draft_token(
     replaces: Option<NodeId>,
 ) -> Result<Option<JoinToken>, Error> {
     let (env, connections) = (handles.connections.env(), &handles.connections);
-    let Some(tls) = connections.tls().filter(|tls| tls.config().mode != TlsMode::Allow) else { return Ok(None) };
+    let Some(tls) = connections.tls().filter(|tls| tls.config().mode != TlsMode::Allow) else {
+        return Ok(None);
+    };
     let chain = certificates(env, "tls.cert", &tls.config().cert)?;
     let signs = |ca: &Certificate| chain.iter().any(|own| own.is_signed_by(ca));
     let ca = certificates(env, "tls.ca", &tls.config().ca)?.into_iter().find(signs);
@@ -108,14 +110,19 @@ pub(super) fn draft_token(
 
 /// Returns what the catalog knows a token by.
 pub(super) fn secret_of(token: &str) -> Result<String, Error> {
-    let damaged = |error: PkiError| Error::new(ErrorKind::PermissionDenied, Reason::TokenInvalid, error.to_string());
+    let damaged =
+        |error: PkiError| Error::new(ErrorKind::PermissionDenied, Reason::TokenInvalid, error.to_string());
     Ok(JoinToken::secret_of(token).map_err(damaged)?.into_owned())
 }
 
 /// Returns the node that was invited with this secret, by a catalog that is up to date.
-pub(super) async fn find_invitation(handles: &NodeHandles, secret: &str) -> Result<(NodeId, ClusterNode), Error> {
+pub(super) async fn find_invitation(
+    handles: &NodeHandles,
+    secret: &str,
+) -> Result<(NodeId, ClusterNode), Error> {
     if !Resolver::new(handles).catch_up_catalog().await {
-        let message = format!("node {} cannot tell who is invited: its catalog is behind; try again", handles.node);
+        let message =
+            format!("node {} cannot tell who is invited: its catalog is behind; try again", handles.node);
         return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));
     }
     // Founders have an empty token.
@@ -193,7 +200,11 @@ fn describe((id, NodeAddresses { grpc, http, clients }): (NodeId, NodeAddresses)
 
 /// The file may be in the middle of being replaced.
 fn unreadable(setting: &str, cause: &dyn std::fmt::Display) -> Error {
-    Error::new(ErrorKind::Unavailable, Reason::Busy, format!("{setting} of the member cannot be used: {cause}"))
+    Error::new(
+        ErrorKind::Unavailable,
+        Reason::Busy,
+        format!("{setting} of the member cannot be used: {cause}"),
+    )
 }
 
 fn cannot_sign(message: &str) -> Error {

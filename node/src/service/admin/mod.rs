@@ -4,6 +4,7 @@ mod access;
 mod catalog_writer;
 mod cluster;
 mod cluster_view;
+mod enrollment;
 mod groups;
 mod local_view;
 mod nodes;
@@ -13,7 +14,7 @@ mod settings;
 mod topics;
 
 pub use self::{
-    access::AccessAdmin, cluster::ClusterAdmin, groups::GroupAdmin, nodes::NodeAdmin, queues::QueueAdmin,
-    security::SecurityAdmin, topics::TopicAdmin,
+    access::AccessAdmin, cluster::ClusterAdmin, enrollment::EnrollmentAdmin, groups::GroupAdmin,
+    nodes::NodeAdmin, queues::QueueAdmin, security::SecurityAdmin, topics::TopicAdmin,
 };
 pub(super) use self::{access::describe_user, local_view::LocalView};
