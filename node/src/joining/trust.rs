@@ -33,7 +33,7 @@ pub(super) async fn call_member<T, F: Future<Output = Result<T, Failure>>>(
     token: &JoinToken,
     call: impl FnOnce(Channel) -> F,
 ) -> Result<T, Failure> {
-    let mut stranger = EnrollmentClient::new(channel(env, address, Arc::new(Verifier::new(None)))?);
+    let mut stranger = EnrollmentClient::new(channel(env, address, Arc::new(Verifier::new(env, None)))?);
     let shown = stranger.enroll_node(EnrollNodeRequest::default()).await;
     // Nobody has vouched for this answer, so it ends nothing, and is not printed as it is.
     let shown = shown.map_err(|status| Failure::Unavailable(status.message().escape_debug().to_string()))?;
@@ -47,7 +47,7 @@ pub(super) async fn call_member<T, F: Future<Output = Result<T, Failure>>>(
                 .to_owned(),
         ));
     }
-    let verifier = Arc::new(Verifier::new(Some(Pin { roots, cluster: token.name.cluster.clone() })));
+    let verifier = Arc::new(Verifier::new(env, Some(Pin { roots, cluster: token.name.cluster.clone() })));
     let answer = call(channel(env, address, Arc::clone(&verifier))?).await;
     answer.map_err(|failure| verifier.rejection.get().cloned().map_or(failure, Failure::Unfit))
 }
@@ -75,8 +75,9 @@ struct Verifier {
 }
 
 impl Verifier {
-    fn new(pin: Option<Pin>) -> Self {
-        let algorithms = crypto::ring::default_provider().signature_verification_algorithms;
+    fn new(env: &Env, pin: Option<Pin>) -> Self {
+        let algorithms =
+            tls::client_config_builder(env.clock()).crypto_provider().signature_verification_algorithms;
         Self { pin, algorithms, rejection: OnceLock::new() }
     }
 
@@ -148,7 +149,7 @@ mod tests {
         let [ours, theirs] = [(); 2].map(|()| Authority::generate(&env, "shop", &[]).unwrap());
         let mut roots = RootCertStore::empty();
         roots.add(ours.certificate().der().clone()).unwrap();
-        let verifier = Verifier::new(Some(Pin { roots, cluster: "shop".to_owned() }));
+        let verifier = Verifier::new(&env, Some(Pin { roots, cluster: "shop".to_owned() }));
         // Whoever has seen the CA's certificate can send it along.
         let chain = [ours.certificate().der().clone()];
         let check =
