@@ -16,6 +16,7 @@ mod opening;
 mod pending;
 mod security;
 mod services;
+mod serving;
 #[cfg(test)]
 mod tests;
 
@@ -25,18 +26,15 @@ use std::{
     time::Duration,
 };
 
-use futures::{FutureExt as _, future::OptionFuture};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
-    controllers::Controllers,
-    listeners::Listeners,
-    local::LocalNode,
-    services::{open_to_clients, services},
+    controllers::Controllers, listeners::Listeners, local::LocalNode, services::services, serving::Serving,
 };
 use crate::{
+    auth::{AuthConfigError, Authenticator},
     bootstrap::{self, BootstrapError},
     config::{Config, NodeConfig},
     controller::introduce,
@@ -51,8 +49,8 @@ use crate::{
         GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
         Transport,
     },
-    service::{Admission, NodeHandles, RoutingTables, Service, ServiceSlot, WriteBacklog},
-    shard::{InternalClient, ShardServers},
+    service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog},
+    shard::ShardServers,
     tasks::{self, TaskGroup},
     tls::TlsError,
 };
@@ -119,6 +117,9 @@ pub enum StartError {
     /// A file of `[tls]` is refused.
     #[error(transparent)]
     Tls(#[from] TlsError),
+    /// `[auth]` is refused.
+    #[error(transparent)]
+    Auth(#[from] AuthConfigError),
 }
 
 impl StartError {
@@ -208,18 +209,19 @@ impl Node {
         let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
         let background = TaskGroup::default();
         let tls = security::load_tls(&env, &node_config, local.node, &background)?;
+        let authenticator = Authenticator::new(&env, &node_config.auth)?;
         let listeners = Listeners::new(tls.clone());
         let connections =
             Connections::with_tls(env.clone(), local.members.clone(), identity_watch.clone(), tls);
         let connections = Arc::new(connections?);
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
-        let late = LateParts::default();
+        let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
         let limits = node_config.service_limits;
         let (services, health) =
             services(peers, &identity_watch, &late.service, limits, listeners.closed()).await;
-        let is_required = node_config.auth.required;
-        listeners.serve_grpc(grpc_ports, &services, move || is_required);
+        let slot = late.service.clone();
+        listeners.serve_grpc(grpc_ports, &services, move || slot.requires_authentication());
 
         let mut owner = match local.owner.clone() {
             Some(owner) if owner.has_joined() => owner,
@@ -246,13 +248,13 @@ impl Node {
         let controllers =
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
         let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
-        let service = Arc::new(Service::new(Arc::clone(&handles), limits));
-        handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
-        let http_state = http::HttpState::new(Arc::clone(&handles), log.clone());
-        listeners.serve_http(http_port, http_state.waiting_for(late.service.clone()));
-        let first_raise = is_founding.then(|| level::wait_first_raise(Arc::clone(&handles)));
-        let open = open_to_clients(service, Arc::clone(&handles), owner.has_joined(), late.service, health);
-        background.spawn(OptionFuture::from(first_raise).then(|_| open));
+        let (slot, has_joined) = (late.service, owner.has_joined());
+        let http_state = http::HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
+        let serving = Serving { authenticator, slot, health, is_founding, has_joined };
+        listeners.serve_http(
+            http_port,
+            http_state.with_metrics(serving.start(&node_config, &handles, &background)),
+        );
         log_started(owner.node(), &node_config);
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {

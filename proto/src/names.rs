@@ -35,6 +35,12 @@ pub fn local(qualified: &str) -> &str {
     split(qualified).1
 }
 
+/// Returns the namespace, unless it is the default one: logs and metrics leave that out.
+#[must_use]
+pub fn namespace(qualified: &str) -> Option<&str> {
+    Some(split(qualified).0).filter(|namespace| *namespace != DEFAULT_NAMESPACE)
+}
+
 /// Returns a text that sorts before all qualified names of a namespace, with no name of another one in between.
 #[must_use]
 pub fn before_namespace(namespace: &str) -> String {

@@ -35,7 +35,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(10);
 const QUEUE: &str = "orders";
 
 /// Names that no queue or group may have.
-const BAD_NAMES: [&str; 6] = ["", "-first", ".hidden", "with space", "ümlaut", "a\nb"];
+const BAD_NAMES: [&str; 5] = ["", "a\nb", "\0", "\u{1b}[2J", "\u{1f}shop\u{1f}orders"];
 
 /// Runs a test with a patient setup: no node fails here, and each call is made once.
 async fn run(test: impl AsyncFnOnce(&mut Scenario) -> Result<()>) {

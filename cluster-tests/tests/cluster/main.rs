@@ -3,6 +3,7 @@
 //! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
 mod bad_input;
+mod callers;
 mod catch_up;
 mod chaos;
 mod damage;
@@ -25,14 +26,17 @@ mod logins;
 mod lost_writes;
 mod machines;
 mod membership;
+mod namespaces;
 mod network;
 mod node_failover;
 mod parking;
 mod partitions;
+mod permissions;
 mod placement;
 mod ports;
 mod power_loss;
 mod queue_partitions;
+mod quotas;
 mod reaching;
 mod rebuilding;
 mod recovery;

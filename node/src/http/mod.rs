@@ -1,15 +1,19 @@
-//! Health and metrics over plain HTTP, for probes and scrapers.
+//! Health and metrics over HTTP, for probes and scrapers.
 
+mod login;
 mod metrics;
 mod queues;
 mod scrape;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
+use std::{
+    net::SocketAddr,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
-use axum::{Router, extract::State, http::StatusCode, routing::get, serve::Listener};
+use axum::{Router, extract::State, http::StatusCode, middleware, routing::get, serve::Listener};
 
 use crate::{
     log::Log,
@@ -60,12 +64,26 @@ pub async fn serve<L: Listener<Addr: std::fmt::Debug>>(
     state: HttpState,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let router = Router::new()
+    axum::serve(listener, router(state)).with_graceful_shutdown(stop).await
+}
+
+/// Like [`serve`], and tells callers apart by their addresses.
+pub(crate) async fn serve_with_addresses<L: Listener<Addr = SocketAddr>>(
+    listener: L,
+    state: HttpState,
+    stop: impl Future<Output = ()> + Send + 'static,
+) -> std::io::Result<()> {
+    let service = router(state).into_make_service_with_connect_info::<login::RemoteAddr>();
+    axum::serve(listener, service).with_graceful_shutdown(stop).await
+}
+
+fn router(state: HttpState) -> Router {
+    Router::new()
+        .route("/metrics", get(metrics::metrics))
+        .route_layer(middleware::from_fn_with_state(state.clone(), login::require_monitor))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
-        .route("/metrics", get(metrics::metrics))
-        .with_state(state);
-    axum::serve(listener, router).with_graceful_shutdown(stop).await
+        .with_state(state)
 }
 
 /// Whether the node is ready: every shard that is or should be on this node has a reachable leader, its replicas

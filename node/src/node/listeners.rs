@@ -153,7 +153,7 @@ impl Listeners {
             PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
         let (acceptor, closed) = (self.acceptor(listener, Serves::Http, limits), self.closed());
         self.tasks.spawn_graceful(async move {
-            if let Err(error) = http::serve(acceptor, state, closed.cancelled_owned()).await {
+            if let Err(error) = http::serve_with_addresses(acceptor, state, closed.cancelled_owned()).await {
                 tracing::error!(%error, "the HTTP listener failed");
             }
         });

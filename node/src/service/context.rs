@@ -1,11 +1,13 @@
 //! Who makes a call, from where, and until when. Listeners fill this in; nothing in a request can change it.
 
-use std::{net::SocketAddr, sync::Arc, time::Duration};
+use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
+use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{Error, errors};
+use crate::auth::Login;
 
 /// The circumstances of one call. They follow it to partitions, to the queues of a topic, and to other nodes.
 #[derive(Debug, Clone)]
@@ -13,6 +15,10 @@ use super::{Error, errors};
 pub struct RequestContext {
     /// On whose behalf the call is made.
     pub principal: Principal,
+    /// How the principal has proved who it is. Only the node that the client is connected to knows.
+    pub login: Option<Login>,
+    /// The namespace of the names in a client's request. Behind the guard, names are qualified.
+    pub namespace: Cow<'static, str>,
     /// How it reached this node.
     pub origin: Origin,
     /// Where the client connects from. Identifies its connection for limits.
@@ -49,7 +55,8 @@ impl RequestContext {
     /// Returns the context of a client's call, without a deadline.
     #[must_use]
     pub const fn client(principal: Principal, remote_addr: Option<SocketAddr>) -> Self {
-        Self { principal, origin: Origin::Client, remote_addr, deadline: None, evict: None }
+        let (origin, namespace) = (Origin::Client, Cow::Borrowed(DEFAULT_NAMESPACE));
+        Self { principal, login: None, namespace, origin, remote_addr, deadline: None, evict: None }
     }
 
     pub(super) fn internal() -> Self {

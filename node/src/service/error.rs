@@ -78,6 +78,11 @@ impl Error {
         self
     }
 
+    pub(super) fn with_message(mut self, message: String) -> Self {
+        self.0.message = message;
+        self
+    }
+
     /// Returns the class of the error.
     #[must_use]
     pub fn kind(&self) -> ErrorKind {

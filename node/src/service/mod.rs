@@ -1,11 +1,14 @@
 //! What clients can ask of a node, in no particular protocol.
 //!
 //! A listener decodes a request, describes its caller in a [`RequestContext`], calls the [`Service`], and maps the
-//! result or [`Error`] to its protocol. Name resolution, partitions, topics, admission and forwarding to the leader all
-//! happen here. Requests and responses are the schema's messages as plain data; batches stay encoded.
+//! result or [`Error`] to its protocol. Logins, permissions, quotas, name resolution, partitions, topics, admission and
+//! forwarding to the leader all happen here.
+//!
+//! Requests and responses are the schema's messages as plain data; batches stay encoded.
 
 mod admin;
 mod admission;
+mod calls;
 mod consume;
 mod context;
 mod error;
@@ -13,11 +16,13 @@ mod errors;
 mod failover;
 mod filter;
 mod forwarding;
+mod guard;
 mod handles;
 mod internal_client;
 mod partition;
 mod position;
 mod publish;
+mod quota;
 mod resolver;
 mod response_size;
 mod router;
@@ -27,25 +32,38 @@ mod stats;
 mod stopping;
 mod stream;
 
-use std::sync::Arc;
+use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-pub use self::{
-    admin::{AccessAdmin, ClusterAdmin, GroupAdmin, NodeAdmin, QueueAdmin, TopicAdmin},
-    admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
+use self::{
+    admin::{
+        AccessAdmin, ClusterAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, QueueAdmin, SecurityAdmin,
+        TopicAdmin,
+    },
     consume::Consuming,
+    guard::Guard,
+    partition::Expansion,
+    publish::Publishing,
+    quota::Quotas,
+    router::Router,
+};
+pub use self::{
+    admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
+    calls::FailoverBy,
     context::{Origin, Principal, RequestContext},
     error::{Effect, Error, ErrorKind},
     handles::{Activities, NodeHandles},
-    publish::{Publishing, RoutingTables, UNROUTED},
+    publish::{RoutingTables, UNROUTED},
     slot::ServiceSlot,
     stats::{GroupStats, QueueStats},
     stream::{Requests, Responses},
 };
-use self::{partition::Expansion, router::Router};
 pub use crate::config::ServiceLimits;
+use crate::{auth::Authenticator, config::AuthConfig, telemetry::Metrics};
 
-/// All calls of one node.
+/// All calls of one node. Its parts are private, so that no listener gets around the guard.
 pub struct Service {
+    guard: Guard,
+    quotas: Arc<Quotas>,
     publishing: Publishing,
     consuming: Consuming,
     queues: QueueAdmin,
@@ -53,86 +71,78 @@ pub struct Service {
     topics: TopicAdmin,
     cluster: ClusterAdmin,
     nodes: NodeAdmin,
+    enrollment: EnrollmentAdmin,
     access: AccessAdmin,
+    security: SecurityAdmin,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
     handles: Arc<NodeHandles>,
 }
 
 impl Service {
-    /// Creates the service of a running node.
+    /// Creates the service of a running node that has no `[auth]`.
     #[must_use]
     pub fn new(handles: Arc<NodeHandles>, limits: ServiceLimits) -> Self {
+        let auth = AuthConfig::default();
+        let authenticator = Authenticator::new(handles.connections.env(), &auth).expect("it reads no file");
+        Self::with_auth(handles, limits, &auth, authenticator)
+    }
+
+    /// Creates the service of a running node.
+    #[must_use]
+    pub fn with_auth(
+        handles: Arc<NodeHandles>,
+        limits: ServiceLimits,
+        auth: &AuthConfig,
+        authenticator: Authenticator,
+    ) -> Self {
         let (router, expansion) = (Router::new(&handles), Expansion::new(&handles));
         let streams = StreamLimit::new(limits.streams_max);
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
+        let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
         Self {
-            publishing: Publishing::new(&handles, &router, &expansion, &streams),
+            publishing: Publishing::new(&handles, &router, &expansion, &streams, &quotas),
             consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
             queues: QueueAdmin::new(&handles, &router, &expansion),
             groups,
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
             nodes: NodeAdmin::new(&handles, &router),
-            access: AccessAdmin::new(
-                &handles,
-                &router,
-                &crate::config::AuthConfig::default(),
-                &crate::auth::Passwords::new(handles.connections.env()),
-            ),
+            enrollment: EnrollmentAdmin::new(&handles, auth),
+            access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
+            security: SecurityAdmin::new(&handles, &router, auth),
+            guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
+            quotas,
             streams,
             deliveries,
             handles,
         }
     }
 
-    /// Publishes messages.
-    #[must_use]
-    pub const fn publishing(&self) -> &Publishing {
-        &self.publishing
+    /// Ends streams that have lost their rights, keeps quotas, and resets passwords on request. Never returns.
+    pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
+        tokio::join!(
+            self.guard.revoke_continually(),
+            self.quotas.follow(&self.handles),
+            Box::pin(self.access.reconcile(data_dir)),
+        );
     }
 
-    /// Delivers, settles and fetches messages.
-    #[must_use]
-    pub const fn consuming(&self) -> &Consuming {
-        &self.consuming
+    /// Waits until a new cluster has the administrator that the node's settings ask for.
+    pub async fn wait_first_admin(&self) {
+        self.access.wait_first_admin().await;
     }
 
-    /// Manages queues.
-    #[must_use]
-    pub const fn queues(&self) -> &QueueAdmin {
-        &self.queues
+    /// Takes note of the addresses at which the node listens, and logs what leaves it open.
+    pub fn warn_if_open(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
+        self.security.announce(listeners);
     }
 
-    /// Manages consumer groups.
-    #[must_use]
-    pub const fn groups(&self) -> &GroupAdmin {
-        &self.groups
-    }
-
-    /// Manages topics and their bindings.
-    #[must_use]
-    pub const fn topics(&self) -> &TopicAdmin {
-        &self.topics
-    }
-
-    /// Describes the cluster, and moves leaders.
-    #[must_use]
-    pub const fn cluster(&self) -> &ClusterAdmin {
-        &self.cluster
-    }
-
-    /// Changes the membership of the cluster.
-    #[must_use]
-    pub const fn nodes(&self) -> &NodeAdmin {
-        &self.nodes
-    }
-
-    /// Manages users and namespaces.
-    #[must_use]
-    pub const fn access(&self) -> &AccessAdmin {
-        &self.access
+    /// Adds the counters of refusals.
+    pub fn register_metrics(&self, metrics: &Metrics) {
+        self.guard.register_metrics(metrics);
+        self.quotas.register_metrics(metrics);
     }
 
     /// Counts the open streams.

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
-    limits, partitions,
+    limits, names, partitions,
 };
 
 use tokio::sync::watch;
@@ -183,11 +183,11 @@ impl Resolver {
 }
 
 pub(super) fn check_queue_name(name: &str) -> Result<(), Error> {
-    check_name("queue", name)
+    check_name("queue", names::local(name))
 }
 
 pub(super) fn check_topic_name(name: &str) -> Result<(), Error> {
-    check_name("topic", name)
+    check_name("topic", names::local(name))
 }
 
 pub(super) fn check_group_name(name: &str) -> Result<(), Error> {

@@ -3,12 +3,29 @@
 use std::sync::{Arc, OnceLock};
 
 use super::{Error, NodeHandles, Service, ServiceLimits, errors};
+use crate::config::AuthConfig;
 
 /// The service, once the node has started. Until then, calls are told to retry.
 #[derive(Clone, Default)]
-pub struct ServiceSlot(Arc<OnceLock<Arc<Service>>>);
+pub struct ServiceSlot {
+    service: Arc<OnceLock<Arc<Service>>>,
+    is_authentication_required: bool,
+}
 
 impl ServiceSlot {
+    /// Returns an empty slot for a node with these settings.
+    #[must_use]
+    pub fn new(auth: &AuthConfig) -> Self {
+        Self { service: Arc::default(), is_authentication_required: auth.required }
+    }
+
+    /// Whether anonymous clients are refused. Until the slot is open, only the node's settings can tell.
+    #[must_use]
+    pub fn requires_authentication(&self) -> bool {
+        self.is_authentication_required
+            || self.service.get().is_some_and(|service| service.guard.requires_authentication())
+    }
+
     /// Opens the node to clients, with the default limits.
     ///
     /// # Panics
@@ -22,13 +39,13 @@ impl ServiceSlot {
     /// # Panics
     /// When the slot is open already.
     pub fn open_with(&self, service: Arc<Service>) {
-        assert!(self.0.set(service).is_ok(), "a node opens to clients once");
+        assert!(self.service.set(service).is_ok(), "a node opens to clients once");
     }
 
     /// Whether the node answers clients.
     #[must_use]
     pub fn is_open(&self) -> bool {
-        self.0.get().is_some()
+        self.service.get().is_some()
     }
 
     /// Returns the service.
@@ -36,6 +53,6 @@ impl ServiceSlot {
     /// # Errors
     /// While the node is starting.
     pub fn service(&self) -> Result<&Service, Error> {
-        self.0.get().map(Arc::as_ref).ok_or_else(errors::starting)
+        self.service.get().map(Arc::as_ref).ok_or_else(errors::starting)
     }
 }

@@ -19,7 +19,7 @@ use skein_proto::{
     dead_letter,
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, NAME_BYTES_MAX},
-    partitions,
+    names, partitions,
 };
 use tokio::{
     sync::mpsc,
@@ -167,11 +167,12 @@ impl Waiting {
             Ok(()) => (letters_max * 2, now),
             Err(error) => {
                 tracing::warn!(
-                    queue = round.from_queue,
+                    namespace = names::namespace(&round.from_queue),
+                    queue = names::local(&round.from_queue),
                     group = round.from_group,
                     letters = round.letters.len(),
                     offset = %round.letters[0].0.offset,
-                    to = round.to_queue,
+                    to = names::local(&round.to_queue),
                     %error,
                     "dead letters could not be moved; trying again"
                 );
@@ -289,7 +290,7 @@ fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec
         DeadLetterReason::Rejected => dead_letter::REASON_REJECTED,
     };
     let headers = [
-        (dead_letter::HEADER_QUEUE, round.from_queue.clone()),
+        (dead_letter::HEADER_QUEUE, names::local(&round.from_queue).to_owned()),
         (dead_letter::HEADER_GROUP, round.from_group.clone()),
         (dead_letter::HEADER_OFFSET, letter.offset.to_string()),
         (dead_letter::HEADER_ATTEMPTS, given_up.attempts.to_string()),

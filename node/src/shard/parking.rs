@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_proto::names;
 use tokio::time;
 
 use crate::{
@@ -54,8 +55,10 @@ pub(super) fn report(group: &RaftGroup) -> bool {
 }
 
 fn log(queue: &str, group: Option<&str>, loss: Loss) {
+    let (namespace, queue) = (names::namespace(queue), names::local(queue));
     if loss.parked > 0 {
         tracing::warn!(
+            namespace,
             queue,
             group,
             count = loss.parked,
@@ -65,9 +68,9 @@ fn log(queue: &str, group: Option<&str>, loss: Loss) {
     for (reason, count) in loss.dropped.by_reason().filter(|(_, count)| *count > 0) {
         if reason == DropReason::Retention {
             // A queue that keeps a window of messages does this all the time.
-            tracing::info!(queue, group, reason = reason.name(), count, "dropped messages");
+            tracing::info!(namespace, queue, group, reason = reason.name(), count, "dropped messages");
         } else {
-            tracing::warn!(queue, group, reason = reason.name(), count, "dropped messages");
+            tracing::warn!(namespace, queue, group, reason = reason.name(), count, "dropped messages");
         }
     }
 }

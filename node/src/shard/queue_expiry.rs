@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use skein_proto::ids::QueueId;
+use skein_proto::{ids::QueueId, names};
 use tokio::{sync::watch, time};
 
 use super::internal_client::{InternalClient, InternalClientError};
@@ -84,16 +84,20 @@ pub(super) async fn run(
             if !unused.borrow().contains(&queue) {
                 continue;
             }
-            let name = &queue.name;
+            let (namespace, name) = (names::namespace(&queue.name), names::local(&queue.name));
             match time::timeout(DELETE_WAIT_MAX, delete(&group, &*client, &queue)).await {
                 Ok(Ok(true)) => {
-                    tracing::info!(queue = name, "deleted: nobody used it for as long as it may be unused");
+                    tracing::info!(
+                        namespace,
+                        queue = name,
+                        "deleted: nobody used it for as long as it may be unused"
+                    );
                 }
                 Ok(Ok(false)) => {}
                 Ok(Err(error)) => {
-                    tracing::debug!(queue = name, %error, "an unused queue could not be deleted");
+                    tracing::debug!(namespace, queue = name, %error, "an unused queue could not be deleted");
                 }
-                Err(_) => tracing::debug!(queue = name, "deleting an unused queue timed out"),
+                Err(_) => tracing::debug!(namespace, queue = name, "deleting an unused queue timed out"),
             }
         }
     }

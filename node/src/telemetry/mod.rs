@@ -21,6 +21,9 @@ pub static TRACES: Traces = Traces::new();
 /// That warns of every vote that it refuses and every peer that it cannot reach, which an election is full of.
 const DEFAULT_FILTER: &str = "warn,skein_node=info,openraft=error";
 
+/// The audit log stays on at every level, unless `SKEIN_LOG` names it.
+const AUDIT_FILTER: &str = "audit=info";
+
 /// An environment variable that cannot be followed.
 #[derive(Debug, thiserror::Error)]
 pub enum TelemetryError {
@@ -60,6 +63,12 @@ pub fn start() -> Result<(), TelemetryError> {
     let filter = match given("SKEIN_LOG") {
         Some(given) => EnvFilter::try_new(&given).map_err(|why| TelemetryError::Filter { given, why })?,
         None => EnvFilter::new(DEFAULT_FILTER),
+    };
+    let names_audit = given("SKEIN_LOG").is_some_and(|given| given.contains("audit="));
+    let filter = if names_audit {
+        filter
+    } else {
+        filter.add_directive(AUDIT_FILTER.parse().expect("a valid directive"))
     };
     let is_json = match given("SKEIN_LOG_FORMAT") {
         None => false,

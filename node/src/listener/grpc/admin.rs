@@ -1,10 +1,13 @@
-//! The gRPC services `Queues`, `Topics` and `Cluster`.
+//! The gRPC services `Queues`, `Topics`, `Cluster`, `Access` and `Enrollment`.
 
 use futures::stream::BoxStream;
 use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
-    node::{self, cluster_server::Cluster, queues_server::Queues, topics_server::Topics},
+    node::{
+        self, access_server::Access, cluster_server::Cluster, enrollment_server::Enrollment,
+        queues_server::Queues, topics_server::Topics,
+    },
 };
 use tonic::{Request, Response, Status};
 
@@ -23,19 +26,25 @@ pub struct TopicsService(pub ServiceSlot);
 #[derive(Clone)]
 pub struct ClusterService(pub ServiceSlot);
 
-/// Implements a gRPC service whose unary methods each call one method of the service layer.
+/// Users and namespaces.
+pub(super) struct AccessService(pub ServiceSlot);
+
+/// Certificates for nodes that join.
+pub(super) struct EnrollmentService(pub ServiceSlot);
+
+/// Implements a gRPC service whose unary methods each call the method of the same name in the service layer.
 macro_rules! unary_calls {
     (
         $trait:ident for $type:ident {
-            $($method:ident($request:ident) -> $response:ident = $part:ident.$call:ident;)*
+            $($method:ident($request:ident) -> $response:ident;)*
         }
         $($other:tt)*
     ) => {
         #[tonic::async_trait]
         impl $trait for $type {
-            $(async fn $method(&self, request: Request<node::$request>) -> Result<Response<node::$response>, Status> {
-                let context = context_of(&request);
-                Ok(Response::new(self.0.service()?.$part().$call(&context, request.into_inner()).await?))
+            $(async fn $method(&self, mut request: Request<node::$request>) -> Result<Response<node::$response>, Status> {
+                let context = context_of(&mut request)?;
+                Ok(Response::new(self.0.service()?.$method(&context, request.into_inner()).await?))
             })*
 
             $($other)*
@@ -45,63 +54,91 @@ macro_rules! unary_calls {
 
 unary_calls! {
     Queues for QueuesService {
-        create_queue(CreateQueueRequest) -> CreateQueueResponse = queues.create;
-        update_queue(UpdateQueueRequest) -> UpdateQueueResponse = queues.update;
-        delete_queue(DeleteQueueRequest) -> DeleteQueueResponse = queues.delete;
-        get_queue(GetQueueRequest) -> GetQueueResponse = queues.get;
-        purge_queue(PurgeQueueRequest) -> PurgeQueueResponse = queues.purge;
-        list_queues(ListQueuesRequest) -> ListQueuesResponse = queues.list;
-        create_group(CreateGroupRequest) -> CreateGroupResponse = groups.create;
-        update_group(UpdateGroupRequest) -> UpdateGroupResponse = groups.update;
-        seek_group(SeekGroupRequest) -> SeekGroupResponse = groups.seek;
-        delete_group(DeleteGroupRequest) -> DeleteGroupResponse = groups.delete;
-        get_group(GetGroupRequest) -> GetGroupResponse = groups.get;
-        unpark(UnparkRequest) -> UnparkResponse = groups.unpark;
+        create_queue(CreateQueueRequest) -> CreateQueueResponse;
+        update_queue(UpdateQueueRequest) -> UpdateQueueResponse;
+        delete_queue(DeleteQueueRequest) -> DeleteQueueResponse;
+        get_queue(GetQueueRequest) -> GetQueueResponse;
+        purge_queue(PurgeQueueRequest) -> PurgeQueueResponse;
+        list_queues(ListQueuesRequest) -> ListQueuesResponse;
+        create_group(CreateGroupRequest) -> CreateGroupResponse;
+        update_group(UpdateGroupRequest) -> UpdateGroupResponse;
+        seek_group(SeekGroupRequest) -> SeekGroupResponse;
+        delete_group(DeleteGroupRequest) -> DeleteGroupResponse;
+        get_group(GetGroupRequest) -> GetGroupResponse;
+        unpark(UnparkRequest) -> UnparkResponse;
     }
 }
 
 unary_calls! {
     Topics for TopicsService {
-        create_topic(CreateTopicRequest) -> CreateTopicResponse = topics.create;
-        update_topic(UpdateTopicRequest) -> UpdateTopicResponse = topics.update;
-        delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = topics.delete;
-        get_topic(GetTopicRequest) -> GetTopicResponse = topics.get;
-        list_topics(ListTopicsRequest) -> ListTopicsResponse = topics.list;
-        bind(BindRequest) -> BindResponse = topics.bind;
-        unbind(UnbindRequest) -> UnbindResponse = topics.unbind;
+        create_topic(CreateTopicRequest) -> CreateTopicResponse;
+        update_topic(UpdateTopicRequest) -> UpdateTopicResponse;
+        delete_topic(DeleteTopicRequest) -> DeleteTopicResponse;
+        get_topic(GetTopicRequest) -> GetTopicResponse;
+        list_topics(ListTopicsRequest) -> ListTopicsResponse;
+        bind(BindRequest) -> BindResponse;
+        unbind(UnbindRequest) -> UnbindResponse;
     }
 }
 
 unary_calls! {
     Cluster for ClusterService {
-        add_node(AddNodeRequest) -> AddNodeResponse = nodes.add;
-        join_node(JoinNodeRequest) -> JoinNodeResponse = nodes.join;
-        remove_node(RemoveNodeRequest) -> RemoveNodeResponse = nodes.remove;
-        drain_node(DrainNodeRequest) -> DrainNodeResponse = nodes.drain;
-        set_replicas(SetReplicasRequest) -> SetReplicasResponse = nodes.set_replicas;
-        raise_feature_level(RaiseFeatureLevelRequest) -> RaiseFeatureLevelResponse = nodes.raise_feature_level;
-        transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
+        add_node(AddNodeRequest) -> AddNodeResponse;
+        join_node(JoinNodeRequest) -> JoinNodeResponse;
+        remove_node(RemoveNodeRequest) -> RemoveNodeResponse;
+        drain_node(DrainNodeRequest) -> DrainNodeResponse;
+        set_replicas(SetReplicasRequest) -> SetReplicasResponse;
+        raise_feature_level(RaiseFeatureLevelRequest) -> RaiseFeatureLevelResponse;
+        transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
     }
 
     type WatchClusterStream = BoxStream<'static, Result<node::WatchClusterResponse, Status>>;
 
     async fn get_cluster(
         &self,
-        request: Request<node::GetClusterRequest>,
+        mut request: Request<node::GetClusterRequest>,
     ) -> Result<Response<node::GetClusterResponse>, Status> {
-        let (cluster, context) = (self.0.service()?.cluster(), context_of(&request));
+        let (service, context) = (self.0.service()?, context_of(&mut request)?);
         let answer = match asked_node(&request)? {
-            Some(node) => cluster.get_from(&context, node).await,
-            None => cluster.get(&context, request.into_inner()).await,
+            Some(node) => service.get_cluster_from(&context, node).await,
+            None => service.get_cluster(&context, request.into_inner()).await,
         };
         Ok(Response::new(answer?))
     }
 
     async fn watch_cluster(
         &self,
-        request: Request<node::WatchClusterRequest>,
+        mut request: Request<node::WatchClusterRequest>,
     ) -> Result<Response<Self::WatchClusterStream>, Status> {
-        Ok(status::stream(self.0.service()?.cluster().watch(&context_of(&request))?))
+        let context = context_of(&mut request)?;
+        Ok(status::stream(self.0.service()?.watch_cluster(&context, request.into_inner()).await?))
+    }
+}
+
+unary_calls! {
+    Access for AccessService {
+        who_am_i(WhoAmIRequest) -> WhoAmIResponse;
+        get_security(GetSecurityRequest) -> GetSecurityResponse;
+        require_authentication(RequireAuthenticationRequest) -> RequireAuthenticationResponse;
+        create_user(CreateUserRequest) -> CreateUserResponse;
+        update_user(UpdateUserRequest) -> UpdateUserResponse;
+        delete_user(DeleteUserRequest) -> DeleteUserResponse;
+        get_user(GetUserRequest) -> GetUserResponse;
+        list_users(ListUsersRequest) -> ListUsersResponse;
+        set_password(SetPasswordRequest) -> SetPasswordResponse;
+        set_permission(SetPermissionRequest) -> SetPermissionResponse;
+        create_token(CreateTokenRequest) -> CreateTokenResponse;
+        revoke_token(RevokeTokenRequest) -> RevokeTokenResponse;
+        create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse;
+        update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse;
+        delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse;
+        list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse;
+    }
+}
+
+unary_calls! {
+    Enrollment for EnrollmentService {
+        enroll_node(EnrollNodeRequest) -> EnrollNodeResponse;
     }
 }
 

@@ -10,7 +10,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     delivery_body::BodySlot,
-    request::{context_of, split_first, wants_failover, wrong_first_message},
+    request::{context_of, failover_of, split_first, wrong_first_message},
     status,
 };
 use crate::service::{Charged, Responses, ServiceSlot};
@@ -29,23 +29,19 @@ impl Broker for BrokerService {
 
     async fn publish(
         &self,
-        request: Request<Streaming<PublishRequest>>,
+        mut request: Request<Streaming<PublishRequest>>,
     ) -> Result<Response<Self::PublishStream>, Status> {
         // The Rust library of the first release recovers from SEQUENCE_GAP, but fails every waiting message for a
         // reason that it does not know. Nothing but its user agent tells it from other clients.
         let agent = request.metadata().get("user-agent");
         let may_be_library = agent.is_some_and(|agent| agent.as_bytes().starts_with(b"tonic/"));
-        let (context, fails_over) = (context_of(&request), wants_failover(&request)?);
+        let (context, failover) = (context_of(&mut request)?, failover_of(&request)?);
         let (PublishRequest { request: Some(Open(open)) }, batches) =
             split_first(request.into_inner()).await?
         else {
             return Err(wrong_first_message("a publish stream begins with open; send PublishOpen first"));
         };
-        let publishing = self.0.service()?.publishing();
-        let responses = match fails_over {
-            true => publishing.publish_across_leaders(&context, open, batches).await?,
-            false => publishing.publish(&context, open, batches).await?,
-        };
+        let responses = self.0.service()?.publish(&context, open, batches, failover).await?;
         Ok(status::stream(if may_be_library {
             responses.map_err(status::forgotten_as_gap).boxed()
         } else {
@@ -55,44 +51,46 @@ impl Broker for BrokerService {
 
     async fn consume(
         &self,
-        request: Request<Streaming<ConsumeRequest>>,
+        mut request: Request<Streaming<ConsumeRequest>>,
     ) -> Result<Response<Self::ConsumeStream>, Status> {
-        let (context, fails_over, body) =
-            (context_of(&request), wants_failover(&request)?, BodySlot::of(&request));
+        let (context, failover, body) =
+            (context_of(&mut request)?, failover_of(&request)?, BodySlot::of(&request));
         let (ConsumeRequest { request: Some(Subscribe(subscribe)) }, requests) =
             split_first(request.into_inner()).await?
         else {
             return Err(wrong_first_message("a consume stream begins with subscribe; send Subscribe first"));
         };
-        let consuming = self.0.service()?.consuming();
-        let responses = match fails_over {
-            true => consuming.consume_across_leaders(&context, subscribe, requests).await?,
-            false => consuming.consume(&context, subscribe, requests).await?,
-        };
+        let responses = self.0.service()?.consume(&context, subscribe, requests, failover).await?;
         Ok(deliveries(body, responses))
     }
 
-    async fn send(&self, request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {
-        let context = context_of(&request);
-        Ok(Response::new(self.0.service()?.publishing().send(&context, request.into_inner()).await?))
+    async fn send(&self, mut request: Request<SendRequest>) -> Result<Response<SendResponse>, Status> {
+        let context = context_of(&mut request)?;
+        Ok(Response::new(self.0.service()?.send(&context, request.into_inner()).await?))
     }
 
-    async fn receive(&self, request: Request<ReceiveRequest>) -> Result<Response<ReceiveResponse>, Status> {
-        let (context, body) = (context_of(&request), BodySlot::of(&request));
-        let received = self.0.service()?.consuming().receive(&context, request.into_inner()).await?;
+    async fn receive(
+        &self,
+        mut request: Request<ReceiveRequest>,
+    ) -> Result<Response<ReceiveResponse>, Status> {
+        let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
+        let received = self.0.service()?.receive(&context, request.into_inner()).await?;
         let Some(body) = body else { return Ok(Response::new(received.response)) };
         body.fill(stream::iter([Ok(received)]).boxed());
         Ok(Response::new(ReceiveResponse::default()))
     }
 
-    async fn settle(&self, request: Request<SettleRequest>) -> Result<Response<SettleResponse>, Status> {
-        let context = context_of(&request);
-        Ok(Response::new(self.0.service()?.consuming().settle(&context, request.into_inner()).await?))
+    async fn settle(&self, mut request: Request<SettleRequest>) -> Result<Response<SettleResponse>, Status> {
+        let context = context_of(&mut request)?;
+        Ok(Response::new(self.0.service()?.settle(&context, request.into_inner()).await?))
     }
 
-    async fn browse(&self, request: Request<BrowseRequest>) -> Result<Response<Self::BrowseStream>, Status> {
-        let (context, body) = (context_of(&request), BodySlot::of(&request));
-        Ok(deliveries(body, self.0.service()?.consuming().browse(&context, request.into_inner()).await?))
+    async fn browse(
+        &self,
+        mut request: Request<BrowseRequest>,
+    ) -> Result<Response<Self::BrowseStream>, Status> {
+        let (context, body) = (context_of(&mut request)?, BodySlot::of(&request));
+        Ok(deliveries(body, self.0.service()?.browse(&context, request.into_inner()).await?))
     }
 }
 

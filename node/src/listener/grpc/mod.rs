@@ -3,6 +3,7 @@
 mod admin;
 mod broker;
 mod delivery_body;
+mod login;
 mod request;
 mod status;
 
@@ -10,8 +11,8 @@ use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::GRPC_MESSAGE_BYTES_MAX,
     node::{
-        Reason, broker_server::BrokerServer, cluster_server::ClusterServer, queues_server::QueuesServer,
-        topics_server::TopicsServer,
+        Reason, access_server::AccessServer, broker_server::BrokerServer, cluster_server::ClusterServer,
+        enrollment_server::EnrollmentServer, queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -20,7 +21,11 @@ use tonic::{
     service::{Interceptor, Routes, interceptor::InterceptedService},
 };
 
-use self::delivery_body::WithDeliveryBodies;
+use self::{
+    admin::{AccessService, EnrollmentService},
+    delivery_body::WithDeliveryBodies,
+    login::WithLogin,
+};
 pub use self::{
     admin::{ClusterService, QueuesService, TopicsService},
     broker::BrokerService,
@@ -39,11 +44,18 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
     let broker = BrokerServer::new(BrokerService(slot.clone()))
         .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
-    let guard = SameCluster(identity);
-    Routes::new(InterceptedService::new(WithDeliveryBodies(broker), guard.clone()))
-        .add_service(QueuesServer::with_interceptor(QueuesService(slot.clone()), guard.clone()))
-        .add_service(TopicsServer::with_interceptor(TopicsService(slot.clone()), guard.clone()))
-        .add_service(ClusterServer::with_interceptor(ClusterService(slot.clone()), guard))
+    let same_cluster = SameCluster(identity);
+    macro_rules! checked {
+        ($inner:expr) => {
+            InterceptedService::new(WithLogin { slot: slot.clone(), inner: $inner }, same_cluster.clone())
+        };
+    }
+    Routes::new(checked!(WithDeliveryBodies(broker)))
+        .add_service(checked!(QueuesServer::new(QueuesService(slot.clone()))))
+        .add_service(checked!(TopicsServer::new(TopicsService(slot.clone()))))
+        .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
+        .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
+        .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }
 
 /// Returns the most HTTP/2 streams of one connection. A client would wait silently for one more, so this lies above the

@@ -3,34 +3,55 @@
 use std::{future::ready, time::Duration};
 
 use futures::StreamExt as _;
-use skein_proto::{FAILOVER_METADATA, node::Reason};
-use tonic::{Request, Status, Streaming};
+use percent_encoding::percent_decode;
+use skein_proto::{FAILOVER_METADATA, NAMESPACE_METADATA, limits::is_valid_name, node::Reason};
+use tonic::{
+    Extensions, Request, Status, Streaming, codegen::http::HeaderMap, transport::server::TcpConnectInfo,
+};
 
 use crate::{
     env::net::ConnectionInfo,
-    service::{Error, ErrorKind, Principal, RequestContext, Requests},
+    service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests},
 };
 
 /// How long a client may take to send the first message of a stream.
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Describes the caller. Whatever the metadata claims, it is a client.
-pub(super) fn context_of<T>(request: &Request<T>) -> RequestContext {
-    let connection = request.extensions().get::<ConnectionInfo>();
-    let remote_addr = connection.map(|connection| connection.remote_addr).or_else(|| request.remote_addr());
-    let timeout =
-        request.metadata().get("grpc-timeout").and_then(|timeout| parse_timeout(timeout.to_str().ok()?));
+/// Returns the context that the login has left in a request. Without a login, the caller is anonymous.
+pub(super) fn context_of<T>(request: &mut Request<T>) -> Result<RequestContext, Error> {
+    match request.extensions_mut().remove() {
+        Some(context) => Ok(context),
+        None => describe_caller(request.metadata().as_ref(), request.extensions()),
+    }
+}
+
+/// Describes a caller that has not logged in. Whatever the metadata claims, it is a client.
+pub(super) fn describe_caller(headers: &HeaderMap, extensions: &Extensions) -> Result<RequestContext, Error> {
+    let connection = extensions.get::<ConnectionInfo>();
+    let of_tonic = || extensions.get::<TcpConnectInfo>()?.remote_addr;
+    let remote_addr = connection.map(|connection| connection.remote_addr).or_else(of_tonic);
+    let timeout = headers.get("grpc-timeout").and_then(|timeout| parse_timeout(timeout.to_str().ok()?));
     let mut context = RequestContext::client(Principal::Anonymous, remote_addr).with_timeout(timeout);
     // HTTP/2 cannot take back what it has buffered for one stream, so the whole connection is closed.
     context.evict = connection.map(|connection| connection.closed.clone());
-    context
+    if let Some(encoded) = headers.get(NAMESPACE_METADATA).filter(|encoded| !encoded.is_empty()) {
+        let namespace =
+            percent_decode(encoded.as_bytes()).decode_utf8().ok().filter(|name| is_valid_name(name));
+        let malformed = || {
+            let message =
+                format!("{NAMESPACE_METADATA} must be the name of a namespace, as percent-encoded UTF-8");
+            Error::new(ErrorKind::InvalidArgument, Reason::InvalidName, message)
+        };
+        context.namespace = namespace.ok_or_else(malformed)?.into_owned().into();
+    }
+    Ok(context)
 }
 
-/// Whether the client asks the node to carry its stream across leader changes.
-pub(super) fn wants_failover<T>(request: &Request<T>) -> Result<bool, Error> {
+/// Returns who is to carry the stream across leader changes.
+pub(super) fn failover_of<T>(request: &Request<T>) -> Result<FailoverBy, Error> {
     match request.metadata().get(FAILOVER_METADATA).map(|value| value.as_bytes()) {
-        None | Some(b"client") => Ok(false),
-        Some(b"node") => Ok(true),
+        None | Some(b"client") => Ok(FailoverBy::Client),
+        Some(b"node") => Ok(FailoverBy::Node),
         Some(_) => {
             let message = format!("{FAILOVER_METADATA} must be node or client");
             Err(Error::new(ErrorKind::InvalidArgument, Reason::InvalidSetting, message))

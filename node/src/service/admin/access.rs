@@ -36,7 +36,7 @@ use crate::{
 const PAGE_USERS_MAX: usize = 1_000;
 
 /// The calls that manage users and namespaces.
-pub struct AccessAdmin {
+pub(in crate::service) struct AccessAdmin {
     handles: Arc<NodeHandles>,
     writer: AccessWriter,
     config: AuthConfig,
@@ -55,10 +55,7 @@ impl AccessAdmin {
     }
 
     /// Refuses anonymous clients on every node, or admits them again.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn require_authentication(
+    pub(in crate::service) async fn require_authentication(
         &self,
         context: &RequestContext,
         request: RequireAuthenticationRequest,
@@ -75,10 +72,7 @@ impl AccessAdmin {
     }
 
     /// Creates a user. Succeeds also if the user is exactly what the call would create, so that it can be repeated.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn create_user(
+    pub(in crate::service) async fn create_user(
         &self,
         context: &RequestContext,
         request: CreateUserRequest,
@@ -103,10 +97,7 @@ impl AccessAdmin {
     }
 
     /// Changes the role or the quota of a user.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn update_user(
+    pub(in crate::service) async fn update_user(
         &self,
         context: &RequestContext,
         request: UpdateUserRequest,
@@ -122,10 +113,7 @@ impl AccessAdmin {
     }
 
     /// Deletes a user with its tokens and permissions.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn delete_user(
+    pub(in crate::service) async fn delete_user(
         &self,
         context: &RequestContext,
         request: DeleteUserRequest,
@@ -138,10 +126,7 @@ impl AccessAdmin {
     }
 
     /// Describes a user.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get_user(
+    pub(in crate::service) async fn get_user(
         &self,
         context: &RequestContext,
         request: GetUserRequest,
@@ -152,10 +137,7 @@ impl AccessAdmin {
     }
 
     /// Lists one page of users, as this node knows them.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn list_users(
+    pub(in crate::service) async fn list_users(
         &self,
         context: &RequestContext,
         request: ListUsersRequest,
@@ -173,10 +155,7 @@ impl AccessAdmin {
     }
 
     /// Sets or removes a user's password.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn set_password(
+    pub(in crate::service) async fn set_password(
         &self,
         context: &RequestContext,
         request: SetPasswordRequest,
@@ -192,10 +171,7 @@ impl AccessAdmin {
     }
 
     /// Replaces what a user may do in one namespace.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn set_permission(
+    pub(in crate::service) async fn set_permission(
         &self,
         context: &RequestContext,
         request: SetPermissionRequest,
@@ -210,10 +186,7 @@ impl AccessAdmin {
     }
 
     /// Creates an API token, and returns its secret.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn create_token(
+    pub(in crate::service) async fn create_token(
         &self,
         context: &RequestContext,
         request: CreateTokenRequest,
@@ -234,10 +207,7 @@ impl AccessAdmin {
     }
 
     /// Revokes an API token.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn revoke_token(
+    pub(in crate::service) async fn revoke_token(
         &self,
         context: &RequestContext,
         request: RevokeTokenRequest,
@@ -254,10 +224,7 @@ impl AccessAdmin {
     }
 
     /// Creates a namespace, unless it exists.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn create_namespace(
+    pub(in crate::service) async fn create_namespace(
         &self,
         context: &RequestContext,
         request: CreateNamespaceRequest,
@@ -272,10 +239,7 @@ impl AccessAdmin {
     }
 
     /// Changes the quota of a namespace.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn update_namespace(
+    pub(in crate::service) async fn update_namespace(
         &self,
         context: &RequestContext,
         request: UpdateNamespaceRequest,
@@ -290,10 +254,7 @@ impl AccessAdmin {
     }
 
     /// Deletes an empty namespace.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn delete_namespace(
+    pub(in crate::service) async fn delete_namespace(
         &self,
         context: &RequestContext,
         request: DeleteNamespaceRequest,
@@ -312,10 +273,7 @@ impl AccessAdmin {
     }
 
     /// Lists all namespaces, as this node knows them.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn list_namespaces(
+    pub(in crate::service) async fn list_namespaces(
         &self,
         context: &RequestContext,
         ListNamespacesRequest {}: ListNamespacesRequest,
@@ -332,12 +290,12 @@ impl AccessAdmin {
 
     /// Brings into the catalog what this node's files demand: the first administrator, `auth.required`, and the
     /// requests of `skein-node reset-password` in `data_dir`. Runs until it is dropped.
-    pub fn reconcile(&self, data_dir: PathBuf) -> impl Future<Output = ()> + Send + use<> {
+    pub(in crate::service) fn reconcile(&self, data_dir: PathBuf) -> impl Future<Output = ()> + Send + use<> {
         self.reconciler().run(data_dir)
     }
 
     /// Resolves once the cluster has had a user, or at once if this node is not to create the first one.
-    pub fn wait_first_admin(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(in crate::service) fn wait_first_admin(&self) -> impl Future<Output = ()> + Send + use<> {
         self.reconciler().wait_first_admin()
     }
 

@@ -31,7 +31,7 @@ const RESPONSES_MAX: usize = 2;
 
 /// The calls about the cluster as a whole. Cheap to clone.
 #[derive(Clone)]
-pub struct ClusterAdmin {
+pub(in crate::service) struct ClusterAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     shards: LocalShards,
@@ -49,10 +49,7 @@ impl ClusterAdmin {
     }
 
     /// Describes the cluster as this node sees it.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get(
+    pub(in crate::service) async fn get(
         &self,
         context: &RequestContext,
         request: GetClusterRequest,
@@ -66,7 +63,7 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// When there is no such node, or it does not answer.
-    pub async fn get_from(
+    pub(in crate::service) async fn get_from(
         &self,
         context: &RequestContext,
         node: NodeId,
@@ -93,15 +90,15 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// When there are too many streams.
-    pub fn watch(&self, context: &RequestContext) -> Result<Responses<WatchClusterResponse>, Error> {
+    pub(in crate::service) fn watch(
+        &self,
+        context: &RequestContext,
+    ) -> Result<Responses<WatchClusterResponse>, Error> {
         Ok(self.streams.admit(context)?.hold_for(self.clone().watch_topology()))
     }
 
     /// Moves a shard's leadership to another replica.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn transfer_leader(
+    pub(in crate::service) async fn transfer_leader(
         &self,
         context: &RequestContext,
         request: TransferLeaderRequest,

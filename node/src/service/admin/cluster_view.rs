@@ -40,7 +40,7 @@ impl ClusterView {
         context: &RequestContext,
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
-        let mut response = self.local.list(request);
+        let mut response = self.local.list(&context.principal, request);
         if context.origin != Origin::Peer {
             self.add_counts(context, request, &mut response).await;
             response.more |= response_size::page(&mut response.queues);

@@ -28,7 +28,7 @@ const SIGNING_REQUEST_BYTES_MAX: usize = 4_096;
 const HOST_BYTES_MAX: usize = 253;
 
 /// The call by which a node gets its certificate.
-pub struct EnrollmentAdmin {
+pub(in crate::service) struct EnrollmentAdmin {
     handles: Arc<NodeHandles>,
     is_auth_required: bool,
 }
@@ -39,10 +39,7 @@ impl EnrollmentAdmin {
     }
 
     /// Shows the CAs to anybody, and gives a node that is invited and has not joined all that it needs to join.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn enroll(
+    pub(in crate::service) async fn enroll(
         &self,
         context: &RequestContext,
         request: EnrollNodeRequest,

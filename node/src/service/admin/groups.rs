@@ -38,7 +38,7 @@ const DEAD_LETTERS_WAIT_STEP: Duration = Duration::from_millis(20);
 
 /// The calls that manage consumer groups. Cheap to clone.
 #[derive(Clone)]
-pub struct GroupAdmin {
+pub(in crate::service) struct GroupAdmin {
     clock: Clock,
     resolver: Resolver,
     router: Router,
@@ -60,10 +60,7 @@ impl GroupAdmin {
     }
 
     /// Creates a group, unless it exists.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn create(
+    pub(in crate::service) async fn create(
         &self,
         context: &RequestContext,
         request: CreateGroupRequest,
@@ -74,10 +71,7 @@ impl GroupAdmin {
     }
 
     /// Changes a group's filter.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn update(
+    pub(in crate::service) async fn update(
         &self,
         context: &RequestContext,
         request: UpdateGroupRequest,
@@ -87,10 +81,7 @@ impl GroupAdmin {
     }
 
     /// Moves a group to another position.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn seek(
+    pub(in crate::service) async fn seek(
         &self,
         context: &RequestContext,
         request: SeekGroupRequest,
@@ -101,10 +92,7 @@ impl GroupAdmin {
     }
 
     /// Describes a group and its consumers.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get(
+    pub(in crate::service) async fn get(
         &self,
         context: &RequestContext,
         request: GetGroupRequest,
@@ -114,10 +102,7 @@ impl GroupAdmin {
     }
 
     /// Deletes a group.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn delete(
+    pub(in crate::service) async fn delete(
         &self,
         context: &RequestContext,
         request: DeleteGroupRequest,
@@ -129,10 +114,7 @@ impl GroupAdmin {
     }
 
     /// Redrives or discards parked messages.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn unpark(
+    pub(in crate::service) async fn unpark(
         &self,
         context: &RequestContext,
         request: UnparkRequest,

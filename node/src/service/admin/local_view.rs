@@ -13,7 +13,9 @@ use crate::{
     broker::{Group, Queue},
     dispatch::GroupKey,
     raft::RaftGroups,
-    service::{NodeHandles, filter, resolver::QueueRef, response_size, shards::LocalShards},
+    service::{
+        NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,
+    },
     shard::GroupCounts,
 };
 
@@ -70,13 +72,14 @@ impl LocalView {
         }
     }
 
-    /// Lists queues: without counts for those whose shard has no replica here.
-    pub(super) fn list(&self, request: &ListQueuesRequest) -> ListQueuesResponse {
+    /// Lists the queues that a caller may see: without counts for those whose shard has no replica here.
+    pub(super) fn list(&self, principal: &Principal, request: &ListQueuesRequest) -> ListQueuesResponse {
         let asked = if request.page_size == 0 { PAGE_MAX } else { request.page_size.min(PAGE_MAX) };
         let mut page: Vec<QueueRef> = self.groups.catalog().replica().with_catalog(|catalog| {
+            let rights = Rights::of(principal, catalog.access());
             catalog
                 .queues_after(&request.after)
-                .filter(|(name, _)| name.starts_with(&request.prefix))
+                .filter(|(name, _)| name.starts_with(&request.prefix) && rights.may_list(catalog, name))
                 .take(asked as usize + 1)
                 .map(|(name, queue)| QueueRef::new(name, queue))
                 .collect()

@@ -13,8 +13,14 @@ mod security;
 mod settings;
 mod topics;
 
-pub use self::{
-    access::AccessAdmin, cluster::ClusterAdmin, enrollment::EnrollmentAdmin, groups::GroupAdmin,
-    nodes::NodeAdmin, queues::QueueAdmin, security::SecurityAdmin, topics::TopicAdmin,
+pub(super) use self::{
+    access::{AccessAdmin, describe_user},
+    cluster::ClusterAdmin,
+    enrollment::EnrollmentAdmin,
+    groups::GroupAdmin,
+    local_view::LocalView,
+    nodes::NodeAdmin,
+    queues::QueueAdmin,
+    security::SecurityAdmin,
+    topics::TopicAdmin,
 };
-pub(super) use self::{access::describe_user, local_view::LocalView};

@@ -25,7 +25,7 @@ use crate::{
 const REACHED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The calls that change the cluster's membership.
-pub struct NodeAdmin {
+pub(in crate::service) struct NodeAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     catalog: CatalogWriter,
@@ -37,10 +37,7 @@ impl NodeAdmin {
     }
 
     /// Invites a node.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn add(
+    pub(in crate::service) async fn add(
         &self,
         context: &RequestContext,
         request: AddNodeRequest,
@@ -49,10 +46,7 @@ impl NodeAdmin {
     }
 
     /// Admits an invited node.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn join(
+    pub(in crate::service) async fn join(
         &self,
         context: &RequestContext,
         request: JoinNodeRequest,
@@ -61,10 +55,7 @@ impl NodeAdmin {
     }
 
     /// Removes a node, or cancels its removal.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn remove(
+    pub(in crate::service) async fn remove(
         &self,
         context: &RequestContext,
         request: RemoveNodeRequest,
@@ -73,10 +64,7 @@ impl NodeAdmin {
     }
 
     /// Sets whether a node may lead shards.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn drain(
+    pub(in crate::service) async fn drain(
         &self,
         context: &RequestContext,
         request: DrainNodeRequest,
@@ -85,10 +73,7 @@ impl NodeAdmin {
     }
 
     /// Sets the replication factor.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn set_replicas(
+    pub(in crate::service) async fn set_replicas(
         &self,
         context: &RequestContext,
         request: SetReplicasRequest,
@@ -97,10 +82,7 @@ impl NodeAdmin {
     }
 
     /// Raises the cluster's feature level.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn raise_feature_level(
+    pub(in crate::service) async fn raise_feature_level(
         &self,
         context: &RequestContext,
         request: RaiseFeatureLevelRequest,

@@ -37,7 +37,7 @@ const OPEN_WAIT_MAX: Duration = Duration::from_millis(1_300);
 
 /// The calls that manage queues. Cheap to clone.
 #[derive(Clone)]
-pub struct QueueAdmin {
+pub(in crate::service) struct QueueAdmin {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     router: Router,
@@ -65,10 +65,7 @@ impl QueueAdmin {
     }
 
     /// Creates a queue, unless it exists with the same settings.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn create(
+    pub(in crate::service) async fn create(
         &self,
         context: &RequestContext,
         request: CreateQueueRequest,
@@ -77,10 +74,7 @@ impl QueueAdmin {
     }
 
     /// Changes a queue's settings.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn update(
+    pub(in crate::service) async fn update(
         &self,
         context: &RequestContext,
         request: UpdateQueueRequest,
@@ -89,10 +83,7 @@ impl QueueAdmin {
     }
 
     /// Deletes a queue with its messages.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn delete(
+    pub(in crate::service) async fn delete(
         &self,
         context: &RequestContext,
         request: DeleteQueueRequest,
@@ -101,10 +92,7 @@ impl QueueAdmin {
     }
 
     /// Lists one page of queues.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn list(
+    pub(in crate::service) async fn list(
         &self,
         context: &RequestContext,
         request: ListQueuesRequest,
@@ -113,10 +101,7 @@ impl QueueAdmin {
     }
 
     /// Describes a queue. If its shard has no leader, returns what this node knows, which may be stale.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get(
+    pub(in crate::service) async fn get(
         &self,
         context: &RequestContext,
         request: GetQueueRequest,
@@ -125,10 +110,7 @@ impl QueueAdmin {
     }
 
     /// Deletes a queue's messages.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn purge(
+    pub(in crate::service) async fn purge(
         &self,
         context: &RequestContext,
         request: PurgeQueueRequest,

@@ -23,7 +23,7 @@ use crate::{
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The call about the security of the nodes.
-pub struct SecurityAdmin {
+pub(in crate::service) struct SecurityAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     is_required_by_config: bool,
@@ -50,7 +50,7 @@ impl SecurityAdmin {
     }
 
     /// Takes note of the addresses at which the node listens, and logs what leaves it open. For a node that starts.
-    pub fn announce(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
+    pub(in crate::service) fn announce(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
         if let Some(exposed) =
             listeners.into_iter().find(|address| !address.ip().to_canonical().is_loopback())
         {
@@ -66,7 +66,7 @@ impl SecurityAdmin {
     ///
     /// # Errors
     /// When the call's deadline passes.
-    pub async fn get(
+    pub(in crate::service) async fn get(
         &self,
         context: &RequestContext,
         request: GetSecurityRequest,

@@ -2,6 +2,7 @@
 
 use skein_proto::{
     limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX},
+    names,
     node::{Overflow as OverflowChoice, QueueSettings, Retention as RetentionChoice},
     partitions,
 };
@@ -237,7 +238,7 @@ fn check_partitions(queue: &str, given: &QueueSettings) -> Result<u32, Error> {
                        it; take one of them away";
         return Err(errors::invalid_setting(message));
     }
-    if partitions > 0 && partitions::name(queue, PARTITIONS_MAX - 1).len() > NAME_BYTES_MAX {
+    if partitions > 0 && partitions::name(names::local(queue), PARTITIONS_MAX - 1).len() > NAME_BYTES_MAX {
         let message =
             format!("partitions of {queue:?} would have names that are too long; shorten it by four letters");
         return Err(errors::invalid_setting(message));

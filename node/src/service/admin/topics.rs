@@ -14,6 +14,7 @@ use crate::{
     broker::{Catalog, CatalogCommand, CatalogOutcome, Topic},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors, filter,
+        guard::Rights,
         publish::entry_shard,
         resolver::{self, Resolver},
         response_size,
@@ -29,7 +30,7 @@ const PAGE_MAX: u32 = 1_000;
 const PAGE_BINDINGS_MAX: usize = 1_000;
 
 /// The calls that manage topics.
-pub struct TopicAdmin {
+pub(in crate::service) struct TopicAdmin {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     router: Router,
@@ -43,34 +44,25 @@ impl TopicAdmin {
     }
 
     /// Creates a topic, unless it exists with the same alternate queue.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn create(
+    pub(in crate::service) async fn create(
         &self,
         context: &RequestContext,
         request: CreateTopicRequest,
     ) -> Result<CreateTopicResponse, Error> {
-        self.router.on_catalog(context, request, |request| self.create_topic(request)).await
+        self.router.on_catalog(context, request, |request| self.create_topic(context, request)).await
     }
 
     /// Changes a topic's alternate queue.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn update(
+    pub(in crate::service) async fn update(
         &self,
         context: &RequestContext,
         request: UpdateTopicRequest,
     ) -> Result<UpdateTopicResponse, Error> {
-        self.router.on_catalog(context, request, |request| self.update_topic(request)).await
+        self.router.on_catalog(context, request, |request| self.update_topic(context, request)).await
     }
 
     /// Deletes a topic with its bindings.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn delete(
+    pub(in crate::service) async fn delete(
         &self,
         context: &RequestContext,
         request: DeleteTopicRequest,
@@ -79,18 +71,16 @@ impl TopicAdmin {
     }
 
     /// Binds a queue to a topic.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn bind(&self, context: &RequestContext, request: BindRequest) -> Result<BindResponse, Error> {
+    pub(in crate::service) async fn bind(
+        &self,
+        context: &RequestContext,
+        request: BindRequest,
+    ) -> Result<BindResponse, Error> {
         self.router.on_catalog(context, request, |request| self.add_binding(request)).await
     }
 
     /// Removes a binding.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn unbind(
+    pub(in crate::service) async fn unbind(
         &self,
         context: &RequestContext,
         request: UnbindRequest,
@@ -99,31 +89,29 @@ impl TopicAdmin {
     }
 
     /// Describes a topic.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn get(
+    pub(in crate::service) async fn get(
         &self,
         context: &RequestContext,
         request: GetTopicRequest,
     ) -> Result<GetTopicResponse, Error> {
-        context.until_deadline(self.get_topic(&request)).await
+        context.until_deadline(self.get_topic(context, &request)).await
     }
 
     /// Lists one page of topics.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn list(
+    pub(in crate::service) async fn list(
         &self,
         context: &RequestContext,
         request: ListTopicsRequest,
     ) -> Result<ListTopicsResponse, Error> {
-        context.until_deadline(async { Ok(self.list_topics(&request)) }).await
+        context.until_deadline(async { Ok(self.list_topics(context, &request)) }).await
     }
 
     /// Creates a topic. This node leads the catalog.
-    async fn create_topic(&self, request: CreateTopicRequest) -> Result<CreateTopicResponse, Error> {
+    async fn create_topic(
+        &self,
+        context: &RequestContext,
+        request: CreateTopicRequest,
+    ) -> Result<CreateTopicResponse, Error> {
         let CreateTopicRequest { name, alternate_queue } = request;
         resolver::check_topic_name(&name)?;
         let alternate = some(&alternate_queue);
@@ -137,21 +125,25 @@ impl TopicAdmin {
                     None => "without an alternate queue".to_owned(),
                 };
                 let message = format!(
-                    "topic {name:?} exists {}, and was to be created {}; use it as it is, or change it (skein topic \
-                     update {name})",
+                    "topic {name:?} exists {}, and was to be created {}; use it as it is, or change it ({})",
                     with(existing),
-                    with(alternate)
+                    with(alternate),
+                    errors::command("topic update", &name, "")
                 );
                 return Err(Error::new(ErrorKind::AlreadyExists, Reason::TopicExists, message));
             }
             outcome => return Err(self.topic_refused(&outcome, &name, &alternate_queue)),
         };
         self.catalog.propagate().await;
-        Ok(CreateTopicResponse { topic: Some(self.describe_topic(&name)?), created })
+        Ok(CreateTopicResponse { topic: Some(self.describe_topic(context, &name)?), created })
     }
 
     /// Changes the alternate queue of a topic. This node leads the catalog.
-    async fn update_topic(&self, request: UpdateTopicRequest) -> Result<UpdateTopicResponse, Error> {
+    async fn update_topic(
+        &self,
+        context: &RequestContext,
+        request: UpdateTopicRequest,
+    ) -> Result<UpdateTopicResponse, Error> {
         let UpdateTopicRequest { name, alternate_queue } = request;
         resolver::check_topic_name(&name)?;
         let command = CatalogCommand::UpdateTopic { name: name.clone(), alternate: some(&alternate_queue) };
@@ -160,7 +152,7 @@ impl TopicAdmin {
             outcome => return Err(self.topic_refused(&outcome, &name, &alternate_queue)),
         }
         self.catalog.propagate().await;
-        Ok(UpdateTopicResponse { topic: Some(self.describe_topic(&name)?) })
+        Ok(UpdateTopicResponse { topic: Some(self.describe_topic(context, &name)?) })
     }
 
     /// Deletes a topic. This node leads the catalog.
@@ -210,45 +202,54 @@ impl TopicAdmin {
     }
 
     /// Describes a topic as this node knows it.
-    async fn get_topic(&self, request: &GetTopicRequest) -> Result<GetTopicResponse, Error> {
+    async fn get_topic(
+        &self,
+        context: &RequestContext,
+        request: &GetTopicRequest,
+    ) -> Result<GetTopicResponse, Error> {
         resolver::check_topic_name(&request.name)?;
-        if let Ok(topic) = self.describe_topic(&request.name) {
+        if let Ok(topic) = self.describe_topic(context, &request.name) {
             return Ok(GetTopicResponse { topic: Some(topic) });
         }
         let knows_all = self.resolver.catch_up_catalog().await;
-        match self.describe_topic(&request.name) {
+        match self.describe_topic(context, &request.name) {
             Err(_) if !knows_all => Err(errors::catalog_behind(&request.name)),
             described => Ok(GetTopicResponse { topic: Some(described?) }),
         }
     }
 
     /// Lists topics as this node knows them.
-    fn list_topics(&self, request: &ListTopicsRequest) -> ListTopicsResponse {
+    fn list_topics(&self, context: &RequestContext, request: &ListTopicsRequest) -> ListTopicsResponse {
         let asked = if request.page_size == 0 { PAGE } else { request.page_size.min(PAGE_MAX) };
         let mut page = ListTopicsResponse::default();
         let mut bindings = 0;
         self.handles.groups.catalog().replica().with_catalog(|catalog| {
-            let named = catalog.topics_after(&request.after);
-            for topic in named.filter(|topic| topic.name.starts_with(&request.prefix)) {
+            let rights = Rights::of(&context.principal, catalog.access());
+            let named =
+                catalog.topics_after(&request.after).filter(|topic| topic.name.starts_with(&request.prefix));
+            for topic in named.filter(|topic| rights.may_list(catalog, &topic.name)) {
                 if page.topics.len() >= asked as usize || bindings >= PAGE_BINDINGS_MAX {
                     page.more = true;
                     return;
                 }
                 bindings += topic.bindings.len();
-                page.topics.push(self.topic_info(catalog, topic));
+                page.topics.push(self.topic_info(context, catalog, topic));
             }
         });
         page.more |= response_size::page(&mut page.topics);
         page
     }
 
-    fn describe_topic(&self, name: &str) -> Result<TopicInfo, Error> {
+    fn describe_topic(&self, context: &RequestContext, name: &str) -> Result<TopicInfo, Error> {
         let catalog = self.handles.groups.catalog().replica();
-        let described = catalog.with_catalog(|catalog| Some(self.topic_info(catalog, catalog.topic(name)?)));
+        let described =
+            catalog.with_catalog(|catalog| Some(self.topic_info(context, catalog, catalog.topic(name)?)));
         described.ok_or_else(|| errors::topic_not_found(name))
     }
 
-    fn topic_info(&self, catalog: &Catalog, topic: &Topic) -> TopicInfo {
+    /// Leaves out the bindings of queues that the caller may not see.
+    fn topic_info(&self, context: &RequestContext, catalog: &Catalog, topic: &Topic) -> TopicInfo {
+        let rights = Rights::of(&context.principal, catalog.access());
         let name = |queue| catalog.target_name(queue).unwrap_or_default().to_owned();
         let bindings = topic.bindings.iter().map(|binding| BindingInfo {
             queue: name(binding.queue),
@@ -257,7 +258,7 @@ impl TopicAdmin {
         TopicInfo {
             name: topic.name.clone(),
             alternate_queue: topic.alternate.map(name).unwrap_or_default(),
-            bindings: bindings.collect(),
+            bindings: bindings.filter(|binding| rights.may_list(catalog, &binding.queue)).collect(),
             shard_id: entry_shard(&topic.name, self.handles.shard_count).get(),
         }
     }

@@ -37,7 +37,7 @@ use super::{
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]
-pub struct Consuming(Arc<Parts>);
+pub(super) struct Consuming(Arc<Parts>);
 
 struct Parts {
     router: Router,
@@ -75,7 +75,7 @@ impl Consuming {
     ///
     /// # Errors
     /// When the stream cannot be opened.
-    pub async fn consume(
+    pub(super) async fn consume(
         &self,
         context: &RequestContext,
         subscribe: Subscribe,
@@ -90,7 +90,7 @@ impl Consuming {
     ///
     /// # Errors
     /// When the stream cannot be opened.
-    pub async fn consume_across_leaders(
+    pub(super) async fn consume_across_leaders(
         &self,
         context: &RequestContext,
         subscribe: Subscribe,
@@ -104,7 +104,7 @@ impl Consuming {
     ///
     /// # Errors
     /// When the stream cannot be opened.
-    pub async fn browse(
+    pub(super) async fn browse(
         &self,
         context: &RequestContext,
         request: BrowseRequest,
@@ -122,10 +122,7 @@ impl Consuming {
     }
 
     /// Takes messages under lease tokens, waiting for some if the request says so.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn receive(
+    pub(super) async fn receive(
         &self,
         context: &RequestContext,
         request: ReceiveRequest,
@@ -141,10 +138,7 @@ impl Consuming {
     }
 
     /// Acks, returns or extends messages by their lease tokens.
-    ///
-    /// # Errors
-    /// See [`Error`].
-    pub async fn settle(
+    pub(super) async fn settle(
         &self,
         context: &RequestContext,
         request: SettleRequest,

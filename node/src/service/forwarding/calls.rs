@@ -84,6 +84,7 @@ calls! {
     "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;
     "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
     "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;
+    "Access/ShardUsage": ShardUsageRequest => ShardUsageResponse;
     "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
 }
 

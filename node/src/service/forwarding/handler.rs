@@ -1,4 +1,4 @@
-//! Serves the calls that other nodes forward, through the same entry points as those of clients.
+//! Serves the calls that other nodes forward, which have passed the guard there.
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
@@ -73,21 +73,21 @@ impl<'a> Forwarded<'a> {
                 let PublishRequest { request: Some(Open(open)) } = decode(first)? else {
                     return Err(malformed("it does not begin with open"));
                 };
-                let opened = service.publishing().publish(context, open, decoded(rest));
+                let opened = service.publishing.publish(context, open, decoded(rest));
                 self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
             }
             CONSUME => {
                 let ConsumeRequest { request: Some(Subscribe(subscribe)) } = decode(first)? else {
                     return Err(malformed("it does not begin with subscribe"));
                 };
-                self.stream(service.consuming().consume(context, subscribe, decoded(rest)))
+                self.stream(service.consuming.consume(context, subscribe, decoded(rest)))
             }
-            BROWSE => self.stream(service.consuming().browse(context, decode(first)?)),
-            node::ReceiveRequest::METHOD => self.answer(service.consuming().receive(context, decode(first)?)),
+            BROWSE => self.stream(service.consuming.browse(context, decode(first)?)),
+            node::ReceiveRequest::METHOD => self.answer(service.consuming.receive(context, decode(first)?)),
             node::SendRequest::METHOD if header.dead_letter => {
-                self.unary(service.publishing().send_dead_letters(context, decode(first)?))
+                self.unary(service.publishing.send_dead_letters(context, decode(first)?))
             }
-            ProposeAccessRequest::METHOD => self.unary(service.access().propose(context, decode(first)?)),
+            ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
             method => return self.start_unary(method, first),
         })
     }
@@ -97,7 +97,7 @@ impl<'a> Forwarded<'a> {
             ($($request:ident => $part:ident.$call:ident,)*) => {
                 match method {
                     $(node::$request::METHOD => {
-                        Ok(self.unary(self.service.$part().$call(self.context, decode(request)?)))
+                        Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
                     })*
                     _ => Err(errors::unknown_method(method)),
                 }
@@ -130,6 +130,8 @@ impl<'a> Forwarded<'a> {
             RemoveNodeRequest => nodes.remove,
             DrainNodeRequest => nodes.drain,
             SetReplicasRequest => nodes.set_replicas,
+            GetSecurityRequest => security.get,
+            ShardUsageRequest => quotas.shard_usage,
             RaiseFeatureLevelRequest => nodes.raise_feature_level,
             RequireAuthenticationRequest => access.require_authentication,
             CreateUserRequest => access.create_user,

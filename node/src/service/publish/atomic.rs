@@ -6,6 +6,7 @@ use bytes::Bytes;
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, ATOMIC_QUEUES_MAX},
+    names,
     node::{Confirm, Reason, SendRequest, SendResponse},
 };
 
@@ -55,6 +56,7 @@ pub(super) async fn send(
         return Err(too_large());
     }
     writer.watermark.admit(group)?;
+    queues.iter().try_for_each(|queue| writer.quotas.admit_bytes(queue))?;
     let producer = (producer_id != 0).then(|| (ProducerId::new(producer_id), Sequence::new(sequence)));
     let proposed = Proposed::publish_together(producer, parts);
     let outcome = group.propose_later(proposed, Some(permit)).await;
@@ -89,19 +91,23 @@ async fn queues_of(
             format!("the call is for {} queues; {ATOMIC_QUEUES_MAX} are the most", request.also.len() + 1);
         return Err(errors::invalid_setting(message));
     }
-    let mut names = BTreeSet::from([first.name.as_str()]);
+    let mut named = BTreeSet::from([first.name.as_str()]);
     let mut queues = vec![first.clone()];
     for also in &request.also {
         let queue = resolver.find_queue(&also.queue).await?;
-        if !names.insert(&also.queue) {
+        if !named.insert(&also.queue) {
             let message = format!("queue {:?} is named twice; put its messages into one batch", also.queue);
             return Err(errors::invalid_setting(message));
         }
         if queue.shard != first.shard {
             let message = format!(
                 "queue {:?} is in shard {}, and {:?} in shard {}: they cannot be published to at once. Queues that \
-                     can are created so (skein queue create --colocated-with {})",
-                first.name, first.shard, queue.name, queue.shard, first.name
+                     can are created so (skein queue create --colocated-with={})",
+                first.name,
+                first.shard,
+                queue.name,
+                queue.shard,
+                errors::shell_word(names::local(&first.name))
             );
             return Err(Error::new(ErrorKind::FailedPrecondition, Reason::NotColocated, message));
         }

@@ -17,20 +17,23 @@ use skein_proto::node::{
 pub(super) use self::topic::entry_shard;
 pub use self::topic::{RoutingTables, UNROUTED};
 use self::{
-    partitioned::PartitionSender, queue_writer::QueueWriter, session::Session, topic::TopicPublisher,
+    partitioned::PartitionSender,
+    queue_writer::{QueueWriter, Source},
+    session::Session,
+    topic::TopicPublisher,
 };
 use super::{
     Admission, Error, NodeHandles, RequestContext, Requests, Responses, StreamLimit, WriteBacklog,
     forwarding::PUBLISH,
     partition::Expansion,
+    quota::Quotas,
     resolver::{Destination, QueueRef, Resolver},
     router::{Route, Router},
 };
-use crate::shard::dead_letters::DEAD_LETTER_BYTES_MAX;
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]
-pub struct Publishing(Arc<Parts>);
+pub(super) struct Publishing(Arc<Parts>);
 
 struct Parts {
     handles: Arc<NodeHandles>,
@@ -50,8 +53,9 @@ impl Publishing {
         router: &Router,
         expansion: &Expansion,
         streams: &StreamLimit,
+        quotas: &Arc<Quotas>,
     ) -> Self {
-        let writer = Arc::new(QueueWriter::new(handles, expansion));
+        let writer = Arc::new(QueueWriter::new(handles, expansion, quotas));
         Self(Arc::new(Parts {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
@@ -73,7 +77,7 @@ impl Publishing {
     ///
     /// # Errors
     /// When the stream cannot be opened.
-    pub async fn publish(
+    pub(super) async fn publish(
         &self,
         context: &RequestContext,
         open: PublishOpen,
@@ -88,7 +92,7 @@ impl Publishing {
     ///
     /// # Errors
     /// When the stream cannot be opened.
-    pub async fn publish_across_leaders(
+    pub(super) async fn publish_across_leaders(
         &self,
         context: &RequestContext,
         open: PublishOpen,
@@ -98,11 +102,27 @@ impl Publishing {
         Ok(permit.hold_for(Box::pin(resuming::start(self, context, open, batches)).await?))
     }
 
+    /// Like [`Self::send`], at the rate that the caller's quotas allow.
+    pub(super) async fn send_paced(
+        &self,
+        context: &RequestContext,
+        request: SendRequest,
+    ) -> Result<SendResponse, Error> {
+        let also = request.also.iter().map(|also| &*also.batch);
+        let batches: Vec<_> = [&*request.batch].into_iter().chain(also).collect();
+        self.0.writer.quotas.pace_briefly(context, &batches).await?;
+        self.send(context, request).await
+    }
+
     /// Publishes one batch, or one to each of several queues atomically.
     ///
     /// # Errors
     /// See [`Error::effect`] for whether it may be stored.
-    pub async fn send(&self, context: &RequestContext, request: SendRequest) -> Result<SendResponse, Error> {
+    pub(super) async fn send(
+        &self,
+        context: &RequestContext,
+        request: SendRequest,
+    ) -> Result<SendResponse, Error> {
         let Parts { resolver, router, writer, topics, .. } = &*self.0;
         if !request.also.is_empty() {
             let local = |first, request| async move { atomic::send(writer, resolver, &first, request).await };
@@ -130,7 +150,7 @@ impl Publishing {
         let send = |request: SendRequest| async move {
             let queue = resolver.find_queue(&request.queue).await?;
             match router.route(context, queue.shard).await? {
-                Route::Local => writer.send(&queue, request, DEAD_LETTER_BYTES_MAX).await,
+                Route::Local => writer.send(&queue, request, Source::DeadLetters).await,
                 Route::Remote(leader) => leader.send_dead_letters(context, request).await,
             }
         };
@@ -148,7 +168,7 @@ impl Publishing {
         request: SendRequest,
     ) -> Result<SendResponse, Error> {
         let Parts { router, writer, .. } = &*self.0;
-        let local = |request| writer.send(&queue, request, writer.message_bytes_max);
+        let local = |request| writer.send(&queue, request, Source::Publisher);
         router.on_shard(context, queue.shard, request, local).await
     }
 

@@ -19,8 +19,9 @@ use crate::{
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::{
         Admission, Error, ErrorKind, NodeHandles, admission::DiskWatermark, errors, partition::Expansion,
-        resolver::QueueRef, shards::LocalShards,
+        quota::Quotas, resolver::QueueRef, shards::LocalShards,
     },
+    shard::dead_letters::DEAD_LETTER_BYTES_MAX,
     telemetry::TRACES,
 };
 
@@ -35,7 +36,15 @@ pub(in crate::service) struct Submission {
     pub partitions: u32,
     /// Whether its messages are stored whatever their ids.
     pub ignores_ids: bool,
-    pub message_bytes_max: usize,
+    pub source: Source,
+}
+
+/// Where a batch comes from.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::service) enum Source {
+    Publisher,
+    /// They have grown by the headers that say where they come from. No quota refuses them, since they only move.
+    DeadLetters,
 }
 
 /// The leader's part of publishing.
@@ -45,18 +54,24 @@ pub(in crate::service) struct QueueWriter {
     clock: Clock,
     pub admission: Admission,
     pub watermark: DiskWatermark,
+    pub quotas: Arc<Quotas>,
     /// The largest message that clients may publish.
     pub message_bytes_max: usize,
 }
 
 impl QueueWriter {
-    pub(in crate::service) fn new(handles: &NodeHandles, expansion: &Expansion) -> Self {
+    pub(in crate::service) fn new(
+        handles: &NodeHandles,
+        expansion: &Expansion,
+        quotas: &Arc<Quotas>,
+    ) -> Self {
         Self {
             shards: LocalShards::new(handles),
             expansion: expansion.clone(),
             clock: handles.clock.clone(),
             admission: handles.admission.clone(),
             watermark: DiskWatermark::new(handles),
+            quotas: Arc::clone(quotas),
             message_bytes_max: handles.message_bytes_max,
         }
     }
@@ -77,13 +92,12 @@ impl QueueWriter {
         &self,
         queue: &QueueRef,
         request: SendRequest,
-        message_bytes_max: usize,
+        source: Source,
     ) -> Result<SendResponse, Error> {
         let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
         let ignores_ids = request.ignore_message_ids;
         let group = self.prepare(queue, partitions).await?;
-        let submission =
-            Submission { producer, sequence, batch, routed, partitions, ignores_ids, message_bytes_max };
+        let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
         let pending = self.submit(group, queue, submission).await?;
         let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
         let confirm = confirm(sequence, outcome, &queue.name)?;
@@ -115,8 +129,11 @@ impl QueueWriter {
         queue: &QueueRef,
         submission: Submission,
     ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
-        let Submission { producer, sequence, batch, routed, partitions, ignores_ids, message_bytes_max } =
-            submission;
+        let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
+        let message_bytes_max = match source {
+            Source::Publisher => self.quotas.admit_bytes(queue).map(|()| self.message_bytes_max)?,
+            Source::DeadLetters => DEAD_LETTER_BYTES_MAX,
+        };
         // Messages that topics route are kept track of one by one.
         let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
         let bytes = batch.len() + routed_count * size_of::<MessageMeta>();

@@ -15,7 +15,7 @@ use skein_proto::{
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::queue_writer::{QueueWriter, Submission, confirm, routed_by};
+use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
 use crate::{
     raft::{CommandOutcome, ProposeError, RaftGroup},
     service::{Error, NodeHandles, Requests, Responses, errors, resolver::QueueRef},
@@ -61,6 +61,7 @@ impl Session {
         let group = Arc::clone(writer.prepare(&queue, partitions).await?);
         // Check before the client sends its batches, which would be refused again and again.
         writer.watermark.admit(&group)?;
+        writer.quotas.admit_bytes(&queue)?;
         let routed = if partitions == 0 { Vec::new() } else { routed_by(&group, &queue, producer) };
         let (responses, stream) =
             respond(PublishOpened { routed, ..opened(queue.shard, writer.message_bytes_max) });
@@ -112,11 +113,9 @@ impl Session {
         batch: Bytes,
         routed: Option<Routed>,
     ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
-        let message_bytes_max = self.writer.message_bytes_max;
         let Self { producer, partitions, .. } = *self;
-        let ignores_ids = false;
-        let submission =
-            Submission { producer, sequence, batch, routed, partitions, ignores_ids, message_bytes_max };
+        let (ignores_ids, source) = (false, Source::Publisher);
+        let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
         self.writer.submit(&self.group, &self.queue, submission).await
     }
 

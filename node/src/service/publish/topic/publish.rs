@@ -249,9 +249,10 @@ impl TopicSession {
     fn not_routed(&self, unrouted: u32) -> Error {
         let message = format!(
             "topic {:?} has no binding and no alternate queue for {unrouted} of the messages, and the publisher asked \
-             to be told; nothing of the batch was stored. Bind a queue (skein topic bind {} QUEUE), name an alternate \
+             to be told; nothing of the batch was stored. Bind a queue ({}), name an alternate \
              queue, or publish without mandatory",
-            self.topic, self.topic
+            self.topic,
+            errors::command("topic bind", &self.topic, "QUEUE")
         );
         Error::new(ErrorKind::FailedPrecondition, Reason::NotRouted, message)
     }

@@ -119,7 +119,7 @@ impl Target {
                     routed: Some(routed),
                     partitions: *partitions,
                     ignores_ids: false,
-                    message_bytes_max: writer.message_bytes_max,
+                    source: queue_writer::Source::Publisher,
                 };
                 let outcome = writer.submit(group, queue, submission).await?;
                 let name = queue.name.clone();

@@ -5,6 +5,8 @@ use std::{
     time::Duration,
 };
 
+use skein_proto::names;
+
 /// The least time between two log lines.
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 
@@ -28,7 +30,8 @@ impl Unrouted {
         *state = (total, if is_due { now + REPORT_EVERY } else { quiet_until });
         drop(state);
         if is_due {
-            tracing::info!(topic, reason = "unrouted", count, total, "dropped messages");
+            let (namespace, topic) = (names::namespace(topic), names::local(topic));
+            tracing::info!(namespace, topic, reason = "unrouted", count, total, "dropped messages");
         }
     }
 }

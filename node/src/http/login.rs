@@ -1,0 +1,70 @@
+//! Lets only callers with a role see the metrics, where authentication is required: they name every queue.
+
+use std::net::SocketAddr;
+
+use axum::{
+    extract::{ConnectInfo, Request, State, connect_info::Connected},
+    http::{
+        HeaderValue, StatusCode,
+        header::{AUTHORIZATION, WWW_AUTHENTICATE},
+    },
+    middleware::Next,
+    response::{IntoResponse as _, Response},
+    serve::{IncomingStream, Listener},
+};
+
+use super::HttpState;
+use crate::{
+    auth::Credentials,
+    service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot},
+};
+
+/// Where a request comes from, by which failed logins are throttled.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct RemoteAddr(SocketAddr);
+
+impl<L: Listener<Addr = SocketAddr>> Connected<IncomingStream<'_, L>> for RemoteAddr {
+    fn connect_info(stream: IncomingStream<'_, L>) -> Self {
+        Self(*stream.remote_addr())
+    }
+}
+
+pub(super) async fn require_monitor(
+    State(state): State<HttpState>,
+    request: Request,
+    next: Next,
+) -> Response {
+    // A node that is starting has metrics, but cannot check a login yet.
+    let Some(clients) =
+        state.clients.filter(|clients| clients.is_open() || clients.requires_authentication())
+    else {
+        return next.run(request).await;
+    };
+    let remote_addr = request.extensions().get().map(|ConnectInfo(RemoteAddr(address))| *address);
+    match authorize(&clients, remote_addr, request.headers().get(AUTHORIZATION).cloned()).await {
+        Ok(()) => next.run(request).await,
+        Err(error) => refusal(&error),
+    }
+}
+
+async fn authorize(
+    clients: &ServiceSlot,
+    remote_addr: Option<SocketAddr>,
+    authorization: Option<HeaderValue>,
+) -> Result<(), Error> {
+    let service = clients.service()?;
+    let credentials = authorization.map(|value| Credentials::from_authorization(value.as_bytes()));
+    let context = RequestContext::client(Principal::Anonymous, remote_addr);
+    service.authorize_scrape(&service.authenticate(context, credentials).await?).await
+}
+
+fn refusal(error: &Error) -> Response {
+    let text = format!("{error}\n");
+    match error.kind() {
+        ErrorKind::Unauthenticated => {
+            (StatusCode::UNAUTHORIZED, [(WWW_AUTHENTICATE, "Basic realm=\"skein\"")], text).into_response()
+        }
+        ErrorKind::PermissionDenied => (StatusCode::FORBIDDEN, text).into_response(),
+        _ => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+    }
+}

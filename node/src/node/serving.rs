@@ -1,0 +1,54 @@
+//! Starts the service with its background tasks and metrics, and opens it to clients.
+
+use std::{sync::Arc, time::Duration};
+
+use tonic_health::server::HealthReporter;
+
+use super::{level, services::open_to_clients};
+use crate::{
+    auth::Authenticator,
+    config::NodeConfig,
+    service::{NodeHandles, Service, ServiceSlot},
+    shard::InternalClient,
+    tasks::TaskGroup,
+    telemetry::Metrics,
+};
+
+/// How long a new cluster waits for its first administrator before it answers clients all the same.
+const FIRST_ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// What the service needs, besides the parts of the node.
+pub(super) struct Serving {
+    pub(super) authenticator: Authenticator,
+    pub(super) slot: ServiceSlot,
+    pub(super) health: HealthReporter,
+    /// Whether the node has just formed its cluster.
+    pub(super) is_founding: bool,
+    /// Whether it has joined a cluster that others formed.
+    pub(super) has_joined: bool,
+}
+
+impl Serving {
+    /// Starts the service, and returns its metrics.
+    pub(super) fn start(self, config: &NodeConfig, handles: &Arc<NodeHandles>, tasks: &TaskGroup) -> Metrics {
+        let Self { authenticator, slot, health, is_founding, has_joined } = self;
+        let handles = Arc::clone(handles);
+        let service =
+            Service::with_auth(Arc::clone(&handles), config.service_limits, &config.auth, authenticator);
+        let (service, metrics) = (Arc::new(service), Metrics::default());
+        service.register_metrics(&metrics);
+        service.warn_if_open(
+            [config.base.listen_grpc, config.base.listen_http].into_iter().chain(config.listen_peer()),
+        );
+        handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
+        tasks.spawn(Arc::clone(&service).run(config.base.data_dir.clone()));
+        tasks.spawn(async move {
+            if is_founding {
+                level::wait_first_raise(Arc::clone(&handles)).await;
+                let _ = tokio::time::timeout(FIRST_ADMIN_WAIT_MAX, service.wait_first_admin()).await;
+            }
+            open_to_clients(service, handles, has_joined, slot, health).await;
+        });
+        metrics
+    }
+}

@@ -1,0 +1,324 @@
+//! Stands before every call of a client, whatever its listener: authenticates, authorises, audits, counts connections,
+//! and confines names to the caller's namespace. Calls that other nodes forward have passed the guard there.
+
+mod access_view;
+mod audit;
+mod local_names;
+mod open_calls;
+mod permissions;
+mod rules;
+
+use std::{sync::Arc, time::Duration};
+
+use prometheus_client::metrics::counter::Counter;
+use skein_proto::{limits, names, node::Reason, partitions};
+
+use self::{
+    access_view::AccessView,
+    audit::Audit,
+    local_names::localize_error,
+    open_calls::{OpenCall, OpenCalls},
+    permissions::{Need, subject},
+    rules::Use,
+};
+pub(super) use self::{
+    local_names::Localize,
+    permissions::Rights,
+    rules::{Rule, Scrape},
+};
+use super::{
+    Error, ErrorKind, NodeHandles, Principal, RequestContext, errors,
+    quota::{Holder, Quotas},
+};
+use crate::{
+    auth::{Authenticator, Credentials, Login, LoginError},
+    broker::{Access, Role},
+    clock::Clock,
+    config::AuthConfig,
+    telemetry::Metrics,
+};
+
+/// How often open calls are checked. This is how long they may outlive their rights.
+const RECHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The guard of one node.
+pub(super) struct Guard {
+    view: AccessView,
+    authenticator: Authenticator,
+    quotas: Arc<Quotas>,
+    clock: Clock,
+    audit: Audit,
+    open_calls: OpenCalls,
+    logins_failed: Counter,
+    denied: Counter,
+}
+
+/// A call that was allowed, with all that is needed to decide again.
+struct Grant {
+    context: RequestContext,
+    call: &'static str,
+    needs: Vec<Need>,
+    /// The state that allowed it.
+    access: Arc<Access>,
+}
+
+impl Guard {
+    pub(super) fn new(
+        handles: &NodeHandles,
+        config: &AuthConfig,
+        authenticator: Authenticator,
+        quotas: Arc<Quotas>,
+    ) -> Self {
+        Self {
+            view: AccessView::new(handles, config.required),
+            authenticator,
+            quotas,
+            clock: handles.clock.clone(),
+            audit: Audit::default(),
+            open_calls: OpenCalls::default(),
+            logins_failed: Counter::default(),
+            denied: Counter::default(),
+        }
+    }
+
+    pub(super) fn register_metrics(&self, metrics: &Metrics) {
+        let failed = "Calls refused because their credentials were missing, wrong or throttled.";
+        metrics.register("skein_logins_failed_total", failed, self.logins_failed.clone());
+        let denied = "Calls refused for lack of a permission or a role.";
+        metrics.register("skein_access_denied_total", denied, self.denied.clone());
+    }
+
+    pub(super) fn access(&self) -> Arc<Access> {
+        self.view.current()
+    }
+
+    pub(super) fn requires_authentication(&self) -> bool {
+        self.view.requires_authentication(&self.view.current())
+    }
+
+    /// Returns the context with the user that the credentials prove.
+    pub(super) async fn authenticate(
+        &self,
+        mut context: RequestContext,
+        credentials: Option<Result<Credentials, LoginError>>,
+    ) -> Result<RequestContext, Error> {
+        let mut access = self.view.current();
+        // A proxy may add credentials of its own to the calls of a cluster that has never asked for any.
+        let Some(credentials) = credentials.filter(|_| self.view.is_in_use(&access)) else {
+            if self.view.requires_authentication(&access) {
+                return Err(self.login_failed(&context, None, credentials_missing()));
+            }
+            return Ok(context);
+        };
+        let credentials = credentials.map_err(|error| self.login_failed(&context, None, error.into()))?;
+        let login = Box::pin(self.log_in(&context, &credentials, &mut access)).await;
+        let login = login.map_err(|error| self.login_failed(&context, credentials.claimed_user(), error))?;
+        context.principal = Principal::User(Arc::clone(login.name()));
+        context.login = Some(login.clone());
+        match self.quotas.admit_connection(&context, Holder::User(login.user_id()), &access) {
+            Ok(true) => Audit::login(&context, &login),
+            Ok(false) => {}
+            Err(error) => return Err(self.refused(&context, "Login", error)),
+        }
+        Ok(context)
+    }
+
+    /// Serves a unary call if it is allowed. `serve` gets the request with qualified names.
+    pub(super) async fn unary<R: Rule, A, F: Future<Output = Result<A, Error>>>(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        mut request: R,
+        serve: impl FnOnce(R) -> F,
+    ) -> Result<A, Error> {
+        let change = request.change();
+        let mut is_audited = R::NEEDS_NO_LOGIN;
+        if !R::NEEDS_NO_LOGIN {
+            let Grant { needs, access, .. } = self.authorize(context, call, request.uses()).await?;
+            // Where nobody has a name, a line for each short-lived queue would tell nothing.
+            let is_about_queues = needs.iter().any(|need| matches!(need, Need::On(..)));
+            is_audited = self.view.is_in_use(&access) || !is_about_queues;
+        }
+        let mut record = change.filter(|_| is_audited).map(|change| self.audit.begin(context, call, change));
+        let answer = serve(request).await.map_err(|error| localize_error(error, &context.namespace));
+        if let Some(record) = &mut record {
+            record.failure = answer.as_ref().err().cloned();
+        }
+        answer
+    }
+
+    /// Allows a stream or a long poll for as long as the caller keeps its rights, and qualifies the request's names.
+    pub(super) async fn open(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        request: &mut impl Rule,
+    ) -> Result<OpenCall, Error> {
+        Ok(self.open_calls.register(self.authorize(context, call, request.uses()).await?))
+    }
+
+    /// Ends the open calls that have lost their rights. Never returns.
+    pub(super) async fn revoke_continually(&self) {
+        loop {
+            tokio::time::sleep(RECHECK_EVERY).await;
+            let access = self.view.current();
+            // Tokens expire, and keys are withdrawn, without a change of the catalog.
+            let may_differ =
+                |grant: &Grant| grant.context.login.is_some() || !Arc::ptr_eq(&grant.access, &access);
+            for open in self.open_calls.select(may_differ) {
+                let Grant { context, call, needs, access: allowed_by } = &open.grant;
+                let needs = if Arc::ptr_eq(allowed_by, &access) { &[] } else { needs.as_slice() };
+                if let Err(error) = self.decide(context, needs, &access) {
+                    self.audit.refused("revoked", context, call, &error);
+                    open.revoke(error);
+                }
+                tokio::task::consume_budget().await;
+            }
+            self.audit.report_suppressed();
+        }
+    }
+
+    /// Logs in by this node's catalog. Only one that has caught up refuses.
+    async fn log_in(
+        &self,
+        context: &RequestContext,
+        credentials: &Credentials,
+        access: &mut Arc<Access>,
+    ) -> Result<Login, Error> {
+        if access.users().next().is_none() {
+            let message = "the cluster has no users yet; try again in a moment, or have its first one created with \
+                           auth.initial_admin_password_file or skein-node reset-password";
+            return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));
+        }
+        let mut login = self.authenticator.login(credentials, context.remote_addr, access).await;
+        if let Err(LoginError::Invalid(_)) = login {
+            let current = self.view.catch_up().await?;
+            if !Arc::ptr_eq(&current, access) {
+                *access = current;
+                login = self.authenticator.login(credentials, context.remote_addr, access).await;
+            }
+        }
+        Ok(login?)
+    }
+
+    async fn authorize(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        uses: Vec<Use<'_>>,
+    ) -> Result<Grant, Error> {
+        let mut access = self.view.current();
+        // A call that needs only a login is served without a quorum too: operators need the topology then.
+        if !uses.is_empty() && !self.view.has_caught_up() && self.view.is_in_use(&access) {
+            access = Box::pin(self.view.catch_up()).await?;
+        }
+        let needs = self.qualify(context, &access, uses).await?;
+        let mut decision = self.decide(context, &needs, &access);
+        if decision.is_err() {
+            access = Box::pin(self.view.catch_up()).await?;
+            decision = self.decide(context, &needs, &access);
+        }
+        let namespace = access.namespace(&context.namespace).filter(|_| needs.iter().any(is_in_namespace));
+        let counted = decision.and_then(|()| match namespace {
+            Some(namespace) => {
+                self.quotas.admit_connection(context, Holder::Namespace(namespace.id), &access)
+            }
+            None => Ok(false),
+        });
+        counted.map_err(|error| self.refused(context, call, error))?;
+        Ok(Grant { context: context.clone(), call, needs, access })
+    }
+
+    /// Checks and qualifies the names that a request uses, and returns what it needs.
+    async fn qualify(
+        &self,
+        context: &RequestContext,
+        access: &Access,
+        uses: Vec<Use<'_>>,
+    ) -> Result<Vec<Need>, Error> {
+        let has_patterns = !Rights::of(&context.principal, access).has(Role::Admin);
+        let mut needs = Vec::new();
+        for used in uses {
+            let (kind, actions, name) = match used {
+                Use::Queue(actions, name) => ("queue", actions, name),
+                Use::Topic(actions, name) => ("topic", actions, name),
+                Use::Other(need) => {
+                    needs.push(need);
+                    continue;
+                }
+            };
+            if !limits::is_valid_name(name) {
+                return Err(errors::invalid_name(kind, name));
+            }
+            *name = names::qualify(&context.namespace, name);
+            let whole = if has_patterns { self.subject_of(name).await? } else { name };
+            needs.extend(actions.iter().map(|action| Need::On(*action, names::local(whole).to_owned())));
+        }
+        Ok(needs)
+    }
+
+    /// Returns the name that permissions apply to. Only a catalog that knows a name can tell whether it is a partition.
+    async fn subject_of<'a>(&self, name: &'a str) -> Result<&'a str, Error> {
+        if partitions::parse(name).is_none() {
+            return Ok(name);
+        }
+        if self.view.with_catalog(|catalog| catalog.queue(name).is_none() && catalog.topic(name).is_none()) {
+            Box::pin(self.view.catch_up()).await?;
+        }
+        Ok(self.view.with_catalog(|catalog| subject(catalog, name)))
+    }
+
+    fn decide(&self, context: &RequestContext, needs: &[Need], access: &Access) -> Result<(), Error> {
+        let rights = match &context.login {
+            Some(login) => Rights::Of(login.check(access, self.clock.wall_ms())?),
+            None if self.view.requires_authentication(access) => return Err(credentials_missing()),
+            None => Rights::All,
+        };
+        let has_given_password = context.login.as_ref().is_some_and(|login| login.method() == "password");
+        let namespace = &*context.namespace;
+        needs.iter().try_for_each(|need| rights.check(need, namespace, has_given_password))?;
+        // Only now, so that nobody learns which namespaces there are.
+        if needs.iter().any(is_in_namespace) && access.namespace(namespace).is_none() {
+            let message = format!("there is no namespace {namespace:?}; correct the name, or create it");
+            return Err(Error::new(ErrorKind::NotFound, Reason::NamespaceNotFound, message));
+        }
+        Ok(())
+    }
+
+    fn login_failed(&self, context: &RequestContext, user: Option<&str>, error: Error) -> Error {
+        if error.kind() != ErrorKind::Unavailable {
+            self.logins_failed.inc();
+            self.audit.login_failed(context, user, &error);
+        }
+        error
+    }
+
+    fn refused(&self, context: &RequestContext, call: &str, error: Error) -> Error {
+        if error.kind() == ErrorKind::PermissionDenied {
+            self.denied.inc();
+        }
+        self.audit.refused("refused", context, call, &error);
+        error
+    }
+}
+
+const fn is_in_namespace(need: &Need) -> bool {
+    matches!(need, Need::Namespace | Need::On(..))
+}
+
+fn credentials_missing() -> Error {
+    let message =
+        "the cluster requires authentication; give a user and password, a token or a client certificate";
+    Error::new(ErrorKind::Unauthenticated, Reason::CredentialsMissing, message)
+}
+
+impl From<LoginError> for Error {
+    fn from(error: LoginError) -> Self {
+        let (kind, reason) = match error {
+            LoginError::Invalid(_) => (ErrorKind::Unauthenticated, Reason::CredentialsInvalid),
+            LoginError::Throttled { .. } => (ErrorKind::Unauthenticated, Reason::LoginThrottled),
+            LoginError::Busy => (ErrorKind::Unavailable, Reason::Busy),
+        };
+        Self::new(kind, reason, error.to_string())
+    }
+}

@@ -1,0 +1,199 @@
+//! What each request needs, and where it names queues and topics. `docs/security.md` has the same as a table.
+
+use std::fmt::Debug;
+
+use skein_proto::node::{self, QueueSettings};
+
+use super::permissions::{
+    Action::{self, Configure, Consume, Describe, Publish},
+    Need,
+};
+use crate::broker::Role;
+
+/// One thing that a request uses. Every name of a queue or topic in it must be one: the guard checks and qualifies no
+/// other.
+pub(in crate::service) enum Use<'a> {
+    Queue(&'static [Action], &'a mut String),
+    Topic(&'static [Action], &'a mut String),
+    Other(Need),
+}
+
+/// A request of a client.
+pub(in crate::service) trait Rule {
+    /// Whether it proves its right by itself, with a join token.
+    const NEEDS_NO_LOGIN: bool = false;
+
+    fn uses(&mut self) -> Vec<Use<'_>>;
+
+    /// Describes an administrative change for the audit log, without secrets. `None` for other calls.
+    fn change(&self) -> Option<String> {
+        None
+    }
+}
+
+/// The parameters of a request that has no secret.
+fn parameters(request: &impl Debug) -> String {
+    format!("{request:?}")
+}
+
+macro_rules! rules {
+    ($($request:ident $($changes:ident)? |$this:ident| $uses:expr;)*) => {$(
+        impl Rule for node::$request {
+            fn uses(&mut self) -> Vec<Use<'_>> {
+                let $this = self;
+                $uses.into_iter().collect()
+            }
+
+            $(fn change(&self) -> Option<String> {
+                Some(rules!(@ $changes self))
+            })?
+        }
+    )*};
+    (@ changes $request:ident) => { parameters($request) };
+}
+
+const ADMIN: Use<'static> = Use::Other(Need::Role(Role::Admin));
+
+rules! {
+    PublishOpen |open| [Use::Queue(&[Publish], &mut open.queue)];
+    SendRequest |send| {
+        let also = send.also.iter_mut().map(|also| &mut also.queue);
+        [&mut send.queue].into_iter().chain(also).map(|queue| Use::Queue(&[Publish], queue))
+    };
+    Subscribe |subscribe| [Use::Queue(&[Consume], &mut subscribe.queue)];
+    ReceiveRequest |receive| [Use::Queue(&[Consume], &mut receive.queue)];
+    SettleRequest |settle| [Use::Queue(&[Consume], &mut settle.queue)];
+    BrowseRequest |browse| [Use::Queue(&[Consume], &mut browse.queue)];
+
+    CreateQueueRequest changes |create| {
+        let neighbour = optional(&[Describe], &mut create.colocated_with);
+        configured(&mut create.name, create.settings.as_mut()).chain(neighbour)
+    };
+    UpdateQueueRequest changes |update| {
+        let sets_target = update.update_fields.iter().any(|field| field == "dead_letter_queue");
+        configured(&mut update.name, update.settings.as_mut().filter(|_| sets_target))
+    };
+    DeleteQueueRequest changes |delete| [Use::Queue(&[Configure], &mut delete.name)];
+    PurgeQueueRequest changes |purge| [Use::Queue(&[Configure], &mut purge.name)];
+    GetQueueRequest |get| [Use::Queue(&[Describe], &mut get.name)];
+    ListQueuesRequest |_list| [Use::Other(Need::Namespace)];
+
+    CreateGroupRequest changes |create| [Use::Queue(&[Consume], &mut create.queue)];
+    UpdateGroupRequest changes |update| [Use::Queue(&[Consume], &mut update.queue)];
+    SeekGroupRequest changes |seek| [Use::Queue(&[Consume], &mut seek.queue)];
+    DeleteGroupRequest changes |delete| [Use::Queue(&[Consume], &mut delete.queue)];
+    GetGroupRequest |get| [Use::Queue(&[Describe], &mut get.queue)];
+    UnparkRequest changes |unpark| {
+        [Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue)]
+    };
+
+    CreateTopicRequest changes |create| with_alternate(&mut create.name, &mut create.alternate_queue);
+    UpdateTopicRequest changes |update| with_alternate(&mut update.name, &mut update.alternate_queue);
+    DeleteTopicRequest changes |delete| [Use::Topic(&[Configure], &mut delete.name)];
+    GetTopicRequest |get| [Use::Topic(&[Describe], &mut get.name)];
+    ListTopicsRequest |_list| [Use::Other(Need::Namespace)];
+    BindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
+    UnbindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
+
+    // Every client needs the topology to find leaders.
+    GetClusterRequest |_get| [];
+    WatchClusterRequest |_watch| [];
+    TransferLeaderRequest changes |_transfer| [ADMIN];
+    AddNodeRequest changes |_add| [ADMIN];
+    RemoveNodeRequest changes |_remove| [ADMIN];
+    DrainNodeRequest changes |_drain| [ADMIN];
+    SetReplicasRequest changes |_set| [ADMIN];
+    RaiseFeatureLevelRequest changes |_raise| [ADMIN];
+
+    WhoAmIRequest |_who| [];
+    GetSecurityRequest |_get| [Use::Other(Need::Role(Role::Monitor))];
+    RequireAuthenticationRequest changes |_require| [ADMIN];
+    UpdateUserRequest changes |_update| [ADMIN];
+    DeleteUserRequest changes |_delete| [ADMIN];
+    GetUserRequest |get| [Use::Other(Need::Account(get.name.clone()))];
+    ListUsersRequest |_list| [ADMIN];
+    SetPermissionRequest changes |_set| [ADMIN];
+    CreateTokenRequest changes |create| [Use::Other(Need::Secrets(create.user.clone()))];
+    RevokeTokenRequest changes |revoke| [Use::Other(Need::Account(revoke.user.clone()))];
+    CreateNamespaceRequest changes |_create| [ADMIN];
+    UpdateNamespaceRequest changes |_update| [ADMIN];
+    DeleteNamespaceRequest changes |_delete| [ADMIN];
+    ListNamespacesRequest |_list| [];
+}
+
+/// The request for a node's metrics, which name queues of all namespaces.
+pub(in crate::service) struct Scrape;
+
+impl Rule for Scrape {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![Use::Other(Need::Role(Role::Monitor))]
+    }
+}
+
+impl Rule for node::CreateUserRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![ADMIN]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("name: {:?}, role: {:?}, quota: {:?}", self.name, self.role(), self.quota))
+    }
+}
+
+impl Rule for node::SetPasswordRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![Use::Other(Need::Secrets(self.user.clone()))]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("user: {:?}, removes: {}", self.user, self.password.is_empty()))
+    }
+}
+
+impl Rule for node::JoinNodeRequest {
+    const NEEDS_NO_LOGIN: bool = true;
+
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        Vec::new()
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("grpc_address: {:?}, directory: {:?}", self.grpc_address, self.directory))
+    }
+}
+
+impl Rule for node::EnrollNodeRequest {
+    const NEEDS_NO_LOGIN: bool = true;
+
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        Vec::new()
+    }
+
+    fn change(&self) -> Option<String> {
+        // Without a token, it only asks for the CA's certificate.
+        (!self.join_token.is_empty()).then(|| format!("hosts: {:?}", self.hosts))
+    }
+}
+
+/// A dead-letter queue takes messages out of one queue and puts them into another.
+fn configured<'a>(
+    queue: &'a mut String,
+    settings: Option<&'a mut QueueSettings>,
+) -> impl Iterator<Item = Use<'a>> {
+    let target = settings.and_then(|settings| optional(&[Publish], &mut settings.dead_letter_queue));
+    [Use::Queue(source_actions(target.is_some()), queue)].into_iter().chain(target)
+}
+
+/// An alternate queue is a binding.
+fn with_alternate<'a>(topic: &'a mut String, alternate: &'a mut String) -> impl Iterator<Item = Use<'a>> {
+    let target = optional(&[Publish], alternate);
+    [Use::Topic(source_actions(target.is_some()), topic)].into_iter().chain(target)
+}
+
+const fn source_actions(has_target: bool) -> &'static [Action] {
+    if has_target { &[Configure, Consume] } else { &[Configure] }
+}
+
+fn optional<'a>(actions: &'static [Action], queue: &'a mut String) -> Option<Use<'a>> {
+    (!queue.is_empty()).then_some(Use::Queue(actions, queue))
+}

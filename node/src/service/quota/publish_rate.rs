@@ -1,0 +1,173 @@
+//! Slows publishers down to their quotas, with a token bucket for each user and namespace that has one.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tokio::time::{self, Instant};
+
+use super::Holder;
+use crate::{
+    batch,
+    broker::{Access, Quota},
+};
+
+/// A publisher that was idle may send at once what its rate allows in this many seconds.
+const BURST_S: f64 = 1.0;
+
+/// The longest sleep of a publisher that waits, after which it sees whether its quota has changed.
+const SLEEP_MAX: Duration = Duration::from_millis(250);
+
+/// The buckets of one node.
+#[derive(Default)]
+pub(super) struct PublishRates(Mutex<Buckets>);
+
+#[derive(Default)]
+struct Buckets {
+    /// The state that they were made from.
+    access: Arc<Access>,
+    by_holder: BTreeMap<Holder, Arc<Bucket>>,
+}
+
+struct Bucket {
+    /// Publishers pass in the order in which they came.
+    turn: tokio::sync::Mutex<()>,
+    levels: Mutex<Levels>,
+}
+
+/// Messages and bytes. A batch passes once there is no debt, and may leave one, so no batch is too large for its rate.
+struct Levels {
+    /// 0 for no limit.
+    per_s: [f64; 2],
+    tokens: [f64; 2],
+    at: Instant,
+}
+
+impl PublishRates {
+    /// Takes over the quotas of a state. A changed quota starts with a full bucket.
+    pub(super) fn update(&self, access: &Arc<Access>) {
+        let mut buckets = lock(&self.0);
+        if Arc::ptr_eq(&buckets.access, access) {
+            return;
+        }
+        let users = access.users().map(|user| (Holder::User(user.id), user.quota));
+        let namespaces =
+            access.namespaces().map(|namespace| (Holder::Namespace(namespace.id), namespace.quota));
+        let mut before = std::mem::take(&mut buckets.by_holder);
+        for (holder, quota) in users.chain(namespaces).filter(|(_, quota)| rates(*quota) != [0.0; 2]) {
+            let bucket = before.remove(&holder).unwrap_or_else(Bucket::unlimited);
+            bucket.set_rates(rates(quota));
+            buckets.by_holder.insert(holder, bucket);
+        }
+        // Publishers may still wait at these.
+        before.values().for_each(|bucket| bucket.set_rates([0.0; 2]));
+        buckets.access = Arc::clone(access);
+    }
+
+    /// Waits until the batches may pass. Costs the bucket at which it waits nothing if it is cancelled.
+    pub(super) async fn pass(&self, user: Option<Holder>, namespace: &str, batches: &[&[u8]]) {
+        let buckets: Vec<Arc<Bucket>> = {
+            let Buckets { access, by_holder } = &*lock(&self.0);
+            if by_holder.is_empty() {
+                return;
+            }
+            let namespace = access.namespace(namespace).map(|namespace| Holder::Namespace(namespace.id));
+            [user, namespace].iter().flatten().filter_map(|holder| by_holder.get(holder)).cloned().collect()
+        };
+        for bucket in buckets {
+            let messages: usize = batches.iter().map(|batch| batch::encoded_messages(batch).count()).sum();
+            let bytes: usize = batches.iter().map(|batch| batch.len()).sum();
+            let _turn = bucket.turn.lock().await;
+            while let Some(wait) = bucket.take([messages as f64, bytes as f64]) {
+                time::sleep(wait.min(SLEEP_MAX)).await;
+            }
+        }
+    }
+}
+
+impl Bucket {
+    fn unlimited() -> Arc<Self> {
+        let levels = Levels { per_s: [0.0; 2], tokens: [0.0; 2], at: Instant::now() };
+        Arc::new(Self { turn: tokio::sync::Mutex::default(), levels: Mutex::new(levels) })
+    }
+
+    fn set_rates(&self, per_s: [f64; 2]) {
+        let mut levels = lock(&self.levels);
+        if levels.per_s != per_s {
+            *levels = Levels { per_s, tokens: per_s.map(|rate| rate * BURST_S), at: Instant::now() };
+        }
+    }
+
+    /// Takes the tokens, or returns how long the debt takes to pay off.
+    fn take(&self, costs: [f64; 2]) -> Option<Duration> {
+        let Levels { per_s, tokens, at } = &mut *lock(&self.levels);
+        let elapsed_s = std::mem::replace(at, Instant::now()).elapsed().as_secs_f64();
+        let mut wait_s: f64 = 0.0;
+        for (tokens, rate) in tokens.iter_mut().zip(*per_s).filter(|(_, rate)| *rate > 0.0) {
+            *tokens = (*tokens + elapsed_s * rate).min(rate * BURST_S);
+            wait_s = wait_s.max(-*tokens / rate);
+        }
+        if wait_s > 0.0 {
+            // Timers have a resolution of a millisecond.
+            return Some(Duration::from_secs_f64(wait_s.max(0.001)));
+        }
+        tokens.iter_mut().zip(costs).for_each(|(tokens, cost)| *tokens -= cost);
+        None
+    }
+}
+
+const fn rates(quota: Quota) -> [f64; 2] {
+    [quota.publish_messages_per_s as f64, quota.publish_bytes_per_s as f64]
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_proto::{ids::UserId, names::DEFAULT_NAMESPACE};
+
+    use super::*;
+    use crate::broker::User;
+
+    const APP: UserId = UserId::new(1);
+
+    fn with_quota(publish_messages_per_s: u64, publish_bytes_per_s: u64) -> Arc<Access> {
+        let quota = Quota { publish_messages_per_s, publish_bytes_per_s, ..Quota::default() };
+        Arc::new(Access::with_users([User { quota, ..User::new(APP, "app".to_owned()) }]))
+    }
+
+    /// Publishes batches of ten messages of 100 bytes each, and returns how many seconds that took.
+    async fn publish(rates: &PublishRates, user: UserId, batch_count: usize) -> u64 {
+        let (batch, began) = (batch::single(&[0; 98], &[]).repeat(10), Instant::now());
+        for _ in 0..batch_count {
+            rates.pass(Some(Holder::User(user)), DEFAULT_NAMESPACE, &[&batch]).await;
+        }
+        began.elapsed().as_secs_f64().round() as u64
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_stricter_rate_holds_for_all_publishers_of_a_user_together() {
+        for (messages_per_s, bytes_per_s) in [(100, 0), (0, 10_000), (100, 1 << 30), (1 << 30, 10_000)] {
+            let rates = PublishRates::default();
+            rates.update(&with_quota(messages_per_s, bytes_per_s));
+            let (one, other) = tokio::join!(publish(&rates, APP, 55), publish(&rates, APP, 55));
+            assert_eq!((one, other), (10, 10), "a burst of a second, and then ten seconds");
+            assert_eq!(publish(&rates, UserId::new(2), 1_000).await, 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_publisher_goes_on_when_the_quota_is_lifted() {
+        let rates = PublishRates::default();
+        rates.update(&with_quota(0, 1));
+        let lift = async {
+            time::sleep(Duration::from_secs(3)).await;
+            rates.update(&with_quota(0, 0));
+        };
+        assert_eq!(tokio::join!(publish(&rates, APP, 5), lift).0, 3);
+    }
+}
