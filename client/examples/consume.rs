@@ -5,12 +5,11 @@ use std::{
     io::{self, Write},
 };
 
-use skein_client::{Client, QueueSettings};
+use skein_client::{ClientBuilder, QueueSettings};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let server = env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7101".to_owned());
-    let client = Client::connect([server]).await?;
+    let client = ClientBuilder::from_env()?.servers(env::args().nth(1)).connect().await?;
     client.create_queue("orders", QueueSettings::default()).await?;
     writeln!(io::stdout(), "waiting for orders, until Ctrl-C; the example `publish` sends some")?;
 

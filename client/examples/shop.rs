@@ -13,7 +13,9 @@ use std::{
 };
 
 use anyhow::{Context as _, ensure};
-use skein_client::{Client, Consumer, Delivery, Filter, Message, Position, QueueSettings, SettleError};
+use skein_client::{
+    Client, ClientBuilder, Consumer, Delivery, Filter, Message, Position, QueueSettings, SettleError,
+};
 use tokio::{task::JoinHandle, time};
 
 const ORDERS: usize = 300;
@@ -27,9 +29,7 @@ const CATCH_UP: Duration = Duration::from_secs(30);
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let servers: Vec<_> = env::args().skip(1).collect();
-    let servers = if servers.is_empty() { vec!["127.0.0.1:7101".to_owned()] } else { servers };
-    let client = Client::connect(servers).await?;
+    let client = ClientBuilder::from_env()?.servers(env::args().skip(1)).connect().await?;
     open_queues(&client).await?;
     let tax = tokio::spawn(serve_tax(client.clone()));
 

@@ -7,15 +7,14 @@ use std::{
     time::Duration,
 };
 
-use skein_client::{Client, Consumer, Delivery, Message, QueueSettings};
+use skein_client::{ClientBuilder, Consumer, Delivery, Message, QueueSettings};
 use tokio::{signal, task::JoinSet};
 
 const WORKERS: usize = 3;
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
-    let server = env::args().nth(1).unwrap_or_else(|| "127.0.0.1:7101".to_owned());
-    let client = Client::connect([server]).await?;
+    let client = ClientBuilder::from_env()?.servers(env::args().nth(1)).connect().await?;
     client.create_queue("resize.failed", QueueSettings::default()).await?;
     let settings = QueueSettings {
         max_deliveries: Some(5),

@@ -17,6 +17,7 @@ use crate::{
     client::{Client, Repeat},
     credentials::Secret,
     error::{Cause, Error},
+    queues::gone_already,
     routing::Channel,
 };
 
@@ -94,7 +95,7 @@ impl Client {
         let request = broker::DeleteUserRequest { name: name.to_owned() };
         let deleted = self
             .access(Repeat::Always, request, |mut to, request| async move { to.delete_user(request).await });
-        gone(deleted.await, Reason::UserNotFound)
+        gone_already(deleted.await.map(drop), Reason::UserNotFound)
     }
 
     /// Describes a user.
@@ -198,7 +199,7 @@ impl Client {
         let request = broker::RevokeTokenRequest { user: user.to_owned(), name: name.to_owned() };
         let revoked = self
             .access(Repeat::Always, request, |mut to, request| async move { to.revoke_token(request).await });
-        gone(revoked.await, Reason::ApiTokenNotFound)
+        gone_already(revoked.await.map(drop), Reason::ApiTokenNotFound)
     }
 
     /// Creates a namespace. Returns it, and whether it is new: one that exists is left as it is.
@@ -235,7 +236,7 @@ impl Client {
         let deleted = self.access(Repeat::Always, request, |mut to, request| async move {
             to.delete_namespace(request).await
         });
-        gone(deleted.await, Reason::NamespaceNotFound)
+        gone_already(deleted.await.map(drop), Reason::NamespaceNotFound)
     }
 
     /// Returns the namespaces in which the caller has a permission, or all of them if it has a role, sorted by name.
@@ -269,13 +270,5 @@ impl Client {
             }
             _ => error,
         })
-    }
-}
-
-/// Takes it for success if an attempt without an answer is followed by one that finds nothing left to delete.
-fn gone<T>(deleted: Result<T, Error>, not_found: Reason) -> Result<(), Error> {
-    match deleted {
-        Err(Error::OutcomeUnknown(cause)) if cause.reason == not_found => Ok(()),
-        deleted => deleted.map(drop),
     }
 }

@@ -445,7 +445,7 @@ impl Client {
 }
 
 /// Treats a repeated deletion that finds nothing as done: the first attempt has deleted it.
-fn gone_already(deleted: Result<(), Error>, gone: Reason) -> Result<(), Error> {
+pub(crate) fn gone_already(deleted: Result<(), Error>, gone: Reason) -> Result<(), Error> {
     match deleted {
         Err(Error::OutcomeUnknown(cause)) if cause.reason == gone => Ok(()),
         other => other,
