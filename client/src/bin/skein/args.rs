@@ -1,49 +1,10 @@
 //! Arguments that several commands share, and how they are read.
 
-use std::{
-    env,
-    time::{Duration, SystemTime},
-};
+use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
-use clap::{Args, builder::FalseyValueParser};
 use humantime::DurationError;
 use prost_types::Timestamp;
-use skein_client::{Client, ConnectError};
-
-/// Where the nodes of `skein-node dev` listen.
-const SERVERS_DEFAULT: &str = "127.0.0.1:7101,127.0.0.1:7102,127.0.0.1:7103";
-
-/// Shorter than the library's default, because a user is waiting.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-
-/// The heading for the options of every command, which are listed below the command's own.
-pub(crate) const GLOBAL_OPTIONS: &str = "Global options";
-
-/// How to reach the cluster.
-#[derive(Debug, Clone, Args)]
-pub(crate) struct ConnectArgs {
-    /// Nodes of the cluster; one that answers is enough [default: $SKEIN_SERVERS, or local ports 7101 to 7103]
-    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS)]
-    #[arg(value_delimiter = ',', value_name = "HOST:PORT,...")]
-    servers: Vec<String>,
-    /// Connect to these servers only, and never to the addresses that nodes advertise.
-    #[arg(long, global = true, help_heading = GLOBAL_OPTIONS, env = "SKEIN_ONLY_GIVEN_SERVERS")]
-    #[arg(value_parser = FalseyValueParser::new())]
-    only_given_servers: bool,
-}
-
-impl ConnectArgs {
-    pub(crate) async fn client(&self) -> Result<Client, ConnectError> {
-        let servers = match &self.servers[..] {
-            [] => env::var("SKEIN_SERVERS").unwrap_or_else(|_| SERVERS_DEFAULT.to_owned()),
-            servers => servers.join(","),
-        };
-        let servers = servers.split(',').filter(|server| !server.trim().is_empty());
-        let builder = Client::builder().servers(servers).only_given_servers(self.only_given_servers);
-        builder.request_timeout(REQUEST_TIMEOUT).connect().await
-    }
-}
 
 /// Reads `250ms`, `30s`, `1.5h`, `1h30m` or `7d`; a bare number is seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {

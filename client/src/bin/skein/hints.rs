@@ -4,7 +4,7 @@ use skein_client::{ConfirmError, ConnectError, ConsumeError, Error, Reason, Redr
 
 /// Returns what went wrong, and what to do about it.
 pub(crate) fn explain(error: &anyhow::Error) -> String {
-    match reason(error).and_then(hint) {
+    match reason(error).and_then(|reason| hint(reason, &format!("{error:#}"))) {
         Some(hint) => format!("{error:#}; {hint}"),
         None => format!("{error:#}"),
     }
@@ -18,21 +18,59 @@ pub(crate) fn reason(error: &anyhow::Error) -> Option<Reason> {
         let send = || cause.downcast_ref::<SendError>().map(SendError::reason);
         let consume = || cause.downcast_ref::<ConsumeError>().map(ConsumeError::reason);
         let redrive = || cause.downcast_ref::<RedriveError>().map(RedriveError::reason);
-        let is_mixed = matches!(cause.downcast_ref(), Some(ConnectError::DifferentClusters { .. }));
-        let connect = is_mixed.then_some(Reason::WrongCluster);
+        let connect = cause.downcast_ref::<ConnectError>().map(ConnectError::reason);
         call.or_else(confirm).or_else(send).or_else(consume).or_else(redrive).or(connect)
     })
 }
 
-fn hint(reason: Reason) -> Option<&'static str> {
+fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
     match reason {
         Reason::QueueNotFound => Some("see `skein queue list`"),
         Reason::TopicNotFound => Some("see `skein topic list`"),
         Reason::QueueExists => Some("`skein queue show` has its settings"),
         Reason::GroupNotFound => Some("`skein queue show` has the groups of a queue"),
         Reason::NoLeader | Reason::NotLeader => Some("see `skein cluster status`, and try again"),
+        Reason::CredentialsMissing => Some(
+            "log in with --user or SKEIN_USER and SKEIN_PASSWORD, with SKEIN_TOKEN, or with a `skein context`",
+        ),
+        Reason::CredentialsInvalid => {
+            Some("check SKEIN_USER, SKEIN_PASSWORD, SKEIN_TOKEN and `skein context show`")
+        }
+        Reason::LoginThrottled => Some("a program on this machine may be using an old password"),
+        Reason::AccessDenied => {
+            Some("`skein user whoami` shows what you may do, and `skein permission set` changes it")
+        }
+        Reason::TlsRequired => {
+            Some("give the cluster's CA with --ca or SKEIN_CA, or use --tls for a public CA")
+        }
+        Reason::TlsFailed => tls_hint(sentence),
+        Reason::QuotaExceeded => Some("`skein user whoami` and `skein namespace list` show the quotas"),
+        Reason::NamespaceNotFound => Some("see `skein namespace list`"),
+        Reason::NamespaceInUse => {
+            Some("`skein queue list` and `skein topic list` with --namespace show what it holds")
+        }
+        Reason::UserNotFound => Some("see `skein user list`"),
+        Reason::UserExists => Some("change it with `skein user update` or `skein user set-password`"),
+        Reason::ApiTokenNotFound | Reason::ApiTokenExists => {
+            Some("`skein user show` lists the tokens of a user")
+        }
+        Reason::NoAdministrator => Some("first create one with `skein user create NAME --role admin`"),
         _ => None,
     }
+}
+
+/// Names the option behind a failure of TLS. All of them have one reason, so the sentence has to tell which it is.
+fn tls_hint(sentence: &str) -> Option<&'static str> {
+    let hints = [
+        ("client certificate", "see --cert or SKEIN_CERT"),
+        ("this client trusts", "see --ca or SKEIN_CA"),
+        ("host name", "see --tls-server-name or SKEIN_TLS_SERVER_NAME"),
+        (
+            "speak TLS",
+            "TLS is turned on by --ca, --tls, --cert, their SKEIN_ variables, https:// or the context",
+        ),
+    ];
+    hints.into_iter().find(|(words, _)| sentence.contains(words)).map(|(_, hint)| hint)
 }
 
 #[cfg(test)]

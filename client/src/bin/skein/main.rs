@@ -4,24 +4,33 @@ mod args;
 mod bench;
 mod browse;
 mod cluster;
+mod connect;
 mod consume;
+mod context;
 mod group;
 mod hints;
 mod interrupt;
+mod namespace;
 mod output;
+mod permission;
 mod publish;
 mod queue;
+mod quota;
+mod secrets;
+mod text;
 mod top;
 mod topic;
+mod user;
 
 use std::{any::TypeId, io, path::PathBuf, process::ExitCode};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use skein_proto::names::DEFAULT_NAMESPACE;
 
-use self::{
-    args::{ConnectArgs, GLOBAL_OPTIONS},
-    output::Output,
-};
+use self::{connect::ConnectArgs, output::Output, permission::Scope};
+
+/// The heading for the options of every command, which are listed below the command's own.
+const GLOBAL_OPTIONS: &str = "Global options";
 
 /// Publish to, consume from and manage a Skein cluster.
 #[derive(Debug, Parser)]
@@ -44,6 +53,8 @@ Examples:
   skein publish orders 'two geese'
   skein consume orders --group mail
   skein --servers 10.0.0.1:7101,10.0.0.2:7101 cluster status
+  skein --servers mq1:7101 --ca ca.pem --user ann --namespace shop queue list
+  skein context add prod --from cluster.json
 
 Durations are written as 500ms, 30s, 10m, 1h30m or 7d; a number without a unit means seconds.";
 
@@ -71,6 +82,18 @@ enum Command {
     Top(top::TopArgs),
     /// Benchmark a cluster: publish and consume for a while, then report throughput, latency and lost messages.
     Bench(bench::BenchArgs),
+    /// Manage users, their passwords, API tokens and quotas.
+    #[command(subcommand)]
+    User(user::UserCommand),
+    /// Set what users may do with the queues and topics of a namespace.
+    #[command(subcommand)]
+    Permission(permission::PermissionCommand),
+    /// Manage namespaces, which hold queues and topics, and their quotas.
+    #[command(subcommand)]
+    Namespace(namespace::NamespaceCommand),
+    /// Save connections with their credentials, and switch between them.
+    #[command(subcommand)]
+    Context(context::ContextCommand),
 }
 
 fn main() -> ExitCode {
@@ -103,7 +126,20 @@ fn with_negative_values(command: clap::Command) -> clap::Command {
 }
 
 async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
-    let client = cli.connect.client().await?;
+    if let Command::Context(command) = cli.command {
+        return context::run(command, &cli.connect, output);
+    }
+    let mut options = cli.connect.options(output)?;
+    let namespace = options.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    // These are about the whole cluster, and must work before the namespace exists.
+    if matches!(
+        cli.command,
+        Command::Cluster(_) | Command::User(_) | Command::Permission(_) | Command::Namespace(_)
+    ) {
+        options.namespace = None;
+    }
+    let builder = connect::builder(&options)?;
+    let client = builder.clone().connect().await?;
     match cli.command {
         Command::Queue(command) => queue::run(&client, command, output).await,
         Command::Group(command) => group::run(&client, command, output).await,
@@ -113,7 +149,14 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Browse(args) => browse::run(&client, args, output).await,
         Command::Cluster(command) => cluster::run(&client, command, output).await,
         Command::Top(args) => top::run(&client, args, output).await,
-        Command::Bench(args) => bench::run(&client, &cli.connect, args, output).await,
+        Command::Bench(args) => bench::run(&client, &builder, args, output).await,
+        Command::User(command) => user::run(&client, command, output).await,
+        Command::Permission(command) => {
+            let scope = Scope { namespace: &namespace, is_flag: cli.connect.namespace_name.is_some() };
+            permission::run(&client, command, scope, output).await
+        }
+        Command::Namespace(command) => namespace::run(&client, command, output).await,
+        Command::Context(_) => unreachable!("it needs no cluster, and has run"),
     }
 }
 
@@ -126,6 +169,21 @@ fn is_broken_pipe(error: &anyhow::Error) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn no_command_hides_a_global_option() {
+        fn check(command: &clap::Command, globals: &[&clap::Arg]) {
+            for (own, global) in
+                command.get_arguments().flat_map(|own| globals.iter().map(move |of| (own, of)))
+            {
+                assert!(own.get_id() != global.get_id() && own.get_long() != global.get_long(), "{own:?}");
+            }
+            command.get_subcommands().for_each(|command| check(command, globals));
+        }
+        let cli = Cli::command();
+        cli.get_subcommands().for_each(|command| check(command, &cli.get_arguments().collect::<Vec<_>>()));
+        cli.debug_assert();
+    }
 
     #[test]
     fn a_value_that_may_be_left_out_is_no_other_option() {

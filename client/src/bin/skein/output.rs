@@ -10,6 +10,8 @@ use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use skein_client::{Message, Offset, Reason};
 
+use crate::text::{visible, visible_lines, width};
+
 /// Writes results to stdout and everything else to stderr.
 #[derive(Debug)]
 pub(crate) struct Output {
@@ -27,7 +29,20 @@ impl Output {
 
     /// Writes a result: `value` for programs, `text` for people.
     pub(crate) fn result(&self, value: &Value, text: impl FnOnce() -> String) -> io::Result<()> {
-        if self.json { self.line(&value.to_string()) } else { self.line(&text()) }
+        if self.json { self.line(&value.to_string()) } else { self.line(&visible_lines(&text())) }
+    }
+
+    /// Writes a list: one value for each item for programs, `text` for people.
+    pub(crate) fn list<T>(
+        &self,
+        items: &[T],
+        value: impl Fn(&T) -> Value,
+        text: impl FnOnce() -> String,
+    ) -> io::Result<()> {
+        if self.json {
+            return items.iter().try_for_each(|item| self.line(&value(item).to_string()));
+        }
+        self.line(&visible_lines(&text()))
     }
 
     /// Writes one line to stdout.
@@ -68,7 +83,7 @@ impl Output {
 
     /// Writes what went wrong to stderr. If that fails, nothing can be done.
     pub(crate) fn error(&self, sentence: &str) {
-        let _ = writeln!(io::stderr().lock(), "skein: {sentence}");
+        let _ = writeln!(io::stderr().lock(), "skein: {}", visible_lines(sentence));
     }
 }
 
@@ -106,15 +121,17 @@ pub(crate) fn shards_bar() -> ProgressBar {
 
 /// Formats rows in columns that are padded to their widest cell. The first row is the heading.
 pub(crate) fn table(rows: &[Vec<String>]) -> String {
+    let rows: Vec<Vec<_>> = rows.iter().map(|row| row.iter().map(|cell| visible(cell)).collect()).collect();
     let mut widths: Vec<usize> = Vec::new();
-    for row in rows {
+    for row in &rows {
         widths.resize(widths.len().max(row.len()), 0);
-        for (width, cell) in widths.iter_mut().zip(row) {
-            *width = (*width).max(cell.chars().count());
+        for (widest, cell) in widths.iter_mut().zip(row) {
+            *widest = (*widest).max(width(cell));
         }
     }
     let line = |row: &Vec<String>| {
-        let cells = row.iter().zip(&widths).map(|(cell, width)| format!("{cell:width$}"));
+        let cells =
+            row.iter().zip(&widths).map(|(cell, widest)| cell.clone() + &" ".repeat(widest - width(cell)));
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
@@ -201,6 +218,8 @@ mod tests {
     fn columns_are_aligned() {
         let rows = [vec!["NAME".to_owned(), "COUNT".to_owned()], vec!["a".to_owned(), "1".to_owned()]];
         assert_eq!(table(&rows), "NAME  COUNT\na     1");
+        let rows = [["注文", "1"], ["a\u{202e}", "2"], ["ü", "3"]].map(|row| row.map(str::to_owned).to_vec());
+        assert_eq!(table(&rows), "注文       1\na\\u{202e}  2\nü          3");
     }
 
     #[test]

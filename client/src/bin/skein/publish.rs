@@ -201,7 +201,10 @@ async fn flush(producer: &Producer, output: &Output) -> Result<(), ConfirmError>
     if let Ok(flushed) = time::timeout(CONFIRMED_WITHIN, &mut flushed).await {
         return flushed;
     }
-    output.note("still waiting for confirms; skein cluster status shows whether all shards have leaders");
+    output.note(
+        "still waiting for confirms; skein cluster status shows whether all shards have leaders, and skein \
+ user whoami and skein namespace list whether a quota limits the rate",
+    );
     flushed.await
 }
 

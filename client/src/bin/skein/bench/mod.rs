@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use anyhow::{Context, ensure};
 use clap::{Args, builder::RangedU64ValueParser};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use skein_client::{Client, Position, QueueSettings, Retention};
+use skein_client::{Client, ClientBuilder, Position, QueueSettings, Retention};
 use tokio::{
     sync::watch,
     task::JoinSet,
@@ -28,7 +28,7 @@ use self::{
     shape::Shape,
     tally::Verdict,
 };
-use crate::{args::ConnectArgs, interrupt::interrupted, output::Output};
+use crate::{interrupt::interrupted, output::Output};
 
 /// How long nothing new may arrive after publishing has ended, before missing messages count as lost. A failover takes
 /// less; longer than the default lease would be too patient for a measurement.
@@ -101,7 +101,7 @@ fn at_least(least: usize) -> RangedU64ValueParser<usize> {
 
 pub(crate) async fn run(
     client: &Client,
-    connect: &ConnectArgs,
+    builder: &ClientBuilder,
     args: BenchArgs,
     output: &Output,
 ) -> anyhow::Result<()> {
@@ -116,7 +116,7 @@ pub(crate) async fn run(
     }
     let topic = bind_topic(client, &queues, &args.shape).await.context("cannot create the topic")?;
     let destinations = topic.as_ref().map_or(&queues[..], std::slice::from_ref);
-    let measured = measure(connect, &args, &queues, destinations, output).await;
+    let measured = measure(builder, &args, &queues, destinations, output).await;
     if !args.keep {
         if let Some(topic) = &topic {
             client.delete_topic(topic).await.context("cannot delete the topic")?;
@@ -183,14 +183,14 @@ struct Load {
 }
 
 async fn measure(
-    connect: &ConnectArgs,
+    builder: &ClientBuilder,
     args: &BenchArgs,
     queues: &[String],
     destinations: &[String],
     output: &Output,
 ) -> anyhow::Result<Report> {
     let mut processes = Processes::new(&args.pids)?;
-    let mut load = Load::start(connect, args, queues, destinations).await?;
+    let mut load = Load::start(builder, args, queues, destinations).await?;
     let started = Instant::now();
     let before = processes.sample().context("cannot read the processes given by --pids")?;
     tell_each_second(&load.counters, &mut processes, started, args.seconds, output).await?;
@@ -215,7 +215,7 @@ async fn measure(
         consumed.extend(by_group);
     }
     let replayed = match args.replay {
-        true => Some(replay::replay(&connect.client().await?, queues, args.credit).await?),
+        true => Some(replay::replay(&builder.clone().connect().await?, queues, args.credit).await?),
         false => None,
     };
     Ok(Report {
@@ -233,7 +233,7 @@ async fn measure(
 
 impl Load {
     async fn start(
-        connect: &ConnectArgs,
+        builder: &ClientBuilder,
         args: &BenchArgs,
         queues: &[String],
         destinations: &[String],
@@ -247,7 +247,7 @@ impl Load {
         };
         let in_turn = |names: &[String], index: u32| names[index as usize % names.len()].clone();
         // Consumers have connections of their own, so that deliveries do not hold up confirms.
-        let for_consumers = connect.client().await?;
+        let for_consumers = builder.clone().connect().await?;
         for group in groups(args) {
             let mut consumers = JoinSet::new();
             for index in 0..args.consumers {
@@ -259,7 +259,7 @@ impl Load {
             }
             load.consumers.push(consumers);
         }
-        let for_producers = connect.client().await?;
+        let for_producers = builder.clone().connect().await?;
         let body_bytes = args.size.max(BODY_BYTES_MIN);
         for index in 0..args.producers {
             let producer = for_producers

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use clap::Subcommand;
 use serde_json::json;
-use skein_client::{Client, NodeId, ShardId};
+use skein_client::{Client, Error, NodeId, Reason, ShardId};
 
 use crate::{args, output::Output};
 
@@ -53,9 +53,15 @@ Examples:
 
 Needed only if a node has cluster.auto_raise_feature_level = false.";
 
+const REQUIRE_AUTH_EXAMPLES: &str = "\
+Examples:
+  skein user create ann --role admin
+  skein --user ann cluster require-auth           anonymous clients are refused from now on
+  skein --user ann cluster require-auth --undo    they may do everything, unless a node has auth.required";
+
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show nodes and their versions, shards and their leaders, and what is being done about them.
+    /// Show nodes and their versions, shards and their leaders, what is being done about them, and security warnings.
     #[command(after_help = "Example:\n  skein cluster status --json")]
     Status,
     /// Let a node join: give out the token that it is started with.
@@ -119,6 +125,13 @@ pub(crate) enum ClusterCommand {
     /// Finish an upgrade: raise the feature level to the newest one that the nodes support. Cannot be undone.
     #[command(after_help = RAISE_EXAMPLES)]
     RaiseLevel,
+    /// Refuse clients without credentials on every node, and end their streams.
+    #[command(after_help = REQUIRE_AUTH_EXAMPLES)]
+    RequireAuth {
+        /// Admit them again.
+        #[arg(long)]
+        undo: bool,
+    },
     /// Spread leaders evenly now, rather than once the cluster has been quiet for a while.
     #[command(after_help = "Example:\n  skein cluster rebalance")]
     Rebalance,
@@ -144,10 +157,8 @@ pub(crate) struct Patience {
 
 pub(crate) async fn run(client: &Client, command: ClusterCommand, output: &Output) -> anyhow::Result<()> {
     match command {
-        ClusterCommand::Status => {
-            let topology = client.topology_of_leaders().await?;
-            output.result(&status::value(&topology), || status::text(&topology))?;
-        }
+        ClusterCommand::Status => show_status(client, output).await?,
+        ClusterCommand::RequireAuth { undo } => require_auth(client, !undo, output).await?,
         ClusterCommand::Add => nodes::invite(client, None, output).await?,
         ClusterCommand::Replace { node } => nodes::invite(client, Some(NodeId::new(node)), output).await?,
         ClusterCommand::Remove { node, undo, patience } => {
@@ -185,4 +196,42 @@ pub(crate) async fn run(client: &Client, command: ClusterCommand, output: &Outpu
         }
     }
     Ok(())
+}
+
+async fn show_status(client: &Client, output: &Output) -> anyhow::Result<()> {
+    let (topology, security) = tokio::join!(client.topology_of_leaders(), client.security());
+    let topology = topology?;
+    // Old nodes do not have the call, and not every user may make it. The rest is worth showing all the same.
+    let is_expected = |error: &Error| matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied);
+    if let Some(error) = security.as_ref().err().filter(|error| !is_expected(error)) {
+        output.note(&format!("security warnings are left out: {error}"));
+    }
+    let security = security.ok();
+    let warnings = security.as_ref().map_or(&[][..], |security| &security.warnings);
+    let mut value = status::value(&topology);
+    value["authentication_required"] =
+        json!(security.as_ref().map(|security| security.authentication_required));
+    value["security_warnings"] = warnings
+        .iter()
+        .map(|warning| json!({ "node_id": warning.node.get(), "text": warning.text }))
+        .collect();
+    Ok(output.result(&value, || status::text(&topology) + &status::warnings_text(warnings))?)
+}
+
+async fn require_auth(client: &Client, required: bool, output: &Output) -> anyhow::Result<()> {
+    client.require_authentication(required).await?;
+    // The change is made, even if this cannot be asked.
+    let is_configured =
+        !required && client.security().await.is_ok_and(|security| security.authentication_required);
+    let value = json!({ "authentication_required": required || is_configured });
+    Ok(output.result(&value, || {
+        match (required, is_configured) {
+            (true, _) => "clients without credentials are refused",
+            (false, true) => {
+                "clients without credentials are still refused by nodes whose file has auth.required"
+            }
+            (false, false) => "clients without credentials may do everything",
+        }
+        .to_owned()
+    })?)
 }

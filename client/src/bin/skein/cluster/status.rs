@@ -1,7 +1,7 @@
 //! `skein cluster status`: nodes, shards, leaders, and what is being done about them.
 
 use serde_json::{Value, json};
-use skein_client::{MemberState, Node, NodeId, Shard, Topology};
+use skein_client::{MemberState, Node, NodeId, SecurityWarning, Shard, Topology};
 use skein_proto::leaders::next_move;
 
 use super::nodes::{leaders, leads, takers};
@@ -54,6 +54,13 @@ pub(super) fn text(topology: &Topology) -> String {
         table(&nodes),
         table(&shards)
     )
+}
+
+/// Formats one line for each warning, behind an empty line; nothing if there are none.
+pub(super) fn warnings_text(warnings: &[SecurityWarning]) -> String {
+    let line = |warning: &SecurityWarning| format!("\nwarning: node {}: {}", warning.node, warning.text);
+    let lines: String = warnings.iter().map(line).collect();
+    if lines.is_empty() { lines } else { format!("\n{lines}") }
 }
 
 fn level_text(topology: &Topology) -> String {

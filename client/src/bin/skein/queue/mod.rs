@@ -34,7 +34,7 @@ pub(crate) enum QueueCommand {
     /// Create a queue; one that exists with the same settings is left unchanged.
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
-        /// Name of the queue: letters, digits and . _ - : / , starting with a letter or digit.
+        /// Name of the queue: up to 255 bytes, without control characters.
         name: String,
         #[command(flatten)]
         settings: SettingsArgs,

@@ -4,7 +4,10 @@ use serde_json::{Value, json};
 use skein_client::{Group, NodeId, Parking, Queue};
 
 use super::settings::{add_settings, parking_text, settings_text};
-use crate::output::{age, table, unix_ms};
+use crate::{
+    output::{age, table, unix_ms},
+    text::command_line,
+};
 
 /// Formats a table with one row for each group.
 pub(crate) fn group_table(groups: &[Group]) -> String {
@@ -57,11 +60,9 @@ pub(crate) fn parked_note(queue: &str, groups: &[Group]) -> String {
     let Some(oldest) = groups.iter().filter_map(|group| group.oldest_parked_at).min() else {
         return String::new();
     };
-    format!(
-        "\n\nmessages are parked, the oldest for {}:\n  skein browse {queue} --parked\n  skein queue redrive {queue} \
-         --parked",
-        age(oldest)
-    )
+    let [browse, redrive] =
+        ["skein browse", "skein queue redrive"].map(|command| command_line(command, queue, "--parked"));
+    format!("\n\nmessages are parked, the oldest for {}:\n  {browse}\n  {redrive}", age(oldest))
 }
 
 pub(crate) fn group_value(group: &Group) -> Value {

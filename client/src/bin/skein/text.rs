@@ -1,0 +1,123 @@
+//! Keeps names as text: visible in terminals, aligned in tables, and one word in suggested commands.
+
+use std::ops::RangeInclusive;
+
+/// Characters that count as printable, and show nothing: fillers, joiners and variation selectors.
+const BLANK: [RangeInclusive<char>; 9] = [
+    '\u{34f}'..='\u{34f}',
+    '\u{115f}'..='\u{1160}',
+    '\u{17b4}'..='\u{17b5}',
+    '\u{180b}'..='\u{180f}',
+    '\u{2800}'..='\u{2800}',
+    '\u{3164}'..='\u{3164}',
+    '\u{fe00}'..='\u{fe0f}',
+    '\u{ffa0}'..='\u{ffa0}',
+    '\u{e0100}'..='\u{e01ef}',
+];
+
+/// The blocks whose characters take two columns: East Asian scripts, full-width forms, and emoji.
+const WIDE: [RangeInclusive<char>; 12] = [
+    '\u{1100}'..='\u{115e}',
+    '\u{2e80}'..='\u{303e}',
+    '\u{3041}'..='\u{a4cf}',
+    '\u{ac00}'..='\u{d7a3}',
+    '\u{f900}'..='\u{faff}',
+    '\u{fe30}'..='\u{fe6f}',
+    '\u{ff01}'..='\u{ff60}',
+    '\u{ffe0}'..='\u{ffe6}',
+    '\u{1f300}'..='\u{1f64f}',
+    '\u{1f680}'..='\u{1f6ff}',
+    '\u{1f900}'..='\u{1faff}',
+    '\u{20000}'..='\u{3fffd}',
+];
+
+/// Escapes what a terminal would hide or obey, such as control characters and changes of direction.
+pub(crate) fn visible(text: &str) -> String {
+    let mut shown = String::with_capacity(text.len());
+    for c in text.chars() {
+        if is_visible(c) { shown.push(c) } else { shown.extend(c.escape_unicode()) }
+    }
+    shown
+}
+
+/// Like [`visible`], but keeps line breaks.
+pub(crate) fn visible_lines(text: &str) -> String {
+    text.split('\n').map(visible).collect::<Vec<_>>().join("\n")
+}
+
+/// Returns the number of columns that visible text takes in a terminal.
+pub(crate) fn width(text: &str) -> usize {
+    let columns = |c: char| match c {
+        _ if c.is_ascii() => 1,
+        // Of the visible characters, only combining marks are escaped when they stand alone.
+        _ if c.escape_debug().len() > 1 => 0,
+        _ => 1 + usize::from(WIDE.iter().any(|block| block.contains(&c))),
+    };
+    text.chars().map(columns).sum()
+}
+
+/// Quotes text so that a shell reads it as one word.
+pub(crate) fn shell_word(text: &str) -> String {
+    let is_safe = |byte: u8| byte.is_ascii_alphanumeric() || b"._-:/@+,".contains(&byte);
+    if !text.is_empty() && text.bytes().all(is_safe) {
+        return text.to_owned();
+    }
+    if text.chars().all(is_visible) {
+        return format!("'{}'", text.replace('\'', r"'\''"));
+    }
+    let escaped =
+        |byte: u8| if is_safe(byte) { char::from(byte).to_string() } else { format!("\\x{byte:02x}") };
+    format!("$'{}'", text.bytes().map(escaped).collect::<String>())
+}
+
+/// Formats a command whose one argument is a name, which may look like an option.
+pub(crate) fn command_line(command: &str, name: &str, options: &str) -> String {
+    let word = shell_word(name);
+    let parts =
+        if name.starts_with('-') { [command, options, "--", &word] } else { [command, &word, options, ""] };
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(" ")
+}
+
+fn is_visible(c: char) -> bool {
+    if c.is_ascii() {
+        return !c.is_ascii_control();
+    }
+    // The standard library knows what is printable. Behind a letter, it leaves combining marks as they are.
+    String::from_iter(['a', c]).escape_debug().count() == 2 && !BLANK.iter().any(|blank| blank.contains(&c))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn what_a_terminal_would_hide_or_obey_is_escaped() {
+        for text in ["bestellungen-ü", "u\u{308}", "注文", "it's \"a\\b\"", "🦢"] {
+            assert_eq!(visible(text), text);
+        }
+        for c in
+            ['\n', '\x1b', '\u{9b}', '\u{a0}', '\u{200b}', '\u{202e}', '\u{2066}', '\u{2028}', '\u{3164}']
+        {
+            assert_eq!(visible(&format!("a{c}")), format!("a\\u{{{:x}}}", u32::from(c)));
+        }
+        assert_eq!(visible_lines("a\n\rb"), "a\n\\u{d}b");
+    }
+
+    #[test]
+    fn wide_characters_take_two_columns_and_combining_marks_none() {
+        assert_eq!(["ab", "ü", "u\u{308}", "注文", "🦢", "a'\\"].map(width), [2, 1, 1, 4, 2, 3]);
+    }
+
+    #[test]
+    fn a_shell_reads_a_quoted_name_as_it_was() {
+        for name in ["orders/0", "two words", "it's", "$HOME *", "~", "#a", "ü", "a\u{202e}'b"] {
+            let script = format!("printf '[%s]' {}", shell_word(name));
+            let printed = Command::new("bash").args(["-c", &script]).output().unwrap().stdout;
+            assert_eq!(String::from_utf8(printed).unwrap(), format!("[{name}]"));
+        }
+        assert_eq!(command_line("skein browse", "a b", "--parked"), "skein browse 'a b' --parked");
+        assert_eq!(command_line("skein browse", "-a", "--parked"), "skein browse --parked -- -a");
+    }
+}
