@@ -9,8 +9,13 @@ use std::{
 };
 
 use anyhow::{Context as _, Result, ensure};
-use skein_client::{Client, Message, QueueSettings};
-use skein_cluster_tests::{cluster::Cluster, scenario};
+use skein_client::{Client, Message, QueueSettings, Quota};
+use skein_cluster_tests::{
+    cluster::{Cluster, Setup},
+    pki::Authority,
+    scenario,
+    security::ADMIN,
+};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader, Lines},
     process::{Child, ChildStdout, Command},
@@ -47,6 +52,49 @@ async fn the_python_examples_do_what_they_say() {
     if let Err(error) = run_all(&python, &mut cluster).await {
         panic!("{error:#}\n\n{}", cluster.log_tails());
     }
+    let secure = Cluster::start_with(&Setup { node_count: 1, ..Setup::secure() }).await.unwrap();
+    if let Err(error) = run_secure(&python, &secure, &cluster).await {
+        panic!("{error:#}\n\n{}", secure.log_tails());
+    }
+}
+
+async fn run_secure(python: &Python, secure: &Cluster, open: &Cluster) -> Result<()> {
+    let (security, admin) = (secure.security().context("it is open")?, secure.admin_client().await?);
+    let (namespace, _) = admin.create_namespace("büro 1", Quota::default()).await?;
+    let (_, token) = admin.create_token(ADMIN, "python", None).await?;
+    let [ca, user, password] = security.admin_variables();
+    let (in_namespace, with_token) =
+        (("SKEIN_NAMESPACE", namespace.name), ("SKEIN_TOKEN", token.expose().to_owned()));
+    let servers = secure.addresses();
+    let publisher = python.with(&[&ca, &user, &password, &in_namespace]);
+    publisher.example(&servers, &["publisher.py", "--count", "3"]).await?.succeeded()?;
+    ensure!(admin.list_queues().await?.is_empty(), "the queue is in the default namespace");
+    let worker = python.with(&[&ca, &with_token, &in_namespace]);
+    worker.example(&servers, &["worker.py", "--count", "3"]).await?.succeeded()?.has("3 orders done")?;
+
+    let foreign = secure.dir().join("foreign.crt");
+    fs::write(&foreign, Authority::new("Another CA")?.cert_pem())?;
+    let (foreign, wrong) =
+        (("SKEIN_CA", foreign.display().to_string()), ("SKEIN_PASSWORD", "wrong".to_owned()));
+    let by_other_name = format!("localhost:{}", secure.grpc_address(1)?.port());
+    let plain = open.grpc_address(open.running()[0])?.to_string();
+    let cases = [
+        (python.with(&[&foreign]), &servers[0], "not signed by the CA"),
+        (python.with(&[&ca]), &by_other_name, "not valid for this host name"),
+        (python.with(&[&ca]), &plain, "does not speak TLS"),
+        (python.with(&[]), &servers[0], "TLS_REQUIRED"),
+        (python.with(&[&ca]), &servers[0], "CREDENTIALS_MISSING"),
+        (python.with(&[&ca, &user, &wrong]), &servers[0], "CREDENTIALS_INVALID"),
+    ];
+    for (python, server, cause) in cases {
+        let printed = python.example(std::slice::from_ref(server), &["publisher.py"]).await?;
+        printed.has(cause)?;
+        ensure!(
+            printed.status.code() == Some(1) && printed.has("trying").is_err(),
+            "it was retried: {printed}"
+        );
+    }
+    Ok(())
 }
 
 async fn run_all(python: &Python, cluster: &mut Cluster) -> Result<()> {
@@ -166,6 +214,8 @@ struct Python {
     /// The code that is generated from the schema. It lies elsewhere than the examples, so that the work tree stays as
     /// it is.
     stubs: PathBuf,
+    /// More environment variables for the examples.
+    variables: Vec<(&'static str, String)>,
 }
 
 impl Python {
@@ -174,7 +224,8 @@ impl Python {
     async fn prepare() -> Result<Result<Self, String>> {
         let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("python-examples");
         let venv = dir.join("venv");
-        let python = Self { program: venv.join("bin/python"), stubs: dir.join("stubs") };
+        let python =
+            Self { program: venv.join("bin/python"), stubs: dir.join("stubs"), variables: Vec::new() };
         if !python.is_installed(&venv).await
             && let Err(why) = python.install(&venv).await?
         {
@@ -232,6 +283,11 @@ impl Python {
         Ok(Ok(()))
     }
 
+    fn with(&self, variables: &[&(&'static str, String)]) -> Self {
+        let variables = variables.iter().map(|variable| (*variable).clone()).collect();
+        Self { program: self.program.clone(), stubs: self.stubs.clone(), variables }
+    }
+
     /// Runs an example to its end.
     async fn example(&self, servers: &[String], arguments: &[&str]) -> Result<Printed> {
         let ended = time::timeout(EXAMPLE_LIMIT, self.start(servers, arguments)?.end()).await;
@@ -241,7 +297,7 @@ impl Python {
     /// Starts an example.
     fn start(&self, servers: &[String], arguments: &[&str]) -> Result<Example> {
         let mut command = Command::new(&self.program);
-        command.args(arguments).current_dir(examples());
+        command.args(arguments).current_dir(examples()).envs(self.variables.iter().cloned());
         command.env("SKEIN_SERVERS", servers.join(",")).env("PYTHONPATH", &self.stubs);
         Example::start(&mut command)
     }
