@@ -16,6 +16,7 @@ mod queues;
 mod reaching;
 mod redrive;
 mod request;
+mod security;
 mod topics;
 
 use std::time::Duration;

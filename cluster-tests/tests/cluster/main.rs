@@ -44,6 +44,7 @@ mod relays;
 mod replay;
 mod requests;
 mod rules;
+mod secure_clients;
 mod securing;
 mod shop;
 mod space;
