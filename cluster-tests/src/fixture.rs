@@ -88,9 +88,11 @@ pub async fn compare(fixture: &Path, programs: &Programs) -> Result<()> {
 /// # Errors
 /// When a command fails, or the directory lacks a sealed segment, a checkpoint or a tail of the log.
 pub async fn write(fixture: &Path, programs: &Programs) -> Result<()> {
-    let Script { steps, mut openings } = Script::parse(&fs::read_to_string(directory().join("script.txt"))?)?;
+    let script = fs::read_to_string(directory().join("script.txt"))?;
     let mut node = LoneNode::prepare(programs).await?;
     node.start(0).await?;
+    let level = node.cluster.topology(NODE).await?.feature_level;
+    let Script { steps, mut openings } = Script::parse(&script, level)?;
     for step in steps {
         match step {
             Step::Run(command) => drop(node.run(&command).await?),

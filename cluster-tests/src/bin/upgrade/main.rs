@@ -23,7 +23,7 @@ enum Arguments {
     },
     /// Writes a data directory and its transcript into a folder of cluster-tests/fixtures.
     Fixture {
-        /// The folder's name, such as format-2.
+        /// The folder's name, such as level-3.
         name: String,
         /// The directory with the skein-node and skein that write it.
         programs: PathBuf,
