@@ -76,7 +76,9 @@ async fn run_secure(python: &Python, secure: &Cluster, open: &Cluster) -> Result
     fs::write(&foreign, Authority::new("Another CA")?.cert_pem())?;
     let (foreign, wrong) =
         (("SKEIN_CA", foreign.display().to_string()), ("SKEIN_PASSWORD", "wrong".to_owned()));
-    let by_other_name = format!("localhost:{}", secure.grpc_address(1)?.port());
+    // The same address, written in a way that the certificate does not have.
+    let address = secure.grpc_address(1)?;
+    let by_other_name = format!("[::ffff:{}]:{}", address.ip(), address.port());
     let plain = open.grpc_address(open.running()[0])?.to_string();
     let cases = [
         (python.with(&[&foreign]), &servers[0], "not signed by the CA"),

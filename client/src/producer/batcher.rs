@@ -268,9 +268,14 @@ impl Batcher {
         self.stream_waker = Some(waker.clone());
     }
 
+    /// Notes that the node has allowed the current stream, and may store its batches from now on.
+    pub(super) const fn accepted(&mut self) {
+        self.is_stream_open = true;
+    }
+
     /// Lowers the limits to those of the node.
     pub(super) fn opened(&mut self, opened: &node::PublishOpened) {
-        (self.last_failure, self.is_stream_open) = (None, true);
+        self.last_failure = None;
         let at_most = |limit: &mut usize, told: u64| {
             if told != 0 {
                 *limit = (*limit).min(usize::try_from(told).unwrap_or(usize::MAX));

@@ -182,6 +182,7 @@ impl Session {
             cause = &mut overdue => return End::Failed(cause),
             _ = route_watch.better(&self.client, &mut self.topology, self.shard) => return End::Moved,
         };
+        self.shared.lock().accepted();
         let mut is_open = false;
         loop {
             tokio::select! {

@@ -48,7 +48,7 @@ fn a_denial_ends_the_producer_and_leaves_unknown_what_an_open_stream_carried() {
         let (mut batcher, now) = (batcher(1), Instant::now());
         batcher.begin_stream();
         if is_open {
-            batcher.opened(&node::PublishOpened::default());
+            batcher.accepted();
         }
         let sent = push(&mut batcher, now);
         assert_eq!(sequences(&mut batcher), [1]);
