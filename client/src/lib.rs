@@ -123,6 +123,10 @@ pub use crate::topology::MemberState as NodeStanding;
 mod guide {
     #[doc = include_str!("../../README.md")]
     struct Readme;
+    #[doc = include_str!("../../docs/guide/connecting.md")]
+    struct Connecting;
+    #[doc = include_str!("../../docs/guide/users.md")]
+    struct Users;
     #[doc = include_str!("../../docs/guide/publishing.md")]
     struct Publishing;
     #[doc = include_str!("../../docs/guide/consuming.md")]
