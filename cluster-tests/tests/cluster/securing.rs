@@ -189,13 +189,15 @@ impl Operator<'_> {
         let warnings = access.get_security(GetSecurityRequest {}).await?.into_inner().warnings;
         let status = self.skein(&["cluster", "status"], "").await?;
         ensure!(warnings.iter().all(|warning| status.contains(&warning.text)), "{warnings:?} in {status}");
-        ensure!(status.contains("TLS") == are_expected, "{status}");
+        let says =
+            |text: &str| ["in plain text", "requires no authentication"].map(|words| text.contains(words));
+        ensure!(says(&status) == [are_expected; 2], "{status}");
         for node_id in self.cluster().node_ids() {
             let warns = warnings.iter().any(|warning| warning.node_id == node_id);
             ensure!(warns == are_expected, "node {node_id}: {warnings:?}");
             let log = self.cluster().log_text(node_id)?;
-            let logs = log.lines().any(|line| line.contains("WARN") && line.contains("RUNBOOK"));
-            ensure!(logs == are_expected, "node {node_id}: {log}");
+            let warned: String = log.lines().filter(|line| line.contains("WARN")).collect();
+            ensure!(says(&warned) == [are_expected; 2], "node {node_id}: {log}");
         }
         Ok(())
     }
