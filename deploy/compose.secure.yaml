@@ -16,8 +16,15 @@ services:
     build:
       context: ..
       dockerfile: deploy/Dockerfile
-    # For clients on other machines, add the name by which they reach this one: --san, NAME.
-    command: [init, --if-absent, --shared, --hosts, "skein-{node_id}", --out, /var/lib/skein]
+    # For clients on other machines, add the name by which they reach this one: --san=NAME.
+    command:
+      - init
+      - --if-absent
+      - --shared
+      - --name=skein
+      - --hosts=skein-{node_id}
+      - --clients=127.0.0.1:710{node_id}
+      - --out=/var/lib/skein
     # A new volume at this path belongs to the image's user, so the nodes can read keys that nobody else can.
     volumes: ["secrets:/var/lib/skein"]
     network_mode: none

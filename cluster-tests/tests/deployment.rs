@@ -37,6 +37,7 @@ struct Members {
 struct Member {
     node_id: i64,
     grpc: String,
+    clients: Option<String>,
     http: String,
 }
 
@@ -176,7 +177,7 @@ fn the_services_of_compose_are_the_members_of_its_configuration() {
     let [grpc_port, http_port] = config.ports();
     let members = config.cluster.members;
     assert_eq!(compose["services"].as_mapping().unwrap().len(), members.len());
-    for Member { node_id, grpc, http } in members {
+    for Member { node_id, grpc, http, .. } in members {
         let name = format!("skein-{node_id}");
         assert_eq!((grpc, http), (format!("{name}:{grpc_port}"), format!("{name}:{http_port}")));
         let service = &compose["services"][&name];
@@ -340,7 +341,8 @@ fn secure_compose_extends_every_node_and_mounts_what_init_writes() {
     }
     let service = &secure["services"]["init"];
     let command = strings(&service["command"]);
-    let [arguments @ .., "--out", out] = command.as_slice() else { panic!("{command:?}") };
+    let (out, arguments) = command.split_last().unwrap();
+    let out = out.strip_prefix("--out=").unwrap();
     assert_eq!(strings(&service["volumes"]), [format!("secrets:{out}")]);
     let dir = init(arguments.iter().copied()).unwrap();
     let written = dir.path().join("shared/node.toml");
