@@ -54,6 +54,7 @@ mod stock_clients;
 mod succession;
 mod sweep;
 mod teardown;
+mod tls;
 mod together;
 mod topic_partitions;
 mod topics;

@@ -22,7 +22,7 @@ use skein_proto::{
     },
     peer::{HelloRequest, peer_client::PeerClient},
 };
-use tokio::{net::TcpStream, time};
+use tokio::{io::AsyncWriteExt as _, net::TcpStream, time};
 use tonic::{
     Code,
     transport::{Channel, Endpoint},
@@ -40,7 +40,7 @@ const CARRIES_ON: usize = 100;
 /// The nodes' limit of connections in the tests that reach it.
 const CONNECTIONS_MAX: usize = 30;
 
-/// The connections that a flood holds to each node: more than its limit and its slots on probation.
+/// The connections that a flood holds to each node: more than its limit and its reserve for peers.
 const FLOOD_CONNECTIONS: usize = 120;
 
 const QUEUE: &str = "orders";
@@ -255,7 +255,10 @@ async fn flood(addresses: [SocketAddr; 2]) -> Result<()> {
     let mut held = VecDeque::new();
     loop {
         for address in addresses {
-            held.push_back(TcpStream::connect(address).await?);
+            let mut stream = TcpStream::connect(address).await?;
+            // A connection that says nothing takes no slot.
+            stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n").await?;
+            held.push_back(stream);
             if held.len() > addresses.len() * FLOOD_CONNECTIONS {
                 held.remove(addresses.len() * CONNECTIONS_MAX);
             }

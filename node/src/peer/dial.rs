@@ -133,7 +133,13 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::env::net::memory::MemoryNetwork;
+    use crate::{
+        env::net::memory::MemoryNetwork,
+        tls::{
+            Protocol,
+            testing::{Files, Issued},
+        },
+    };
 
     const TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -153,9 +159,31 @@ mod tests {
         let mut listener = network.listen(([127, 0, 0, 1], 3).into()).await.unwrap();
         let hang_up = async {
             let _socket = listener.accept().await.unwrap();
-            tokio::time::sleep(TIMEOUT).await;
+            time::sleep(TIMEOUT).await;
         };
         let ((never_sent, _), ()) = tokio::join!(call("http://127.0.0.1:3"), hang_up);
         assert!(!never_sent);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_was_never_sent_if_the_handshake_fails_and_a_frozen_node_is_silent() {
+        let (network, ca): (Arc<dyn Network>, _) = (Arc::new(MemoryNetwork::default()), Issued::ca("ca"));
+        let tls = Files::new(&ca.node(1), &ca.cert).load(1).unwrap();
+        let mut listener = network.listen(([127, 0, 0, 1], 1).into()).await.unwrap();
+        let call = async || {
+            let dialer = Dialer::new(&network, TIMEOUT, Some(&tls), Some(NodeId::new(2)));
+            let (channel, began) =
+                (dialer.dial(&Endpoint::from_static("http://127.0.0.1:1")), Instant::now());
+            let status = PeerClient::new(channel).hello(HelloRequest::default()).await.unwrap_err();
+            assert!(was_never_sent(&status), "{status}");
+            (status.message().to_owned(), began.elapsed())
+        };
+        let wrong_node = async {
+            let (socket, _) = listener.accept().await.unwrap();
+            assert!(tls.accept(socket, bytes::BytesMut::new(), Protocol::Http2).await.is_err());
+        };
+        let ((why, took), ()) = tokio::join!(call(), wrong_node);
+        assert!(why.ends_with("its certificate is of node 1, not of node 2") && took.is_zero(), "{why}");
+        assert_eq!(call().await.1, HANDSHAKE_TIMEOUT);
     }
 }

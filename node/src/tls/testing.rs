@@ -1,1 +1,94 @@
-//! Tests.
+//! CAs, certificates and files for tests.
+
+use std::{path::Path, sync::Arc};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
+    KeyPair, SanType,
+};
+use skein_proto::ids::NodeId;
+
+use super::{NodeTls, TlsConfig, TlsError, TlsMode};
+use crate::{
+    clock::Clock,
+    disk::{self, faulty::FaultyDisk},
+    env::{Env, net::memory::MemoryNetwork},
+    random::Random,
+};
+
+/// A certificate and its key, as PEM.
+#[derive(Clone)]
+pub(crate) struct Issued {
+    pub(crate) cert: String,
+    pub(crate) key: String,
+}
+
+/// A node's files, on a disk in memory.
+pub(crate) struct Files {
+    pub(crate) env: Env,
+    pub(crate) config: TlsConfig,
+}
+
+/// Returns what a certificate says that is valid for centuries, for servers and clients.
+pub(crate) fn params(common_name: &str, uris: &[&str]) -> CertificateParams {
+    let mut params = CertificateParams::default();
+    params.distinguished_name = DistinguishedName::new();
+    params.distinguished_name.push(DnType::CommonName, common_name);
+    params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
+    params.extended_key_usages =
+        vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
+    params
+}
+
+pub(crate) fn ca_params(name: &str) -> CertificateParams {
+    let mut params = params(name, &[]);
+    params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    params
+}
+
+impl Issued {
+    pub(crate) fn ca(name: &str) -> Self {
+        let key = KeyPair::generate().unwrap();
+        Self { cert: ca_params(name).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
+    }
+
+    pub(crate) fn sign(&self, params: &CertificateParams) -> Self {
+        let issuer = Issuer::from_ca_cert_pem(&self.cert, KeyPair::from_pem(&self.key).unwrap()).unwrap();
+        let key = KeyPair::generate().unwrap();
+        Self { cert: params.signed_by(&key, &issuer).unwrap().pem(), key: key.serialize_pem() }
+    }
+
+    /// Signs the certificate of a node of the cluster `flock`.
+    pub(crate) fn node(&self, node: u64) -> Self {
+        self.sign(&params("node", &[&format!("skein://flock/node/{node}")]))
+    }
+}
+
+impl Files {
+    pub(crate) fn new(own: &Issued, ca: &str) -> Self {
+        let network = Arc::new(MemoryNetwork::default());
+        let env = Env::new(Clock::real(), Random::seeded(1), Arc::new(FaultyDisk::new(1)), network);
+        let [cert, key, ca_path] = ["cert", "key", "ca"].map(|name| Path::new("tls").join(name));
+        let config =
+            TlsConfig { cert, key, ca: ca_path, ca_key: None, client_ca: None, mode: TlsMode::Require };
+        let files = Self { env, config };
+        files.write("cert", &own.cert);
+        files.write("key", &own.key);
+        files.write("ca", ca);
+        files
+    }
+
+    pub(crate) fn with_client_ca(mut self, ca: &str) -> Self {
+        self.write("client-ca", ca);
+        self.config.client_ca = Some("tls/client-ca".into());
+        self
+    }
+
+    pub(crate) fn write(&self, name: &str, text: &str) {
+        disk::replace_text(self.env.disk().as_ref(), Path::new("tls"), name, text).unwrap();
+    }
+
+    pub(crate) fn load(&self, node: u64) -> Result<NodeTls, TlsError> {
+        NodeTls::load(&self.env, &self.config, NodeId::new(node))
+    }
+}
