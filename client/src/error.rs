@@ -302,6 +302,9 @@ pub enum RequestError {
     /// Answers cannot be read any more, for example because the reply queue was deleted.
     #[error("the reply queue cannot be read any more; make another requester")]
     NotRead,
+    /// Answers cannot be read, because TLS, the login or a permission fails. The request may have been handled.
+    #[error("the reply queue cannot be read: {0}")]
+    Refused(Cause),
 }
 
 impl RequestError {
@@ -310,6 +313,7 @@ impl RequestError {
     pub fn reason(&self) -> Reason {
         match self {
             Self::NotSent(error) => error.reason(),
+            Self::Refused(cause) => cause.reason,
             _ => Reason::Unspecified,
         }
     }
@@ -320,7 +324,7 @@ impl RequestError {
         match self {
             Self::NotSent(error) => error.is_retryable(),
             Self::TimedOut { .. } | Self::TooMany { .. } => true,
-            Self::SameCorrelationId { .. } | Self::NotRead => false,
+            Self::SameCorrelationId { .. } | Self::NotRead | Self::Refused(_) => false,
         }
     }
 }

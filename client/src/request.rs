@@ -9,7 +9,11 @@ use std::{
 use tokio::{sync::oneshot, time};
 
 use crate::{
-    client::Client, consumer::Consumer, error::RequestError, message::Message, settings::QueueSettings,
+    client::Client,
+    consumer::Consumer,
+    error::{ConsumeError, RequestError},
+    message::Message,
+    settings::QueueSettings,
 };
 
 /// The most requests of one requester that may wait for their answers.
@@ -48,9 +52,11 @@ pub struct Requester {
     _lives: oneshot::Sender<()>,
 }
 
-/// The requests that wait for an answer, by correlation id; `None` once answers cannot be read any more.
+/// The requests that wait for an answer, by correlation id; or why answers cannot be read any more.
 #[derive(Debug)]
-struct Waiting(Mutex<Option<HashMap<String, oneshot::Sender<Message>>>>);
+struct Waiting(Mutex<Result<Answers, RequestError>>);
+
+type Answers = HashMap<String, oneshot::Sender<Message>>;
 
 /// Stops waiting for an answer when it is dropped, whatever the reason.
 struct Waits {
@@ -69,7 +75,7 @@ impl Client {
         let settings = QueueSettings { expires: Some(REPLY_QUEUE_EXPIRES), ..QueueSettings::default() };
         self.create_queue(&reply_queue, settings).await?;
         let replies = self.consumer(&reply_queue, REPLY_GROUP).build().await?;
-        let waiting = Arc::new(Waiting(Mutex::new(Some(HashMap::new()))));
+        let waiting = Arc::new(Waiting(Mutex::new(Ok(HashMap::new()))));
         let (lives, ended) = oneshot::channel();
         tokio::spawn(hand_out(replies, Arc::clone(&waiting), ended));
         Ok(Requester { client: self.clone(), reply_queue, waiting, _lives: lives })
@@ -99,7 +105,9 @@ impl Requester {
         let ask = async {
             self.client.send(queue, vec![message]).await?;
             // The sender is dropped only with this call, or when answers are not read any more.
-            answered.await.map_err(|_| RequestError::NotRead)
+            answered
+                .await
+                .map_err(|_| self.waiting.lock().as_ref().err().cloned().unwrap_or(RequestError::NotRead))
         };
         time::timeout(timeout, ask).await.unwrap_or(Err(RequestError::TimedOut { timeout }))
     }
@@ -124,7 +132,7 @@ impl Waiting {
         answer: oneshot::Sender<Message>,
     ) -> Result<Waits, RequestError> {
         let mut lock = self.lock();
-        let waiting = lock.as_mut().ok_or(RequestError::NotRead)?;
+        let waiting = lock.as_mut().map_err(|error| error.clone())?;
         if waiting.len() >= REQUESTS_WAITING_MAX {
             return Err(RequestError::TooMany { max: REQUESTS_WAITING_MAX });
         }
@@ -137,20 +145,20 @@ impl Waiting {
 
     /// Passes an answer to the request that waits for it. If there is none, the answer came too late, or twice.
     fn answer(&self, message: Message) {
-        let waits = self.lock().as_mut().and_then(|waiting| waiting.remove(&message.correlation_id));
+        let waits = self.lock().as_mut().ok().and_then(|waiting| waiting.remove(&message.correlation_id));
         if let Some(waits) = waits {
             let _ = waits.send(message);
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<HashMap<String, oneshot::Sender<Message>>>> {
+    fn lock(&self) -> MutexGuard<'_, Result<Answers, RequestError>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl Drop for Waits {
     fn drop(&mut self) {
-        if let Some(waiting) = self.waiting.lock().as_mut() {
+        if let Ok(waiting) = self.waiting.lock().as_mut() {
             waiting.remove(&self.correlation_id);
         }
     }
@@ -158,15 +166,21 @@ impl Drop for Waits {
 
 /// Passes answers to the waiting requests, until the requester has ended or the queue cannot be read any more.
 async fn hand_out(mut replies: Consumer, waiting: Arc<Waiting>, mut ended: oneshot::Receiver<()>) {
-    loop {
+    let why = loop {
         let next = tokio::select! {
             next = replies.next() => next,
-            _ = &mut ended => break,
+            _ = &mut ended => None,
         };
-        let Some(Ok(delivery)) = next else { break };
+        let delivery = match next {
+            Some(Ok(delivery)) => delivery,
+            Some(Err(ConsumeError::NotAccepted(cause))) if cause.bars_connection() => {
+                break RequestError::Refused(cause);
+            }
+            _ => break RequestError::NotRead,
+        };
         // The answer is passed on below, or no request waits for it: either way it need not come again.
         drop(delivery.ack());
         waiting.answer(delivery.message);
-    }
-    *waiting.lock() = None;
+    };
+    *waiting.lock() = Err(why);
 }

@@ -244,7 +244,9 @@ impl Client {
         match answer {
             // One queue of the topic is full, but others may have stored the batch.
             Err(Error::NotAccepted(cause))
-                if cause.reason == Reason::QueueFull && self.may_be_topic(destination).await =>
+                if matches!(cause.reason, Reason::QueueFull | Reason::QuotaExceeded)
+                    && !cause.was_never_sent()
+                    && self.may_be_topic(destination).await =>
             {
                 Err(Error::OutcomeUnknown(cause))
             }

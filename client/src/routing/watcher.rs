@@ -2,7 +2,7 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use skein_proto::broker::{WatchClusterRequest, cluster_client::ClusterClient};
+use skein_proto::broker::{Reason, WatchClusterRequest, cluster_client::ClusterClient};
 use tokio::time;
 
 use super::{Router, connection::Connection, lock};
@@ -66,10 +66,11 @@ impl Router {
         Some(connection)
     }
 
-    /// Dials a few of the addresses without a connection, other ones each turn. Only calls repeat a failed login.
+    /// Dials a few of the addresses without a connection, other ones each turn. Only calls repeat a refused login.
     fn dial_some(&self, turn: usize) {
         let mut addresses = self.addresses();
-        let is_denied = |address: &str| self.pool.failure(address).is_some_and(|cause| cause.is_denial());
+        let is_refusal = |cause: Cause| cause.is_denial() || cause.reason == Reason::QuotaExceeded;
+        let is_denied = |address: &str| self.pool.failure(address).is_some_and(is_refusal);
         addresses.retain(|address| self.pool.get(address).is_none() && !is_denied(address));
         let first = turn * WATCHED_NODES % addresses.len().max(1);
         addresses.iter().cycle().skip(first).take(WATCHED_NODES).for_each(|address| self.pool.dial(address));

@@ -284,6 +284,10 @@ async fn requests_need_what_the_guide_says(cluster: &Cluster, admin: &Client) ->
     ensure!(answer.body == "geese");
     requester.close().await;
     ensure!(admin.list_queues_with_prefix("reply.").await?.is_empty());
+
+    admin.set_permission("asker", Permission::new("default").publish(["tax"]).configure(["reply.*"])).await?;
+    let deaf = asker.requester().await?.request("tax", Message::new("ducks"), LIMIT).await;
+    ensure!(deaf.as_ref().is_err_and(|error| error.reason() == Reason::AccessDenied), "{deaf:?}");
     Ok(())
 }
 

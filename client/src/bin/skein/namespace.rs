@@ -86,5 +86,6 @@ pub(crate) async fn run(client: &Client, command: NamespaceCommand, output: &Out
 }
 
 fn value(namespace: &Namespace) -> Value {
-    json!({ "namespace": namespace.name, "queue_count": namespace.queue_count, "quota": quota::value(&namespace.quota) })
+    let Namespace { name, queue_count, quota, .. } = namespace;
+    json!({ "namespace": name, "queue_count": queue_count, "quota": quota::value(quota) })
 }

@@ -105,12 +105,11 @@ impl Contexts {
     }
 
     fn read(path: &Path) -> anyhow::Result<Self> {
-        let text = match fs::read_to_string(path) {
-            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-                return Ok(Self::default());
-            }
-            read => read.with_context(|| format!("cannot read {}", path.display()))?,
-        };
+        // That includes a home directory that this user may not enter, as after sudo.
+        if !path.exists() {
+            return Ok(Self::default());
+        }
+        let text = fs::read_to_string(path).with_context(|| format!("cannot read {}", path.display()))?;
         // The parser's error quotes the line, which may hold a secret.
         toml::from_str(&text).map_err(|error| {
             let start = error.span().map_or(0, |span| span.start);
