@@ -27,15 +27,11 @@ use crate::{
 /// handshake: the failure detector, which waits less, must see that as silence and not as a refusal.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Returns a channel in plain text that connects on first use, and again whenever its connection is lost.
+/// Returns a channel that connects on first use, and again whenever its connection is lost: to any node of the cluster
+/// that this node's certificate names, and with TLS if its mode says so.
 ///
 /// The endpoint must have no connect timeout of its own: tonic would report that as another error than
 /// [`tonic::ConnectError`], by which [`skein_proto::status::was_never_sent`] knows a call that had no effect.
-pub(crate) fn dial(network: &Arc<dyn Network>, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
-    Dialer::new(network, connect_timeout, None, None).dial(endpoint)
-}
-
-/// Like [`dial`], to any node of the cluster that this node's certificate names, and with TLS if its mode says so.
 pub(crate) fn dial_member(
     network: &Arc<dyn Network>,
     endpoint: &Endpoint,
@@ -45,7 +41,7 @@ pub(crate) fn dial_member(
     Dialer::new(network, connect_timeout, tls, None).dial(endpoint)
 }
 
-/// Like [`dial`], with TLS as `config` says. The endpoint's scheme stays `http`.
+/// Like [`dial_member`], with TLS as `config` says. The endpoint's scheme stays `http`.
 pub(crate) fn dial_with_config(
     network: &Arc<dyn Network>,
     endpoint: &Endpoint,
@@ -54,6 +50,12 @@ pub(crate) fn dial_with_config(
 ) -> Channel {
     Dialer { encryption: Encryption::Fixed(config), ..Dialer::new(network, connect_timeout, None, None) }
         .dial(endpoint)
+}
+
+/// Like [`dial_member`], in plain text.
+#[cfg(test)]
+pub(crate) fn dial(network: &Arc<dyn Network>, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+    dial_member(network, endpoint, connect_timeout, None)
 }
 
 /// Makes the connections to one node.

@@ -22,7 +22,9 @@ mod transport;
 mod versions;
 
 pub use connections::{Connections, Members, Peer, is_host_and_port};
-pub(crate) use dial::{dial, dial_member, dial_with_config};
+#[cfg(test)]
+pub(crate) use dial::dial;
+pub(crate) use dial::{dial_member, dial_with_config};
 pub use failure_detector::{Dismissal, FailureDetector, PeerHealth};
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
 pub use service::{Identity, MemberList, PeerService};
