@@ -142,7 +142,7 @@ fn next_steps(options: &InitOptions, plan: &Plan, cluster: &str) -> String {
         });
         format!(
             "Copy these files beside each node's configuration, append security.toml to it, and restart the nodes one \
-             by one:\n{from}The nodes then accept TLS and logins. docs/security.md says how to require them.\n"
+             by one:\n{from}The nodes then accept TLS and logins. deploy/RUNBOOK.md says how to require them.\n"
         )
     } else if options.shared {
         let run = each(&|id, host| {
@@ -159,9 +159,10 @@ fn next_steps(options: &InitOptions, plan: &Plan, cluster: &str) -> String {
         format!("Copy each node's directory to its host:\n{copy}\nStart the nodes:\n{run}")
     };
     format!(
-        "Wrote the cluster {cluster} to {}.\n\n{start}\nConnect as {admin}:\n  skein context add {cluster} --from {}\n  \
-         skein cluster status\n\nKeep the directory secret: it holds the CA's key and the password. The nodes' \
-         certificates last {} days;\nskein-node certificate renews them.\n",
+        "Wrote the cluster {cluster} to {}.\n\n{start}\nConnect as {admin}:\n  \
+         skein context add {cluster} --from {}\n  skein cluster status\n\n\
+         Keep the directory secret: it holds the CA's key and the password.\n\
+         The nodes' certificates last {} days; skein-node certificate renews them.\n",
         shell_word(&options.out),
         path(CLUSTER_FILE),
         pki::NODE_DAYS,
