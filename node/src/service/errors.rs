@@ -382,16 +382,7 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Error {
             Reason::SequenceTooOld,
             "the batch was stored long ago and its offsets are forgotten; do not send it again",
         ),
-        Outcome::QueueFull => Error::new(
-            ErrorKind::ResourceExhausted,
-            Reason::QueueFull,
-            format!(
-                "queue {queue:?} has no room for these messages within its max_messages and max_bytes; let its groups \
-                 ack some (with retention limits: purge it, or set max_age_ms), redrive or purge its parked messages, \
-                 publish fewer at once, raise the limits, or let the oldest go ({})",
-                command("queue update", queue, "--overflow drop-oldest")
-            ),
-        ),
+        Outcome::QueueFull => queue_full(queue),
         Outcome::PartitionsChanged => partitions_changed(queue),
         Outcome::TooManyIds => Error::new(
             ErrorKind::ResourceExhausted,
@@ -436,6 +427,16 @@ pub(super) fn from_outcome(outcome: &Outcome, queue: &str) -> Error {
         ),
         outcome => unreachable!("{outcome:?} is not a refusal"),
     }
+}
+
+fn queue_full(queue: &str) -> Error {
+    let message = format!(
+        "queue {queue:?} has no room for these messages within its max_messages and max_bytes; let its groups ack \
+         some (with retention limits: purge it, or set max_age_ms), redrive or purge its parked messages, publish \
+         fewer at once, raise the limits, or let the oldest go ({})",
+        command("queue update", queue, "--overflow drop-oldest")
+    );
+    Error::new(ErrorKind::ResourceExhausted, Reason::QueueFull, message)
 }
 
 pub(super) fn from_subscribe(error: SubscribeError, queue: &str, group: &str) -> Error {
