@@ -34,7 +34,7 @@ impl InternalClient for ApiCourier {
         queue: String,
         letters: DeadLetterBatch,
     ) -> BoxFuture<'static, Result<(), InternalClientError>> {
-        self.service().publish(queue, letters)
+        InternalClient::publish(&self.service(), queue, letters)
     }
 
     fn filter(&self, kept: &[u8]) -> FilterPredicate {

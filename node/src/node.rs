@@ -41,7 +41,6 @@ use crate::{
     datadir::{DataDir, DataDirError, NodeIdentity},
     env::Env,
     free_space::{self, DiskState},
-    http,
     joining::{self, JoinError},
     log::{Log, LogFailure, LogOptions, OpenError},
     peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport},
@@ -211,16 +210,14 @@ impl Node {
         let tls = security::load_tls(&env, &node_config, local.node, &background)?;
         let authenticator = Authenticator::new(&env, &node_config.auth)?;
         let listeners = Listeners::new(tls.clone());
-        let connections =
-            Connections::with_tls(env.clone(), local.members.clone(), identity_watch.clone(), tls);
-        let connections = Arc::new(connections?);
+        let (members, own) = (local.members.clone(), identity_watch.clone());
+        let connections = Arc::new(Connections::with_tls(env.clone(), members, own, tls)?);
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
         let late = LateParts { service: ServiceSlot::new(&node_config.auth), ..LateParts::default() };
         let peers = late.peer_service(&env, &identity_watch, &disk_watch, listeners.closed());
-        let limits = node_config.service_limits;
+        let (limits, slot) = (node_config.service_limits, late.service.clone());
         let (services, health) =
             services(peers, &identity_watch, &late.service, limits, listeners.closed()).await;
-        let slot = late.service.clone();
         listeners.serve_grpc(grpc_ports, &services, move || slot.requires_authentication());
 
         let mut owner = match local.owner.clone() {
@@ -248,14 +245,8 @@ impl Node {
         let controllers =
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
         let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
-        let (slot, has_joined) = (late.service, owner.has_joined());
-        let http_state = http::HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
-        let serving = Serving { authenticator, slot, health, is_founding, has_joined };
-        listeners.serve_http(
-            http_port,
-            http_state.with_metrics(serving.start(&node_config, &handles, &background)),
-        );
-        log_started(owner.node(), &node_config);
+        let serving = Serving { authenticator, slot: late.service, health, is_founding, owner: &owner };
+        listeners.serve_http(http_port, serving.start(&node_config, &handles, &log, &background));
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {
             drain,
@@ -359,12 +350,6 @@ fn flag_of(token: CancellationToken) -> watch::Receiver<bool> {
         flag.closed().await;
     });
     watched
-}
-
-fn log_started(node: NodeId, config: &NodeConfig) {
-    let (grpc, http) = (config.base.listen_grpc, config.base.listen_http);
-    let peer = config.listen_peer().map(tracing::field::display);
-    tracing::info!(%node, %grpc, peer, %http, "the node takes calls");
 }
 
 fn check_level(groups: &RaftGroups) -> Result<(), StartError> {

@@ -255,9 +255,8 @@ async fn check_listings(callers: &[(&str, Caller)]) -> Result<()> {
     // Pages of one, so that hidden queues lie before, between and behind them.
     loop {
         let after = names.last().cloned().unwrap_or_default();
-        let page =
-            others.queues().list_queues(ListQueuesRequest { after, page_size: 1, ..Default::default() });
-        let ListQueuesResponse { queues, more } = page.await?.into_inner();
+        let request = ListQueuesRequest { after, page_size: 1, ..Default::default() };
+        let ListQueuesResponse { queues, more } = others.queues().list_queues(request).await?.into_inner();
         ensure!(queues.len() == 1, "{queues:?} after {names:?}");
         names.extend(queues.into_iter().map(|queue| queue.name));
         if !more {

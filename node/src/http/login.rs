@@ -3,14 +3,13 @@
 use std::net::SocketAddr;
 
 use axum::{
-    extract::{ConnectInfo, Request, State, connect_info::Connected},
+    extract::{ConnectInfo, Request, State},
     http::{
         HeaderValue, StatusCode,
         header::{AUTHORIZATION, WWW_AUTHENTICATE},
     },
     middleware::Next,
     response::{IntoResponse as _, Response},
-    serve::{IncomingStream, Listener},
 };
 
 use super::HttpState;
@@ -18,16 +17,6 @@ use crate::{
     auth::Credentials,
     service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot},
 };
-
-/// Where a request comes from, by which failed logins are throttled.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct RemoteAddr(SocketAddr);
-
-impl<L: Listener<Addr = SocketAddr>> Connected<IncomingStream<'_, L>> for RemoteAddr {
-    fn connect_info(stream: IncomingStream<'_, L>) -> Self {
-        Self(*stream.remote_addr())
-    }
-}
 
 pub(super) async fn require_monitor(
     State(state): State<HttpState>,
@@ -40,7 +29,7 @@ pub(super) async fn require_monitor(
     else {
         return next.run(request).await;
     };
-    let remote_addr = request.extensions().get().map(|ConnectInfo(RemoteAddr(address))| *address);
+    let remote_addr = request.extensions().get().map(|ConnectInfo::<SocketAddr>(address)| *address);
     match authorize(&clients, remote_addr, request.headers().get(AUTHORIZATION).cloned()).await {
         Ok(()) => next.run(request).await,
         Err(error) => refusal(&error),

@@ -13,7 +13,14 @@ use std::{
     },
 };
 
-use axum::{Router, extract::State, http::StatusCode, middleware, routing::get, serve::Listener};
+use axum::{
+    Router,
+    extract::State,
+    http::StatusCode,
+    middleware,
+    routing::get,
+    serve::{Listener, ListenerExt as _},
+};
 
 use crate::{
     log::Log,
@@ -73,8 +80,9 @@ pub(crate) async fn serve_with_addresses<L: Listener<Addr = SocketAddr>>(
     state: HttpState,
     stop: impl Future<Output = ()> + Send + 'static,
 ) -> std::io::Result<()> {
-    let service = router(state).into_make_service_with_connect_info::<login::RemoteAddr>();
-    axum::serve(listener, service).with_graceful_shutdown(stop).await
+    let service = router(state).into_make_service_with_connect_info::<SocketAddr>();
+    // axum gives the addresses only of its own kinds of listener.
+    axum::serve(listener.tap_io(|_| ()), service).with_graceful_shutdown(stop).await
 }
 
 fn router(state: HttpState) -> Router {

@@ -2,12 +2,16 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_proto::ids::NodeId;
 use tonic_health::server::HealthReporter;
 
 use super::{level, services::open_to_clients};
 use crate::{
     auth::Authenticator,
     config::NodeConfig,
+    datadir::NodeIdentity,
+    http::HttpState,
+    log::Log,
     service::{NodeHandles, Service, ServiceSlot},
     shard::InternalClient,
     tasks::TaskGroup,
@@ -18,21 +22,26 @@ use crate::{
 const FIRST_ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// What the service needs, besides the parts of the node.
-pub(super) struct Serving {
+pub(super) struct Serving<'a> {
     pub(super) authenticator: Authenticator,
     pub(super) slot: ServiceSlot,
     pub(super) health: HealthReporter,
     /// Whether the node has just formed its cluster.
     pub(super) is_founding: bool,
-    /// Whether it has joined a cluster that others formed.
-    pub(super) has_joined: bool,
+    pub(super) owner: &'a NodeIdentity,
 }
 
-impl Serving {
-    /// Starts the service, and returns its metrics.
-    pub(super) fn start(self, config: &NodeConfig, handles: &Arc<NodeHandles>, tasks: &TaskGroup) -> Metrics {
-        let Self { authenticator, slot, health, is_founding, has_joined } = self;
-        let handles = Arc::clone(handles);
+impl Serving<'_> {
+    /// Starts the service, and returns what the HTTP listener reads.
+    pub(super) fn start(
+        self,
+        config: &NodeConfig,
+        handles: &Arc<NodeHandles>,
+        log: &Log,
+        tasks: &TaskGroup,
+    ) -> HttpState {
+        let Self { authenticator, slot, health, is_founding, owner } = self;
+        let (handles, has_joined) = (Arc::clone(handles), owner.has_joined());
         let service =
             Service::with_auth(Arc::clone(&handles), config.service_limits, &config.auth, authenticator);
         let (service, metrics) = (Arc::new(service), Metrics::default());
@@ -42,6 +51,7 @@ impl Serving {
         );
         handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
         tasks.spawn(Arc::clone(&service).run(config.base.data_dir.clone()));
+        let http = HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
         tasks.spawn(async move {
             if is_founding {
                 level::wait_first_raise(Arc::clone(&handles)).await;
@@ -49,6 +59,13 @@ impl Serving {
             }
             open_to_clients(service, handles, has_joined, slot, health).await;
         });
-        metrics
+        log_started(owner.node(), config);
+        http.with_metrics(metrics)
     }
+}
+
+fn log_started(node: NodeId, config: &NodeConfig) {
+    let (grpc, http) = (config.base.listen_grpc, config.base.listen_http);
+    let peer = config.listen_peer().map(tracing::field::display);
+    tracing::info!(%node, %grpc, peer, %http, "the node takes calls");
 }

@@ -42,7 +42,10 @@ macro_rules! unary_calls {
     ) => {
         #[tonic::async_trait]
         impl $trait for $type {
-            $(async fn $method(&self, mut request: Request<node::$request>) -> Result<Response<node::$response>, Status> {
+            $(async fn $method(
+                &self,
+                mut request: Request<node::$request>,
+            ) -> Result<Response<node::$response>, Status> {
                 let context = context_of(&mut request)?;
                 Ok(Response::new(self.0.service()?.$method(&context, request.into_inner()).await?))
             })*

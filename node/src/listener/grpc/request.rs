@@ -101,7 +101,7 @@ mod tests {
             let mut request = Request::new(());
             request.set_timeout(timeout);
             request.metadata_mut().insert("skein-forwarded", "1".parse().unwrap());
-            let context = context_of(&request);
+            let context = context_of(&mut request).unwrap();
             assert_eq!(
                 (context.deadline, context.origin),
                 (Some(tokio::time::Instant::now() + timeout), Origin::Client)

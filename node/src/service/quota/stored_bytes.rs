@@ -122,8 +122,8 @@ impl StoredBytes {
 fn refusal(kind: &str, name: &str, bytes: u64, quota: u64) -> Option<String> {
     (bytes >= quota).then(|| {
         format!(
-            "the queues of {kind} {name:?} store {bytes} bytes, and its quota is {quota}; consume, purge or delete what \
-             is kept, or raise the quota, and publish again"
+            "the queues of {kind} {name:?} store {bytes} bytes, and its quota is {quota}; consume, purge or delete \
+             what is kept, or raise the quota, and publish again"
         )
     })
 }
