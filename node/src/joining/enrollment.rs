@@ -259,7 +259,7 @@ mod tests {
             disk.restart();
             let node = Enrollment::load(&env, dir).unwrap().map(|record| record.node_id);
             for (node, name) in node.iter().flat_map(|node| [(node, files::NODE), (node, files::CA_KEY)]) {
-                assert_eq!(files::read(&env, &dir.join(TLS_DIR).join(name)).unwrap(), node.to_string());
+                assert_eq!(files::read(&env, &dir.join(TLS_DIR).join(name)).unwrap(), format!("{node}\n"));
             }
             found.insert(node);
             save(&env, 5).unwrap();
