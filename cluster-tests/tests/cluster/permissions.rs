@@ -6,7 +6,7 @@ use anyhow::{Context as _, Result, ensure};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::Message as _;
 use skein_cluster_tests::{cluster::Cluster, security, wait};
-use skein_proto::broker::*;
+use skein_proto::{broker::*, features::FeatureLevel};
 use tonic::{
     Code, Request, Status,
     client::Grpc,
@@ -113,6 +113,7 @@ fn queue_rows() -> Vec<Row> {
         "Topics/UpdateTopic" UpdateTopicRequest { name: "topic", alternate_queue: "q" } => "cpr admin";
         "Topics/UpdateTopic" UpdateTopicRequest { name: "topic", alternate_queue: "other" } => ADMIN;
         "Topics/DeleteTopic" DeleteTopicRequest { name: "gone" } => CONFIGURERS, TopicNotFound;
+        "Topics/GetTopic" GetTopicRequest { name: "parts/7" } => "monitor admin";
         "Topics/GetTopic" GetTopicRequest { name: "topic" } => DESCRIBERS;
         "Topics/ListTopics" ListTopicsRequest {} => IN_NAMESPACE;
         "Topics/Bind" BindRequest { topic: "topic", queue: "q" } => MOVERS;
@@ -206,6 +207,7 @@ async fn every_call_is_served_for_those_in_its_row_and_refused_for_all_others() 
         }
         ensure!(wrong.is_empty(), "{}", wrong.join("\n"));
         check_listings(&callers).await?;
+        check_forwarded_calls(cluster).await?;
         check_metrics(cluster, &callers).await
     })
     .await;
@@ -215,6 +217,8 @@ async fn prepare(cluster: &Cluster) -> Result<Vec<(&'static str, Caller)>> {
     let admin = Caller::admin(cluster, "shop")?;
     admin.create_namespace("shop").await?;
     admin.create_queue("q", QueueSettings::default()).await?;
+    // A namesake of a partition that `parts` does not have.
+    admin.topics().create_topic(CreateTopicRequest { name: "parts/7".into(), ..Default::default() }).await?;
     admin.create_queue("parts", QueueSettings { partitions: 2, ..Default::default() }).await?;
     for name in ["dead", "other", "other/1"] {
         let request = CreateQueueRequest { name: name.into(), settings: None, colocated_with: "q".into() };
@@ -284,6 +288,35 @@ async fn check_listings(callers: &[(&str, Caller)]) -> Result<()> {
     };
     refused(list(others).await, Reason::AccessDenied)?;
     refused(list(find(callers, "monitor")?).await, Reason::NamespaceNotFound).map(drop)
+}
+
+/// Forwards a call as a node would that has not learnt yet that authentication is required.
+async fn check_forwarded_calls(cluster: &Cluster) -> Result<()> {
+    use skein_proto::peer::{ForwardFrame, ForwardFrames, ForwardOpen, forwarding_client::ForwardingClient};
+    use tokio_stream::StreamExt as _;
+    for (principal, expected) in [("", Code::Unavailable), ("monitor", Code::Ok)] {
+        let (method, remote_address) = ("Queues/ListQueues".to_owned(), "127.0.0.1:9".to_owned());
+        let open = Some(ForwardOpen {
+            method,
+            remote_address,
+            principal: principal.to_owned(),
+            ..Default::default()
+        });
+        let frame = ForwardFrame { call_id: 1, open, messages: vec![Bytes::new()], ..Default::default() };
+        let frames = tokio_stream::once(ForwardFrames { frames: vec![frame], draining: false });
+        let mut request = Request::new(frames.chain(tokio_stream::pending()));
+        request.metadata_mut().insert("skein-source-node-id", 1.into());
+        request.metadata_mut().insert("skein-source-feature-level", FeatureLevel::NEWEST.get().into());
+        let mut answers =
+            ForwardingClient::new(cluster.peer_channel(1)?).forward(request).await?.into_inner();
+        let end = loop {
+            if let Some(end) = answer(&mut answers).await?.frames.into_iter().find_map(|frame| frame.end) {
+                break end;
+            }
+        };
+        ensure!(end.code == expected as i32, "{principal:?}: {end:?}");
+    }
+    Ok(())
 }
 
 async fn check_metrics(cluster: &Cluster, callers: &[(&str, Caller)]) -> Result<()> {
@@ -360,7 +393,7 @@ async fn revoke(admin: &Caller, user: &Caller, way: &str) -> Result<Reason> {
         "user" => drop(access.delete_user(DeleteUserRequest { name }).await?),
         // A user that has given its password may change it.
         _ => {
-            drop(user.access().set_password(SetPasswordRequest { user: name, password: "new".into() }).await?)
+            user.access().set_password(SetPasswordRequest { user: name, password: "new".into() }).await?;
         }
     }
     Ok(Reason::CredentialsInvalid)

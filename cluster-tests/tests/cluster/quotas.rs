@@ -4,7 +4,8 @@ use anyhow::{Result, ensure};
 use skein_cluster_tests::{cluster::Cluster, wait};
 use skein_proto::broker::{
     BindRequest, CreateTopicRequest, DeleteQueueRequest, ListQueuesRequest, PurgeQueueRequest, QueueSettings,
-    Quota, Reason, Role, UpdateNamespaceRequest, UpdateUserRequest,
+    Quota, Reason, ReceiveRequest, Retention, Role, SettleRequest, TokenNack, UpdateNamespaceRequest,
+    UpdateUserRequest,
 };
 
 use crate::callers::{ANSWER_LIMIT, Caller, answer, permission, refused, run};
@@ -122,6 +123,53 @@ async fn stored_bytes_are_added_up_over_all_shards() {
             wait::until("room", ANSWER_LIMIT, async || Ok(tenant.send("a", "m").await?)).await?;
         }
         Ok(())
+    })
+    .await;
+}
+
+/// Each group makes its own copy of a message that it gives up.
+#[tokio::test]
+async fn dead_letters_do_not_multiply_stored_bytes_without_bound() {
+    run(1, async |scenario| {
+        let (cluster, name) = (&scenario.cluster, TENANTS[1]);
+        let tenant = create_tenant(cluster, name).await?;
+        tenant.create_queue("dead", QueueSettings::default()).await?;
+        let retention = Retention::Limits.into();
+        let settings = QueueSettings {
+            dead_letter_queue: "dead".into(),
+            retention,
+            max_messages: 9,
+            ..Default::default()
+        };
+        tenant.create_queue("q", settings).await?;
+        tenant.send("q", &"x".repeat(10_000)).await?;
+        set_quota(cluster, name, Quota { stored_bytes: 8_000, ..Quota::default() }).await?;
+        for (group, stored) in [("first", "store 10"), ("second", "store 20")] {
+            wait::until("a measurement", ANSWER_LIMIT, async || {
+                let sentence = refused(tenant.send("dead", "").await, Reason::QuotaExceeded)?;
+                ensure!(sentence.contains(stored), "{sentence}");
+                Ok(())
+            })
+            .await?;
+            let (queue, group) = ("q".to_owned(), group.to_owned());
+            let request = ReceiveRequest {
+                queue: queue.clone(),
+                group: group.clone(),
+                wait_ms: 9_000,
+                ..Default::default()
+            };
+            let lease_token =
+                tenant.broker().receive(request).await?.into_inner().messages.remove(0).lease_token;
+            let nacks = vec![TokenNack { lease_token, reject: true, delay_ms: None }];
+            tenant.broker().settle(SettleRequest { queue, group, nacks, ..Default::default() }).await?;
+        }
+        wait::until("a refusal of the second copy", ANSWER_LIMIT, async || {
+            let is_refusal =
+                |line: &str| line.contains("dead letters could not be moved") && line.contains("quota");
+            ensure!(cluster.log_text(1)?.lines().any(is_refusal));
+            Ok(())
+        })
+        .await
     })
     .await;
 }

@@ -23,10 +23,12 @@ pub(super) async fn require_monitor(
     request: Request,
     next: Next,
 ) -> Response {
+    let catalog = state.api.groups.catalog().replica();
+    let is_closed = catalog.with_catalog(|catalog| catalog.access().is_authentication_required());
     // A node that is starting has metrics, but cannot check a login yet.
-    let Some(clients) =
-        state.clients.filter(|clients| clients.is_open() || clients.requires_authentication())
-    else {
+    let needs_login =
+        |clients: &ServiceSlot| is_closed || clients.is_open() || clients.requires_authentication();
+    let Some(clients) = state.clients.filter(needs_login) else {
         return next.run(request).await;
     };
     let remote_addr = request.extensions().get().map(|ConnectInfo::<SocketAddr>(address)| *address);

@@ -17,6 +17,8 @@ pub struct RequestContext {
     pub principal: Principal,
     /// How the principal has proved who it is. Only the node that the client is connected to knows.
     pub login: Option<Login>,
+    /// Whether the client has presented any, even if they were not looked at.
+    pub(super) has_credentials: bool,
     /// The namespace of the names in a client's request. Behind the guard, names are qualified.
     pub namespace: Cow<'static, str>,
     /// How it reached this node.
@@ -56,7 +58,16 @@ impl RequestContext {
     #[must_use]
     pub const fn client(principal: Principal, remote_addr: Option<SocketAddr>) -> Self {
         let (origin, namespace) = (Origin::Client, Cow::Borrowed(DEFAULT_NAMESPACE));
-        Self { principal, login: None, namespace, origin, remote_addr, deadline: None, evict: None }
+        Self {
+            principal,
+            login: None,
+            has_credentials: false,
+            namespace,
+            origin,
+            remote_addr,
+            deadline: None,
+            evict: None,
+        }
     }
 
     pub(super) fn internal() -> Self {

@@ -123,6 +123,7 @@ impl Service {
     /// Ends streams that have lost their rights, keeps quotas, and resets passwords on request. Never returns.
     pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
         tokio::join!(
+            self.guard.catch_up_once(),
             self.guard.revoke_continually(),
             self.quotas.follow(&self.handles),
             Box::pin(self.access.reconcile(data_dir)),

@@ -2,16 +2,20 @@
 
 use std::sync::Arc;
 
-use skein_proto::node::{
-    BindRequest, BindResponse, Binding as BindingInfo, CreateTopicRequest, CreateTopicResponse,
-    DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
-    ListTopicsResponse, Reason, Topic as TopicInfo, UnbindRequest, UnbindResponse, UpdateTopicRequest,
-    UpdateTopicResponse,
+use skein_proto::{
+    limits::NAME_BYTES_MAX,
+    names,
+    node::{
+        BindRequest, BindResponse, Binding as BindingInfo, CreateTopicRequest, CreateTopicResponse,
+        DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
+        ListTopicsResponse, Reason, Topic as TopicInfo, UnbindRequest, UnbindResponse, UpdateTopicRequest,
+        UpdateTopicResponse,
+    },
 };
 
 use super::{access, catalog_writer::CatalogWriter};
 use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, Topic},
+    broker::{Binding, Catalog, CatalogCommand, CatalogOutcome, Topic},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors, filter,
         guard::Rights,
@@ -28,6 +32,9 @@ const PAGE_MAX: u32 = 1_000;
 
 /// A page ends with the topic that brings the number of bindings to this.
 const PAGE_BINDINGS_MAX: usize = 1_000;
+
+/// What a binding takes in a response beside its name and its filter, at most.
+const BINDING_BYTES: usize = 12;
 
 /// The calls that manage topics.
 pub(in crate::service) struct TopicAdmin {
@@ -173,6 +180,10 @@ impl TopicAdmin {
         let BindRequest { topic, queue, filter } = request;
         check_names(&topic, &queue)?;
         let filter = filter::encode(filter.as_ref())?;
+        let catalog = self.handles.groups.catalog().replica();
+        if catalog.with_catalog(|catalog| would_outgrow_response(catalog, &topic, &queue, &filter)) {
+            return Err(self.topic_refused(&CatalogOutcome::TooManyBindings, &topic, &queue));
+        }
         let command = CatalogCommand::Bind { topic: topic.clone(), queue: queue.clone(), filter };
         Ok(BindResponse { changed: self.change_bindings(&command, &topic, &queue).await? })
     }
@@ -276,8 +287,8 @@ impl TopicAdmin {
             CatalogOutcome::TooManyBindings => {
                 let max = skein_proto::limits::TOPIC_BINDINGS_MAX;
                 let message = format!(
-                    "topic {topic:?} has as many bindings as it may: {max}, or 2 MiB of filters; take some away, or \
-                     use another topic"
+                    "topic {topic:?} has as many bindings as it may: {max}, 2 MiB of filters, or 4 MiB with their \
+                     names; take some away, or use another topic"
                 );
                 Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message)
             }
@@ -287,6 +298,19 @@ impl TopicAdmin {
     }
 }
 
+/// Whether a topic with this further binding could not be described any more. The core counts filters, not names.
+fn would_outgrow_response(catalog: &Catalog, topic: &str, queue: &str, filter: &[u8]) -> bool {
+    let Some(Topic { bindings, .. }) = catalog.topic(topic) else { return false };
+    let filter_bytes: usize = bindings.iter().map(|binding| binding.filter.len() + BINDING_BYTES).sum();
+    let room = response_size::ITEMS_BYTES_MAX.saturating_sub(filter_bytes + filter.len());
+    if bindings.len() * NAME_BYTES_MAX <= room {
+        return false;
+    }
+    let name_of = |binding: &Binding| catalog.target_name(binding.queue).unwrap_or_default();
+    let is_bound = bindings.iter().any(|binding| binding.filter == filter && name_of(binding) == queue);
+    !is_bound && bindings.iter().map(|binding| names::local(name_of(binding)).len()).sum::<usize>() > room
+}
+
 fn check_names(topic: &str, queue: &str) -> Result<(), Error> {
     resolver::check_topic_name(topic)?;
     resolver::check_queue_name(queue)
@@ -294,4 +318,36 @@ fn check_names(topic: &str, queue: &str) -> Result<(), Error> {
 
 fn some(name: &str) -> Option<String> {
     (!name.is_empty()).then(|| name.to_owned())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::broker::{EntryMeta, Settings};
+
+    #[test]
+    fn bindings_with_long_names_stop_before_a_response_is_too_large() {
+        for (queue, is_refused) in [("q".repeat(NAME_BYTES_MAX), true), ("q".to_owned(), false)] {
+            let (mut catalog, settings) = (Catalog::new(), Settings::default());
+            let filter = |number: u32| format!("{number:0>220}").into_bytes();
+            let mut commands = vec![
+                CatalogCommand::CreateQueue {
+                    name: queue.clone(),
+                    settings,
+                    shard_count: 1,
+                    colocated_with: None,
+                },
+                CatalogCommand::CreateTopic { name: "t".to_owned(), alternate: None },
+            ];
+            let bind = |number| CatalogCommand::Bind {
+                topic: "t".to_owned(),
+                queue: queue.clone(),
+                filter: filter(number),
+            };
+            commands.extend((0..8_500).map(bind));
+            catalog.apply(EntryMeta { index: 1, leader_time_ms: 0, replicated_index: 0 }, &commands);
+            assert_eq!(would_outgrow_response(&catalog, "t", &queue, &filter(8_500)), is_refused);
+            assert!(!would_outgrow_response(&catalog, "t", &queue, &filter(0)), "it exists");
+        }
+    }
 }

@@ -31,6 +31,9 @@ async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut repli
     let context = context_of(&header, evict.clone());
     let serving = async {
         let service = slot.service()?;
+        if header.method != node::JoinNodeRequest::METHOD {
+            service.guard.admit_forwarded(&context)?;
+        }
         let first = requests.message().await.ok_or_else(|| malformed("it has no request"))?;
         let call = Forwarded { service, context: &context, replies: &replies };
         call.start(&header, first, requests)?.await

@@ -32,7 +32,7 @@ use super::{
 };
 use crate::{
     auth::{Authenticator, Credentials, Login, LoginError},
-    broker::{Access, Role},
+    broker::{Access, Catalog, Role},
     clock::Clock,
     config::AuthConfig,
     telemetry::Metrics,
@@ -40,6 +40,9 @@ use crate::{
 
 /// How often open calls are checked. This is how long they may outlive their rights.
 const RECHECK_EVERY: Duration = Duration::from_millis(500);
+
+/// The pause of a node that has started, and has found no leader of the catalog yet.
+const CATCH_UP_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// The guard of one node.
 pub(super) struct Guard {
@@ -103,6 +106,7 @@ impl Guard {
         credentials: Option<Result<Credentials, LoginError>>,
     ) -> Result<RequestContext, Error> {
         let mut access = self.view.current();
+        context.has_credentials = credentials.is_some();
         // A proxy may add credentials of its own to the calls of a cluster that has never asked for any.
         let Some(credentials) = credentials.filter(|_| self.view.is_in_use(&access)) else {
             if self.view.requires_authentication(&access) {
@@ -134,7 +138,7 @@ impl Guard {
         let change = request.change();
         let mut is_audited = R::NEEDS_NO_LOGIN;
         if !R::NEEDS_NO_LOGIN {
-            let Grant { needs, access, .. } = self.authorize(context, call, request.uses()).await?;
+            let Grant { needs, access, .. } = self.authorize(context, call, &mut request).await?;
             // Where nobody has a name, a line for each short-lived queue would tell nothing.
             let is_about_queues = needs.iter().any(|need| matches!(need, Need::On(..)));
             is_audited = self.view.is_in_use(&access) || !is_about_queues;
@@ -154,7 +158,27 @@ impl Guard {
         call: &'static str,
         request: &mut impl Rule,
     ) -> Result<OpenCall, Error> {
-        Ok(self.open_calls.register(self.authorize(context, call, request.uses()).await?))
+        Ok(self.open_calls.register(self.authorize(context, call, request).await?))
+    }
+
+    /// Refuses a call of an anonymous client that a node has forwarded before it knew that this is not allowed.
+    pub(super) fn admit_forwarded(&self, context: &RequestContext) -> Result<(), Error> {
+        let is_anonymous_client = context.principal == Principal::Anonymous && context.remote_addr.is_some();
+        if is_anonymous_client
+            && self.view.with_catalog(|catalog| catalog.access().is_authentication_required())
+        {
+            let message =
+                "the cluster requires authentication, which the client's node did not know yet; try again";
+            return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));
+        }
+        Ok(())
+    }
+
+    /// Lets the catalog catch up as soon as it can, so that the first client need not wait for that in a failover.
+    pub(super) async fn catch_up_once(&self) {
+        while !self.view.has_caught_up() && self.view.catch_up().await.is_err() {
+            tokio::time::sleep(CATCH_UP_AGAIN_AFTER).await;
+        }
     }
 
     /// Ends the open calls that have lost their rights. Never returns.
@@ -165,7 +189,10 @@ impl Guard {
             // Tokens expire, and keys are withdrawn, without a change of the catalog.
             let may_differ =
                 |grant: &Grant| grant.context.login.is_some() || !Arc::ptr_eq(&grant.access, &access);
-            for open in self.open_calls.select(may_differ) {
+            let open_calls = self.open_calls.select(may_differ);
+            // No call is judged by an older state than the one that allowed it.
+            let access = self.view.current();
+            for open in open_calls {
                 let Grant { context, call, needs, access: allowed_by } = &open.grant;
                 let needs = if Arc::ptr_eq(allowed_by, &access) { &[] } else { needs.as_slice() };
                 if let Err(error) = self.decide(context, needs, &access) {
@@ -201,18 +228,17 @@ impl Guard {
         Ok(login?)
     }
 
-    async fn authorize(
+    async fn authorize<R: Rule>(
         &self,
         context: &RequestContext,
         call: &'static str,
-        uses: Vec<Use<'_>>,
+        request: &mut R,
     ) -> Result<Grant, Error> {
         let mut access = self.view.current();
-        // A call that needs only a login is served without a quorum too: operators need the topology then.
-        if !uses.is_empty() && !self.view.has_caught_up() && self.view.is_in_use(&access) {
+        if !R::IS_DIAGNOSTIC && !self.view.has_caught_up() && self.view.is_in_use(&access) {
             access = Box::pin(self.view.catch_up()).await?;
         }
-        let needs = self.qualify(context, &access, uses).await?;
+        let needs = self.qualify(context, &access, request.uses()).await?;
         let mut decision = self.decide(context, &needs, &access);
         if decision.is_err() {
             access = Box::pin(self.view.catch_up()).await?;
@@ -262,7 +288,12 @@ impl Guard {
         if partitions::parse(name).is_none() {
             return Ok(name);
         }
-        if self.view.with_catalog(|catalog| catalog.queue(name).is_none() && catalog.topic(name).is_none()) {
+        let is_known = |catalog: &Catalog| {
+            catalog.queue(name).is_some()
+                || catalog.topic(name).is_some()
+                || catalog.partitions(name).is_some()
+        };
+        if !self.view.with_catalog(is_known) {
             Box::pin(self.view.catch_up()).await?;
         }
         Ok(self.view.with_catalog(|catalog| subject(catalog, name)))
@@ -271,6 +302,10 @@ impl Guard {
     fn decide(&self, context: &RequestContext, needs: &[Need], access: &Access) -> Result<(), Error> {
         let rights = match &context.login {
             Some(login) => Rights::Of(login.check(access, self.clock.wall_ms())?),
+            None if self.view.requires_authentication(access) && context.has_credentials => {
+                let message = "the call began before this node knew of any user; make it again";
+                return Err(Error::new(ErrorKind::Unavailable, Reason::Busy, message));
+            }
             None if self.view.requires_authentication(access) => return Err(credentials_missing()),
             None => Rights::All,
         };

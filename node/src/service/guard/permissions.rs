@@ -126,7 +126,11 @@ impl<'a> Rights<'a> {
 
 /// Returns the name that permissions are matched against: for a partition, that of its queue.
 pub(super) fn subject<'a>(catalog: &Catalog, qualified: &'a str) -> &'a str {
-    catalog.partitioned_queue_of(qualified).unwrap_or(qualified)
+    let whole = catalog.partitioned_queue_of(qualified);
+    // A topic or a partitioned queue may have had the name before its namesake got partitions.
+    whole
+        .filter(|_| catalog.topic(qualified).is_none() && catalog.partitions(qualified).is_none())
+        .unwrap_or(qualified)
 }
 
 #[cfg(test)]

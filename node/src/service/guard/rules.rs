@@ -23,6 +23,9 @@ pub(in crate::service) trait Rule {
     /// Whether it proves its right by itself, with a join token.
     const NEEDS_NO_LOGIN: bool = false;
 
+    /// Whether it is served before the node's catalog has caught up: operators need it when there is no quorum.
+    const IS_DIAGNOSTIC: bool = false;
+
     fn uses(&mut self) -> Vec<Use<'_>>;
 
     /// Describes an administrative change for the audit log, without secrets. `None` for other calls.
@@ -95,9 +98,6 @@ rules! {
     BindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
     UnbindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
 
-    // Every client needs the topology to find leaders.
-    GetClusterRequest |_get| [];
-    WatchClusterRequest |_watch| [];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
     RemoveNodeRequest changes |_remove| [ADMIN];
@@ -106,7 +106,6 @@ rules! {
     RaiseFeatureLevelRequest changes |_raise| [ADMIN];
 
     WhoAmIRequest |_who| [];
-    GetSecurityRequest |_get| [Use::Other(Need::Role(Role::Monitor))];
     RequireAuthenticationRequest changes |_require| [ADMIN];
     UpdateUserRequest changes |_update| [ADMIN];
     DeleteUserRequest changes |_delete| [ADMIN];
@@ -124,10 +123,24 @@ rules! {
 /// The request for a node's metrics, which name queues of all namespaces.
 pub(in crate::service) struct Scrape;
 
-impl Rule for Scrape {
-    fn uses(&mut self) -> Vec<Use<'_>> {
-        vec![Use::Other(Need::Role(Role::Monitor))]
-    }
+macro_rules! diagnostics {
+    ($($request:ty => $role:ident;)*) => {$(
+        impl Rule for $request {
+            const IS_DIAGNOSTIC: bool = true;
+
+            fn uses(&mut self) -> Vec<Use<'_>> {
+                vec![Use::Other(Need::Role(Role::$role))]
+            }
+        }
+    )*};
+}
+
+diagnostics! {
+    // Every client needs the topology to find leaders.
+    node::GetClusterRequest => None;
+    node::WatchClusterRequest => None;
+    node::GetSecurityRequest => Monitor;
+    Scrape => Monitor;
 }
 
 impl Rule for node::CreateUserRequest {

@@ -43,7 +43,7 @@ pub(in crate::service) struct Submission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::service) enum Source {
     Publisher,
-    /// They have grown by the headers that say where they come from. No quota refuses them, since they only move.
+    /// They have grown by the headers that say where they come from.
     DeadLetters,
 }
 
@@ -132,7 +132,7 @@ impl QueueWriter {
         let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
         let message_bytes_max = match source {
             Source::Publisher => self.quotas.admit_bytes(queue).map(|()| self.message_bytes_max)?,
-            Source::DeadLetters => DEAD_LETTER_BYTES_MAX,
+            Source::DeadLetters => self.quotas.admit_dead_letters(queue).map(|()| DEAD_LETTER_BYTES_MAX)?,
         };
         // Messages that topics route are kept track of one by one.
         let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());

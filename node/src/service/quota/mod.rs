@@ -88,7 +88,12 @@ impl Quotas {
 
     /// Refuses a publish to a queue whose namespace or owner stores more than it may.
     pub(super) fn admit_bytes(&self, queue: &QueueRef) -> Result<(), Error> {
-        self.stored.why_full(queue).map_or(Ok(()), |message| Err(self.exceeded(message)))
+        self.stored.why_full(queue, 1).map_or(Ok(()), |message| Err(self.exceeded(message)))
+    }
+
+    /// Refuses dead letters only at twice the quota: moving them usually frees as much, but each group makes a copy.
+    pub(super) fn admit_dead_letters(&self, queue: &QueueRef) -> Result<(), Error> {
+        self.stored.why_full(queue, 2).map_or(Ok(()), |message| Err(self.exceeded(message)))
     }
 
     /// Waits until the rates of the caller's user and namespace allow these batches.

@@ -32,11 +32,17 @@ pub(super) struct StoredBytes {
     full: RwLock<Full>,
 }
 
-/// The sentences with which publishes are refused.
 #[derive(Default)]
 struct Full {
-    namespaces: BTreeMap<String, String>,
-    users: BTreeMap<UserId, String>,
+    namespaces: BTreeMap<String, Excess>,
+    users: BTreeMap<UserId, Excess>,
+}
+
+/// A quota that is used up.
+struct Excess {
+    /// How many times the quota is stored.
+    times: u64,
+    refusal: String,
 }
 
 impl StoredBytes {
@@ -50,14 +56,15 @@ impl StoredBytes {
         }
     }
 
-    /// Returns why a queue takes no publishes, if that is so.
-    pub(super) fn why_full(&self, queue: &QueueRef) -> Option<String> {
+    /// Returns a refusal if a queue's namespace or owner stores its quota so many `times`.
+    pub(super) fn why_full(&self, queue: &QueueRef, times: u64) -> Option<String> {
         let Full { namespaces, users } = &*self.full.read().unwrap_or_else(PoisonError::into_inner);
         let of_owner = || {
             let catalog = (!users.is_empty()).then(|| self.groups.catalog().replica())?;
             users.get(&catalog.with_catalog(|catalog| catalog.owner_of(queue.id))?)
         };
-        namespaces.get(names::split(&queue.name).0).or_else(of_owner).cloned()
+        let mut excesses = namespaces.get(names::split(&queue.name).0).into_iter().chain(of_owner());
+        excesses.find(|excess| excess.times >= times).map(|excess| excess.refusal.clone())
     }
 
     /// Measures again, if anybody has a quota.
@@ -72,13 +79,13 @@ impl StoredBytes {
         let mut full = Full::default();
         for namespace in namespaces {
             let bytes = usages.values().filter_map(|usage| usage.namespace_bytes.get(&namespace.name)).sum();
-            let refusal = refusal("namespace", &namespace.name, bytes, namespace.quota.stored_bytes);
-            full.namespaces.extend(refusal.map(|refusal| (namespace.name.clone(), refusal)));
+            let excess = excess("namespace", &namespace.name, bytes, namespace.quota.stored_bytes);
+            full.namespaces.extend(excess.map(|excess| (namespace.name.clone(), excess)));
         }
         for user in users {
             let bytes = usages.values().filter_map(|usage| usage.user_bytes.get(&user.id.get())).sum();
-            let refusal = refusal("user", &user.name, bytes, user.quota.stored_bytes);
-            full.users.extend(refusal.map(|refusal| (user.id, refusal)));
+            let excess = excess("user", &user.name, bytes, user.quota.stored_bytes);
+            full.users.extend(excess.map(|excess| (user.id, excess)));
         }
         *self.full.write().unwrap_or_else(PoisonError::into_inner) = full;
     }
@@ -119,9 +126,10 @@ impl StoredBytes {
     }
 }
 
-fn refusal(kind: &str, name: &str, bytes: u64, quota: u64) -> Option<String> {
-    (bytes >= quota).then(|| {
-        format!(
+fn excess(kind: &str, name: &str, bytes: u64, quota: u64) -> Option<Excess> {
+    (bytes >= quota).then(|| Excess {
+        times: bytes / quota,
+        refusal: format!(
             "the queues of {kind} {name:?} store {bytes} bytes, and its quota is {quota}; consume, purge or delete \
              what is kept, or raise the quota, and publish again"
         )
