@@ -185,7 +185,8 @@ fn fault(error: &CertificateError) -> String {
             format!("is not valid yet, but only in {}; check the clocks", between(*time, *not_before))
         }
         CertificateError::NotValidForNameContext { expected, presented } => {
-            let names: Vec<_> = presented.iter().map(|name| plain_name(name)).collect();
+            let names: Vec<_> =
+                presented.iter().filter(|name| !name.contains("://")).map(|name| plain_name(name)).collect();
             format!(
                 "is not valid for the host name {:?}, but for [{}]; connect to one of those, or set the server name",
                 expected.to_str(),

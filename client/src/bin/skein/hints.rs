@@ -38,7 +38,7 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
         }
         Reason::LoginThrottled => Some("a program on this machine may be using an old password"),
         Reason::AccessDenied => {
-            Some("`skein user whoami` shows what you may do, and `skein permission set` changes it")
+            Some("an administrator can grant it with `skein permission set` or `skein user update --role`")
         }
         Reason::TlsRequired => {
             Some("give the cluster's CA with --ca or SKEIN_CA, or use --tls for a public CA")
@@ -54,7 +54,6 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
         Reason::ApiTokenNotFound | Reason::ApiTokenExists => {
             Some("`skein user show` lists the tokens of a user")
         }
-        Reason::NoAdministrator => Some("first create one with `skein user create NAME --role admin`"),
         _ => None,
     }
 }
