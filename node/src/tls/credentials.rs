@@ -71,12 +71,12 @@ impl Credentials {
         server.session_storage = Arc::new(NoServerSessionStorage {});
         server.send_tls13_tickets = 0;
         server.ignore_client_order = true;
-        let speaking = |protocol: &[u8]| {
+        let speaking = |protocols: &[&str]| {
             let mut server = server.clone();
-            server.alpn_protocols = vec![protocol.to_vec()];
+            server.alpn_protocols = protocols.iter().map(|protocol| protocol.as_bytes().to_vec()).collect();
             Arc::new(server)
         };
-        let (http1, http2) = (speaking(b"http/1.1"), speaking(b"h2"));
+        let (http1, http2) = (speaking(&["http/1.1", "http/1.0"]), speaking(&["h2"]));
         Ok(Self { contents, name, expiries, key, nodes, users, http1, http2 })
     }
 

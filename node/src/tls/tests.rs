@@ -232,6 +232,24 @@ async fn a_certificate_is_good_only_for_what_its_ca_is_trusted_with() {
     }
 }
 
+#[tokio::test]
+async fn each_listener_agrees_to_the_protocols_that_it_serves() {
+    let ca = Issued::ca("ca");
+    let tls = Files::new(&ca.node(1), &ca.cert).load(1).unwrap();
+    for (offered, served_by) in
+        [("h2", Protocol::Http2), ("http/1.1", Protocol::Http1), ("http/1.0", Protocol::Http1)]
+    {
+        let mut config = Arc::unwrap_or_clone(client(None, &version::TLS13));
+        config.alpn_protocols = vec![offered.into()];
+        for protocol in [Protocol::Http1, Protocol::Http2] {
+            let (near, far) = tokio::io::duplex(64 << 10);
+            let call = connect(Arc::new(config.clone()), "any-host", Box::new(near));
+            let (_, called) = tokio::join!(tls.accept(Box::new(far), BytesMut::new(), protocol), call);
+            assert_eq!(called.is_ok(), protocol == served_by, "{offered}");
+        }
+    }
+}
+
 #[tokio::test(start_paused = true)]
 async fn changed_files_are_used_once_they_fit_together() {
     let (old, new) = (Issued::ca("old"), Issued::ca("new"));
