@@ -158,7 +158,7 @@ pub(super) fn explain_unknown(error: Error) -> Error {
 }
 
 fn no_admin(mut message: String) -> Error {
-    message.push_str("; create an administrator first (skein user create NAME --role admin)");
+    message.push_str("; make a user an administrator first");
     Error::new(ErrorKind::FailedPrecondition, Reason::NoAdministrator, message)
 }
 
