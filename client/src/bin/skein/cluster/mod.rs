@@ -57,7 +57,7 @@ const REQUIRE_AUTH_EXAMPLES: &str = "\
 Examples:
   skein user create ann --role admin
   skein --user ann cluster require-auth           anonymous clients are refused from now on
-  skein --user ann cluster require-auth --undo    they may do everything, unless a node has auth.required";
+  skein --user ann cluster require-auth --undo    they may do everything; refused if a node has auth.required";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
@@ -220,18 +220,8 @@ async fn show_status(client: &Client, output: &Output) -> anyhow::Result<()> {
 
 async fn require_auth(client: &Client, required: bool, output: &Output) -> anyhow::Result<()> {
     client.require_authentication(required).await?;
-    // The change is made, even if this cannot be asked.
-    let is_configured =
-        !required && client.security().await.is_ok_and(|security| security.authentication_required);
-    let value = json!({ "authentication_required": required || is_configured });
-    Ok(output.result(&value, || {
-        match (required, is_configured) {
-            (true, _) => "clients without credentials are refused",
-            (false, true) => {
-                "clients without credentials are still refused by nodes whose file has auth.required"
-            }
-            (false, false) => "clients without credentials may do everything",
-        }
-        .to_owned()
+    Ok(output.result(&json!({ "authentication_required": required }), || match required {
+        true => "clients without credentials are refused".to_owned(),
+        false => "clients without credentials may do everything".to_owned(),
     })?)
 }
