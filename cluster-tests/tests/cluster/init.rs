@@ -13,10 +13,17 @@ use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
 use skein_client::{Client, ClientBuilder, NodeId, QueueSettings, Tls};
 use skein_cluster_tests::{
+    cluster::channel,
     process::{Process, command_line_binary, log_tail, node_binary},
+    tls::Connector,
     wait,
 };
+use skein_proto::{
+    broker::{JoinNodeRequest, cluster_client::ClusterClient},
+    features::FeatureLevel,
+};
 use tempfile::TempDir;
+use tonic::Code;
 
 /// One step of a test.
 const LIMIT: Duration = Duration::from_secs(40);
@@ -205,6 +212,7 @@ async fn one_command_makes_a_secure_cluster_that_nodes_join_by_their_token_alone
             file.check_closed(&node.grpc).await?;
         }
         renew_and_issue(&place, &file, host).await?;
+        check_no_call_back(&file, host).await?;
         Box::pin(join_two(&place, &file, &admin, host)).await
     };
     place.explain(Box::pin(test).await)
@@ -251,6 +259,30 @@ async fn renew_and_issue(place: &Place, file: &ClusterFile, host: Ipv4Addr) -> R
     place.check_modes(0o600, &["admin.key"])?;
     let (certificate, key) = (fs::read(place.path("admin.crt"))?, fs::read(place.path("admin.key"))?);
     look_at_queue(only(server).tls(file.tls()?.identity_pem(&certificate, &key)?)).await
+}
+
+/// Checks that a caller without a valid token cannot make a node connect to an address.
+async fn check_no_call_back(file: &ClusterFile, host: Ipv4Addr) -> Result<()> {
+    let listener = TcpListener::bind((host, 0))?;
+    listener.set_nonblocking(true)?;
+    let address = listener.local_addr()?.to_string();
+    let connector = Connector::new(&fs::read_to_string(&file.ca)?, None)?;
+    let mut cluster = ClusterClient::new(channel(file.nodes[0].grpc.parse()?, Some(&connector))?);
+    // The nodes that formed the cluster have an empty token.
+    for token in ["c0ffee", ""] {
+        let request = JoinNodeRequest {
+            join_token: token.to_owned(),
+            directory: "directory".to_owned(),
+            grpc_address: address.clone(),
+            http_address: address.clone(),
+            client_address: address.clone(),
+            feature_level: FeatureLevel::NEWEST.get(),
+        };
+        let refused = cluster.join_node(request).await.err().context("a stranger has joined")?;
+        assert_eq!(refused.code(), Code::PermissionDenied, "{refused}");
+    }
+    ensure!(listener.accept().is_err(), "a node connected to the caller's address");
+    Ok(())
 }
 
 async fn join_two(place: &Place, file: &ClusterFile, admin: &Client, host: Ipv4Addr) -> Result<()> {
