@@ -196,7 +196,7 @@ async fn odd_names_stay_text(admin: &Skein) -> Result<()> {
 async fn contexts_keep_connections_and_their_secrets(bare: &Skein, cluster: &Cluster) -> Result<()> {
     let (addresses, password) = (cluster.addresses(), security(cluster)?.admin_password());
     let nodes = [json!({ "id": 1, "grpc": addresses[0] })];
-    let file = json!({ "nodes": nodes, "ca": "ca.crt", "user": ADMIN, "password": password });
+    let file = json!({ "nodes": nodes, "ca": "/written/in/a/container/ca.crt", "user": ADMIN, "password": password });
     fs::write(cluster.dir().join("cluster.json"), file.to_string())?;
     bare.line("context add prod --from cluster.json").await?;
     bare.fails("context add prod --from cluster.json", None, "--replace").await?;

@@ -17,8 +17,8 @@ Examples:
   skein-node run --config node.toml --join-token TOKEN
   skein cluster wait              returns when every replica is where it belongs
 
-The new node's configuration has no node_id, lists in cluster.members nodes that it can ask, and says in [advertise]
-where it is reached.";
+In a secure cluster, the new node needs only the token and --data-dir. Otherwise its configuration has no node_id,
+lists in cluster.members nodes that it can ask, and says in [advertise] where it is reached.";
 
 const REPLACE_EXAMPLES: &str = "\
 Examples:

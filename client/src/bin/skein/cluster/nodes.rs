@@ -17,6 +17,9 @@ use crate::output::{self, Output};
 /// How often to check whether a change is complete.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
+/// How the join token of a secure cluster begins. It says where that cluster is, so the new node needs no file.
+const SELF_CONTAINED_TOKEN_PREFIX: &str = "skein1_";
+
 pub(super) async fn invite(client: &Client, replaces: Option<NodeId>, output: &Output) -> anyhow::Result<()> {
     let invitation = client.add_node(replaces).await?;
     let (node, token) = (invitation.node, &invitation.join_token);
@@ -33,11 +36,16 @@ pub(super) async fn invite(client: &Client, replaces: Option<NodeId>, output: &O
     output.result(&value, || {
         let purpose = replaces.map(|replaced| format!(", to take the place of node {replaced}"));
         let old = replaces.filter(|_| is_up).map(|replaced| {
-            format!("\nnode {replaced} is up: it serves until node {node} has its replicas, and is removed then")
+            format!(
+                "\nnode {replaced} is up: it serves until node {node} has its replicas, and is removed then"
+            )
         });
+        let start = match token.starts_with(SELF_CONTAINED_TOKEN_PREFIX) {
+            true => format!("on its machine:\n  skein-node run --join-token {token} --data-dir DIR"),
+            false => format!("with an empty data_dir:\n  skein-node run --config FILE --join-token {token}"),
+        };
         format!(
-            "node {node} may join{}; start it with an empty data_dir:\n  skein-node run --config FILE --join-token \
-             {token}\nand see it come: skein cluster wait{}",
+            "node {node} may join{}; start it {start}\nand see it come: skein cluster wait{}",
             purpose.unwrap_or_default(),
             old.unwrap_or_default()
         )

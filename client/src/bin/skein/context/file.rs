@@ -45,8 +45,8 @@ impl Contexts {
 
     /// Changes the file, all or nothing. Commands that do so at the same time take turns.
     pub(super) fn change(change: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
-        let path =
-            location().context("there is no home directory; set SKEIN_CONFIG to a file for the contexts")?;
+        let path = location()
+            .context("there is no home directory; set SKEIN_CONTEXTS_FILE to a file for the contexts")?;
         // A symbolic link stays one.
         let path = fs::canonicalize(&path).or_else(|_| path::absolute(&path))?;
         let cannot_write = || format!("cannot write {}", path.display());
@@ -122,7 +122,7 @@ impl Contexts {
 fn location() -> Option<PathBuf> {
     let variable = |name| env::var_os(name).filter(|path| !path.is_empty()).map(PathBuf::from);
     let home = variable("XDG_CONFIG_HOME").or_else(|| Some(variable("HOME")?.join(".config")));
-    variable("SKEIN_CONFIG").or_else(|| Some(home?.join("skein/contexts.toml")))
+    variable("SKEIN_CONTEXTS_FILE").or_else(|| Some(home?.join("skein/contexts.toml")))
 }
 
 /// Creates and locks the directory of a file. The file itself is replaced, so its lock would exclude nobody.

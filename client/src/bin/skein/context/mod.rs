@@ -29,7 +29,7 @@ Examples:
   skein context add ci --servers mq1:7101 --ca ca.pem --token-file token.txt
 
 Saves the connection options and, without --from, the SKEIN_ variables. The first context becomes the current one.
-The file is $SKEIN_CONFIG, or skein/contexts.toml in $XDG_CONFIG_HOME or ~/.config; only you can read it.";
+The file is $SKEIN_CONTEXTS_FILE, or skein/contexts.toml in $XDG_CONFIG_HOME or ~/.config; only you can read it.";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
@@ -184,9 +184,16 @@ fn read_cluster_file(path: &Path) -> anyhow::Result<ConnectOptions> {
     })?;
     let mut options = ConnectOptions::default();
     options.servers = file.nodes.into_iter().map(|node| node.grpc).collect();
-    options.ca = file.ca.map(|ca| path.with_file_name("").join(ca));
+    options.ca = file.ca.map(|ca| find_beside(path, &ca));
     (options.user, options.password) = (file.user, file.password.map(Secret::from));
     Ok(options)
+}
+
+/// Finds a file that `cluster_file` names, even if their directory was copied, or was written in a container.
+fn find_beside(cluster_file: &Path, named: &Path) -> PathBuf {
+    let as_named = cluster_file.with_file_name("").join(named);
+    let beside = cluster_file.with_file_name(named.file_name().unwrap_or_default());
+    if !as_named.exists() && beside.is_file() { beside } else { as_named }
 }
 
 fn list(contexts: &Contexts, output: &Output) -> anyhow::Result<()> {
