@@ -8,6 +8,7 @@ mod acceptor;
 mod connection;
 mod connection_limit;
 mod controllers;
+mod handshake_queue;
 mod initial_groups;
 mod level;
 mod listeners;

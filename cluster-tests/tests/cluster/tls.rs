@@ -298,9 +298,7 @@ async fn ten_thousand_connections_that_stop_early_disturb_nobody() {
             message?.context("the stream has ended")?;
         }
         let log = scenario.cluster.log_text(1)?;
-        ensure!(
-            log.contains("too many silent connections") && log.contains("too many unfinished TLS handshakes")
-        );
+        ensure!(log.contains("too many connections that are silent or wait for a handshake"));
         ensure!(!log.contains("new clients are refused") && !log.contains("cannot be accepted"));
         Ok(())
     })

@@ -38,8 +38,8 @@ const DEADLINE: Duration = Duration::from_secs(10);
 /// call to make.
 const PROBATION: Duration = Duration::from_secs(2);
 
-/// After so many connections other tasks run, so that a burst of handshakes delays them by a few milliseconds at most.
-const BURST: usize = 16;
+/// After so many connections other tasks run, so that a flood delays them by a millisecond or two.
+const BURST: usize = 64;
 
 /// How many connections may be pending on a listener.
 #[derive(Debug, Clone, Copy)]
@@ -99,7 +99,7 @@ impl Acceptor {
             speaking: PendingPool::new(limits.speaking, speaking),
             ready: sender,
         });
-        let silent = PendingPool::new(limits.silent, "silent connections");
+        let silent = PendingPool::new(limits.silent, "connections that are silent or wait for a handshake");
         Self { listener, entrance, silent, ready, close_all, accepted_count: 0 }
     }
 

@@ -6,7 +6,10 @@ use bytes::{Bytes, BytesMut};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 
-use super::pending::{Pending, PendingPool};
+use super::{
+    handshake_queue::HandshakeQueue,
+    pending::{Pending, PendingPool},
+};
 use crate::{
     env::net::Socket,
     telemetry::LogLimit,
@@ -26,6 +29,7 @@ const HTTP1_TLS_REQUIRED: &str = "HTTP/1.1 400 Bad Request\r\ncontent-type: text
 pub(super) struct Opener {
     protocol: Protocol,
     tls: Option<NodeTls>,
+    queue: HandshakeQueue,
     handshakes: PendingPool,
     failures: LogLimit,
 }
@@ -51,7 +55,7 @@ pub(super) enum Encryption {
 impl Opener {
     pub(super) fn new(protocol: Protocol, tls: Option<NodeTls>, handshakes_max: usize) -> Self {
         let handshakes = PendingPool::new(handshakes_max, "unfinished TLS handshakes");
-        Self { protocol, tls, handshakes, failures: LogLimit::default() }
+        Self { protocol, tls, queue: HandshakeQueue::new(), handshakes, failures: LogLimit::default() }
     }
 
     /// Waits for a connection's first bytes, after a handshake if it begins one. `pending` is moved to the pool for
@@ -65,6 +69,7 @@ impl Opener {
         let received = self.read_beginning(&mut socket).await?;
         let encryption = match &self.tls {
             Some(tls) if received.first() == Some(&HANDSHAKE_RECORD) => {
+                self.queue.wait(pending).await;
                 *pending = self.handshakes.enter(remote_addr.ip(), closed).await;
                 // Boxed, so that a silent connection does not pay for the size of a handshake.
                 let accepted = Box::pin(tls.accept(socket, received, self.protocol)).await;

@@ -106,6 +106,18 @@ impl PendingPool {
     }
 }
 
+impl Pending {
+    /// Returns a number that is higher for a connection that has entered the pool later.
+    pub(super) const fn number(&self) -> u64 {
+        self.number
+    }
+
+    /// Returns how many connections in the pool come from this one's address.
+    pub(super) fn count_of_source(&self) -> usize {
+        self.pool.entries().by_source.get(&self.source).map_or(0, BTreeMap::len)
+    }
+}
+
 impl Drop for Pending {
     fn drop(&mut self) {
         self.pool.entries().change(self.source, |own| own.remove(&self.number));

@@ -57,11 +57,10 @@ pub fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
 /// Removes byte order marks and indentation, and parts blocks that `cat` has joined on one line.
 fn normalised(file: &[u8]) -> Result<String, PemError> {
     let text = String::from_utf8_lossy(file).replace('\u{feff}', "").replace("----------", "-----\n-----");
-    let lines: Vec<_> = text.lines().map(str::trim).collect();
-    let count = |start: &str| lines.iter().filter(|line| line.starts_with(start)).count();
+    let count = |mark: &str| text.matches(mark).count();
     // The parser would skip a block that the next one interrupts.
     if count("-----BEGIN ") != count("-----END ") {
         return Err(PemError::CutOff);
     }
-    Ok(lines.join("\n"))
+    Ok(text.lines().flat_map(|line| [line.trim(), "\n"]).collect())
 }
