@@ -217,6 +217,10 @@ async fn prepare(cluster: &Cluster) -> Result<Vec<(&'static str, Caller)>> {
     let admin = Caller::admin(cluster, "shop")?;
     admin.create_namespace("shop").await?;
     admin.create_queue("q", QueueSettings::default()).await?;
+    admin
+        .queues()
+        .create_group(CreateGroupRequest { queue: "q".into(), group: "g".into(), ..Default::default() })
+        .await?;
     // A namesake of a partition that `parts` does not have.
     admin.topics().create_topic(CreateTopicRequest { name: "parts/7".into(), ..Default::default() }).await?;
     admin.create_queue("parts", QueueSettings { partitions: 2, ..Default::default() }).await?;

@@ -155,7 +155,7 @@ mod tests {
             let rates = PublishRates::default();
             rates.update(&with_quota(messages_per_s, bytes_per_s));
             let (one, other) = tokio::join!(publish(&rates, APP, 55), publish(&rates, APP, 55));
-            assert_eq!((one, other), (10, 10), "a burst of a second, and then ten seconds");
+            assert_eq!((one, other), (9, 10), "the first takes the burst, and then they take turns");
             assert_eq!(publish(&rates, UserId::new(2), 1_000).await, 0);
         }
     }
