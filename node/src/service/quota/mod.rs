@@ -26,6 +26,9 @@ const MEASURE_EVERY: Duration = Duration::from_secs(1);
 /// The longest that a unary publish waits for its turn. It holds its batch meanwhile, which a stream does not.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(1);
 
+/// The longest that a stream's batch waits for its own cost, within clients' timeouts. The next waits the rest.
+const OWN_WAIT_MAX: Duration = Duration::from_secs(10);
+
 /// Who has a quota.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Holder {
@@ -98,8 +101,7 @@ impl Quotas {
 
     /// Waits until the rates of the caller's user and namespace allow these batches.
     pub(super) async fn pace(&self, context: &RequestContext, batches: &[&[u8]]) {
-        let user = context.login.as_ref().map(|login| Holder::User(login.user_id()));
-        self.rates.pass(user, &context.namespace, batches).await;
+        self.rates.pass(user_of(context), &context.namespace, batches, OWN_WAIT_MAX).await;
     }
 
     /// Like [`Self::pace`], but refuses instead of waiting long.
@@ -108,7 +110,8 @@ impl Quotas {
         context: &RequestContext,
         batches: &[&[u8]],
     ) -> Result<(), Error> {
-        time::timeout(SEND_WAIT_MAX, self.pace(context, batches)).await.map_err(|_| {
+        let passed = self.rates.pass(user_of(context), &context.namespace, batches, Duration::ZERO);
+        time::timeout(SEND_WAIT_MAX, passed).await.map_err(|_| {
             self.refusals.inc();
             let message = "the user or the namespace publishes faster than its quota allows, and nothing was stored; \
                            try again later";
@@ -152,4 +155,8 @@ impl Quotas {
         self.refusals.inc();
         Error::new(ErrorKind::ResourceExhausted, Reason::QuotaExceeded, message)
     }
+}
+
+fn user_of(context: &RequestContext) -> Option<Holder> {
+    context.login.as_ref().map(|login| Holder::User(login.user_id()))
 }

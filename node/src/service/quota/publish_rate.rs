@@ -37,7 +37,7 @@ struct Bucket {
     levels: Mutex<Levels>,
 }
 
-/// Messages and bytes. A batch passes once there is no debt, and may leave one, so no batch is too large for its rate.
+/// Messages and bytes. A batch may leave a debt, so no batch is too large for its rate.
 struct Levels {
     /// 0 for no limit.
     per_s: [f64; 2],
@@ -66,8 +66,14 @@ impl PublishRates {
         buckets.access = Arc::clone(access);
     }
 
-    /// Waits until the batches may pass. Costs the bucket at which it waits nothing if it is cancelled.
-    pub(super) async fn pass(&self, user: Option<Holder>, namespace: &str, batches: &[&[u8]]) {
+    /// Waits for the debt of earlier batches, and then for up to `own_wait_max` for that of these.
+    pub(super) async fn pass(
+        &self,
+        user: Option<Holder>,
+        namespace: &str,
+        batches: &[&[u8]],
+        own_wait_max: Duration,
+    ) {
         let buckets: Vec<Arc<Bucket>> = {
             let Buckets { access, by_holder } = &*lock(&self.0);
             if by_holder.is_empty() {
@@ -80,8 +86,9 @@ impl PublishRates {
             let messages: usize = batches.iter().map(|batch| batch::encoded_messages(batch).count()).sum();
             let bytes: usize = batches.iter().map(|batch| batch.len()).sum();
             let _turn = bucket.turn.lock().await;
-            while let Some(wait) = bucket.take([messages as f64, bytes as f64]) {
-                time::sleep(wait.min(SLEEP_MAX)).await;
+            bucket.take_when_paid([messages as f64, bytes as f64]).await;
+            if !own_wait_max.is_zero() {
+                let _ = time::timeout(own_wait_max, bucket.take_when_paid([0.0; 2])).await;
             }
         }
     }
@@ -97,6 +104,12 @@ impl Bucket {
         let mut levels = lock(&self.levels);
         if levels.per_s != per_s {
             *levels = Levels { per_s, tokens: per_s.map(|rate| rate * BURST_S), at: Instant::now() };
+        }
+    }
+
+    async fn take_when_paid(&self, costs: [f64; 2]) {
+        while let Some(wait) = self.take(costs) {
+            time::sleep(wait.min(SLEEP_MAX)).await;
         }
     }
 
@@ -134,6 +147,7 @@ mod tests {
     use crate::broker::User;
 
     const APP: UserId = UserId::new(1);
+    const OWN_WAIT_MAX: Duration = Duration::from_secs(10);
 
     fn with_quota(publish_messages_per_s: u64, publish_bytes_per_s: u64) -> Arc<Access> {
         let quota = Quota { publish_messages_per_s, publish_bytes_per_s, ..Quota::default() };
@@ -144,7 +158,7 @@ mod tests {
     async fn publish(rates: &PublishRates, user: UserId, batch_count: usize) -> u64 {
         let (batch, began) = (batch::single(&[0; 98], &[]).repeat(10), Instant::now());
         for _ in 0..batch_count {
-            rates.pass(Some(Holder::User(user)), DEFAULT_NAMESPACE, &[&batch]).await;
+            rates.pass(Some(Holder::User(user)), DEFAULT_NAMESPACE, &[&batch], OWN_WAIT_MAX).await;
         }
         began.elapsed().as_secs_f64().round() as u64
     }
@@ -157,6 +171,15 @@ mod tests {
             let (one, other) = tokio::join!(publish(&rates, APP, 55), publish(&rates, APP, 55));
             assert_eq!((one, other), (9, 10), "the first takes the burst, and then they take turns");
             assert_eq!(publish(&rates, UserId::new(2), 1_000).await, 0);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_batch_above_the_rate_waits_for_itself_but_not_for_ever() {
+        for (bytes_per_s, expected) in [(250, 3), (10, 10)] {
+            let rates = PublishRates::default();
+            rates.update(&with_quota(0, bytes_per_s));
+            assert_eq!(publish(&rates, APP, 1).await, expected);
         }
     }
 
