@@ -266,6 +266,12 @@ fn build(kind: Kind, name: &str) -> Result<PathBuf> {
     // Cargo builds no binaries of other packages for a test, and an outdated binary must not be tested.
     if let Some(cargo) = env::var_os("CARGO") {
         let mut build = Command::new(cargo);
+        // Cargo has set these for this test. ring's build script watches them, and all that uses it would be rebuilt.
+        let is_of_package =
+            |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_of_package)) {
+            build.env_remove(name);
+        }
         build.args(["build", "--quiet", "--workspace", option, name]);
         if is_test {
             // With examples, dependencies get the features that they have for tests, and nothing is compiled again.
