@@ -283,7 +283,7 @@ async fn consuming_refuses_what_was_never_delivered() {
                 Reason::WrongFirstMessage,
             ),
             ("an unknown queue", vec![subscribe("unknown", "mail")], Code::NotFound, Reason::QueueNotFound),
-            ("a bad group", vec![subscribe(QUEUE, "-")], invalid, Reason::InvalidName),
+            ("a bad group", vec![subscribe(QUEUE, "a\nb")], invalid, Reason::InvalidName),
         ];
         for (what, stream, code, reason) in cases {
             ended(&format!("a consumer with {what}"), broker.consume(requests(stream)).await, code, reason)

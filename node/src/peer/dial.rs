@@ -105,7 +105,11 @@ impl Dialer {
             // Other errors are those of a node that is down, which the failure detector reports.
             let Some(why) = tls::explain(&error) else { return error };
             if self.failures.allows() {
-                tracing::warn!(%address, why, "the TLS handshake with a peer fails; check [tls] of both nodes");
+                tracing::warn!(
+                    %address,
+                    why,
+                    "the TLS handshake with a peer fails; unless it is being replaced, check [tls] of both nodes"
+                );
             }
             io::Error::new(error.kind(), format!("the TLS handshake with {address} fails: {why}"))
         })

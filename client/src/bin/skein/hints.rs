@@ -36,7 +36,7 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
         Reason::CredentialsInvalid => {
             Some("check SKEIN_USER, SKEIN_PASSWORD, SKEIN_TOKEN and `skein context show`")
         }
-        Reason::LoginThrottled => Some("a program on this machine may be using an old password"),
+        Reason::LoginThrottled => Some("tokens and certificates are not throttled"),
         Reason::AccessDenied => {
             Some("an administrator can grant it with `skein permission set` or `skein user update --role`")
         }

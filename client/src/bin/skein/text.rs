@@ -2,6 +2,8 @@
 
 use std::ops::RangeInclusive;
 
+use unicode_width::UnicodeWidthStr;
+
 /// Characters that count as printable, and show nothing: fillers, joiners and variation selectors.
 const BLANK: [RangeInclusive<char>; 9] = [
     '\u{34f}'..='\u{34f}',
@@ -13,22 +15,6 @@ const BLANK: [RangeInclusive<char>; 9] = [
     '\u{fe00}'..='\u{fe0f}',
     '\u{ffa0}'..='\u{ffa0}',
     '\u{e0100}'..='\u{e01ef}',
-];
-
-/// The blocks whose characters take two columns: East Asian scripts, full-width forms, and emoji.
-const WIDE: [RangeInclusive<char>; 12] = [
-    '\u{1100}'..='\u{115e}',
-    '\u{2e80}'..='\u{303e}',
-    '\u{3041}'..='\u{a4cf}',
-    '\u{ac00}'..='\u{d7a3}',
-    '\u{f900}'..='\u{faff}',
-    '\u{fe30}'..='\u{fe6f}',
-    '\u{ff01}'..='\u{ff60}',
-    '\u{ffe0}'..='\u{ffe6}',
-    '\u{1f300}'..='\u{1f64f}',
-    '\u{1f680}'..='\u{1f6ff}',
-    '\u{1f900}'..='\u{1faff}',
-    '\u{20000}'..='\u{3fffd}',
 ];
 
 /// Escapes what a terminal would hide or obey, such as control characters and changes of direction.
@@ -47,13 +33,7 @@ pub(crate) fn visible_lines(text: &str) -> String {
 
 /// Returns the number of columns that visible text takes in a terminal.
 pub(crate) fn width(text: &str) -> usize {
-    let columns = |c: char| match c {
-        _ if c.is_ascii() => 1,
-        // Of the visible characters, only combining marks are escaped when they stand alone.
-        _ if c.escape_debug().len() > 1 => 0,
-        _ => 1 + usize::from(WIDE.iter().any(|block| block.contains(&c))),
-    };
-    text.chars().map(columns).sum()
+    UnicodeWidthStr::width(text)
 }
 
 /// Quotes text so that a shell reads it as one word.
