@@ -149,8 +149,8 @@ impl Step {
     /// As somebody would type it.
     fn typed(&self) -> String {
         let variables = self.command.get_envs();
-        let variables = variables
-            .map(|(name, value)| format!("{}='{}'", name.display(), value.unwrap_or_default().display()));
+        let variables =
+            variables.filter_map(|(name, value)| Some(format!("{}='{}'", name.display(), value?.display())));
         let program = match Path::new(self.command.get_program()) {
             program if program.ends_with("cargo") => "cargo".to_owned(),
             program if program.ends_with("xtask") => "cargo xtask".to_owned(),
