@@ -133,6 +133,8 @@ async fn connections_that_stop_early_evict_only_their_like_and_have_a_deadline()
     for bytes in [&[HANDSHAKE_RECORD][..], &PREFACE[..5]] {
         let mut oldest = port.send(bytes).await;
         for _ in 0..POOL {
+            // Handshakes that arrive at the same instant begin newest first, and would enter their pool in that order.
+            time::sleep(Duration::from_millis(1)).await;
             newest.push(port.send(bytes).await);
         }
         assert!(is_closed(&mut oldest).await);
