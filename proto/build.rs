@@ -9,17 +9,19 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 10] = [
+const FILES: [&str; 12] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
     "skein/broker/v1/topics.proto",
+    "skein/broker/v1/declarations.proto",
     "skein/broker/v1/cluster.proto",
     "skein/broker/v1/access.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
+    "skein/storage/v1/topology.proto",
 ];
 
 /// Message types that a node carries without looking inside. An embedded message and a `bytes` field are the same
@@ -27,9 +29,10 @@ const FILES: [&str; 10] = [
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 13] = [
+const WITH_SECRETS: [&str; 15] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
+    ".skein.broker.v1.ImportedHash",
     ".skein.broker.v1.CreateTokenResponse",
     ".skein.broker.v1.EnrollNodeRequest",
     ".skein.broker.v1.EnrollNodeResponse",
@@ -37,6 +40,7 @@ const WITH_SECRETS: [&str; 13] = [
     ".skein.broker.v1.JoinNodeRequest",
     ".skein.peer.v1.ProposeAccessRequest",
     ".skein.storage.v1.ScramVerifier",
+    ".skein.storage.v1.SaltedHash",
     ".skein.storage.v1.ApiToken",
     ".skein.storage.v1.CatalogInviteNode",
     ".skein.storage.v1.CatalogJoinNode",

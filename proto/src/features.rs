@@ -16,8 +16,10 @@ impl FeatureLevel {
     pub const SECOND: Self = Self(2);
     /// Has users, namespaces and quotas, and names of any text.
     pub const THIRD: Self = Self(3);
+    /// Has declared queues, topics and bindings, policies, dead-letter routes and large messages: what AMQP needs.
+    pub const FOURTH: Self = Self(4);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::THIRD;
+    pub const NEWEST: Self = Self::FOURTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

@@ -7,6 +7,15 @@
 /// The namespace of calls that name none. It always exists.
 pub const DEFAULT_NAMESPACE: &str = "default";
 
+/// The consumer group that a declared queue is created with, and in which AMQP clients consume.
+pub const DEFAULT_GROUP: &str = "default";
+
+/// The beginning of the names that only nodes give to declared queues and topics.
+pub const RESERVED_PREFIX: &str = "amq.";
+
+/// The queue from which a requester consumes its direct replies. With a dot and a suffix, their address.
+pub const DIRECT_REPLY_TO: &str = "amq.rabbitmq.reply-to";
+
 /// The unit separator. It sorts before every character of a name.
 const SEPARATOR: char = '\u{1f}';
 

@@ -17,6 +17,6 @@ macro_rules! redact {
 }
 
 redact!(CreateUserRequest, SetPasswordRequest, CreateTokenResponse, EnrollNodeRequest, EnrollNodeResponse);
-redact!(AddNodeResponse, JoinNodeRequest);
+redact!(AddNodeResponse, JoinNodeRequest, ImportedHash);
 redact!(@ peer ProposeAccessRequest);
-redact!(@ storage ScramVerifier, ApiToken, CatalogInviteNode, CatalogJoinNode, CatalogNodeRecord);
+redact!(@ storage ScramVerifier, SaltedHash, ApiToken, CatalogInviteNode, CatalogJoinNode, CatalogNodeRecord);

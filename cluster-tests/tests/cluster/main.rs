@@ -2,11 +2,17 @@
 //!
 //! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
+mod amqp_connections;
+mod amqp_consuming;
+mod amqp_publishing;
 mod bad_input;
 mod callers;
 mod catch_up;
 mod chaos;
 mod damage;
+mod dead_letter_routes;
+mod declared_queues;
+mod declared_topics;
 mod dedup;
 mod defaults;
 mod delivery;
@@ -20,12 +26,14 @@ mod growing;
 mod init;
 mod isolation;
 mod keys;
+mod large_messages;
 mod levels;
 mod limits;
 mod logins;
 mod lost_writes;
 mod machines;
 mod membership;
+mod moving_in;
 mod namespaces;
 mod network;
 mod node_failover;
@@ -38,6 +46,7 @@ mod power_loss;
 mod queue_partitions;
 mod quotas;
 mod reaching;
+mod ready_messages;
 mod rebuilding;
 mod recovery;
 mod relays;

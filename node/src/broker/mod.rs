@@ -57,7 +57,7 @@ pub use record::{
     CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, GroupRecord, IdsRecord, PageRecord,
     ProducerRecord, QueuePart, QueueRecord, Record, RecordKey, RestoreError, RoutedBatch, ShardRecord,
 };
-pub use settings::{Backoff, Overflow, Retention, Settings};
+pub use settings::{Backoff, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings};
 pub use shard::Shard;
 pub use spill::{SavedPages, Spill};
 pub use topics::{Binding, Topic};

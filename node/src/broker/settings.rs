@@ -2,7 +2,8 @@
 
 use std::sync::Arc;
 
-use skein_proto::limits::PARK_MS_DEFAULT;
+use bytes::Bytes;
+use skein_proto::{ids::NodeId, limits::PARK_MS_DEFAULT};
 
 /// How a queue behaves.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -43,6 +44,49 @@ pub struct Settings {
     pub park_ms: u64,
     /// Whether such a message is dropped instead.
     pub drop_exhausted: bool,
+    /// The route that dead messages take. Excludes `dead_letter_queue`.
+    pub dead_letter_route: Option<DeadLetterRoute>,
+    /// The highest priority that is told apart; higher ones count as this. `None`: higher ones than 9 are refused.
+    pub priority_max: Option<u8>,
+    /// Whether messages that consumers of the default group hold are exempt from `max_messages` and `max_bytes`.
+    pub limits_spare_leased: bool,
+    /// How an application has declared the queue. Such a queue is opened with the default group.
+    pub declaration: Option<QueueDeclaration>,
+}
+
+/// Where dead messages go. It is resolved when they are moved.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct DeadLetterRoute {
+    /// A topic in the queue's namespace, by its local name; empty for the queue that the key names.
+    pub topic: String,
+    /// The key that they get; `None` to keep theirs.
+    pub key: Option<Bytes>,
+    /// Whether they wait while the route leads nowhere. Otherwise they are dropped.
+    pub hold_unroutable: bool,
+}
+
+/// How an application has declared a queue. It never changes.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct QueueDeclaration {
+    /// Only recorded.
+    pub durable: bool,
+    /// Whether the queue is deleted when its last consumer has left.
+    pub auto_delete: bool,
+    /// The only connection that may use the queue, which is deleted when that ends.
+    pub exclusive_to: Option<ConnectionId>,
+    /// Encoded arguments, which the core keeps and does not read.
+    pub arguments: Bytes,
+}
+
+/// A client's connection, among all that the cluster ever had.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ConnectionId {
+    /// The node that has accepted it.
+    pub node: NodeId,
+    /// Drawn at random when that node starts.
+    pub boot: u64,
+    /// Counts the connections since then.
+    pub number: u64,
 }
 
 /// Lets queues with equal settings share them. Queues that are alike are mostly created one after the other, so it is
@@ -113,6 +157,10 @@ impl Default for Settings {
             partitions: 0,
             park_ms: PARK_MS_DEFAULT,
             drop_exhausted: false,
+            dead_letter_route: None,
+            priority_max: None,
+            limits_spare_leased: false,
+            declaration: None,
         }
     }
 }

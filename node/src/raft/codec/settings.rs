@@ -1,12 +1,15 @@
 //! Encodes and decodes settings and properties, which both entries and records carry.
 
 use skein_proto::{
+    ids::NodeId,
     limits::{PARK_MS_DEFAULT, PARTITIONS_MAX},
     storage as wire,
 };
 
 use super::DecodeError;
-use crate::broker::{Backoff, Overflow, Properties, Retention, Settings};
+use crate::broker::{
+    Backoff, ConnectionId, DeadLetterRoute, Overflow, Properties, QueueDeclaration, Retention, Settings,
+};
 
 pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
     let Backoff { delay_ms, delay_max_ms, multiplier } = settings.redelivery;
@@ -40,6 +43,40 @@ pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
         // So default settings have the bytes of the first feature level.
         park_ms: if settings.park_ms == PARK_MS_DEFAULT { 0 } else { settings.park_ms },
         drop_exhausted: settings.drop_exhausted,
+        dead_letter_route: settings.dead_letter_route.clone().map(|route| wire::DeadLetterRoute {
+            topic: route.topic,
+            key: route.key,
+            hold_unroutable: route.hold_unroutable,
+        }),
+        priority_max: settings.priority_max.map(u32::from),
+        limits_spare_leased: settings.limits_spare_leased,
+        declaration: settings.declaration.as_ref().map(declaration_to_wire),
+    }
+}
+
+fn declaration_to_wire(declaration: &QueueDeclaration) -> wire::QueueDeclaration {
+    let connection =
+        |ConnectionId { node, boot, number }| wire::ConnectionId { node_id: node.get(), boot, number };
+    wire::QueueDeclaration {
+        durable: declaration.durable,
+        auto_delete: declaration.auto_delete,
+        exclusive_to: declaration.exclusive_to.map(connection),
+        arguments: declaration.arguments.clone(),
+    }
+}
+
+/// Bytes are copied, here and for the route: a slice would keep its whole entry in memory.
+fn declaration_from_wire(wire: &wire::QueueDeclaration) -> QueueDeclaration {
+    let connection = |wire::ConnectionId { node_id, boot, number }| ConnectionId {
+        node: NodeId::new(node_id),
+        boot,
+        number,
+    };
+    QueueDeclaration {
+        durable: wire.durable,
+        auto_delete: wire.auto_delete,
+        exclusive_to: wire.exclusive_to.map(connection),
+        arguments: wire.arguments.to_vec().into(),
     }
 }
 
@@ -85,6 +122,20 @@ pub(super) fn settings_from_wire(settings: Option<wire::Settings>) -> Result<Set
         partitions: wire.partitions,
         park_ms: some(wire.park_ms).unwrap_or(PARK_MS_DEFAULT),
         drop_exhausted: wire.drop_exhausted,
+        dead_letter_route: wire.dead_letter_route.map(|route| DeadLetterRoute {
+            topic: route.topic,
+            key: route.key.map(|key| key.to_vec().into()),
+            hold_unroutable: route.hold_unroutable,
+        }),
+        priority_max: wire
+            .priority_max
+            .map(|max| {
+                u8::try_from(max)
+                    .map_err(|_| DecodeError::Unknown { field: "priority_max", value: max.into() })
+            })
+            .transpose()?,
+        limits_spare_leased: wire.limits_spare_leased,
+        declaration: wire.declaration.as_ref().map(declaration_from_wire),
         dead_letter_queue: (!wire.dead_letter_queue.is_empty()).then_some(wire.dead_letter_queue),
     })
 }

@@ -1,0 +1,1 @@
+//! AMQP connections: the handshake, logins, limits and bad input.

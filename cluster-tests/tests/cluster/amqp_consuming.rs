@@ -1,0 +1,1 @@
+//! Consuming by AMQP: deliveries, settlements, prefetch and cancellation.

@@ -1,0 +1,1 @@
+//! Publishing by AMQP: confirms, returns, transactions and direct replies.

@@ -1,0 +1,1 @@
+//! Dead letters that are routed through topics.

@@ -1,0 +1,1 @@
+//! Declared queues: their arguments, policies and lifetimes.

@@ -1,0 +1,1 @@
+//! Moving in from RabbitMQ: its definitions and its management API.

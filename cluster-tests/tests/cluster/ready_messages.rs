@@ -1,0 +1,1 @@
+//! What depends on which messages are ready: polls, limits, discards and priorities.
