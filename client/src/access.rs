@@ -147,6 +147,7 @@ impl Client {
         let request = broker::SetPasswordRequest {
             user: user.to_owned(),
             password: password.unwrap_or_default().to_owned(),
+            imported_hash: None,
         };
         self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
             .await

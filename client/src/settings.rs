@@ -119,8 +119,7 @@ impl QueueSettings {
             order_by_key: self.order_by_key,
             dedup_window_ms: long_ms(self.dedup_window),
             partitions: self.partitions.unwrap_or_default(),
-            park_ms: 0,
-            drop_exhausted: false,
+            ..broker::QueueSettings::default()
         })
     }
 }

@@ -69,6 +69,8 @@ pub struct Permission {
     /// May consume from these, browse them, manage their groups, and make them the source of a binding or of dead
     /// letters.
     pub consume: Vec<String>,
+    /// Whether the patterns are regular expressions, which may match any part of a name.
+    pub regex: bool,
 }
 
 /// An API token, without its secret.
@@ -183,7 +185,19 @@ impl Permission {
     /// Allows nothing in this namespace.
     #[must_use]
     pub fn new(namespace: impl Into<String>) -> Self {
-        Self { namespace: namespace.into(), configure: Vec::new(), publish: Vec::new(), consume: Vec::new() }
+        Self {
+            namespace: namespace.into(),
+            configure: Vec::new(),
+            publish: Vec::new(),
+            consume: Vec::new(),
+            regex: false,
+        }
+    }
+
+    /// Makes the patterns regular expressions, which may match any part of a name. Needs feature level 4.
+    #[must_use]
+    pub fn regex(self, regex: bool) -> Self {
+        Self { regex, ..self }
     }
 
     /// Adds patterns for what may be configured.
@@ -243,14 +257,16 @@ impl From<broker::User> for User {
 }
 
 impl From<broker::Permission> for Permission {
-    fn from(broker::Permission { namespace, configure, publish, consume }: broker::Permission) -> Self {
-        Self { namespace, configure, publish, consume }
+    fn from(
+        broker::Permission { namespace, configure, publish, consume, regex }: broker::Permission,
+    ) -> Self {
+        Self { namespace, configure, publish, consume, regex }
     }
 }
 
 impl From<Permission> for broker::Permission {
-    fn from(Permission { namespace, configure, publish, consume }: Permission) -> Self {
-        Self { namespace, configure, publish, consume }
+    fn from(Permission { namespace, configure, publish, consume, regex }: Permission) -> Self {
+        Self { namespace, configure, publish, consume, regex }
     }
 }
 

@@ -68,7 +68,14 @@ impl Session {
             name,
         } = settings;
         let credit = node::Credit { messages: credit_messages, bytes: credit_bytes };
-        let subscribe = node::Subscribe { queue, group, credit: Some(credit), resume: None, priority, name };
+        let subscribe = node::Subscribe {
+            queue,
+            group,
+            credit: Some(credit),
+            priority,
+            name,
+            ..node::Subscribe::default()
+        };
         let topology = client.router().subscribe();
         Self {
             client,

@@ -309,7 +309,13 @@ impl Requests {
     fn begin(shared: Arc<Shared>, destination: &Destination) -> Self {
         let Destination { name, mandatory, partitions, .. } = destination.clone();
         let (stream, producer_id): (u64, ProducerId) = shared.lock().begin_stream();
-        let open = node::PublishOpen { queue: name, producer_id: producer_id.get(), mandatory, partitions };
+        let open = node::PublishOpen {
+            queue: name,
+            producer_id: producer_id.get(),
+            mandatory,
+            partitions,
+            ..node::PublishOpen::default()
+        };
         Self { shared, stream, open: Some(open) }
     }
 }

@@ -209,7 +209,7 @@ fn serve(
                         Ok(node::ConsumeResponse { subscribed: Some(subscribed), ..Default::default() })
                     }
                     Some(Consume::Settle(settle)) => Ok(settled(&node, &subscribe, &settle, &mut held)),
-                    Some(Consume::Credit(_)) => continue,
+                    Some(Consume::Credit(_) | Consume::Cancel(_) | Consume::Poll(_)) => continue,
                     Some(Consume::Leave(leave)) => {
                         give_back_unseen(&node, &subscribe, &leave, &mut held);
                         continue;
@@ -327,6 +327,7 @@ fn lease(queue: &mut Queue, group: &str, room: u64) -> Vec<node::DeliveryBatch> 
             attempt,
             published_at_ms: published_at_ms(offset),
             batch,
+            maybe_redelivered: false,
         });
     }
     queue.groups = groups;

@@ -247,6 +247,7 @@ fn describe(name: &str, queue: &Queue) -> broker::Queue {
             bytes: 0,
             groups: queue.groups.iter().map(|(name, group)| describe_group(name, group, messages)).collect(),
         }),
+        declaration: None,
     }
 }
 
