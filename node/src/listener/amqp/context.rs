@@ -1,0 +1,90 @@
+//! What the parts of a channel know about it, and about its connection.
+
+use std::{
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use skein_proto::names::DEFAULT_NAMESPACE;
+
+use super::output::Output;
+use crate::{
+    env::Env,
+    service::{RequestContext, Service},
+};
+
+/// One channel. Clones share everything.
+#[derive(Clone)]
+pub(super) struct ChannelContext {
+    pub(super) number: u16,
+    pub(super) service: Arc<Service>,
+    /// The same for all calls of the connection. It has no deadline.
+    pub(super) request: Arc<RequestContext>,
+    pub(super) client: Arc<Client>,
+    pub(super) output: Output,
+    pub(super) env: Env,
+    reply_address: Arc<Mutex<Option<Bytes>>>,
+}
+
+/// What a client has said and agreed to in its handshake, and the node's limits for it.
+#[derive(Debug, Clone, Default)]
+pub(super) struct Client {
+    /// The name under which it has logged in, also if that is `guest`.
+    pub(super) user: String,
+    /// What its library calls itself, such as `py-amqp`.
+    pub(super) product: String,
+    /// The `connection_name` that the application has chosen, or nothing.
+    pub(super) name: String,
+    pub(super) capabilities: Capabilities,
+    /// The most bytes of a frame, with its header and its end. Never 0.
+    pub(super) frame_max: u32,
+    /// The most bytes of a message's body.
+    pub(super) message_bytes_max: usize,
+    /// How long a delivery may stay unacked. `None`: for ever.
+    pub(super) consumer_timeout: Option<Duration>,
+}
+
+/// The notices that a client understands.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Capabilities {
+    pub(super) consumer_cancel_notify: bool,
+    pub(super) connection_blocked: bool,
+    pub(super) authentication_failure_close: bool,
+}
+
+impl ChannelContext {
+    /// Returns the context of channel 0, which stands for the connection.
+    pub(super) fn new(
+        service: Arc<Service>,
+        request: RequestContext,
+        client: Client,
+        output: Output,
+        env: Env,
+    ) -> Self {
+        let (request, client) = (Arc::new(request), Arc::new(client));
+        Self { number: 0, service, request, client, output, env, reply_address: Arc::default() }
+    }
+
+    /// Returns the context of another channel of the same connection.
+    pub(super) fn for_channel(&self, number: u16) -> Self {
+        Self { number, reply_address: Arc::default(), ..self.clone() }
+    }
+
+    /// Returns the namespace as AMQP's texts name it.
+    pub(super) fn vhost(&self) -> &str {
+        match &*self.request.namespace {
+            DEFAULT_NAMESPACE => "/",
+            other => other,
+        }
+    }
+
+    /// Returns where direct replies reach this channel, while it consumes them.
+    pub(super) fn reply_address(&self) -> Option<Bytes> {
+        self.reply_address.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    pub(super) fn set_reply_address(&self, address: Option<Bytes>) {
+        *self.reply_address.lock().unwrap_or_else(PoisonError::into_inner) = address;
+    }
+}

@@ -1,0 +1,183 @@
+//! The frames that wait to be written to one connection.
+
+use std::{
+    collections::VecDeque,
+    mem,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker},
+};
+
+use bytes::{Bytes, BytesMut};
+use tokio::sync::Notify;
+
+/// With so many bytes unwritten there is no room. Enough to keep a socket busy between two turns of the channels.
+const UNWRITTEN_BYTES_MAX: u64 = 256 << 10;
+
+/// Where channels put their frames. Clones share it.
+///
+/// Appending never waits or fails. What keeps it bounded is that deliveries wait for room, and that no request is read
+/// while far too much is unwritten.
+#[derive(Clone, Default)]
+pub(super) struct Output(Arc<Shared>);
+
+/// A place in the bytes of a connection.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Position(u64);
+
+#[derive(Default)]
+struct Shared {
+    state: Mutex<State>,
+    progress: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    gathered: BytesMut,
+    appended_bytes: u64,
+    written_bytes: u64,
+    /// Values to drop once so many bytes are written.
+    held: VecDeque<(u64, Box<dyn Send>)>,
+    writer: Option<Waker>,
+    is_sealed: bool,
+}
+
+impl Output {
+    /// Appends the whole frames that `encode` adds to the buffer, and returns where they end. Once the connection
+    /// closes they are left out, and their position is never reached. `encode` must not use this output.
+    pub(super) fn append(&self, encode: impl FnOnce(&mut BytesMut)) -> Position {
+        let mut state = self.state();
+        if state.is_sealed {
+            drop(state);
+            encode(&mut BytesMut::new());
+            return Position(u64::MAX);
+        }
+        state.append(encode)
+    }
+
+    /// Keeps a value, such as a charge to a budget, until all that was appended so far is written or never will be.
+    pub(super) fn hold(&self, value: impl Send + 'static) {
+        let mut state = self.state();
+        let end = state.appended_bytes;
+        if end > state.written_bytes {
+            state.held.push_back((end, Box::new(value)));
+        }
+    }
+
+    /// Returns whether the client reads fast enough to be sent more deliveries.
+    pub(super) fn has_room(&self) -> bool {
+        let state = self.state();
+        !state.is_sealed && state.appended_bytes - state.written_bytes < UNWRITTEN_BYTES_MAX
+    }
+
+    /// Waits until there is room, which is never once the connection closes. Cancel-safe.
+    pub(super) async fn room(&self) {
+        self.until(|| self.has_room()).await;
+    }
+
+    /// Returns whether the socket has taken everything before a position.
+    pub(super) fn is_written(&self, position: Position) -> bool {
+        self.state().written_bytes >= position.0
+    }
+
+    /// Waits until the socket has taken everything before a position, which may be never. Cancel-safe.
+    pub(super) async fn written(&self, position: Position) {
+        self.until(|| self.is_written(position)).await;
+    }
+
+    /// Leaves out all that channels append from now on.
+    pub(super) fn seal(&self) {
+        self.state().is_sealed = true;
+    }
+
+    /// Appends frames of the connection itself, also after [`seal`](Self::seal).
+    pub(super) fn append_own(&self, encode: impl FnOnce(&mut BytesMut)) {
+        self.state().append(encode);
+    }
+
+    pub(super) fn unwritten_bytes(&self) -> u64 {
+        let state = self.state();
+        state.appended_bytes - state.written_bytes
+    }
+
+    /// Takes all that has gathered. The buffer goes with it, so an idle connection has none.
+    pub(super) fn poll_take(&self, cx: &Context<'_>) -> Poll<Bytes> {
+        let mut state = self.state();
+        if state.gathered.is_empty() {
+            state.writer = Some(cx.waker().clone());
+            return Poll::Pending;
+        }
+        Poll::Ready(mem::take(&mut state.gathered).freeze())
+    }
+
+    /// Notes that the socket has taken some bytes.
+    pub(super) fn advance(&self, count: usize) {
+        let mut state = self.state();
+        state.written_bytes += count as u64;
+        let written_bytes = state.written_bytes;
+        let done = state.held.partition_point(|(end, _)| *end <= written_bytes);
+        let released: Vec<_> = state.held.drain(..done).collect();
+        drop(state);
+        drop(released);
+        self.0.progress.notify_waiters();
+    }
+
+    /// Frees what is unwritten, because the socket has failed.
+    pub(super) fn abandon(&self) {
+        let mut state = self.state();
+        (state.is_sealed, state.appended_bytes) = (true, state.written_bytes);
+        let released = (mem::take(&mut state.gathered), mem::take(&mut state.held));
+        drop(state);
+        drop(released);
+    }
+
+    async fn until(&self, is_reached: impl Fn() -> bool) {
+        loop {
+            let progress = self.0.progress.notified();
+            if is_reached() {
+                return;
+            }
+            progress.await;
+        }
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.0.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl State {
+    fn append(&mut self, encode: impl FnOnce(&mut BytesMut)) -> Position {
+        let before = self.gathered.len();
+        encode(&mut self.gathered);
+        self.appended_bytes += (self.gathered.len() - before) as u64;
+        if let Some(writer) = self.writer.take() {
+            writer.wake();
+        }
+        Position(self.appended_bytes)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn room_and_held_values_follow_the_socket_and_nothing_follows_the_seal() {
+        let (output, charge) = (Output::default(), Arc::new(()));
+        let first = output.append(|buffer| buffer.resize(UNWRITTEN_BYTES_MAX as usize, 1));
+        output.hold(Arc::clone(&charge));
+        let mut room = Box::pin(output.room());
+        assert!((&mut room).now_or_never().is_none());
+        output.advance(1);
+        assert!(room.now_or_never().is_some());
+        assert_eq!((output.is_written(first), Arc::strong_count(&charge)), (false, 2));
+        output.advance(UNWRITTEN_BYTES_MAX as usize - 1);
+        assert_eq!((output.is_written(first), Arc::strong_count(&charge)), (true, 1));
+
+        output.seal();
+        let late = output.append(|buffer| buffer.extend_from_slice(b"late"));
+        assert_eq!((output.is_written(late), output.unwritten_bytes(), output.has_room()), (false, 0, false));
+    }
+}

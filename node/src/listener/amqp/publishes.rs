@@ -1,0 +1,1 @@
+//! The publishes of one channel.

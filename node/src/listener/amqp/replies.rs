@@ -1,0 +1,1 @@
+//! Direct replies to one channel.
