@@ -74,6 +74,7 @@ pub struct Cluster {
 struct Node {
     grpc: SocketAddr,
     http: SocketAddr,
+    amqp: SocketAddr,
     config: PathBuf,
     log: PathBuf,
     /// How long the log was when the node was last started.
@@ -140,15 +141,15 @@ impl Cluster {
         let dir = tempfile::Builder::new().prefix("skein-").tempdir().context("cannot make a directory")?;
         let node_ids: Vec<_> = (1..=setup.node_count).collect();
         let network = setup.network.then(|| Network::new(&node_ids)).transpose()?;
-        let addresses = free_addresses(2 * node_ids.len())?;
+        let addresses = free_addresses(3 * node_ids.len())?;
         let mut nodes = BTreeMap::new();
-        for (node_id, pair) in node_ids.into_iter().zip(addresses.chunks(2)) {
+        for (node_id, free) in node_ids.into_iter().zip(addresses.chunks(3)) {
             let host = network.as_ref().and_then(|network| network.host(node_id)).cloned();
             let address = |free: SocketAddr| match &host {
                 Some(host) => SocketAddr::from((host.address(), free.port())),
                 None => free,
             };
-            let (grpc, http) = (address(pair[0]), address(pair[1]));
+            let (grpc, http, amqp) = (address(free[0]), address(free[1]), address(free[2]));
             let node_dir = dir.path().join(format!("node-{node_id}"));
             fs::create_dir(&node_dir).context("cannot make a node's directory")?;
             let (config, log) = (node_dir.join("node.toml"), node_dir.join("log"));
@@ -159,6 +160,7 @@ impl Cluster {
             let node = Node {
                 grpc,
                 http,
+                amqp,
                 config,
                 log,
                 log_start,
@@ -211,6 +213,14 @@ impl Cluster {
         Ok(self.node(node_id)?.channels.anonymous.clone())
     }
 
+    /// Returns the address of a node's AMQP listener.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn amqp_address(&self, node_id: u64) -> Result<SocketAddr> {
+        Ok(self.node(node_id)?.amqp)
+    }
+
     /// Returns the address of a node's gRPC listener.
     ///
     /// # Errors
@@ -250,7 +260,11 @@ impl Cluster {
     /// # Errors
     /// When there is no such node.
     pub fn set_program(&mut self, node_id: u64, program: Option<&Path>) -> Result<()> {
-        self.nodes.get_mut(&node_id).context("no such node")?.program = program.map(Path::to_owned);
+        let node = self.nodes.get_mut(&node_id).context("no such node")?;
+        node.program = program.map(Path::to_owned);
+        // Versions without an AMQP listener refuse its setting.
+        let listens = format!("amqp = \"{}\"\n", node.amqp);
+        fs::write(&node.config, fs::read_to_string(&node.config)?.replace(&listens, ""))?;
         Ok(())
     }
 
@@ -499,11 +513,11 @@ impl Cluster {
 
     fn config_of(&self, node_id: u64, Setup { shards, settings, .. }: &Setup) -> Result<String> {
         let members = self.members(node_id);
-        let Node { grpc, http, config, .. } = self.node(node_id)?;
+        let Node { grpc, http, amqp, config, .. } = self.node(node_id)?;
         let data_dir = data_dir(config);
         Ok(format!(
             "node_id = {node_id}\ndata_dir = {data_dir:?}\n\n\
-             [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\n\n\
+             [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\n\n\
              [cluster]\nshards = {shards}\nmembers = [\n{members}]\n\n{settings}"
         ))
     }

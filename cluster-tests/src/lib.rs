@@ -3,6 +3,7 @@
 //! A run is a [`history::History`]; [`checks::judge`] decides whether the broker kept its promises in it.
 //! `docs/testing.md` explains how the pieces fit, and how to repeat a run that failed.
 
+pub mod amqp;
 pub mod by_hand;
 pub mod chaos;
 pub mod checkpoints;

@@ -50,6 +50,18 @@ pub fn namespace(qualified: &str) -> Option<&str> {
     Some(split(qualified).0).filter(|namespace| *namespace != DEFAULT_NAMESPACE)
 }
 
+/// Returns the name of a namespace as AMQP clients know it: the default one is the virtual host `/`.
+#[must_use]
+pub fn vhost(namespace: &str) -> &str {
+    if namespace == DEFAULT_NAMESPACE { "/" } else { namespace }
+}
+
+/// Returns the namespace that an AMQP virtual host stands for.
+#[must_use]
+pub fn namespace_of_vhost(vhost: &str) -> &str {
+    if vhost == "/" { DEFAULT_NAMESPACE } else { vhost }
+}
+
 /// Returns a text that sorts before all qualified names of a namespace, with no name of another one in between.
 #[must_use]
 pub fn before_namespace(namespace: &str) -> String {

@@ -350,7 +350,7 @@ async fn revoking_ends_open_streams_on_every_node_and_is_audited() {
             if way == "password" {
                 admin
                     .access()
-                    .set_password(SetPasswordRequest { user: way.into(), password: "old".into() })
+                    .set_password(SetPasswordRequest { user: way.into(), password: "old".into(), imported_hash: None })
                     .await?;
                 caller.authorization = Some(security::basic(way, "old"));
             }
@@ -397,7 +397,7 @@ async fn revoke(admin: &Caller, user: &Caller, way: &str) -> Result<Reason> {
         "user" => drop(access.delete_user(DeleteUserRequest { name }).await?),
         // A user that has given its password may change it.
         _ => {
-            user.access().set_password(SetPasswordRequest { user: name, password: "new".into() }).await?;
+            user.access().set_password(SetPasswordRequest { user: name, password: "new".into(), imported_hash: None }).await?;
         }
     }
     Ok(Reason::CredentialsInvalid)

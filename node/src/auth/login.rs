@@ -1,6 +1,6 @@
 //! A successful login, and the check that it still holds.
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 
 use skein_proto::ids::UserId;
 
@@ -8,8 +8,11 @@ use super::{error::LoginError, jwt::Key};
 use crate::broker::{Access, SecretBytes, User};
 
 /// A user who has logged in, and with what. Cheap to clone. It holds nothing with which one could log in.
-#[derive(Debug, Clone, PartialEq)]
-pub struct Login(Arc<Inner>);
+#[derive(Debug, Clone)]
+pub struct Login(Arc<Inner>, Option<Renewal>);
+
+/// The newest proof of one connection, which all its calls share.
+type Renewal = Arc<Mutex<Arc<Inner>>>;
 
 #[derive(Debug, PartialEq)]
 struct Inner {
@@ -34,9 +37,29 @@ pub(super) enum Proof {
     Certificate,
 }
 
+impl PartialEq for Login {
+    fn eq(&self, other: &Self) -> bool {
+        self.0 == other.0
+    }
+}
+
 impl Login {
     pub(super) fn new(user: &User, proof: Proof) -> Self {
-        Self(Arc::new(Inner { user_id: user.id, name: user.name.as_str().into(), proof }))
+        Self(Arc::new(Inner { user_id: user.id, name: user.name.as_str().into(), proof }), None)
+    }
+
+    /// Returns a copy for one connection, which can be renewed without affecting others that have the same login.
+    #[must_use]
+    pub fn renewable(&self) -> Self {
+        Self(Arc::clone(&self.0), Some(Arc::new(Mutex::new(Arc::clone(&self.0)))))
+    }
+
+    /// Lets this login and its clones rest on the proof of `newer`. Returns false if that is another user's, or this
+    /// one is not [renewable](Self::renewable).
+    #[must_use]
+    pub fn renew(&self, newer: &Self) -> bool {
+        let renewal = self.1.as_ref().filter(|_| newer.user_id() == self.user_id());
+        renewal.inspect(|proof| *proof.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&newer.0)).is_some()
     }
 
     /// Returns the id of the user.
@@ -70,7 +93,8 @@ impl Login {
         let Some(user) = access.user(&self.0.name).filter(|user| user.id == self.0.user_id) else {
             return Err(LoginError::Invalid(format!("the user {:?} has been deleted", self.0.name)));
         };
-        let refusal = match &self.0.proof {
+        let renewed = self.1.as_ref().map(|proof| Arc::clone(&proof.lock().unwrap_or_else(PoisonError::into_inner)));
+        let refusal = match &renewed.as_ref().unwrap_or(&self.0).proof {
             Proof::Password(stored_key) => {
                 let is_current =
                     user.password.as_ref().is_some_and(|now| now.sha256.stored_key == *stored_key);

@@ -142,8 +142,14 @@ impl PasswordLogins {
         let login = user.map(|user| Login::new(user, Proof::Password(verifier.stored_key.clone())));
         let (this, (sender, pending)) = (Arc::clone(self), watch::channel(None));
         state.hashing.insert(attempt.credentials, pending.clone());
+        // An imported hash is quick to check, which would give its user away.
+        let decoy = verifier.is_imported().then(|| self.decoy.clone());
+        let verify = move || {
+            std::hint::black_box(decoy.map(|decoy| Mechanism::Sha256.verify_password(&decoy, &password)));
+            Mechanism::Sha256.verify_password(&verifier, &password)
+        };
         tasks::spawn(async move {
-            let is_right = ticket.run(move || Mechanism::Sha256.verify_password(&verifier, &password)).await;
+            let is_right = ticket.run(verify).await;
             let mut state = this.state();
             state.hashing.remove(&attempt.credentials);
             if let Ok(is_right) = is_right {

@@ -67,6 +67,8 @@ pub struct Permission {
     pub publish: Vec<String>,
     /// To take messages from.
     pub consume: Vec<String>,
+    /// Whether the patterns are regular expressions.
+    pub regex: bool,
 }
 
 /// What verifies a password, whether it is sent as it is or proved by SCRAM.
@@ -76,6 +78,24 @@ pub struct PasswordVerifier {
     pub sha256: ScramVerifier,
     /// For SCRAM-SHA-512.
     pub sha512: ScramVerifier,
+}
+
+impl PasswordVerifier {
+    /// Returns the verifier of a password that another broker has hashed with a salt. Having no iterations marks it.
+    #[must_use]
+    pub fn imported(salt: Vec<u8>, digest: Vec<u8>) -> Self {
+        let [salt, stored_key, server_key] = [salt, digest, Vec::new()].map(SecretBytes);
+        let hash = ScramVerifier { iterations: 0, salt, stored_key, server_key };
+        Self { sha256: hash.clone(), sha512: hash }
+    }
+}
+
+impl ScramVerifier {
+    /// Whether the stored key is only the SHA-256 or SHA-512 of salt and password, which cannot serve SCRAM.
+    #[must_use]
+    pub const fn is_imported(&self) -> bool {
+        self.iterations == 0
+    }
 }
 
 /// What a server stores of a password, by RFC 5802.

@@ -55,4 +55,12 @@ impl ServiceSlot {
     pub fn service(&self) -> Result<&Service, Error> {
         self.service.get().map(Arc::as_ref).ok_or_else(errors::starting)
     }
+
+    /// Returns the service, for a listener whose connections keep it.
+    ///
+    /// # Errors
+    /// While the node is starting.
+    pub fn shared(&self) -> Result<Arc<Service>, Error> {
+        self.service.get().cloned().ok_or_else(errors::starting)
+    }
 }

@@ -295,7 +295,7 @@ fn set_permission(user: &mut User, namespace: &str, permission: &Permission) -> 
     }
     user.permissions.insert(namespace.to_owned(), permission.clone());
     let texts =
-        user.permissions.iter().flat_map(|(namespace, Permission { configure, publish, consume })| {
+        user.permissions.iter().flat_map(|(namespace, Permission { configure, publish, consume, .. })| {
             [namespace].into_iter().chain(configure).chain(publish).chain(consume)
         });
     let bytes: usize = texts.map(|text| text.len() + TEXT_OVERHEAD_BYTES).sum();

@@ -207,15 +207,23 @@ fn role_from_wire(role: i32) -> Result<Role, DecodeError> {
 }
 
 fn password_to_wire(password: PasswordVerifier) -> wire::PasswordVerifier {
+    if password.sha256.is_imported() {
+        let ScramVerifier { salt, stored_key, .. } = password.sha256;
+        let imported = Some(wire::SaltedHash { salt: salt.0.into(), digest: stored_key.0.into() });
+        return wire::PasswordVerifier { imported, ..wire::PasswordVerifier::default() };
+    }
     let scram = |ScramVerifier { iterations, salt, stored_key, server_key }| {
         let [salt, stored_key, server_key] =
             [salt, stored_key, server_key].map(|secret| Bytes::from(secret.0));
         Some(wire::ScramVerifier { iterations, salt, stored_key, server_key })
     };
-    wire::PasswordVerifier { sha256: scram(password.sha256), sha512: scram(password.sha512) }
+    wire::PasswordVerifier { sha256: scram(password.sha256), sha512: scram(password.sha512), imported: None }
 }
 
 fn password_from_wire(password: wire::PasswordVerifier) -> Result<PasswordVerifier, DecodeError> {
+    if let Some(wire::SaltedHash { salt, digest }) = password.imported {
+        return Ok(PasswordVerifier::imported(salt.to_vec(), digest.to_vec()));
+    }
     let scram = |wire::ScramVerifier { iterations, salt, stored_key, server_key }| {
         let [salt, stored_key, server_key] =
             [salt, stored_key, server_key].map(|bytes| SecretBytes(bytes.to_vec()));
@@ -238,13 +246,13 @@ fn token_from_wire(token: wire::ApiToken) -> (String, ApiToken) {
 }
 
 fn permission_to_wire((namespace, permission): (String, Permission)) -> wire::Permission {
-    let Permission { configure, publish, consume } = permission;
-    wire::Permission { namespace, configure, publish, consume }
+    let Permission { configure, publish, consume, regex } = permission;
+    wire::Permission { namespace, configure, publish, consume, regex }
 }
 
 fn permission_from_wire(permission: wire::Permission) -> (String, Permission) {
-    let wire::Permission { namespace, configure, publish, consume } = permission;
-    (namespace, Permission { configure, publish, consume })
+    let wire::Permission { namespace, configure, publish, consume, regex } = permission;
+    (namespace, Permission { configure, publish, consume, regex })
 }
 
 const fn namespace_to_wire(name: String, quota: Quota) -> wire::NamespaceRecord {
