@@ -5,10 +5,13 @@ use std::sync::Arc;
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    node::{Group as GroupInfo, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo, QueueCounts},
+    node::{
+        Group as GroupInfo, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo, QueueCounts,
+        QueueDeclaration,
+    },
 };
 
-use super::settings;
+use super::{arguments, settings};
 use crate::{
     broker::{Group, Queue},
     dispatch::GroupKey,
@@ -69,6 +72,12 @@ impl LocalView {
             settings: Some(settings),
             leader_node_id: self.shards.leader_of(queue.shard).map_or(0, NodeId::get),
             counts,
+            declaration: queue.settings.declaration.as_ref().map(|declared| QueueDeclaration {
+                durable: declared.durable,
+                exclusive: declared.exclusive_to.is_some(),
+                auto_delete: declared.auto_delete,
+                arguments: Some(arguments::decode(&declared.arguments)),
+            }),
         }
     }
 
@@ -124,5 +133,6 @@ fn describe_group(queue: &Queue, group: &Group) -> GroupInfo {
         leased_messages: 0,
         delayed_messages: 0,
         consumers: 0,
+        ready_messages: 0,
     }
 }

@@ -1,6 +1,7 @@
 //! Manages queues, consumer groups, topics and the cluster.
 
 mod access;
+mod arguments;
 mod catalog_writer;
 mod cluster;
 mod cluster_view;
@@ -9,6 +10,7 @@ mod groups;
 mod local_view;
 mod nodes;
 mod queues;
+mod retry;
 mod security;
 mod settings;
 mod topics;

@@ -216,8 +216,7 @@ impl QueueAdmin {
                 Some(first) => first.settings,
                 None => return Err(errors::queue_not_found(&name)),
             };
-            let merged = settings::merge(settings::to_wire(&expected), &given, &request.update_fields)?;
-            let settings = settings::check(&name, merged)?;
+            let settings = settings::update(&name, &expected, &given, &request.update_fields)?;
             let command = CatalogCommand::UpdateQueue {
                 name: name.clone(),
                 expected: Settings::clone(&expected),

@@ -1,14 +1,17 @@
 //! Checks and merges the queue settings that clients write, and returns settings to them.
 
+use bytes::Bytes;
 use skein_proto::{
     limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX},
     names,
-    node::{Overflow as OverflowChoice, QueueSettings, Retention as RetentionChoice},
+    node::{
+        DeadLetterRoute as Route, Overflow as OverflowChoice, QueueSettings, Retention as RetentionChoice,
+    },
     partitions,
 };
 
 use crate::{
-    broker::{Backoff, Overflow, Retention, Settings},
+    broker::{Backoff, DeadLetterRoute, Overflow, Retention, Settings},
     service::{
         Error,
         consume::{DURATION_MS_MAX, check_duration},
@@ -54,7 +57,10 @@ macro_rules! with_each_setting {
             dedup_window_ms,
             partitions,
             park_ms,
-            drop_exhausted
+            drop_exhausted,
+            dead_letter_route,
+            priority_max,
+            limits_spare_leased
         )
     };
 }
@@ -81,7 +87,11 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error
         partitions: check_partitions(queue, &given)?,
         park_ms: check_park(given.park_ms, default.park_ms)?,
         drop_exhausted: given.drop_exhausted,
+        dead_letter_route: check_dead_letter_route(&given)?,
+        priority_max: given.priority_max.map(check_priority_max).transpose()?,
+        limits_spare_leased: given.limits_spare_leased,
         dead_letter_queue: check_dead_letter_queue(queue, given.dead_letter_queue)?,
+        declaration: None,
     };
     if settings.max_age_ms.is_some() && settings.retention == Retention::UntilAcked {
         let message = "max_age_ms is only for retention \"limits\", which keeps messages that are acked; set that, or \
@@ -99,12 +109,43 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error
     Ok(settings)
 }
 
-/// Returns `into`, with the named settings taken over from `from`.
-pub(super) fn merge(
-    into: QueueSettings,
-    from: &QueueSettings,
+/// Returns a queue's settings, with the named ones taken over from `given`.
+pub(super) fn update(
+    queue: &str,
+    current: &Settings,
+    given: &QueueSettings,
     fields: &[String],
-) -> Result<QueueSettings, Error> {
+) -> Result<Settings, Error> {
+    let mut merged = merge(to_wire(current), given, fields)?;
+    if current.declaration.is_none() {
+        return check(queue, merged);
+    }
+    // A declaration has wider ranges. What it has set is not checked again, unless it changes.
+    let keeps_ttl = merged.message_ttl_ms == current.message_ttl_ms.unwrap_or_default();
+    let keeps_expiry = merged.expires_ms == current.expires_ms.unwrap_or_default();
+    let drops_oldest = merged.overflow() == OverflowChoice::DropOldest;
+    if keeps_ttl {
+        merged.message_ttl_ms = 0;
+    }
+    if keeps_expiry {
+        merged.expires_ms = 0;
+    }
+    if drops_oldest {
+        // It needs no limit here: a policy may set one later.
+        merged.overflow = OverflowChoice::RejectPublish.into();
+    }
+    let checked = check(queue, merged)?;
+    Ok(Settings {
+        message_ttl_ms: if keeps_ttl { current.message_ttl_ms } else { checked.message_ttl_ms },
+        expires_ms: if keeps_expiry { current.expires_ms } else { checked.expires_ms },
+        overflow: if drops_oldest { Overflow::DropOldest } else { checked.overflow },
+        declaration: current.declaration.clone(),
+        ..checked
+    })
+}
+
+/// Returns `into`, with the named settings taken over from `from`.
+fn merge(into: QueueSettings, from: &QueueSettings, fields: &[String]) -> Result<QueueSettings, Error> {
     if fields.is_empty() {
         let message =
             "update_fields names no setting; name each one that is to change, such as \"max_deliveries\"";
@@ -183,6 +224,13 @@ pub(super) fn to_wire(settings: &Settings) -> QueueSettings {
         partitions: settings.partitions,
         park_ms: settings.park_ms,
         drop_exhausted: settings.drop_exhausted,
+        dead_letter_route: settings.dead_letter_route.clone().map(|route| Route {
+            topic: route.topic,
+            key: route.key,
+            hold_unroutable: route.hold_unroutable,
+        }),
+        priority_max: settings.priority_max.map(u32::from),
+        limits_spare_leased: settings.limits_spare_leased,
     }
 }
 
@@ -288,6 +336,31 @@ fn check_dead_letter_queue(queue: &str, dead_letter_queue: String) -> Result<Opt
     Ok(Some(dead_letter_queue))
 }
 
+fn check_dead_letter_route(given: &QueueSettings) -> Result<Option<DeadLetterRoute>, Error> {
+    let Some(Route { topic, key, hold_unroutable }) = &given.dead_letter_route else { return Ok(None) };
+    if !given.dead_letter_queue.is_empty() {
+        let message = "dead_letter_route and dead_letter_queue do not go together; take one of them away";
+        return Err(errors::invalid_setting(message));
+    }
+    // The name is not qualified, so a separator in it would lead into another namespace.
+    if !topic.is_empty() && !limits::is_valid_name(topic) {
+        return Err(errors::invalid_name("topic", topic));
+    }
+    if let Some(bytes) = key.as_ref().map(Bytes::len).filter(|bytes| *bytes > NAME_BYTES_MAX) {
+        let message = format!("dead_letter_route has a key of {bytes} bytes; {NAME_BYTES_MAX} is the most");
+        return Err(errors::invalid_setting(message));
+    }
+    // A copy, since a slice would keep the whole request in memory.
+    let key = key.as_deref().map(Bytes::copy_from_slice);
+    Ok(Some(DeadLetterRoute { topic: topic.clone(), key, hold_unroutable: *hold_unroutable }))
+}
+
+fn check_priority_max(priority_max: u32) -> Result<u8, Error> {
+    u8::try_from(priority_max).map_err(|_| {
+        errors::invalid_setting(format!("priority_max is {priority_max}; {} is the most", u8::MAX))
+    })
+}
+
 fn retention(given: &QueueSettings) -> Result<Retention, Error> {
     match RetentionChoice::try_from(given.retention) {
         Ok(RetentionChoice::UntilAcked) => Ok(Retention::UntilAcked),
@@ -366,10 +439,16 @@ mod tests {
             partitions: 4,
             park_ms: 60_000,
             drop_exhausted: true,
+            dead_letter_route: None,
+            priority_max: Some(255),
+            limits_spare_leased: true,
         };
         let settings = check("orders", given.clone()).unwrap();
         assert_eq!(to_wire(&settings), given);
-        let given = QueueSettings { expires_ms: 5_000, partitions: 0, ..given };
+        let route = Route { topic: "dead".into(), key: Some("key".into()), hold_unroutable: true };
+        let (dead_letter_queue, dead_letter_route) = (String::new(), Some(route));
+        let given =
+            QueueSettings { expires_ms: 5_000, partitions: 0, dead_letter_queue, dead_letter_route, ..given };
         assert_eq!(to_wire(&check("orders", given.clone()).unwrap()), given);
         assert_eq!(check("orders", QueueSettings::default()).unwrap(), Settings::default());
         assert_eq!(check("orders", to_wire(&Settings::default())).unwrap(), Settings::default());
@@ -381,6 +460,10 @@ mod tests {
     fn what_contradicts_itself_is_refused_by_name() {
         let default = QueueSettings::default;
         let limits = RetentionChoice::Limits.into();
+        let routed = |key_bytes| {
+            let route = Route { key: Some(vec![b'k'; key_bytes].into()), ..Route::default() };
+            QueueSettings { dead_letter_route: Some(route), ..default() }
+        };
         assert_eq!(
             check("orders", QueueSettings { retention: limits, ..default() }).unwrap().overflow,
             Overflow::DropOldest
@@ -407,10 +490,29 @@ mod tests {
             ),
             ("redelivery_delay_multiplier", QueueSettings { redelivery_delay_multiplier: 101, ..default() }),
             ("dead_letter_queue", QueueSettings { dead_letter_queue: "orders".into(), ..default() }),
+            ("priority_max", QueueSettings { priority_max: Some(256), ..default() }),
+            ("dead_letter_route", QueueSettings { dead_letter_queue: "dead".into(), ..routed(0) }),
+            ("dead_letter_route", routed(256)),
         ] {
             let message = refusal(given);
             assert!(message.starts_with(field), "{message}");
         }
+    }
+
+    #[test]
+    fn a_declared_queue_keeps_its_wider_ranges_in_the_settings_that_stay() {
+        let declared = Settings {
+            message_ttl_ms: Some(5 * limits::DELAY_MS_MAX),
+            expires_ms: Some(1),
+            overflow: Overflow::DropOldest,
+            declaration: Some(crate::broker::QueueDeclaration::default()),
+            ..Settings::default()
+        };
+        let given = QueueSettings { lease_ms: 500, expires_ms: 2, ..QueueSettings::default() };
+        let changing = |field: &str| update("orders", &declared, &given, &[field.to_owned()]);
+        assert_eq!(changing("lease_ms"), Ok(Settings { lease_ms: 500, ..declared.clone() }));
+        assert_eq!(changing("message_ttl_ms"), Ok(Settings { message_ttl_ms: None, ..declared.clone() }));
+        assert!(changing("expires_ms").unwrap_err().message().starts_with("expires_ms is less than"));
     }
 
     #[test]
