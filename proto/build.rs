@@ -9,7 +9,7 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 12] = [
+const FILES: [&str; 13] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -19,6 +19,7 @@ const FILES: [&str; 12] = [
     "skein/broker/v1/access.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
+    "skein/peer/v1/declarations.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",

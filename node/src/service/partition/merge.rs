@@ -136,5 +136,6 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
             && other.filter.is_none(),
         filter: one.filter.or(other.filter),
         delayed_messages: one.delayed_messages + other.delayed_messages,
+        ready_messages: one.ready_messages + other.ready_messages,
     }
 }
