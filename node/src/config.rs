@@ -1,5 +1,6 @@
 //! A node's configuration: one TOML file, read once, checked once.
 
+mod amqp;
 mod file;
 mod node_config;
 mod raft;
@@ -15,6 +16,7 @@ use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
 pub use self::{
+    amqp::{AmqpConfig, Guest},
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     security::{AuthConfig, JwtConfig},
 };

@@ -15,6 +15,7 @@ use toml::Spanned;
 
 use super::{
     Config, Limits, LogConfig, NodeConfig, ServiceLimits,
+    amqp::AmqpFile,
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
 };
@@ -46,6 +47,7 @@ pub(super) struct File {
     runtime: RuntimeFile,
     tls: Option<Spanned<TlsFile>>,
     auth: Option<Spanned<AuthFile>>,
+    amqp: Option<Spanned<AmqpFile>>,
 }
 
 #[derive(Deserialize)]
@@ -54,6 +56,7 @@ struct ListenFile {
     grpc: Spanned<String>,
     http: Spanned<String>,
     peer: Option<Spanned<String>>,
+    amqp: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]
@@ -211,16 +214,23 @@ impl File {
         let (peer, connections_max) = (self.listen.peer.take(), *self.limits.connections_max.get_ref());
         let service_limits = self.limits.check_service_limits()?;
         let (tls, auth) = (self.tls.take(), self.auth.take());
+        let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
         let mut config = NodeConfig::from(self.check_base(given)?);
         let paths = Paths { dir, node: config.base.node.or(given) };
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
         config.auth = auth.map(|auth| auth.get_ref().check(&paths)).transpose()?.unwrap_or_default();
         config.service_limits = service_limits;
         config.connections_max = (connections_max > 0).then_some(connections_max);
-        let Some(peer) = peer else { return Ok(config) };
-        config
-            .with_listen_peer(address("listen.peer", &peer)?)
-            .or_else(|error| refuse(&peer, error.to_string()))
+        config.amqp = amqp.map(|amqp| amqp.into_inner().check()).transpose()?.unwrap_or_default();
+        if let Some(peer) = peer {
+            config = config
+                .with_listen_peer(address("listen.peer", &peer)?)
+                .or_else(|error| refuse(&peer, error.to_string()))?;
+        }
+        let Some(listen_amqp) = listen_amqp else { return Ok(config) };
+        config.amqp.listen = Some(address("listen.amqp", &listen_amqp)?);
+        config.check_amqp_port().or_else(|message| refuse(&listen_amqp, message))?;
+        Ok(config)
     }
 
     /// Checks a file that must have no settings beyond those of [`Config`].
@@ -234,6 +244,12 @@ impl File {
         }
         if let Some(peer) = &self.listen.peer {
             return refuse(peer, message("listen.peer"));
+        }
+        if let Some(amqp) = &self.listen.amqp {
+            return refuse(amqp, message("listen.amqp"));
+        }
+        if let Some(amqp) = &self.amqp {
+            return refuse(amqp, message("[amqp]"));
         }
         if *self.limits.connections_max.get_ref() > 0 {
             return refuse(&self.limits.connections_max, message("limits.connections_max"));

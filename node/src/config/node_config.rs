@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::Path};
 
 use skein_proto::ids::NodeId;
 
-use super::{AuthConfig, Config, ConfigError, TlsConfig};
+use super::{AmqpConfig, AuthConfig, Config, ConfigError, TlsConfig};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -20,6 +20,8 @@ pub struct NodeConfig {
     pub tls: Option<TlsConfig>,
     /// How clients authenticate.
     pub auth: AuthConfig,
+    /// Whether and how the node speaks AMQP.
+    pub amqp: AmqpConfig,
     listen_peer: Option<SocketAddr>,
 }
 
@@ -47,7 +49,15 @@ pub struct PeerPortError(String);
 impl From<Config> for NodeConfig {
     fn from(base: Config) -> Self {
         let (service_limits, auth) = (ServiceLimits::default(), AuthConfig::default());
-        Self { base, connections_max: None, service_limits, tls: None, auth, listen_peer: None }
+        Self {
+            base,
+            connections_max: None,
+            service_limits,
+            tls: None,
+            auth,
+            amqp: AmqpConfig::default(),
+            listen_peer: None,
+        }
     }
 }
 
@@ -84,8 +94,7 @@ impl NodeConfig {
         let config = Self { listen_peer: Some(peer), ..self };
         let Config { listen_grpc, listen_http, advertised, node, .. } = &config.base;
         for (field, other) in [("listen.grpc", listen_grpc), ("listen.http", listen_http)] {
-            let is_any = peer.ip().is_unspecified() || other.ip().is_unspecified();
-            if peer.port() == other.port() && peer.port() != 0 && (is_any || peer.ip() == other.ip()) {
+            if collide(peer, *other) {
                 return Err(PeerPortError(format!(
                     "listen.peer has the same port as {field}; write another one"
                 )));
@@ -109,10 +118,30 @@ impl NodeConfig {
         Ok(config)
     }
 
+    /// Fails if another listener has the port of `listen.amqp`.
+    pub(crate) fn check_amqp_port(&self) -> Result<(), String> {
+        let others = [
+            ("listen.grpc", Some(self.base.listen_grpc)),
+            ("listen.http", Some(self.base.listen_http)),
+            ("listen.peer", self.listen_peer),
+        ];
+        let collides = |other| self.amqp.listen.zip(other).is_some_and(|(amqp, other)| collide(amqp, other));
+        match others.into_iter().find(|(_, other)| collides(*other)) {
+            Some((field, _)) => Err(format!("listen.amqp has the same port as {field}; write another one")),
+            None => Ok(()),
+        }
+    }
+
     /// Whether `host:port`, as an address of this node, has the port that serves no peers.
     pub(crate) fn is_client_port(&self, address: &str) -> bool {
         self.listen_peer.is_some_and(|peer| has_port_of(address, self.base.listen_grpc, peer))
     }
+}
+
+/// Whether two listeners cannot both have their address.
+fn collide(one: SocketAddr, other: SocketAddr) -> bool {
+    let is_any = one.ip().is_unspecified() || other.ip().is_unspecified();
+    one.port() == other.port() && one.port() != 0 && (is_any || one.ip() == other.ip())
 }
 
 /// Whether `host:port` has the port of one listener, and not that of the other. Hosts are not compared: they may be

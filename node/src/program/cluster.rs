@@ -1,5 +1,7 @@
 //! A cluster of real node processes on loopback, for `dev` and `demo`.
 
+mod amqp_port;
+
 use std::{
     fs::{self, File},
     io,
@@ -14,6 +16,7 @@ use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use skein_client::{Client, Tls};
 
+use self::amqp_port::AmqpPort;
 use super::credentials::{AdminLogin, ClusterFile, Credentials, NodeEntry, PASSWORD_FILE, sections};
 use crate::env::Env;
 
@@ -38,8 +41,9 @@ const HTTP_PORT: u16 = 7201;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ports {
     /// The well-known ports, or any if one of those is taken: on only some of them, clients would find two clusters.
+    /// For AMQP, the first that are free from 5672 on.
     WellKnown,
-    /// Any free ports.
+    /// Any free ports, and no AMQP.
     Any,
 }
 
@@ -63,6 +67,9 @@ pub(super) struct LocalNode {
     pub id: u64,
     pub grpc: String,
     pub http: String,
+    /// The address in its configuration, which another program may have taken since.
+    saved_amqp: Option<String>,
+    amqp: Option<AmqpPort>,
     config: PathBuf,
     log: PathBuf,
     data_dir: PathBuf,
@@ -79,6 +86,7 @@ struct SavedConfig {
 struct SavedListen {
     grpc: String,
     http: String,
+    amqp: Option<String>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "sets up nodes from outside, as a person would")]
@@ -107,7 +115,7 @@ impl LocalCluster {
             Ports::Any => None,
         };
         let secrets = dir.join(SECRETS_DIR);
-        let nodes = if dir.join("node-1.toml").exists() {
+        let mut nodes = if dir.join("node-1.toml").exists() {
             if is_secure && !is_secure_dir(&dir) {
                 bail!(
                     "{} holds a cluster without TLS; leave --secure out, or give another --dir",
@@ -121,6 +129,9 @@ impl LocalCluster {
         } else {
             configure_nodes(&dir, node_count, if claim.is_some() { ports } else { Ports::Any }, is_secure)?
         };
+        if ports == Ports::WellKnown {
+            claim_amqp_ports(&mut nodes)?;
+        }
         let login = is_secure_dir(&dir).then(|| AdminLogin::read(&secrets)).transpose()?;
         let claim = claim.filter(|_| nodes.iter().all(LocalNode::is_well_known));
         let mut cluster = Self { dir, temporary, nodes, login, _lock: lock, _claim: claim };
@@ -295,6 +306,7 @@ impl LocalCluster {
             pid: node.pid(),
             grpc: &node.grpc,
             http: &node.http,
+            amqp: node.amqp(),
         });
         ClusterFile { nodes: nodes.collect(), login: self.login() }.write(&Env::real(), &self.dir)
     }
@@ -304,6 +316,10 @@ impl LocalCluster {
 impl LocalNode {
     pub(super) fn pid(&self) -> Option<u32> {
         self.process.as_ref().map(Child::id)
+    }
+
+    pub(super) fn amqp(&self) -> Option<&str> {
+        self.amqp.as_ref().map(|port| port.address.as_str())
     }
 
     /// Whether the node was removed from the cluster, and cannot be started again: its data directory remembers that.
@@ -433,6 +449,17 @@ fn configure_nodes(
         .collect()
 }
 
+/// Lets each node keep its AMQP port if that is still free, and gives the others a new one.
+fn claim_amqp_ports(nodes: &mut [LocalNode]) -> anyhow::Result<()> {
+    for node in nodes.iter_mut() {
+        node.amqp = node.saved_amqp.as_deref().and_then(AmqpPort::claim);
+    }
+    for node in nodes.iter_mut().filter(|node| node.amqp.is_none()) {
+        node.amqp = Some(AmqpPort::assign(&node.config)?);
+    }
+    Ok(())
+}
+
 /// Binds two ports for each node, for gRPC and HTTP. All are held until all are found, so that no two are the same.
 fn listen(node_count: u64, ports: Ports) -> io::Result<Vec<TcpListener>> {
     let on = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
@@ -457,7 +484,8 @@ fn load_nodes(dir: &Path, node_count: u64) -> anyhow::Result<Vec<LocalNode>> {
         let text = fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))?;
         let saved: SavedConfig =
             toml::from_str(&text).with_context(|| format!("{} is not a node's", path.display()))?;
-        nodes.push(local_node(dir, saved.node_id, saved.listen.grpc, saved.listen.http));
+        let SavedListen { grpc, http, amqp } = saved.listen;
+        nodes.push(LocalNode { saved_amqp: amqp, ..local_node(dir, saved.node_id, grpc, http) });
     }
     if nodes.len() as u64 != node_count {
         bail!(
@@ -475,6 +503,8 @@ fn local_node(dir: &Path, id: u64, grpc: String, http: String) -> LocalNode {
         id,
         grpc,
         http,
+        saved_amqp: None,
+        amqp: None,
         config: dir.join(format!("node-{id}.toml")),
         log: dir.join(format!("node-{id}.log")),
         data_dir: dir.join(format!("node-{id}")),

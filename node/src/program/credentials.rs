@@ -43,6 +43,8 @@ pub(super) struct NodeEntry<'a> {
     pub pid: Option<u32>,
     pub grpc: &'a str,
     pub http: &'a str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub amqp: Option<&'a str>,
 }
 
 /// What a client of a secure cluster needs.

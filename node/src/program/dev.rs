@@ -87,10 +87,11 @@ fn tell(cluster: &LocalCluster) {
     println!("A cluster of {} nodes is up. Ctrl-C ends it.\n", cluster.nodes().len());
     for node in cluster.nodes() {
         println!(
-            "  node {}   grpc {}   http {}   pid {}",
+            "  node {}   grpc {}   http {}   amqp {}   pid {}",
             node.id,
             node.grpc,
             node.http,
+            node.amqp().unwrap_or_default(),
             node.pid().unwrap_or_default()
         );
     }
@@ -106,6 +107,15 @@ fn tell(cluster: &LocalCluster) {
         println!("  export SKEIN_PASSWORD=\"$(cat {password})\"");
     }
     println!("  skein queue create orders\n  skein publish orders 'two geese'\n  skein consume orders");
+    if let Some(address) = cluster.nodes().first().and_then(|node| node.amqp()) {
+        println!("\nRabbitMQ's clients connect to:");
+        match cluster.login() {
+            Some(login) => {
+                println!("  amqps://{}:$SKEIN_PASSWORD@{address}/%2F   # with the CA above", login.user)
+            }
+            None => println!("  amqp://guest:guest@{address}/%2F"),
+        }
+    }
     println!(
         "\nKill a node with kill -9 and its pid to see the others carry on; it comes back after a while.\n"
     );

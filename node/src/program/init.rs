@@ -5,7 +5,7 @@ mod plan;
 use std::{
     fs::Permissions,
     io,
-    net::IpAddr,
+    net::{IpAddr, TcpListener},
     num::NonZero,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
@@ -23,8 +23,12 @@ use crate::{env::Env, pki};
 /// The directory that all nodes share, with `--shared`.
 const SHARED_DIR: &str = "shared";
 
+/// The usual ports for clients, by gRPC and by AMQP.
+const GRPC_PORT: u16 = 7101;
+pub(super) const AMQP_PORT: u16 = 5672;
+
 /// What `skein-node init` takes.
-#[derive(clap::Args)]
+#[derive(Clone, clap::Args)]
 pub struct InitOptions {
     /// The directory to write; it must be empty or not exist.
     #[arg(long, value_name = "DIR", default_value = "skein-cluster")]
@@ -56,6 +60,10 @@ pub struct InitOptions {
     /// The port for other nodes.
     #[arg(long, value_name = "PORT", default_value = "7301")]
     peer_port: NonZero<u16>,
+    /// The port for AMQP 0-9-1 clients; 0 for none. Default: 5672, but none if --port is not the usual one either, or
+    /// if the nodes are on this machine and another program has the port.
+    #[arg(long, value_name = "PORT")]
+    amqp_port: Option<u16>,
     /// The address to listen on. Default: all addresses, or only loopback if the hosts are loopback.
     #[arg(long, value_name = "IP")]
     listen: Option<IpAddr>,
@@ -84,7 +92,11 @@ pub struct InitOptions {
 pub fn init(options: &InitOptions) -> anyhow::Result<()> {
     let env = Env::real();
     let out = std::path::absolute(&options.out).context("--out is refused")?;
-    let plan = Plan::new(options, &out)?;
+    let mut plan = Plan::new(options, &out)?;
+    let is_amqp_taken = options.amqp_port.is_none() && !options.shared && is_amqp_taken_here(&plan);
+    if is_amqp_taken {
+        plan = Plan::new(&InitOptions { amqp_port: Some(0), ..options.clone() }, &out)?;
+    }
     let present = match env.disk().list(&out) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
         listed => listed.with_context(|| format!("{} cannot be listed", out.display()))?,
@@ -101,7 +113,20 @@ pub fn init(options: &InitOptions) -> anyhow::Result<()> {
     write(&env, options, &plan, &credentials, &out)
         .with_context(|| format!("{} is incomplete; delete it before trying again", out.display()))?;
     print!("{}", next_steps(options, &plan, credentials.cluster()));
+    if is_amqp_taken {
+        println!(
+            "The nodes speak no AMQP, because its usual ports are in use; set listen.amqp to turn it on."
+        );
+    } else if let Some(address) = &plan.nodes[0].amqp {
+        println!("RabbitMQ's clients connect to amqps://{}:PASSWORD@{address}/%2F.", credentials::ADMIN);
+    }
     Ok(())
+}
+
+fn is_amqp_taken_here(plan: &Plan) -> bool {
+    let mut listeners =
+        plan.nodes.iter().filter_map(|node| Some((listen_ip(&node.host, false), node.amqp_port?)));
+    plan.is_local && listeners.any(|address| TcpListener::bind(address).is_err())
 }
 
 fn write(
@@ -125,7 +150,13 @@ fn write(
         write_text(env, &dir, name, &node.config)?;
     }
     let nodes = plan.nodes.iter();
-    let nodes = nodes.map(|node| NodeEntry { id: node.id, pid: None, grpc: &node.clients, http: &node.http });
+    let nodes = nodes.map(|node| NodeEntry {
+        id: node.id,
+        pid: None,
+        grpc: &node.clients,
+        http: &node.http,
+        amqp: node.amqp.as_deref(),
+    });
     // Written last: it says that the directory is complete.
     ClusterFile { nodes: nodes.collect(), login: Some(&AdminLogin::read(out)?) }.write(env, out)
 }

@@ -2,7 +2,11 @@
 
 mod client_ports;
 
-use std::{net::ToSocketAddrs as _, path::PathBuf, process::ExitCode};
+use std::{
+    net::{SocketAddr, ToSocketAddrs as _},
+    path::PathBuf,
+    process::ExitCode,
+};
 
 use anyhow::{Context as _, bail};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
@@ -13,7 +17,7 @@ use self::client_ports::ClientPort;
 use super::{teardown::DeferredTeardown, unconfigured::UnconfiguredOptions};
 use crate::{
     checkpoint::Checkpoints,
-    config::NodeConfig,
+    config::{Guest, NodeConfig},
     env::Env,
     node::{Node, NodeFailure, StartError},
     tasks,
@@ -61,6 +65,12 @@ pub struct RunOptions {
     /// Overrides listen.peer: where other nodes connect, apart from clients. An empty address overrides nothing.
     #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_PEER")]
     listen_peer: Option<String>,
+    /// Overrides listen.amqp: where AMQP 0-9-1 clients connect. An empty address overrides nothing.
+    #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_AMQP")]
+    listen_amqp: Option<String>,
+    /// Overrides amqp.guest: from where AMQP clients may log in as guest/guest, as long as no login is required.
+    #[arg(long, value_name = "WHERE", env = "SKEIN_AMQP_GUEST")]
+    amqp_guest: Option<Guest>,
     #[command(flatten)]
     unconfigured: UnconfiguredOptions,
 }
@@ -107,15 +117,31 @@ fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
         config.base.auto_raise_feature_level = given;
     }
     options.client_ports.iter().for_each(|port| port.apply(&mut config.base, options.node_id));
+    let mut config = with_peer_port(config, options)?;
+    config.amqp.guest = options.amqp_guest.unwrap_or(config.amqp.guest);
+    if let Some(given) = options.listen_amqp.as_deref().filter(|given| !given.is_empty()) {
+        let address = resolve(given).with_context(|| {
+            format!("--listen-amqp or SKEIN_LISTEN_AMQP, {given:?}, is refused: write host:port, such as 0.0.0.0:5672")
+        })?;
+        config.amqp.listen = Some(address);
+    }
+    config.check_amqp_port().map_err(anyhow::Error::msg)?;
+    Ok(config)
+}
+
+fn with_peer_port(config: NodeConfig, options: &RunOptions) -> anyhow::Result<NodeConfig> {
     let Some(given) = options.listen_peer.as_deref().filter(|given| !given.is_empty()) else {
         // Checked again, since the clients' port may have changed.
         let Some(peer) = config.listen_peer() else { return Ok(config) };
         return config.with_listen_peer(peer).context("--client-ports or SKEIN_CLIENT_PORTS is refused");
     };
     let refused = || format!("--listen-peer or SKEIN_LISTEN_PEER, {given:?}, is refused");
-    let peer = given.to_socket_addrs().ok().and_then(|mut addresses| addresses.next());
-    let peer = peer.context("write host:port, such as 127.0.0.1:7301").with_context(refused)?;
+    let peer = resolve(given).context("write host:port, such as 127.0.0.1:7301").with_context(refused)?;
     config.with_listen_peer(peer).with_context(refused)
+}
+
+fn resolve(address: &str) -> Option<SocketAddr> {
+    address.to_socket_addrs().ok()?.next()
 }
 
 /// Raises the limit of open files. A node has a file open for each segment of its log, and a connection for each

@@ -11,7 +11,10 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 
-use super::{credentials::write_text, init::listen_ip};
+use super::{
+    credentials::write_text,
+    init::{AMQP_PORT, listen_ip},
+};
 use crate::{
     config::NodeConfig,
     datadir::DataDir,
@@ -47,6 +50,9 @@ pub(super) struct UnconfiguredOptions {
     /// The port for other nodes. Default: 7301, or a later one.
     #[arg(long, value_name = "PORT", conflicts_with = "config")]
     peer_port: Option<NonZero<u16>>,
+    /// The port for AMQP 0-9-1 clients; 0 for none. Default: 5672, or a later one; none if --port is given.
+    #[arg(long, value_name = "PORT", conflicts_with = "config")]
+    amqp_port: Option<u16>,
 }
 
 impl UnconfiguredOptions {
@@ -100,6 +106,7 @@ impl UnconfiguredOptions {
         let host = Host::of_address(&saved.base.advertised.grpc).ok();
         ports.all(|(given, saved)| given.is_none() || given == saved.map(|saved| saved.port()))
             && (self.advertise.is_none() || self.advertise == host)
+            && self.amqp_port.is_none_or(|given| given == saved.amqp.listen.map_or(0, |saved| saved.port()))
     }
 
     fn given_ports(&self) -> [Option<u16>; 3] {
@@ -121,6 +128,7 @@ impl UnconfiguredOptions {
         let ip = listen_ip(&host, false);
         let [port, http_port, peer_port] = self.ports(ip, &host, token)?;
         let [grpc, http, peer] = [port, http_port, peer_port].map(|port| SocketAddr::new(ip, port));
+        let amqp = self.amqp_address(ip, port).map(|amqp| format!("amqp = \"{amqp}\"\n")).unwrap_or_default();
         let data_dir = toml::Value::String(dir.to_str().context("--data-dir is not UTF-8")?.to_owned());
         Ok(format!(
             r#"# Written by skein-node run when this node joined. deploy/node.example.toml describes every setting.
@@ -131,13 +139,23 @@ data_dir = {data_dir}
 grpc = "{grpc}"
 http = "{http}"
 peer = "{peer}"
-
+{amqp}
 [advertise]
 grpc = "{host}:{peer_port}"
 http = "{host}:{http_port}"
 clients = "{host}:{port}"
 "#
         ))
+    }
+
+    /// Returns the given port, or the one that is as far from the usual one as the clients' port is, if it is free.
+    fn amqp_address(&self, ip: IpAddr, client_port: u16) -> Option<SocketAddr> {
+        let port = match (self.amqp_port, self.port) {
+            (Some(0), _) | (None, Some(_)) => return None,
+            (Some(given), _) => return Some(SocketAddr::new(ip, given)),
+            (None, None) => AMQP_PORT + (client_port - PORTS[0]),
+        };
+        TcpListener::bind((ip, port)).and_then(|listener| listener.local_addr()).ok()
     }
 
     /// Returns the first ports that are free, and not those of a member on this host, which may be down just now.

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX};
 
-use super::InitOptions;
+use super::{AMQP_PORT, GRPC_PORT, InitOptions};
 use crate::{config::NodeConfig, pki::Host, program::credentials::sections};
 
 /// Stands for each node's id.
@@ -37,6 +37,9 @@ pub(super) struct PlannedNode {
     pub hosts: Vec<Host>,
     pub clients: String,
     pub http: String,
+    /// Where AMQP clients reach it, and the port of that.
+    pub amqp: Option<String>,
+    pub amqp_port: Option<u16>,
     /// The ports for clients, HTTP and peers.
     ports: [u16; 3],
     /// The text of its file.
@@ -55,7 +58,10 @@ impl Plan {
             bail!("--hosts mixes loopback with other hosts, whose nodes could not reach it");
         }
         let mut taken = BTreeSet::new();
-        for (node, port) in nodes.iter().flat_map(|node| node.ports.map(|port| (node, port))) {
+        let ports = nodes
+            .iter()
+            .flat_map(|node| node.ports.into_iter().chain(node.amqp_port).map(move |port| (node, port)));
+        for (node, port) in ports {
             let is_free = taken.insert((machine(&node.host), port));
             ensure!(
                 is_free,
@@ -87,6 +93,8 @@ impl Plan {
         let data_dir = toml::Value::String(self.data_dir(options, node, out)?);
         let ip = options.listen.unwrap_or_else(|| listen_ip(&node.host, options.shared));
         let [grpc, http, peer] = node.ports.map(|port| SocketAddr::new(ip, port));
+        let amqp = node.amqp_port.map(|port| format!("amqp = \"{}\"\n", SocketAddr::new(ip, port)));
+        let amqp = amqp.unwrap_or_default();
         let members: String = self.nodes.iter().map(PlannedNode::member).collect();
         let advertise = advertise(options).unwrap_or_default();
         let text = format!(
@@ -98,7 +106,7 @@ impl Plan {
 grpc = "{grpc}"
 http = "{http}"
 peer = "{peer}"
-
+{amqp}
 [cluster]
 members = [
 {members}]
@@ -145,6 +153,13 @@ impl PlannedNode {
             None => (host.clone(), None),
         };
         let clients = format!("{client_host}:{}", client_port.unwrap_or(ports[0]));
+        // Whoever moves the other ports may run several clusters on one machine.
+        let usual = if options.port.get() == GRPC_PORT { AMQP_PORT } else { 0 };
+        let amqp_port = NonZero::new(options.amqp_port.unwrap_or(usual)).filter(|_| !options.existing);
+        let amqp_port = amqp_port.map(port).transpose()?;
+        // A port in --clients is translated on the way, and nothing says what becomes of this one.
+        let amqp_host = if client_port.is_some() { &host } else { &client_host };
+        let amqp = amqp_port.map(|port| format!("{amqp_host}:{port}"));
         let mut hosts = vec![host.clone(), client_host];
         for name in &options.san {
             hosts.push(with_id(name, id).parse().context("--san is refused")?);
@@ -155,6 +170,8 @@ impl PlannedNode {
             host,
             hosts,
             clients,
+            amqp,
+            amqp_port,
             ports,
             config: String::new(),
         })
@@ -271,6 +288,16 @@ mod tests {
         assert_eq!(third.listen_peer().unwrap().to_string(), "127.0.0.1:7303");
         assert_eq!(third.base.data_dir, Path::new("/out/node-3/data"));
         assert!(third.auth.required && third.tls.unwrap().mode == TlsMode::Require);
+    }
+
+    #[test]
+    fn amqp_has_its_usual_port_unless_the_cluster_has_left_the_usual_ones() {
+        let listen = |flags| config(&plan(flags).unwrap(), 2, 3).amqp.listen.map(|it| it.to_string());
+        assert_eq!(listen("").unwrap(), "127.0.0.1:5674");
+        assert_eq!(listen("--hosts a,b,c --port 9000 --amqp-port 5671").unwrap(), "0.0.0.0:5671");
+        assert_eq!((listen("--port 9000"), listen("--amqp-port 0")), (None, None));
+        assert_eq!(plan("--hosts a,b,c --clients x,y,z").unwrap().nodes[1].amqp.as_deref(), Some("y:5672"));
+        assert!(plan("--amqp-port 7103").unwrap_err().contains("port 7103 of 127.0.0.1 is used twice"));
     }
 
     #[test]
