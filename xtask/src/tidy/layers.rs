@@ -59,7 +59,7 @@ const LAYERS: [Layer; 35] = [
     // Only deprecated re-exports, and an adapter for a trait of `shard`.
     layer("api", &["listener", "service", "shard"]),
     // One module for each protocol: framing, and the mapping of errors.
-    layer("listener", &["service", "auth", "peer"]),
+    layer("listener", &["service", "auth", "config", "peer"]),
     layer(
         "service",
         &[
@@ -125,7 +125,10 @@ const DOORS: [Door; 7] = [
         path: "skein_proto::peer",
         open_to: &["peer/", "bootstrap.rs", "formation.rs", "node/services.rs"],
     },
-    Door { path: "skein_proto::node", open_to: &["service", "listener", "joining", "node/services.rs"] },
+    Door {
+        path: "skein_proto::node",
+        open_to: &["service", "listener", "http/management", "joining", "node/services.rs"],
+    },
     // gRPC is one protocol among others: its listener, the peer protocol, start-up, and the connector below them.
     Door {
         path: "tonic",
