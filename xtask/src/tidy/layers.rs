@@ -59,7 +59,7 @@ const LAYERS: [Layer; 35] = [
     // Only deprecated re-exports, and an adapter for a trait of `shard`.
     layer("api", &["listener", "service", "shard"]),
     // One module for each protocol: framing, and the mapping of errors.
-    layer("listener", &["service", "auth", "config", "peer"]),
+    layer("listener", &["service", "auth", "config", "peer", "offsets"]),
     layer(
         "service",
         &[
