@@ -4,6 +4,7 @@ mod checkpoint;
 mod partitioned;
 mod recent;
 mod topics;
+mod topology;
 mod usage;
 
 use std::{
@@ -20,8 +21,8 @@ use skein_proto::{
 use self::{recent::RecentChanges, usage::Usage};
 use super::{
     Access, AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode,
-    EntryMeta, NodeCommand, NodeOutcome, Settings, Topic, access::AccessStore, nodes::Nodes,
-    settings::CommonSettings, topics::Topics,
+    ConnectionId, Destination, EntryMeta, NodeCommand, NodeOutcome, Settings, Topic, access::AccessStore,
+    nodes::Nodes, settings::CommonSettings, topics::Topics, topology::Topology,
 };
 
 /// The names, ids, places and settings of all queues; the topics; the nodes; the users and namespaces.
@@ -32,6 +33,11 @@ pub struct Catalog {
     /// The names of the queues, by id.
     queue_names: BTreeMap<QueueId, String>,
     topics: Topics,
+    topology: Topology,
+    /// No policy has changed since this revision. Not replicated.
+    policy_revision: u64,
+    /// The exclusive queues, by their connections. Derived from `queues`.
+    exclusive: BTreeSet<(ConnectionId, QueueId)>,
     nodes: Nodes,
     access: AccessStore,
     usage: Usage,
@@ -64,6 +70,14 @@ pub struct CatalogQueue {
     pub partitions_before: u32,
 }
 
+impl CatalogQueue {
+    /// Returns the only connection that may use the queue, if it is exclusive.
+    #[must_use]
+    pub fn exclusive_to(&self) -> Option<ConnectionId> {
+        self.settings.declaration.as_ref()?.exclusive_to
+    }
+}
+
 impl Catalog {
     /// Creates a catalog without queues.
     #[must_use]
@@ -72,6 +86,9 @@ impl Catalog {
             queues: BTreeMap::new(),
             queue_names: BTreeMap::new(),
             topics: Topics::new(),
+            topology: Topology::default(),
+            policy_revision: 0,
+            exclusive: BTreeSet::new(),
             nodes: Nodes::new(),
             access: AccessStore::new(),
             usage: Usage::default(),
@@ -114,6 +131,7 @@ impl Catalog {
                 CatalogCommand::DeleteTopic { name } => self.delete_topic(name),
                 CatalogCommand::Bind { topic, queue, filter } => self.bind(topic, queue, filter),
                 CatalogCommand::Unbind { topic, queue, filter } => self.unbind(topic, queue, filter),
+                CatalogCommand::Topology(command) => self.change_topology(command),
                 CatalogCommand::Node(command) => self.change_nodes(command),
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
@@ -155,7 +173,9 @@ impl Catalog {
     /// Whether a topic names the queue of this name, with or without partitions.
     #[must_use]
     pub fn is_bound(&self, name: &str) -> bool {
-        self.queue_or_first_partition(name).is_some_and(|queue| self.topics.name(queue.queue))
+        self.queue_or_first_partition(name).is_some_and(|&CatalogQueue { queue, .. }| {
+            self.topics.name(queue) || self.declared_bindings_to(Destination::Queue(queue)).next().is_some()
+        })
     }
 
     /// Returns the topic of this name.
@@ -248,27 +268,40 @@ impl Catalog {
         colocated_with: Option<&str>,
         owner: Option<UserId>,
     ) -> CatalogOutcome {
-        if let Some(refused) = self.refuse_namespace(name) {
+        if let Some(refused) = self.refuse_queue_name(name, settings) {
             return refused;
-        }
-        if let Some(queue) = self.partitioned_queue_of(name) {
-            return CatalogOutcome::IsPartition { of: queue.to_owned() };
-        }
-        if let Some(existing) = self.queue_or_first_partition(name) {
-            let CatalogQueue { queue, shard, .. } = *existing;
-            return if *existing.settings == *settings {
-                CatalogOutcome::Exists { queue, shard }
-            } else {
-                CatalogOutcome::ExistsDifferent {
-                    queue,
-                    shard,
-                    settings: Settings::clone(&existing.settings),
-                }
-            };
         }
         if self.topics.get(name).is_some() {
             return CatalogOutcome::NameTaken;
         }
+        self.create_new_queue(name, settings, shard_count, colocated_with, owner)
+    }
+
+    /// Returns the outcome of creating a queue if its namespace is missing, or another queue has its name.
+    fn refuse_queue_name(&self, name: &str, settings: &Settings) -> Option<CatalogOutcome> {
+        if let Some(refused) = self.refuse_namespace(name) {
+            return Some(refused);
+        }
+        if let Some(queue) = self.partitioned_queue_of(name) {
+            return Some(CatalogOutcome::IsPartition { of: queue.to_owned() });
+        }
+        let existing = self.queue_or_first_partition(name)?;
+        let CatalogQueue { queue, shard, .. } = *existing;
+        Some(if *existing.settings == *settings {
+            CatalogOutcome::Exists { queue, shard }
+        } else {
+            CatalogOutcome::ExistsDifferent { queue, shard, settings: Settings::clone(&existing.settings) }
+        })
+    }
+
+    fn create_new_queue(
+        &mut self,
+        name: &str,
+        settings: &Settings,
+        shard_count: u32,
+        colocated_with: Option<&str>,
+        owner: Option<UserId>,
+    ) -> CatalogOutcome {
         if let Some(refused) = self.refuse_dead_letter_queue(name, settings) {
             return refused;
         }
@@ -378,7 +411,7 @@ impl Catalog {
             if let Some(CatalogQueue { queue, .. }) = self.remove(&name) {
                 self.note_change(queue, None);
                 self.usage.disown(queue);
-                self.topics.unbind_queue(queue, self.revision);
+                self.unbind_queue(queue);
             }
         }
         CatalogOutcome::Deleted { queue, shard }
@@ -429,14 +462,20 @@ impl Catalog {
             if let Some(user) = to_delete {
                 self.usage.disown_all(user);
             }
+            if let AccessCommand::DeleteNamespace { name } = command {
+                self.clear_namespace(name);
+            }
         }
         outcome
     }
 
-    /// Whether a namespace has neither queues nor topics.
+    /// Whether a namespace has neither queues nor topics, other than implicit ones.
     fn is_empty(&self, namespace: &str) -> bool {
         let before = names::before_namespace(namespace);
-        let next_topic = self.topics.after(&before).next();
+        let next_topic = self
+            .topics
+            .after(&before)
+            .find(|topic| names::split(&topic.name).0 != namespace || !self.is_implicit(topic));
         self.usage.in_namespace(namespace) == 0
             && next_topic.is_none_or(|topic| names::split(&topic.name).0 != namespace)
     }
@@ -469,6 +508,9 @@ impl Catalog {
         let queue = self.queues.remove(name)?;
         self.queue_names.remove(&queue.queue);
         self.usage.remove_name(name);
+        if let Some(connection) = queue.exclusive_to() {
+            self.exclusive.remove(&(connection, queue.queue));
+        }
         if let Some(load) = self.shard_loads.get_mut(&queue.shard) {
             *load -= 1;
         }
@@ -489,6 +531,7 @@ impl Catalog {
             self.dead_letter_sources.entry(dead_letter_queue.clone()).or_default().insert(name.clone());
         }
         self.usage.add_name(&name);
+        self.exclusive.extend(queue.exclusive_to().map(|connection| (connection, queue.queue)));
         self.queue_names.insert(queue.queue, name.clone());
         self.queues.insert(name, Box::new(queue));
     }

@@ -5,7 +5,7 @@ use skein_proto::{
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
 };
 
-use super::{AccessCommand, BatchRun, IdHash, NodeCommand, Properties, Settings};
+use super::{AccessCommand, BatchRun, IdHash, NodeCommand, Properties, Settings, TopologyCommand};
 use crate::offsets::OffsetRange;
 
 /// What an entry says besides its commands.
@@ -345,4 +345,6 @@ pub enum CatalogCommand {
         /// As in [`CatalogCommand::CreateQueue`].
         colocated_with: Option<String>,
     },
+    /// Changes what applications have declared.
+    Topology(TopologyCommand),
 }

@@ -29,6 +29,7 @@ mod spill;
 #[cfg(test)]
 mod tests;
 mod topics;
+mod topology;
 
 pub use access::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
@@ -61,6 +62,10 @@ pub use settings::{Backoff, ConnectionId, DeadLetterRoute, Overflow, QueueDeclar
 pub use shard::Shard;
 pub use spill::{SavedPages, Spill};
 pub use topics::{Binding, Topic};
+pub use topology::{
+    DeclaredBinding, Destination, IMPLICIT_TOPICS, NamedBinding, Policy, Routing, TopicBindings,
+    TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome, TopologyRecord,
+};
 
 /// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
 pub use group::DeadLetterReason as GiveUpReason;

@@ -2,7 +2,7 @@
 
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence, ShardId};
 
-use super::{AccessOutcome, NodeOutcome, PublishedBatch, Settings};
+use super::{AccessOutcome, NodeOutcome, PublishedBatch, Settings, TopologyOutcome};
 
 /// What became of a [`Command`](super::Command).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -204,4 +204,6 @@ pub enum CatalogOutcome {
     /// The outcome of an [`AccessCommand`](super::AccessCommand), or the refusal of a queue or topic by its namespace
     /// or a quota.
     Access(AccessOutcome),
+    /// The outcome of a [`TopologyCommand`](super::TopologyCommand).
+    Topology(TopologyOutcome),
 }

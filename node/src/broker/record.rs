@@ -7,7 +7,7 @@ use skein_proto::{
 
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, DeadLetterRun, DropCounts, Growth, IdHash, LogTime,
-    PublishedBatch, Returned, Settings,
+    PublishedBatch, Returned, Settings, TopologyKey, TopologyRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -42,6 +42,8 @@ pub enum RecordKey {
     },
     /// An [`AccessRecord`].
     Access(AccessKey),
+    /// A [`TopologyRecord`].
+    Topology(TopologyKey),
 }
 
 /// The parts that a queue is cut into.
@@ -84,6 +86,8 @@ pub enum Record {
     CatalogNode(ClusterNode),
     /// Under [`RecordKey::Access`].
     Access(AccessRecord),
+    /// Under [`RecordKey::Topology`].
+    Topology(TopologyRecord),
 }
 
 /// What concerns a whole shard.

@@ -17,7 +17,7 @@ const BINDING_BYTES: usize = 16;
 pub struct Topic {
     /// Its id, never given to another topic.
     pub id: TopicId,
-    /// Its name, unique among topics and queues.
+    /// Its name, unique among topics. A queue has it too only if one of the two was declared.
     pub name: String,
     /// Which queues get which messages.
     pub bindings: BTreeSet<Binding>,
@@ -70,6 +70,10 @@ impl Topics {
         self.by_id.get(self.by_name.get(name)?)
     }
 
+    pub(super) fn by_id(&self, id: TopicId) -> Option<&Topic> {
+        self.by_id.get(&id)
+    }
+
     /// Returns the topics whose names come after `after`, by name.
     pub(super) fn after(&self, after: &str) -> impl Iterator<Item = &Topic> {
         use std::ops::Bound::{Excluded, Unbounded};
@@ -92,21 +96,21 @@ impl Topics {
         topics.into_iter().find(|topic| topic.alternate == Some(queue))
     }
 
-    pub(super) fn create(&mut self, name: &str, alternate: Option<QueueId>, revision: u64) {
+    pub(super) fn create(&mut self, name: &str, alternate: Option<QueueId>, revision: u64) -> TopicId {
         let id = self.next;
         self.next = TopicId::new(id.get() + 1);
         self.changed.insert(id);
         self.insert(Topic { id, name: name.to_owned(), bindings: BTreeSet::new(), alternate, revision });
+        id
     }
 
-    pub(super) fn delete(&mut self, name: &str) -> bool {
-        let Some(id) = self.by_name.remove(name) else { return false };
+    pub(super) fn delete(&mut self, id: TopicId) {
         if let Some(topic) = self.by_id.remove(&id) {
+            self.by_name.remove(&topic.name);
             let queues = topic.bindings.into_iter().map(|binding| binding.queue).chain(topic.alternate);
             queues.for_each(|queue| self.forget_queue_of(id, queue));
         }
         self.changed.insert(id);
-        true
     }
 
     /// Sets the alternate queue of a topic. Returns `None` if there is no such topic.
@@ -153,15 +157,17 @@ impl Topics {
         Some(Bound::Changed)
     }
 
-    /// Removes all bindings of a queue.
-    pub(super) fn unbind_queue(&mut self, queue: QueueId, revision: u64) {
-        for id in self.by_queue.remove(&queue).unwrap_or_default() {
+    /// Removes all bindings of a queue, and returns their topics.
+    pub(super) fn unbind_queue(&mut self, queue: QueueId, revision: u64) -> BTreeSet<TopicId> {
+        let topics = self.by_queue.remove(&queue).unwrap_or_default();
+        for &id in &topics {
             if let Some(topic) = self.by_id.get_mut(&id) {
                 topic.bindings.retain(|binding| binding.queue != queue);
                 topic.revision = revision;
                 self.changed.insert(id);
             }
         }
+        topics
     }
 
     pub(super) fn records(&self) -> impl Iterator<Item = (TopicId, CatalogTopicRecord)> {

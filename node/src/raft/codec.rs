@@ -11,6 +11,7 @@ mod record;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod topology;
 
 use skein_proto::{features::FeatureLevel, ids::Offset, storage as wire};
 

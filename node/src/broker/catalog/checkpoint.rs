@@ -26,9 +26,11 @@ impl Catalog {
             self.usage.owners().map(|(queue, user)| (AccessKey::Owner(queue), AccessRecord::Owner(user)));
         let access = self.access.records().chain(owners);
         let access = access.map(|(key, record)| (RecordKey::Access(key), Record::Access(record)));
+        let topology = self.topology.records();
+        let topology = topology.map(|(key, record)| (RecordKey::Topology(key), Record::Topology(record)));
         let head = [(RecordKey::Catalog, self.head())];
         let mut records: Vec<_> =
-            head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).collect();
+            head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).chain(topology).collect();
         records.sort_unstable_by_key(|(key, _)| *key);
         records
     }
@@ -50,7 +52,9 @@ impl Catalog {
         let owners = owners.map(|(queue, user)| (AccessKey::Owner(queue), user.map(AccessRecord::Owner)));
         let access = self.access.take_changes().into_iter().chain(owners);
         let access = access.map(|(key, record)| (RecordKey::Access(key), record.map(Record::Access)));
-        head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).collect()
+        let topology = self.topology.take_changes().into_iter();
+        let topology = topology.map(|(key, record)| (RecordKey::Topology(key), record.map(Record::Topology)));
+        head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).chain(topology).collect()
     }
 
     /// Restores the state from its records, which may come in any order.
@@ -101,10 +105,17 @@ impl Catalog {
                     let restored = catalog.access.restore(part, record);
                     restored.map_err(|what| RestoreError::Contradiction { key, what })?;
                 }
+                (RecordKey::Topology(part), Record::Topology(record)) => {
+                    if !catalog.topology.restore(part, record) {
+                        let what = "it repeats another declaration, or is of another kind than its key";
+                        return Err(RestoreError::Contradiction { key, what });
+                    }
+                }
                 _ => return Err(RestoreError::Misplaced(key)),
             }
         }
         catalog.recent = RecentChanges::starting_at(catalog.revision);
+        catalog.policy_revision = catalog.revision;
         Ok(catalog)
     }
 

@@ -8,7 +8,7 @@ use super::{
 };
 
 /// Why a topic cannot name a queue.
-enum NoTarget {
+pub(super) enum NoTarget {
     /// There is no queue of that name.
     NotFound,
     /// The name is that of a single partition.
@@ -60,10 +60,11 @@ impl Catalog {
     }
 
     pub(super) fn delete_topic(&mut self, name: &str) -> CatalogOutcome {
-        if !self.topics.delete(name) {
+        let Some(topic) = self.topics.get(name).map(|topic| topic.id) else {
             return CatalogOutcome::TopicNotFound;
-        }
+        };
         self.revision += 1;
+        self.discard_topic(topic);
         CatalogOutcome::TopicDeleted
     }
 
@@ -84,6 +85,9 @@ impl Catalog {
         };
         let binding = Binding { queue, filter: filter.to_vec() };
         let bound = self.topics.unbind(topic, &binding, self.revision + 1);
+        if bound == Some(Bound::Changed) {
+            self.auto_delete(self.topics.get(topic).map(|topic| topic.id).into_iter().collect());
+        }
         self.on_bound(bound)
     }
 
@@ -107,7 +111,7 @@ impl Catalog {
     }
 
     /// Returns the id by which a topic refers to a queue; for a partitioned queue, that of the first partition.
-    fn find_target(&self, name: &str) -> Result<QueueId, NoTarget> {
+    pub(super) fn find_target(&self, name: &str) -> Result<QueueId, NoTarget> {
         if let Some(whole) = self.partitioned_queue_of(name) {
             return Err(NoTarget::Partition { of: whole.to_owned() });
         }

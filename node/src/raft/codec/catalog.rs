@@ -8,6 +8,7 @@ use skein_proto::{
 use super::{
     DecodeError, access, nodes,
     settings::{settings_from_wire, settings_to_wire},
+    topology,
 };
 use crate::broker::{CatalogCommand, Settings};
 
@@ -57,6 +58,7 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
         CatalogCommand::Unbind { topic, queue, filter } => {
             WireCommand::CatalogUnbind(bind_to_wire(topic, queue, filter))
         }
+        CatalogCommand::Topology(command) => topology::command_to_wire(command),
         CatalogCommand::Node(command) => nodes::command_to_wire(command),
         CatalogCommand::Access(command) => WireCommand::CatalogAccess(access::command_to_wire(command)),
     }
@@ -115,6 +117,12 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
         },
         WireCommand::CatalogAccess(command) => {
             CatalogCommand::Access(access::command_from_wire(command.clone())?)
+        }
+        WireCommand::CatalogTopology(command) => {
+            CatalogCommand::Topology(topology::command_from_wire(command.clone())?)
+        }
+        WireCommand::CatalogDeclareQueue(command) => {
+            CatalogCommand::Topology(topology::declare_queue_from_wire(command.clone())?)
         }
         command => return Ok(nodes::command_from_wire(command)?.map(CatalogCommand::Node)),
     }))

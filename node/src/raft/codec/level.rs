@@ -7,7 +7,7 @@ use skein_proto::{
     features::FeatureLevel,
     limits::PARTITIONS_MAX,
     names, partitions,
-    storage::{Settings, command::Command},
+    storage::{CatalogAccess, Settings, catalog_access::Command as AccessCommand, command::Command},
 };
 
 /// Returns the lowest level at which every replica applies this command in the same way.
@@ -16,7 +16,12 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
         Command::Unpark(_) => FeatureLevel::SECOND,
-        Command::CatalogAccess(_) | Command::CatalogCreateOwnedQueue(_) => FeatureLevel::THIRD,
+        Command::CatalogAccess(access) => needed_by_access(access),
+        Command::CatalogCreateOwnedQueue(create) => {
+            let settings = create.queue.as_ref().and_then(|queue| queue.settings.as_ref());
+            needed_by_settings(settings).max(FeatureLevel::THIRD)
+        }
+        Command::CatalogTopology(_) | Command::CatalogDeclareQueue(_) => FeatureLevel::FOURTH,
         // The name is that of one partition, if the queue has any.
         Command::OpenQueue(open) => {
             needed_by_names([&open.name]).max(needed_by_settings(open.settings.as_ref()))
@@ -57,6 +62,23 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     }
 }
 
+fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
+    let password = match &access.command {
+        Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
+            return FeatureLevel::FOURTH;
+        }
+        Some(AccessCommand::CreateUser(create)) => create.password.as_ref(),
+        Some(
+            AccessCommand::CreateFirstAdmin(set)
+            | AccessCommand::ResetAdmin(set)
+            | AccessCommand::SetPassword(set),
+        ) => set.password.as_ref(),
+        _ => None,
+    };
+    let is_imported = password.is_some_and(|password| password.imported.is_some());
+    if is_imported { FeatureLevel::FOURTH } else { FeatureLevel::THIRD }
+}
+
 /// The names of all partitions that a queue may get must be plain too.
 fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
     let longest = match settings.map_or(0, |settings| settings.partitions) {
@@ -68,6 +90,13 @@ fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
 
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
     let Some(settings) = settings else { return FeatureLevel::FIRST };
+    if settings.dead_letter_route.is_some()
+        || settings.priority_max.is_some()
+        || settings.limits_spare_leased
+        || settings.declaration.is_some()
+    {
+        return FeatureLevel::FOURTH;
+    }
     let sets_parking = settings.park_ms != 0 || settings.drop_exhausted;
     let parking = if sets_parking { FeatureLevel::SECOND } else { FeatureLevel::FIRST };
     parking.max(needed_by_names([&settings.dead_letter_queue]))

@@ -12,12 +12,13 @@ use skein_proto::{
 use super::{
     DecodeError, access, id_from_wire, nodes, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
+    topology,
 };
 use crate::broker::{
     AccessKey, Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord,
     DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, LogTime,
     PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
-    RoutedBatch, ShardRecord,
+    RoutedBatch, ShardRecord, TopologyKey,
 };
 
 /// The version that values begin with. A change that old readers would misread needs a new version.
@@ -38,6 +39,9 @@ mod kind {
     pub(super) const USER: u8 = 8;
     pub(super) const NAMESPACE: u8 = 9;
     pub(super) const OWNER: u8 = 10;
+    pub(super) const DECLARED_TOPIC: u8 = 11;
+    pub(super) const DECLARED_BINDING: u8 = 12;
+    pub(super) const POLICY: u8 = 13;
 }
 
 /// The byte after the queue id in the keys of a queue: which part it is.
@@ -100,6 +104,15 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.push(kind);
             bytes.extend(id.into_iter().flat_map(u64::to_be_bytes));
         }
+        RecordKey::Topology(key) => {
+            let (kind, id) = match key {
+                TopologyKey::Topic(topic) => (kind::DECLARED_TOPIC, topic.get()),
+                TopologyKey::Binding(number) => (kind::DECLARED_BINDING, number),
+                TopologyKey::Policy(number) => (kind::POLICY, number),
+            };
+            bytes.push(kind);
+            bytes.extend(id.to_be_bytes());
+        }
     }
     bytes
 }
@@ -133,6 +146,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
             feature_level: record.feature_level.stored(),
         }),
         Record::Access(record) => [vec![VERSION], access::encode_record(record)].concat(),
+        Record::Topology(record) => [vec![VERSION], topology::encode_record(record)].concat(),
         Record::CatalogTopic(record) => encode_value(&topic_to_wire(record)),
         Record::CatalogNode(record) => encode_value(&nodes::record_to_wire(record)),
         Record::CatalogQueue(record) => encode_value(&wire::CatalogQueueRecord {
@@ -189,6 +203,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
             })
         }
         RecordKey::Access(key) => Record::Access(access::decode_record(key, value)?),
+        RecordKey::Topology(key) => Record::Topology(topology::decode_record(key, value)?),
         RecordKey::CatalogTopic { .. } => Record::CatalogTopic(topic_from_wire(Message::decode(value)?)),
         RecordKey::CatalogNode { .. } => {
             Record::CatalogNode(nodes::record_from_wire(Message::decode(value)?)?)
@@ -224,6 +239,9 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::USER => Ok(RecordKey::Access(AccessKey::User(UserId::new(id()?)))),
         kind::NAMESPACE => Ok(RecordKey::Access(AccessKey::Namespace(NamespaceId::new(id()?)))),
         kind::OWNER => Ok(RecordKey::Access(AccessKey::Owner(QueueId::new(id()?)))),
+        kind::DECLARED_TOPIC => Ok(RecordKey::Topology(TopologyKey::Topic(TopicId::new(id()?)))),
+        kind::DECLARED_BINDING => Ok(RecordKey::Topology(TopologyKey::Binding(id()?))),
+        kind::POLICY => Ok(RecordKey::Topology(TopologyKey::Policy(id()?))),
         kind::QUEUE => {
             let (&queue, rest) = rest.split_first_chunk().ok_or_else(length)?;
             let (&part, rest) = rest.split_first().ok_or_else(length)?;

@@ -271,6 +271,7 @@ impl TopicAdmin {
             alternate_queue: topic.alternate.map(name).unwrap_or_default(),
             bindings: bindings.filter(|binding| rights.may_list(catalog, &binding.queue)).collect(),
             shard_id: entry_shard(&topic.name, self.handles.shard_count).get(),
+            declaration: None,
         }
     }
 

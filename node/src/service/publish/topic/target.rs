@@ -85,8 +85,12 @@ impl Connector {
                 Ok((Target::Local { writer, group, queue, producer, partitions }, stored))
             }
             Route::Remote(leader) => {
-                let open =
-                    PublishOpen { queue: queue.name, producer_id: producer, partitions, mandatory: false };
+                let open = PublishOpen {
+                    queue: queue.name,
+                    producer_id: producer,
+                    partitions,
+                    ..PublishOpen::default()
+                };
                 let connected = tokio::time::timeout(CONNECT_WAIT_MAX, self.connect(&leader, open)).await;
                 connected.map_err(|_| errors::no_leader(queue.shard))?
             }
