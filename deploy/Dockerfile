@@ -12,7 +12,7 @@
 FROM scratch AS base
 # A number, since there is no /etc/passwd; Kubernetes also wants to see that it is not 0.
 USER 10001:10001
-EXPOSE 7101 7201 7301
+EXPOSE 5672 7101 7201 7301
 ENTRYPOINT ["/bin/skein-node"]
 CMD ["run", "--config", "/etc/skein/node.toml"]
 

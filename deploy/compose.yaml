@@ -5,12 +5,15 @@
 # Each node has a volume of its own: `down` keeps the volumes, `down --volumes` deletes them with every message.
 # SKEIN_JOIN_TOKEN lets a node with an empty volume take the place of a node that lost its volume; see RUNBOOK.md.
 # SKEIN_IMAGE names another image, and SKEIN_CONFIG another configuration for all nodes than compose.toml.
-# SKEIN_1_GRPC_PORT, SKEIN_1_HTTP_PORT and so on publish a node at other ports.
+# SKEIN_1_GRPC_PORT, SKEIN_1_HTTP_PORT, SKEIN_1_AMQP_PORT and so on publish a node at other ports.
 
 x-environment: &environment
   SKEIN_JOIN_TOKEN: "${SKEIN_JOIN_TOKEN:-}"
   # Every node tells clients where all nodes are published.
   SKEIN_CLIENT_PORTS: "1=${SKEIN_1_GRPC_PORT:-},2=${SKEIN_2_GRPC_PORT:-},3=${SKEIN_3_GRPC_PORT:-}"
+  SKEIN_LISTEN_AMQP: "0.0.0.0:5672"
+  # A container does not see that a client comes from this machine. Where a login is required, this has no effect.
+  SKEIN_AMQP_GUEST: "${SKEIN_AMQP_GUEST:-anywhere}"
 
 x-node: &node
   image: ${SKEIN_IMAGE:-skein}
@@ -47,6 +50,7 @@ services:
     ports:
       - "127.0.0.1:${SKEIN_1_GRPC_PORT:-7101}:7101"
       - "127.0.0.1:${SKEIN_1_HTTP_PORT:-7201}:7201"
+      - "127.0.0.1:${SKEIN_1_AMQP_PORT:-5672}:5672"
 
   skein-2:
     <<: *node
@@ -57,6 +61,7 @@ services:
     ports:
       - "127.0.0.1:${SKEIN_2_GRPC_PORT:-7102}:7101"
       - "127.0.0.1:${SKEIN_2_HTTP_PORT:-7202}:7201"
+      - "127.0.0.1:${SKEIN_2_AMQP_PORT:-5673}:5672"
 
   skein-3:
     <<: *node
@@ -67,6 +72,7 @@ services:
     ports:
       - "127.0.0.1:${SKEIN_3_GRPC_PORT:-7103}:7101"
       - "127.0.0.1:${SKEIN_3_HTTP_PORT:-7203}:7201"
+      - "127.0.0.1:${SKEIN_3_AMQP_PORT:-5674}:5672"
 
 volumes:
   skein-1:
