@@ -61,6 +61,13 @@ pub const REASON_REJECTED: &str = "rejected";
 /// The queue was full and dropped its oldest messages.
 pub const REASON_OVERFLOW: &str = "overflow";
 
+/// The most entries in `Message.deaths`. Beyond it the oldest is forgotten, unless it is the first.
+pub const DEATHS_MAX: usize = 256;
+
+/// The most bytes of keys that one death records, counting 4 more for each. With [`DEATHS_MAX`], it keeps the deaths of
+/// a message below 1 MiB.
+pub const DEATH_KEY_BYTES_MAX: usize = 2 << 10;
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,6 +6,19 @@ pub const MESSAGE_BYTES_MAX_DEFAULT: usize = 1 << 20;
 /// The largest message that a node can be configured to take: it must fit a batch.
 pub const MESSAGE_BYTES_MAX_CEILING: usize = BATCH_BYTES_MAX / 2;
 
+/// The largest body of a large message, in bytes: RabbitMQ's default. Large messages need feature level 4.
+pub const LARGE_BODY_BYTES_MAX: usize = 16 << 20;
+
+/// The largest message at feature level 4, encoded, in bytes: the largest body, and room for a frame of AMQP properties
+/// with what the other fields repeat of them. A message above [`BATCH_BYTES_MAX`] is alone in its batch.
+pub const LARGE_MESSAGE_BYTES_MAX: usize = LARGE_BODY_BYTES_MAX + (1 << 20);
+
+/// The largest batch that holds one large message, encoded, in bytes. It has room for what a dead letter gains.
+pub const LARGE_BATCH_BYTES_MAX: usize = LARGE_MESSAGE_BYTES_MAX + (1 << 20);
+
+/// The largest gRPC message that nodes and clients with feature level 4 decode: a large batch, and an ordinary one.
+pub const LARGE_GRPC_MESSAGE_BYTES_MAX: usize = LARGE_BATCH_BYTES_MAX + GRPC_MESSAGE_BYTES_MAX;
+
 /// The largest batch, encoded, in bytes. Larger ones gain nothing: an entry of 1 MiB already amortises its fsync.
 pub const BATCH_BYTES_MAX: usize = 4 << 20;
 
@@ -58,6 +71,10 @@ pub const LOWER_PRIORITY_PERCENT_MAX: u32 = 50;
 
 /// The longest time that a message can be delayed or can wait, in milliseconds: one year.
 pub const DELAY_MS_MAX: u64 = 366 * 24 * 60 * 60 * 1_000;
+
+/// The longest delay and time to live of messages from AMQP and of declared queues, in milliseconds: RabbitMQ's ten
+/// years.
+pub const LONG_DELAY_MS_MAX: u64 = 10 * 365 * 24 * 60 * 60 * 1_000;
 
 /// How long a message stays parked by default, in milliseconds: a week, which outlasts a long weekend. Stored settings
 /// leave this value out, so it cannot change.
