@@ -400,6 +400,7 @@ impl Project {
         for (node_id, [grpc, http]) in &self.ports {
             command.env(format!("SKEIN_{node_id}_GRPC_PORT"), grpc.to_string());
             command.env(format!("SKEIN_{node_id}_HTTP_PORT"), http.to_string());
+            command.env(format!("SKEIN_{node_id}_AMQP_PORT"), "0");
         }
         command
     }

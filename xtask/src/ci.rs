@@ -2,6 +2,7 @@
 
 use std::{
     env,
+    fs::{self, File},
     path::Path,
     process::{Command, ExitCode},
     time::{Duration, Instant, SystemTime},
@@ -9,10 +10,13 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use crate::suite::{self, LIMIT_VARIABLE};
+use crate::{
+    suite::{self, LIMIT_VARIABLE},
+    upgrade::target_dir,
+};
 
 /// If this environment variable is set, whatever would be skipped fails.
-const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
+pub(crate) const NO_SKIP_VARIABLE: &str = "SKEIN_NO_SKIP";
 
 /// Warnings are refused by flags of the last program in the chain: RUSTFLAGS would compile every dependency again.
 const CLIPPY: &str = "clippy --locked --workspace --all-targets -- -D warnings";
@@ -30,13 +34,13 @@ pub(crate) fn check(root: &Path, filters: &[&str]) -> Result<ExitCode> {
     let steps = vec![
         cargo("format", "fmt --all --check"),
         xtask("tidy", "tidy")?,
-        cargo("clippy", CLIPPY),
+        lint("clippy", CLIPPY)?,
         xtask("test", &format!("test --quick {}", filters.join(" ")))?,
     ];
     run(root, steps)
 }
 
-/// Runs everything that must pass before a merge. Cheap steps come first, and all share one check build and one build.
+/// Runs everything that must pass before a merge. Cheap steps come first, and the lints run beside all.
 pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     let mut steps =
         vec![cargo("format", "fmt --all --check"), xtask("tidy", "tidy")?, xtask("floors", "floors")?];
@@ -48,24 +52,35 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
     // Advisories are left out, because they need a database from the network.
     steps.extend(has_deny.then(|| cargo("deny", "deny --log-level error check licenses sources bans")));
     steps.extend([
-        cargo("clippy", CLIPPY),
-        // The client library without the dependencies of the command line. Selecting the package instead of its example
-        // would give its dependencies other features, and check them all again.
-        cargo(
-            "library",
-            "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
-        ),
-        cargo("doc", "doc --locked --workspace --no-deps --document-private-items")
-            .with("RUSTDOCFLAGS", "-D warnings"),
         xtask("test", "test")?,
         // Noticing a dead leader by timers, or by anything as slow, would take a second.
         Step::new("demo", Command::new(suite::planted_node()?), "demo --seconds 20 --pause-max 700ms --json"),
     ]);
-    let code = run(root, steps)?;
+    // At the lowest priority, the lints take only the processor time that the build and the tests leave.
+    let log = target_dir()?.join("lints.log");
+    let (mut lints, file) = (Command::new("nice"), File::create(&log)?);
+    lints.args(["-n", "19"]).arg(env::current_exe()?).arg("lints").stdout(file.try_clone()?).stderr(file);
+    let mut lints = lints.spawn().context("cannot start the lints")?;
+    let code = run(root, steps);
+    let are_clean = lints.wait()?.success();
+    print!("{}", fs::read_to_string(&log)?);
     if !has_deny {
         println!("the step deny is skipped: cargo-deny is not installed");
     }
-    Ok(code)
+    code.map(|code| if are_clean { code } else { ExitCode::FAILURE })
+}
+
+/// Runs the linters.
+pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
+    let steps = vec![
+        lint("clippy", CLIPPY)?,
+        // The client library without the dependencies of the command line. Selecting the package instead of its example
+        // would give its dependencies other features, and check them all again.
+        lint("library", "clippy --locked --workspace --no-default-features --example publish -- -D warnings")?,
+        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?.with("RUSTDOCFLAGS", "-D warnings"),
+        xtask("python", "amqp-lint")?,
+    ];
+    run(root, steps)
 }
 
 /// Searches for bugs: the long forms of the tests with a fresh or given seed, and what is too slow for `ci`.
@@ -98,6 +113,8 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         chaos("chaos-3", "--nodes 3")?,
         chaos("chaos-5", "--nodes 5 --secure")?,
         xtask("upgrade", "upgrade")?,
+        xtask("suites", "amqp suites")?,
+        xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
     ];
     run(root, steps)
 }
@@ -129,6 +146,11 @@ fn run(root: &Path, steps: Vec<Step>) -> Result<ExitCode> {
 
 fn cargo(name: &'static str, arguments: &str) -> Step {
     Step::new(name, suite::cargo(), arguments)
+}
+
+/// Cargo locks its directory, so the lints have one of their own, and can run beside the build.
+fn lint(name: &'static str, arguments: &str) -> Result<Step> {
+    Ok(cargo(name, arguments).with("CARGO_TARGET_DIR", &target_dir()?.join("lint").to_string_lossy()))
 }
 
 fn xtask(name: &'static str, arguments: &str) -> Result<Step> {

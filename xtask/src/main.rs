@@ -9,6 +9,7 @@ use std::{env, path::Path, process::ExitCode};
 
 use anyhow::{Context, Result};
 
+mod amqp;
 mod ci;
 mod floors;
 mod planted;
@@ -25,6 +26,8 @@ usage: cargo xtask <command>
            --record to write what they took into xtask/schedule.txt
   ci       everything that must pass before a merge, in order, with timings
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
+  lints    clippy, rustdoc, and ruff and mypy for cluster-tests/amqp
+  amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
   planted  plants every bug, or those that are named, and sees whether a test notices
@@ -54,6 +57,10 @@ fn run() -> Result<ExitCode> {
         ["check", ref filters @ ..] => ci::check(root, filters),
         ["test", ref arguments @ ..] => suite::run(root, arguments),
         ["ci"] => ci::ci(root),
+        ["lints"] => ci::lints(root),
+        ["amqp", ref arguments @ ..] => amqp::run(root, arguments),
+        ["amqp-job", ref arguments @ ..] => amqp::job(root, arguments),
+        ["amqp-lint"] => amqp::lint(root),
         ["soak"] => ci::soak(root, None),
         ["soak", "--seed", seed] => ci::soak(root, Some(seed)),
         ["planted", ref bugs @ ..] => planted::run(root, bugs),

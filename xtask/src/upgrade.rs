@@ -74,7 +74,7 @@ fn build(workspace: &Path, programs: &[&str]) -> Result<PathBuf> {
     Ok(target.join("debug"))
 }
 
-fn target_dir() -> Result<PathBuf> {
+pub(crate) fn target_dir() -> Result<PathBuf> {
     let program = env::current_exe().context("where is this program?")?;
     Ok(program
         .ancestors()
@@ -83,13 +83,13 @@ fn target_dir() -> Result<PathBuf> {
         .to_owned())
 }
 
-fn succeed(command: &mut Command) -> Result<()> {
+pub(crate) fn succeed(command: &mut Command) -> Result<()> {
     let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
     ensure!(status.success(), "{command:?} ended with {status}");
     Ok(())
 }
 
-fn exit_code(command: &mut Command) -> Result<ExitCode> {
+pub(crate) fn exit_code(command: &mut Command) -> Result<ExitCode> {
     let status = command.status().with_context(|| format!("cannot run {command:?}"))?;
     Ok(if status.success() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }

@@ -125,6 +125,65 @@ fn queue_rows() -> Vec<Row> {
 }
 
 #[allow(clippy::needless_update, reason = "rows name only the fields that matter")]
+fn declaration_rows() -> Vec<Row> {
+    let texts = |pairs: &[(&str, &'static str)]| {
+        let text = |text: &'static str| Value { kind: Some(value::Kind::Text(text.into())) };
+        Some(Arguments { values: pairs.iter().map(|(name, value)| ((*name).to_owned(), text(value))).collect() })
+    };
+    let queue = |pairs| QueueDeclaration { durable: true, arguments: texts(pairs), ..Default::default() };
+    let topic = |pairs| TopicDeclaration { arguments: texts(pairs), ..Default::default() };
+    let (exchange, key) = ("x-dead-letter-exchange", "x-dead-letter-routing-key");
+    let route = |topic: &str| QueueSettings {
+        dead_letter_route: Some(DeadLetterRoute { topic: topic.into(), ..Default::default() }),
+        ..Default::default()
+    };
+    let binding = |source: &str, destination: &str, to_topic| DeclaredBinding {
+        source: source.into(),
+        destination: destination.into(),
+        to_topic,
+        ..Default::default()
+    };
+    let (to_own, to_other, to_any) = ([(exchange, "topic")], [(exchange, "other.topic")], [(exchange, "")]);
+    let (by_own_key, by_other_key) = ([(exchange, ""), (key, "q")], [(exchange, ""), (key, "other")]);
+    let (own_alternate, other_alternate) = ([("alternate-exchange", "topic")], [("alternate-exchange", "other.topic")]);
+    let definition = texts(&[("dead-letter-exchange", "topic")]);
+    let policy = Policy { name: "p".into(), pattern: "^none$".into(), definition, ..Default::default() };
+    rows! {
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "q" } => DESCRIBERS;
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "new.i", declaration: queue(&[]) } => CONFIGURERS;
+        "Declarations/DeclareQueue" DeclareQueueRequest { declaration: queue(&[]) } => ADMIN;
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "amq.mine", declaration: queue(&[]) }
+            => ADMIN, Reserved;
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "new.j", declaration: queue(&to_own) } => "cpr admin";
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "new.k", declaration: queue(&to_other) } => ADMIN;
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "new.l", declaration: queue(&to_any) } => ADMIN;
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "new.m", declaration: queue(&by_own_key) }
+            => "cpr admin";
+        "Declarations/DeclareQueue" DeclareQueueRequest { name: "new.n", declaration: queue(&by_other_key) } => ADMIN;
+        "Queues/CreateQueue" CreateQueueRequest { name: "new.o", settings: route("topic") } => "cpr admin";
+        "Queues/CreateQueue" CreateQueueRequest { name: "new.p", settings: route("") } => ADMIN;
+        "Declarations/RemoveQueue" RemoveQueueRequest { name: "gone" } => CONFIGURERS;
+        "Declarations/DiscardReady" DiscardReadyRequest { queue: "new.i" } => CONSUMERS;
+        "Declarations/DeclareTopic" DeclareTopicRequest { name: "topic" } => DESCRIBERS;
+        "Declarations/DeclareTopic" DeclareTopicRequest { name: "new.q", declaration: topic(&[]) } => CONFIGURERS;
+        "Declarations/DeclareTopic" DeclareTopicRequest { name: "new.r", declaration: topic(&own_alternate) }
+            => "cpr admin";
+        "Declarations/DeclareTopic" DeclareTopicRequest { name: "new.s", declaration: topic(&other_alternate) }
+            => ADMIN;
+        "Declarations/RemoveTopic" RemoveTopicRequest { name: "gone" } => CONFIGURERS;
+        "Declarations/DeclareBinding" DeclareBindingRequest { binding: binding("topic", "q", false) } => MOVERS;
+        "Declarations/DeclareBinding" DeclareBindingRequest { binding: binding("topic", "other.topic", true) } => ADMIN;
+        "Declarations/DeclareBinding" DeclareBindingRequest { binding: binding("other.topic", "q", false) } => ADMIN;
+        "Declarations/RemoveBinding" RemoveBindingRequest { binding: binding("topic", "dead", false) } => MOVERS;
+        "Declarations/RemoveBinding" RemoveBindingRequest { binding: binding("topic", "other", false) } => ADMIN;
+        "Declarations/ListBindings" ListBindingsRequest {} => IN_NAMESPACE;
+        "Declarations/SetPolicy" SetPolicyRequest { policy: policy } => ADMIN;
+        "Declarations/DeletePolicy" DeletePolicyRequest { name: "p" } => ADMIN;
+        "Declarations/ListPolicies" ListPoliciesRequest {} => IN_NAMESPACE;
+    }
+}
+
+#[allow(clippy::needless_update, reason = "rows name only the fields that matter")]
 fn cluster_rows() -> Vec<Row> {
     let all = permission("shop", [&["*"]; 3]);
     rows! {
@@ -150,6 +209,8 @@ fn cluster_rows() -> Vec<Row> {
         "Access/GetUser" GetUserRequest { name: "cpr" } => "cpr admin";
         "Access/ListUsers" ListUsersRequest {} => ADMIN;
         "Access/SetPassword" SetPasswordRequest { user: "cpr" } => ADMIN;
+        "Access/SetPassword" SetPasswordRequest { user: "cpr", imported_hash: ImportedHash::default() }
+            => ADMIN, InvalidSetting;
         "Access/SetPermission" SetPermissionRequest { user: "gone", permission: all } => ADMIN, UserNotFound;
         "Access/CreateToken" CreateTokenRequest { user: "cpr", name: "main" } => ADMIN, ApiTokenExists;
         "Access/RevokeToken" RevokeTokenRequest { user: "cpr", name: "gone" } => "cpr admin", ApiTokenNotFound;
@@ -161,7 +222,7 @@ fn cluster_rows() -> Vec<Row> {
 }
 
 fn table() -> Vec<Row> {
-    [message_rows(), queue_rows(), cluster_rows()].into_iter().flatten().collect()
+    [message_rows(), queue_rows(), declaration_rows(), cluster_rows()].into_iter().flatten().collect()
 }
 
 #[test]
@@ -228,6 +289,9 @@ async fn prepare(cluster: &Cluster) -> Result<Vec<(&'static str, Caller)>> {
         let request = CreateQueueRequest { name: name.into(), settings: None, colocated_with: "q".into() };
         admin.queues().create_queue(request).await?;
     }
+    let declaration = Some(QueueDeclaration { durable: true, ..Default::default() });
+    let declare = DeclareQueueRequest { name: "new.i".into(), declaration };
+    call(&admin, "Declarations/DeclareQueue", declare.encode_to_vec()).await?;
     for name in ["topic", "other.topic"] {
         admin.topics().create_topic(CreateTopicRequest { name: name.into(), ..Default::default() }).await?;
     }

@@ -18,7 +18,7 @@ use self::{
     job::{Finished, Outcome, Running},
     schedule::{Need, Schedule},
 };
-use crate::planted;
+use crate::{amqp, planted};
 
 mod build;
 mod job;
@@ -62,6 +62,7 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let mut schedule = Schedule::read(root)?;
     let build = Build::all(root)?;
     let mut jobs = build.jobs()?;
+    jobs.extend(amqp::jobs()?);
     let names: Vec<_> = jobs.iter().map(|job| job.name.as_str()).collect();
     let stale = schedule.stale(&names);
     ensure!(stale.is_empty(), "xtask/schedule.txt lists tests that do not exist: {}", stale.join(", "));

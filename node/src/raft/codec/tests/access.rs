@@ -98,6 +98,7 @@ fn token() -> impl Strategy<Value = ApiToken> {
 
 fn permission() -> impl Strategy<Value = Permission> {
     (vec(NAME, 0..3), vec(NAME, 0..3), vec(NAME, 0..3)).prop_map(|(configure, publish, consume)| Permission {
+        regex: false,
         configure,
         publish,
         consume,

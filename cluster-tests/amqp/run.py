@@ -1,0 +1,119 @@
+"""Checks the AMQP listener with clients that we did not write, and against RabbitMQ. `cargo xtask amqp` runs this."""
+
+import argparse
+import json
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import applications
+import differential
+import suites
+from brokers import Certificates, RabbitMq, Skein, peer_program
+
+# Set for the second run of this program, which has a network of its own.
+ISOLATED = "SKEIN_AMQP_ISOLATED"
+
+RABBITMQ_PORTS = (5682, 5683, 5684)
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="cargo xtask amqp", description=__doc__)
+    parser.add_argument("--node", type=Path, required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--programs", type=Path, required=True, help=argparse.SUPPRESS)
+    parser.add_argument("--tools", type=Path, required=True, help=argparse.SUPPRESS)
+    commands = parser.add_subparsers(dest="command", required=True)
+    suite = commands.add_parser("suites", help="the integration tests of aiormq, aio-pika, kombu and Celery")
+    suite.add_argument("names", nargs="*", help="default: all")
+    suite.add_argument("--part", action="store_true", help="only the part that CI runs")
+    suite.add_argument(
+        "--rabbitmq", action="store_true", help="against RabbitMQ; later runs are compared with this one"
+    )
+    suite.add_argument("-k", help="only the tests that match, as for pytest")
+    compared = commands.add_parser("differential", help="random operations on RabbitMQ and on Skein")
+    compared.add_argument("--seed", type=int, default=1, help="the first seed")
+    compared.add_argument("--seeds", type=int, default=100)
+    compared.add_argument("--steps", type=int, default=200, help="operations for each seed")
+    commands.add_parser("celery", help="a Celery application, while leaders are killed")
+    commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
+    return parser.parse_args()
+
+
+def chosen_suites(options: argparse.Namespace) -> list[suites.Suite]:
+    known = [suite.name for suite in suites.SUITES]
+    if unknown := set(options.names) - set(known):
+        sys.exit(f"there is no suite {unknown.pop()!r}; there are {', '.join(known)}")
+    chosen = [suite for suite in suites.SUITES if suite.name in (options.names or known)]
+    return [suite for suite in chosen if suite.part or not options.part]
+
+
+def install(options: argparse.Namespace) -> None:
+    """Fetches all that the command needs, while there is still a network."""
+    if options.command == "suites":
+        for suite in chosen_suites(options):
+            suites.fetch(suite, options.tools)
+            if suite.name == "celery":
+                peer_program(options.tools, "redis-server")
+    if options.command in ("differential", "bench") or getattr(options, "rabbitmq", False):
+        peer_program(options.tools, "rabbitmq-server")
+    if options.command == "spring":
+        applications.build_spring(options.tools)
+
+
+def isolate() -> None:
+    """Starts again with only loopback: fixed ports are free there, and nothing else can be reached. Whatever is left
+    of the processes ends with the first one."""
+    as_root = [] if os.getuid() == 0 else ["--map-root-user"]
+    namespaces = ["unshare", *as_root, "--net", "--pid", "--mount-proc", "--kill-child"]
+    script = 'ip link set lo up && "$@"'
+    os.execvpe(
+        "unshare", [*namespaces, "sh", "-c", script, "sh", sys.executable, *sys.argv], os.environ | {ISOLATED: "1"}
+    )
+
+
+def run_suites(options: argparse.Namespace, scratch: Path) -> bool:
+    certificates = Certificates(options.node, scratch / "certificates")
+    verdicts = []
+    for suite in chosen_suites(options):
+        broker: Skein | RabbitMq
+        if options.rabbitmq:
+            broker = RabbitMq(options.tools, scratch / suite.name, [5672], certificates)
+        else:
+            broker = Skein(options.node, scratch / suite.name, certificates)
+        arguments = [*(suite.part if options.part else suite.whole), *(["-k", options.k] if options.k else [])]
+        found = suites.run(suite, arguments, broker, certificates, options.tools)
+        if not (options.part or options.k):
+            (options.tools / f"{suite.name}-{broker.name}.json").write_text(json.dumps(found, indent=0))
+        verdicts.append(suites.judge(suite, broker.name, found, options.tools))
+    return all(verdicts)
+
+
+def run_command(options: argparse.Namespace, scratch: Path) -> bool:
+    if options.command == "suites":
+        return run_suites(options, scratch)
+    with Skein(options.node, scratch / "skein") as skein:
+        if options.command == "celery":
+            return applications.celery(skein, options.programs / "skein")
+        if options.command == "spring":
+            return applications.spring(skein, options.programs / "skein", options.tools)
+        with RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS[:1]):
+            seeds = range(options.seed, options.seed + options.seeds)
+            return differential.run(seeds, options.steps, RABBITMQ_PORTS[0], skein.ports)
+
+
+def main() -> None:
+    options = parse()
+    if ISOLATED not in os.environ:
+        install(options)
+        isolate()
+    scratch = Path(tempfile.mkdtemp(prefix="skein-amqp-"))
+    print(f"logs are in {scratch}, which stays after a failure", flush=True)
+    if not run_command(options, scratch):
+        sys.exit(1)
+    shutil.rmtree(scratch)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,118 @@
+//! Runs `cluster-tests/amqp`, which checks the AMQP listener with outside clients, in a Python environment of its own.
+
+use std::{
+    env,
+    fs::{self, File},
+    path::{Path, PathBuf},
+    process::{Command, ExitCode},
+};
+
+use anyhow::{Context as _, Result, ensure};
+
+use crate::{
+    ci::NO_SKIP_VARIABLE,
+    suite::{self, Job},
+    upgrade::{exit_code, succeed, target_dir},
+};
+
+const DIR: &str = "cluster-tests/amqp";
+
+/// The jobs of `cargo xtask test`, and their arguments.
+const JOBS: [(&str, &str); 6] = [
+    ("aiormq", "suites --part aiormq"),
+    ("aio-pika", "suites --part aio-pika"),
+    ("kombu", "suites --part kombu"),
+    ("differential", "differential --seeds 6"),
+    ("celery", "celery"),
+    ("spring", "spring"),
+];
+
+/// Builds the programs, and runs a check or the benchmark.
+pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+    let is_bench = arguments.first() == Some(&"bench");
+    let mut build = suite::cargo();
+    // With an example, dependencies get the features that they have for tests, and are not compiled again.
+    build.args(["build", "--workspace", "--example", "publish", "--bin", "skein-node", "--bin", "skein"]);
+    build.args(if is_bench { &["--release", "--bin", "amqp-load"][..] } else { &[] });
+    succeed(build.current_dir(root))?;
+    let programs = target_dir()?.join(if is_bench { "release" } else { "debug" });
+    exit_code(&mut runner(root, &programs.join("skein-node"), &programs, arguments)?)
+}
+
+/// Returns the parts that run with the other tests. Each is a run of [`job`].
+pub(crate) fn jobs() -> Result<Vec<Job>> {
+    let job = |(name, arguments): (&str, &str)| {
+        let mut command = Command::new(env::current_exe()?);
+        command.arg("amqp-job").args(arguments.split(' '));
+        Ok(Job::new(format!("amqp/{name}"), command))
+    };
+    JOBS.into_iter().map(job).collect()
+}
+
+/// Runs a check with the programs that were built for the tests, unless this machine cannot.
+pub(crate) fn job(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+    if is_skipped(arguments.first().copied().unwrap_or_default())? {
+        return Ok(ExitCode::SUCCESS);
+    }
+    exit_code(&mut runner(root, &suite::planted_node()?, &target_dir()?.join("debug"), arguments)?)
+}
+
+/// Runs ruff and mypy.
+pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
+    if is_skipped("lint")? {
+        return Ok(ExitCode::SUCCESS);
+    }
+    let (python, cache) = (environment(root)?, tools_dir()?.join("cache"));
+    for check in ["ruff format --check", "ruff check", "mypy"] {
+        let mut command = Command::new(&python);
+        command.arg("-m").args(check.split(' ')).arg("--cache-dir").arg(&cache).arg(".");
+        succeed(command.current_dir(root.join(DIR)))?;
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+/// Says so if something is missing that `command` needs.
+fn is_skipped(command: &str) -> Result<bool> {
+    let python = ["python3", "-c", "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"];
+    let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
+    let needs: [(&str, &[&str], bool); 4] = [
+        ("Python 3.11 with venv", &python, true),
+        ("a network namespace", &network, command != "lint"),
+        ("micromamba", &["micromamba", "--version"], command == "differential"),
+        ("Maven", &["mvn", "--version"], command == "spring"),
+    ];
+    let works = |probe: &[&str]| Command::new(probe[0]).args(&probe[1..]).output().is_ok_and(|ran| ran.status.success());
+    let Some((missing, ..)) = needs.into_iter().find(|(_, probe, is_needed)| *is_needed && !works(probe)) else {
+        return Ok(false);
+    };
+    ensure!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {missing} is missing");
+    println!("amqp {command} is skipped: it needs {missing}");
+    Ok(true)
+}
+
+fn runner(root: &Path, node: &Path, programs: &Path, arguments: &[&str]) -> Result<Command> {
+    let mut command = Command::new(environment(root)?);
+    command.arg(root.join(DIR).join("run.py")).arg("--node").arg(node).arg("--programs").arg(programs);
+    command.arg("--tools").arg(tools_dir()?).args(arguments);
+    Ok(command)
+}
+
+/// Returns the Python of an environment that has the requirements. Jobs that start together install them once.
+fn environment(root: &Path) -> Result<PathBuf> {
+    let (dir, requirements) = (tools_dir()?.join("venv"), root.join(DIR).join("requirements.txt"));
+    fs::create_dir_all(&dir)?;
+    let lock = File::create(dir.join("lock"))?;
+    lock.lock()?;
+    let (python, installed) = (dir.join("bin/python"), dir.join("requirements.txt"));
+    if fs::read(&installed).ok() != Some(fs::read(&requirements)?) {
+        succeed(Command::new("python3").args(["-m", "venv"]).arg(&dir)).context("Python 3.11 or later is needed")?;
+        succeed(Command::new(&python).args(["-m", "pip", "install", "--quiet", "--no-compile", "-r"]).arg(&requirements))?;
+        fs::copy(requirements, installed)?;
+    }
+    Ok(python)
+}
+
+/// Returns where what is fetched is kept.
+fn tools_dir() -> Result<PathBuf> {
+    Ok(target_dir()?.join("amqp"))
+}
