@@ -3,6 +3,7 @@
 //! The wire form of `MessageBatch` is `(0x0a, length, message)*`. Checking walks the bytes of every message the way a
 //! decoder would, so that every consumer can decode what is stored; it allocates nothing.
 
+mod allowances;
 mod fields;
 mod runs;
 mod wire;
@@ -10,7 +11,7 @@ mod wire;
 use bytes::Bytes;
 use skein_proto::limits;
 
-pub use self::fields::Fields;
+pub use self::{allowances::Allowances, fields::Fields};
 use self::{
     runs::{DeliveryFields, Runs},
     wire::{MESSAGE_TAG, skip, take_delimited, take_message, take_tag, take_varint},
@@ -27,6 +28,13 @@ const FIELD_TTL_MS: u64 = 8;
 const FIELD_DELIVER_AT_MS: u64 = 9;
 const FIELD_DELAY_MS: u64 = 10;
 const FIELD_PRIORITY: u64 = 11;
+const FIELD_TOPIC: u64 = 12;
+const FIELD_EXTRA_KEYS: u64 = 13;
+const FIELD_AMQP_PROPERTIES: u64 = 14;
+const FIELD_DEATHS: u64 = 15;
+
+/// The most bytes of `amqp_properties`: a frame, and room for what the listener replaces in them.
+const AMQP_PROPERTY_BYTES_MAX: usize = skein_amqp::FRAME_BYTES_MAX as usize + 1_024;
 
 /// The limits for messages.
 #[derive(Debug, Clone, Copy)]
@@ -119,27 +127,43 @@ pub enum BatchError {
 /// # Errors
 /// See [`BatchError`].
 pub fn check(batch: &[u8], limits: &MessageLimits) -> Result<Checked, BatchError> {
-    if batch.len() > limits::BATCH_BYTES_MAX {
+    check_with(batch, limits, Allowances::default())
+}
+
+/// Like [`check`], with the wider ranges of feature level 4.
+///
+/// # Errors
+/// See [`BatchError`].
+pub fn check_with(
+    batch: &[u8],
+    limits: &MessageLimits,
+    allowances: Allowances,
+) -> Result<Checked, BatchError> {
+    if batch.len() > limits::BATCH_BYTES_MAX && !is_one_large_message(batch, limits, allowances) {
         return Err(BatchError::TooManyBytes { bytes: batch.len(), bytes_max: limits::BATCH_BYTES_MAX });
     }
     let mut rest = batch;
     let mut position = 0;
     let mut runs = Runs::new(limits.one_by_one);
+    let native_bytes_max = allowances.bytes_max(limits.bytes_max, false);
     while !rest.is_empty() {
         if position == limits::BATCH_MESSAGES_MAX {
             return Err(BatchError::TooManyMessages { messages_max: limits::BATCH_MESSAGES_MAX });
         }
         let before = rest.len();
         let message = take_message(&mut rest).ok_or(BatchError::Malformed { position })?;
-        if message.len() > limits.bytes_max {
-            let bytes = message.len();
-            return Err(BatchError::MessageTooLarge { position, bytes, bytes_max: limits.bytes_max });
+        if message.len() > native_bytes_max {
+            let bytes_max = allowances.bytes_max(limits.bytes_max, Fields::of(message).is_from_amqp());
+            if message.len() > bytes_max {
+                return Err(BatchError::MessageTooLarge { position, bytes: message.len(), bytes_max });
+            }
         }
-        let mut delivery = check_message(message).ok_or(BatchError::Malformed { position })?;
+        let (mut delivery, is_from_amqp) =
+            check_message(message, allowances.is_dead_letter).ok_or(BatchError::Malformed { position })?;
         if limits.by_key {
             delivery.key_slot = key_slot(Fields::of(message).key());
         }
-        delivery.check(limits, position)?;
+        delivery.admit(limits, allowances, is_from_amqp, position)?;
         runs.push(delivery, before - rest.len());
         position += 1;
     }
@@ -147,6 +171,14 @@ pub fn check(batch: &[u8], limits: &MessageLimits) -> Result<Checked, BatchError
         0 => Err(BatchError::Empty),
         count => Ok(Checked { count, runs: runs.finish() }),
     }
+}
+
+/// Whether a batch is a single message that may be larger than a batch.
+fn is_one_large_message(mut batch: &[u8], limits: &MessageLimits, allowances: Allowances) -> bool {
+    take_message(&mut batch).filter(|_| batch.is_empty()).is_some_and(|message| {
+        let bytes_max = allowances.bytes_max(limits.bytes_max, Fields::of(message).is_from_amqp());
+        allowances.is_level_four && bytes_max > limits::MESSAGE_BYTES_MAX_CEILING
+    })
 }
 
 /// Returns a key's slot; see [`Properties::key_slot`](crate::broker::Properties::key_slot). Of a thousand keys, some
@@ -224,8 +256,10 @@ pub fn single(message: &[u8], more_fields: &[u8]) -> Bytes {
     batch.into()
 }
 
-fn check_message(mut rest: &[u8]) -> Option<DeliveryFields> {
+/// Returns what a message says about its delivery, and whether it has properties of AMQP.
+fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryFields, bool)> {
     let mut delivery = DeliveryFields::default();
+    let mut amqp_properties = &[][..];
     while !rest.is_empty() {
         let (field, wire_type) = take_tag(&mut rest)?;
         match (field, wire_type) {
@@ -237,10 +271,37 @@ fn check_message(mut rest: &[u8]) -> Option<DeliveryFields> {
             (FIELD_DELAY_MS, 0) => delivery.delay_ms = take_varint(&mut rest)?,
             (FIELD_PRIORITY, 0) => delivery.priority = take_varint(&mut rest)?,
             (field, _) if field <= FIELD_PRIORITY => return None,
+            // A version that did not know the later fields may have accepted it, and it would hold up all behind it.
+            (_, wire_type) if is_dead_letter => skip(&mut rest, wire_type)?,
+            (FIELD_TOPIC, 2) => check_string(take_delimited(&mut rest)?)?,
+            (FIELD_EXTRA_KEYS, 2) => drop(take_delimited(&mut rest)?),
+            (FIELD_AMQP_PROPERTIES, 2) => amqp_properties = take_delimited(&mut rest)?,
+            (FIELD_DEATHS, 2) => check_death(take_delimited(&mut rest)?)?,
+            (field, _) if field <= FIELD_DEATHS => return None,
             (_, wire_type) => skip(&mut rest, wire_type)?,
         }
     }
-    Some(delivery)
+    if amqp_properties.is_empty() {
+        return Some((delivery, false));
+    }
+    // AMQP consumers get these bytes as they are.
+    let is_sound = amqp_properties.len() <= AMQP_PROPERTY_BYTES_MAX
+        && skein_amqp::Properties::parse(amqp_properties).is_some();
+    is_sound.then_some((delivery, true))
+}
+
+/// A `Death`: fields 1, 2 and 5 are strings, 6 is bytes, and the others up to 8 are numbers.
+fn check_death(mut rest: &[u8]) -> Option<()> {
+    while !rest.is_empty() {
+        match take_tag(&mut rest)? {
+            (1 | 2 | 5, 2) => check_string(take_delimited(&mut rest)?)?,
+            (6, wire_type @ 2) | (3 | 4 | 7 | 8, wire_type @ 0) | (9.., wire_type) => {
+                skip(&mut rest, wire_type)?
+            }
+            _ => return None,
+        }
+    }
+    Some(())
 }
 
 /// A map entry: field 1 the name, a string; field 2 the value, bytes.
@@ -266,7 +327,7 @@ mod tests {
 
     use proptest::{collection, prelude::*};
     use prost::Message as _;
-    use skein_proto::broker::{Message, MessageBatch};
+    use skein_proto::broker::{Death, Message, MessageBatch};
 
     use super::*;
     use crate::broker::Properties;
@@ -280,11 +341,15 @@ mod tests {
             3 => Just((0, 0, 0, 0)),
             1 => (0..3_u64, 0..3_u64, 0..3_u64, 0..3_u32),
         ];
-        (bytes(), bytes(), headers, ".{0,8}", numbers).prop_map(
-            |(body, key, headers, message_id, numbers)| {
+        let death = (".{0,4}", any::<u64>(), collection::vec(bytes(), 0..2), any::<Option<u64>>()).prop_map(
+            |(queue, count, keys, ttl_ms)| Death { queue, count, keys, ttl_ms, ..Death::default() },
+        );
+        let routing = (".{0,4}", collection::vec(bytes(), 0..2), collection::vec(death, 0..2));
+        (bytes(), bytes(), headers, ".{0,8}", numbers, routing).prop_map(
+            |(body, key, headers, message_id, numbers, (topic, extra_keys, deaths))| {
                 let (ttl_ms, deliver_at_ms, delay_ms, priority) = numbers;
                 let message = Message { body, key, headers, message_id, ..Message::default() };
-                Message { ttl_ms, deliver_at_ms, delay_ms, priority, ..message }
+                Message { ttl_ms, deliver_at_ms, delay_ms, priority, topic, extra_keys, deaths, ..message }
             },
         )
     }

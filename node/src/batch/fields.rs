@@ -1,7 +1,7 @@
 //! Reads fields of an encoded message without decoding it.
 
 use super::{
-    FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
+    FIELD_AMQP_PROPERTIES, FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
     wire::{skip, take_delimited, take_tag},
 };
 
@@ -27,6 +27,13 @@ impl<'a> Fields<'a> {
     #[must_use]
     pub fn message_id(&self) -> &'a [u8] {
         delimited(self.0).filter(|(field, _)| *field == FIELD_MESSAGE_ID).last().map_or(&[], |(_, id)| id)
+    }
+
+    /// Whether it has properties of AMQP.
+    #[must_use]
+    pub fn is_from_amqp(&self) -> bool {
+        let properties = delimited(self.0).filter(|(field, _)| *field == FIELD_AMQP_PROPERTIES).last();
+        properties.is_some_and(|(_, properties)| !properties.is_empty())
     }
 
     /// Returns the value of a header.

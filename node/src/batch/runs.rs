@@ -2,7 +2,7 @@
 
 use skein_proto::limits;
 
-use super::{BatchError, MessageLimits};
+use super::{Allowances, BatchError, MessageLimits};
 use crate::broker::{BatchRun, Properties};
 
 /// What a message says about its delivery.
@@ -17,19 +17,28 @@ pub(super) struct DeliveryFields {
 }
 
 impl DeliveryFields {
-    pub(super) fn check(&self, limits: &MessageLimits, position: usize) -> Result<(), BatchError> {
+    /// Checks the numbers, and lowers the priority to the highest that the queue tells apart.
+    pub(super) fn admit(
+        &mut self,
+        limits: &MessageLimits,
+        allowances: Allowances,
+        is_from_amqp: bool,
+        position: usize,
+    ) -> Result<(), BatchError> {
+        let delay_ms_max = allowances.delay_ms_max(is_from_amqp);
         let bounds = [
-            ("ttl_ms", self.ttl_ms, limits::DELAY_MS_MAX),
+            ("ttl_ms", self.ttl_ms, delay_ms_max),
             ("deliver_at_ms", self.deliver_at_ms, limits.deliver_at_ms_max),
-            ("delay_ms", self.delay_ms, limits::DELAY_MS_MAX),
-            ("priority", self.priority, limits::PRIORITY_MAX.into()),
+            ("delay_ms", self.delay_ms, delay_ms_max),
+            ("priority", self.priority, allowances.accepted_priority_max(is_from_amqp).into()),
         ];
-        match bounds.into_iter().find(|(_, value, value_max)| value > value_max) {
-            Some((field, value, value_max)) => {
-                Err(BatchError::Property { position, field, value, value_max })
-            }
-            None => Ok(()),
+        if let Some((field, value, value_max)) =
+            bounds.into_iter().find(|(_, value, value_max)| value > value_max)
+        {
+            return Err(BatchError::Property { position, field, value, value_max });
         }
+        self.priority = self.priority.min(allowances.priority_max.unwrap_or(limits::PRIORITY_MAX).into());
+        Ok(())
     }
 }
 
@@ -58,10 +67,11 @@ impl Runs {
 
     fn end_run(&mut self) {
         let DeliveryFields { ttl_ms, deliver_at_ms, delay_ms, priority, key_slot } = self.last;
-        let priority = u8::try_from(priority).expect("bounded by PRIORITY_MAX");
+        let priority = u8::try_from(priority).expect("lowered to a u8");
         self.before.push(BatchRun {
             count: std::mem::take(&mut self.count),
-            length: u32::try_from(std::mem::take(&mut self.length)).expect("bounded by BATCH_BYTES_MAX"),
+            length: u32::try_from(std::mem::take(&mut self.length))
+                .expect("bounded by LARGE_BATCH_BYTES_MAX"),
             properties: Properties { ttl_ms, deliver_at_ms, priority, key_slot },
             delay_ms,
         });
