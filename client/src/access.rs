@@ -154,11 +154,32 @@ impl Client {
             .map(drop)
     }
 
+    /// Sets a user's password by its hash, as RabbitMQ stores it: the SHA-256 or SHA-512 of `salt` and the password.
+    ///
+    /// # Errors
+    /// When there is no such user, the digest has another length, the caller is no administrator, or the cluster is
+    /// below feature level 4.
+    pub async fn import_password(&self, user: &str, salt: &[u8], digest: &[u8]) -> Result<(), Error> {
+        self.require_level_4("imported passwords").await?;
+        let hash = broker::ImportedHash { salt: salt.to_vec().into(), digest: digest.to_vec().into() };
+        let request = broker::SetPasswordRequest {
+            user: user.to_owned(),
+            password: String::new(),
+            imported_hash: Some(hash),
+        };
+        self.access(Repeat::Always, request, |mut to, request| async move { to.set_password(request).await })
+            .await
+            .map(drop)
+    }
+
     /// Replaces all that a user may do in the permission's namespace. Without patterns, the user loses access to it.
     ///
     /// # Errors
     /// When there is no such user or namespace, or the caller is no administrator.
     pub async fn set_permission(&self, user: &str, permission: Permission) -> Result<(), Error> {
+        if permission.regex {
+            self.require_level_4("regular expressions in permissions").await?;
+        }
         let request =
             broker::SetPermissionRequest { user: user.to_owned(), permission: Some(permission.into()) };
         self.access(

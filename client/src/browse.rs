@@ -18,7 +18,7 @@ use crate::{
     client::{Client, Repeat},
     error::{Cause, Error},
     filter::Filter,
-    message::{BatchReader, Message},
+    message::{BatchReader, Message, Provenance},
     position::Position,
     retry::Backoff,
     topology::Topology,
@@ -32,6 +32,8 @@ use crate::{
 pub struct Browsed {
     /// The message.
     pub message: Message,
+    /// How it came to the queue.
+    pub provenance: Provenance,
     /// Its position in the queue.
     pub offset: Offset,
     /// When it was published, by the clock of the leader at that time.
@@ -378,9 +380,9 @@ fn browsed(
     let first = Offset::new(batch.first_offset);
     let published_at = wall_time(batch.published_at_ms);
     let parked_at = (batch.parked_at_ms != 0).then(|| wall_time(batch.parked_at_ms));
-    BatchReader::new(batch.batch).zip(0..).map(move |(message, index)| {
-        let message = message.map_err(malformed)?;
-        Ok(Browsed { message, offset: first.plus(index), published_at, partition, parked_at })
+    BatchReader::new(batch.batch).with_provenance().zip(0..).map(move |(message, index)| {
+        let (message, provenance) = message.map_err(malformed)?;
+        Ok(Browsed { message, provenance, offset: first.plus(index), published_at, partition, parked_at })
     })
 }
 
@@ -399,6 +401,7 @@ mod tests {
             let (message, published_at) = (Message::default(), wall_time(*time_ms));
             Ok(Browsed {
                 message,
+                provenance: Provenance::default(),
                 offset: Offset::ZERO,
                 published_at,
                 partition: Some(partition),

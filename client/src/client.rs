@@ -3,7 +3,8 @@
 use std::{future::Future, sync::Arc, time::Duration};
 
 use skein_proto::{
-    broker::{self, GetQueueRequest, cluster_client::ClusterClient, queues_client::QueuesClient},
+    broker::{self, GetQueueRequest, Reason, cluster_client::ClusterClient, queues_client::QueuesClient},
+    features::FeatureLevel,
     ids::{NodeId, ShardId},
     names::DEFAULT_NAMESPACE,
 };
@@ -11,7 +12,7 @@ use tokio::{
     task::JoinHandle,
     time::{self, Instant},
 };
-use tonic::{Response, Status};
+use tonic::{Code, Response, Status};
 
 use crate::{
     config::{Security, Servers, Timeouts},
@@ -128,6 +129,27 @@ impl Client {
     /// How long one node has to answer one call.
     pub(crate) fn attempt_timeout(&self) -> Duration {
         self.inner.timeouts.attempt()
+    }
+
+    /// Whether the cluster has reached feature level 4, as far as is known here.
+    pub(crate) fn has_level_4(&self) -> bool {
+        self.router().subscribe().borrow().feature_level >= FeatureLevel::FOURTH.get()
+    }
+
+    /// Refuses what needs feature level 4 on an older cluster, whose nodes would skip the fields that they do not know.
+    pub(crate) async fn require_level_4(&self, what: &str) -> Result<(), Error> {
+        if self.has_level_4() {
+            return Ok(());
+        }
+        let level = self.topology().await?.feature_level;
+        if level >= FeatureLevel::FOURTH.get() {
+            return Ok(());
+        }
+        let sentence = format!(
+            "{what} need feature level 4, and the cluster is at {level}; upgrade every node (skein cluster status \
+             tells what it waits for)"
+        );
+        Err(Error::NotAccepted(Cause::new(Code::FailedPrecondition, Reason::FeatureLevelTooLow, sentence)))
     }
 
     /// Returns the shard of a queue. Asks the cluster only if the shard is not remembered.

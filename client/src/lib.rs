@@ -42,6 +42,7 @@ mod client;
 mod config;
 mod consumer;
 mod credentials;
+mod declarations;
 mod error;
 mod filter;
 mod long_poll;
@@ -84,12 +85,16 @@ pub use crate::{
     client::Client,
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},
     credentials::{RenewableToken, Secret},
+    declarations::{
+        Argument, Arguments, DeclaredBinding, DeclaredQueue, Policy, QueueDeclaration, Routing,
+        TopicDeclaration,
+    },
     error::{
         Cause, ConfirmError, ConnectError, ConsumeError, Error, MalformedMessage, RedriveError, RequestError,
         SendError, ServeError, SettleError,
     },
     filter::{Filter, ParseFilterError},
-    message::Message,
+    message::{AmqpProperties, Death, Message, Provenance},
     nodes::JoinTicket,
     options::ConnectOptions,
     parking::{Parked, Parking},
@@ -99,7 +104,7 @@ pub use crate::{
     redrive::{DeadLetterReason, REDRIVE_GROUP, RedriveOptions, RedriveProgress},
     request::Requester,
     serve::{HandlerError, SERVER_GROUP},
-    settings::{Overflow, QueueSettings, QueueUpdate, Retention, Setting},
+    settings::{DeadLetterRoute, Overflow, QueueSettings, QueueUpdate, Retention, Setting},
     tls::{Tls, TlsError},
     topics::{Binding, Topic, TopicPublishResult},
     topology::{MemberState, Node, Shard, Topology},

@@ -1,5 +1,7 @@
 //! Messages, and how a batch of them is encoded and read.
 
+mod provenance;
+
 use std::{
     collections::BTreeMap,
     time::{Duration, SystemTime},
@@ -9,6 +11,7 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{Message as _, encoding};
 use skein_proto::{broker, limits, partitions};
 
+pub use self::provenance::{AmqpProperties, Death, Provenance};
 use crate::{
     error::{MalformedMessage, SendError},
     wire_time::{unix_ms, wall_time},
@@ -48,7 +51,7 @@ pub struct Message {
     /// The message is not delivered until this long after it was published, at most a year. In whole milliseconds, at
     /// least one. If there is a `deliver_at` as well, the later time counts.
     pub delay: Option<Duration>,
-    /// 0 to 9: waiting messages with a higher priority are delivered first.
+    /// 0 to 9, or to 255 in a queue with a `priority_max`: waiting messages with a higher priority are delivered first.
     pub priority: u8,
 }
 
@@ -139,8 +142,8 @@ impl Message {
         self
     }
 
-    pub(crate) fn from_wire(bytes: Bytes) -> Result<Self, MalformedMessage> {
-        broker::Message::decode(bytes).map(Self::from).map_err(|_| MalformedMessage)
+    pub(crate) fn from_wire(bytes: Bytes) -> Result<(Self, Provenance), MalformedMessage> {
+        broker::Message::decode(bytes).map(Provenance::split).map_err(|_| MalformedMessage)
     }
 }
 
@@ -176,7 +179,7 @@ impl From<broker::Message> for Message {
             ttl: duration(wire.ttl_ms),
             deliver_at: (wire.deliver_at_ms != 0).then(|| wall_time(wire.deliver_at_ms)),
             delay: duration(wire.delay_ms),
-            // Nodes accept no priority above 9. A number that does not fit becomes the highest one.
+            // Nodes accept no priority above 255. A number that does not fit becomes the highest one.
             priority: u8::try_from(wire.priority).unwrap_or(u8::MAX),
         }
     }
@@ -189,7 +192,16 @@ impl From<broker::Message> for Message {
 #[derive(Debug)]
 pub(crate) struct EncodableMessage {
     message: Message,
+    /// The encoded fields of its provenance.
+    provenance: Vec<u8>,
+    has_amqp_properties: bool,
     message_bytes: usize,
+}
+
+impl From<Message> for EncodableMessage {
+    fn from(message: Message) -> Self {
+        Self::new(message)
+    }
 }
 
 impl EncodableMessage {
@@ -198,17 +210,28 @@ impl EncodableMessage {
         let message_bytes = message.plain_fields().map(|(_, field)| field_len(field)).iter().sum::<usize>()
             + message.number_fields().map(|(_, number)| number_len(number)).iter().sum::<usize>()
             + headers.sum::<usize>();
-        Self { message, message_bytes }
+        Self { message, provenance: Vec::new(), has_amqp_properties: false, message_bytes }
+    }
+
+    pub(crate) fn with_provenance(message: Message, provenance: &Provenance) -> Self {
+        let properties = provenance.properties_for(&message);
+        let (plain, provenance) = (Self::new(message), provenance.encode(properties));
+        let message_bytes = plain.message_bytes + provenance.len();
+        Self { provenance, has_amqp_properties: properties.is_some(), message_bytes, ..plain }
     }
 
     /// Checks what nodes would refuse. Whether `deliver_at` is too far off is for them to say: this machine's clock may
     /// be wrong.
-    pub(crate) fn check(&self) -> Result<(), SendError> {
+    pub(crate) fn check(&self, priority_max: u8) -> Result<(), SendError> {
+        if self.has_amqp_properties {
+            // It has AMQP's wider ranges, and a node has accepted its numbers before.
+            return Ok(());
+        }
         let Message { ttl, delay, priority, .. } = &self.message;
         let bounds = [
             ("ttl_ms", ttl.map_or(0, whole_ms), limits::DELAY_MS_MAX),
             ("delay_ms", delay.map_or(0, whole_ms), limits::DELAY_MS_MAX),
-            ("priority", (*priority).into(), limits::PRIORITY_MAX.into()),
+            ("priority", (*priority).into(), priority_max.into()),
         ];
         match bounds.into_iter().find(|(_, value, value_max)| value > value_max) {
             Some((field, value, value_max)) => Err(SendError::TooHigh { field, value, value_max }),
@@ -241,6 +264,7 @@ impl EncodableMessage {
         for (key, number) in self.message.number_fields() {
             put_number(batch, key, number);
         }
+        batch.put_slice(&self.provenance);
     }
 
     pub(crate) fn message(&self) -> &Message {
@@ -364,8 +388,21 @@ impl BatchReader {
         messages
     }
 
-    fn read(&mut self) -> Result<Message, MalformedMessage> {
-        self.read_encoded().and_then(Message::from_wire)
+    pub(crate) fn next_with_provenance(&mut self) -> Option<Result<(Message, Provenance), MalformedMessage>> {
+        if self.rest.is_empty() {
+            return None;
+        }
+        let message = self.read_encoded().and_then(Message::from_wire);
+        if message.is_err() {
+            self.rest.clear();
+        }
+        Some(message)
+    }
+
+    pub(crate) fn with_provenance(
+        mut self,
+    ) -> impl Iterator<Item = Result<(Message, Provenance), MalformedMessage>> {
+        std::iter::from_fn(move || self.next_with_provenance())
     }
 
     fn read_encoded(&mut self) -> Result<Bytes, MalformedMessage> {
@@ -384,14 +421,7 @@ impl Iterator for BatchReader {
     type Item = Result<Message, MalformedMessage>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.rest.is_empty() {
-            return None;
-        }
-        let message = self.read();
-        if message.is_err() {
-            self.rest.clear();
-        }
-        Some(message)
+        Some(self.next_with_provenance()?.map(|(message, _)| message))
     }
 }
 

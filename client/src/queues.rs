@@ -10,11 +10,12 @@ use tonic::{Code, Status};
 
 use crate::{
     client::{Client, Repeat},
+    declarations::QueueDeclaration,
     error::{Cause, Error},
     filter::Filter,
     parking::Parking,
     position::Position,
-    settings::{QueueSettings, QueueUpdate},
+    settings::{DeadLetterRoute, ExtraSettings, QueueSettings, QueueUpdate},
     topology,
     wire_time::wall_time,
 };
@@ -34,6 +35,15 @@ pub struct Queue {
     /// What becomes of messages that exhaust their attempts, unless there is a dead-letter queue. [`Parking::Off`] as
     /// well while the cluster's feature level is too low for parking.
     pub parking: Parking,
+    /// The route through which messages go that are given up, in place of a dead-letter queue.
+    pub dead_letter_route: Option<DeadLetterRoute>,
+    /// The highest priority that the queue tells apart; higher ones count as this, and 0 turns priorities off. `None`:
+    /// 9, and a higher priority is refused.
+    pub priority_max: Option<u8>,
+    /// Whether messages that consumers of the group `default` hold are exempt from `max_messages` and `max_bytes`.
+    pub limits_spare_leased: bool,
+    /// How it was declared; `None` if it was created.
+    pub declaration: Option<QueueDeclaration>,
     /// The node that leads the shard; `None` while there is no leader.
     pub leader: Option<NodeId>,
     /// Whether offsets, counts and groups are known. If none of the queue's replicas can be reached, all counts and
@@ -65,6 +75,8 @@ pub struct Group {
     pub unacked_bytes: u64,
     /// When the oldest message that is not acked was published; `None` if all are acked.
     pub oldest_unacked_at: Option<SystemTime>,
+    /// Messages that could be delivered now. 0 in listings, like the next three counts: only the leader knows them.
+    pub ready_count: u64,
     /// Messages that a consumer holds now.
     pub leased_count: u64,
     /// Messages that are not due yet: to be delivered later, or returned with a delay.
@@ -116,6 +128,7 @@ pub struct GroupConsumer {
 pub struct CreateOptions {
     colocated_with: String,
     parking: Option<Parking>,
+    extra: ExtraSettings,
 }
 
 impl CreateOptions {
@@ -137,6 +150,27 @@ impl CreateOptions {
     #[must_use]
     pub const fn parking(mut self, parking: Parking) -> Self {
         self.parking = Some(parking);
+        self
+    }
+
+    /// Routes messages that are given up through a topic. This and the next two need feature level 4.
+    #[must_use]
+    pub fn dead_letter_route(mut self, route: DeadLetterRoute) -> Self {
+        self.extra.dead_letter_route = Some(Some(route));
+        self
+    }
+
+    /// Sets [`Queue::priority_max`].
+    #[must_use]
+    pub const fn priority_max(mut self, priority: u8) -> Self {
+        self.extra.priority_max = Some(Some(priority));
+        self
+    }
+
+    /// Sets [`Queue::limits_spare_leased`].
+    #[must_use]
+    pub const fn limits_spare_leased(mut self) -> Self {
+        self.extra.limits_spare_leased = Some(true);
         self
     }
 }
@@ -170,16 +204,20 @@ impl Client {
     /// Creates a queue like [`Client::create_queue`], with more options.
     ///
     /// # Errors
-    /// Like [`Client::create_colocated_queue`]; also when parking is set and the cluster's feature level is too low for
-    /// it ([`Reason::FeatureLevelTooLow`]).
+    /// Like [`Client::create_colocated_queue`]; also when an option is set and the cluster's feature level is too low
+    /// for it ([`Reason::FeatureLevelTooLow`]).
     pub async fn create_queue_with(
         &self,
         name: &str,
         settings: QueueSettings,
         options: CreateOptions,
     ) -> Result<bool, Error> {
-        let CreateOptions { colocated_with, parking } = options;
+        let CreateOptions { colocated_with, parking, extra } = options;
         let mut settings = settings.try_into_wire()?;
+        if !extra.is_empty() {
+            self.require_level_4(ExtraSettings::NAMES).await?;
+            extra.add_to(&mut settings);
+        }
         if let Some(parking) = parking {
             parking.add_to(&mut settings);
         }
@@ -216,6 +254,9 @@ impl Client {
         if update.is_empty() {
             // Nodes refuse an update that names no setting.
             return self.get_queue(name).await;
+        }
+        if !update.extra.is_empty() {
+            self.require_level_4(ExtraSettings::NAMES).await?;
         }
         let request = update.try_into_wire(name)?;
         let answer = self
@@ -257,7 +298,8 @@ impl Client {
                 }
             })
             .await?;
-        let queue = Queue::from(answer.queue.unwrap_or_default());
+        let mut queue = Queue::from(answer.queue.unwrap_or_default());
+        queue.groups.iter_mut().for_each(|group| self.estimate_ready(group));
         self.router().remember_shard(name, queue.shard);
         Ok(queue)
     }
@@ -440,7 +482,17 @@ impl Client {
             })
             .await?;
         let consumers = answer.consumers.into_iter().map(GroupConsumer::from).collect();
-        Ok(Group { consumers, ..answer.group.unwrap_or_default().into() })
+        let mut group = Group { consumers, ..answer.group.unwrap_or_default().into() };
+        self.estimate_ready(&mut group);
+        Ok(group)
+    }
+
+    /// Older nodes do not report how many messages are ready.
+    fn estimate_ready(&self, group: &mut Group) {
+        if !self.has_level_4() {
+            let others = group.leased_count + group.delayed_count + group.dead_letters_waiting_count;
+            group.ready_count = group.unacked_count.saturating_sub(others);
+        }
     }
 }
 
@@ -456,12 +508,17 @@ impl From<broker::Queue> for Queue {
     fn from(wire: broker::Queue) -> Self {
         let has_counts = wire.counts.is_some();
         let counts = wire.counts.unwrap_or_default();
+        let mut settings = wire.settings.unwrap_or_default();
         Self {
             name: wire.name,
             id: QueueId::new(wire.queue_id),
             shard: ShardId::new(wire.shard_id),
-            parking: wire.settings.as_ref().map_or(Parking::Off, Parking::from_wire),
-            settings: wire.settings.unwrap_or_default().into(),
+            parking: Parking::from_wire(&settings),
+            dead_letter_route: settings.dead_letter_route.take().map(Into::into),
+            priority_max: settings.priority_max.map(|priority| u8::try_from(priority).unwrap_or(u8::MAX)),
+            limits_spare_leased: settings.limits_spare_leased,
+            settings: settings.into(),
+            declaration: wire.declaration.map(Into::into),
             leader: topology::node_id(wire.leader_node_id),
             has_counts,
             first_offset: Offset::new(counts.first_offset),
@@ -504,6 +561,7 @@ impl From<broker::Group> for Group {
             unacked_count: wire.unacked_messages,
             unacked_bytes: wire.unacked_bytes,
             oldest_unacked_at: (wire.oldest_unacked_at_ms != 0).then(|| wall_time(wire.oldest_unacked_at_ms)),
+            ready_count: wire.ready_messages,
             leased_count: wire.leased_messages,
             delayed_count: wire.delayed_messages,
             consumer_count: wire.consumers,

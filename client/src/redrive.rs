@@ -10,7 +10,11 @@ use skein_proto::{
 };
 
 use self::run::Redrive;
-use crate::{client::Client, error::RedriveError, message::Message};
+use crate::{
+    client::Client,
+    error::RedriveError,
+    message::{Message, Provenance},
+};
 
 /// The consumer group in which dead letters are taken to be moved.
 pub const REDRIVE_GROUP: &str = "skein-redrive";
@@ -120,12 +124,21 @@ impl RedriveOptions {
     }
 
     /// Returns the queue that a message of this dead-letter queue should be moved to; `None` if it should stay.
-    fn target<'a>(&'a self, message: &'a Message, dead_letter_queue: &str) -> Option<&'a str> {
+    fn target<'a>(
+        &'a self,
+        message: &'a Message,
+        provenance: &'a Provenance,
+        dead_letter_queue: &str,
+    ) -> Option<&'a str> {
         let has = |name: &str, value: &[u8]| message.headers.get(name).is_some_and(|found| found == value);
+        let text = |name: &str| message.headers.get(name).and_then(|text| std::str::from_utf8(text).ok());
+        // A dead-letter route records a death in place of the headers.
+        let death = provenance.deaths.first();
+        let reason = text(HEADER_REASON).or(death.map(|death| death.reason.as_str()));
+        let origin = text(HEADER_QUEUE).or(death.map(|death| death.queue.as_str()));
         let matches = self.headers.iter().all(|(name, value)| has(name, value))
-            && self.reason.is_none_or(|reason| has(HEADER_REASON, reason.as_str().as_bytes()));
-        let origin = || message.headers.get(HEADER_QUEUE).and_then(|queue| std::str::from_utf8(queue).ok());
-        let target = self.to.as_deref().or_else(origin);
+            && self.reason.is_none_or(|wanted| reason == Some(wanted.as_str()));
+        let target = self.to.as_deref().or(origin);
         // Nothing is left of a damaged message that could be processed.
         let is_damaged = message.headers.contains_key(HEADER_DAMAGED);
         // A message that is moved to where it is taken from would be taken again and again.
@@ -241,18 +254,18 @@ mod tests {
     #[test]
     fn what_matches_goes_to_where_it_came_from() {
         let expired = dead_letter("orders", "expired").header("customer", "7");
-        let all = RedriveOptions::new();
-        assert_eq!(all.target(&expired, "dead"), Some("orders"));
-        assert_eq!(all.target(&Message::new("body"), "dead"), None, "nobody knows where it came from");
-        assert_eq!(all.target(&dead_letter("dead", "expired"), "dead"), None, "it would come again");
+        let (all, none) = (RedriveOptions::new(), Provenance::default());
+        assert_eq!(all.target(&expired, &none, "dead"), Some("orders"));
+        assert_eq!(all.target(&Message::new("body"), &none, "dead"), None, "nobody knows where it came from");
+        assert_eq!(all.target(&dead_letter("dead", "expired"), &none, "dead"), None, "it would come again");
         let damaged = dead_letter("orders", "expired").header(HEADER_DAMAGED, "true");
-        assert_eq!(all.target(&damaged, "dead"), None, "there is nothing left of it");
+        assert_eq!(all.target(&damaged, &none, "dead"), None, "there is nothing left of it");
         let to = all.clone().to("late");
-        assert_eq!(to.target(&Message::new("body"), "dead"), Some("late"));
+        assert_eq!(to.target(&Message::new("body"), &none, "dead"), Some("late"));
 
         let matching = all.clone().header("customer", "7").reason(DeadLetterReason::Expired);
-        assert_eq!(matching.target(&expired, "dead"), Some("orders"));
-        assert_eq!(matching.target(&dead_letter("orders", "expired"), "dead"), None);
+        assert_eq!(matching.target(&expired, &none, "dead"), Some("orders"));
+        assert_eq!(matching.target(&dead_letter("orders", "expired"), &none, "dead"), None);
         let others = [
             all.clone().header("customer", "7").header("country", "no"),
             all.clone().header("customer", "70"),
@@ -260,7 +273,7 @@ mod tests {
             all.reason(DeadLetterReason::MaxDeliveries).to("late"),
         ];
         for options in others {
-            assert_eq!(options.target(&expired, "dead"), None, "{options:?}");
+            assert_eq!(options.target(&expired, &none, "dead"), None, "{options:?}");
         }
     }
 

@@ -1,5 +1,6 @@
 //! How a queue treats its messages.
 
+mod extra;
 mod update;
 
 use std::time::Duration;
@@ -7,7 +8,11 @@ use std::time::Duration;
 use skein_proto::broker::{self, Reason};
 use tonic::Code;
 
-pub use self::update::{QueueUpdate, Setting};
+pub(crate) use self::extra::ExtraSettings;
+pub use self::{
+    extra::DeadLetterRoute,
+    update::{QueueUpdate, Setting},
+};
 use crate::error::{Cause, Error};
 
 /// How a queue treats its messages. The cluster's defaults apply to settings that are `None` or 0. Durations are in

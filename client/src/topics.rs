@@ -4,6 +4,7 @@ use skein_proto::broker::{self, Reason};
 
 use crate::{
     client::{Client, Repeat},
+    declarations::TopicDeclaration,
     error::Error,
     filter::Filter,
     message::Message,
@@ -15,12 +16,14 @@ use crate::{
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Topic {
-    /// Unique among topics and queues.
+    /// Unique among topics. A queue may have the same name if one of the two was declared.
     pub name: String,
     /// The queue that gets messages that no binding wants.
     pub alternate_queue: Option<String>,
     /// Which queues get which messages. A queue may have several bindings, but gets each message once.
     pub bindings: Vec<Binding>,
+    /// How it was declared; `None` if it was created. [`Client::list_bindings`] returns the declared bindings.
+    pub declaration: Option<TopicDeclaration>,
 }
 
 /// Gives a queue some or all messages of a topic.
@@ -202,7 +205,15 @@ impl Client {
         messages: Vec<Message>,
         sending: Sending,
     ) -> Result<TopicPublishResult, Error> {
-        let confirm = self.send_batch(topic, messages, sending).await?;
+        let to_topic = self.has_level_4();
+        let sent = self.send_batch(topic, messages.clone(), Sending { to_topic, ..sending.clone() }).await;
+        let confirm = match sent {
+            // Older clusters cannot tell the two apart, so the name of a queue is accepted as well.
+            Err(Error::NotAccepted(cause)) if to_topic && cause.reason == Reason::TopicNotFound => {
+                self.send_batch(topic, messages, sending).await?
+            }
+            sent => sent?,
+        };
         Ok(TopicPublishResult { copies: confirm.routed_copies, unrouted: confirm.unrouted_messages })
     }
 }
@@ -217,6 +228,7 @@ impl From<broker::Topic> for Topic {
             name: wire.name,
             alternate_queue: (!wire.alternate_queue.is_empty()).then_some(wire.alternate_queue),
             bindings: wire.bindings.into_iter().map(binding).collect(),
+            declaration: wire.declaration.map(Into::into),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::{Bytes, BytesMut};
 use skein_proto::{
     broker::Reason,
-    ids::{Offset, ProducerId, Sequence},
+    ids::{Offset, ProducerId, QueueId, Sequence},
     limits,
     node::{self, broker_client::BrokerClient},
     partitions,
@@ -16,7 +16,7 @@ use tonic::Code;
 use crate::{
     client::{Client, Repeat},
     error::{Cause, Error, MalformedMessage, reason_of},
-    message::{EncodableMessage, Message},
+    message::{EncodableMessage, Message, Provenance},
     retry::Backoff,
     routing::Channel,
     wire_time::{duration_ms, wall_time},
@@ -28,6 +28,8 @@ use crate::{
 pub struct Received {
     /// The message.
     pub message: Message,
+    /// How it came to the queue.
+    pub provenance: Provenance,
     /// Its position in the queue, or in its partition.
     pub offset: Offset,
     /// The partition that the message is in; `None` if the queue has no partitions.
@@ -71,6 +73,10 @@ pub(crate) struct Sending {
     pub(crate) producer_id: Option<ProducerId>,
     /// Whether to refuse the batch if no queue of the topic gets one of its messages.
     pub(crate) mandatory: bool,
+    /// Whether the destination is the topic, even if an older queue has its name.
+    pub(crate) to_topic: bool,
+    /// The id of the destination, which is a queue even if an older topic has its name.
+    pub(crate) queue_id: Option<QueueId>,
     /// Whether the messages come from another queue. Their ids are then ignored.
     pub(crate) is_moved: bool,
     /// The number of partitions that the destination was chosen from; 0 if it is not a partition.
@@ -83,6 +89,7 @@ pub(crate) struct Sending {
 impl Client {
     /// Publishes messages as one batch, all or none, and returns the offset of the first; the others follow. Internal
     /// retries do not publish them twice. For more than a few messages a second use a [`Producer`](crate::Producer).
+    /// A single message may be larger than a batch, up to 16 MiB, if the nodes are configured for that.
     ///
     /// # Errors
     /// When the queue does not exist, the batch is empty or too large (4 MiB, 16,384 messages), or the cluster does
@@ -123,7 +130,10 @@ impl Client {
         batches: impl IntoIterator<Item = (Q, Vec<Message>)>,
     ) -> Result<Vec<Offset>, Error> {
         let batches = batches.into_iter().map(|(queue, messages)| {
-            Ok(node::QueueBatch { queue: queue.into(), batch: encode_batch(messages)? })
+            Ok(node::QueueBatch {
+                queue: queue.into(),
+                batch: encode_batch(messages, limits::BATCH_BYTES_MAX)?,
+            })
         });
         let mut batches = batches.collect::<Result<Vec<_>, Error>>()?.into_iter();
         let Some(node::QueueBatch { queue, batch }) = batches.next() else {
@@ -194,10 +204,11 @@ impl Client {
     pub(crate) async fn send_as(
         &self,
         producer_id: ProducerId,
-        queue: &str,
-        messages: Vec<Message>,
+        (queue, queue_id): (&str, Option<QueueId>),
+        messages: Vec<EncodableMessage>,
     ) -> Result<u32, Error> {
-        let sending = Sending { producer_id: Some(producer_id), is_moved: true, ..Sending::default() };
+        let sending =
+            Sending { producer_id: Some(producer_id), queue_id, is_moved: true, ..Sending::default() };
         self.send_batch(queue, messages, sending).await.map(new_count)
     }
 
@@ -206,12 +217,12 @@ impl Client {
     pub(crate) async fn send_to_places(
         &self,
         producer_id: ProducerId,
-        queue: &str,
-        messages: Vec<(u32, Message)>,
+        (queue, queue_id): (&str, Option<QueueId>),
+        messages: Vec<(u32, EncodableMessage)>,
     ) -> Result<u32, Error> {
         let (places, messages): (Vec<_>, Vec<_>) = messages.into_iter().unzip();
         let (producer_id, places) = (Some(producer_id), Some(places));
-        let sending = Sending { producer_id, is_moved: true, places, ..Sending::default() };
+        let sending = Sending { producer_id, queue_id, is_moved: true, places, ..Sending::default() };
         self.send_batch(queue, messages, sending).await.map(new_count)
     }
 
@@ -219,16 +230,21 @@ impl Client {
     pub(crate) async fn send_batch(
         &self,
         destination: &str,
-        messages: Vec<Message>,
+        messages: Vec<impl Into<EncodableMessage>>,
         sending: Sending,
     ) -> Result<node::Confirm, Error> {
-        let batch = encode_batch(messages)?;
+        // A large message travels alone. Whether it is accepted depends on the node's settings.
+        let is_alone = messages.len() == 1 && self.has_level_4();
+        let bytes_max = if is_alone { limits::LARGE_MESSAGE_BYTES_MAX } else { limits::BATCH_BYTES_MAX };
+        let batch = encode_batch(messages, bytes_max)?;
         let request = node::SendRequest {
             queue: destination.to_owned(),
             producer_id: sending.producer_id.map_or_else(random_producer_id, ProducerId::get),
             sequence: Sequence::FIRST.get(),
             batch,
             mandatory: sending.mandatory,
+            to_topic: sending.to_topic,
+            queue_id: sending.queue_id.map_or(0, QueueId::get),
             ignore_message_ids: sending.is_moved,
             partitions: sending.partitions,
             routed: sending.places.map(|places| node::Routed { follows: 0, places }),
@@ -399,8 +415,8 @@ impl From<String> for LeaseToken {
 /// Creates a broker client that accepts the largest messages that nodes send.
 pub(crate) fn broker(channel: Channel) -> BrokerClient<Channel> {
     BrokerClient::new(channel)
-        .max_decoding_message_size(limits::GRPC_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(limits::GRPC_MESSAGE_BYTES_MAX)
+        .max_decoding_message_size(limits::LARGE_GRPC_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(limits::LARGE_GRPC_MESSAGE_BYTES_MAX)
 }
 
 /// Returns a random id, but never 0, which would turn deduplication off.
@@ -411,9 +427,11 @@ pub(crate) fn random_producer_id() -> u64 {
 fn received(wire: node::ReceivedMessage) -> Result<Received, Error> {
     // Nodes of the first release name the partition only in the lease token, before a slash.
     let of_token = || wire.lease_token.split_once('/')?.0.parse().ok();
+    let (message, provenance) = Message::from_wire(wire.message).map_err(malformed)?;
     Ok(Received {
         partition: wire.partition.or_else(of_token),
-        message: Message::from_wire(wire.message).map_err(malformed)?,
+        message,
+        provenance,
         offset: Offset::new(wire.offset),
         attempt: wire.attempt,
         published_at: wall_time(wire.published_at_ms),
@@ -440,14 +458,14 @@ fn partition_of(messages: &[Message], partitions: u32) -> Result<u32, Error> {
     Ok(partition.unwrap_or_else(|| rand::random_range(0..partitions)))
 }
 
-fn encode_batch(messages: Vec<Message>) -> Result<Bytes, Error> {
+fn encode_batch(messages: Vec<impl Into<EncodableMessage>>, bytes_max: usize) -> Result<Bytes, Error> {
     if messages.len() > limits::BATCH_MESSAGES_MAX {
         return Err(batch_too_large());
     }
     let mut batch = BytesMut::new();
     for message in messages {
-        let message = EncodableMessage::new(message);
-        if batch.len() + message.batch_bytes() > limits::BATCH_BYTES_MAX {
+        let message: EncodableMessage = message.into();
+        if batch.len() + message.batch_bytes() > bytes_max {
             return Err(batch_too_large());
         }
         message.append_to(&mut batch);

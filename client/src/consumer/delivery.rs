@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     error::{Cause, MalformedMessage, SettleError},
-    message::{BatchReader, Message},
+    message::{BatchReader, Message, Provenance},
     wire_time::wall_time,
 };
 
@@ -29,6 +29,8 @@ const SETTLE_DURATION_MAX: Duration = Duration::from_millis(limits::SETTLE_DURAT
 pub struct Delivery {
     /// The message.
     pub message: Message,
+    /// How it came to the queue.
+    pub provenance: Provenance,
     /// Its position in the queue.
     pub offset: Offset,
     /// 1 on first delivery. Deliveries to a consumer that died before it evidently began the message do not count.
@@ -171,6 +173,13 @@ impl DeliveryBatch {
     }
 }
 
+impl BatchMessages {
+    /// Returns each message together with how it came to the queue.
+    pub fn with_provenance(self) -> impl Iterator<Item = Result<(Message, Provenance), MalformedMessage>> {
+        self.reader.with_provenance()
+    }
+}
+
 impl Iterator for BatchMessages {
     type Item = Result<Message, MalformedMessage>;
 
@@ -217,7 +226,7 @@ impl BatchCursor {
     }
 
     pub(super) fn next(&mut self) -> Option<Result<Delivery, MalformedMessage>> {
-        let message = match self.reader.next()? {
+        let (message, provenance) = match self.reader.next_with_provenance()? {
             Ok(message) => message,
             Err(error) => return Some(Err(error)),
         };
@@ -225,6 +234,7 @@ impl BatchCursor {
         self.taken_count += 1;
         Some(Ok(Delivery {
             message,
+            provenance,
             offset,
             attempt: self.batch.attempt(),
             published_at: self.batch.published_at(),

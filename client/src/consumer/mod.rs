@@ -49,6 +49,7 @@ pub struct ConsumerBuilder {
     credit_bytes: u64,
     priority: i32,
     auto_extend: bool,
+    exclusive: bool,
     name: String,
 }
 
@@ -70,6 +71,7 @@ impl ConsumerBuilder {
             credit_bytes: CREDIT_BYTES,
             priority: 0,
             auto_extend: false,
+            exclusive: false,
             name: process_name(),
         }
     }
@@ -112,12 +114,24 @@ impl ConsumerBuilder {
         self
     }
 
+    /// Makes this the only consumer of its group. It fails with
+    /// [`Reason::ConsumerExclusive`](crate::Reason::ConsumerExclusive) if there is another, and so do others while it
+    /// stays. Needs feature level 4.
+    #[must_use]
+    pub fn exclusive(mut self) -> Self {
+        self.exclusive = true;
+        self
+    }
+
     /// Looks the queue up and subscribes in the background. A group that does not exist is created, and starts at the
     /// oldest message.
     ///
     /// # Errors
     /// When the queue does not exist, or the cluster does not answer.
     pub async fn build(self) -> Result<Consumer, Error> {
+        if self.exclusive {
+            self.client.require_level_4("exclusive consumers").await?;
+        }
         // The queue may have been recreated, with or without partitions.
         self.client.router().forget_shard(&self.queue);
         let Some(partitions) = self.client.partitions_of(&self.queue).await? else {

@@ -65,6 +65,7 @@ impl Session {
             credit_bytes,
             priority,
             auto_extend,
+            exclusive,
             name,
         } = settings;
         let credit = node::Credit { messages: credit_messages, bytes: credit_bytes };
@@ -74,6 +75,7 @@ impl Session {
             credit: Some(credit),
             priority,
             name,
+            exclusive,
             ..node::Subscribe::default()
         };
         let topology = client.router().subscribe();

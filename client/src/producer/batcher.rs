@@ -40,6 +40,7 @@ pub(super) struct Limits {
     pub(super) batch_bytes: usize,
     pub(super) batch_messages: usize,
     pub(super) message_bytes: usize,
+    pub(super) priority_max: u8,
     /// Whether nothing is published after a message that failed.
     pub(super) until_failure: bool,
     /// Whether messages time out even while the node only slows the producer down.
@@ -101,6 +102,8 @@ pub(super) struct Batcher {
     is_closed: bool,
     /// Whether it publishes to a topic: one queue may then have stored what another one refuses.
     is_topic: bool,
+    /// Whether a node has told its limits.
+    has_limits: bool,
     /// How many confirmed messages no queue of the topic got.
     unrouted_count: u64,
 }
@@ -154,6 +157,7 @@ impl Batcher {
             first_failure: None,
             is_closed: false,
             is_topic: false,
+            has_limits: false,
             unrouted_count: 0,
         }
     }
@@ -178,7 +182,7 @@ impl Batcher {
         if bytes > bytes_max {
             return Err(Refused::For(SendError::TooLarge { bytes, bytes_max }));
         }
-        message.check().map_err(Refused::For)?;
+        message.check(self.limits.priority_max).map_err(Refused::For)?;
         if !self.has_room(message) {
             return Err(Refused::Full);
         }
@@ -273,7 +277,7 @@ impl Batcher {
         self.is_stream_open = true;
     }
 
-    /// Lowers the limits to those of the node.
+    /// Lowers the limits to those of the node. The size of a message may also rise.
     pub(super) fn opened(&mut self, opened: &node::PublishOpened) {
         self.last_failure = None;
         let at_most = |limit: &mut usize, told: u64| {
@@ -281,10 +285,20 @@ impl Batcher {
                 *limit = (*limit).min(usize::try_from(told).unwrap_or(usize::MAX));
             }
         };
-        at_most(&mut self.limits.message_bytes, opened.message_bytes_max);
+        if opened.message_bytes_max != 0 {
+            self.limits.message_bytes = usize::try_from(opened.message_bytes_max).unwrap_or(usize::MAX);
+        }
         at_most(&mut self.limits.batch_bytes, opened.batch_bytes_max);
         at_most(&mut self.limits.batch_messages, opened.batch_messages_max.into());
-        self.is_topic = opened.is_topic;
+        (self.is_topic, self.has_limits) = (opened.is_topic, true);
+    }
+
+    pub(super) const fn awaits_limits(&self) -> bool {
+        !self.has_limits && !self.is_closed
+    }
+
+    pub(super) const fn is_topic(&self) -> bool {
+        self.is_topic
     }
 
     /// Takes the confirm of a batch. A second confirm of the same batch is normal after a reconnect.

@@ -10,7 +10,8 @@ mod session;
 
 use std::{sync::Arc, time::Duration};
 
-use skein_proto::limits;
+use skein_proto::{broker::Reason, ids::ShardId, limits};
+use tokio::time;
 
 use self::{
     batcher::{Limits, Refused},
@@ -22,7 +23,7 @@ pub use self::{confirm::Confirm, error::TrySendError};
 use crate::{
     client::Client,
     error::{ConfirmError, Error, SendError},
-    message::{EncodableMessage, Message},
+    message::{EncodableMessage, Message, Provenance},
 };
 
 /// The default limit of unconfirmed bytes. Enough for 1 GB/s of messages at 8 ms of confirm latency.
@@ -48,8 +49,16 @@ const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct ProducerBuilder {
     client: Client,
     destination: Destination,
+    /// Which of a queue and a topic of one name is meant; `None` for the older one.
+    kind: Option<Kind>,
     limits: Limits,
     delivery_timeout: Duration,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Kind {
+    Queue,
+    Topic,
 }
 
 impl Client {
@@ -68,11 +77,12 @@ impl ProducerBuilder {
             batch_bytes: BATCH_BYTES,
             batch_messages: BATCH_MESSAGES,
             message_bytes: limits::MESSAGE_BYTES_MAX_CEILING,
+            priority_max: limits::PRIORITY_MAX,
             until_failure: false,
             is_timeout_strict: false,
         };
         let destination = Destination { name: queue, ..Destination::default() };
-        Self { client, destination, limits, delivery_timeout: DELIVERY_TIMEOUT }
+        Self { client, destination, kind: None, limits, delivery_timeout: DELIVERY_TIMEOUT }
     }
 
     /// Sets how many unconfirmed bytes there may be before [`Producer::send`] waits. Default: 8 MiB. One message always
@@ -130,7 +140,7 @@ impl ProducerBuilder {
         self
     }
 
-    /// Makes a topic refuse a whole batch with [`Reason::NotRouted`](crate::Reason::NotRouted) if no queue gets one of
+    /// Makes a topic refuse a whole batch with [`Reason::NotRouted`] if no queue gets one of
     /// its messages; with [`Self::until_failure`], the messages before that one are stored. Without this setting, such
     /// a message is dropped and confirmed.
     #[must_use]
@@ -139,32 +149,61 @@ impl ProducerBuilder {
         self
     }
 
+    /// Publishes to the topic of this name. Without this or [`Self::to_queue`], a name that a queue and a topic share
+    /// means the older of the two.
+    #[must_use]
+    pub fn to_topic(self) -> Self {
+        Self { kind: Some(Kind::Topic), ..self }
+    }
+
+    /// Publishes to the queue of this name, even if an older topic has it too.
+    #[must_use]
+    pub fn to_queue(self) -> Self {
+        Self { kind: Some(Kind::Queue), ..self }
+    }
+
     /// Looks the queue or topic up and starts the producer.
     ///
     /// # Errors
     /// When neither a queue nor a topic of that name exists, or the cluster does not answer.
     pub async fn build(self) -> Result<Producer, Error> {
-        let Self { client, destination, limits, delivery_timeout } = self;
-        let settings = (limits, delivery_timeout);
+        let Self { client, mut destination, kind, mut limits, delivery_timeout } = self;
+        let limits_wait = client.request_timeout();
         // The queue may have been recreated, with or without partitions.
         client.router().forget_shard(&destination.name);
-        if let Some(partitions) = client.partitions_of(&destination.name).await? {
+        let queue = match kind {
+            Some(Kind::Topic) => None,
+            _ => match client.get_queue(&destination.name).await {
+                Err(error) if kind.is_none() && error.reason() == Reason::QueueNotFound => None,
+                queue => Some(queue?),
+            },
+        };
+        if queue.as_ref().is_some_and(|queue| queue.priority_max.is_some()) {
+            limits.priority_max = u8::MAX;
+        }
+        if let Some(partitions) = queue.as_ref().filter(|queue| queue.is_partitioned()) {
+            let partitions = partitions.settings.partitions.unwrap_or(1);
             // Its streams stay open until all are done: what one partition refuses may go to another.
             let settings = (Limits { until_failure: false, ..limits }, delivery_timeout);
             let partitioner = Partitioner::start(client, destination.name, partitions, settings).await?;
-            return Ok(Producer { target: Target::Partitions(partitioner) });
+            return Ok(Producer { target: Target::Partitions(partitioner), limits_wait });
         }
-        let shard = client.shard_to_publish_to(&destination.name).await?;
-        Ok(Producer {
-            target: Target::One(PartitionStream::start(
-                client,
-                destination,
-                shard,
-                settings,
-                None,
-                Arc::default(),
-            )),
-        })
+        // Below level 4, no name is shared.
+        let shard = match (queue, kind) {
+            (Some(queue), Some(Kind::Queue)) if client.has_level_4() => {
+                destination.queue_id = queue.id.get();
+                queue.shard
+            }
+            (Some(queue), _) => queue.shard,
+            (None, Some(_)) => {
+                destination.to_topic = client.has_level_4();
+                ShardId::new(client.look_up_topic(&destination.name).await?.shard_id)
+            }
+            (None, None) => client.shard_to_publish_to(&destination.name).await?,
+        };
+        let settings = (limits, delivery_timeout);
+        let stream = PartitionStream::start(client, destination, shard, settings, None, Arc::default());
+        Ok(Producer { target: Target::One(stream), limits_wait })
     }
 }
 
@@ -185,7 +224,7 @@ impl ProducerBuilder {
 /// left this machine, otherwise with [`ConfirmError::OutcomeUnknown`], together with everything else that was sent and
 /// not yet confirmed. Messages after that are deduplicated on their own, and may overtake those that were given up.
 ///
-/// When the queue is gone, or takes no more because it is full ([`Reason::QueueFull`](crate::Reason::QueueFull)),
+/// When the queue is gone, or takes no more because it is full ([`Reason::QueueFull`]),
 /// everything that waits fails at once: nothing overtakes what was refused, and the publisher learns of it soon. A
 /// batch that does not fit is split first, so that the queue takes as many messages as it has room for.
 ///
@@ -212,6 +251,8 @@ impl ProducerBuilder {
 #[derive(Debug)]
 pub struct Producer {
     target: Target,
+    /// How long a large message waits for a node to tell its limit.
+    limits_wait: Duration,
 }
 
 #[derive(Debug)]
@@ -229,7 +270,23 @@ impl Producer {
     /// # Errors
     /// When the message is too large for the cluster, or the producer is closed or was denied.
     pub async fn send(&self, message: impl Into<Message>) -> Result<Confirm, SendError> {
-        let message = EncodableMessage::new(message.into());
+        self.send_encodable(EncodableMessage::new(message.into())).await
+    }
+
+    /// Like [`Self::send`], for a message that was received. If an AMQP client has published it, AMQP consumers get its
+    /// original properties, unless you have changed its headers, ids, reply queue, content type, TTL or priority.
+    ///
+    /// # Errors
+    /// Like [`Self::send`].
+    pub async fn republish(&self, message: Message, provenance: &Provenance) -> Result<Confirm, SendError> {
+        self.send_encodable(EncodableMessage::with_provenance(message, &provenance.republished())).await
+    }
+
+    async fn send_encodable(&self, message: EncodableMessage) -> Result<Confirm, SendError> {
+        if message.message_bytes() > limits::MESSAGE_BYTES_MAX_CEILING {
+            // Only some nodes take it. If none answers, it is refused.
+            let _ = Box::pin(time::timeout(self.limits_wait, self.wait_for_limits())).await;
+        }
         loop {
             match self.offer(&message) {
                 Ok(confirm) => return Ok(confirm),
@@ -239,7 +296,7 @@ impl Producer {
         }
     }
 
-    /// Takes a message if the window has room.
+    /// Takes a message if the window has room. Until a node has told its limit, that is taken to be 2 MiB.
     ///
     /// # Errors
     /// When the window is full, the message is too large for the cluster, or the producer is closed or was denied.
@@ -272,6 +329,12 @@ impl Producer {
         }
     }
 
+    /// Whether the messages go to a topic. Known once one is confirmed.
+    #[must_use]
+    pub fn is_topic(&self) -> bool {
+        matches!(&self.target, Target::One(stream) if stream.batcher().is_topic())
+    }
+
     /// Flushes, and ends the stream.
     ///
     /// # Errors
@@ -297,6 +360,13 @@ impl Producer {
         match &self.target {
             Target::One(stream) => stream.wait_for_room(message).await,
             Target::Partitions(partitioner) => partitioner.wait_for_room(message).await,
+        }
+    }
+
+    async fn wait_for_limits(&self) {
+        match &self.target {
+            Target::One(stream) => stream.wait_for_limits().await,
+            Target::Partitions(partitioner) => partitioner.wait_for_limits().await,
         }
     }
 

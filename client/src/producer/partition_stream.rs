@@ -33,7 +33,7 @@ pub(super) struct PartitionStream {
 #[derive(Debug)]
 pub(super) struct Shared {
     batcher: Mutex<Batcher>,
-    /// Notified when the window has room, and when the producer is closed.
+    /// Notified when the window has room, when a stream has opened, and when the producer is closed.
     pub(super) room: Arc<Notify>,
 }
 
@@ -76,6 +76,18 @@ impl PartitionStream {
         // From here on no notification is missed; so look again before waiting.
         room.as_mut().enable();
         if !self.shared.lock().has_room(message) {
+            room.await;
+        }
+    }
+
+    /// Waits until a node has told its limits, or the stream is closed.
+    pub(super) async fn wait_for_limits(&self) {
+        loop {
+            let mut room = std::pin::pin!(self.shared.room.notified());
+            room.as_mut().enable();
+            if !self.shared.lock().awaits_limits() {
+                return;
+            }
             room.await;
         }
     }

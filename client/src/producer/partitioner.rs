@@ -92,7 +92,7 @@ impl Partitioner {
         let streams = range.map(|partition| async move {
             let name = partitions::name(&self.queue, partition);
             let shard = self.client.shard_of(&name).await?;
-            let destination = Destination { name, mandatory: false, partition, partitions };
+            let destination = Destination { name, partition, partitions, ..Destination::default() };
             let (client, partitioner, room) = (self.client.clone(), Arc::clone(self), Arc::clone(&self.room));
             let stream =
                 PartitionStream::start(client, destination, shard, self.settings, Some(partitioner), room);
@@ -119,6 +119,12 @@ impl Partitioner {
         let stream = self.lock().stream_for(message);
         if !stream.batcher().has_room(message) {
             room.await;
+        }
+    }
+
+    pub(super) async fn wait_for_limits(&self) {
+        for stream in self.streams() {
+            stream.wait_for_limits().await;
         }
     }
 
@@ -240,7 +246,9 @@ impl State {
         let unstored = self.streams[from].stream.batcher().take_unstored();
         for Unstored { bytes, created, outcome } in unstored {
             // This producer has encoded these messages itself, so they can be read.
-            let messages = BatchReader::new(bytes).map_while(Result::ok).map(EncodableMessage::new);
+            let messages = BatchReader::new(bytes).with_provenance().map_while(Result::ok);
+            let messages =
+                messages.map(|(message, provenance)| EncodableMessage::with_provenance(message, &provenance));
             let places: Vec<Place> = messages
                 .map(|message| self.stream_for(&message).batcher().add(&message, || created))
                 .collect();

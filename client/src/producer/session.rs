@@ -60,6 +60,9 @@ pub(super) struct Destination {
     pub(super) name: String,
     /// See [`ProducerBuilder::mandatory`](super::ProducerBuilder::mandatory).
     pub(super) mandatory: bool,
+    /// As in [`node::PublishOpen`].
+    pub(super) to_topic: bool,
+    pub(super) queue_id: u64,
     /// The number of the partition, and how many there are; both 0 if the destination is not a partition.
     pub(super) partition: u32,
     pub(super) partitions: u32,
@@ -212,6 +215,7 @@ impl Session {
             let mut batcher = self.shared.lock();
             if let Some(opened) = &response.opened {
                 batcher.opened(opened);
+                self.shared.room.notify_waiters();
                 self.client.router().note_accepted();
                 self.shard = ShardId::new(opened.shard_id);
                 self.client.router().remember_shard(&self.destination.name, self.shard);
@@ -307,14 +311,16 @@ struct Requests {
 
 impl Requests {
     fn begin(shared: Arc<Shared>, destination: &Destination) -> Self {
-        let Destination { name, mandatory, partitions, .. } = destination.clone();
+        let Destination { name, mandatory, to_topic, queue_id, partitions, .. } = destination.clone();
         let (stream, producer_id): (u64, ProducerId) = shared.lock().begin_stream();
         let open = node::PublishOpen {
             queue: name,
             producer_id: producer_id.get(),
             mandatory,
             partitions,
-            ..node::PublishOpen::default()
+            partial: false,
+            to_topic,
+            queue_id,
         };
         Self { shared, stream, open: Some(open) }
     }

@@ -20,7 +20,7 @@ use crate::{
     client::Client,
     consumer::{Consumer, Delivery},
     error::{Error, RedriveError},
-    message::Message,
+    message::{EncodableMessage, Message, Provenance},
     position::Position,
     queues::Queue,
 };
@@ -162,12 +162,12 @@ impl<F: FnMut(RedriveProgress)> Redrive<F> {
 
     /// Decides what to do with a message. Returns whether it was there at the beginning.
     fn take(&mut self, delivery: Delivery) -> bool {
-        self.saw_dead_letters |= is_dead_letter(&delivery.message);
+        self.saw_dead_letters |= is_dead_letter(&delivery.message) || !delivery.provenance.deaths.is_empty();
         if delivery.offset >= self.dead_letter_queue.next_offset {
             self.newer.push(without_message(delivery));
             return false;
         }
-        match self.options.target(&delivery.message, &self.dead_letter_queue.name) {
+        match self.options.target(&delivery.message, &delivery.provenance, &self.dead_letter_queue.name) {
             Some(target) if self.gone.contains(target) => self.leave_of_gone(delivery),
             Some(_) => drop(self.waiting.insert(delivery.offset, delivery)),
             None => self.leave(delivery),
@@ -199,7 +199,10 @@ impl<F: FnMut(RedriveProgress)> Redrive<F> {
         let goes_back = !self.options.names_target();
         let messages: Vec<_> = deliveries
             .iter()
-            .map(|delivery| (delivery.offset, revived(&delivery.message, goes_back)))
+            .map(|delivery| {
+                let message = revived(&delivery.message, goes_back);
+                (delivery.offset, EncodableMessage::with_provenance(message, &delivery.provenance.revived()))
+            })
             .collect();
         let queue = to.clone();
         let sent = async move { send(&client, dead_letter_queue, part, &queue, messages).await }.boxed();
@@ -219,7 +222,8 @@ impl<F: FnMut(RedriveProgress)> Redrive<F> {
                 drop(delivery.ack());
                 continue;
             }
-            let target = self.options.target(&delivery.message, &self.dead_letter_queue.name);
+            let target =
+                self.options.target(&delivery.message, &delivery.provenance, &self.dead_letter_queue.name);
             let Some(target) = target else { continue };
             bytes += delivery.message.body.len();
             let goes_along = |first: &Delivery| {
@@ -271,7 +275,7 @@ impl<F: FnMut(RedriveProgress)> Redrive<F> {
         let name = &self.dead_letter_queue.name;
         let waiting = std::mem::take(&mut self.waiting).into_iter();
         let (of_gone, waiting) = waiting.partition::<BTreeMap<_, _>, _>(|(_, delivery)| {
-            self.options.target(&delivery.message, name) == Some(&gone)
+            self.options.target(&delivery.message, &delivery.provenance, name) == Some(&gone)
         });
         self.waiting = waiting;
         self.gone.insert(gone);
@@ -308,8 +312,13 @@ impl<F: FnMut(RedriveProgress)> Redrive<F> {
                 continue;
             }
             let producer_id = producer_id(self.dead_letter_queue.id, delivery.offset);
-            let message = delivery.message.clone();
-            match self.client.send_as(producer_id, &self.dead_letter_queue.name, vec![message]).await {
+            let message = EncodableMessage::with_provenance(delivery.message.clone(), &delivery.provenance);
+            let queue_id = self.client.has_level_4().then_some(self.dead_letter_queue.id);
+            match self
+                .client
+                .send_as(producer_id, (&self.dead_letter_queue.name, queue_id), vec![message])
+                .await
+            {
                 Ok(_) => drop(delivery.ack()),
                 Err(error) => {
                     let queue = &self.dead_letter_queue.name;
@@ -333,7 +342,7 @@ impl<F: FnMut(RedriveProgress)> Redrive<F> {
 /// Drops the message of a delivery that is only held to be given back. Its body is a part of the whole received batch,
 /// and would keep that in memory.
 fn without_message(mut delivery: Delivery) -> Delivery {
-    delivery.message = Message::default();
+    (delivery.message, delivery.provenance) = (Message::default(), Provenance::default());
     delivery
 }
 
@@ -344,20 +353,23 @@ async fn send(
     dead_letter_queue: QueueId,
     part: u64,
     to: &str,
-    messages: Vec<(Offset, Message)>,
+    messages: Vec<(Offset, EncodableMessage)>,
 ) -> Result<u32, Error> {
     if client.partitions_of(to).await?.is_some() {
         // Each message goes to the partition of its key, which may have changed since an earlier attempt.
         let mut new_count = 0;
         for (offset, message) in messages {
-            new_count += client.send_as(producer_id(dead_letter_queue, offset), to, vec![message]).await?;
+            new_count +=
+                client.send_as(producer_id(dead_letter_queue, offset), (to, None), vec![message]).await?;
         }
         return Ok(new_count);
     }
+    // A topic may have the queue's name, and would hand the messages to others as well.
+    let queue_id = if client.has_level_4() { Some(client.get_queue(to).await?.id) } else { None };
     let place =
         |offset: Offset| u32::try_from(offset.get() % PART_MESSAGES).expect("less than PART_MESSAGES");
     let messages = messages.into_iter().map(|(offset, message)| (place(offset), message)).collect();
-    client.send_to_places(part_producer_id(dead_letter_queue, part), to, messages).await
+    client.send_to_places(part_producer_id(dead_letter_queue, part), (to, queue_id), messages).await
 }
 
 const fn part_of(offset: Offset) -> u64 {

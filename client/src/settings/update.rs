@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use skein_proto::broker;
 
-use super::{Overflow, QueueSettings, Retention};
+use super::{DeadLetterRoute, ExtraSettings, Overflow, QueueSettings, Retention};
 use crate::{error::Error, parking::Parking};
 
 /// Which settings of a queue to change, and how. The others stay as they are.
@@ -18,6 +18,7 @@ pub struct QueueUpdate {
     settings: QueueSettings,
     named: BTreeSet<Setting>,
     parking: Option<Parking>,
+    pub(crate) extra: ExtraSettings,
 }
 
 /// One of the [`QueueSettings`].
@@ -283,8 +284,29 @@ impl QueueUpdate {
         self.name(setting)
     }
 
+    /// Sets or removes the route of dead letters. This and the next two need feature level 4.
+    #[must_use]
+    pub fn dead_letter_route(mut self, route: Option<DeadLetterRoute>) -> Self {
+        self.extra.dead_letter_route = Some(route);
+        self
+    }
+
+    /// Sets or removes [`Queue::priority_max`](crate::Queue::priority_max).
+    #[must_use]
+    pub fn priority_max(mut self, priority: Option<u8>) -> Self {
+        self.extra.priority_max = Some(priority);
+        self
+    }
+
+    /// Sets [`Queue::limits_spare_leased`](crate::Queue::limits_spare_leased).
+    #[must_use]
+    pub fn limits_spare_leased(mut self, spare: bool) -> Self {
+        self.extra.limits_spare_leased = Some(spare);
+        self
+    }
+
     pub(crate) fn is_empty(&self) -> bool {
-        self.named.is_empty() && self.parking.is_none()
+        self.named.is_empty() && self.parking.is_none() && self.extra.is_empty()
     }
 
     pub(crate) fn try_into_wire(self, queue: &str) -> Result<broker::UpdateQueueRequest, Error> {
@@ -296,6 +318,7 @@ impl QueueUpdate {
             update_fields.push("drop_exhausted".to_owned());
             update_fields.extend((parking != Parking::Off).then(|| "park_ms".to_owned()));
         }
+        update_fields.extend(self.extra.add_to(&mut settings));
         Ok(broker::UpdateQueueRequest { name: queue.to_owned(), settings: Some(settings), update_fields })
     }
 
@@ -374,6 +397,15 @@ mod tests {
             message_ttl_ms: 1_000,
             ..broker::QueueSettings::default()
         };
+        assert_eq!(wire.settings, Some(expected));
+    }
+
+    #[test]
+    fn the_settings_of_level_4_are_named_even_when_they_are_removed() {
+        let update = QueueUpdate::new().dead_letter_route(None).priority_max(Some(0));
+        let wire = update.try_into_wire("orders").unwrap();
+        assert_eq!(wire.update_fields, ["dead_letter_route", "priority_max"]);
+        let expected = broker::QueueSettings { priority_max: Some(0), ..broker::QueueSettings::default() };
         assert_eq!(wire.settings, Some(expected));
     }
 

@@ -62,6 +62,7 @@ pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> a
             published_at: browsed.published_at,
             attempt: None,
             partition: browsed.partition,
+            provenance: browsed.provenance,
         };
         output.message(&browsed.message, &seen)?;
     }

@@ -48,6 +48,9 @@ pub(crate) struct ConsumeArgs {
     /// Consumers with a higher priority are served first; the others only while those can take no more.
     #[arg(long, default_value_t = 0, allow_negative_numbers = true)]
     priority: i32,
+    /// Be the only consumer of the group; fails if there is another.
+    #[arg(long, conflicts_with = "count")]
+    exclusive: bool,
     /// What to do with each message once it is printed.
     #[arg(long, value_enum, default_value_t, value_name = "HOW")]
     settle: Settle,
@@ -92,6 +95,7 @@ pub(crate) async fn run(client: &Client, args: ConsumeArgs, output: &Output) -> 
 /// Takes messages until there are none, or the user interrupts.
 async fn take_all(client: &Client, args: &ConsumeArgs, output: &Output) -> anyhow::Result<()> {
     let consumer = client.consumer(&args.queue, &args.group);
+    let consumer = if args.exclusive { consumer.exclusive() } else { consumer };
     let mut consumer = consumer.credit_messages(CREDIT_MESSAGES).priority(args.priority).build().await?;
     let printed = print_all(client, &mut consumer, args, output).await;
     // Close even if printing failed, so that messages that were not looked at go back as if they had never come.
@@ -108,7 +112,8 @@ async fn print_all(
     let mut last_settled = None;
     while let Some(delivery) = next(client, consumer, args).await? {
         let Delivery { offset, published_at, attempt, partition, .. } = delivery;
-        let seen = Seen { offset, published_at, attempt: Some(attempt), partition };
+        let provenance = delivery.provenance.clone();
+        let seen = Seen { offset, published_at, attempt: Some(attempt), partition, provenance };
         output.message(&delivery.message, &seen)?;
         last_settled = Some(match args.settle {
             Settle::Ack => delivery.ack(),
@@ -153,8 +158,10 @@ async fn take_so_many(
             received = held.hold(received).await?;
         }
         let mut settlement = Settlement::new();
-        for Received { message, offset, partition, attempt, published_at, lease_token, .. } in received {
-            let seen = Seen { offset, published_at, attempt: Some(attempt), partition };
+        for Received { message, provenance, offset, partition, attempt, published_at, lease_token, .. } in
+            received
+        {
+            let seen = Seen { offset, published_at, attempt: Some(attempt), partition, provenance };
             progress.suspend(|| output.message(&message, &seen))?;
             progress.inc(1);
             settlement = match args.settle {

@@ -28,6 +28,7 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
         Reason::QueueNotFound => Some("see `skein queue list`"),
         Reason::TopicNotFound => Some("see `skein topic list`"),
         Reason::QueueExists => Some("`skein queue show` has its settings"),
+        Reason::DeclarationDiffers => Some("`skein queue show` and `skein topic show` have the declaration"),
         Reason::GroupNotFound => Some("`skein queue show` has the groups of a queue"),
         Reason::NoLeader | Reason::NotLeader => Some("see `skein cluster status`, and try again"),
         Reason::CredentialsMissing => Some(

@@ -1,6 +1,7 @@
 //! The command line of Skein: arguments in, exit code out.
 
 mod args;
+mod arguments;
 mod bench;
 mod browse;
 mod cluster;
@@ -13,6 +14,7 @@ mod interrupt;
 mod namespace;
 mod output;
 mod permission;
+mod policy;
 mod publish;
 mod queue;
 mod quota;
@@ -60,15 +62,18 @@ Durations are written as 500ms, 30s, 10m, 1h30m or 7d; a number without a unit m
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Create, update, list, show, purge and delete queues, and redrive dead letters.
+    /// Create, declare, update, list, show, purge and delete queues, and redrive dead letters.
     #[command(subcommand)]
     Queue(queue::QueueCommand),
     /// Create, update, seek, show and delete consumer groups.
     #[command(subcommand)]
     Group(group::GroupCommand),
-    /// Create, bind, show and delete topics, which route messages to queues.
+    /// Create, declare, bind, show and delete topics, which route messages to queues.
     #[command(subcommand)]
     Topic(topic::TopicCommand),
+    /// Give settings to all declared queues or topics whose names match a pattern.
+    #[command(subcommand)]
+    Policy(policy::PolicyCommand),
     /// Publish messages to a queue or a topic.
     Publish(publish::PublishArgs),
     /// Take messages from a queue, print them and ack them.
@@ -144,6 +149,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         Command::Queue(command) => queue::run(&client, command, output).await,
         Command::Group(command) => group::run(&client, command, output).await,
         Command::Topic(command) => topic::run(&client, command, output).await,
+        Command::Policy(command) => policy::run(&client, command, output).await,
         Command::Publish(args) => publish::run(&client, args, output).await,
         Command::Consume(args) => consume::run(&client, args, output).await,
         Command::Browse(args) => browse::run(&client, args, output).await,

@@ -8,7 +8,7 @@ use std::{
 
 use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
-use skein_client::{Message, Offset, Reason};
+use skein_client::{Death, Message, Offset, Provenance, Reason};
 
 use crate::text::{visible, visible_lines, width};
 
@@ -93,6 +93,7 @@ pub(crate) struct Seen {
     pub(crate) published_at: SystemTime,
     pub(crate) attempt: Option<u32>,
     pub(crate) partition: Option<u32>,
+    pub(crate) provenance: Provenance,
 }
 
 /// Creates a progress bar on stderr, hidden if that is not a terminal. Without a length it only counts.
@@ -199,11 +200,30 @@ pub(crate) fn message_value(message: &Message, seen: &Seen) -> Value {
     if let Some(attempt) = seen.attempt {
         value["attempt"] = json!(attempt);
     }
+    add_provenance(&mut value, &seen.provenance);
     value
 }
 
+fn add_provenance(value: &mut Value, Provenance { topic, deaths, amqp_properties, .. }: &Provenance) {
+    let death = |Death { queue, reason, count, time, topic, keys, .. }: &Death| {
+        let keys: Value = keys.iter().map(|key| bytes_value(key)).collect();
+        json!({
+            "queue": queue, "reason": reason, "count": count, "time_ms": unix_ms(*time), "topic": topic, "keys": keys
+        })
+    };
+    if !topic.is_empty() {
+        value["topic"] = json!(topic);
+    }
+    if !deaths.is_empty() {
+        value["deaths"] = deaths.iter().map(death).collect();
+    }
+    if let Some(properties) = amqp_properties {
+        value["amqp_properties"] = json!(properties.to_string());
+    }
+}
+
 /// Returns a string if the bytes are text, otherwise `{"hex": "..."}`.
-fn bytes_value(bytes: &[u8]) -> Value {
+pub(crate) fn bytes_value(bytes: &[u8]) -> Value {
     match std::str::from_utf8(bytes) {
         Ok(text) => json!(text),
         Err(_) => json!({ "hex": bytes.iter().map(|byte| format!("{byte:02x}")).collect::<String>() }),
@@ -224,15 +244,26 @@ mod tests {
 
     #[test]
     fn messages_become_json_without_empty_fields() {
-        let seen =
-            Seen { offset: Offset::new(7), published_at: UNIX_EPOCH, attempt: Some(1), partition: None };
+        let seen = Seen {
+            offset: Offset::new(7),
+            published_at: UNIX_EPOCH,
+            attempt: Some(1),
+            partition: None,
+            provenance: Provenance::default(),
+        };
         let message = Message::new("hi").key(vec![0xff]);
         let expected = json!({
             "offset": 7, "published_at_ms": 0, "body": "hi", "key": { "hex": "ff" }, "attempt": 1
         });
         assert_eq!(message_value(&message, &seen), expected);
 
-        let seen = Seen { offset: Offset::new(7), published_at: UNIX_EPOCH, attempt: None, partition: None };
+        let seen = Seen {
+            offset: Offset::new(7),
+            published_at: UNIX_EPOCH,
+            attempt: None,
+            partition: None,
+            provenance: Provenance::default(),
+        };
         let message =
             Message::new("hi").ttl(Duration::from_secs(1)).delay(Duration::from_secs(2)).priority(9);
         let message = message.deliver_at(UNIX_EPOCH + Duration::from_secs(3));

@@ -13,6 +13,7 @@ const SET_EXAMPLES: &str = "\
 Examples:
   skein permission set billing --publish 'invoices.*' --consume orders
   skein permission set ann --namespace shop --configure '*' --publish '*' --consume '*'
+  skein permission set worker --regex --configure '^celery' --publish '.*' --consume '^(celery|tasks)'
 
 In a pattern, * stands for any text. Each option may be repeated. What is not given is taken away.";
 
@@ -32,6 +33,9 @@ pub(crate) enum PermissionCommand {
         /// Queues that the user may consume from and browse, and topics that it may bind them to.
         #[arg(long, value_name = "PATTERN", group = "patterns")]
         consume: Vec<String>,
+        /// The patterns are regular expressions, which may match any part of a name, as in RabbitMQ.
+        #[arg(long)]
+        regex: bool,
     },
     /// List permissions in all namespaces, or in the one given with --namespace.
     List {
@@ -60,9 +64,12 @@ pub(crate) async fn run(
     output: &Output,
 ) -> anyhow::Result<()> {
     match command {
-        PermissionCommand::Set { user, configure, publish, consume } => {
-            let permission =
-                Permission::new(namespace).configure(configure).publish(publish).consume(consume);
+        PermissionCommand::Set { user, configure, publish, consume, regex } => {
+            let permission = Permission::new(namespace)
+                .configure(configure)
+                .publish(publish)
+                .consume(consume)
+                .regex(regex);
             client.set_permission(&user, permission.clone()).await?;
             output.result(&value(&user, &permission), || permission_table(&[(&user, &permission)]))?;
         }
@@ -91,26 +98,34 @@ pub(crate) async fn run(
 
 pub(crate) fn value(
     user: &str,
-    Permission { namespace, configure, publish, consume, .. }: &Permission,
+    Permission { namespace, configure, publish, consume, regex, .. }: &Permission,
 ) -> Value {
-    json!({ "user": user, "namespace": namespace, "configure": configure, "publish": publish, "consume": consume })
+    let mut value = json!({ "user": user, "namespace": namespace, "configure": configure, "publish": publish, "consume": consume });
+    if *regex {
+        value["regex"] = json!(true);
+    }
+    value
 }
 
 /// Formats one row for each user and namespace. Patterns are quoted, since they may contain spaces.
 pub(crate) fn permission_table(permissions: &[(&str, &Permission)]) -> String {
-    let patterns = |patterns: &[String]| match patterns {
-        [] => "(none)".to_owned(),
-        _ => patterns.iter().map(|pattern| shell_word(pattern)).collect::<Vec<_>>().join(" "),
+    let patterns = |patterns: &[String], regex: bool| {
+        let words = patterns.iter().map(|pattern| shell_word(pattern)).collect::<Vec<_>>().join(" ");
+        match patterns {
+            [] => "(none)".to_owned(),
+            _ if regex => format!("(regex) {words}"),
+            _ => words,
+        }
     };
     let mut rows = vec![["USER", "NAMESPACE", "CONFIGURE", "PUBLISH", "CONSUME"].map(str::to_owned).to_vec()];
     rows.extend(permissions.iter().map(
-        |(user, Permission { namespace, configure, publish, consume, .. })| {
+        |(user, Permission { namespace, configure, publish, consume, regex, .. })| {
             vec![
                 (*user).to_owned(),
                 namespace.clone(),
-                patterns(configure),
-                patterns(publish),
-                patterns(consume),
+                patterns(configure, *regex),
+                patterns(publish, *regex),
+                patterns(consume, *regex),
             ]
         },
     ));

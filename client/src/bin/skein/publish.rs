@@ -9,9 +9,11 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use clap::Args;
+use clap::{Args, ValueEnum, error::ErrorKind};
 use serde_json::json;
-use skein_client::{Client, ConfirmError, Message, Offset, Producer, Reason, TopicPublishResult};
+use skein_client::{
+    Client, ConfirmError, Message, Offset, Producer, Provenance, Reason, TopicPublishResult, limits,
+};
 use tokio::{
     fs::File,
     io::{self, AsyncRead},
@@ -91,12 +93,21 @@ pub(crate) struct PublishArgs {
     /// Deliver the messages no earlier than this, such as 2026-11-26T12:00:00Z.
     #[arg(long, value_name = "WHEN", value_parser = args::time)]
     at: Option<SystemTime>,
-    /// Priority from 0 to 9; messages with a higher one are delivered first.
-    #[arg(long, default_value_t = 0, value_parser = clap::value_parser!(u8).range(..=9))]
+    /// Priority from 0 to 9, or to 255 in a queue with --priority-max; messages with a higher one are delivered first.
+    #[arg(long, default_value_t = 0)]
     priority: u8,
     /// Fail if no queue of the topic gets a message; otherwise such messages are dropped.
     #[arg(long)]
     mandatory: bool,
+    /// Which is meant if a queue and a topic have the name [default: the older one]
+    #[arg(long, value_enum, value_name = "KIND")]
+    to: Option<To>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum To {
+    Queue,
+    Topic,
 }
 
 pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output) -> anyhow::Result<()> {
@@ -105,7 +116,8 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     if args.message.is_some() && args.format != Format::Lines {
         bail!("--format is for messages from --file or stdin, and the message is given as an argument");
     }
-    let kind = kind_of(client, &args.queue).await?;
+    check_priority(client, &args).await;
+    let kind = kind_of(client, &args.queue, args.to).await?;
     let is_topic = kind == Kind::Topic;
     if is_topic
         && let Some(body) = &args.message
@@ -115,6 +127,11 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     }
     // What comes after a message that failed must not be stored: whoever goes on from there would publish it twice.
     let producer = client.producer(&args.queue).until_failure();
+    let producer = match args.to {
+        Some(To::Queue) => producer.to_queue(),
+        Some(To::Topic) => producer.to_topic(),
+        None => producer,
+    };
     let producer = if args.mandatory { producer.mandatory() } else { producer }.build().await?;
     let mut publisher = Publisher::new(&producer, &args);
     let sent = match (&args.message, &args.file) {
@@ -128,6 +145,7 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     let mut tally = publisher.finish();
     let closed = flush(&producer, output).await;
     let unrouted_count = producer.unrouted_count();
+    let kind = if producer.is_topic() { Kind::Topic } else { kind };
     // Every message is confirmed or has failed, so nothing is left to fail.
     let _ = producer.close().await;
     tally.finish().await;
@@ -147,6 +165,24 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     };
     let published = Published { count: sent_count, unrouted_count, first, last };
     published.report(&args.queue, kind, output)
+}
+
+/// Exits as for any invalid argument if the priority is too high for the destination.
+async fn check_priority(client: &Client, PublishArgs { queue, priority, .. }: &PublishArgs) {
+    if *priority <= limits::PRIORITY_MAX {
+        return;
+    }
+    let is_allowed = match client.get_queue(queue).await {
+        Ok(queue) => queue.priority_max.is_some(),
+        // Publishing reports the other errors.
+        Err(error) => error.reason() != Reason::QueueNotFound,
+    };
+    if !is_allowed {
+        let why = format!(
+            "invalid value '{priority}' for '--priority': above 9, it needs a queue with --priority-max\n"
+        );
+        clap::Error::raw(ErrorKind::ValueValidation, why).exit();
+    }
 }
 
 /// What was published.
@@ -251,13 +287,17 @@ enum Kind {
 }
 
 /// Looks for a queue first, since publishing to queues must not depend on whether topics can be looked up.
-async fn kind_of(client: &Client, destination: &str) -> anyhow::Result<Kind> {
+async fn kind_of(client: &Client, destination: &str, to: Option<To>) -> anyhow::Result<Kind> {
+    if to == Some(To::Topic) {
+        client.get_topic(destination).await?;
+        return Ok(Kind::Topic);
+    }
     let not_a_queue = match client.get_queue(destination).await {
         Ok(queue) if queue.is_partitioned() => {
             return Ok(Kind::Partitioned { partitions: queue.settings.partitions.unwrap_or_default() });
         }
         Ok(_) => return Ok(Kind::Queue),
-        Err(error) if error.reason() == Reason::QueueNotFound => error,
+        Err(error) if error.reason() == Reason::QueueNotFound && to.is_none() => error,
         Err(error) => return Err(error.into()),
     };
     match client.get_topic(destination).await {
@@ -290,7 +330,8 @@ impl<'a> Publisher<'a> {
             if self.tally.has_failed() {
                 break;
             }
-            self.send(Message { body: body.to_owned().into(), ..self.template.clone() }).await?;
+            let message = Message { body: body.to_owned().into(), ..self.template.clone() };
+            self.send(message, &Provenance::default()).await?;
         }
         Ok(())
     }
@@ -303,7 +344,7 @@ impl<'a> Publisher<'a> {
         while count.is_none_or(|count| self.tally.sent < count) && !self.tally.has_failed() {
             let line = input.lines + 1;
             let taken = match input.next(&self.template).await {
-                Ok(Some(message)) => self.send(message).await,
+                Ok(Some((message, provenance))) => self.send(message, &provenance).await,
                 Ok(None) => break,
                 Err(error) => Err(error),
             };
@@ -312,9 +353,9 @@ impl<'a> Publisher<'a> {
         Ok(())
     }
 
-    async fn send(&mut self, message: Message) -> anyhow::Result<()> {
+    async fn send(&mut self, message: Message, provenance: &Provenance) -> anyhow::Result<()> {
         self.keep_pace().await;
-        let confirm = self.producer.send(message).await?;
+        let confirm = self.producer.republish(message, provenance).await?;
         self.tally.add(confirm);
         self.progress.inc(1);
         Ok(())

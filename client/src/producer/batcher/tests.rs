@@ -16,6 +16,7 @@ fn batcher(batch_messages: usize) -> Batcher {
         batch_bytes: 64 << 10,
         batch_messages,
         message_bytes: 1 << 10,
+        priority_max: 9,
         until_failure: false,
         is_timeout_strict: true,
     };

@@ -4,8 +4,8 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context, bail, ensure};
 use serde_json::{Map, Value};
-use skein_client::Message;
-use skein_proto::limits::MESSAGE_BYTES_MAX_CEILING;
+use skein_client::{Message, Provenance};
+use skein_proto::limits::LARGE_MESSAGE_BYTES_MAX;
 use tokio::io::{AsyncBufReadExt as _, AsyncRead, AsyncReadExt as _, BufReader};
 
 /// How the input is divided into messages.
@@ -34,9 +34,9 @@ impl<R: AsyncRead + Unpin> Input<R> {
     }
 
     /// Returns the next message, with the properties of `template` where it has none of its own. `None` at the end.
-    pub(super) async fn next(&mut self, template: &Message) -> anyhow::Result<Option<Message>> {
+    pub(super) async fn next(&mut self, template: &Message) -> anyhow::Result<Option<(Message, Provenance)>> {
         // In JSON, a byte of a body takes up to six characters.
-        let bytes_max = MESSAGE_BYTES_MAX_CEILING * if self.format == Format::Json { 8 } else { 1 };
+        let bytes_max = LARGE_MESSAGE_BYTES_MAX * if self.format == Format::Json { 8 } else { 1 };
         let mut bytes = Vec::new();
         let mut limited = (&mut self.reader).take(bytes_max as u64 + 1);
         if self.format == Format::Whole {
@@ -54,7 +54,9 @@ impl<R: AsyncRead + Unpin> Input<R> {
         }
         ensure!(bytes.len() <= bytes_max, "it has more than {bytes_max} bytes, which no queue takes");
         match self.format {
-            Format::Lines | Format::Whole => Ok(Some(Message { body: bytes.into(), ..template.clone() })),
+            Format::Lines | Format::Whole => {
+                Ok(Some((Message { body: bytes.into(), ..template.clone() }, Provenance::default())))
+            }
             Format::Json => from_json(&bytes, template).map(Some),
         }
     }
@@ -62,11 +64,11 @@ impl<R: AsyncRead + Unpin> Input<R> {
 
 /// Reads what [`Output::message`](crate::output::Output::message) writes as JSON. Where and when the message was
 /// published before is left out.
-fn from_json(line: &[u8], template: &Message) -> anyhow::Result<Message> {
+fn from_json(line: &[u8], template: &Message) -> anyhow::Result<(Message, Provenance)> {
     let fields: Map<String, Value> =
         serde_json::from_slice(line).context("it is not a JSON object, as browse --json prints one")?;
     ensure!(fields.contains_key("body"), "it has no \"body\"");
-    let mut message = template.clone();
+    let (mut message, mut provenance) = (template.clone(), Provenance::default());
     for (name, value) in &fields {
         let read = match name.as_str() {
             "body" => bytes_of(value).map(|bytes| message.body = bytes.into()),
@@ -82,12 +84,16 @@ fn from_json(line: &[u8], template: &Message) -> anyhow::Result<Message> {
                 value.as_u64().and_then(|n| u8::try_from(n).ok()).map(|priority| message.priority = priority)
             }
             "headers" => add_headers(value, &mut message),
-            "offset" | "published_at_ms" | "partition" | "attempt" => Some(()),
+            "amqp_properties" => {
+                let properties = value.as_str().and_then(|text| text.parse().ok());
+                properties.map(|properties| provenance.amqp_properties = Some(properties))
+            }
+            "offset" | "published_at_ms" | "partition" | "attempt" | "topic" | "deaths" => Some(()),
             _ => bail!("it has an unknown field {name:?}"),
         };
         read.with_context(|| format!("its {name:?} is {value}, which is not possible"))?;
     }
-    Ok(message)
+    Ok((message, provenance))
 }
 
 fn add_headers(value: &Value, message: &mut Message) -> Option<()> {
@@ -126,7 +132,7 @@ mod tests {
     async fn all(input: &str, format: Format, template: &Message) -> anyhow::Result<Vec<Message>> {
         let mut input = Input::new(input.as_bytes(), format);
         let mut messages = Vec::new();
-        while let Some(message) = input.next(template).await? {
+        while let Some((message, _)) = input.next(template).await? {
             messages.push(message);
         }
         Ok(messages)
@@ -140,7 +146,7 @@ mod tests {
         assert_eq!(lines, [message("one"), message(""), message("two")]);
         assert_eq!(all("one\ntwo\n", Format::Whole, &template).await.unwrap(), [message("one\ntwo\n")]);
         assert_eq!(all("", Format::Lines, &template).await.unwrap(), []);
-        let endless = "x".repeat(MESSAGE_BYTES_MAX_CEILING + 1);
+        let endless = "x".repeat(LARGE_MESSAGE_BYTES_MAX + 1);
         for format in [Format::Lines, Format::Whole] {
             assert!(all(&endless, format, &template).await.unwrap_err().to_string().contains("more than"));
         }
@@ -151,13 +157,18 @@ mod tests {
         let message = Message { correlation_id: "c".into(), ..Message::new(vec![0xff, 0]) };
         let message = message.key("k").headers([("a", "1")]).ttl(Duration::from_millis(5)).priority(9);
         let message = message.deliver_at(SystemTime::UNIX_EPOCH + Duration::from_millis(7));
-        let seen = Seen {
+        let mut provenance = Provenance::default();
+        provenance.amqp_properties = Some("AAAAAAAAAAEAAA==".parse().unwrap());
+        let mut seen = Seen {
             offset: Offset::new(7),
             published_at: SystemTime::now(),
             attempt: Some(1),
             partition: Some(2),
+            provenance: provenance.clone(),
         };
+        seen.provenance.topic = "events".to_owned();
         let printed = message_value(&message, &seen).to_string();
+        assert_eq!(from_json(printed.as_bytes(), &Message::default()).unwrap().1, provenance);
         let template = Message::new("").key("other").headers([("a", "2")]);
         assert_eq!(all(&printed, Format::Json, &template).await.unwrap(), [message]);
         assert_eq!(all(r#"{"body":"b"}"#, Format::Json, &template).await.unwrap()[0].key, "other");

@@ -1,14 +1,15 @@
-//! `skein queue`: create, update, list, show, delete, purge, redrive.
+//! `skein queue`: create, declare, update, list, show, delete, purge, redrive.
 
+mod extra;
 mod parked;
 mod redrive;
 mod settings;
 mod view;
 
 use anyhow::ensure;
-use clap::Subcommand;
+use clap::{Args, Subcommand};
 use serde_json::json;
-use skein_client::{Client, CreateOptions};
+use skein_client::{Client, CreateOptions, QueueDeclaration};
 use skein_proto::partitions;
 
 pub(crate) use self::view::{group_table, group_value, parked_note};
@@ -17,12 +18,16 @@ use self::{
     redrive::RedriveArgs,
     settings::{Cleared, SettingsArgs},
 };
-use crate::output::Output;
+use crate::{arguments::ArgumentArgs, output::Output};
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
   skein queue create orders --max-deliveries 5 --dead-letter-queue orders.dead
   skein queue create log --retention limits --max-age 7d --max-bytes 10GB";
+
+const DECLARE_EXAMPLES: &str = "\
+Examples:
+  skein queue declare orders --argument x-queue-type=quorum --argument x-dead-letter-exchange=dead";
 
 const UPDATE_EXAMPLES: &str = "\
 Examples:
@@ -42,6 +47,9 @@ pub(crate) enum QueueCommand {
         #[arg(long, value_name = "QUEUE")]
         colocated_with: Option<String>,
     },
+    /// Declare a queue as an AMQP client does: its settings follow from its arguments, and from policies.
+    #[command(after_help = DECLARE_EXAMPLES)]
+    Declare(DeclareArgs),
     /// Change the given settings of a queue.
     #[command(after_help = UPDATE_EXAMPLES)]
     Update {
@@ -67,9 +75,25 @@ pub(crate) enum QueueCommand {
         name: String,
         #[command(flatten)]
         parked: ParkedArgs,
+        /// Delete only the messages that are ready for the group default, as AMQP's purge does.
+        #[arg(long, conflicts_with = "parked")]
+        ready: bool,
     },
     /// Deliver parked messages again, or move dead letters back to the queues they came from.
     Redrive(RedriveArgs),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeclareArgs {
+    name: String,
+    /// Declare it as not durable, for clients that do so. It is replicated and on disk all the same.
+    #[arg(long)]
+    transient: bool,
+    /// Delete the queue when its last consumer has left.
+    #[arg(long)]
+    auto_delete: bool,
+    #[command(flatten)]
+    arguments: ArgumentArgs,
 }
 
 pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output) -> anyhow::Result<()> {
@@ -77,12 +101,14 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
         QueueCommand::Create { name, settings, colocated_with } => {
             let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
             let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
+            let options = settings.extra.add_to_options(options);
             let created = client.create_queue_with(&name, settings.into_settings(), options).await?;
             output.result(&json!({ "queue": name, "created": created }), || match created {
                 true => format!("created {name}"),
                 false => format!("{name} exists already, with the same settings"),
             })?;
         }
+        QueueCommand::Declare(args) => declare(client, args, output).await?,
         QueueCommand::Update { name, settings, clear } => {
             let names_one = settings != SettingsArgs::default() || !clear.is_empty();
             ensure!(names_one, "name a setting to change; `skein queue update --help` lists them");
@@ -115,13 +141,28 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
             client.delete_queue(&name).await?;
             output.result(&json!({ "queue": name, "deleted": true }), || format!("deleted {name}"))?;
         }
-        QueueCommand::Purge { name, parked } if parked.parked => parked.purge(client, &name, output).await?,
-        QueueCommand::Purge { name, .. } => {
-            let purged = client.purge_queue(&name).await?;
+        QueueCommand::Purge { name, parked, .. } if parked.parked => {
+            parked.purge(client, &name, output).await?
+        }
+        QueueCommand::Purge { name, ready, .. } => {
+            let purged =
+                if ready { client.discard_ready(&name).await } else { client.purge_queue(&name).await }?;
             let value = json!({ "queue": name, "purged": purged });
             output.result(&value, || format!("deleted {purged} messages of {name}"))?;
         }
         QueueCommand::Redrive(args) => redrive::run(client, args, output).await?,
     }
     Ok(())
+}
+
+async fn declare(client: &Client, args: DeclareArgs, output: &Output) -> anyhow::Result<()> {
+    let mut declaration = QueueDeclaration::new();
+    (declaration.durable, declaration.auto_delete) = (!args.transient, args.auto_delete);
+    declaration.arguments = args.arguments.into_arguments()?;
+    let declared = client.declare_queue(&args.name, declaration).await?;
+    let name = declared.name;
+    Ok(output.result(&json!({ "queue": name, "created": declared.created }), || match declared.created {
+        true => format!("created {name}"),
+        false => format!("{name} exists already, with the same declaration"),
+    })?)
 }

@@ -6,6 +6,7 @@ use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use skein_client::{Overflow, Parking, QueueSettings, QueueUpdate, Retention, Setting};
 
+use super::extra::ExtraArgs;
 use crate::{args, output::span};
 
 /// Settings, each as far as it is given.
@@ -72,6 +73,8 @@ pub(crate) struct SettingsArgs {
     /// drops it at once [default: 7d]
     #[arg(long, value_name = "TIME|off", value_parser = parking)]
     pub(super) parking: Option<Parking>,
+    #[command(flatten)]
+    pub(super) extra: ExtraArgs,
 }
 
 /// A setting that is put back to its default.
@@ -79,6 +82,9 @@ pub(crate) struct SettingsArgs {
 pub(crate) enum Cleared {
     Setting(Setting),
     Parking,
+    DeadLetterRoute,
+    PriorityMax,
+    LimitsSpareLeased,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -136,7 +142,11 @@ impl SettingsArgs {
         let update = clear.iter().fold(QueueUpdate::new(), |update, cleared| match *cleared {
             Cleared::Setting(setting) => update.reset(setting),
             Cleared::Parking => update.parking(Parking::default()),
+            Cleared::DeadLetterRoute => update.dead_letter_route(None),
+            Cleared::PriorityMax => update.priority_max(None),
+            Cleared::LimitsSpareLeased => update.limits_spare_leased(false),
         });
+        let update = self.extra.add_to_update(update);
         let update = with(update, self.parking, QueueUpdate::parking);
         let update = with(update, self.max_deliveries, QueueUpdate::max_deliveries);
         let update = with(update, self.dead_letter_queue, QueueUpdate::dead_letter_queue);
@@ -161,12 +171,18 @@ impl SettingsArgs {
 
 /// Reads the name of a setting as it is written in its option.
 pub(crate) fn setting(text: &str) -> Result<Cleared, String> {
-    if text == "parking" {
-        return Ok(Cleared::Parking);
-    }
-    let option = |setting: Setting| setting.name().replace('_', "-");
-    Setting::ALL.into_iter().find(|setting| option(*setting) == text).map(Cleared::Setting).ok_or_else(|| {
-        format!("there is no such setting; use one of {}, parking", Setting::ALL.map(option).join(", "))
+    let others = [
+        ("parking", Cleared::Parking),
+        ("dead-letter-route", Cleared::DeadLetterRoute),
+        ("priority-max", Cleared::PriorityMax),
+        ("limits-spare-leased", Cleared::LimitsSpareLeased),
+    ];
+    let settings = Setting::ALL.map(|setting| (setting.name().replace('_', "-"), Cleared::Setting(setting)));
+    let all: Vec<_> =
+        settings.into_iter().chain(others.map(|(name, other)| (name.to_owned(), other))).collect();
+    all.iter().find(|(name, _)| name == text).map(|(_, cleared)| *cleared).ok_or_else(|| {
+        let names: Vec<_> = all.iter().map(|(name, _)| name.as_str()).collect();
+        format!("there is no such setting; use one of {}", names.join(", "))
     })
 }
 
@@ -392,6 +408,16 @@ mod tests {
         let cleared = SettingsArgs::default().into_update(&[setting("parking").unwrap()]);
         assert_eq!(cleared, QueueUpdate::new().parking(Parking::default()));
         assert!(parking("never").unwrap_err().ends_with("off turns parking off"));
+    }
+
+    #[test]
+    fn the_settings_of_level_4_are_set_and_cleared() {
+        let given = ["skein", "--dead-letter-route=", "--dead-letter-key=dead", "--priority-max=0"];
+        let update = Settings::parse_from(given).args.into_update(&[setting("limits-spare-leased").unwrap()]);
+        let route = skein_client::DeadLetterRoute::new("").key("dead");
+        let expected = QueueUpdate::new().dead_letter_route(Some(route)).priority_max(Some(0));
+        assert_eq!(update, expected.limits_spare_leased(false));
+        assert!(Settings::try_parse_from(["skein", "--dead-letter-key=dead"]).is_err());
     }
 
     #[test]

@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 use skein_client::{Group, NodeId, Parking, Queue};
 
-use super::settings::{add_settings, parking_text, settings_text};
+use super::{
+    extra::{add_extra, extra_text},
+    settings::{add_settings, parking_text, settings_text},
+};
 use crate::{
     output::{age, table, unix_ms},
     text::command_line,
@@ -16,6 +19,7 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
         "UNACKED",
         "BYTES",
         "OLDEST",
+        "READY",
         "LEASED",
         "DELAYED",
         "RETURNED",
@@ -32,6 +36,7 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
             group.unacked_count.to_string(),
             group.unacked_bytes.to_string(),
             group.oldest_unacked_at.map_or_else(|| "-".to_owned(), age),
+            group.ready_count.to_string(),
             group.leased_count.to_string(),
             group.delayed_count.to_string(),
             group.returned_count.to_string(),
@@ -72,6 +77,7 @@ pub(crate) fn group_value(group: &Group) -> Value {
         "unacked_count": group.unacked_count,
         "unacked_bytes": group.unacked_bytes,
         "oldest_unacked_at_ms": group.oldest_unacked_at.map(unix_ms),
+        "ready_count": group.ready_count,
         "leased_count": group.leased_count,
         "delayed_count": group.delayed_count,
         "returned_count": group.returned_count,
@@ -119,7 +125,8 @@ pub(crate) fn queue_text(queue: &Queue, partitions: &[Queue]) -> String {
     }
     let state = state.into_iter().map(|(name, value)| vec![name.to_owned(), value]);
     let settings = settings_text(&queue.settings).into_iter().map(|row| row.to_vec());
-    let settings = settings.chain([vec!["parking".to_owned(), parking_text(queue.parking)]]);
+    let settings =
+        settings.chain([vec!["parking".to_owned(), parking_text(queue.parking)]]).chain(extra_text(queue));
     let mut parts = vec![table(&state.chain(settings).collect::<Vec<_>>())];
     if !partitions.is_empty() {
         parts.push(queue_table(partitions));
@@ -147,6 +154,7 @@ pub(crate) fn queue_value(queue: &Queue) -> Value {
         "groups": known(queue.groups.iter().map(group_value).collect()),
     });
     add_settings(&mut value, &queue.settings);
+    add_extra(&mut value, queue);
     value["parking_ms"] = match queue.parking {
         Parking::For(time) => u64::try_from(time.as_millis()).unwrap_or(u64::MAX).into(),
         _ => Value::Null,

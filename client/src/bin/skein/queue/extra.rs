@@ -1,0 +1,90 @@
+//! The settings of a queue that need feature level 4, as arguments, and how they and its declaration are shown.
+
+use clap::Args;
+use serde_json::{Value, json};
+use skein_client::{CreateOptions, DeadLetterRoute, Queue, QueueDeclaration, QueueUpdate};
+
+use crate::{arguments, output::bytes_value};
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub(crate) struct ExtraArgs {
+    /// Route messages that are given up through this topic; with '', to the queue that their key names.
+    #[arg(long, value_name = "TOPIC", conflicts_with = "dead_letter_queue")]
+    dead_letter_route: Option<String>,
+    /// With --dead-letter-route: the key that dead letters get [default: they keep theirs]
+    #[arg(long, value_name = "KEY", requires = "dead_letter_route")]
+    dead_letter_key: Option<String>,
+    /// With --dead-letter-route: keep dead letters that it leads nowhere, rather than drop them.
+    #[arg(long, requires = "dead_letter_route")]
+    hold_unroutable: bool,
+    /// The highest priority to tell apart, up to 255; higher ones count as this, and 0 turns priorities off
+    /// [default: 9, and higher ones are refused]
+    #[arg(long, value_name = "PRIORITY")]
+    priority_max: Option<u8>,
+    /// Exempt messages that consumers of the group default hold from --max-messages and --max-bytes.
+    #[arg(long)]
+    limits_spare_leased: bool,
+}
+
+impl ExtraArgs {
+    pub(super) fn add_to_options(&self, options: CreateOptions) -> CreateOptions {
+        let options = self.route().into_iter().fold(options, CreateOptions::dead_letter_route);
+        let options = self.priority_max.into_iter().fold(options, CreateOptions::priority_max);
+        if self.limits_spare_leased { options.limits_spare_leased() } else { options }
+    }
+
+    pub(super) fn add_to_update(&self, update: QueueUpdate) -> QueueUpdate {
+        let update = self.route().map(Some).into_iter().fold(update, QueueUpdate::dead_letter_route);
+        let update = self.priority_max.map(Some).into_iter().fold(update, QueueUpdate::priority_max);
+        if self.limits_spare_leased { update.limits_spare_leased(true) } else { update }
+    }
+
+    fn route(&self) -> Option<DeadLetterRoute> {
+        let mut route = DeadLetterRoute::new(self.dead_letter_route.clone()?);
+        (route.key, route.hold_unroutable) =
+            (self.dead_letter_key.clone().map(Into::into), self.hold_unroutable);
+        Some(route)
+    }
+}
+
+/// Returns the name and value of what the queue has of these, for people.
+pub(super) fn extra_text(queue: &Queue) -> Vec<Vec<String>> {
+    let route = queue.dead_letter_route.as_ref().map(|route| {
+        let key = route.key.as_ref().map(|key| format!(", key {}", bytes_value(key))).unwrap_or_default();
+        let holds = if route.hold_unroutable { ", holds what is unroutable" } else { "" };
+        format!("topic {}{key}{holds}", json!(route.topic))
+    });
+    let declared = queue.declaration.as_ref().map(|declaration| {
+        let QueueDeclaration { durable, exclusive, auto_delete, .. } = *declaration;
+        let flags = [
+            ("durable", durable),
+            ("transient", !durable),
+            ("exclusive", exclusive),
+            ("auto-delete", auto_delete),
+        ];
+        arguments::declaration_text(&flags, &declaration.arguments)
+    });
+    let rows = [
+        ("dead-letter route", route),
+        ("priority max", queue.priority_max.map(|priority| priority.to_string())),
+        ("limits spare leased", queue.limits_spare_leased.then(|| "yes".to_owned())),
+        ("declared", declared),
+    ];
+    rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?])).collect()
+}
+
+/// Adds these to an object, for programs.
+pub(super) fn add_extra(value: &mut Value, queue: &Queue) {
+    let route = queue.dead_letter_route.as_ref().map(|DeadLetterRoute { topic, key, hold_unroutable, .. }| {
+        json!({ "topic": topic, "key": key.as_deref().map(bytes_value), "hold_unroutable": hold_unroutable })
+    });
+    let declaration = queue.declaration.as_ref().map(|declaration| {
+        let QueueDeclaration { durable, exclusive, auto_delete, .. } = *declaration;
+        let arguments = arguments::to_json(&declaration.arguments);
+        json!({ "durable": durable, "exclusive": exclusive, "auto_delete": auto_delete, "arguments": arguments })
+    });
+    value["dead_letter_route"] = json!(route);
+    value["priority_max"] = json!(queue.priority_max);
+    value["limits_spare_leased"] = json!(queue.limits_spare_leased);
+    value["declaration"] = json!(declaration);
+}

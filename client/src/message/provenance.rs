@@ -1,0 +1,222 @@
+//! What a received message tells about its past: its topic, its deaths, and the properties that AMQP gave it.
+
+use std::{fmt, mem, str::FromStr, time::SystemTime};
+
+use base64::{Engine as _, prelude::BASE64_STANDARD};
+use bytes::Bytes;
+use prost::Message as _;
+use skein_proto::{broker, dead_letter::HEADER_PREFIX};
+
+use super::{Message, whole_ms};
+use crate::{
+    error::MalformedMessage,
+    wire_time::{unix_ms, wall_time},
+};
+
+/// How a received message came to its queue. Empty for one that was published to the queue with this library.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Provenance {
+    /// The exchange that an AMQP client published it to, or the topic of its dead-letter route. May be empty.
+    pub topic: String,
+    /// How it came here through dead-letter routes: one entry for each queue and reason, newest first.
+    pub deaths: Vec<Death>,
+    /// The properties that an AMQP client gave it. [`Producer::republish`](crate::Producer::republish) keeps them.
+    pub amqp_properties: Option<AmqpProperties>,
+    extra_keys: Vec<Bytes>,
+}
+
+/// Tells that a queue has dead-lettered a message.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Death {
+    /// The queue.
+    pub queue: String,
+    /// Why, as [`DeadLetterReason::as_str`](crate::DeadLetterReason::as_str) names it.
+    pub reason: String,
+    /// How often this queue has dead-lettered the message for this reason.
+    pub count: u64,
+    /// When it did so first.
+    pub time: SystemTime,
+    /// The topic that the message had been published to. May be empty.
+    pub topic: String,
+    /// Its key at that time, and the further keys that consumers could see.
+    pub keys: Vec<Bytes>,
+    ttl_ms: Option<u64>,
+    is_first: bool,
+}
+
+/// The properties of an AMQP message, encoded. They have what a [`Message`] cannot express, such as the types of
+/// headers. They can be written as text, and parsed again.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct AmqpProperties {
+    encoded: Bytes,
+    /// Of the fields that repeat the properties, as they were received.
+    fingerprint: u64,
+}
+
+impl Provenance {
+    /// Splits a message on the wire in two.
+    pub(super) fn split(mut wire: broker::Message) -> (Message, Self) {
+        let topic = mem::take(&mut wire.topic);
+        let deaths = mem::take(&mut wire.deaths).into_iter().map(Death::from_wire).collect();
+        let extra_keys = mem::take(&mut wire.extra_keys);
+        let encoded = mem::take(&mut wire.amqp_properties);
+        let message = Message::from(wire);
+        let amqp_properties =
+            (!encoded.is_empty()).then(|| AmqpProperties { encoded, fingerprint: fingerprint(&message) });
+        (message, Self { topic, deaths, amqp_properties, extra_keys })
+    }
+
+    /// Returns what a message keeps when it is published anew.
+    pub(crate) fn republished(&self) -> Self {
+        Self { amqp_properties: self.amqp_properties.clone(), ..Self::default() }
+    }
+
+    /// Returns what a dead letter keeps when it is redriven.
+    pub(crate) fn revived(&self) -> Self {
+        Self { deaths: Vec::new(), ..self.clone() }
+    }
+
+    /// Returns the AMQP properties, unless they contradict the message: AMQP consumers would not see its changes.
+    pub(super) fn properties_for(&self, message: &Message) -> Option<&Bytes> {
+        let properties = self.amqp_properties.as_ref()?;
+        (properties.fingerprint == fingerprint(message)).then_some(&properties.encoded)
+    }
+
+    /// Encodes the fields that follow those of the message.
+    pub(super) fn encode(&self, properties: Option<&Bytes>) -> Vec<u8> {
+        let wire = broker::Message {
+            topic: self.topic.clone(),
+            extra_keys: self.extra_keys.clone(),
+            amqp_properties: properties.cloned().unwrap_or_default(),
+            deaths: self.deaths.iter().cloned().map(Death::into_wire).collect(),
+            ..broker::Message::default()
+        };
+        wire.encode_to_vec()
+    }
+}
+
+impl Death {
+    fn from_wire(wire: broker::Death) -> Self {
+        let broker::Death { queue, reason, count, time_ms, topic, keys, ttl_ms, is_first } = wire;
+        Self { queue, reason, count, time: wall_time(time_ms), topic, keys, ttl_ms, is_first }
+    }
+
+    fn into_wire(self) -> broker::Death {
+        let Self { queue, reason, count, time, topic, keys, ttl_ms, is_first } = self;
+        broker::Death { queue, reason, count, time_ms: unix_ms(time), topic, keys, ttl_ms, is_first }
+    }
+}
+
+impl fmt::Display for AmqpProperties {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let bytes = [&self.fingerprint.to_be_bytes()[..], &self.encoded[..]].concat();
+        f.write_str(&BASE64_STANDARD.encode(bytes))
+    }
+}
+
+impl FromStr for AmqpProperties {
+    type Err = MalformedMessage;
+
+    fn from_str(text: &str) -> Result<Self, MalformedMessage> {
+        let bytes = BASE64_STANDARD.decode(text).map_err(|_| MalformedMessage)?;
+        let (fingerprint, encoded) = bytes.split_first_chunk().ok_or(MalformedMessage)?;
+        Ok(Self { encoded: Bytes::copy_from_slice(encoded), fingerprint: u64::from_be_bytes(*fingerprint) })
+    }
+}
+
+/// Hashes the fields that repeat AMQP properties, with FNV-1a: the result may be stored, so it must not change between
+/// releases. The headers of a dead letter do not count, since nodes add them and a redrive removes them.
+fn fingerprint(message: &Message) -> u64 {
+    let numbers = [message.ttl.map_or(0, whole_ms), message.priority.into()].map(u64::to_be_bytes);
+    let texts = [&message.message_id, &message.correlation_id, &message.reply_to, &message.content_type];
+    let headers = message.headers.iter().filter(|(name, _)| !name.starts_with(HEADER_PREFIX));
+    let fields = numbers
+        .iter()
+        .map(|number| &number[..])
+        .chain(texts.iter().map(|text| text.as_bytes()))
+        .chain(headers.flat_map(|(name, value)| [name.as_bytes(), &value[..]]));
+    let mix = |hash: u64, word: u64| (hash ^ word).wrapping_mul(0x0100_0000_01b3);
+    fields.fold(0xcbf2_9ce4_8422_2325, |hash, field| {
+        field.iter().fold(mix(hash, field.len() as u64), |hash, byte| mix(hash, (*byte).into()))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::BytesMut;
+    use skein_proto::dead_letter::HEADER_QUEUE;
+
+    use super::*;
+    use crate::message::EncodableMessage;
+
+    fn dead_amqp_message() -> broker::Message {
+        let death = broker::Death {
+            queue: "orders".into(),
+            reason: "expired".into(),
+            count: 2,
+            time_ms: 7,
+            topic: "shop".into(),
+            keys: vec!["k".into()],
+            ttl_ms: Some(0),
+            is_first: true,
+        };
+        broker::Message {
+            body: "body".into(),
+            headers: [("n".to_owned(), "1".into()), (HEADER_QUEUE.to_owned(), "orders".into())].into(),
+            priority: 200,
+            topic: "dead".into(),
+            extra_keys: vec!["cc".into()],
+            amqp_properties: "properties".into(),
+            deaths: vec![death],
+            ..broker::Message::default()
+        }
+    }
+
+    fn sent(message: Message, provenance: &Provenance) -> broker::Message {
+        let mut batch = BytesMut::new();
+        EncodableMessage::with_provenance(message, provenance).append_to(&mut batch);
+        broker::MessageBatch::decode(batch.freeze()).unwrap().messages.remove(0)
+    }
+
+    #[test]
+    fn a_message_keeps_all_or_only_what_still_holds() {
+        let wire = dead_amqp_message();
+        let (message, provenance) = Provenance::split(wire.clone());
+        assert_eq!(sent(message.clone(), &provenance), wire);
+        let revived = broker::Message { deaths: Vec::new(), ..wire };
+        assert_eq!(sent(message.clone(), &provenance.revived()), revived);
+        let anew = broker::Message { topic: String::new(), extra_keys: Vec::new(), ..revived };
+        assert_eq!(sent(message, &provenance.republished()), anew);
+    }
+
+    #[test]
+    fn properties_go_when_what_repeats_them_is_changed() {
+        let (message, provenance) = Provenance::split(dead_amqp_message());
+        let keeps = |message: Message| !sent(message, &provenance).amqp_properties.is_empty();
+        let mut revived = Message { body: "other".into(), ..message.clone().key("other") };
+        revived.headers.remove(HEADER_QUEUE);
+        assert!(keeps(revived));
+        let changes: [fn(Message) -> Message; 8] = [
+            |message| message.header("n", "2"),
+            |message| message.header("m", ""),
+            |message| message.message_id("x"),
+            |message| message.correlation_id("x"),
+            |message| message.reply_to("x"),
+            |message| message.content_type("x"),
+            |message| message.ttl(Duration::from_secs(1)),
+            |message| message.priority(1),
+        ];
+        assert_eq!(changes.map(|change| keeps(change(message.clone()))), [false; 8]);
+    }
+
+    #[test]
+    fn properties_are_parsed_as_they_are_written() {
+        let properties = Provenance::split(dead_amqp_message()).1.amqp_properties.unwrap();
+        assert_eq!(properties.to_string().parse(), Ok(properties));
+        assert_eq!("AAAA".parse::<AmqpProperties>(), Err(MalformedMessage));
+    }
+}
