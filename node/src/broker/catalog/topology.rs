@@ -114,131 +114,139 @@ impl Catalog {
         self.exclusive.range((first, with(connections.end_bound(), highest, lowest))).copied()
     }
 
-    pub(super) fn change_topology(&mut self, command: &TopologyCommand) -> CatalogOutcome {
-        CatalogOutcome::Topology(match command {
-            TopologyCommand::DeclareQueue { name, settings, shard_count, owner } => {
-                if let Some(refused) = self.refuse_queue_name(name, settings) {
-                    return refused;
-                }
-                let owner = owner.as_ref().and_then(|owner| self.access().user(owner)).map(|user| user.id);
-                return self.create_new_queue(name, settings, *shard_count, None, owner);
+    /// Returns the outcome of a command about a topic or a binding, if it would change nothing.
+    #[must_use]
+    pub fn outcome_without_change(&self, command: &TopologyCommand) -> Option<TopologyOutcome> {
+        match command {
+            TopologyCommand::DeclareTopic { name, declaration } => self.refuse_topic(name, declaration),
+            TopologyCommand::RemoveTopic { name, if_unused } => match self.topics.get(name) {
+                Some(topic) => (*if_unused && self.is_source(topic)).then_some(TopologyOutcome::TopicInUse),
+                None => Some(TopologyOutcome::Unchanged),
+            },
+            TopologyCommand::DeclareBinding(binding) => self.refuse_binding(binding),
+            TopologyCommand::RemoveBinding(binding) => {
+                (!self.has_binding(binding)).then_some(TopologyOutcome::Unchanged)
             }
-            TopologyCommand::DeclareTopic { name, declaration } => self.declare_topic(name, declaration),
-            TopologyCommand::RemoveTopic { name, if_unused } => self.remove_topic(name, *if_unused),
-            TopologyCommand::DeclareBinding(binding) => self.declare_binding(binding),
+            TopologyCommand::DeclareQueue { .. }
+            | TopologyCommand::SetPolicy { .. }
+            | TopologyCommand::DeletePolicy { .. } => None,
+        }
+    }
+
+    pub(super) fn change_topology(&mut self, command: &TopologyCommand) -> CatalogOutcome {
+        if let Some(outcome) = self.outcome_without_change(command) {
+            return CatalogOutcome::Topology(outcome);
+        }
+        match command {
+            TopologyCommand::DeclareQueue { name, settings, shard_count, owner } => {
+                let owner = owner.as_ref().and_then(|owner| self.access().user(owner)).map(|user| user.id);
+                let refused = self.refuse_queue_name(name, settings);
+                return refused
+                    .unwrap_or_else(|| self.create_new_queue(name, settings, *shard_count, None, owner));
+            }
+            TopologyCommand::DeclareTopic { name, declaration } => {
+                self.revision += 1;
+                self.add_topic(name, TopicDeclaration::implicit(name).unwrap_or(declaration));
+            }
+            TopologyCommand::RemoveTopic { name, .. } => {
+                self.delete_topic(name);
+            }
+            TopologyCommand::DeclareBinding(binding) => self.add_binding(binding),
             TopologyCommand::RemoveBinding(binding) => self.remove_binding(binding),
             TopologyCommand::SetPolicy { namespace, .. } if self.access().namespace(namespace).is_none() => {
-                TopologyOutcome::NamespaceNotFound
+                return CatalogOutcome::Topology(TopologyOutcome::NamespaceNotFound);
             }
             TopologyCommand::SetPolicy { namespace, policy } => {
                 let outcome = self.topology.set_policy(namespace, policy, self.revision + 1);
-                self.on_policies(outcome)
+                return self.on_policies(outcome);
             }
             TopologyCommand::DeletePolicy { namespace, name } => {
-                let was_there = self.topology.delete_policy(namespace, name);
-                self.on_policies(if was_there {
-                    TopologyOutcome::Changed
-                } else {
-                    TopologyOutcome::Unchanged
-                })
+                let outcome = self.topology.delete_policy(namespace, name);
+                return self.on_policies(outcome);
             }
-        })
+        }
+        CatalogOutcome::Topology(TopologyOutcome::Changed)
     }
 
-    fn on_policies(&mut self, outcome: TopologyOutcome) -> TopologyOutcome {
+    fn on_policies(&mut self, outcome: TopologyOutcome) -> CatalogOutcome {
         if outcome == TopologyOutcome::Changed {
             self.revision += 1;
             self.policy_revision = self.revision;
         }
-        outcome
+        CatalogOutcome::Topology(outcome)
     }
 
-    fn declare_topic(&mut self, name: &str, declaration: &TopicDeclaration) -> TopologyOutcome {
+    fn refuse_topic(&self, name: &str, declaration: &TopicDeclaration) -> Option<TopologyOutcome> {
         if self.refuse_namespace(name).is_some() {
-            return TopologyOutcome::NamespaceNotFound;
+            return Some(TopologyOutcome::NamespaceNotFound);
         }
         if let Some(topic) = self.topics.get(name) {
-            return TopologyOutcome::TopicExists(self.declaration_of(topic).clone());
+            return Some(TopologyOutcome::TopicExists(self.declaration_of(topic).clone()));
         }
         if let Some(queue) = self.partitioned_queue_of(name) {
-            return TopologyOutcome::IsPartition { of: queue.to_owned() };
+            return Some(TopologyOutcome::IsPartition { of: queue.to_owned() });
         }
-        let implicit = TopicDeclaration::implicit(name);
-        if let Some(limit) = self.topology.refuse_topic(declaration).filter(|_| implicit.is_none()) {
-            return TopologyOutcome::TooMany(limit);
-        }
-        self.revision += 1;
-        self.add_topic(name, implicit.unwrap_or(declaration));
-        TopologyOutcome::Changed
+        let limit = self.topology.refuse_topic(declaration);
+        limit.filter(|_| TopicDeclaration::implicit(name).is_none()).map(TopologyOutcome::TooMany)
     }
 
     /// Adds a declared topic at the current revision.
-    fn add_topic(&mut self, name: &str, declaration: &TopicDeclaration) -> TopicId {
+    fn add_topic(&mut self, name: &str, declaration: &TopicDeclaration) {
         let older_queue = self.queue_or_first_partition(name).map(|queue| queue.queue);
         let topic = self.topics.create(name, None, self.revision);
         let record = TopologyRecord::Topic { declaration: declaration.clone(), older_queue };
         self.topology.add(TopologyKey::Topic(topic), record);
-        topic
-    }
-
-    fn remove_topic(&mut self, name: &str, if_unused: bool) -> TopologyOutcome {
-        let Some(topic) = self.topics.get(name) else { return TopologyOutcome::Unchanged };
-        if if_unused && self.is_source(topic) {
-            return TopologyOutcome::TopicInUse;
-        }
-        self.delete_topic(name);
-        TopologyOutcome::Changed
     }
 
     fn is_source(&self, topic: &Topic) -> bool {
         !topic.bindings.is_empty() || self.topology.bindings(topic.id).is_some()
     }
 
-    fn declare_binding(&mut self, binding: &NamedBinding) -> TopologyOutcome {
-        if self.topic_declaration(&binding.source).is_none() {
-            return TopologyOutcome::SourceNotFound;
+    fn refuse_binding(&self, binding: &NamedBinding) -> Option<TopologyOutcome> {
+        let NamedBinding { source, destination, to_topic, key, arguments } = binding;
+        if self.topic_declaration(source).is_none() {
+            return Some(TopologyOutcome::SourceNotFound);
         }
-        let queue = match binding.to_topic.then(|| self.topic_declaration(&binding.destination)) {
-            Some(Some(_)) => None,
-            Some(None) => return TopologyOutcome::DestinationNotFound,
-            None => match self.find_target(&binding.destination) {
-                Ok(queue) => Some(queue),
-                Err(NoTarget::NotFound) => return TopologyOutcome::DestinationNotFound,
-                Err(NoTarget::Partition { of }) => return TopologyOutcome::IsPartition { of },
-            },
+        let missing = match to_topic {
+            true => self.topic_declaration(destination).is_none().then_some(NoTarget::NotFound),
+            false => self.find_target(destination).err(),
         };
-        if self.has_binding(binding) {
-            return TopologyOutcome::Unchanged;
+        match missing {
+            Some(NoTarget::NotFound) => Some(TopologyOutcome::DestinationNotFound),
+            Some(NoTarget::Partition { of }) => Some(TopologyOutcome::IsPartition { of }),
+            None if self.has_binding(binding) => Some(TopologyOutcome::Unchanged),
+            None => self.topology.refuse_binding(key.len() + arguments.len()).map(TopologyOutcome::TooMany),
         }
-        if let Some(limit) = self.topology.refuse_binding(binding.key.len() + binding.arguments.len()) {
-            return TopologyOutcome::TooMany(limit);
-        }
-        self.revision += 1;
-        let source = self.stored_topic(&binding.source);
-        let destination = queue
-            .map_or_else(|| Destination::Topic(self.stored_topic(&binding.destination)), Destination::Queue);
-        let record = TopologyRecord::Binding(by_ids(binding, source, destination));
-        self.topology.add(TopologyKey::Binding(self.revision), record);
-        TopologyOutcome::Changed
     }
 
-    /// Returns the id of a topic that exists, and stores it first if it is only implicit.
-    fn stored_topic(&mut self, name: &str) -> TopicId {
-        let stored = self.topics.get(name).map(|topic| topic.id);
-        stored.unwrap_or_else(|| self.add_topic(name, TopicDeclaration::assumed(name)))
+    /// Adds a binding that is not refused. An end that is not stored is an implicit topic.
+    fn add_binding(&mut self, binding: &NamedBinding) {
+        self.revision += 1;
+        for name in [&binding.source].into_iter().chain(binding.to_topic.then_some(&binding.destination)) {
+            if self.topics.get(name).is_none() {
+                self.add_topic(name, TopicDeclaration::assumed(name));
+            }
+        }
+        if let Some(binding) = self.by_ids(binding) {
+            self.topology.add(TopologyKey::Binding(self.revision), TopologyRecord::Binding(binding));
+        }
     }
 
-    fn remove_binding(&mut self, binding: &NamedBinding) -> TopologyOutcome {
-        let source = self.topics.get(&binding.source).map(|topic| topic.id);
-        let Some((source, destination)) = source.zip(self.destination_of(binding)) else {
-            return TopologyOutcome::Unchanged;
-        };
-        if !self.topology.unbind(&by_ids(binding, source, destination)) {
-            return TopologyOutcome::Unchanged;
+    fn remove_binding(&mut self, binding: &NamedBinding) {
+        if let Some(binding) = self.by_ids(binding) {
+            self.revision += 1;
+            self.topology.unbind(&binding);
+            self.auto_delete([binding.source].into());
         }
-        self.revision += 1;
-        self.auto_delete([source].into());
-        TopologyOutcome::Changed
+    }
+
+    fn by_ids(&self, binding: &NamedBinding) -> Option<DeclaredBinding> {
+        Some(DeclaredBinding {
+            source: self.topics.get(&binding.source)?.id,
+            key: Box::from(&*binding.key),
+            destination: self.destination_of(binding)?,
+            arguments: Box::from(&*binding.arguments),
+        })
     }
 
     /// Removes the bindings of both kinds that lead to a deleted queue, at the current revision.
@@ -284,14 +292,5 @@ impl Catalog {
             self.topology.delete_policy(namespace, &name);
             self.policy_revision = self.revision;
         }
-    }
-}
-
-fn by_ids(binding: &NamedBinding, source: TopicId, destination: Destination) -> DeclaredBinding {
-    DeclaredBinding {
-        source,
-        key: Box::from(&*binding.key),
-        destination,
-        arguments: Box::from(&*binding.arguments),
     }
 }

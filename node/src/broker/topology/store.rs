@@ -79,15 +79,14 @@ impl Topology {
         self.restore(key, record);
     }
 
-    /// Removes a binding. Returns false if there is none.
-    pub(in crate::broker) fn unbind(&mut self, binding: &DeclaredBinding) -> bool {
-        let Some(bindings) = self.by_source.get_mut(&binding.source) else { return false };
-        let Some(number) = bindings.remove(binding) else { return false };
+    /// Removes a binding, if it exists.
+    pub(in crate::broker) fn unbind(&mut self, binding: &DeclaredBinding) {
+        let Some(bindings) = self.by_source.get_mut(&binding.source) else { return };
+        let Some(number) = bindings.remove(binding) else { return };
         if bindings.is_empty() {
             self.by_source.remove(&binding.source);
         }
         self.forget_binding(number, binding);
-        true
     }
 
     /// Removes the bindings that lead to a destination, and returns their sources.
@@ -140,16 +139,15 @@ impl Topology {
         TopologyOutcome::Changed
     }
 
-    /// Returns false if there is no such policy.
-    pub(in crate::broker) fn delete_policy(&mut self, namespace: &str, name: &str) -> bool {
-        let Some(policies) = self.policies.get_mut(namespace) else { return false };
-        let Some((number, policy)) = policies.remove(name) else { return false };
+    pub(in crate::broker) fn delete_policy(&mut self, namespace: &str, name: &str) -> TopologyOutcome {
+        let Some(policies) = self.policies.get_mut(namespace) else { return TopologyOutcome::Unchanged };
+        let Some((number, policy)) = policies.remove(name) else { return TopologyOutcome::Unchanged };
         if policies.is_empty() {
             self.policies.remove(namespace);
         }
         self.bytes -= policy_bytes(&policy);
         self.changed.insert(TopologyKey::Policy(number), None);
-        true
+        TopologyOutcome::Changed
     }
 
     /// Returns all records, in no order.

@@ -1,6 +1,11 @@
 //! Creates, changes and binds topics.
 
-use std::sync::Arc;
+mod catch_up;
+mod declarations;
+mod listing;
+mod rules;
+
+use std::sync::{Arc, atomic::AtomicU64};
 
 use skein_proto::{
     limits::NAME_BYTES_MAX,
@@ -13,9 +18,10 @@ use skein_proto::{
     },
 };
 
+use self::catch_up::SharedCatchUp;
 use super::{access, catalog_writer::CatalogWriter};
 use crate::{
-    broker::{Binding, Catalog, CatalogCommand, CatalogOutcome, Topic},
+    broker::{Binding, Catalog, CatalogCommand, CatalogOutcome, Topic, TopologyCommand},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors, filter,
         guard::Rights,
@@ -42,12 +48,22 @@ pub(in crate::service) struct TopicAdmin {
     resolver: Resolver,
     router: Router,
     catalog: CatalogWriter,
+    catch_ups: SharedCatchUp,
+    /// The newest revision of the catalog for which this node has waited until the others had it.
+    propagated: AtomicU64,
 }
 
 impl TopicAdmin {
     pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         let (resolver, catalog) = (Resolver::new(handles), CatalogWriter::new(handles));
-        Self { handles: Arc::clone(handles), resolver, router: router.clone(), catalog }
+        Self {
+            handles: Arc::clone(handles),
+            resolver,
+            router: router.clone(),
+            catalog,
+            catch_ups: SharedCatchUp::default(),
+            propagated: AtomicU64::new(0),
+        }
     }
 
     /// Creates a topic, unless it exists with the same alternate queue.
@@ -83,7 +99,7 @@ impl TopicAdmin {
         context: &RequestContext,
         request: BindRequest,
     ) -> Result<BindResponse, Error> {
-        self.router.on_catalog(context, request, |request| self.add_binding(request)).await
+        self.router.on_catalog(context, request, |request| self.add_filter(request)).await
     }
 
     /// Removes a binding.
@@ -92,7 +108,7 @@ impl TopicAdmin {
         context: &RequestContext,
         request: UnbindRequest,
     ) -> Result<UnbindResponse, Error> {
-        self.router.on_catalog(context, request, |request| self.remove_binding(request)).await
+        self.router.on_catalog(context, request, |request| self.remove_filter(request)).await
     }
 
     /// Describes a topic.
@@ -153,6 +169,7 @@ impl TopicAdmin {
     ) -> Result<UpdateTopicResponse, Error> {
         let UpdateTopicRequest { name, alternate_queue } = request;
         resolver::check_topic_name(&name)?;
+        self.store_if_implicit(&name).await?;
         let command = CatalogCommand::UpdateTopic { name: name.clone(), alternate: some(&alternate_queue) };
         match self.catalog.propose(&command).await? {
             CatalogOutcome::TopicChanged => {}
@@ -176,7 +193,7 @@ impl TopicAdmin {
     }
 
     /// Binds a queue to a topic. This node leads the catalog.
-    async fn add_binding(&self, request: BindRequest) -> Result<BindResponse, Error> {
+    async fn add_filter(&self, request: BindRequest) -> Result<BindResponse, Error> {
         let BindRequest { topic, queue, filter } = request;
         check_names(&topic, &queue)?;
         let filter = filter::encode(filter.as_ref())?;
@@ -184,17 +201,29 @@ impl TopicAdmin {
         if catalog.with_catalog(|catalog| would_outgrow_response(catalog, &topic, &queue, &filter)) {
             return Err(self.topic_refused(&CatalogOutcome::TooManyBindings, &topic, &queue));
         }
+        self.store_if_implicit(&topic).await?;
         let command = CatalogCommand::Bind { topic: topic.clone(), queue: queue.clone(), filter };
         Ok(BindResponse { changed: self.change_bindings(&command, &topic, &queue).await? })
     }
 
     /// Removes a binding. This node leads the catalog.
-    async fn remove_binding(&self, request: UnbindRequest) -> Result<UnbindResponse, Error> {
+    async fn remove_filter(&self, request: UnbindRequest) -> Result<UnbindResponse, Error> {
         let UnbindRequest { topic, queue, filter } = request;
         check_names(&topic, &queue)?;
         let filter = filter::encode_kept(filter.as_ref())?;
         let command = CatalogCommand::Unbind { topic: topic.clone(), queue: queue.clone(), filter };
         Ok(UnbindResponse { changed: self.change_bindings(&command, &topic, &queue).await? })
+    }
+
+    /// Stores an implicit topic, so that the commands for other topics find it. This node leads the catalog.
+    async fn store_if_implicit(&self, name: &str) -> Result<(), Error> {
+        let implicit = self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            catalog.topic_declaration(name).filter(|_| catalog.topic(name).is_none()).cloned()
+        });
+        if let Some(declaration) = implicit {
+            self.propose(&TopologyCommand::DeclareTopic { name: name.to_owned(), declaration }).await?;
+        }
+        Ok(())
     }
 
     async fn change_bindings(
@@ -253,8 +282,15 @@ impl TopicAdmin {
 
     fn describe_topic(&self, context: &RequestContext, name: &str) -> Result<TopicInfo, Error> {
         let catalog = self.handles.groups.catalog().replica();
-        let described =
-            catalog.with_catalog(|catalog| Some(self.topic_info(context, catalog, catalog.topic(name)?)));
+        let described = catalog.with_catalog(|catalog| match catalog.topic(name) {
+            Some(topic) => Some(self.topic_info(context, catalog, topic)),
+            None => catalog.topic_declaration(name).map(|implicit| TopicInfo {
+                name: name.to_owned(),
+                shard_id: entry_shard(name, self.handles.shard_count).get(),
+                declaration: Some(rules::describe(implicit)),
+                ..TopicInfo::default()
+            }),
+        });
         described.ok_or_else(|| errors::topic_not_found(name))
     }
 
@@ -271,7 +307,9 @@ impl TopicAdmin {
             alternate_queue: topic.alternate.map(name).unwrap_or_default(),
             bindings: bindings.filter(|binding| rights.may_list(catalog, &binding.queue)).collect(),
             shard_id: entry_shard(&topic.name, self.handles.shard_count).get(),
-            declaration: None,
+            declaration: catalog
+                .is_declared_topic(topic.id)
+                .then(|| rules::describe(catalog.declaration_of(topic))),
         }
     }
 

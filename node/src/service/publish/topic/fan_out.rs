@@ -5,7 +5,6 @@ use std::{collections::BTreeMap, ops::Range};
 use bytes::{Bytes, BytesMut};
 use skein_proto::ids::QueueId;
 
-use super::routing::RoutingTable;
 use crate::batch::{self, Fields};
 
 /// A batch, divided among queues.
@@ -21,13 +20,13 @@ pub(super) struct FanOut {
 }
 
 impl FanOut {
-    /// Divides a checked batch among the queues of a topic.
-    pub(super) fn of(batch: Bytes, table: &RoutingTable) -> Self {
+    /// Divides a checked batch among the queues of a topic. `route` sets the queues that get an encoded message.
+    pub(super) fn of(batch: Bytes, mut route: impl FnMut(&[u8], &mut Vec<QueueId>)) -> Self {
         let mut fan_out = Self { messages: Vec::new(), places: BTreeMap::new(), unrouted: 0, batch };
         let mut queues = Vec::new();
         let mut end = 0;
         for (place, (whole, message)) in (0..).zip(batch::encoded_messages(&fan_out.batch)) {
-            table.queues_of(&Fields::of(message), &mut queues);
+            route(message, &mut queues);
             fan_out.unrouted += u32::from(queues.is_empty());
             for queue in &queues {
                 fan_out.places.entry(*queue).or_default().push(place);
@@ -67,7 +66,10 @@ mod tests {
     };
 
     use super::*;
-    use crate::broker::{Binding, Topic};
+    use crate::{
+        broker::{Binding, Topic},
+        service::publish::topic::routing::RoutingTable,
+    };
 
     #[test]
     fn each_queue_gets_what_its_bindings_want() {
@@ -88,7 +90,9 @@ mod tests {
             .map(|key| Message { key: key.into(), body: vec![7; 300].into(), ..Message::default() })
             .collect();
         let batch = Bytes::from(MessageBatch { messages: messages.clone() }.encode_to_vec());
-        let fan_out = FanOut::of(batch.clone(), &RoutingTable::new(&topic));
+        let table = RoutingTable::new(&topic);
+        let fan_out =
+            FanOut::of(batch.clone(), |message, queues| table.queues_of(&Fields::of(message), queues));
         assert_eq!(fan_out.unrouted, 1);
         let places: Vec<_> = fan_out.places.values().cloned().collect();
         assert_eq!(places, [vec![0, 3], vec![0, 1, 3]]);

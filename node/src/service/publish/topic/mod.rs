@@ -1,13 +1,17 @@
 //! Publishing to a topic: each message goes to the queues whose bindings match it.
 
 mod fan_out;
+mod headers;
 mod partitioner;
+mod patterns;
 mod publish;
 mod queue_sink;
 mod routing;
+mod tables;
 mod target;
 mod unrouted;
+mod walk;
 
 pub(super) use self::publish::TopicPublisher;
 pub(in crate::service) use self::routing::entry_shard;
-pub use self::{routing::RoutingTables, unrouted::UNROUTED};
+pub use self::{tables::RoutingTables, unrouted::UNROUTED};

@@ -78,28 +78,14 @@ impl Partitioner {
 mod tests {
     use bytes::Bytes;
     use prost::Message as _;
-    use skein_proto::{
-        broker::{Message, MessageBatch},
-        ids::{QueueId, TopicId},
-    };
+    use skein_proto::broker::{Message, MessageBatch};
 
     use super::*;
-    use crate::{
-        broker::{Binding, Topic},
-        service::publish::topic::routing::RoutingTable,
-    };
 
     fn fan_out(keys: &[&str]) -> FanOut {
         let message = |key: &&str| Message { key: (*key).to_owned().into(), ..Message::default() };
         let messages = keys.iter().map(message).collect();
-        let topic = Topic {
-            id: TopicId::new(1),
-            name: "t".into(),
-            bindings: [Binding { queue: QueueId::new(1), filter: Vec::new() }].into(),
-            alternate: None,
-            revision: 1,
-        };
-        FanOut::of(Bytes::from(MessageBatch { messages }.encode_to_vec()), &RoutingTable::new(&topic))
+        FanOut::of(Bytes::from(MessageBatch { messages }.encode_to_vec()), |_, _| {})
     }
 
     #[test]

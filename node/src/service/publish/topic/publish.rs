@@ -20,11 +20,10 @@ use super::{
     entry_shard,
     fan_out::FanOut,
     queue_sink::QueueSink,
-    routing::RoutingTable,
     target::{Confirmed, Connector},
 };
 use crate::{
-    batch::{self, Checked, MessageLimits},
+    batch::{self, Checked, Fields, MessageLimits},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
         partition::EXPANSIONS_MAX,
@@ -53,7 +52,9 @@ struct TopicSession {
     producer: u64,
     mandatory: bool,
     sinks: BTreeMap<QueueId, QueueSink>,
-    /// The revision of the routing table that was used last.
+    /// The one queue that gets every message, whatever the topic.
+    only: Option<QueueId>,
+    /// The catalog's revision when the sinks were last checked.
     revision: u64,
 }
 
@@ -84,16 +85,30 @@ impl TopicPublisher {
         open: PublishOpen,
         inbound: Requests<PublishRequest>,
     ) -> Responses<PublishResponse> {
+        self.serve(self.session(context, open.queue, open.producer_id, open.mandatory), inbound)
+    }
+
+    /// Serves a publish stream as a topic would that is bound to one partitioned queue, given by its first partition.
+    pub(in crate::service::publish) fn publish_to_partitions(
+        &self,
+        context: &RequestContext,
+        queue: QueueId,
+        open: PublishOpen,
+        inbound: Requests<PublishRequest>,
+    ) -> Responses<PublishResponse> {
+        let session = self.session(context, open.queue, open.producer_id, open.mandatory);
+        self.serve(TopicSession { only: Some(queue), ..session }, inbound)
+    }
+
+    fn serve(&self, session: TopicSession, inbound: Requests<PublishRequest>) -> Responses<PublishResponse> {
         let opened = session::opened(
-            entry_shard(&open.queue, self.handles.shard_count),
+            entry_shard(&session.topic, self.handles.shard_count),
             self.handles.message_bytes_max,
         );
         let (responses, stream) = session::respond(PublishOpened { is_topic: true, ..opened });
         let (pending, waiting) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
         tasks::spawn(answer(waiting, responses));
-        tasks::spawn(
-            self.session(context, open.queue, open.producer_id, open.mandatory).take(inbound, pending),
-        );
+        tasks::spawn(session.take(inbound, pending));
         stream
     }
 
@@ -111,7 +126,16 @@ impl TopicPublisher {
             forwarded: self.handles.passing_on.clone(),
         });
         let handles = Arc::clone(&self.handles);
-        TopicSession { handles, connector, topic, producer, mandatory, sinks: BTreeMap::new(), revision: 0 }
+        TopicSession {
+            handles,
+            connector,
+            topic,
+            producer,
+            mandatory,
+            sinks: BTreeMap::new(),
+            only: None,
+            revision: 0,
+        }
     }
 }
 
@@ -155,12 +179,13 @@ impl TopicSession {
         let deliver_at_ms_max = self.handles.clock.wall_ms() + limits::DELAY_MS_MAX;
         let limits =
             MessageLimits { deliver_at_ms_max, ..MessageLimits::up_to(self.handles.message_bytes_max) };
-        let Checked { count, .. } = batch::check(&batch, &limits).map_err(errors::from_batch)?;
+        let allowances = batch::Allowances::new(None, self.handles.groups.catalog().feature_level());
+        let Checked { count, .. } =
+            batch::check_with(&batch, &limits, allowances).map_err(errors::from_batch)?;
         if self.producer != 0 && sequence == 0 {
             return Err(errors::no_sequence());
         }
-        let table = self.table()?;
-        let fan_out = FanOut::of(batch, &table);
+        let fan_out = self.fan_out(batch)?;
         let unrouted = fan_out.unrouted;
         if self.mandatory && unrouted > 0 {
             return Err(self.not_routed(unrouted));
@@ -234,16 +259,40 @@ impl TopicSession {
         }
     }
 
-    /// Returns how the topic routes now. Drops the sinks of queues that get nothing any more.
-    fn table(&mut self) -> Result<Arc<RoutingTable>, Error> {
-        let catalog = self.handles.groups.catalog().replica();
-        let table = catalog.with_catalog(|catalog| self.handles.routing_tables.get(catalog, &self.topic));
-        let table = table.ok_or_else(|| errors::topic_not_found(&self.topic))?;
-        if table.revision() != self.revision {
-            self.revision = table.revision();
-            self.sinks.retain(|queue, _| table.names(*queue));
+    /// Divides a batch as the topic routes now. Drops the sinks of queues that can get nothing any more.
+    fn fan_out(&mut self, batch: Bytes) -> Result<FanOut, Error> {
+        if let Some(queue) = self.only {
+            return Ok(FanOut::of(batch, |_, queues| {
+                queues.clear();
+                queues.push(queue);
+            }));
         }
-        Ok(table)
+        let (catalog, tables) = (self.handles.groups.catalog().replica(), &self.handles.routing_tables);
+        let only_filters = catalog.with_catalog(|catalog| {
+            let declaration = catalog.topic_declaration(&self.topic);
+            if declaration.ok_or_else(|| errors::topic_not_found(&self.topic))?.internal {
+                return Err(is_internal(&self.topic));
+            }
+            let table = catalog
+                .topic(&self.topic)
+                .filter(|topic| catalog.declared_bindings(topic.id).is_none())
+                .filter(|topic| tables.alternate(catalog, &topic.name).is_none())
+                .map(|topic| tables.filters(catalog, topic));
+            if std::mem::replace(&mut self.revision, catalog.revision()) != catalog.revision() {
+                self.sinks.retain(|&queue, _| match &table {
+                    Some(table) => table.names(queue),
+                    None => catalog.queue_name(queue).is_some(),
+                });
+            }
+            Ok(table)
+        })?;
+        // The catalog is locked for one message at a time, and not at all for a topic that has only filters.
+        Ok(FanOut::of(batch, |message, queues| match &only_filters {
+            Some(table) => table.queues_of(&Fields::of(message), queues),
+            None => {
+                catalog.with_catalog(|catalog| tables.route(catalog, &self.topic, message, queues));
+            }
+        }))
     }
 
     fn not_routed(&self, unrouted: u32) -> Error {
@@ -256,6 +305,11 @@ impl TopicSession {
         );
         Error::new(ErrorKind::FailedPrecondition, Reason::NotRouted, message)
     }
+}
+
+fn is_internal(topic: &str) -> Error {
+    let message = format!("topic {topic:?} is internal: only other topics and dead letters reach it");
+    Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
 }
 
 /// Translates the refusal of one queue when others may have their share. A temporary refusal must not suggest that

@@ -1,15 +1,12 @@
-//! Finds the queues that get a message of a topic. Bindings are arranged so that most of them need not be looked at.
+//! Matches a message with a topic's filters. They are arranged so that most of them need not be looked at.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, PoisonError},
-};
+use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::ids::{QueueId, ShardId};
 
 use crate::{
     batch::Fields,
-    broker::{Catalog, Topic},
+    broker::Topic,
     service::filter::{self, Filter, Word},
 };
 
@@ -19,17 +16,9 @@ pub(in crate::service) fn entry_shard(topic: &str, shard_count: u32) -> ShardId 
     ShardId::new(1 + crc32c::crc32c(topic.as_bytes()) % shard_count.max(1))
 }
 
-/// The routing tables of topics that were published to lately on this node.
-#[derive(Debug, Default)]
-pub struct RoutingTables(Mutex<BTreeMap<String, Arc<RoutingTable>>>);
-
-/// The most tables that are kept.
-const TABLES_MAX: usize = 1_000;
-
 /// The bindings of a topic at one revision.
 #[derive(Debug)]
 pub(super) struct RoutingTable {
-    revision: u64,
     /// All queues that are bound.
     queues: BTreeSet<QueueId>,
     /// Queues that get every message.
@@ -62,27 +51,9 @@ struct Words {
     stays: bool,
 }
 
-impl RoutingTables {
-    /// Returns the table of a topic as the catalog has it now; `None` if there is no such topic.
-    pub(super) fn get(&self, catalog: &Catalog, name: &str) -> Option<Arc<RoutingTable>> {
-        let topic = catalog.topic(name)?;
-        let mut tables = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(table) = tables.get(name).filter(|table| table.revision == topic.revision) {
-            return Some(Arc::clone(table));
-        }
-        if tables.len() >= TABLES_MAX {
-            tables.clear();
-        }
-        let table = Arc::new(RoutingTable::new(topic));
-        tables.insert(name.to_owned(), Arc::clone(&table));
-        Some(table)
-    }
-}
-
 impl RoutingTable {
     pub(super) fn new(topic: &Topic) -> Self {
         let mut table = Self {
-            revision: topic.revision,
             all: Vec::new(),
             by_key: BTreeMap::new(),
             by_words: Words::default(),
@@ -122,11 +93,6 @@ impl RoutingTable {
         }
     }
 
-    /// Returns the catalog's revision when the topic last changed.
-    pub(super) const fn revision(&self) -> u64 {
-        self.revision
-    }
-
     /// Whether a queue gets any messages of the topic.
     pub(super) fn names(&self, queue: QueueId) -> bool {
         self.queues.contains(&queue) || self.alternate == Some(queue)
@@ -135,6 +101,16 @@ impl RoutingTable {
     /// Puts the queues that get a message into `queues`, each once, even if several of its bindings want the message.
     pub(super) fn queues_of(&self, message: &Fields<'_>, queues: &mut Vec<QueueId>) {
         queues.clear();
+        self.add_matches(message, queues);
+        queues.sort_unstable();
+        queues.dedup();
+        if queues.is_empty() {
+            queues.extend(self.alternate);
+        }
+    }
+
+    /// Adds the queue of each binding that wants a message.
+    pub(super) fn add_matches(&self, message: &Fields<'_>, queues: &mut Vec<QueueId>) {
         queues.extend(&self.all);
         let mut add = |bound: &Bound| {
             if bound.more.as_ref().is_none_or(|filter| filter.matches(message)) {
@@ -148,11 +124,6 @@ impl RoutingTable {
         }
         let others = self.others.iter().filter(|(filter, _)| filter.matches(message));
         queues.extend(others.map(|(_, queue)| *queue));
-        queues.sort_unstable();
-        queues.dedup();
-        if queues.is_empty() {
-            queues.extend(self.alternate);
-        }
     }
 }
 

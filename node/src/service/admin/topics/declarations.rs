@@ -1,0 +1,240 @@
+//! Declares and removes topics and bindings. The calls are idempotent, and are retried across changes of leader.
+
+use std::sync::atomic::Ordering;
+
+use skein_proto::{
+    ids::ShardId,
+    names,
+    node::{
+        DeclareBindingRequest, DeclareBindingResponse, DeclareTopicRequest, DeclareTopicResponse,
+        ListBindingsRequest, ListBindingsResponse, RemoveBindingRequest, RemoveBindingResponse,
+        RemoveTopicRequest, RemoveTopicResponse,
+    },
+};
+
+use super::{TopicAdmin, listing, rules};
+use crate::{
+    broker::{
+        AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Routing, TopicDeclaration, TopologyCommand,
+        TopologyOutcome,
+    },
+    service::{
+        Error, RequestContext,
+        admin::{access, arguments, retry},
+        errors,
+        forwarding::Call,
+        guard::Rights,
+    },
+};
+
+impl TopicAdmin {
+    /// Declares a topic, or checks that it exists.
+    pub(in crate::service) async fn declare(
+        &self,
+        context: &RequestContext,
+        request: DeclareTopicRequest,
+    ) -> Result<DeclareTopicResponse, Error> {
+        let name = &request.name;
+        rules::check_name(name)?;
+        let declared = request.declaration.as_ref();
+        match declared.map(|declared| rules::declaration(name, declared)).transpose()? {
+            Some(declaration) if !rules::is_reserved(name) => {
+                let command = TopologyCommand::DeclareTopic { name: name.clone(), declaration };
+                self.change(context, &request, &command, |created| DeclareTopicResponse { created }).await
+            }
+            received => {
+                let check = |catalog: &Catalog| check_existing(catalog, name, received.as_ref());
+                self.read_current(context, check).await.map(|()| DeclareTopicResponse { created: false })
+            }
+        }
+    }
+
+    /// Deletes a topic, if there is one.
+    pub(in crate::service) async fn remove(
+        &self,
+        context: &RequestContext,
+        request: RemoveTopicRequest,
+    ) -> Result<RemoveTopicResponse, Error> {
+        let RemoveTopicRequest { name, if_unused } = request.clone();
+        rules::check_name(&name)?;
+        if rules::is_reserved(&name) {
+            let exchange = arguments::resource("exchange", &name);
+            return Err(rules::reserved(format!("deletion of system {exchange} not allowed")));
+        }
+        let command = TopologyCommand::RemoveTopic { name, if_unused };
+        self.change(context, &request, &command, |removed| RemoveTopicResponse { removed }).await
+    }
+
+    /// Binds a queue or a topic to a topic, unless it is bound so.
+    pub(in crate::service) async fn declare_binding(
+        &self,
+        context: &RequestContext,
+        request: DeclareBindingRequest,
+    ) -> Result<DeclareBindingResponse, Error> {
+        let command = TopologyCommand::DeclareBinding(rules::binding(request.binding.as_ref())?);
+        self.change(context, &request, &command, |changed| DeclareBindingResponse { changed }).await
+    }
+
+    /// Removes a declared binding, if there is one.
+    pub(in crate::service) async fn remove_binding(
+        &self,
+        context: &RequestContext,
+        request: RemoveBindingRequest,
+    ) -> Result<RemoveBindingResponse, Error> {
+        let command = TopologyCommand::RemoveBinding(rules::binding(request.binding.as_ref())?);
+        self.change(context, &request, &command, |changed| RemoveBindingResponse { changed }).await
+    }
+
+    /// Lists one page of declared bindings.
+    pub(in crate::service) async fn list_bindings(
+        &self,
+        context: &RequestContext,
+        request: ListBindingsRequest,
+    ) -> Result<ListBindingsResponse, Error> {
+        let is_one_source = !names::local(&request.source).is_empty();
+        if is_one_source {
+            rules::check_name(&request.source)?;
+        }
+        let after = request.after.as_ref().map(|after| rules::binding(Some(after))).transpose()?;
+        let list = |catalog: &Catalog| {
+            if is_one_source {
+                check_existing(catalog, &request.source, None)?;
+            }
+            let rights = Rights::of(&context.principal, catalog.access());
+            Ok(listing::page(catalog, &request.source, after.as_ref(), &|name| {
+                rights.may_list(catalog, name)
+            }))
+        };
+        self.read_current(context, list).await
+    }
+
+    /// Reads the catalog once it has everything that was confirmed before the call.
+    async fn read_current<T>(
+        &self,
+        context: &RequestContext,
+        read: impl Fn(&Catalog) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let attempt = || async {
+            retry::check_level(&self.handles).await?;
+            self.catch_up().await
+        };
+        retry::across_leaders(&self.handles, context, attempt).await?;
+        self.handles.groups.catalog().replica().with_catalog(read)
+    }
+
+    /// Makes a change, unless it is made already. `respond` is told whether anything has changed.
+    async fn change<R: Call + Clone>(
+        &self,
+        context: &RequestContext,
+        request: &R,
+        command: &TopologyCommand,
+        respond: fn(bool) -> R::Response,
+    ) -> Result<R::Response, Error> {
+        let attempt = || async {
+            if self.is_needless(command).await? {
+                return Ok(respond(false));
+            }
+            let propose = |_| async { self.propose(command).await.map(respond) };
+            let response = self.router.on_catalog(context, request.clone(), propose).await?;
+            // The leader waits for this node only for a while, and the client may publish here next.
+            if self.foresee(command) != Some(Ok(false)) {
+                self.catch_up().await?;
+            }
+            Ok(response)
+        };
+        retry::across_leaders(&self.handles, context, attempt).await
+    }
+
+    /// Whether a command would change nothing. Fails if it would be refused.
+    async fn is_needless(&self, command: &TopologyCommand) -> Result<bool, Error> {
+        retry::check_level(&self.handles).await?;
+        if self.foresee(command).is_none() {
+            return Ok(false);
+        }
+        self.catch_up().await?;
+        if self.foresee(command).transpose()?.is_none() {
+            return Ok(false);
+        }
+        // The change may be that of a concurrent call, or of an attempt whose leader has died.
+        self.propagate().await;
+        Ok(true)
+    }
+
+    /// Returns the answer to a command that would change nothing in the catalog as this node has it.
+    fn foresee(&self, command: &TopologyCommand) -> Option<Result<bool, Error>> {
+        self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            if let Some(outcome) = catalog.outcome_without_change(command) {
+                return Some(answer(command, outcome));
+            }
+            let TopologyCommand::DeclareBinding(binding) = command else { return None };
+            catalog.topic_declaration(&binding.source).filter(|source| source.routing == Routing::Headers)?;
+            rules::check_match_mode(&arguments::decode(&binding.arguments)).err().map(Err)
+        })
+    }
+
+    /// Returns whether the command has changed anything. This node leads the catalog.
+    pub(super) async fn propose(&self, command: &TopologyCommand) -> Result<bool, Error> {
+        let changed = match self.catalog.propose(&CatalogCommand::Topology(command.clone())).await? {
+            CatalogOutcome::Topology(outcome) => answer(command, outcome)?,
+            outcome => unreachable!("a declaration came out as {outcome:?}"),
+        };
+        self.propagate().await;
+        Ok(changed)
+    }
+
+    /// Waits for a while until every reachable node has this node's catalog, unless that was done for this revision.
+    async fn propagate(&self) {
+        let revision = self.handles.groups.catalog().replica().with_catalog(Catalog::revision);
+        if self.propagated.load(Ordering::Relaxed) < revision {
+            self.catalog.propagate().await;
+            self.propagated.fetch_max(revision, Ordering::Relaxed);
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), Error> {
+        let is_current = self.catch_ups.run(self.resolver.catch_up_catalog()).await;
+        if is_current { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
+    }
+}
+
+/// Checks that a topic exists, and was declared like this, if a declaration is given. Only reserved names come with one.
+fn check_existing(catalog: &Catalog, name: &str, received: Option<&TopicDeclaration>) -> Result<(), Error> {
+    match (catalog.topic_declaration(name), received) {
+        (Some(current), Some(received)) => rules::check_equivalent(name, received, current),
+        (Some(_), None) => Ok(()),
+        (None, None) => Err(rules::no_exchange(name)),
+        (None, Some(_)) => {
+            let name = names::local(name);
+            Err(rules::reserved(format!("exchange name '{name}' contains reserved prefix 'amq.*'")))
+        }
+    }
+}
+
+/// Returns whether a command has changed anything, or why it was refused.
+fn answer(command: &TopologyCommand, outcome: TopologyOutcome) -> Result<bool, Error> {
+    use TopologyCommand::{DeclareBinding, DeclareTopic, RemoveTopic};
+    Err(match (outcome, command) {
+        (TopologyOutcome::Changed, _) => return Ok(true),
+        (TopologyOutcome::Unchanged, _) => return Ok(false),
+        (TopologyOutcome::TopicExists(current), DeclareTopic { name, declaration }) => {
+            return rules::check_equivalent(name, declaration, &current).map(|()| false);
+        }
+        (TopologyOutcome::TopicInUse, RemoveTopic { name, .. }) => rules::in_use(name),
+        (TopologyOutcome::SourceNotFound, DeclareBinding(binding)) => rules::no_exchange(&binding.source),
+        (TopologyOutcome::DestinationNotFound, DeclareBinding(binding)) if binding.to_topic => {
+            rules::no_exchange(&binding.destination)
+        }
+        (TopologyOutcome::DestinationNotFound, DeclareBinding(binding)) => {
+            rules::no_queue(&binding.destination)
+        }
+        (TopologyOutcome::IsPartition { of }, DeclareTopic { name, .. }) => errors::is_a_partition(name, &of),
+        (TopologyOutcome::IsPartition { of }, DeclareBinding(binding)) => {
+            errors::is_a_partition(&binding.destination, &of)
+        }
+        (TopologyOutcome::NamespaceNotFound, DeclareTopic { name, .. }) => {
+            access::refused_name(&AccessOutcome::NamespaceNotFound, name)
+        }
+        (TopologyOutcome::TooMany(limit), _) => rules::too_many(limit),
+        (outcome, _) => unreachable!("a declaration came out as {outcome:?}"),
+    })
+}

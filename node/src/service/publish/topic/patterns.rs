@@ -1,0 +1,73 @@
+//! Matches keys with the patterns of declared bindings. Sorted patterns are a tree of words already: those that begin
+//! with the same words lie together.
+
+use crate::broker::{Destination, TopicBindings};
+
+/// Adds to `matched` the patterns that a key matches, possibly more than once, and possibly such that no binding has.
+///
+/// Keys and patterns are split at dots, and the empty one has no words. The word `*` stands for one word and `#` for
+/// any number; every other word, such as `a*` or an empty one, stands for itself. All patterns are followed side by
+/// side, so that the work for a word is bounded by their number, however many `#` they have.
+pub(super) fn matching<'a>(bindings: &'a TopicBindings, key: &[u8], matched: &mut Vec<&'a [u8]>) {
+    let mut tree = Tree { bindings, buffer: Vec::with_capacity(64) };
+    let (mut reached, mut next) = (Vec::new(), Vec::new());
+    tree.reach(Some(Place::Root), &mut reached);
+    for word in key.split(|&byte| byte == b'.').filter(|_| !key.is_empty()) {
+        for place in reached.drain(..) {
+            let stays = place.words().rsplit(|&byte| byte == b'.').next() == Some(b"#");
+            let after = [stays.then_some(place), tree.step(place, word), tree.step(place, b"*")];
+            after.into_iter().for_each(|place| tree.reach(place, &mut next));
+        }
+        next.sort_unstable();
+        next.dedup();
+        std::mem::swap(&mut reached, &mut next);
+        if reached.is_empty() {
+            return;
+        }
+    }
+    matched.extend(reached.into_iter().map(Place::words));
+}
+
+/// The first words of some patterns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Place<'a> {
+    Root,
+    /// One or more words, with dots between them.
+    After(&'a [u8]),
+}
+
+impl<'a> Place<'a> {
+    const fn words(self) -> &'a [u8] {
+        match self {
+            Self::Root => &[],
+            Self::After(words) => words,
+        }
+    }
+}
+
+struct Tree<'a> {
+    bindings: &'a TopicBindings,
+    buffer: Vec<u8>,
+}
+
+impl<'a> Tree<'a> {
+    /// Returns the place after one more word; `None` if no pattern begins so.
+    fn step(&mut self, from: Place<'_>, word: &[u8]) -> Option<Place<'a>> {
+        self.buffer.clear();
+        if let Place::After(words) = from {
+            self.buffer.extend_from_slice(words);
+            self.buffer.push(b'.');
+        }
+        self.buffer.extend_from_slice(word);
+        let first = self.bindings.starting_at(&self.buffer, Destination::MIN, &[]).next()?;
+        first.key.get(..self.buffer.len()).filter(|words| **words == *self.buffer).map(Place::After)
+    }
+
+    /// Adds a place, and those after each `#` that may stand for no word.
+    fn reach(&mut self, mut place: Option<Place<'a>>, reached: &mut Vec<Place<'a>>) {
+        while let Some(here) = place {
+            reached.push(here);
+            place = self.step(here, b"#");
+        }
+    }
+}
