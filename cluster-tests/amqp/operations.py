@@ -14,7 +14,13 @@ DEAD = "dead"
 TO_DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": DEAD}
 FROM_DEAD = {"x-dead-letter-exchange": "", "x-dead-letter-routing-key": "q1"}
 
-UNLIMITED: list[dict[str, Any]] = [{}, TO_DEAD, {"x-max-priority": 3}, {"x-message-ttl": 600_000}, {"x-unknown": 1}]
+UNLIMITED: list[dict[str, Any]] = [
+    {},
+    {"x-unknown": 1},
+    TO_DEAD,
+    TO_DEAD | {"x-max-priority": 3},
+    TO_DEAD | {"x-message-ttl": 600_000},
+]
 LIMITED: list[dict[str, Any]] = [{"x-max-length": 3}, {"x-max-length": 2, "x-overflow": "reject-publish"}]
 INVALID: list[dict[str, Any]] = [
     {"x-message-ttl": -1},
@@ -57,7 +63,7 @@ class Draw:
 
     def next(self) -> Operation:
         pick, chance = self.random.choice, self.chance
-        queue, exchange, source = pick(QUEUES), pick(EXCHANGES), pick((*QUEUES, DEAD))
+        queue, exchange, source = pick(QUEUES), pick(EXCHANGES), pick((*QUEUES, DEAD, DEAD))
         how = pick(("ack", "ack", "requeue", "reject", "reject"))
         deleted = {"queue": queue, "if_unused": chance(0.3), "if_empty": chance(0.5)}
         weighted = [

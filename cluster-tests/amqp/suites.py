@@ -77,7 +77,7 @@ def run(
         command = [sys.executable, "-m", "pytest", "-v", "--timeout=300", f"--junitxml={report}", *arguments]
         variables = os.environ | {"BROKER_TLS_PORT": str(broker.tls_port), "C_FORCE_ROOT": "1"}
         if suite.name in ("kombu", "celery"):
-            command += ["-p", "no:aiomisc", "--continue-on-collection-errors"]
+            command += ["-p", "no:aiomisc", "-p", "celery.contrib.pytest", "--continue-on-collection-errors"]
         with others.log("pytest").open("wb") as log:
             subprocess.run(command, cwd=source, env=variables, stdout=log, stderr=log, check=False)
     return outcomes(report)

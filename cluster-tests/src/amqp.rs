@@ -18,7 +18,9 @@ pub async fn connect(cluster: &Cluster, node_id: u64) -> Result<Connection> {
 /// # Errors
 /// When the broker refuses.
 pub async fn connect_to(url: &str) -> Result<Connection> {
-    Box::pin(Connection::connect(url, ConnectionProperties::default())).await.context("cannot connect by AMQP")
+    Box::pin(Connection::connect(url, ConnectionProperties::default()))
+        .await
+        .context("cannot connect by AMQP")
 }
 
 /// Opens a channel whose publishes are confirmed.

@@ -225,7 +225,13 @@ pub fn authorized<T>(message: T, authorization: &MetadataValue<Ascii>) -> Reques
 #[must_use]
 pub fn all_in(namespace: &str) -> Permission {
     let all = || vec!["*".to_owned()];
-    Permission { namespace: namespace.to_owned(), configure: all(), publish: all(), consume: all(), regex: false }
+    Permission {
+        namespace: namespace.to_owned(),
+        configure: all(),
+        publish: all(),
+        consume: all(),
+        regex: false,
+    }
 }
 
 /// Replaces a file atomically with one that only its owner can read.

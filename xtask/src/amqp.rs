@@ -81,8 +81,11 @@ fn is_skipped(command: &str) -> Result<bool> {
         ("micromamba", &["micromamba", "--version"], command == "differential"),
         ("Maven", &["mvn", "--version"], command == "spring"),
     ];
-    let works = |probe: &[&str]| Command::new(probe[0]).args(&probe[1..]).output().is_ok_and(|ran| ran.status.success());
-    let Some((missing, ..)) = needs.into_iter().find(|(_, probe, is_needed)| *is_needed && !works(probe)) else {
+    let works = |probe: &[&str]| {
+        Command::new(probe[0]).args(&probe[1..]).output().is_ok_and(|ran| ran.status.success())
+    };
+    let Some((missing, ..)) = needs.into_iter().find(|(_, probe, is_needed)| *is_needed && !works(probe))
+    else {
         return Ok(false);
     };
     ensure!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {missing} is missing");
@@ -105,8 +108,13 @@ fn environment(root: &Path) -> Result<PathBuf> {
     lock.lock()?;
     let (python, installed) = (dir.join("bin/python"), dir.join("requirements.txt"));
     if fs::read(&installed).ok() != Some(fs::read(&requirements)?) {
-        succeed(Command::new("python3").args(["-m", "venv"]).arg(&dir)).context("Python 3.11 or later is needed")?;
-        succeed(Command::new(&python).args(["-m", "pip", "install", "--quiet", "--no-compile", "-r"]).arg(&requirements))?;
+        succeed(Command::new("python3").args(["-m", "venv"]).arg(&dir))
+            .context("Python 3.11 or later is needed")?;
+        succeed(
+            Command::new(&python)
+                .args(["-m", "pip", "install", "--quiet", "--no-compile", "-r"])
+                .arg(&requirements),
+        )?;
         fs::copy(requirements, installed)?;
     }
     Ok(python)

@@ -76,8 +76,12 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
         lint("clippy", CLIPPY)?,
         // The client library without the dependencies of the command line. Selecting the package instead of its example
         // would give its dependencies other features, and check them all again.
-        lint("library", "clippy --locked --workspace --no-default-features --example publish -- -D warnings")?,
-        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?.with("RUSTDOCFLAGS", "-D warnings"),
+        lint(
+            "library",
+            "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
+        )?,
+        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?
+            .with("RUSTDOCFLAGS", "-D warnings"),
         xtask("python", "amqp-lint")?,
     ];
     run(root, steps)

@@ -167,7 +167,13 @@ pub(crate) fn batch(body: &str) -> MessageBatch {
 pub(crate) fn permission(namespace: &str, [configure, publish, consume]: [&[&str]; 3]) -> Option<Permission> {
     let own = |patterns: &[&str]| patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
     let namespace = namespace.to_owned();
-    Some(Permission { namespace, configure: own(configure), publish: own(publish), consume: own(consume), regex: false })
+    Some(Permission {
+        namespace,
+        configure: own(configure),
+        publish: own(publish),
+        consume: own(consume),
+        regex: false,
+    })
 }
 
 pub(crate) async fn answer<T>(answers: &mut Streaming<T>) -> Result<T> {

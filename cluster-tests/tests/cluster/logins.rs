@@ -191,7 +191,8 @@ async fn passwords(caller: &mut Caller<'_>) -> Result<()> {
     }
     caller.refused(&channel, Some(&WRONG_PASSWORD.parse()?), "authorization header").await?;
 
-    let change = SetPasswordRequest { user: "ann".to_owned(), password: NEW_PASSWORD.to_owned(), imported_hash: None };
+    let change =
+        SetPasswordRequest { user: "ann".to_owned(), password: NEW_PASSWORD.to_owned(), imported_hash: None };
     caller.admin()?.set_password(change).await?;
     caller.refused(&channel, Some(&first), "password is wrong").await?;
     let second = caller.password("ann", NEW_PASSWORD);

@@ -128,7 +128,9 @@ fn queue_rows() -> Vec<Row> {
 fn declaration_rows() -> Vec<Row> {
     let texts = |pairs: &[(&str, &'static str)]| {
         let text = |text: &'static str| Value { kind: Some(value::Kind::Text(text.into())) };
-        Some(Arguments { values: pairs.iter().map(|(name, value)| ((*name).to_owned(), text(value))).collect() })
+        Some(Arguments {
+            values: pairs.iter().map(|(name, value)| ((*name).to_owned(), text(value))).collect(),
+        })
     };
     let queue = |pairs| QueueDeclaration { durable: true, arguments: texts(pairs), ..Default::default() };
     let topic = |pairs| TopicDeclaration { arguments: texts(pairs), ..Default::default() };
@@ -145,7 +147,8 @@ fn declaration_rows() -> Vec<Row> {
     };
     let (to_own, to_other, to_any) = ([(exchange, "topic")], [(exchange, "other.topic")], [(exchange, "")]);
     let (by_own_key, by_other_key) = ([(exchange, ""), (key, "q")], [(exchange, ""), (key, "other")]);
-    let (own_alternate, other_alternate) = ([("alternate-exchange", "topic")], [("alternate-exchange", "other.topic")]);
+    let (own_alternate, other_alternate) =
+        ([("alternate-exchange", "topic")], [("alternate-exchange", "other.topic")]);
     let definition = texts(&[("dead-letter-exchange", "topic")]);
     let policy = Policy { name: "p".into(), pattern: "^none$".into(), definition, ..Default::default() };
     rows! {
@@ -414,7 +417,11 @@ async fn revoking_ends_open_streams_on_every_node_and_is_audited() {
             if way == "password" {
                 admin
                     .access()
-                    .set_password(SetPasswordRequest { user: way.into(), password: "old".into(), imported_hash: None })
+                    .set_password(SetPasswordRequest {
+                        user: way.into(),
+                        password: "old".into(),
+                        imported_hash: None,
+                    })
                     .await?;
                 caller.authorization = Some(security::basic(way, "old"));
             }
@@ -461,7 +468,9 @@ async fn revoke(admin: &Caller, user: &Caller, way: &str) -> Result<Reason> {
         "user" => drop(access.delete_user(DeleteUserRequest { name }).await?),
         // A user that has given its password may change it.
         _ => {
-            user.access().set_password(SetPasswordRequest { user: name, password: "new".into(), imported_hash: None }).await?;
+            user.access()
+                .set_password(SetPasswordRequest { user: name, password: "new".into(), imported_hash: None })
+                .await?;
         }
     }
     Ok(Reason::CredentialsInvalid)

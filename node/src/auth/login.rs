@@ -59,7 +59,9 @@ impl Login {
     #[must_use]
     pub fn renew(&self, newer: &Self) -> bool {
         let renewal = self.1.as_ref().filter(|_| newer.user_id() == self.user_id());
-        renewal.inspect(|proof| *proof.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&newer.0)).is_some()
+        renewal
+            .inspect(|proof| *proof.lock().unwrap_or_else(PoisonError::into_inner) = Arc::clone(&newer.0))
+            .is_some()
     }
 
     /// Returns the id of the user.
@@ -93,7 +95,8 @@ impl Login {
         let Some(user) = access.user(&self.0.name).filter(|user| user.id == self.0.user_id) else {
             return Err(LoginError::Invalid(format!("the user {:?} has been deleted", self.0.name)));
         };
-        let renewed = self.1.as_ref().map(|proof| Arc::clone(&proof.lock().unwrap_or_else(PoisonError::into_inner)));
+        let renewed =
+            self.1.as_ref().map(|proof| Arc::clone(&proof.lock().unwrap_or_else(PoisonError::into_inner)));
         let refusal = match &renewed.as_ref().unwrap_or(&self.0).proof {
             Proof::Password(stored_key) => {
                 let is_current =

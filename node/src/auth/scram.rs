@@ -42,7 +42,11 @@ impl Mechanism {
     #[must_use]
     pub fn verify_password(self, verifier: &ScramVerifier, password: &str) -> bool {
         if verifier.is_imported() {
-            let hashed_by = if verifier.stored_key.0.len() == digest::SHA512_OUTPUT_LEN { Self::Sha512 } else { Self::Sha256 };
+            let hashed_by = if verifier.stored_key.0.len() == digest::SHA512_OUTPUT_LEN {
+                Self::Sha512
+            } else {
+                Self::Sha256
+            };
             let salted = [&verifier.salt.0, password.as_bytes()].concat();
             return hashed_by.hash(&salted).ct_eq(&verifier.stored_key.0).into();
         }
@@ -55,7 +59,9 @@ impl Mechanism {
     pub fn verify_proof(self, verifier: &ScramVerifier, auth_message: &[u8], proof: &[u8]) -> bool {
         let signature = self.hmac(&verifier.stored_key.0, auth_message);
         let client_key: Vec<u8> = proof.iter().zip(&signature).map(|(left, right)| left ^ right).collect();
-        !verifier.is_imported() && proof.len() == signature.len() && bool::from(self.hash(&client_key).ct_eq(&verifier.stored_key.0))
+        !verifier.is_imported()
+            && proof.len() == signature.len()
+            && bool::from(self.hash(&client_key).ct_eq(&verifier.stored_key.0))
     }
 
     /// Returns the `ServerSignature` for this `AuthMessage`, which shows the client that the server has the verifier.

@@ -73,6 +73,12 @@ unary_calls! {
     bind(BindRequest) -> BindResponse = topics.bind;
     unbind(UnbindRequest) -> UnbindResponse = topics.unbind;
 
+    remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
+    discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
+    set_policy(SetPolicyRequest) -> SetPolicyResponse = declarations.set_policy;
+    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = declarations.delete_policy;
+    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = declarations.list_policies;
+
     get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
     add_node(AddNodeRequest) -> AddNodeResponse = nodes.add;
@@ -193,6 +199,9 @@ impl Service {
         failover: FailoverBy,
     ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
         let mut call = self.guard.open(context, "Consume", &mut subscribe).await?;
+        if let Err(locked) = self.check_owner(context, &subscribe.queue).await {
+            return call.responses(Err(locked));
+        }
         let requests = call.requests(requests);
         call.responses(match failover {
             FailoverBy::Client => self.consuming.consume(context, subscribe, requests).await,
@@ -210,7 +219,11 @@ impl Service {
         mut request: node::BrowseRequest,
     ) -> Result<Responses<Charged<node::BrowseResponse>>, Error> {
         let call = self.guard.open(context, "Browse", &mut request).await?;
-        call.responses(Box::pin(self.consuming.browse(context, request)).await)
+        let opening = async {
+            self.check_owner(context, &request.queue).await?;
+            self.consuming.browse(context, request).await
+        };
+        call.responses(Box::pin(opening).await)
     }
 
     /// Takes messages under lease tokens, waiting for some if the request says so.
@@ -223,7 +236,11 @@ impl Service {
         mut request: node::ReceiveRequest,
     ) -> Result<Charged<node::ReceiveResponse>, Error> {
         let call = self.guard.open(context, "Receive", &mut request).await?;
-        call.answer(self.consuming.receive(context, request)).await
+        let receiving = async {
+            self.check_owner(context, &request.queue).await?;
+            self.consuming.receive(context, request).await
+        };
+        call.answer(receiving).await
     }
 
     /// Describes the cluster as another node sees it.

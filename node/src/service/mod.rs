@@ -9,8 +9,10 @@
 mod admin;
 mod admission;
 mod calls;
+mod connections;
 mod consume;
 mod context;
+mod declarations;
 mod error;
 mod errors;
 mod failover;
@@ -23,6 +25,7 @@ mod partition;
 mod position;
 mod publish;
 mod quota;
+pub(crate) mod regex;
 mod resolver;
 mod response_size;
 mod router;
@@ -49,6 +52,7 @@ use self::{
 pub use self::{
     admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
     calls::FailoverBy,
+    connections::OpenConnection,
     context::{Origin, Principal, RequestContext},
     error::{Effect, Error, ErrorKind},
     handles::{Activities, NodeHandles},
@@ -101,10 +105,11 @@ impl Service {
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
+        let queues = QueueAdmin::new(&handles, &router, &expansion);
         Self {
             publishing: Publishing::new(&handles, &router, &expansion, &streams, &quotas),
             consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
-            queues: QueueAdmin::new(&handles, &router, &expansion),
+            queues,
             groups,
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
@@ -120,7 +125,7 @@ impl Service {
         }
     }
 
-    /// Ends streams that have lost their rights, keeps quotas, and resets passwords on request. Never returns.
+    /// Ends streams that have lost their rights, keeps quotas and policies, and resets passwords. Never returns.
     pub async fn run(self: Arc<Self>, data_dir: PathBuf) {
         tokio::join!(
             self.guard.catch_up_once(),

@@ -1,12 +1,12 @@
-//! The gRPC services `Queues`, `Topics`, `Cluster`, `Access` and `Enrollment`.
+//! The gRPC services `Queues`, `Topics`, `Declarations`, `Cluster`, `Access` and `Enrollment`.
 
 use futures::stream::BoxStream;
 use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
     node::{
-        self, access_server::Access, cluster_server::Cluster, enrollment_server::Enrollment,
-        queues_server::Queues, topics_server::Topics,
+        self, access_server::Access, cluster_server::Cluster, declarations_server::Declarations,
+        enrollment_server::Enrollment, queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -25,6 +25,9 @@ pub struct TopicsService(pub ServiceSlot);
 /// Nodes and shards.
 #[derive(Clone)]
 pub struct ClusterService(pub ServiceSlot);
+
+/// Declared queues, topics and bindings, and policies.
+pub(super) struct DeclarationsService(pub ServiceSlot);
 
 /// Users and namespaces.
 pub(super) struct AccessService(pub ServiceSlot);
@@ -69,6 +72,22 @@ unary_calls! {
         delete_group(DeleteGroupRequest) -> DeleteGroupResponse;
         get_group(GetGroupRequest) -> GetGroupResponse;
         unpark(UnparkRequest) -> UnparkResponse;
+    }
+}
+
+unary_calls! {
+    Declarations for DeclarationsService {
+        declare_queue(DeclareQueueRequest) -> DeclareQueueResponse;
+        remove_queue(RemoveQueueRequest) -> RemoveQueueResponse;
+        discard_ready(DiscardReadyRequest) -> DiscardReadyResponse;
+        declare_topic(DeclareTopicRequest) -> DeclareTopicResponse;
+        remove_topic(RemoveTopicRequest) -> RemoveTopicResponse;
+        declare_binding(DeclareBindingRequest) -> DeclareBindingResponse;
+        remove_binding(RemoveBindingRequest) -> RemoveBindingResponse;
+        list_bindings(ListBindingsRequest) -> ListBindingsResponse;
+        set_policy(SetPolicyRequest) -> SetPolicyResponse;
+        delete_policy(DeletePolicyRequest) -> DeletePolicyResponse;
+        list_policies(ListPoliciesRequest) -> ListPoliciesResponse;
     }
 }
 

@@ -9,10 +9,11 @@ mod status;
 
 use skein_proto::{
     CLUSTER_ID_METADATA,
-    limits::GRPC_MESSAGE_BYTES_MAX,
+    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     node::{
         Reason, access_server::AccessServer, broker_server::BrokerServer, cluster_server::ClusterServer,
-        enrollment_server::EnrollmentServer, queues_server::QueuesServer, topics_server::TopicsServer,
+        declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
+        queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -22,7 +23,7 @@ use tonic::{
 };
 
 use self::{
-    admin::{AccessService, EnrollmentService},
+    admin::{AccessService, DeclarationsService, EnrollmentService},
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
 };
@@ -42,8 +43,8 @@ const SHORT_CALLS_MAX: u32 = 1_024;
 #[must_use]
 pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes {
     let broker = BrokerServer::new(BrokerService(slot.clone()))
-        .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
     let same_cluster = SameCluster(identity);
     macro_rules! checked {
         ($inner:expr) => {
@@ -53,6 +54,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
     Routes::new(checked!(WithDeliveryBodies(broker)))
         .add_service(checked!(QueuesServer::new(QueuesService(slot.clone()))))
         .add_service(checked!(TopicsServer::new(TopicsService(slot.clone()))))
+        .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))

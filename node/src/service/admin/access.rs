@@ -162,8 +162,14 @@ impl AccessAdmin {
     ) -> Result<SetPasswordResponse, Error> {
         convert::check_user_name(&request.user)?;
         convert::check_password(&request.password)?;
-        let local = |SetPasswordRequest { user, password }| async move {
-            let password = self.hash(&password).await?;
+        if request.imported_hash.is_some() {
+            self.require_fourth_level("an imported hash").await?;
+        }
+        let local = |SetPasswordRequest { user, password, imported_hash }| async move {
+            let password = match imported_hash {
+                Some(hash) => Some(convert::imported_hash(&hash, &password)?),
+                None => self.hash(&password).await?,
+            };
             self.writer.change(&AccessCommand::SetPassword { user, password }).await?;
             Ok(SetPasswordResponse {})
         };
@@ -178,6 +184,9 @@ impl AccessAdmin {
     ) -> Result<SetPermissionResponse, Error> {
         convert::check_user_name(&request.user)?;
         let (namespace, permission) = convert::permission(request.permission.as_ref())?;
+        if permission.regex {
+            self.require_fourth_level("a regular expression").await?;
+        }
         let local = |SetPermissionRequest { user, .. }| async move {
             self.writer.change(&AccessCommand::SetPermission { user, namespace, permission }).await?;
             Ok(SetPermissionResponse {})
@@ -313,6 +322,11 @@ impl AccessAdmin {
     }
 
     /// An empty password stands for none.
+    /// Checked before a call is forwarded: an older leader would skip the field.
+    async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
+        crate::service::connections::require_fourth_level(&self.handles, what).await
+    }
+
     async fn hash(&self, password: &str) -> Result<Option<PasswordVerifier>, Error> {
         if password.is_empty() {
             return Ok(None);

@@ -65,6 +65,12 @@ calls! {
     "Topics/DeleteTopic": DeleteTopicRequest => DeleteTopicResponse;
     "Topics/Bind": BindRequest => BindResponse;
     "Topics/Unbind": UnbindRequest => UnbindResponse;
+    "Declarations/DeclareTopic": DeclareTopicRequest => DeclareTopicResponse;
+    "Declarations/RemoveTopic": RemoveTopicRequest => RemoveTopicResponse;
+    "Declarations/DeclareBinding": DeclareBindingRequest => DeclareBindingResponse;
+    "Declarations/RemoveBinding": RemoveBindingRequest => RemoveBindingResponse;
+    "Declarations/SetPolicy": SetPolicyRequest => SetPolicyResponse;
+    "Declarations/DeletePolicy": DeletePolicyRequest => DeletePolicyResponse;
     "Access/GetSecurity": GetSecurityRequest => GetSecurityResponse;
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
     "Cluster/AddNode": AddNodeRequest => AddNodeResponse;

@@ -3,6 +3,7 @@
 
 mod access_view;
 mod audit;
+mod declarations;
 mod local_names;
 mod open_calls;
 mod permissions;
@@ -16,12 +17,14 @@ use skein_proto::{limits, names, node::Reason, partitions};
 use self::{
     access_view::AccessView,
     audit::Audit,
+    declarations::Route,
     local_names::localize_error,
     open_calls::{OpenCall, OpenCalls},
     permissions::{Need, subject},
     rules::Use,
 };
 pub(super) use self::{
+    declarations::Enter,
     local_names::Localize,
     permissions::Rights,
     rules::{Rule, Scrape},
@@ -43,6 +46,9 @@ const RECHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The pause of a node that has started, and has found no leader of the catalog yet.
 const CATCH_UP_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// The user, and the password, of AMQP clients that were given none.
+const GUEST: &str = "guest";
 
 /// The guard of one node.
 pub(super) struct Guard {
@@ -125,6 +131,73 @@ impl Guard {
             Err(error) => return Err(self.refused(&context, "Login", error)),
         }
         Ok(context)
+    }
+
+    /// Like [`Self::authenticate`], but no credentials are ignored: these clients cannot leave them out.
+    pub(super) async fn authenticate_named(
+        &self,
+        context: RequestContext,
+        credentials: Credentials,
+        admits_guest: bool,
+    ) -> Result<RequestContext, Error> {
+        let refuse = |sentence: &str| {
+            let error = LoginError::Invalid(sentence.to_owned()).into();
+            Err(self.login_failed(&context, credentials.claimed_user(), error))
+        };
+        if credentials.claimed_user() == Some(GUEST) && !admits_guest {
+            return refuse(
+                "the user 'guest' may not log in from this address; create a user, or set amqp.guest",
+            );
+        }
+        let access = self.view.current();
+        let is_guest = matches!(&credentials, Credentials::Password { user, password } if user == GUEST && password == GUEST);
+        if is_guest && !self.view.requires_authentication(&access) && access.user(GUEST).is_none() {
+            return Ok(context);
+        }
+        if !self.view.is_in_use(&access) && !self.view.is_in_use(&*Box::pin(self.view.catch_up()).await?) {
+            return refuse(
+                "the cluster has no users; log in as 'guest' with the password 'guest', or create one",
+            );
+        }
+        let mut context = self.authenticate(context, Some(Ok(self.or_token(credentials)))).await?;
+        context.login = context.login.as_ref().map(Login::renewable);
+        Ok(context)
+    }
+
+    /// Lets the login of a connection, and all its open calls, rest on a new password or token of the same user.
+    pub(super) async fn renew(&self, context: &RequestContext, secret: String) -> Result<(), Error> {
+        let Some(login) = &context.login else { return Ok(()) };
+        let user = if login.method() == "token" { "" } else { login.name() };
+        let credentials = self.or_token(Credentials::Password { user: user.to_owned(), password: secret });
+        let newer = Box::pin(self.log_in(context, &credentials, &mut self.view.current())).await;
+        let renewed = newer.and_then(|newer| match login.renew(&newer) {
+            true => Ok(()),
+            false => Err(LoginError::Invalid("the new secret is another user's".to_owned()).into()),
+        });
+        renewed.map_err(|error| self.login_failed(context, Some(login.name()), error))
+    }
+
+    /// Clients that know only passwords send a token as one: without a user's name, or a JWT with any.
+    fn or_token(&self, credentials: Credentials) -> Credentials {
+        let is_jwt =
+            |text: &str| self.authenticator.accepts_jwt() && text.starts_with("eyJ") && text.contains('.');
+        match credentials {
+            Credentials::Password { user, password } if user.is_empty() || is_jwt(&password) => {
+                Credentials::Token(password)
+            }
+            other => other,
+        }
+    }
+
+    /// Allows publishing through a topic, given by its local name, or without one to the queue that the key names.
+    /// That holds for as long as [`Self::access`] is the state that is returned.
+    pub(super) async fn authorize_route(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        key: &[u8],
+    ) -> Result<Arc<Access>, Error> {
+        Ok(self.authorize(context, "Publish", &mut Route { topic, key }).await?.access)
     }
 
     /// Serves a unary call if it is allowed. `serve` gets the request with qualified names.
@@ -268,6 +341,7 @@ impl Guard {
             let (kind, actions, name) = match used {
                 Use::Queue(actions, name) => ("queue", actions, name),
                 Use::Topic(actions, name) => ("topic", actions, name),
+                Use::Policy(name) => ("policy", &[][..], name),
                 Use::Other(need) => {
                     needs.push(need);
                     continue;
@@ -338,7 +412,7 @@ impl Guard {
 }
 
 const fn is_in_namespace(need: &Need) -> bool {
-    matches!(need, Need::Namespace | Need::On(..))
+    matches!(need, Need::Namespace | Need::On(..) | Need::ByName(_))
 }
 
 fn credentials_missing() -> Error {

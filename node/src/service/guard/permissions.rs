@@ -5,7 +5,7 @@ use wildmatch::WildMatchPattern;
 
 use crate::{
     broker::{Access, Catalog, Role, User},
-    service::{Error, ErrorKind, Principal},
+    service::{Error, ErrorKind, Principal, regex},
 };
 
 /// `*` stands for any text. The wildcard for one character is turned off: no pattern has a control character.
@@ -34,7 +34,12 @@ pub(in crate::service) enum Need {
     Namespace,
     /// An action on a name in the call's namespace.
     On(Action, String),
+    /// To publish to the queue that a message's key names, as through AMQP's default exchange. `None`: any queue.
+    ByName(Option<String>),
 }
+
+/// The name under which RabbitMQ's permissions know the default exchange.
+const DEFAULT_EXCHANGE: &str = "amq.default";
 
 /// Whose rights apply.
 #[derive(Clone, Copy)]
@@ -86,6 +91,13 @@ impl<'a> Rights<'a> {
             Need::Secrets(account) if account == name && has_given_password => return Ok(()),
             Need::Namespace if self.may_enter(namespace) => return Ok(()),
             Need::On(action, subject) if self.may(*action, namespace, subject) => return Ok(()),
+            Need::ByName(queue) if self.may_publish_by_name(namespace, queue.as_deref()) => return Ok(()),
+            Need::ByName(Some(queue)) => {
+                format!("has no publish permission on {queue:?} in namespace {namespace:?}")
+            }
+            Need::ByName(None) => {
+                format!("has no publish permission on all queues in namespace {namespace:?}")
+            }
             Need::Secrets(account) if account == name => {
                 "must log in with its password to create a token or change the password".to_owned()
             }
@@ -106,13 +118,27 @@ impl<'a> Rights<'a> {
         Err(Error::new(ErrorKind::PermissionDenied, Reason::AccessDenied, message))
     }
 
+    fn may_publish_by_name(self, namespace: &str, queue: Option<&str>) -> bool {
+        let Self::Of(user) = self else { return false };
+        let may = |name| self.may(Action::Publish, namespace, name);
+        match user.permissions.get(namespace) {
+            Some(permission) if permission.regex => may(DEFAULT_EXCHANGE) || queue.is_some_and(may),
+            // Only a pattern for all names matches a lone star.
+            _ => may(queue.unwrap_or("*")),
+        }
+    }
+
     fn may(self, action: Action, namespace: &str, name: &str) -> bool {
         if self.has(if action == Action::Describe { Role::Monitor } else { Role::Admin }) {
             return true;
         }
         let Self::Of(user) = self else { return false };
         let Some(permission) = user.permissions.get(namespace) else { return false };
-        let any = |patterns: &[String]| patterns.iter().any(|pattern| Pattern::new(pattern).matches(name));
+        let matches = |pattern: &String| match permission.regex {
+            true => regex::compile(pattern).is_ok_and(|regex| regex.is_match(name)),
+            false => Pattern::new(pattern).matches(name),
+        };
+        let any = |patterns: &[String]| patterns.iter().any(matches);
         match action {
             Action::Describe => {
                 any(&permission.configure) || any(&permission.publish) || any(&permission.consume)
@@ -139,6 +165,22 @@ mod tests {
 
     use super::*;
     use crate::broker::Permission;
+
+    #[test]
+    fn only_rabbitmqs_permissions_know_the_default_exchange() {
+        let may = |regex, pattern: &str, queue| {
+            let mut user = User::new(UserId::new(1), "app".to_owned());
+            let permission = Permission { publish: vec![pattern.to_owned()], regex, ..Permission::default() };
+            user.permissions.insert("shop".to_owned(), permission);
+            Rights::Of(&user).may_publish_by_name("shop", queue)
+        };
+        assert!(may(true, r"^amq\.default$", Some("orders")) && may(true, ".*", None));
+        assert!(
+            may(true, "^ord", Some("orders")) && !may(true, "^ord", Some("mail")) && !may(true, "^ord", None)
+        );
+        assert!(!may(false, "amq.default", Some("orders")) && !may(false, "*.default", None));
+        assert!(may(false, "ord*", Some("orders")) && !may(false, "ord*", None) && may(false, "*", None));
+    }
 
     #[test]
     fn a_pattern_matches_whole_names_and_has_one_wildcard() {

@@ -4,9 +4,12 @@ use std::fmt::Debug;
 
 use skein_proto::node::{self, QueueSettings};
 
-use super::permissions::{
-    Action::{self, Configure, Consume, Describe, Publish},
-    Need,
+use super::{
+    declarations::route,
+    permissions::{
+        Action::{self, Configure, Consume, Describe, Publish},
+        Need,
+    },
 };
 use crate::broker::Role;
 
@@ -15,6 +18,7 @@ use crate::broker::Role;
 pub(in crate::service) enum Use<'a> {
     Queue(&'static [Action], &'a mut String),
     Topic(&'static [Action], &'a mut String),
+    Policy(&'a mut String),
     Other(Need),
 }
 
@@ -55,7 +59,7 @@ macro_rules! rules {
     (@ changes $request:ident) => { parameters($request) };
 }
 
-const ADMIN: Use<'static> = Use::Other(Need::Role(Role::Admin));
+pub(super) const ADMIN: Use<'static> = Use::Other(Need::Role(Role::Admin));
 
 rules! {
     PublishOpen |open| [Use::Queue(&[Publish], &mut open.queue)];
@@ -70,11 +74,11 @@ rules! {
 
     CreateQueueRequest changes |create| {
         let neighbour = optional(&[Describe], &mut create.colocated_with);
-        configured(&mut create.name, create.settings.as_mut()).chain(neighbour)
+        configured(&mut create.name, create.settings.as_mut(), |_| true).chain(neighbour)
     };
     UpdateQueueRequest changes |update| {
-        let sets_target = update.update_fields.iter().any(|field| field == "dead_letter_queue");
-        configured(&mut update.name, update.settings.as_mut().filter(|_| sets_target))
+        let is_set = |name: &str| update.update_fields.iter().any(|field| field == name);
+        configured(&mut update.name, update.settings.as_mut(), is_set)
     };
     DeleteQueueRequest changes |delete| [Use::Queue(&[Configure], &mut delete.name)];
     PurgeQueueRequest changes |purge| [Use::Queue(&[Configure], &mut purge.name)];
@@ -155,11 +159,12 @@ impl Rule for node::CreateUserRequest {
 
 impl Rule for node::SetPasswordRequest {
     fn uses(&mut self) -> Vec<Use<'_>> {
-        vec![Use::Other(Need::Secrets(self.user.clone()))]
+        vec![if self.imported_hash.is_some() { ADMIN } else { Use::Other(Need::Secrets(self.user.clone())) }]
     }
 
     fn change(&self) -> Option<String> {
-        Some(format!("user: {:?}, removes: {}", self.user, self.password.is_empty()))
+        let removes = self.password.is_empty() && self.imported_hash.is_none();
+        Some(format!("user: {:?}, removes: {removes}", self.user))
     }
 }
 
@@ -188,13 +193,20 @@ impl Rule for node::EnrollNodeRequest {
     }
 }
 
-/// A dead-letter queue takes messages out of one queue and puts them into another.
+/// A dead-letter queue or route takes messages out of one queue and puts them into others.
 fn configured<'a>(
     queue: &'a mut String,
     settings: Option<&'a mut QueueSettings>,
-) -> impl Iterator<Item = Use<'a>> {
-    let target = settings.and_then(|settings| optional(&[Publish], &mut settings.dead_letter_queue));
-    [Use::Queue(source_actions(target.is_some()), queue)].into_iter().chain(target)
+    is_set: impl Fn(&str) -> bool,
+) -> std::vec::IntoIter<Use<'a>> {
+    let mut uses = Vec::new();
+    if let Some(QueueSettings { dead_letter_queue, dead_letter_route, .. }) = settings {
+        uses.extend(optional(&[Publish], dead_letter_queue).filter(|_| is_set("dead_letter_queue")));
+        let onward = dead_letter_route.as_ref().filter(|_| is_set("dead_letter_route"));
+        uses.extend(onward.map(|to| Use::Other(route(&to.topic, to.key.as_deref()))));
+    }
+    uses.insert(0, Use::Queue(source_actions(!uses.is_empty()), queue));
+    uses.into_iter()
 }
 
 /// An alternate queue is a binding.

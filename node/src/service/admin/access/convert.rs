@@ -6,12 +6,15 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::{ApiToken, Catalog, Namespace, Permission, Quota, Role, User},
-    service::{Error, ErrorKind, errors},
+    broker::{ApiToken, Catalog, Namespace, PasswordVerifier, Permission, Quota, Role, User},
+    service::{Error, ErrorKind, errors, regex},
 };
 
 /// How much of a refused name or pattern an error repeats.
 const SHOWN_CHARS_MAX: usize = 40;
+
+/// The longest salt of an imported hash. RabbitMQ's have four bytes.
+const SALT_BYTES_MAX: usize = 64;
 
 pub(super) fn check_user_name(name: &str) -> Result<(), Error> {
     check_name("user", name)?;
@@ -33,6 +36,16 @@ pub(super) fn check_password(password: &str) -> Result<(), Error> {
         return Err(errors::invalid_setting(message));
     }
     Ok(())
+}
+
+pub(super) fn imported_hash(hash: &node::ImportedHash, password: &str) -> Result<PasswordVerifier, Error> {
+    if !password.is_empty() || hash.salt.len() > SALT_BYTES_MAX || ![32, 64].contains(&hash.digest.len()) {
+        return Err(errors::invalid_setting(format!(
+            "imported_hash takes the place of password, and has a salt of up to {SALT_BYTES_MAX} bytes and a digest \
+             of 32 or 64"
+        )));
+    }
+    Ok(PasswordVerifier::imported(hash.salt.to_vec(), hash.digest.to_vec()))
 }
 
 pub(super) fn role(role: i32) -> Result<Role, Error> {
@@ -58,21 +71,29 @@ pub(super) fn permission(given: Option<&node::Permission>) -> Result<(String, Pe
         given.ok_or_else(|| errors::invalid_setting("permission is absent; give one with its namespace"))?;
     check_name("namespace", &given.namespace)?;
     let permission = Permission {
-        configure: patterns("configure", &given.configure)?,
-        publish: patterns("publish", &given.publish)?,
-        consume: patterns("consume", &given.consume)?,
+        configure: patterns("configure", &given.configure, given.regex)?,
+        publish: patterns("publish", &given.publish, given.regex)?,
+        consume: patterns("consume", &given.consume, given.regex)?,
+        regex: given.regex,
     };
     Ok((given.namespace.clone(), permission))
 }
 
-fn patterns(list: &str, given: &[String]) -> Result<Vec<String>, Error> {
+fn patterns(list: &str, given: &[String], are_regex: bool) -> Result<Vec<String>, Error> {
     if given.len() > PERMISSION_PATTERNS_MAX {
         return Err(errors::invalid_setting(format!(
             "{list} has {} patterns, and {PERMISSION_PATTERNS_MAX} is the most; let * stand for what names differ in",
             given.len()
         )));
     }
-    if let Some(invalid) = given.iter().find(|pattern| !limits::is_valid_name(pattern)) {
+    if are_regex {
+        if given.iter().any(String::is_empty) {
+            return Err(errors::invalid_setting(format!(
+                "{list} has an empty expression; write .* for all names"
+            )));
+        }
+        given.iter().try_for_each(|pattern| regex::compile(pattern).map(drop))?;
+    } else if let Some(invalid) = given.iter().find(|pattern| !limits::is_valid_name(pattern)) {
         let shown: String = invalid.chars().take(SHOWN_CHARS_MAX).collect();
         return Err(errors::invalid_setting(format!(
             "{shown:?} cannot be a pattern in {list}: use 1 to {NAME_BYTES_MAX} bytes without control characters, in \
@@ -90,8 +111,8 @@ pub(in crate::service) fn describe_user(user: &User) -> node::User {
         Role::Admin => node::Role::Admin,
     };
     let permissions = user.permissions.iter().map(|(namespace, permission)| {
-        let Permission { configure, publish, consume } = permission.clone();
-        node::Permission { namespace: namespace.clone(), configure, publish, consume }
+        let Permission { configure, publish, consume, regex } = permission.clone();
+        node::Permission { namespace: namespace.clone(), configure, publish, consume, regex }
     });
     node::User {
         name: user.name.clone(),

@@ -1,0 +1,114 @@
+//! The calls of listeners whose clients log in once for a connection, and stay in one namespace.
+
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture},
+};
+use skein_proto::{features::FeatureLevel, ids::ShardId, node::Reason};
+
+use super::{
+    Error, ErrorKind, NodeHandles, RequestContext, Service, guard::Enter, resolver::Resolver,
+    shards::LocalShards,
+};
+use crate::auth::Credentials;
+
+/// A connection that has been admitted to its namespace.
+pub struct OpenConnection(BoxFuture<'static, Error>);
+
+impl OpenConnection {
+    /// Resolves, once, when the client loses its login or its namespace. Can be cancelled.
+    pub async fn revoked(&mut self) -> Error {
+        (&mut self.0).await
+    }
+}
+
+impl Service {
+    /// Like [`Self::authenticate`], for protocols whose clients always name a user. Where no login is required, `guest`
+    /// with the password `guest` is anonymous. Without a user's name, the password is an API token or a JWT.
+    ///
+    /// # Errors
+    /// When the credentials are wrong, or name `guest` where the listener does not admit it.
+    pub async fn log_in(
+        &self,
+        context: RequestContext,
+        credentials: Credentials,
+        admits_guest: bool,
+    ) -> Result<RequestContext, Error> {
+        self.guard.authenticate_named(context, credentials, admits_guest).await
+    }
+
+    /// Replaces the password or token on which the login of a connection rests.
+    ///
+    /// # Errors
+    /// When the secret is wrong, or another user's.
+    pub async fn renew_login(&self, context: &RequestContext, secret: String) -> Result<(), Error> {
+        self.guard.renew(context, secret).await
+    }
+
+    /// Admits a connection to the namespace of its context.
+    ///
+    /// # Errors
+    /// When the user has no permission there, there is no such namespace, or the feature level is too low.
+    pub async fn open_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
+        require_fourth_level(&self.handles, "this protocol").await?;
+        let call = self.guard.open(context, "Connect", &mut Enter).await?;
+        let revoked = call.answer(future::pending::<Result<Error, Error>>());
+        Ok(OpenConnection(revoked.map(|ended| ended.unwrap_or_else(|cause| cause)).fuse().boxed()))
+    }
+
+    /// Deletes the queues that are exclusive to a connection.
+    pub async fn close_connection(&self, context: &RequestContext) {
+        self.declarations.release(context).await;
+    }
+
+    /// Returns why publishes wait now, if they do.
+    #[must_use]
+    pub fn pressure(&self) -> Option<&'static str> {
+        let admission = &self.handles.admission;
+        if self.is_short_of_disk() {
+            Some("low on disk")
+        } else {
+            (admission.in_flight_bytes() >= admission.budget_bytes() as usize).then_some("low on memory")
+        }
+    }
+
+    /// Whether this node reaches no quorum of the cluster's nodes.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        let voters = self.handles.groups.catalog().voters();
+        let health = self.handles.sightings.borrow();
+        voters.iter().filter(|voter| health.reachable.contains(voter)).count() <= voters.len() / 2
+    }
+
+    /// Whether a shard's leader, or half of the reachable nodes, is below the disk watermark.
+    fn is_short_of_disk(&self) -> bool {
+        let (mut low, reachable) = {
+            let health = self.handles.sightings.borrow();
+            (health.low_on_disk.clone(), health.reachable.len())
+        };
+        low.extend(self.handles.disk.borrow().is_low.then_some(self.handles.node));
+        if low.is_empty() {
+            return false;
+        }
+        let shards = LocalShards::new(&self.handles);
+        let mut leaders =
+            (1..=self.handles.shard_count).filter_map(|shard| shards.leader_of(ShardId::new(shard)));
+        2 * low.len() >= reachable || leaders.any(|leader| low.contains(&leader))
+    }
+}
+
+/// Refuses `what` unless the cluster has feature level 4.
+pub(super) async fn require_fourth_level(handles: &NodeHandles, what: &str) -> Result<(), Error> {
+    let level = || handles.groups.catalog().replica().with_catalog(|catalog| catalog.feature_level());
+    if level() < FeatureLevel::FOURTH {
+        Box::pin(Resolver::new(handles).catch_up_catalog()).await;
+    }
+    if level() >= FeatureLevel::FOURTH {
+        return Ok(());
+    }
+    let message = format!(
+        "{what} needs feature level 4, and the cluster has {}; upgrade every node, and see skein cluster status",
+        level()
+    );
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
+}

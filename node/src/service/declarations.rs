@@ -1,0 +1,185 @@
+//! The calls of `Declarations` that need more than a rule of the guard: reserved names, and exclusive queues.
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use skein_proto::{
+    names::{self, RESERVED_PREFIX},
+    node::{self, Reason},
+};
+
+use super::{Error, ErrorKind, RequestContext, Service, guard::Localize as _, resolver::Resolver};
+use crate::broker::Catalog;
+
+impl Service {
+    /// Serves a [`node::DeclareQueueRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn declare_queue(
+        &self,
+        context: &RequestContext,
+        mut request: node::DeclareQueueRequest,
+    ) -> Result<node::DeclareQueueResponse, Error> {
+        let is_named_here = request.name.is_empty() && request.declaration.is_some();
+        if is_named_here {
+            let random = self.handles.connections.env().random();
+            let bytes = [random.u64().to_le_bytes(), random.u64().to_le_bytes()].concat();
+            request.name = format!("{RESERVED_PREFIX}gen-{}", URL_SAFE_NO_PAD.encode(bytes));
+        }
+        let serve = async |request: node::DeclareQueueRequest| {
+            if request.declaration.is_some() && !is_named_here {
+                self.refuse_reserved(&request.name).await?;
+            }
+            Box::pin(self.declarations.declare(context, request)).await
+        };
+        let mut declared = self.guard.unary(context, "DeclareQueue", request, serve).await?;
+        declared.name.localize();
+        Ok(declared)
+    }
+
+    /// Serves a [`node::DeclareTopicRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn declare_topic(
+        &self,
+        context: &RequestContext,
+        request: node::DeclareTopicRequest,
+    ) -> Result<node::DeclareTopicResponse, Error> {
+        // The default exchange always exists.
+        if request.name.is_empty() && request.declaration.is_none() {
+            return Ok(node::DeclareTopicResponse::default());
+        }
+        refuse_default(&request.name)?;
+        let serve = |request| Box::pin(self.topics.declare(context, request));
+        self.guard.unary(context, "DeclareTopic", request, serve).await
+    }
+
+    /// Serves a [`node::RemoveTopicRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn remove_topic(
+        &self,
+        context: &RequestContext,
+        request: node::RemoveTopicRequest,
+    ) -> Result<node::RemoveTopicResponse, Error> {
+        refuse_default(&request.name)?;
+        let serve = |request| Box::pin(self.topics.remove(context, request));
+        self.guard.unary(context, "RemoveTopic", request, serve).await
+    }
+
+    /// Serves a [`node::DeclareBindingRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn declare_binding(
+        &self,
+        context: &RequestContext,
+        request: node::DeclareBindingRequest,
+    ) -> Result<node::DeclareBindingResponse, Error> {
+        check_ends(request.binding.as_ref())?;
+        let serve = async |request: node::DeclareBindingRequest| {
+            self.check_destination(context, request.binding.as_ref()).await?;
+            Box::pin(self.topics.declare_binding(context, request)).await
+        };
+        self.guard.unary(context, "DeclareBinding", request, serve).await
+    }
+
+    /// Serves a [`node::RemoveBindingRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn remove_binding(
+        &self,
+        context: &RequestContext,
+        request: node::RemoveBindingRequest,
+    ) -> Result<node::RemoveBindingResponse, Error> {
+        check_ends(request.binding.as_ref())?;
+        let serve = async |request: node::RemoveBindingRequest| {
+            self.check_destination(context, request.binding.as_ref()).await?;
+            Box::pin(self.topics.remove_binding(context, request)).await
+        };
+        self.guard.unary(context, "RemoveBinding", request, serve).await
+    }
+
+    /// Lists the bindings of the topics that the caller may know of.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn list_bindings(
+        &self,
+        context: &RequestContext,
+        request: node::ListBindingsRequest,
+    ) -> Result<node::ListBindingsResponse, Error> {
+        let serve = |mut request: node::ListBindingsRequest| {
+            if request.source.is_empty() {
+                request.source = names::qualify(&context.namespace, "");
+            }
+            Box::pin(self.topics.list_bindings(context, request))
+        };
+        let mut page = self.guard.unary(context, "ListBindings", request, serve).await?;
+        for binding in &mut page.bindings {
+            binding.source.localize();
+            binding.destination.localize();
+        }
+        Ok(page)
+    }
+
+    /// Refuses a queue, given by its qualified name, that is exclusive to another connection.
+    pub(super) async fn check_owner(&self, context: &RequestContext, queue: &str) -> Result<(), Error> {
+        let is_known = self
+            .with_catalog(|catalog| catalog.queue(queue).is_some() || catalog.partitions(queue).is_some());
+        if is_known && self.declarations.check_owner(context, queue).is_ok() {
+            return Ok(());
+        }
+        // It may have been declared, or deleted, through another node a moment ago.
+        Box::pin(Resolver::new(&self.handles).catch_up_catalog()).await;
+        self.declarations.check_owner(context, queue)
+    }
+
+    async fn check_destination(
+        &self,
+        context: &RequestContext,
+        binding: Option<&node::DeclaredBinding>,
+    ) -> Result<(), Error> {
+        match binding.filter(|binding| !binding.to_topic) {
+            Some(binding) => self.check_owner(context, &binding.destination).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Refuses to create a queue with a reserved name. One that exists may be declared again.
+    async fn refuse_reserved(&self, qualified: &str) -> Result<(), Error> {
+        let exists = |catalog: &Catalog| catalog.queue(qualified).is_some();
+        let name = names::local(qualified);
+        if !name.starts_with(RESERVED_PREFIX) || self.with_catalog(exists) {
+            return Ok(());
+        }
+        Box::pin(Resolver::new(&self.handles).catch_up_catalog()).await;
+        if self.with_catalog(exists) {
+            return Ok(());
+        }
+        Err(reserved(format!("queue name '{name}' contains reserved prefix '{RESERVED_PREFIX}*'")))
+    }
+
+    fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        self.handles.groups.catalog().replica().with_catalog(read)
+    }
+}
+
+fn check_ends(binding: Option<&node::DeclaredBinding>) -> Result<(), Error> {
+    let Some(binding) = binding else { return Ok(()) };
+    refuse_default(&binding.source)?;
+    if binding.to_topic { refuse_default(&binding.destination) } else { Ok(()) }
+}
+
+fn refuse_default(topic: &str) -> Result<(), Error> {
+    if topic.is_empty() {
+        return Err(reserved("operation not permitted on the default exchange".to_owned()));
+    }
+    Ok(())
+}
+
+fn reserved(message: String) -> Error {
+    Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
+}
