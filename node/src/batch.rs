@@ -13,7 +13,7 @@ use skein_proto::limits;
 
 pub use self::{allowances::Allowances, fields::Fields};
 use self::{
-    runs::{DeliveryFields, Runs},
+    runs::{DeliveryFields, Facts, Runs},
     wire::{MESSAGE_TAG, skip, take_delimited, take_message, take_tag, take_varint},
 };
 use crate::broker::BatchRun;
@@ -158,12 +158,12 @@ pub fn check_with(
                 return Err(BatchError::MessageTooLarge { position, bytes: message.len(), bytes_max });
             }
         }
-        let (mut delivery, is_from_amqp) =
+        let (mut delivery, facts) =
             check_message(message, allowances.is_dead_letter).ok_or(BatchError::Malformed { position })?;
         if limits.by_key {
             delivery.key_slot = key_slot(Fields::of(message).key());
         }
-        delivery.admit(limits, allowances, is_from_amqp, position)?;
+        delivery.admit(limits, allowances, facts, position)?;
         runs.push(delivery, before - rest.len());
         position += 1;
     }
@@ -256,9 +256,23 @@ pub fn single(message: &[u8], more_fields: &[u8]) -> Bytes {
     batch.into()
 }
 
-/// Returns what a message says about its delivery, and whether it has properties of AMQP.
-fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryFields, bool)> {
+/// Returns a checked message without the fields of feature level 4 and later. Older versions did not check them.
+#[must_use]
+pub fn without_later_fields(mut rest: &[u8]) -> Vec<u8> {
+    let mut kept = Vec::with_capacity(rest.len());
+    loop {
+        let before = rest;
+        let Some((field, wire_type)) = take_tag(&mut rest) else { return kept };
+        if skip(&mut rest, wire_type).is_some() && field <= FIELD_PRIORITY {
+            kept.extend_from_slice(&before[..before.len() - rest.len()]);
+        }
+    }
+}
+
+/// Returns what a message says about its delivery, and what else decides whether it is accepted.
+fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryFields, Facts)> {
     let mut delivery = DeliveryFields::default();
+    let mut facts = Facts::default();
     let mut amqp_properties = &[][..];
     while !rest.is_empty() {
         let (field, wire_type) = take_tag(&mut rest)?;
@@ -274,7 +288,10 @@ fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryField
             // A version that did not know the later fields may have accepted it, and it would hold up all behind it.
             (_, wire_type) if is_dead_letter => skip(&mut rest, wire_type)?,
             (FIELD_TOPIC, 2) => check_string(take_delimited(&mut rest)?)?,
-            (FIELD_EXTRA_KEYS, 2) => drop(take_delimited(&mut rest)?),
+            (FIELD_EXTRA_KEYS, 2) => {
+                take_delimited(&mut rest)?;
+                facts.extra_key_count += 1;
+            }
             (FIELD_AMQP_PROPERTIES, 2) => amqp_properties = take_delimited(&mut rest)?,
             (FIELD_DEATHS, 2) => check_death(take_delimited(&mut rest)?)?,
             (field, _) if field <= FIELD_DEATHS => return None,
@@ -282,12 +299,12 @@ fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryField
         }
     }
     if amqp_properties.is_empty() {
-        return Some((delivery, false));
+        return Some((delivery, facts));
     }
     // AMQP consumers get these bytes as they are.
     let is_sound = amqp_properties.len() <= AMQP_PROPERTY_BYTES_MAX
         && skein_amqp::Properties::parse(amqp_properties).is_some();
-    is_sound.then_some((delivery, true))
+    is_sound.then_some((delivery, Facts { is_from_amqp: true, ..facts }))
 }
 
 /// A `Death`: fields 1, 2 and 5 are strings, 6 is bytes, and the others up to 8 are numbers.

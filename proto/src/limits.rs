@@ -63,6 +63,9 @@ pub const QUEUE_GROUPS_MAX: usize = 1_024;
 /// The longest lease, and the longest delay of a returned message, in milliseconds: one day.
 pub const SETTLE_DURATION_MS_MAX: u32 = 24 * 60 * 60 * 1_000;
 
+/// The most extra keys of a message: AMQP's CC and BCC. Each is matched with the bindings of every topic on its way.
+pub const EXTRA_KEYS_MAX: usize = 1_000;
+
 /// The highest priority of a message.
 pub const PRIORITY_MAX: u8 = 9;
 

@@ -36,7 +36,11 @@ impl Allowances {
     }
 
     pub(super) const fn delay_ms_max(self, is_from_amqp: bool) -> u64 {
-        if self.is_level_four && is_from_amqp { limits::LONG_DELAY_MS_MAX } else { limits::DELAY_MS_MAX }
+        if self.is_level_four && (is_from_amqp || self.is_dead_letter) {
+            limits::LONG_DELAY_MS_MAX
+        } else {
+            limits::DELAY_MS_MAX
+        }
     }
 
     /// Returns the highest priority that is not refused.
@@ -128,6 +132,10 @@ mod tests {
             let check = |allowances| check_with(&single(junk, &[]), &MessageLimits::up_to(100), allowances);
             assert_eq!(check(FOURTH), Err(BatchError::Malformed { position: 0 }), "{junk:?}");
             assert!(check(DEAD).is_ok(), "{junk:?}");
+            assert_eq!(
+                crate::batch::without_later_fields(&[junk, &[0x12, 1, b'k']].concat()),
+                [0x12, 1, b'k']
+            );
         }
     }
 }

@@ -1,7 +1,7 @@
 //! Reads fields of an encoded message without decoding it.
 
 use super::{
-    FIELD_AMQP_PROPERTIES, FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
+    FIELD_AMQP_PROPERTIES, FIELD_EXTRA_KEYS, FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
     wire::{skip, take_delimited, take_tag},
 };
 
@@ -21,6 +21,11 @@ impl<'a> Fields<'a> {
     #[must_use]
     pub fn key(&self) -> &'a [u8] {
         delimited(self.0).filter(|(field, _)| *field == FIELD_KEY).last().map_or(&[], |(_, key)| key)
+    }
+
+    /// Returns the further keys by which declared bindings match it.
+    pub fn extra_keys(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
+        delimited(self.0).filter(|(field, _)| *field == FIELD_EXTRA_KEYS).map(|(_, key)| key)
     }
 
     /// Returns its id; empty if it has none.

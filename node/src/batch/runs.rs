@@ -16,21 +16,30 @@ pub(super) struct DeliveryFields {
     pub(super) key_slot: u16,
 }
 
+/// What else decides whether a message is accepted.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Facts {
+    pub(super) is_from_amqp: bool,
+    pub(super) extra_key_count: u64,
+}
+
 impl DeliveryFields {
     /// Checks the numbers, and lowers the priority to the highest that the queue tells apart.
     pub(super) fn admit(
         &mut self,
         limits: &MessageLimits,
         allowances: Allowances,
-        is_from_amqp: bool,
+        facts: Facts,
         position: usize,
     ) -> Result<(), BatchError> {
+        let Facts { is_from_amqp, extra_key_count } = facts;
         let delay_ms_max = allowances.delay_ms_max(is_from_amqp);
         let bounds = [
             ("ttl_ms", self.ttl_ms, delay_ms_max),
             ("deliver_at_ms", self.deliver_at_ms, limits.deliver_at_ms_max),
             ("delay_ms", self.delay_ms, delay_ms_max),
             ("priority", self.priority, allowances.accepted_priority_max(is_from_amqp).into()),
+            ("a count of extra_keys of", extra_key_count, limits::EXTRA_KEYS_MAX as u64),
         ];
         if let Some((field, value, value_max)) =
             bounds.into_iter().find(|(_, value, value_max)| value > value_max)

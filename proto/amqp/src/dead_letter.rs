@@ -10,8 +10,8 @@ use skein_proto::{
 };
 
 use crate::{
-    Field, Properties,
-    published::{CC, parse_expiration},
+    Field, Properties, SHORT_STRING_BYTES_MAX,
+    published::{CC, DELAY, for_consumers, parse_delay, parse_expiration},
     table::{put_entry, put_long, put_number},
 };
 
@@ -34,7 +34,8 @@ pub fn record_death(message: &mut Message, queue: &str, reason: &str, time_ms: u
             reason: reason.to_owned(),
             count: 1,
             time_ms,
-            topic: message.topic.clone(),
+            // A native client can write anything there.
+            topic: message.topic[..message.topic.floor_char_boundary(SHORT_STRING_BYTES_MAX)].to_owned(),
             keys: visible_keys(message, properties),
             ttl_ms,
             is_first: message.deaths.is_empty(),
@@ -48,6 +49,16 @@ pub fn record_death(message: &mut Message, queue: &str, reason: &str, time_ms: u
     if message.deaths.len() > DEATHS_MAX {
         let oldest = message.deaths.iter().rposition(|death| !death.is_first).unwrap_or(DEATHS_MAX);
         message.deaths.remove(oldest);
+    }
+}
+
+/// Delays a dead letter by its header `x-delay`, as a delayed exchange does with what is published to it.
+pub fn delay_by_header(message: &mut Message) {
+    let Some(properties) = Properties::locate(&message.amqp_properties) else { return };
+    let delay = properties.headers.unwrap_or_default().get(DELAY);
+    if let Some(delay_ms @ 1..) = delay.and_then(|delay| parse_delay(delay).ok()) {
+        message.amqp_properties = for_consumers(properties, delay_ms).into();
+        message.delay_ms = delay_ms;
     }
 }
 

@@ -168,6 +168,9 @@ impl<'a> Outgoing<'a> {
     ) -> Vec<u8> {
         let stored = &self.stored;
         let bytes_max = framing.property_bytes_max() - NATIVE_PROPERTY_BYTES_MAX;
+        if entries.len() > bytes_max {
+            entries.clear();
+        }
         let unfit = SHORT_FIELDS.into_iter().filter(|(field, _)| self.short(*field).is_none());
         // `x-death` tells the same.
         let is_hidden = |name: &[u8]| stored.has_deaths() && name.starts_with(HEADER_PREFIX.as_bytes());

@@ -4,7 +4,7 @@ use std::{borrow::Cow, io::Write as _};
 
 use bytes::{BufMut, Bytes};
 use prost::encoding::{encode_varint, encoded_len_varint};
-use skein_proto::limits::LONG_DELAY_MS_MAX;
+use skein_proto::limits::{EXTRA_KEYS_MAX, LONG_DELAY_MS_MAX};
 
 use crate::{
     Code, Exception, Field, Properties, Publish, Table, frame::PUBLISH, stored::field, table::put_number,
@@ -15,7 +15,7 @@ pub(crate) const CC: &[u8] = b"CC";
 const BCC: &[u8] = b"BCC";
 
 /// The header by which a delayed exchange delays a message.
-const DELAY: &[u8] = b"x-delay";
+pub(crate) const DELAY: &[u8] = b"x-delay";
 
 /// The tag of `MessageBatch.messages`.
 const ENTRY_TAG: u8 = 0x0a;
@@ -65,7 +65,7 @@ impl Published {
     /// Checks the properties. `is_delayed` tells whether the exchange delays messages by `x-delay`.
     ///
     /// # Errors
-    /// If the expiration or the delay is invalid, or CC or BCC is no array.
+    /// If the expiration or the delay is invalid, or CC or BCC is no array or too long.
     pub fn prepare(&self, is_delayed: bool) -> Result<Prepared<'_>, Exception> {
         self.check(is_delayed).map_err(|exception| exception.during(PUBLISH.0, PUBLISH.1))
     }
@@ -92,7 +92,12 @@ impl Published {
         } else {
             Cow::Borrowed(&self.properties[..])
         };
-        Ok(Prepared { message: self, properties, encoded, has_extra_keys, ttl_ms, delay_ms })
+        let prepared = Prepared { message: self, properties, encoded, has_extra_keys, ttl_ms, delay_ms };
+        if has_extra_keys && prepared.extra_keys().count() > EXTRA_KEYS_MAX {
+            let explanation = format!("invalid message: CC and BCC have more than {EXTRA_KEYS_MAX} keys");
+            return Err(Exception::new(Code::PreconditionFailed, explanation));
+        }
+        Ok(prepared)
     }
 
     pub(crate) fn properties_without_bcc(&self) -> Cow<'_, [u8]> {
@@ -193,7 +198,7 @@ impl<'a> Prepared<'a> {
 
 /// Returns the properties without BCC. A delay is negated, so that a message that is published again is not delayed
 /// again.
-fn for_consumers(properties: Properties<'_>, delay_ms: u64) -> Vec<u8> {
+pub(crate) fn for_consumers(properties: Properties<'_>, delay_ms: u64) -> Vec<u8> {
     let mut entries = Vec::new();
     for (name, _, entry) in properties.headers.unwrap_or_default().entries() {
         match name {
@@ -231,7 +236,7 @@ pub(crate) fn parse_expiration(text: &[u8]) -> Result<u64, Exception> {
 }
 
 /// Reads `x-delay`, in milliseconds. What is no positive number means no delay.
-fn parse_delay(value: Field<'_>) -> Result<u64, Exception> {
+pub(crate) fn parse_delay(value: Field<'_>) -> Result<u64, Exception> {
     let ms = match value {
         Field::Integer(ms) => u64::try_from(ms).unwrap_or(0),
         Field::Number(ms) => ms as u64,
