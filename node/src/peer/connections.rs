@@ -128,6 +128,12 @@ impl Connections {
         probe::connect(self.env.network().as_ref(), address, within).await.is_some()
     }
 
+    /// Whether no process answers at a node's address. One that takes a connection and says nothing is not gone.
+    pub async fn is_gone(&self, node: NodeId, within: Duration) -> bool {
+        let Some(address) = self.address(node) else { return false };
+        probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::Probed::Gone
+    }
+
     /// Returns the nodes of the cluster, now and whenever they change.
     #[must_use]
     pub fn members(&self) -> watch::Receiver<Members> {

@@ -19,7 +19,10 @@ pub use self::{
     server::{ForwardHandler, ForwardService, IncomingCall},
 };
 use skein_proto::limits::GRPC_MESSAGE_BYTES_MAX;
-pub use skein_proto::peer::{ProposeAccessRequest, ProposeAccessResponse};
+pub use skein_proto::peer::{
+    ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, ProposeAccessRequest, ProposeAccessResponse,
+    QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
+};
 
 /// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.
 pub const FRAMES_BYTES_MAX: usize = GRPC_MESSAGE_BYTES_MAX + (1 << 20);

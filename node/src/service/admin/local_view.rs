@@ -134,5 +134,6 @@ fn describe_group(queue: &Queue, group: &Group) -> GroupInfo {
         delayed_messages: 0,
         consumers: 0,
         ready_messages: 0,
+        delivered_total: 0,
     }
 }

@@ -5,10 +5,12 @@ mod arguments;
 mod catalog_writer;
 mod cluster;
 mod cluster_view;
+mod declarations;
 mod enrollment;
 mod groups;
 mod local_view;
 mod nodes;
+pub(super) mod policies;
 mod queues;
 mod retry;
 mod security;
@@ -18,10 +20,12 @@ mod topics;
 pub(super) use self::{
     access::{AccessAdmin, describe_user},
     cluster::ClusterAdmin,
+    declarations::QueueDeclarations,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
     local_view::LocalView,
     nodes::NodeAdmin,
+    policies::PolicyAdmin,
     queues::QueueAdmin,
     security::SecurityAdmin,
     topics::TopicAdmin,

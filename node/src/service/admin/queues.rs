@@ -145,7 +145,8 @@ impl QueueAdmin {
         let given = request.settings.unwrap_or_default();
         let names_parking = given.park_ms != 0 || given.drop_exhausted;
         let mut settings = settings::check(&request.name, given)?;
-        if let Some(existing) = self.known_parts(&request.name).first().filter(|_| !names_parking) {
+        if let Some(existing) = known_parts(&self.resolver, &request.name).first().filter(|_| !names_parking)
+        {
             // Clients that know nothing of parking declare their queues at each start, whatever an operator has set.
             settings.park_ms = existing.settings.park_ms;
             settings.drop_exhausted = existing.settings.drop_exhausted;
@@ -169,6 +170,13 @@ impl QueueAdmin {
                         other.shard,
                     ));
                 }
+                false
+            }
+            // Nobody can give a declaration here, so it makes no difference.
+            CatalogOutcome::ExistsDifferent { settings: existing, .. }
+                if colocated_with.is_empty()
+                    && settings::to_wire(&existing) == settings::to_wire(&settings) =>
+            {
                 false
             }
             CatalogOutcome::NotFound => {
@@ -212,7 +220,7 @@ impl QueueAdmin {
         let name = request.name;
         let given = request.settings.unwrap_or_default();
         for _ in 0..UPDATES_MAX {
-            let expected = match self.known_parts(&name).into_iter().next() {
+            let expected = match known_parts(&self.resolver, &name).into_iter().next() {
                 Some(first) => first.settings,
                 None => return Err(errors::queue_not_found(&name)),
             };
@@ -247,7 +255,7 @@ impl QueueAdmin {
         let queue = (request.queue_id != 0).then(|| QueueId::new(request.queue_id));
         let catalog = self.handles.groups.catalog().replica();
         let was_bound = catalog.with_catalog(|catalog| catalog.is_bound(&request.name));
-        let parts = self.known_parts(&request.name);
+        let parts = known_parts(&self.resolver, &request.name);
         let command = CatalogCommand::DeleteQueue { name: request.name.clone(), queue };
         match self.catalog.propose(&command).await? {
             CatalogOutcome::Deleted { .. } => {
@@ -305,19 +313,10 @@ impl QueueAdmin {
         }
     }
 
-    /// Returns the queue of this name, or its partitions; empty if there is none.
-    fn known_parts(&self, name: &str) -> Vec<QueueRef> {
-        let names = match self.resolver.known_partitions(name) {
-            Some(count) => (0..count).map(|partition| partitions::name(name, partition)).collect(),
-            None => vec![name.to_owned()],
-        };
-        names.iter().filter_map(|name| self.resolver.known_queue(name)).collect()
-    }
-
     /// Waits until a queue and all its partitions are open with the settings in this node's catalog, and describes it.
     /// Fails if the queue has been deleted since.
     async fn wait_all_open(&self, context: &RequestContext, name: &str) -> Result<QueueInfo, Error> {
-        let parts = self.known_parts(name);
+        let parts = known_parts(&self.resolver, name);
         future::try_join_all(parts.iter().map(|part| self.wait_open(part))).await?;
         let described = match &parts[..] {
             [queue] if queue.name == name => Some(self.view.describe(context, queue).await),
@@ -408,6 +407,15 @@ impl QueueAdmin {
             outcome => unreachable!("creating or changing a queue came out as {outcome:?}"),
         }
     }
+}
+
+/// Returns the queue of this name, or its partitions; empty if there is none.
+pub(super) fn known_parts(resolver: &Resolver, name: &str) -> Vec<QueueRef> {
+    let names = match resolver.known_partitions(name) {
+        Some(count) => (0..count).map(|partition| partitions::name(name, partition)).collect(),
+        None => vec![name.to_owned()],
+    };
+    names.iter().filter_map(|name| resolver.known_queue(name)).collect()
 }
 
 fn still_open(name: &str) -> Error {

@@ -136,6 +136,7 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
             && other.filter.is_none(),
         filter: one.filter.or(other.filter),
         delayed_messages: one.delayed_messages + other.delayed_messages,
+        delivered_total: one.delivered_total + other.delivered_total,
         ready_messages: one.ready_messages + other.ready_messages,
     }
 }

@@ -1,0 +1,138 @@
+//! Counts, renews, empties and retires a queue on the leader of its shard.
+
+use skein_proto::{
+    ids::{Offset, QueueId},
+    names::DEFAULT_GROUP,
+    node::Reason,
+};
+
+use super::refusals;
+use crate::{
+    broker::{Command, Outcome, Position, Queue},
+    peer::forward::{QueueUse, UseQueueRequest, UseQueueResponse},
+    service::{
+        Error, ErrorKind, NodeHandles, RequestContext, errors,
+        forwarding::Call,
+        resolver::{QueueRef, Resolver},
+        router::Router,
+        shards::LocalShards,
+    },
+    shard,
+};
+
+impl Call for UseQueueRequest {
+    const METHOD: &'static str = "Declarations/UseQueue";
+    type Response = UseQueueResponse;
+}
+
+/// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it from
+/// the catalog then.
+pub(super) struct ShardCalls {
+    router: Router,
+    resolver: Resolver,
+    shards: LocalShards,
+}
+
+impl ShardCalls {
+    pub(super) fn new(handles: &NodeHandles, router: &Router) -> Self {
+        Self { router: router.clone(), resolver: Resolver::new(handles), shards: LocalShards::new(handles) }
+    }
+
+    /// Makes a call on a queue, whose name and id it fills in.
+    pub(super) async fn call(
+        &self,
+        context: &RequestContext,
+        queue: &QueueRef,
+        request: UseQueueRequest,
+    ) -> Result<UseQueueResponse, Error> {
+        let request = UseQueueRequest { name: queue.name.clone(), queue_id: queue.id.get(), ..request };
+        let local = |request| async move {
+            self.use_here(queue, &request).await.map_err(|error| self.explain(queue, error))
+        };
+        self.router.on_shard(context, queue.shard, request, local).await
+    }
+
+    /// Serves the call of another node.
+    pub(super) async fn serve(
+        &self,
+        context: &RequestContext,
+        request: UseQueueRequest,
+    ) -> Result<UseQueueResponse, Error> {
+        let id = QueueId::new(request.queue_id);
+        let known = || self.resolver.known_queue(&request.name).filter(|queue| queue.id == id);
+        if known().is_none() && !self.resolver.catch_up_catalog().await {
+            return Err(errors::catalog_behind(&request.name));
+        }
+        let queue = known().ok_or_else(|| refusals::not_found(&request.name))?;
+        self.call(context, &queue, request).await
+    }
+
+    async fn use_here(&self, queue: &QueueRef, request: &UseQueueRequest) -> Result<UseQueueResponse, Error> {
+        self.shards.open(queue).await?;
+        let delivery = self.shards.delivery(queue.shard).await?;
+        let refused = |error| from_ready(error, &queue.name);
+        let ready_messages = match request.action() {
+            action @ (QueueUse::Count | QueueUse::Renew) => {
+                let counts = delivery.ready_counts(queue.id, action == QueueUse::Renew).await;
+                let shard::ReadyCounts { ready_messages, consumers } = counts.map_err(refused)?;
+                let next_offset = self.read(queue, Queue::next_offset).unwrap_or(Offset::ZERO).get();
+                return Ok(UseQueueResponse { ready_messages, consumers, next_offset });
+            }
+            QueueUse::Discard => {
+                self.ensure_default_group(queue).await?;
+                delivery.discard_ready(queue.id, Offset::new(request.before_offset)).await
+            }
+            QueueUse::Retire => {
+                delivery
+                    .retire(queue.id, shard::RetireIf { unused: request.if_unused, empty: request.if_empty })
+                    .await
+            }
+        };
+        Ok(UseQueueResponse {
+            ready_messages: ready_messages.map_err(refused)?,
+            ..UseQueueResponse::default()
+        })
+    }
+
+    /// A queue that was created natively gets the group on first use.
+    async fn ensure_default_group(&self, queue: &QueueRef) -> Result<(), Error> {
+        if self.shards.find_group(queue, DEFAULT_GROUP).is_ok() {
+            return Ok(());
+        }
+        let name = DEFAULT_GROUP.to_owned();
+        let create =
+            Command::CreateGroup { queue: queue.id, name, start: Position::First, filter: Vec::new() };
+        match self.shards.propose(queue, create).await? {
+            Outcome::GroupCreated { .. } => Ok(()),
+            outcome => Err(errors::from_outcome(&outcome, &queue.name)),
+        }
+    }
+
+    /// Lets the replica alone decide whether a queue is gone. One that it does not have may not be open yet, but then
+    /// opening it has not failed as `QUEUE_NOT_FOUND`.
+    fn explain(&self, queue: &QueueRef, error: Error) -> Error {
+        match self.read(queue, Queue::is_retired) {
+            Some(true) => refusals::not_found(&queue.name),
+            Some(false) if refusals::is_not_found(&error) => refusals::changing(&queue.name),
+            _ => error,
+        }
+    }
+
+    fn read<T>(&self, queue: &QueueRef, read: impl FnOnce(&Queue) -> T) -> Option<T> {
+        self.shards.replica_of(queue.shard)?.replica().with_messages(|shard| shard.queue(queue.id).map(read))
+    }
+}
+
+fn from_ready(error: shard::ReadyError, name: &str) -> Error {
+    match error {
+        // The next attempt tells a queue that is gone from one that the delivery task has not heard of yet.
+        shard::ReadyError::QueueNotFound => refusals::changing(name),
+        shard::ReadyError::InUse => refusals::in_use(name),
+        shard::ReadyError::NotEmpty => refusals::not_empty(name),
+        shard::ReadyError::Ended => errors::leader_moved(),
+        shard::ReadyError::OutcomeUnknown => {
+            let message = "leadership moved while the call was in flight: it may have taken effect or not";
+            Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
+        }
+    }
+}
