@@ -75,9 +75,9 @@ unary_calls! {
 
     remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
     discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
-    set_policy(SetPolicyRequest) -> SetPolicyResponse = declarations.set_policy;
-    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = declarations.delete_policy;
-    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = declarations.list_policies;
+    set_policy(SetPolicyRequest) -> SetPolicyResponse = policies.set;
+    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = policies.delete;
+    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
 
     get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;

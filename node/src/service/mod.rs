@@ -39,8 +39,8 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
 use self::{
     admin::{
-        AccessAdmin, ClusterAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, QueueAdmin, SecurityAdmin,
-        TopicAdmin,
+        AccessAdmin, ClusterAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, PolicyAdmin, QueueAdmin,
+        QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
     consume::Consuming,
     guard::Guard,
@@ -71,6 +71,8 @@ pub struct Service {
     publishing: Publishing,
     consuming: Consuming,
     queues: QueueAdmin,
+    declarations: QueueDeclarations,
+    policies: PolicyAdmin,
     groups: GroupAdmin,
     topics: TopicAdmin,
     cluster: ClusterAdmin,
@@ -105,11 +107,12 @@ impl Service {
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
-        let queues = QueueAdmin::new(&handles, &router, &expansion);
         Self {
             publishing: Publishing::new(&handles, &router, &expansion, &streams, &quotas),
             consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
-            queues,
+            queues: QueueAdmin::new(&handles, &router, &expansion),
+            declarations: QueueDeclarations::new(&handles, &router),
+            policies: PolicyAdmin::new(&handles, &router),
             groups,
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
@@ -131,6 +134,8 @@ impl Service {
             self.guard.catch_up_once(),
             self.guard.revoke_continually(),
             self.quotas.follow(&self.handles),
+            Box::pin(self.declarations.run()),
+            Box::pin(self.policies.run()),
             Box::pin(self.access.reconcile(data_dir)),
         );
     }

@@ -11,7 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::{BROWSE, CONSUME, Call, PUBLISH};
 use crate::{
     peer::forward::{
-        CallHeader, CallReceiver, CallSender, ForwardHandler, IncomingCall, ProposeAccessRequest,
+        CallHeader, CallReceiver, CallSender, ChangeQueuesRequest, ForwardHandler, IncomingCall,
+        ProposeAccessRequest, UseQueueRequest,
     },
     service::{
         Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
@@ -91,6 +92,10 @@ impl<'a> Forwarded<'a> {
                 self.unary(service.publishing.send_dead_letters(context, decode(first)?))
             }
             ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
+            ChangeQueuesRequest::METHOD => {
+                self.unary(service.declarations.change_queues(context, decode(first)?))
+            }
+            UseQueueRequest::METHOD => self.unary(service.declarations.use_queue(context, decode(first)?)),
             method => return self.start_unary(method, first),
         })
     }
@@ -130,8 +135,8 @@ impl<'a> Forwarded<'a> {
             RemoveTopicRequest => topics.remove,
             DeclareBindingRequest => topics.declare_binding,
             RemoveBindingRequest => topics.remove_binding,
-            SetPolicyRequest => declarations.set_policy,
-            DeletePolicyRequest => declarations.delete_policy,
+            SetPolicyRequest => policies.set,
+            DeletePolicyRequest => policies.delete,
             GetClusterRequest => cluster.get,
             TransferLeaderRequest => cluster.transfer_leader,
             AddNodeRequest => nodes.add,
