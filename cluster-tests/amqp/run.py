@@ -9,6 +9,7 @@ import tempfile
 from pathlib import Path
 
 import applications
+import bench
 import differential
 import suites
 from brokers import Certificates, RabbitMq, Skein, peer_program
@@ -38,6 +39,8 @@ def parse() -> argparse.Namespace:
     compared.add_argument("--steps", type=int, default=200, help="operations for each seed")
     commands.add_parser("celery", help="a Celery application, while leaders are killed")
     commands.add_parser("spring", help="a Spring AMQP application, while leaders are killed; needs Java 17 and Maven")
+    measured = commands.add_parser("bench", help="Skein's release build beside RabbitMQ's quorum queues")
+    measured.add_argument("--seconds", type=int, default=8, help="for each load")
     return parser.parse_args()
 
 
@@ -93,7 +96,11 @@ def run_suites(options: argparse.Namespace, scratch: Path) -> bool:
 def run_command(options: argparse.Namespace, scratch: Path) -> bool:
     if options.command == "suites":
         return run_suites(options, scratch)
-    with Skein(options.node, scratch / "skein") as skein:
+    skein = Skein(options.node, scratch / "skein")
+    if options.command == "bench":
+        rabbitmq = RabbitMq(options.tools, scratch / "rabbitmq", RABBITMQ_PORTS)
+        return bench.run(skein, rabbitmq, options.programs / "amqp-load", options.seconds)
+    with skein:
         if options.command == "celery":
             return applications.celery(skein, options.programs / "skein")
         if options.command == "spring":

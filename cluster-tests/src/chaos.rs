@@ -3,6 +3,7 @@
 //! Faults of every kind are drawn from a seed and happen one after the other, now and then two at once, and one time in
 //! four after some seconds of calm. Or each fault happens alone, in turn, to see what it does to publishers.
 
+mod amqp;
 pub mod contained;
 mod fault;
 mod keyed;
@@ -23,12 +24,12 @@ use skein_client::{Client, NodeId};
 use skein_proto::{limits::SHARD_REPLICAS_DEFAULT, names::DEFAULT_NAMESPACE};
 use tokio::time;
 
+use self::{amqp::AmqpWorkload, keyed::Keyed, load::Load, plan::Round, probe::Probe};
 pub use self::{
     fault::Fault,
     plan::{FaultPlan, Order},
     report::{Event, Report, Waits},
 };
-use self::{keyed::Keyed, load::Load, plan::Round, probe::Probe};
 use crate::{
     checks::{Floor, Property},
     cluster::{Cluster, NO_PAGE_MEMORY, Setup},
@@ -84,6 +85,9 @@ const MORE_REPLICAS: u32 = 5;
 /// The share of deliveries that has to be judged in a run with faults of every kind.
 const JUDGED_MIN: Floor = Floor::Percent(10);
 
+/// Nodes on a network of their own see the AMQP clients come from another host.
+const ADMITS_GUEST: &str = "[amqp]\nguest = \"anywhere\"\n";
+
 /// The queues whose leaders are hit.
 const QUEUES: [&str; 2] = ["orders", "invoices"];
 
@@ -109,7 +113,7 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
     let machines = plan.faults.iter().any(|fault| fault.needs_machines());
     let network = plan.faults.iter().any(|fault| fault.needs_network());
     // With odd seeds, nodes have no memory for where messages lie, and read that from checkpoints.
-    let settings = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned();
+    let settings = if plan.seed % 2 == 1 { NO_PAGE_MEMORY } else { "" }.to_owned() + ADMITS_GUEST;
     let setup = Setup { node_count: plan.nodes, links, machines, network, settings, ..base };
     let limit = plan.length + OVERHEAD;
     let mut report = Report::default();
@@ -133,6 +137,13 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
             probes.push(Probe::start(&client, &scenario.recorder, queue).await?);
         }
         let load = Load::start(&client, plan.load_per_s).await?;
+        // The AMQP client is built without TLS.
+        let amqp = match setup.is_secure() {
+            true => None,
+            false => Some(
+                AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?,
+            ),
+        };
         let keyed = Keyed::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
         let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
@@ -146,6 +157,9 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
             // Everything that was published should be delivered from here on, so it is judged even if another check
             // fails.
             let keyed = chaos.keyed.finish().await.context("the queue with partitions");
+            if let Some(amqp) = amqp {
+                amqp.finish(&scenario.cluster).await.context("the AMQP clients")?;
+            }
             is_judged = true;
             scenario.finish(work).await?;
             keyed

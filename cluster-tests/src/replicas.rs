@@ -156,7 +156,7 @@ fn figures(queue: &Queue) -> Option<BTreeMap<String, u64>> {
 }
 
 /// Browses a queue through its leader, records what it shows, and returns which node that was.
-async fn view(cluster: &Cluster, recorder: &Recorder, queue: &str) -> Result<u64> {
+pub(crate) async fn view(cluster: &Cluster, recorder: &Recorder, queue: &str) -> Result<u64> {
     let node_id = cluster.leader_of(queue).await?;
     let invoked = recorder.now();
     let request = BrowseRequest { queue: queue.to_owned(), ..BrowseRequest::default() };

@@ -1,0 +1,255 @@
+//! Publishers and consumers that speak AMQP, and connect to any node again when their connection breaks.
+//!
+//! AMQP has no offsets. Until the run ends, the history has each message's uuid in their place; then the queue, which
+//! keeps everything, tells where each lies. From there on the checks are those of every other queue.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::SocketAddr,
+    sync::Arc,
+    time::Duration,
+};
+
+use anyhow::{Context as _, Result, bail, ensure};
+use futures::StreamExt as _;
+use lapin::{
+    BasicProperties, Channel, Confirmation, Connection,
+    options::{
+        BasicAckOptions, BasicConsumeOptions, BasicNackOptions, BasicPublishOptions, BasicQosOptions,
+        QueueDeclareOptions,
+    },
+    types::FieldTable,
+};
+use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
+use skein_client::{Client, Position};
+use skein_proto::names::DEFAULT_GROUP;
+use tokio::{sync::watch, task::JoinSet, time};
+
+use crate::{
+    amqp,
+    cluster::Cluster,
+    history::{History, Outcome, Reader, SettlementKind},
+    recorder::Recorder,
+    replicas,
+    rules::MessageOptions,
+    stamp::{self, Identity},
+    wait,
+    workload::{KEEPING_GROUP, join_all},
+};
+
+const QUEUE: &str = "amqp";
+
+/// Publishers, and as many consumers.
+const CLIENTS: u64 = 2;
+
+const BURST_EVERY: Duration = Duration::from_millis(20);
+const BURST_MESSAGES_MAX: u64 = 10;
+const BODY_BYTES_MAX: usize = 2_000;
+const PREFETCH: u16 = 50;
+const NACK_PERCENT: u32 = 3;
+
+/// A node that is paused accepts connections, and says nothing.
+const CONNECT_LIMIT: Duration = Duration::from_secs(2);
+const CONNECT_AGAIN_AFTER: Duration = Duration::from_millis(50);
+
+/// Publishing ends, and the queue drains, within this time once the cluster is whole.
+const END_LIMIT: Duration = Duration::from_secs(60);
+
+/// Clients under way. Dropping this ends them at once.
+pub(super) struct AmqpWorkload {
+    client: Client,
+    recorder: Recorder,
+    stop_publishing: watch::Sender<bool>,
+    publishers: JoinSet<Result<()>>,
+    consumers: JoinSet<()>,
+}
+
+/// One publisher or consumer.
+struct Member {
+    addresses: Arc<[SocketAddr]>,
+    recorder: Recorder,
+    random: SmallRng,
+    /// Differs for each connection: order is only promised within one.
+    number: u64,
+}
+
+impl AmqpWorkload {
+    /// Declares the queue, and starts the clients.
+    pub(super) async fn start(
+        cluster: &Cluster,
+        client: Client,
+        recorder: &Recorder,
+        seed: u64,
+    ) -> Result<Self> {
+        let addresses = cluster.node_ids().into_iter().map(|node_id| cluster.amqp_address(node_id));
+        let addresses: Arc<[_]> = addresses.collect::<Result<_>>()?;
+        let mut seeds = SmallRng::seed_from_u64(seed);
+        let mut member = || Member {
+            addresses: Arc::clone(&addresses),
+            recorder: recorder.clone(),
+            random: SmallRng::seed_from_u64(seeds.next_u64()),
+            number: 0,
+        };
+        let (_connection, channel) = member().connect().await;
+        channel.queue_declare(QUEUE.into(), QueueDeclareOptions::durable(), FieldTable::default()).await?;
+        client.create_group(QUEUE, KEEPING_GROUP, Position::First).await?;
+        recorder.with(|history| {
+            history.kept.insert(QUEUE.to_owned());
+            history.readers.insert(reader());
+        });
+        let stop_publishing = watch::Sender::new(false);
+        let (mut publishers, mut consumers) = (JoinSet::new(), JoinSet::new());
+        for _ in 0..CLIENTS {
+            publishers.spawn(member().publish(stop_publishing.subscribe()));
+            consumers.spawn(member().consume());
+        }
+        Ok(Self { client, recorder: recorder.clone(), stop_publishing, publishers, consumers })
+    }
+
+    /// Drains the queue, and puts the offsets into the history. The cluster must be whole.
+    pub(super) async fn finish(mut self, cluster: &Cluster) -> Result<()> {
+        self.stop_publishing.send_replace(true);
+        time::timeout(END_LIMIT, join_all(&mut self.publishers))
+            .await
+            .context("publishers did not end")??;
+        wait::until("the queue drained", END_LIMIT, async || {
+            let left = self.client.get_group(QUEUE, DEFAULT_GROUP).await?.unacked_count;
+            ensure!(left == 0, "{left} messages are left");
+            Ok(())
+        })
+        .await?;
+        self.consumers.shutdown().await;
+        wait::until("the queue browsed", END_LIMIT, async || {
+            replicas::view(cluster, &self.recorder, QUEUE).await
+        })
+        .await?;
+        self.recorder.with(|history| {
+            fill_in_offsets(history);
+            check_flags(history)
+        })
+    }
+}
+
+impl Member {
+    async fn connect(&mut self) -> (Connection, Channel) {
+        loop {
+            let address = self.addresses.choose(&mut self.random).expect("a cluster has nodes");
+            let url = format!("amqp://guest:guest@{address}/%2f?heartbeat=2");
+            let opening = async {
+                let connection = amqp::connect_to(&url).await?;
+                let channel = amqp::confirming_channel(&connection).await?;
+                anyhow::Ok((connection, channel))
+            };
+            if let Ok(Ok(opened)) = time::timeout(CONNECT_LIMIT, opening).await {
+                self.number = self.random.next_u64();
+                return opened;
+            }
+            time::sleep(CONNECT_AGAIN_AFTER).await;
+        }
+    }
+
+    async fn publish(mut self, stop: watch::Receiver<bool>) -> Result<()> {
+        while !*stop.borrow() {
+            let (_connection, channel) = self.connect().await;
+            let mut sequence = 0;
+            while !*stop.borrow() && self.burst(&channel, &mut sequence).await? {
+                time::sleep(BURST_EVERY).await;
+            }
+        }
+        Ok(())
+    }
+
+    /// Publishes some messages, and returns whether the connection has lasted. No fault is a reason for a nack.
+    async fn burst(&mut self, channel: &Channel, sequence: &mut u64) -> Result<bool> {
+        let mut sent = Vec::new();
+        for _ in 0..self.random.random_range(1..=BURST_MESSAGES_MAX) {
+            *sequence += 1;
+            let uuid = self.random.next_u64();
+            let identity =
+                Identity { queue: QUEUE.to_owned(), producer: self.number, sequence: *sequence, uuid };
+            let body = stamp::seal(&identity, self.random.random_range(0..=BODY_BYTES_MAX));
+            let call = self.recorder.publish_invoked(identity, MessageOptions::default());
+            let mandatory = BasicPublishOptions { mandatory: true, immediate: false };
+            let confirm =
+                channel.basic_publish("".into(), QUEUE.into(), mandatory, &body, BasicProperties::default());
+            sent.push((call, uuid, confirm.await));
+        }
+        let mut has_lasted = true;
+        for (call, uuid, confirm) in sent {
+            let outcome = match async { confirm?.await }.await {
+                Ok(Confirmation::Ack(None)) => Outcome::Ok(uuid),
+                Ok(other) => bail!("a publish was answered with {other:?}"),
+                Err(error) => Outcome::Unknown(error.to_string()),
+            };
+            has_lasted &= outcome.is_ok();
+            self.recorder.publish_returned(call, outcome);
+        }
+        Ok(has_lasted)
+    }
+
+    async fn consume(mut self) {
+        loop {
+            let (_connection, channel) = self.connect().await;
+            // It ends when the connection breaks.
+            let _ = self.consume_on(&channel).await;
+        }
+    }
+
+    async fn consume_on(&mut self, channel: &Channel) -> Result<()> {
+        channel.basic_qos(PREFETCH, BasicQosOptions::default()).await?;
+        let (options, reader) = (BasicConsumeOptions::default(), reader());
+        let mut deliveries =
+            channel.basic_consume(QUEUE.into(), "".into(), options, FieldTable::default()).await?;
+        while let Some(delivery) = deliveries.next().await {
+            let (delivery, who) = (delivery?, (&reader, self.number));
+            let identity = stamp::open(&delivery.data);
+            let uuid = identity.as_ref().map_or(0, |identity| identity.uuid);
+            self.recorder.delivered(who, uuid, 1 + u32::from(delivery.redelivered), identity);
+            // AMQP answers no settlement, so their outcomes stay unknown.
+            if !delivery.redelivered && self.random.random_range(0..100) < NACK_PERCENT {
+                let _unanswered = self.recorder.settle_invoked(who, uuid, SettlementKind::Nack);
+                delivery.nack(BasicNackOptions { multiple: false, requeue: true }).await?;
+            } else {
+                let _unanswered = self.recorder.settle_invoked(who, uuid, SettlementKind::Ack);
+                delivery.ack(BasicAckOptions::default()).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+fn reader() -> Reader {
+    Reader { queue: QUEUE.to_owned(), group: DEFAULT_GROUP.to_owned() }
+}
+
+/// A message that the queue lacks keeps its uuid, and is reported as lost.
+fn fill_in_offsets(history: &mut History) {
+    let contents = history.views.iter().filter(|view| view.queue == QUEUE).flat_map(|view| &view.contents);
+    let offsets: BTreeMap<_, _> =
+        contents.filter_map(|(offset, identity)| Some((identity.as_ref().ok()?.uuid, *offset))).collect();
+    let confirmed = history.publishes.iter_mut().filter_map(|publish| match &mut publish.outcome {
+        Outcome::Ok(uuid) if publish.identity.queue == QUEUE => Some(uuid),
+        _ => None,
+    });
+    let delivered = history.deliveries.iter_mut().filter(|delivery| delivery.reader.queue == QUEUE);
+    let settled = history.settlements.iter_mut().filter(|settlement| settlement.reader.queue == QUEUE);
+    let places = delivered
+        .map(|delivery| &mut delivery.offset)
+        .chain(settled.map(|settlement| &mut settlement.offset));
+    for place in confirmed.chain(places) {
+        *place = offsets.get(place).copied().unwrap_or(*place);
+    }
+}
+
+/// Of the deliveries of one message, all but one must say `redelivered`.
+fn check_flags(history: &History) -> Result<()> {
+    let mut unflagged = BTreeSet::new();
+    for delivery in history.deliveries.iter().filter(|delivery| delivery.reader.queue == QUEUE) {
+        ensure!(
+            delivery.attempt > 1 || unflagged.insert(delivery.offset),
+            "not flagged as redelivered: {delivery}"
+        );
+    }
+    ensure!(!unflagged.is_empty(), "nothing was delivered");
+    Ok(())
+}
