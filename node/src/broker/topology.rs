@@ -4,6 +4,10 @@ mod bindings;
 mod command;
 mod record;
 mod store;
+#[cfg(test)]
+mod testing;
+#[cfg(test)]
+mod tests;
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,7 @@
 //! Commands and records of the catalog, of every kind.
 
-use proptest::{collection::vec, option, prelude::*};
+use bytes::Bytes;
+use proptest::{collection::vec, option, prelude::*, sample::select};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, QueueId, ShardId, TopicId},
@@ -11,9 +12,12 @@ use super::{
     settings,
 };
 use crate::broker::{
-    Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode, MemberState,
-    NodeAddresses, NodeCommand, Record, RecordKey,
+    Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode,
+    DeadLetterRoute, DeclaredBinding, Destination, MemberState, NamedBinding, NodeAddresses, NodeCommand,
+    Policy, QueueDeclaration, Record, RecordKey, Routing, Settings, TopicDeclaration, TopologyCommand,
+    TopologyKey, TopologyRecord,
 };
+use crate::raft::Proposed;
 
 pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
     prop_oneof![
@@ -56,6 +60,7 @@ pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
         node_command().prop_map(CatalogCommand::Node),
         access_command().prop_map(CatalogCommand::Access),
         owned_queue(),
+        topology_command().prop_map(CatalogCommand::Topology),
     ]
 }
 
@@ -139,5 +144,125 @@ pub(super) fn keyed_catalog_record() -> impl Strategy<Value = (RecordKey, Record
         (any::<u64>().prop_map(|id| RecordKey::CatalogTopic { topic: TopicId::new(id) }), topic),
         (any::<u64>().prop_map(|id| RecordKey::CatalogNode { node: NodeId::new(id) }), cluster_node),
         keyed_access_record(),
+        keyed_topology_record(),
     ]
+}
+
+fn bytes() -> impl Strategy<Value = Bytes> {
+    vec(any::<u8>(), 0..5).prop_map(Bytes::from)
+}
+
+fn topic_declaration() -> impl Strategy<Value = TopicDeclaration> {
+    let routing = select(&[Routing::Topic, Routing::Direct, Routing::Fanout, Routing::Headers][..]);
+    (routing, any::<[bool; 4]>(), option::of(".{0,3}"), bytes()).prop_map(
+        |(routing, [durable, auto_delete, internal, delayed], alternate, arguments)| TopicDeclaration {
+            routing,
+            durable,
+            auto_delete,
+            internal,
+            delayed,
+            alternate,
+            arguments,
+        },
+    )
+}
+
+fn policy() -> impl Strategy<Value = Policy> {
+    (".{0,9}", ".{0,9}", ".{0,9}", any::<i32>(), bytes()).prop_map(
+        |(name, pattern, apply_to, priority, definition)| Policy {
+            name,
+            pattern,
+            apply_to,
+            priority,
+            definition,
+        },
+    )
+}
+
+fn topology_command() -> BoxedStrategy<TopologyCommand> {
+    let parts =
+        (0..7_u32, ".{0,9}", ".{1,9}", any::<bool>(), bytes(), topic_declaration(), policy(), settings());
+    let command = parts.prop_map(|(kind, name, other, flag, key, declaration, policy, settings)| {
+        let (source, destination, arguments) = (name.clone(), other.clone(), declaration.arguments.clone());
+        let binding = NamedBinding { source, destination, to_topic: flag, key, arguments };
+        match kind {
+            0 => {
+                TopologyCommand::DeclareQueue { name, settings, shard_count: 3, owner: flag.then_some(other) }
+            }
+            1 => TopologyCommand::DeclareTopic { name, declaration },
+            2 => TopologyCommand::RemoveTopic { name, if_unused: flag },
+            3 => TopologyCommand::DeclareBinding(binding),
+            4 => TopologyCommand::RemoveBinding(binding),
+            5 => TopologyCommand::SetPolicy { namespace: other, policy },
+            _ => TopologyCommand::DeletePolicy { namespace: other, name },
+        }
+    });
+    command.boxed()
+}
+
+fn keyed_topology_record() -> BoxedStrategy<(RecordKey, Record)> {
+    let parts = (0..3_u32, any::<[u64; 3]>(), any::<bool>(), bytes(), topic_declaration(), policy());
+    let keyed = parts.prop_map(|(kind, [number, source, other], flag, key, declaration, policy)| {
+        let (queue, topic) = (QueueId::new(other.max(1)), TopicId::new(other));
+        let binding = DeclaredBinding {
+            source: TopicId::new(source),
+            key: key.to_vec().into(),
+            destination: if flag { Destination::Topic(topic) } else { Destination::Queue(queue) },
+            arguments: declaration.arguments.to_vec().into(),
+        };
+        let (key, record) = match kind {
+            0 => (
+                TopologyKey::Topic(topic),
+                TopologyRecord::Topic { declaration, older_queue: flag.then_some(queue) },
+            ),
+            1 => (TopologyKey::Binding(number), TopologyRecord::Binding(binding)),
+            _ => (
+                TopologyKey::Policy(number),
+                TopologyRecord::Policy { namespace: source.to_string(), policy },
+            ),
+        };
+        (RecordKey::Topology(key), Record::Topology(record))
+    });
+    keyed.boxed()
+}
+
+#[test]
+fn declarations_and_their_settings_need_the_fourth_level() {
+    let route = DeadLetterRoute { topic: String::new(), key: None, hold_unroutable: false };
+    let all = [
+        Settings { dead_letter_route: Some(route), ..Settings::default() },
+        Settings { priority_max: Some(0), ..Settings::default() },
+        Settings { limits_spare_leased: true, ..Settings::default() },
+        Settings { declaration: Some(QueueDeclaration::default()), ..Settings::default() },
+    ];
+    let name = || "a".to_owned();
+    let levels = |settings: Settings| {
+        let (shard_count, copy) = (1, || settings.clone());
+        let commands = [
+            CatalogCommand::CreateQueue { name: name(), settings: copy(), shard_count, colocated_with: None },
+            CatalogCommand::UpdateQueue {
+                name: name(),
+                expected: copy(),
+                settings: Settings::default(),
+                shard_count,
+            },
+            CatalogCommand::CreateOwnedQueue {
+                owner: name(),
+                name: name(),
+                settings: copy(),
+                shard_count,
+                colocated_with: None,
+            },
+            CatalogCommand::Topology(TopologyCommand::DeclareQueue {
+                name: name(),
+                settings,
+                shard_count,
+                owner: None,
+            }),
+            CatalogCommand::Topology(TopologyCommand::RemoveTopic { name: name(), if_unused: false }),
+        ];
+        commands.map(|command| Proposed::catalog(&command).feature_level())
+    };
+    assert_eq!(levels(Settings::default()), [1, 1, 3, 4, 4].map(FeatureLevel::new));
+    assert_eq!(all.map(levels), [[FeatureLevel::FOURTH; 5]; 4]);
 }

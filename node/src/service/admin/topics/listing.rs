@@ -76,3 +76,41 @@ fn describe(catalog: &Catalog, source: &Topic, binding: &DeclaredBinding) -> Opt
         arguments: stored.as_ref().map(arguments::decode),
     })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::{super::rules, *};
+    use crate::broker::{AccessCommand, CatalogCommand, Quota};
+
+    #[test]
+    fn pages_have_each_visible_binding_of_the_namespace_once() {
+        let mut catalog = Catalog::with_queues(&["b", "a", "hidden"]);
+        let create = AccessCommand::CreateNamespace { name: "shop".to_owned(), quota: Quota::default() };
+        catalog.run(CatalogCommand::Access(create));
+        let foreign = names::qualify("shop", "amq.direct");
+        catalog.connect(NamedBinding::of_topic(&foreign, &foreign, ""));
+        let mut expected = Vec::new();
+        for source in ["amq.direct", "amq.topic"] {
+            for number in 0..1_203 {
+                let key = format!("{:03}", (number + 1) / 3);
+                let binding = NamedBinding::of_queue(source, ["a", "hidden", "b"][number % 3], &key);
+                catalog.connect(binding.clone());
+                expected.extend(Some(binding).filter(|binding| binding.destination != "hidden"));
+            }
+        }
+        let list = |source: &str| {
+            let mut all: Vec<NamedBinding> = Vec::new();
+            loop {
+                let page = page(&catalog, source, all.last(), &|name| name != "hidden");
+                assert!(page.bindings.len() <= PAGE_MAX);
+                all.extend(page.bindings.iter().map(|binding| rules::binding(Some(binding)).unwrap()));
+                if !page.more {
+                    return all;
+                }
+            }
+        };
+        assert_eq!(list(""), expected);
+        assert_eq!(list("amq.direct"), expected[..802]);
+        assert_eq!(list(&names::qualify("shop", "")), [NamedBinding::of_topic(&foreign, &foreign, "")]);
+    }
+}

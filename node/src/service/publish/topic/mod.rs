@@ -9,6 +9,8 @@ mod queue_sink;
 mod routing;
 mod tables;
 mod target;
+#[cfg(test)]
+mod tests;
 mod unrouted;
 mod walk;
 

@@ -5,75 +5,84 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use skein_proto::{ids::TopicId, names};
+use skein_proto::{ids::TopicId, limits, names};
 
 use super::routing::RoutingTable;
-use crate::broker::{Catalog, Topic};
+use crate::{
+    broker::{Catalog, Topic, TopologyLimit},
+    service::admin::policies,
+};
 
-/// Below this many entries, those of deleted topics are left alone.
+/// Below this many tables, those of deleted topics are left alone.
 const SWEEP_MIN: usize = 64;
+
+/// The most topics whose matches with policies are kept: more than can be declared at once.
+const ALTERNATES_MAX: usize = 2 * TopologyLimit::Topics.max();
 
 /// Routes messages through topics. Declared bindings are searched in the catalog itself; only filters and the matches
 /// of policies are kept here.
 #[derive(Debug, Default)]
 pub struct RoutingTables {
-    filters: Mutex<ByTopic<Arc<RoutingTable>>>,
-    /// The alternate topic that a policy gives, by its qualified name.
-    alternates: Mutex<ByTopic<Option<Arc<str>>>>,
+    filters: Mutex<Filters>,
+    alternates: Mutex<Alternates>,
+}
+
+/// The tables of the topics that were published to. There are at most twice as many as there have been topics at once.
+#[derive(Debug, Default)]
+struct Filters {
+    /// Each table with its topic's revision.
+    tables: BTreeMap<TopicId, (u64, Arc<RoutingTable>)>,
+    /// How many were left by the last sweep.
+    swept: usize,
+}
+
+/// The alternate topics that the policies of one revision give, by qualified names.
+#[derive(Debug, Default)]
+struct Alternates {
+    policy_revision: u64,
+    by_topic: BTreeMap<String, Option<String>>,
 }
 
 impl RoutingTables {
     /// Returns the table of a topic's filters.
     pub(super) fn filters(&self, catalog: &Catalog, topic: &Topic) -> Arc<RoutingTable> {
-        lock(&self.filters).get(catalog, topic.id, topic.revision, || Arc::new(RoutingTable::new(topic)))
+        let Filters { tables, swept } = &mut *lock(&self.filters);
+        if let Some((_, table)) = tables.get(&topic.id).filter(|(revision, _)| *revision == topic.revision) {
+            return Arc::clone(table);
+        }
+        if tables.len() >= SWEEP_MIN.max(2 * *swept) {
+            tables.retain(|topic, _| catalog.topic_by_id(*topic).is_some());
+            *swept = tables.len();
+        }
+        let table = Arc::new(RoutingTable::new(topic));
+        tables.insert(topic.id, (topic.revision, Arc::clone(&table)));
+        table
     }
 
     /// Returns the qualified name of the topic that gets what no binding of this one matches. It need not exist. An
-    /// argument takes precedence over a policy.
-    pub(super) fn alternate(&self, catalog: &Catalog, name: &str) -> Option<Arc<str>> {
+    /// argument takes precedence over a policy, and policies leave out topics that were created without a declaration.
+    pub(super) fn alternate(&self, catalog: &Catalog, name: &str) -> Option<String> {
         let (namespace, _) = names::split(name);
-        let declared = &catalog.topic_declaration(name)?.alternate;
-        if declared.is_none() && catalog.policies(namespace).next().is_none() {
+        if let Some(declared) = &catalog.topic_declaration(name)?.alternate {
+            return Some(names::qualify(namespace, declared));
+        }
+        catalog.policies(namespace).next()?;
+        if catalog.topic(name).is_some_and(|topic| !catalog.is_declared_topic(topic.id)) {
             return None;
         }
-        let find = || {
-            let local = declared.clone()?;
-            Some(names::qualify(namespace, &local).into())
-        };
-        match catalog.topic(name) {
-            Some(topic) => lock(&self.alternates).get(catalog, topic.id, catalog.policy_revision(), find),
-            None => find(),
+        let Alternates { policy_revision, by_topic } = &mut *lock(&self.alternates);
+        if *policy_revision != catalog.policy_revision() || by_topic.len() >= ALTERNATES_MAX {
+            *policy_revision = catalog.policy_revision();
+            by_topic.clear();
         }
-    }
-}
-
-/// A value for each topic that was asked for. It holds no more than twice as many as there have been topics at once.
-#[derive(Debug)]
-struct ByTopic<T> {
-    /// Each value with the revision that it was made for.
-    values: BTreeMap<TopicId, (u64, T)>,
-    /// How many were left by the last sweep.
-    swept: usize,
-}
-
-impl<T> Default for ByTopic<T> {
-    fn default() -> Self {
-        Self { values: BTreeMap::new(), swept: 0 }
-    }
-}
-
-impl<T: Clone> ByTopic<T> {
-    fn get(&mut self, catalog: &Catalog, topic: TopicId, revision: u64, make: impl FnOnce() -> T) -> T {
-        if let Some((_, value)) = self.values.get(&topic).filter(|(made_for, _)| *made_for == revision) {
-            return value.clone();
+        if let Some(known) = by_topic.get(name) {
+            return known.clone();
         }
-        if self.values.len() >= SWEEP_MIN.max(2 * self.swept) {
-            self.values.retain(|topic, _| catalog.topic_by_id(*topic).is_some());
-            self.swept = self.values.len();
-        }
-        let value = make();
-        self.values.insert(topic, (revision, value.clone()));
-        value
+        // A name that is not valid could lead into another namespace.
+        let local = policies::alternate_topic(catalog, name).filter(|local| limits::is_valid_name(local));
+        let alternate = local.map(|local| names::qualify(namespace, &local));
+        by_topic.insert(name.to_owned(), alternate.clone());
+        alternate
     }
 }
 
@@ -99,7 +108,7 @@ mod tests {
             create(&mut catalog, "brief".to_owned());
             catalog.apply(entry, &[CatalogCommand::DeleteTopic { name: "brief".to_owned() }]);
         }
-        assert!(lock(&tables.filters).values.len() <= 3_000);
+        assert!(lock(&tables.filters).tables.len() <= 3_000);
         for (number, table) in kept.iter().enumerate() {
             let topic = catalog.topic(&number.to_string()).unwrap();
             assert!(Arc::ptr_eq(table, &tables.filters(&catalog, topic)), "built again");
