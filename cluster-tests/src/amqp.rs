@@ -1,9 +1,12 @@
 //! Connects to nodes by AMQP, with a client that we did not write.
 
+use std::net::{Ipv4Addr, SocketAddr};
+
 use anyhow::{Context as _, Result};
 use lapin::{Channel, Connection, ConnectionProperties, options::ConfirmSelectOptions};
+use tokio::{io, net::TcpListener, task::JoinSet};
 
-use crate::cluster::Cluster;
+use crate::{cluster::Cluster, tls::Connector};
 
 /// Connects to a node of an open cluster as `guest`.
 ///
@@ -21,6 +24,34 @@ pub async fn connect_to(url: &str) -> Result<Connection> {
     Box::pin(Connection::connect(url, ConnectionProperties::default()))
         .await
         .context("cannot connect by AMQP")
+}
+
+/// Returns a local address whose connections reach `node` by TLS, since the client is built without. It lasts as long as
+/// `tasks`.
+///
+/// # Errors
+/// When no port is free.
+pub async fn tls_tunnel(
+    connector: Connector,
+    node: SocketAddr,
+    tasks: &mut JoinSet<()>,
+) -> Result<SocketAddr> {
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await?;
+    let address = listener.local_addr()?;
+    tasks.spawn(async move {
+        let mut relays = JoinSet::new();
+        while let Ok((mut plain, _)) = listener.accept().await {
+            let connector = connector.clone();
+            relays.spawn(async move {
+                plain.set_nodelay(true)?;
+                let mut secure = connector.connect(&node.ip().to_string(), node.port()).await?;
+                anyhow::Ok(io::copy_bidirectional(&mut plain, &mut secure).await?)
+            });
+            // The client sees how its connection has ended.
+            while relays.try_join_next().is_some() {}
+        }
+    });
+    Ok(address)
 }
 
 /// Opens a channel whose publishes are confirmed.

@@ -137,13 +137,8 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
             probes.push(Probe::start(&client, &scenario.recorder, queue).await?);
         }
         let load = Load::start(&client, plan.load_per_s).await?;
-        // The AMQP client is built without TLS.
-        let amqp = match setup.is_secure() {
-            true => None,
-            false => Some(
-                AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?,
-            ),
-        };
+        let amqp =
+            AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?;
         let keyed = Keyed::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
         let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
@@ -157,9 +152,7 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
             // Everything that was published should be delivered from here on, so it is judged even if another check
             // fails.
             let keyed = chaos.keyed.finish().await.context("the queue with partitions");
-            if let Some(amqp) = amqp {
-                amqp.finish(&scenario.cluster).await.context("the AMQP clients")?;
-            }
+            amqp.finish(&scenario.cluster).await.context("the AMQP clients")?;
             is_judged = true;
             scenario.finish(work).await?;
             keyed

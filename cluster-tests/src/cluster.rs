@@ -263,8 +263,15 @@ impl Cluster {
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         node.program = program.map(Path::to_owned);
         // Versions without an AMQP listener refuse its setting.
-        let listens = format!("amqp = \"{}\"\n", node.amqp);
-        fs::write(&node.config, fs::read_to_string(&node.config)?.replace(&listens, ""))?;
+        let help =
+            program.map(|program| std::process::Command::new(program).args(["run", "--help"]).output());
+        if help
+            .transpose()?
+            .is_some_and(|help| !String::from_utf8_lossy(&help.stdout).contains("--listen-amqp"))
+        {
+            let listens = format!("amqp = \"{}\"\n", node.amqp);
+            fs::write(&node.config, fs::read_to_string(&node.config)?.replace(&listens, ""))?;
+        }
         Ok(())
     }
 

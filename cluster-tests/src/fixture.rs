@@ -4,6 +4,7 @@
 //! A fixture is a folder in `fixtures/` with an archive and a transcript. The node's clock is set to the time of the
 //! writing, so schedules, times to live and deduplication windows never run out.
 
+mod amqp;
 mod script;
 
 use std::{
@@ -167,6 +168,10 @@ impl<'a> LoneNode<'a> {
     }
 
     async fn run(&self, command: &str) -> Result<String> {
+        if let Some(command) = command.strip_prefix("@amqp ") {
+            let ran = time::timeout(COMMAND_LIMIT, amqp::run(&self.cluster, NODE, command)).await;
+            return ran.context("it does not end")?.with_context(|| format!("`@amqp {command}`"));
+        }
         let folder = self.programs.command_line.parent().context("the command line lies nowhere")?;
         let path = env::var_os("PATH").unwrap_or_default();
         let path = env::join_paths([folder.to_owned()].into_iter().chain(env::split_paths(&path)))?;

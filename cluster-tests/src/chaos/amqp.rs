@@ -5,7 +5,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
     sync::Arc,
     time::Duration,
 };
@@ -22,7 +21,7 @@ use lapin::{
 };
 use rand::{Rng as _, RngExt as _, SeedableRng as _, rngs::SmallRng, seq::IndexedRandom as _};
 use skein_client::{Client, Position};
-use skein_proto::names::DEFAULT_GROUP;
+use skein_proto::names::{DEFAULT_GROUP, DEFAULT_NAMESPACE};
 use tokio::{sync::watch, task::JoinSet, time};
 
 use crate::{
@@ -32,6 +31,7 @@ use crate::{
     recorder::Recorder,
     replicas,
     rules::MessageOptions,
+    security,
     stamp::{self, Identity},
     wait,
     workload::{KEEPING_GROUP, join_all},
@@ -61,12 +61,13 @@ pub(super) struct AmqpWorkload {
     recorder: Recorder,
     stop_publishing: watch::Sender<bool>,
     publishers: JoinSet<Result<()>>,
+    /// With the tunnels, if there are any.
     consumers: JoinSet<()>,
 }
 
 /// One publisher or consumer.
 struct Member {
-    addresses: Arc<[SocketAddr]>,
+    urls: Arc<[String]>,
     recorder: Recorder,
     random: SmallRng,
     /// Differs for each connection: order is only promised within one.
@@ -81,16 +82,17 @@ impl AmqpWorkload {
         recorder: &Recorder,
         seed: u64,
     ) -> Result<Self> {
-        let addresses = cluster.node_ids().into_iter().map(|node_id| cluster.amqp_address(node_id));
-        let addresses: Arc<[_]> = addresses.collect::<Result<_>>()?;
+        let mut consumers = JoinSet::new();
+        let urls: Arc<[_]> = urls(cluster, &mut consumers).await?.into();
         let mut seeds = SmallRng::seed_from_u64(seed);
         let mut member = || Member {
-            addresses: Arc::clone(&addresses),
+            urls: Arc::clone(&urls),
             recorder: recorder.clone(),
             random: SmallRng::seed_from_u64(seeds.next_u64()),
             number: 0,
         };
-        let (_connection, channel) = member().connect().await;
+        let (_connection, channel) =
+            time::timeout(END_LIMIT, member().connect()).await.context("no node takes AMQP")?;
         channel.queue_declare(QUEUE.into(), QueueDeclareOptions::durable(), FieldTable::default()).await?;
         client.create_group(QUEUE, KEEPING_GROUP, Position::First).await?;
         recorder.with(|history| {
@@ -98,7 +100,7 @@ impl AmqpWorkload {
             history.readers.insert(reader());
         });
         let stop_publishing = watch::Sender::new(false);
-        let (mut publishers, mut consumers) = (JoinSet::new(), JoinSet::new());
+        let mut publishers = JoinSet::new();
         for _ in 0..CLIENTS {
             publishers.spawn(member().publish(stop_publishing.subscribe()));
             consumers.spawn(member().consume());
@@ -133,10 +135,9 @@ impl AmqpWorkload {
 impl Member {
     async fn connect(&mut self) -> (Connection, Channel) {
         loop {
-            let address = self.addresses.choose(&mut self.random).expect("a cluster has nodes");
-            let url = format!("amqp://guest:guest@{address}/%2f?heartbeat=2");
+            let url = self.urls.choose(&mut self.random).expect("a cluster has nodes");
             let opening = async {
-                let connection = amqp::connect_to(&url).await?;
+                let connection = amqp::connect_to(url).await?;
                 let channel = amqp::confirming_channel(&connection).await?;
                 anyhow::Ok((connection, channel))
             };
@@ -216,6 +217,25 @@ impl Member {
         }
         Ok(())
     }
+}
+
+/// Returns a URL for each node. On a secure cluster they lead through tunnels, for a user that has no role.
+async fn urls(cluster: &Cluster, tunnels: &mut JoinSet<()>) -> Result<Vec<String>> {
+    let mut login = "guest:guest".to_owned();
+    if cluster.security().is_some() {
+        let password = format!("{:032x}", rand::random::<u128>());
+        cluster.create_user("amqp", &password, &[security::all_in(DEFAULT_NAMESPACE)]).await?;
+        login = format!("amqp:{password}");
+    }
+    let mut urls = Vec::new();
+    for node_id in cluster.node_ids() {
+        let mut address = cluster.amqp_address(node_id)?;
+        if let Some(security) = cluster.security() {
+            address = amqp::tls_tunnel(security.connector(None)?, address, tunnels).await?;
+        }
+        urls.push(format!("amqp://{login}@{address}/%2f?heartbeat=2"));
+    }
+    Ok(urls)
 }
 
 fn reader() -> Reader {
