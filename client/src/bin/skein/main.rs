@@ -10,6 +10,7 @@ mod consume;
 mod context;
 mod group;
 mod hints;
+mod import;
 mod interrupt;
 mod namespace;
 mod output;
@@ -96,6 +97,9 @@ enum Command {
     /// Manage namespaces, which hold queues and topics, and their quotas.
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
+    /// Take over the definitions of another broker.
+    #[command(subcommand)]
+    Import(import::ImportCommand),
     /// Save connections with their credentials, and switch between them.
     #[command(subcommand)]
     Context(context::ContextCommand),
@@ -135,6 +139,9 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
         return context::run(command, &cli.connect, output);
     }
     let mut options = cli.connect.options(output)?;
+    if let Command::Import(command) = cli.command {
+        return Box::pin(import::run(command, options, cli.connect.namespace_name.is_some(), output)).await;
+    }
     let namespace = options.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     // These are about the whole cluster, and must work before the namespace exists.
     if matches!(
@@ -162,7 +169,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
             permission::run(&client, command, scope, output).await
         }
         Command::Namespace(command) => namespace::run(&client, command, output).await,
-        Command::Context(_) => unreachable!("it needs no cluster, and has run"),
+        Command::Context(_) | Command::Import(_) => unreachable!("it needs no client from here, and has run"),
     }
 }
 

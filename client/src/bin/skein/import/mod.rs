@@ -1,0 +1,64 @@
+//! `skein import`: takes over the definitions of another broker.
+
+mod file;
+mod plan;
+mod predict;
+mod report;
+mod target;
+
+use std::path::PathBuf;
+
+use anyhow::ensure;
+use clap::Subcommand;
+use skein_client::ConnectOptions;
+use skein_proto::names::{DEFAULT_NAMESPACE, namespace_of_vhost};
+
+use self::{plan::Plan, report::Report, target::Target};
+use crate::{connect, output::Output};
+
+const EXAMPLES: &str = "\
+Examples:
+  skein import rabbitmq definitions.json --dry-run
+  rabbitmqctl export_definitions - | skein import rabbitmq -
+  skein import rabbitmq one-vhost.json --namespace shop
+
+Virtual hosts become namespaces; / is the namespace default. Messages are not moved. Importing again is safe: users and
+permissions that exist are left as they are. The exit status is 1 if a definition failed, and 0 if some were only
+skipped.";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ImportCommand {
+    /// Import virtual hosts, users, permissions, policies, exchanges, queues and bindings from RabbitMQ.
+    #[command(after_help = EXAMPLES)]
+    Rabbitmq {
+        /// The exported definitions of a whole broker or of one virtual host; - for stdin.
+        file: PathBuf,
+        /// Change nothing, and tell what would happen.
+        #[arg(long)]
+        dry_run: bool,
+    },
+}
+
+/// `is_flag` tells whether a flag names the namespace in `options`, and not just a variable or the context.
+pub(crate) async fn run(
+    ImportCommand::Rabbitmq { file, dry_run }: ImportCommand,
+    mut options: ConnectOptions,
+    is_flag: bool,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let definitions = file::read(&file)?;
+    let chosen = options.namespace.take();
+    let original = definitions.original_vhost_name.as_deref();
+    let home = chosen.as_deref().or(original).map_or(DEFAULT_NAMESPACE, namespace_of_vhost).to_owned();
+    let plan = Plan::new(definitions, &home);
+    if let Some(other) = plan.namespaces.keys().find(|namespace| **namespace != home) {
+        ensure!(
+            !is_flag,
+            "--namespace is for the export of one virtual host, and this file names its own, such as {other:?}"
+        );
+    }
+    let mut report = Report::new(output, dry_run);
+    let target = Target::connect(connect::builder(&options)?, dry_run).await?;
+    let imported = target.import(&plan, &mut report).await;
+    report.finish(imported)
+}
