@@ -20,12 +20,18 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 /// The retries of one session.
 pub(super) struct Failover {
     stopping: watch::Receiver<bool>,
+    outage_max: Duration,
     outage_since: Option<Instant>,
 }
 
 impl Failover {
     pub(super) const fn new(stopping: watch::Receiver<bool>) -> Self {
-        Self { stopping, outage_since: None }
+        Self::lasting(stopping, OUTAGE_MAX)
+    }
+
+    /// For a session that goes without a leader for another time than usual.
+    pub(super) const fn lasting(stopping: watch::Receiver<bool>, outage_max: Duration) -> Self {
+        Self { stopping, outage_max, outage_since: None }
     }
 
     /// Ends the outage: a leader serves the session.
@@ -36,7 +42,7 @@ impl Failover {
     /// Pauses before the next attempt. Returns the error if no attempt should follow.
     pub(super) async fn pause_after(&mut self, error: Error) -> Result<(), Error> {
         let outage = self.outage_since.get_or_insert_with(Instant::now).elapsed();
-        if error.kind() != ErrorKind::Unavailable || outage >= OUTAGE_MAX {
+        if error.kind() != ErrorKind::Unavailable || outage >= self.outage_max {
             return Err(error);
         }
         time::sleep((outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;

@@ -7,11 +7,14 @@ use skein_proto::{
     limits, names, partitions,
 };
 
-use tokio::sync::watch;
+use tokio::{
+    sync::{Mutex, watch},
+    time::Instant,
+};
 
 use super::{Error, NodeHandles, errors};
 use crate::{
-    broker::{CatalogQueue, Settings},
+    broker::{Catalog, CatalogQueue, Settings},
     raft::{self, RaftGroups, Transport},
 };
 
@@ -69,6 +72,29 @@ pub(super) struct Resolver {
     transport: Arc<dyn Transport>,
 }
 
+/// Lets many callers wait for the catalog with few questions to its leader.
+pub(super) struct SharedCatchUp {
+    resolver: Resolver,
+    /// When the last attempt began, and whether it succeeded.
+    last_attempt: Mutex<Option<(Instant, bool)>>,
+}
+
+impl SharedCatchUp {
+    pub(super) fn new(handles: &NodeHandles) -> Self {
+        Self { resolver: Resolver::new(handles), last_attempt: Mutex::default() }
+    }
+
+    /// Like [`Resolver::catch_up_catalog`]. All that ask during one attempt share the next.
+    pub(super) async fn catch_up(&self) -> bool {
+        let asked_at = Instant::now();
+        let mut last = self.last_attempt.lock().await;
+        match *last {
+            Some((began_at, has_succeeded)) if began_at > asked_at => has_succeeded,
+            _ => last.insert((Instant::now(), self.resolver.catch_up_catalog().await)).1,
+        }
+    }
+}
+
 impl Resolver {
     pub(super) fn new(handles: &NodeHandles) -> Self {
         Self {
@@ -95,29 +121,48 @@ impl Resolver {
         })
     }
 
-    /// Looks up the queue or topic that messages should be published to, which must exist.
-    pub(super) async fn find_destination(&self, name: &str) -> Result<Destination, Error> {
-        check_queue_name(name)?;
-        if let Some(known) = self.known_destination(name) {
-            return Ok(known);
+    /// Looks up a queue that must exist, and must have this id unless that is 0.
+    pub(super) async fn find_queue_with_id(&self, name: &str, id: u64) -> Result<QueueRef, Error> {
+        if id == 0 {
+            return self.find_queue(name).await;
         }
-        let knows_all = self.catch_up_catalog().await;
-        self.known_destination(name).ok_or_else(|| match self.known_partitions(name) {
-            Some(partitions) => errors::is_partitioned(name, partitions),
-            None if knows_all => errors::destination_not_found(name),
-            None => errors::catalog_behind(name),
+        check_queue_name(name)?;
+        let id = QueueId::new(id);
+        let knows_all =
+            self.with_catalog(|catalog| id < catalog.next_queue()) || self.catch_up_catalog().await;
+        let queue = self.known_queue(name).filter(|queue| queue.id == id);
+        queue.ok_or_else(
+            || if knows_all { errors::queue_not_found(name) } else { errors::catalog_behind(name) },
+        )
+    }
+
+    /// Looks up a queue that this node has known. "Not found" means that it was deleted.
+    pub(super) fn known_queue_with_id(&self, id: QueueId) -> Result<QueueRef, Error> {
+        self.with_catalog(|catalog| {
+            let queue =
+                catalog.queue_name(id).and_then(|name| Some(QueueRef::new(name, catalog.queue(name)?)));
+            // A catalog that is being rebuilt knows less than it did.
+            let missing =
+                if id < catalog.next_queue() { errors::queue_not_found } else { errors::catalog_behind };
+            queue.ok_or_else(|| missing(&format!("#{id}")))
         })
     }
 
+    /// Returns what a name means to a publisher: of a queue and a topic, the older one.
     pub(super) fn known_destination(&self, name: &str) -> Option<Destination> {
-        if let Some(queue) = self.known_queue(name) {
-            return Some(Destination::Queue(queue));
-        }
-        let catalog = self.groups.catalog().replica();
-        catalog.with_catalog(|catalog| catalog.topic(name).map(|_| Destination::Topic))
+        self.with_catalog(|catalog| {
+            if catalog.means_topic(name) {
+                return Some(Destination::Topic);
+            }
+            catalog.queue(name).map(|queue| Destination::Queue(QueueRef::new(name, queue)))
+        })
     }
 
-    /// Whether a topic has this name, according to this node's catalog.
+    pub(super) fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        self.groups.catalog().replica().with_catalog(read)
+    }
+
+    /// Whether this name means a topic, according to this node's catalog.
     pub(super) fn is_topic_here(&self, name: &str) -> bool {
         matches!(self.known_destination(name), Some(Destination::Topic))
     }

@@ -10,9 +10,9 @@ use skein_proto::{
     node::{Confirm, Reason, SendRequest, SendResponse},
 };
 
-use super::queue_writer::QueueWriter;
+use super::queue_writer::{QueueWriter, Rules};
 use crate::{
-    batch::{self, Checked, MessageLimits},
+    batch::{self, Checked},
     broker::{BatchRun, Outcome, PublishedBatch},
     raft::{CommandOutcome, ProposeError, Proposed},
     service::{
@@ -48,9 +48,8 @@ pub(super) async fn send(
     let permit = writer.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
     let mut parts = Vec::with_capacity(queues.len());
     for (queue, batch) in queues.iter().zip(batches) {
-        let message_limits =
-            writer.message_limits(&permit, group, queue, writer.message_bytes_max, ignore_message_ids);
-        parts.push(part(queue, batch, &message_limits)?);
+        let rules = writer.rules(&permit, group, queue, writer.message_bytes_max, ignore_message_ids);
+        parts.push(part(queue, batch, &rules)?);
     }
     if parts.iter().map(|(_, count, ..)| *count as usize).sum::<usize>() > limits::BATCH_MESSAGES_MAX {
         return Err(too_large());
@@ -129,9 +128,9 @@ fn too_large() -> Error {
 fn part(
     queue: &QueueRef,
     batch: Bytes,
-    message_limits: &MessageLimits,
+    rules: &Rules,
 ) -> Result<(QueueId, u32, Bytes, Vec<BatchRun>), Error> {
-    if message_limits.one_by_one {
+    if rules.limits.one_by_one {
         let message = format!(
             "queue {:?} looks at the ids of messages (dedup_window_ms), which is not done with batches for several \
              queues; set ignore_message_ids, or publish to it by itself",
@@ -139,6 +138,7 @@ fn part(
         );
         return Err(errors::invalid_setting(message));
     }
-    let Checked { count, runs } = batch::check(&batch, message_limits).map_err(errors::from_batch)?;
+    let Checked { count, runs } =
+        batch::check_with(&batch, &rules.limits, rules.allowances).map_err(errors::from_batch)?;
     Ok((queue.id, count, batch, runs))
 }

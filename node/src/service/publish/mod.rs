@@ -1,33 +1,48 @@
 //! Publishing to queues, partitioned queues and topics, through any node.
 
 mod atomic;
+mod destination;
 mod partitioned;
 mod queue_writer;
+mod replies;
 mod resuming;
 mod session;
+mod shared;
 mod topic;
 
 use std::sync::Arc;
 
-use skein_proto::node::{
-    PublishOpen, PublishRequest, PublishResponse, SendRequest, SendResponse,
-    publish_request::Request as Inbound,
+use bytes::Bytes;
+use skein_proto::{
+    limits, names,
+    node::{
+        PublishOpen, PublishRequest, PublishResponse, SendRequest, SendResponse,
+        publish_request::Request as Inbound,
+    },
 };
 
 pub(super) use self::topic::entry_shard;
-pub use self::topic::{RoutingTables, UNROUTED};
 use self::{
+    destination::{Found, Wanted, internal_topic},
     partitioned::PartitionSender,
     queue_writer::{QueueWriter, Source},
+    replies::{Replies, ReplyAddress},
     session::Session,
+    shared::SharedProducers,
     topic::TopicPublisher,
 };
+pub use self::{
+    replies::ReplyMailbox,
+    shared::{Finished, Publisher, Refusal},
+    topic::{RoutingTables, UNROUTED},
+};
 use super::{
-    Admission, Error, NodeHandles, RequestContext, Requests, Responses, StreamLimit, WriteBacklog,
+    Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, Service, StreamLimit,
+    WriteBacklog, errors,
     forwarding::PUBLISH,
     partition::Expansion,
     quota::Quotas,
-    resolver::{Destination, QueueRef, Resolver},
+    resolver::{QueueRef, Resolver},
     router::{Route, Router},
 };
 
@@ -45,6 +60,8 @@ struct Parts {
     topics: TopicPublisher,
     /// The budget for batches that this node keeps in order to send them again.
     retained: Admission,
+    shared: SharedProducers,
+    replies: Arc<Replies>,
 }
 
 impl Publishing {
@@ -69,7 +86,14 @@ impl Publishing {
             },
             writer,
             retained: Admission::new(handles.admission.budget_bytes(), WriteBacklog::default()),
+            shared: SharedProducers::new(handles),
+            replies: Replies::new(handles, router),
         }))
+    }
+
+    /// Returns why the shared producers make their publishers wait, if they do.
+    pub(super) fn pressure(&self) -> Option<&'static str> {
+        self.0.shared.pressure()
     }
 
     /// Opens a stream of batches to a queue or topic. They are confirmed in order. The first refusal ends the stream,
@@ -123,20 +147,29 @@ impl Publishing {
         context: &RequestContext,
         request: SendRequest,
     ) -> Result<SendResponse, Error> {
-        let Parts { resolver, router, writer, topics, .. } = &*self.0;
+        let Parts { resolver, router, writer, topics, replies, .. } = &*self.0;
+        if context.origin == Origin::Peer && ReplyAddress::parse(&request.queue).is_some() {
+            return Ok(replies.receive(&request));
+        }
+        let wanted = Wanted::of_send(&request);
         if !request.also.is_empty() {
-            let local = |first, request| async move { atomic::send(writer, resolver, &first, request).await };
-            return router.on_queue(context, request, local).await;
+            let first = wanted.find_queue(resolver, context, &request.queue).await?;
+            let local = |request| atomic::send(writer, resolver, &first, request);
+            return router.on_shard(context, first.shard, request, local).await;
         }
-        if resolver.partition_names(&request.queue).await.is_some() {
-            let send = |request: SendRequest| async move {
-                self.send_to_queue(context, resolver.find_queue(&request.queue).await?, request).await
-            };
-            return Box::pin(self.partitions().send(request, &send)).await;
-        }
-        match resolver.find_destination(&request.queue).await? {
-            Destination::Queue(queue) => self.send_to_queue(context, queue, request).await,
-            Destination::Topic => context.until_deadline(Box::pin(topics.send(context, request))).await,
+        match wanted.find(resolver, context, &request.queue).await? {
+            Found::Queue(queue) => self.send_to_queue(context, queue, request).await,
+            Found::Partitioned(_) => {
+                let send = |request: SendRequest| async move {
+                    self.send_to_queue(context, resolver.find_queue(&request.queue).await?, request).await
+                };
+                Box::pin(self.partitions().send(SendRequest { queue_id: 0, ..request }, &send)).await
+            }
+            Found::Topic => context.until_deadline(Box::pin(topics.send(context, request))).await,
+            Found::Reply(address) => {
+                let confirm = replies.confirm(&address, request.sequence, request.batch);
+                Ok(SendResponse { confirm: Some(Box::pin(confirm).await?), also: Vec::new() })
+            }
         }
     }
 
@@ -148,7 +181,7 @@ impl Publishing {
     ) -> Result<SendResponse, Error> {
         let Parts { resolver, router, writer, .. } = &*self.0;
         let send = |request: SendRequest| async move {
-            let queue = resolver.find_queue(&request.queue).await?;
+            let queue = resolver.find_queue_with_id(&request.queue, request.queue_id).await?;
             match router.route(context, queue.shard).await? {
                 Route::Local => writer.send(&queue, request, Source::DeadLetters).await,
                 Route::Remote(leader) => leader.send_dead_letters(context, request).await,
@@ -156,7 +189,7 @@ impl Publishing {
         };
         // A batch with `routed` was put together for one queue.
         match resolver.known_partitions(&request.queue).filter(|_| request.routed.is_none()) {
-            Some(_) => Box::pin(self.partitions().send(request, &send)).await,
+            Some(_) => Box::pin(self.partitions().send(SendRequest { queue_id: 0, ..request }, &send)).await,
             None => send(request).await,
         }
     }
@@ -178,11 +211,23 @@ impl Publishing {
         open: PublishOpen,
         batches: Requests<PublishRequest>,
     ) -> Result<Responses<PublishResponse>, Error> {
-        let Parts { handles, resolver, router, writer, topics, .. } = &*self.0;
-        let queue = match resolver.find_destination(&open.queue).await? {
-            Destination::Queue(queue) => queue,
-            Destination::Topic => return Ok(topics.publish(context, open, batches)),
-        };
+        let Parts { resolver, topics, replies, .. } = &*self.0;
+        match Wanted::of_stream(&open).find(resolver, context, &open.queue).await? {
+            Found::Queue(queue) => self.open_queue(context, queue, open, batches).await,
+            Found::Partitioned(partitions) => Err(errors::is_partitioned(&open.queue, partitions)),
+            Found::Topic => Ok(topics.publish(context, open, batches)),
+            Found::Reply(address) => Ok(replies.stream(address, batches)),
+        }
+    }
+
+    async fn open_queue(
+        &self,
+        context: &RequestContext,
+        queue: QueueRef,
+        open: PublishOpen,
+        batches: Requests<PublishRequest>,
+    ) -> Result<Responses<PublishResponse>, Error> {
+        let Parts { handles, router, writer, .. } = &*self.0;
         match router.route(context, queue.shard).await? {
             Route::Local => Session::open(handles, writer, queue, open, batches).await,
             Route::Remote(leader) => {
@@ -200,5 +245,22 @@ impl Publishing {
     fn partitions(&self) -> PartitionSender<'_> {
         let Parts { handles, resolver, expansion, .. } = &*self.0;
         PartitionSender { resolver, expansion, random: handles.connections.env().random() }
+    }
+}
+
+impl Service {
+    /// Returns a new address for direct replies to a client, in its namespace.
+    #[must_use]
+    pub fn open_reply_mailbox(&self, context: &RequestContext) -> ReplyMailbox {
+        self.publishing.0.replies.open(&context.namespace)
+    }
+
+    /// Whether a requester receives the replies to this address, as far as its node can be asked.
+    pub async fn is_reply_address_alive(&self, context: &RequestContext, name: &str) -> bool {
+        let name = limits::is_valid_name(name).then(|| names::qualify(&context.namespace, name));
+        match name.as_deref().and_then(ReplyAddress::parse) {
+            Some(address) => self.publishing.0.replies.send(&address, Bytes::new()).await,
+            None => false,
+        }
     }
 }

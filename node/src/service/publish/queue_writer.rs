@@ -12,7 +12,7 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use crate::{
-    batch::{self, Checked, Fields, MessageLimits},
+    batch::{self, Allowances, Checked, Fields, MessageLimits},
     broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
     clock::Clock,
     offsets::OffsetSet,
@@ -43,8 +43,16 @@ pub(in crate::service) struct Submission {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::service) enum Source {
     Publisher,
+    /// A publisher for which a full queue stores the first messages that fit.
+    PartialPublisher,
     /// They have grown by the headers that say where they come from.
     DeadLetters,
+}
+
+/// What a queue's settings mean for a batch.
+pub(in crate::service) struct Rules {
+    pub limits: MessageLimits,
+    pub allowances: Allowances,
 }
 
 /// The leader's part of publishing.
@@ -104,22 +112,30 @@ impl QueueWriter {
         Ok(SendResponse { confirm: Some(confirm), also: Vec::new() })
     }
 
-    /// Returns the limits for the messages of a batch. They are checked one by one if their ids count. Takes the
+    /// Returns the rules for the messages of a batch. They are checked one by one if their ids count. Takes the
     /// batch's permit, so that the queue's settings are read after the wait for it, during which they may change.
-    pub(in crate::service) fn message_limits(
+    pub(in crate::service) fn rules(
         &self,
         _admitted: &OwnedSemaphorePermit,
         group: &RaftGroup,
         queue: &QueueRef,
         bytes_max: usize,
         ignores_ids: bool,
-    ) -> MessageLimits {
-        let (by_key, dedups) = group.replica().with_messages(|shard| {
-            let settings = shard.queue(queue.id).map(broker::Queue::settings);
-            settings.map_or((false, false), |queue| (queue.order_by_key, queue.dedup_window_ms.is_some()))
-        });
-        let deliver_at_ms_max = self.clock.wall_ms() + limits::DELAY_MS_MAX;
-        MessageLimits { bytes_max, deliver_at_ms_max, by_key, one_by_one: dedups && !ignores_ids }
+    ) -> Rules {
+        let (deliver_at_ms_max, level) = (self.clock.wall_ms() + limits::DELAY_MS_MAX, group.feature_level());
+        group.replica().with_messages(|shard| {
+            let settings = shard.queue(queue.id).map_or(&*queue.settings, broker::Queue::settings);
+            let one_by_one = settings.dedup_window_ms.is_some() && !ignores_ids;
+            Rules {
+                limits: MessageLimits {
+                    bytes_max,
+                    deliver_at_ms_max,
+                    by_key: settings.order_by_key,
+                    one_by_one,
+                },
+                allowances: Allowances::new(settings.priority_max, level),
+            }
+        })
     }
 
     /// Checks and admits a batch, and proposes it.
@@ -131,18 +147,23 @@ impl QueueWriter {
     ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
         let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
         let message_bytes_max = match source {
-            Source::Publisher => self.quotas.admit_bytes(queue).map(|()| self.message_bytes_max)?,
+            Source::Publisher | Source::PartialPublisher => {
+                self.quotas.admit_bytes(queue).map(|()| self.message_bytes_max)?
+            }
             Source::DeadLetters => self.quotas.admit_dead_letters(queue).map(|()| DEAD_LETTER_BYTES_MAX)?,
         };
         // Messages that topics route are kept track of one by one.
         let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
         let bytes = batch.len() + routed_count * size_of::<MessageMeta>();
         let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
-        let mut message_limits = self.message_limits(&permit, group, queue, message_bytes_max, ignores_ids);
+        let Rules { limits: mut message_limits, allowances } =
+            self.rules(&permit, group, queue, message_bytes_max, ignores_ids);
+        let allowances = Allowances { is_dead_letter: source == Source::DeadLetters, ..allowances };
         let dedups = message_limits.one_by_one;
         message_limits.one_by_one |= routed.is_some();
         let one_by_one = message_limits.one_by_one;
-        let Checked { count, runs } = batch::check(&batch, &message_limits).map_err(errors::from_batch)?;
+        let Checked { count, runs } =
+            batch::check_with(&batch, &message_limits, allowances).map_err(errors::from_batch)?;
         self.watermark.admit(group)?;
         let producer = (producer != 0).then(|| (ProducerId::new(producer), Sequence::new(sequence)));
         let take_trace = |batch: &Bytes| TRACES.take(queue.shard, (queue.id, &queue.name), batch.len());

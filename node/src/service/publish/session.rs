@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
-use futures::StreamExt as _;
+use futures::{StreamExt as _, stream};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
@@ -17,6 +17,7 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
 use crate::{
+    batch::Allowances,
     raft::{CommandOutcome, ProposeError, RaftGroup},
     service::{Error, NodeHandles, Requests, Responses, errors, resolver::QueueRef},
     tasks,
@@ -46,6 +47,7 @@ pub(super) struct Session {
     queue: QueueRef,
     producer: u64,
     partitions: u32,
+    source: Source,
 }
 
 impl Session {
@@ -63,15 +65,18 @@ impl Session {
         writer.watermark.admit(&group)?;
         writer.quotas.admit_bytes(&queue)?;
         let routed = if partitions == 0 { Vec::new() } else { routed_by(&group, &queue, producer) };
-        let (responses, stream) =
-            respond(PublishOpened { routed, ..opened(queue.shard, writer.message_bytes_max) });
+        let message_bytes_max =
+            Allowances::new(None, group.feature_level()).bytes_max(writer.message_bytes_max, false);
+        let opened = PublishOpened { routed, ..opened(queue.shard, message_bytes_max) };
         let (pending, waiting) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
-        tasks::spawn(answer(queue.name.clone(), waiting, responses));
+        let responses = answers(opened, queue.name.clone(), waiting);
+        let source = if open.partial { Source::PartialPublisher } else { Source::Publisher };
         let (node, stopping, writer) = (handles.node, handles.stopping.clone(), Arc::clone(writer));
         tasks::spawn(
-            Self { node, stopping, writer, group, queue, producer, partitions }.take(inbound, pending),
+            Self { node, stopping, writer, group, queue, producer, partitions, source }
+                .take(inbound, pending),
         );
-        Ok(stream)
+        Ok(responses)
     }
 
     /// Takes batches until the client ends the stream, one is refused, or this node stops leading.
@@ -79,7 +84,7 @@ impl Session {
         let refused = tokio::select! {
             refused = self.take_batches(&mut inbound, &pending) => refused,
             refused = self.must_end() => Some(refused),
-            // The answering task has refused a batch, or its client is gone.
+            // A batch was refused, or the client is gone.
             () = pending.closed() => None,
         };
         if let Some(error) = refused {
@@ -113,8 +118,8 @@ impl Session {
         batch: Bytes,
         routed: Option<Routed>,
     ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
-        let Self { producer, partitions, .. } = *self;
-        let (ignores_ids, source) = (false, Source::Publisher);
+        let Self { producer, partitions, source, .. } = *self;
+        let ignores_ids = false;
         let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
         self.writer.submit(&self.group, &self.queue, submission).await
     }
@@ -145,14 +150,16 @@ pub(in crate::service) async fn next_batch(
 }
 
 /// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
-async fn answer(queue: String, mut waiting: mpsc::Receiver<Pending>, responses: Confirms) {
-    let mut pending = VecDeque::new();
-    loop {
+/// The task that reads the responses does this, which saves each confirm a wake-up.
+fn answers(
+    opened: PublishOpened,
+    queue: String,
+    waiting: mpsc::Receiver<Pending>,
+) -> Responses<PublishResponse> {
+    let next = |(queue, mut waiting, mut pending): (String, mpsc::Receiver<Pending>, VecDeque<Pending>)| async move {
         if pending.is_empty() {
-            match waiting.recv().await {
-                Some(next) => pending.push_back(next),
-                None => return,
-            }
+            let Some(next) = waiting.recv().await else { return Ok(None) };
+            pending.push_back(next);
         }
         while pending.len() < limits::PRODUCER_BATCHES_IN_FLIGHT_MAX
             && let Ok(next) = waiting.try_recv()
@@ -160,17 +167,17 @@ async fn answer(queue: String, mut waiting: mpsc::Receiver<Pending>, responses: 
             pending.push_back(next);
         }
         let mut confirms = Vec::new();
-        let refused = gather(&queue, &mut pending, &mut confirms).await;
-        if !confirms.is_empty()
-            && responses.send(Ok(PublishResponse { opened: None, confirms })).await.is_err()
-        {
-            return;
+        if let Some(error) = gather(&queue, &mut pending, &mut confirms).await {
+            if confirms.is_empty() {
+                return Err(error);
+            }
+            waiting.close();
+            pending.push_front(Pending::Refused(error));
         }
-        if let Some(error) = refused {
-            let _ = responses.send(Err(error)).await;
-            return;
-        }
-    }
+        Ok(Some((PublishResponse { opened: None, confirms }, (queue, waiting, pending))))
+    };
+    let first = PublishResponse { opened: Some(opened), confirms: Vec::new() };
+    stream::iter([Ok(first)]).chain(stream::try_unfold((queue, waiting, VecDeque::new()), next)).boxed()
 }
 
 /// Waits for the first pending batch and takes those behind it that are done. Returns why the stream ends, if it does.

@@ -104,6 +104,20 @@ impl Quotas {
         self.rates.pass(user_of(context), &context.namespace, batches, OWN_WAIT_MAX).await;
     }
 
+    /// Whether the caller's user or namespace has a quota for its rate.
+    pub(super) fn limits_rate(context: &RequestContext, access: &Access) -> bool {
+        let user = user_of(context).and_then(|user| user.find(access)).map(|(.., quota)| quota);
+        let namespace = access.namespace(&context.namespace).map(|namespace| namespace.quota);
+        user.into_iter()
+            .chain(namespace)
+            .any(|quota| quota.publish_messages_per_s > 0 || quota.publish_bytes_per_s > 0)
+    }
+
+    /// Like [`Self::pace`], for one message of this size.
+    pub(super) async fn pace_message(&self, context: &RequestContext, bytes: usize) {
+        self.rates.pass_costs(user_of(context), &context.namespace, || [1, bytes], OWN_WAIT_MAX).await;
+    }
+
     /// Like [`Self::pace`], but refuses instead of waiting long.
     pub(super) async fn pace_briefly(
         &self,

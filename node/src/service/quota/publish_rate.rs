@@ -74,6 +74,21 @@ impl PublishRates {
         batches: &[&[u8]],
         own_wait_max: Duration,
     ) {
+        let costs = || {
+            let messages = batches.iter().map(|batch| batch::encoded_messages(batch).count()).sum();
+            [messages, batches.iter().map(|batch| batch.len()).sum()]
+        };
+        self.pass_costs(user, namespace, costs, own_wait_max).await;
+    }
+
+    /// Like [`Self::pass`], for so many messages and bytes. They are only counted if there is a quota.
+    pub(super) async fn pass_costs(
+        &self,
+        user: Option<Holder>,
+        namespace: &str,
+        costs: impl Fn() -> [usize; 2],
+        own_wait_max: Duration,
+    ) {
         let buckets: Vec<Arc<Bucket>> = {
             let Buckets { access, by_holder } = &*lock(&self.0);
             if by_holder.is_empty() {
@@ -83,10 +98,9 @@ impl PublishRates {
             [user, namespace].iter().flatten().filter_map(|holder| by_holder.get(holder)).cloned().collect()
         };
         for bucket in buckets {
-            let messages: usize = batches.iter().map(|batch| batch::encoded_messages(batch).count()).sum();
-            let bytes: usize = batches.iter().map(|batch| batch.len()).sum();
+            let costs = costs().map(|cost| cost as f64);
             let _turn = bucket.turn.lock().await;
-            bucket.take_when_paid([messages as f64, bytes as f64]).await;
+            bucket.take_when_paid(costs).await;
             if !own_wait_max.is_zero() {
                 let _ = time::timeout(own_wait_max, bucket.take_when_paid([0.0; 2])).await;
             }
