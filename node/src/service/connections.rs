@@ -67,8 +67,10 @@ impl Service {
         let admission = &self.handles.admission;
         if self.is_short_of_disk() {
             Some("low on disk")
+        } else if admission.in_flight_bytes() >= admission.budget_bytes() as usize {
+            Some("low on memory")
         } else {
-            (admission.in_flight_bytes() >= admission.budget_bytes() as usize).then_some("low on memory")
+            self.publishing.pressure()
         }
     }
 

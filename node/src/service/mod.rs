@@ -56,7 +56,7 @@ pub use self::{
     context::{Origin, Principal, RequestContext},
     error::{Effect, Error, ErrorKind},
     handles::{Activities, NodeHandles},
-    publish::{RoutingTables, UNROUTED},
+    publish::{Finished, Publisher, Refusal, ReplyMailbox, RoutingTables, UNROUTED},
     slot::ServiceSlot,
     stats::{GroupStats, QueueStats},
     stream::{Requests, Responses},
