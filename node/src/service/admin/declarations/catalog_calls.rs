@@ -8,7 +8,7 @@ use tokio::time;
 
 use super::{effective, queue_arguments::QueueType, refusals};
 use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, TopologyCommand},
+    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, TopologyCommand},
     peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
     service::{
         Error, ErrorKind, NodeHandles, Principal, RequestContext,
@@ -132,14 +132,13 @@ impl CatalogCalls {
     }
 
     async fn delete_here(&self, queues: &[QueueToDelete]) -> Result<(), Error> {
-        let is_bound = |catalog: &Catalog| queues.iter().any(|queue| catalog.is_bound(&queue.name));
-        let were_bound = self.handles.groups.catalog().replica().with_catalog(is_bound);
         let deletions = future::join_all(queues.iter().map(|queue| self.delete_one(queue))).await;
         let open = deletions.into_iter().collect::<Result<Vec<_>, _>>()?.concat();
-        if were_bound {
+        if !queues.is_empty() {
+            // A node that routes to the old id would drop messages that are meant for the next queue of the name.
             self.catalog.propagate().await;
         }
-        // Until then, nodes that do not know of the deletion could still use the queues.
+        // Until then, open streams and unreachable nodes could still use the queues.
         let closed = future::join_all(open.iter().map(|part| self.catalog.wait_closed(part)));
         let _ = time::timeout(CLOSE_WAIT_MAX, closed).await;
         Ok(())
