@@ -369,8 +369,8 @@ members = [
             ),
             (
                 "[cluster]",
-                "[limits]\nmessage_bytes_max = 9999999\n[cluster]",
-                "node.toml:8: limits.message_bytes_max is 9999999",
+                "[limits]\nmessage_bytes_max = 99999999\n[cluster]",
+                "node.toml:8: limits.message_bytes_max is 99999999",
             ),
             (
                 "[cluster]",

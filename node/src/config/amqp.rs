@@ -3,15 +3,14 @@
 use std::{net::SocketAddr, ops::RangeInclusive, time::Duration};
 
 use serde::Deserialize;
+use skein_amqp::{FRAME_BYTES_MAX, FRAME_BYTES_MIN};
+use skein_proto::limits::LARGE_BODY_BYTES_MAX;
 use toml::Spanned;
 
 use super::file::{Contradiction, refuse};
 
-/// From the least that the protocol allows. A connection may buffer a whole frame, which no budget accounts for.
-const FRAME_BYTES: RangeInclusive<u32> = 4_096..=1 << 20;
-
-/// The largest body. It is RabbitMQ's default too.
-const MESSAGE_BYTES_MAX: usize = 16 << 20;
+/// A frame also bounds a message's properties, which must fit beside the largest body.
+const FRAME_BYTES: RangeInclusive<u32> = FRAME_BYTES_MIN..=FRAME_BYTES_MAX;
 
 /// A year; longer times would only overflow.
 const CONSUMER_TIMEOUT_S_MAX: u32 = 366 * 24 * 3_600;
@@ -71,9 +70,9 @@ impl Default for AmqpConfig {
             listen: None,
             guest: Guest::default(),
             heartbeat_s: 60,
-            frame_max: 128 << 10,
+            frame_max: FRAME_BYTES_MAX,
             channel_max: 2_047,
-            message_bytes_max: MESSAGE_BYTES_MAX,
+            message_bytes_max: LARGE_BODY_BYTES_MAX,
             consumer_timeout: Some(Duration::from_mins(30)),
             version: "4.2.0".to_owned(),
         }
@@ -109,7 +108,7 @@ impl AmqpFile {
             frame_max: within("frame_max", self.frame_max, FRAME_BYTES)?.unwrap_or(default.frame_max),
             channel_max: within("channel_max", self.channel_max, 1..=u16::MAX)?
                 .unwrap_or(default.channel_max),
-            message_bytes_max: within("message_bytes_max", self.message_bytes_max, 1..=MESSAGE_BYTES_MAX)?
+            message_bytes_max: within("message_bytes_max", self.message_bytes_max, 1..=LARGE_BODY_BYTES_MAX)?
                 .unwrap_or(default.message_bytes_max),
             consumer_timeout: timeout_s.map_or(default.consumer_timeout, timeout),
             version: self.version.map_or(default.version, Spanned::into_inner),
@@ -170,7 +169,7 @@ amqp = "0.0.0.0:5672"
     fn mistakes_are_refused_with_their_line() {
         assert_eq!(parse(&format!("{GOOD}consumer_timeout_s = 0")).unwrap().consumer_timeout, None);
         let cases = [
-            ("frame_max = 100", "node.toml:8: amqp.frame_max is 100; write 4096 to 1048576"),
+            ("frame_max = 100", "node.toml:8: amqp.frame_max is 100; write 4096 to 131072"),
             ("channel_max = 0", "node.toml:8: amqp.channel_max is 0"),
             ("message_bytes_max = 16777217", "write 1 to 16777216"),
             ("version = \"\"", "amqp.version is no version"),

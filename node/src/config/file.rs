@@ -446,10 +446,10 @@ impl ClusterFile {
 impl LimitsFile {
     fn check(&self) -> Result<Limits, Contradiction> {
         let message_bytes_max = *self.message_bytes_max.get_ref();
-        if !(1..=limits::MESSAGE_BYTES_MAX_CEILING).contains(&message_bytes_max) {
+        if !(1..=limits::LARGE_MESSAGE_BYTES_MAX).contains(&message_bytes_max) {
             let message = format!(
                 "limits.message_bytes_max is {message_bytes_max}; write 1 to {}",
-                limits::MESSAGE_BYTES_MAX_CEILING
+                limits::LARGE_MESSAGE_BYTES_MAX
             );
             return refuse(&self.message_bytes_max, message);
         }

@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use skein_proto::{
     DESCRIPTORS,
-    limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
+    limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
     node::Reason,
     peer::{forwarding_server::ForwardingServer, peer_server::PeerServer},
 };
@@ -74,8 +74,8 @@ pub(super) async fn services(
     // A new reporter says SERVING.
     set_health(&reporter, ServingStatus::NotServing).await;
     let peers = PeerServer::new(peers)
-        .max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
-        .max_encoding_message_size(GRPC_MESSAGE_BYTES_MAX);
+        .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
     let forwarding = ForwardingServer::new(ForwardService::new(Arc::new(clients.clone()), closed))
         .max_decoding_message_size(FRAMES_BYTES_MAX);
     let reflection = || {

@@ -6,7 +6,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use skein_proto::names::DEFAULT_NAMESPACE;
+use skein_proto::names;
 
 use super::output::Output;
 use crate::{
@@ -73,10 +73,7 @@ impl ChannelContext {
 
     /// Returns the namespace as AMQP's texts name it.
     pub(super) fn vhost(&self) -> &str {
-        match &*self.request.namespace {
-            DEFAULT_NAMESPACE => "/",
-            other => other,
-        }
+        names::vhost(&self.request.namespace)
     }
 
     /// Returns where direct replies reach this channel, while it consumes them.

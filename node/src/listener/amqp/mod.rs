@@ -6,6 +6,7 @@
 
 mod consumers;
 mod context;
+mod exceptions;
 mod output;
 mod publishes;
 mod replies;

@@ -35,6 +35,8 @@ struct State {
     gathered: BytesMut,
     appended_bytes: u64,
     written_bytes: u64,
+    /// What has been appended since there was last room.
+    overrun_bytes: usize,
     /// Values to drop once so many bytes are written.
     held: VecDeque<(u64, Box<dyn Send>)>,
     writer: Option<Waker>,
@@ -66,7 +68,7 @@ impl Output {
     /// Returns whether the client reads fast enough to be sent more deliveries.
     pub(super) fn has_room(&self) -> bool {
         let state = self.state();
-        !state.is_sealed && state.appended_bytes - state.written_bytes < UNWRITTEN_BYTES_MAX
+        !state.is_sealed && !state.is_full()
     }
 
     /// Waits until there is room, which is never once the connection closes. Cancel-safe.
@@ -89,6 +91,10 @@ impl Output {
         self.state().is_sealed = true;
     }
 
+    pub(super) fn is_sealed(&self) -> bool {
+        self.state().is_sealed
+    }
+
     /// Appends frames of the connection itself, also after [`seal`](Self::seal).
     pub(super) fn append_own(&self, encode: impl FnOnce(&mut BytesMut)) {
         self.state().append(encode);
@@ -97,6 +103,11 @@ impl Output {
     pub(super) fn unwritten_bytes(&self) -> u64 {
         let state = self.state();
         state.appended_bytes - state.written_bytes
+    }
+
+    /// Returns how much was appended although there was no room.
+    pub(super) fn overrun_bytes(&self) -> usize {
+        self.state().overrun_bytes
     }
 
     /// Takes all that has gathered. The buffer goes with it, so an idle connection has none.
@@ -114,6 +125,8 @@ impl Output {
         let mut state = self.state();
         state.written_bytes += count as u64;
         let written_bytes = state.written_bytes;
+        let beyond_room = (state.appended_bytes - written_bytes).saturating_sub(UNWRITTEN_BYTES_MAX);
+        state.overrun_bytes = state.overrun_bytes.min(beyond_room as usize);
         let done = state.held.partition_point(|(end, _)| *end <= written_bytes);
         let released: Vec<_> = state.held.drain(..done).collect();
         drop(state);
@@ -124,7 +137,8 @@ impl Output {
     /// Frees what is unwritten, because the socket has failed.
     pub(super) fn abandon(&self) {
         let mut state = self.state();
-        (state.is_sealed, state.appended_bytes) = (true, state.written_bytes);
+        (state.appended_bytes, state.overrun_bytes) = (state.written_bytes, 0);
+        state.is_sealed = true;
         let released = (mem::take(&mut state.gathered), mem::take(&mut state.held));
         drop(state);
         drop(released);
@@ -146,10 +160,18 @@ impl Output {
 }
 
 impl State {
+    const fn is_full(&self) -> bool {
+        self.appended_bytes - self.written_bytes >= UNWRITTEN_BYTES_MAX
+    }
+
     fn append(&mut self, encode: impl FnOnce(&mut BytesMut)) -> Position {
         let before = self.gathered.len();
         encode(&mut self.gathered);
-        self.appended_bytes += (self.gathered.len() - before) as u64;
+        let count = self.gathered.len() - before;
+        if self.is_full() {
+            self.overrun_bytes += count;
+        }
+        self.appended_bytes += count as u64;
         if let Some(writer) = self.writer.take() {
             writer.wake();
         }

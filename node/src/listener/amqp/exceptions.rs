@@ -1,0 +1,61 @@
+//! Maps the service's errors to reply codes, with the texts that RabbitMQ's clients know.
+
+use skein_amqp::{Code, Exception};
+use skein_proto::node::Reason;
+
+use super::context::ChannelContext;
+use crate::service::{Error, ErrorKind};
+
+/// What a call was about.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Subject<'a> {
+    Queue(&'a str),
+    Exchange(&'a str),
+    None,
+}
+
+/// Returns what closes the channel, or the connection, whose call has failed.
+pub(super) fn refusal(error: &Error, context: &ChannelContext, subject: Subject<'_>) -> Exception {
+    let code = code_of(error);
+    let resource = match subject {
+        Subject::Queue(name) => format!("queue '{name}' in vhost '{}'", context.vhost()),
+        Subject::Exchange(name) => format!("exchange '{name}' in vhost '{}'", context.vhost()),
+        Subject::None => return Exception::new(code, error),
+    };
+    let explanation = match (error.reason(), subject) {
+        (Some(Reason::QueueNotFound), Subject::Queue(_))
+        | (Some(Reason::TopicNotFound), Subject::Exchange(_)) => {
+            format!("no {resource}")
+        }
+        (Some(Reason::QueueLocked), _) => format!(
+            "cannot obtain exclusive access to locked {resource}. It could be originally declared on another \
+             connection or the exclusive property value does not match that of the original declaration."
+        ),
+        (Some(Reason::ConsumerExclusive), _) => format!("{resource} in exclusive use"),
+        (Some(Reason::QueueInUse | Reason::TopicInUse), _) => format!("{resource} in use"),
+        (Some(Reason::QueueNotEmpty), _) => format!("{resource} not empty"),
+        (Some(Reason::AccessDenied), _) => {
+            format!("access to {resource} refused for user '{}': {error}", context.client.user)
+        }
+        _ => return Exception::new(code, error),
+    };
+    Exception::new(code, explanation)
+}
+
+fn code_of(error: &Error) -> Code {
+    match (error.reason(), error.kind()) {
+        (Some(Reason::QueueLocked), _) => Code::ResourceLocked,
+        (Some(Reason::ConsumerExclusive | Reason::Reserved), _) => Code::AccessRefused,
+        (Some(Reason::OverBudget | Reason::DiskFull), _) => Code::ResourceError,
+        // Another channel would fare no better, and clients reconnect after this code.
+        (Some(Reason::NamespaceNotFound), _)
+        | (_, ErrorKind::Unauthenticated | ErrorKind::Unavailable | ErrorKind::DeadlineExceeded) => {
+            Code::ConnectionForced
+        }
+        (_, ErrorKind::NotFound) => Code::NotFound,
+        (_, ErrorKind::PermissionDenied) => Code::AccessRefused,
+        (_, ErrorKind::Unimplemented) => Code::NotImplemented,
+        (_, ErrorKind::Internal | ErrorKind::DataLoss) => Code::InternalError,
+        _ => Code::PreconditionFailed,
+    }
+}
