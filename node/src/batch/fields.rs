@@ -1,7 +1,7 @@
 //! Reads fields of an encoded message without decoding it.
 
 use super::{
-    FIELD_AMQP_PROPERTIES, FIELD_EXTRA_KEYS, FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
+    FIELD_AMQP_PROPERTIES, FIELD_BODY, FIELD_EXTRA_KEYS, FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
     wire::{skip, take_delimited, take_tag},
 };
 
@@ -15,6 +15,12 @@ impl<'a> Fields<'a> {
     #[must_use]
     pub const fn of(message: &'a [u8]) -> Self {
         Self(message)
+    }
+
+    /// Returns its body.
+    #[must_use]
+    pub fn body(&self) -> &'a [u8] {
+        delimited(self.0).filter(|(field, _)| *field == FIELD_BODY).last().map_or(&[], |(_, body)| body)
     }
 
     /// Returns its key; empty if it has none.

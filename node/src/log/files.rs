@@ -102,23 +102,36 @@ impl SegmentFiles {
     /// Prepares a segment's file, from a spare if there is one.
     pub(super) fn prepare(&mut self, number: SegmentNumber) -> Result<PreparedSegment, LogFailure> {
         let path = self.segment_path(number);
+        self.name_file(&path).map_err(|error| LogFailure::new(&path, Operation::Prepare, error))?;
+        self.open_prepared(number, self.segment_bytes)
+    }
+
+    /// Replaces the file of a segment that is prepared, and not started, by one of another length.
+    fn prepare_again(&self, number: SegmentNumber, bytes: u64) -> Result<PreparedSegment, LogFailure> {
+        let path = self.segment_path(number);
+        let replaced = self.disk.remove(&path).and_then(|()| self.disk.create(&path, bytes));
+        replaced.map_err(|error| LogFailure::new(&path, Operation::Prepare, error))?;
+        self.open_prepared(number, bytes)
+    }
+
+    fn open_prepared(&self, number: SegmentNumber, bytes: u64) -> Result<PreparedSegment, LogFailure> {
+        let path = self.segment_path(number);
         let at = &path;
         let failed = |operation| move |error: io::Error| LogFailure::new(at, operation, error);
-        self.name_file(&path).map_err(failed(Operation::Prepare))?;
         self.disk.sync_dir(&self.dir).map_err(failed(Operation::Sync))?;
         let opened =
             self.disk.open(&path, Access::Read).and_then(|reader| Ok((reader, self.open_to_write(&path)?)));
         // The file would be in the way of the next attempt.
         let opened = opened.inspect_err(|_| drop(self.disk.remove(&path)));
         let (reader, writer) = opened.map_err(failed(Operation::Prepare))?;
-        Ok(PreparedSegment { number, path, reader, writer, bytes: self.segment_bytes })
+        Ok(PreparedSegment { number, path, reader, writer, bytes })
     }
 
     fn name_file(&mut self, path: &Path) -> io::Result<()> {
         while let Some(spare) = self.spares.pop() {
             self.note_spares();
             let spare_path = self.spare_path(spare);
-            // The length differs if the log was opened with another segment size in the meantime.
+            // The length differs if the segment was enlarged, or the log was opened with another segment size.
             if self.disk.open(&spare_path, Access::Read)?.bytes()? == self.segment_bytes {
                 return self.disk.rename(&spare_path, path);
             }
@@ -159,6 +172,7 @@ impl SegmentFiles {
                     // A disk that is full now may have space when the segment is needed.
                     result => drop(prepared.send(result)),
                 },
+                Ok(Job::Enlarge(number, bytes)) => drop(prepared.send(self.prepare_again(number, bytes))),
                 Ok(Job::Retire(number)) => self.retire(number)?,
                 Ok(Job::LimitSpares(count_max)) => self.spare_segments_max = count_max,
                 Err(RecvTimeoutError::Timeout) => self.give_back(GIVE_BACK_BYTES)?,
@@ -234,6 +248,7 @@ pub(super) struct SegmentAllocator {
 
 enum Job {
     Prepare(SegmentNumber),
+    Enlarge(SegmentNumber, u64),
     Retire(SegmentNumber),
     LimitSpares(usize),
 }
@@ -273,6 +288,18 @@ impl SegmentAllocator {
         })?;
         assert_eq!(prepared.number, number, "segments are prepared in order");
         Ok(prepared)
+    }
+
+    /// Exchanges a prepared segment for one of `bytes`, and waits for that.
+    pub(super) fn enlarge(
+        &self,
+        prepared: PreparedSegment,
+        bytes: u64,
+    ) -> Result<PreparedSegment, LogFailure> {
+        let number = prepared.number;
+        drop(prepared);
+        self.send(Job::Enlarge(number, bytes));
+        self.receive(number)
     }
 
     /// Prepares the next segment. Call it only once the previous segment has been started, because recovery accepts at

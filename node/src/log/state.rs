@@ -25,6 +25,10 @@ use super::{
 };
 use crate::telemetry::Histogram;
 
+/// The largest payload, in bytes, unless half a segment is more. It does not depend on the size of segments, because a
+/// follower has to take whatever its leader has accepted.
+const LARGE_PAYLOAD_BYTES_MAX: usize = 32 << 20;
+
 /// How many indexes of sealed segments stay in memory after use. Readers of old entries move forward one segment at a
 /// time. This is room for two indexes per shard of a default cluster, one of which may turn out not to be needed.
 pub(super) const RECENT_INDEXES_MAX: usize = 16;
@@ -144,7 +148,8 @@ impl Shared {
         spare_bytes: Arc<AtomicU64>,
         state: State,
     ) -> Self {
-        let payload_bytes_max = usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX);
+        let payload_bytes_max =
+            usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX).max(LARGE_PAYLOAD_BYTES_MAX);
         let (state, work) = (Mutex::new(state), Condvar::new());
         let (sync_times, bytes_rewritten) = (Histogram::default(), AtomicU64::new(0));
         Self {

@@ -122,6 +122,24 @@ fn what_was_appended_comes_back_from_cache_disk_and_after_reopening() {
 }
 
 #[test]
+fn an_entry_that_is_larger_than_a_segment_gets_a_larger_one() {
+    let disk = FaultyDisk::new(1);
+    let log = open(&disk);
+    let segment_bytes = SEGMENT_BYTES_MIN as usize;
+    let sizes =
+        [100, 5 * segment_bytes, segment_bytes, 100, segment_bytes * 3 / 4, segment_bytes / 2 + 1, 100];
+    let all: Vec<_> = (1..).zip(sizes).map(|(index, bytes)| entry(index, 1, bytes)).collect();
+    append(&log, A, all.clone());
+    let largest = |log: &Log| log.survey().iter().map(|segment| segment.file_bytes).max().unwrap();
+    assert!((5 * SEGMENT_BYTES_MIN..6 * SEGMENT_BYTES_MIN).contains(&largest(&log)));
+    drop(log);
+    let log = open(&disk);
+    for entry in all {
+        assert_eq!(log.read(A, entry.index..entry.index + 1, usize::MAX).unwrap(), [entry]);
+    }
+}
+
+#[test]
 fn nothing_is_read_along_with_an_entry_that_is_over_the_limit_by_itself() {
     let disk = FaultyDisk::new(1);
     let log = open(&disk);

@@ -197,7 +197,14 @@ impl Writer {
         self.active.write(out, index_offset)?;
         self.next_batch += 1;
 
-        let prepared = self.allocator.take_prepared(segment.number.next())?;
+        let mut prepared = self.allocator.take_prepared(segment.number.next())?;
+        // A record that would leave less than a quarter of a segment gets a larger one. It fills most of that, so that
+        // compaction leaves it alone.
+        let record_bytes = self.taken.iter().find_map(Item::record).map_or(0, Record::encoded_bytes);
+        let wanted_bytes = pad_to_block(record_bytes + (prepared.bytes / 4) as usize) as u64;
+        if wanted_bytes > prepared.bytes {
+            prepared = self.allocator.enlarge(prepared, wanted_bytes)?;
+        }
         let start =
             SegmentStart::new(self.log_id, self.next_batch, prepared.number, &self.shared.lock().index);
         let started = start.write(prepared, &mut self.buffer)?;

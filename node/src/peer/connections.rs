@@ -10,7 +10,7 @@ use std::{
 
 use skein_proto::{
     ids::NodeId,
-    limits::{CONNECTION_WINDOW_BYTES, GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
+    limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
     peer::{forwarding_client::ForwardingClient, peer_client::PeerClient},
 };
 use tokio::sync::watch;
@@ -247,7 +247,8 @@ impl Connections {
 
     fn client(&self, target: NodeId, channel: Channel, at_any_level: bool) -> Peer {
         let outgoing = IdentityStamp { identity: self.identity.clone(), target, at_any_level };
-        PeerClient::with_interceptor(channel, outgoing).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX)
+        PeerClient::with_interceptor(channel, outgoing)
+            .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
     }
 
     /// Returns the connection for client calls that are forwarded to a node.

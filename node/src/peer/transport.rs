@@ -14,7 +14,10 @@ use skein_proto::{
 use tokio::sync::oneshot;
 use tonic::{Code, Request, Status};
 
-use super::{Connections, connections::Peer, convert, heartbeats::Heartbeats, snapshots};
+use super::{
+    Connections, connections::Peer, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats::Heartbeats,
+    snapshots,
+};
 use crate::{
     log::KeptEntry,
     raft::{
@@ -29,6 +32,13 @@ use crate::{
 /// How long to wait for the answer to a call. By default, followers wait about as long before they elect another
 /// leader: by then another node has asked.
 pub(super) const CALL_TIMEOUT: Duration = Duration::from_millis(1_200);
+
+/// The slowest transfer of entries that is waited for, in bytes per second. With a fixed timeout, a large message might
+/// never arrive.
+const SLOWEST_BYTES_PER_S: u64 = 2 << 20;
+
+/// For how many of a peer's heartbeats an entry may be on its way from it: enough for the largest at that rate.
+const FETCH_HEARTBEATS_MAX: usize = 20;
 
 /// Raft's way to the other nodes.
 pub struct PeerTransport {
@@ -121,10 +131,14 @@ impl Transport for PeerTransport {
         let (first, asked) = oneshot::channel();
         let mut first = Some(first);
         let requests = requests.map(move |request| {
-            first.take();
+            if let Some(first) = first.take() {
+                let _ =
+                    first.send(request.entries.iter().map(|entry| entry.payload.len() as u64).sum::<u64>());
+            }
             convert::append_to_proto(request)
         });
-        let asked = asked.map(|_: Result<(), _>| ());
+        let asked = asked
+            .then(|bytes| tokio::time::sleep(Duration::from_secs(bytes.unwrap_or(0) / SLOWEST_BYTES_PER_S)));
         self.call_on(self.connections.peer(to), to, asked, move |mut client| async move {
             let answers = client.append(requests).await?.into_inner();
             let answers = answers.map(move |answer| {
@@ -200,7 +214,19 @@ impl Transport for PeerTransport {
         index: u64,
         committed_term: Option<u64>,
     ) -> BoxFuture<'static, Result<Option<KeptEntry>, TransportError>> {
-        self.call_on(self.connections.bulk(to), to, std::future::ready(()), move |mut client| async move {
+        // The size of the entry is not known, so a peer gets more time for as long as it is seen to be alive.
+        let connections = Arc::clone(&self.connections);
+        let while_alive = async move {
+            for _ in 0..FETCH_HEARTBEATS_MAX {
+                if tokio::time::timeout(HEARTBEAT_INTERVAL * 3 / 2, connections.next_heartbeat(to))
+                    .await
+                    .is_err()
+                {
+                    break;
+                }
+            }
+        };
+        self.call_on(self.connections.bulk(to), to, while_alive, move |mut client| async move {
             let request = peer::FetchEntryRequest { shard_id: shard.get(), index, committed_term };
             let entry = client.fetch_entry(request).await?.into_inner().entry;
             entry.map(snapshots::entry_from_proto).transpose().map_err(incomplete)

@@ -1,5 +1,5 @@
 //! Keeps answers within the 4 MiB that gRPC clients accept by default. A larger answer fails at the client, after the
-//! node has counted its messages as delivered.
+//! node has counted its messages as delivered. Only an answer with a single large message exceeds that.
 
 use bytes::Bytes;
 use prost::Message;
@@ -46,7 +46,10 @@ impl<B: Message> Packer<B> {
     pub(super) fn push(&mut self, batch: B) {
         let bytes = item_bytes(&batch);
         self.bytes += bytes;
-        match self.responses.last_mut().filter(|_| self.bytes_in_last < STREAMED_BYTES) {
+        // A large message goes alone: a client that cannot take it still gets what came before.
+        let joins = self.bytes_in_last < STREAMED_BYTES
+            && self.bytes_in_last + bytes <= ITEMS_BYTES_MAX - SETTLED_BYTES;
+        match self.responses.last_mut().filter(|_| joins) {
             Some(last) => {
                 last.push(batch);
                 self.bytes_in_last += bytes;

@@ -6,7 +6,10 @@ use std::{
 };
 
 use bytes::{Bytes, BytesMut};
-use skein_proto::ids::{Offset, QueueId, ShardId};
+use skein_proto::{
+    ids::{Offset, QueueId, ShardId},
+    limits::BATCH_BYTES_MAX,
+};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 use crate::{
@@ -26,6 +29,9 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 /// deliveries that are not in order, as with keys and priorities, go back and forth between a few places. 4 MiB, unless
 /// entries are larger than a read.
 const READS_MAX: usize = 16;
+
+/// An entry is remembered if it exceeds a batch by no more than this, in bytes: what other commands may add to it.
+const REMEMBERED_EXTRA_BYTES: usize = 1 << 20;
 
 /// The most reads from disk at once for a shard. Each holds whole entries, and thousands of streams may want the same.
 const CONCURRENT_READS_MAX: usize = 8;
@@ -114,6 +120,10 @@ impl Bodies {
         let read =
             self.read(index, slot, move |log, shard| log.read_kept(shard, index, READ_AHEAD_BYTES)).await?;
         let read = Arc::new(read);
+        // A large message has no neighbours, and would stay in memory long after its delivery.
+        if read.first().is_some_and(|entry| entry.parts.bytes() > BATCH_BYTES_MAX + REMEMBERED_EXTRA_BYTES) {
+            return Ok(read);
+        }
         self.with_reads(|reads| {
             reads.push_front(Arc::clone(&read));
             reads.truncate(READS_MAX);

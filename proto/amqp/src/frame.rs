@@ -168,6 +168,14 @@ fn method(buffer: &mut BytesMut, length: usize) -> Result<Payload, Exception> {
         [a, b, c, d, ..] => (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d])),
         _ => (0, 0),
     };
+    // `amq-protocol` leaves this argument out, as no broker supports it.
+    if ids == (BASIC, basic::Qos::METHOD_ID)
+        && let Some(prefetch_size @ 1..) = take(&mut &buffer[4..length]).map(u32::from_be_bytes)
+    {
+        buffer.advance(length);
+        let explanation = format!("prefetch_size!=0 ({prefetch_size})");
+        return Err(Exception::new(Code::NotImplemented, explanation).during(ids.0, ids.1));
+    }
     let decoded = match ids {
         PUBLISH => publish(&buffer.split_to(length).freeze()).map(Payload::Publish),
         DELIVER => deliver(&buffer.split_to(length).freeze()).map(Payload::Deliver),

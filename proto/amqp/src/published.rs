@@ -7,7 +7,8 @@ use prost::encoding::{encode_varint, encoded_len_varint};
 use skein_proto::limits::{EXTRA_KEYS_MAX, LONG_DELAY_MS_MAX};
 
 use crate::{
-    Code, Exception, Field, Properties, Publish, Table, frame::PUBLISH, stored::field, table::put_number,
+    Code, Exception, FRAME_BYTES_MAX, Field, Properties, Publish, Table, frame::PUBLISH, stored::field,
+    table::put_number,
 };
 
 /// The headers with further routing keys. Consumers see only the first.
@@ -73,6 +74,11 @@ impl Published {
     fn check(&self, is_delayed: bool) -> Result<Prepared<'_>, Exception> {
         let properties = Properties::locate(&self.properties)
             .ok_or_else(|| Exception::new(Code::FrameError, "cannot decode the properties"))?;
+        if self.properties.len() > FRAME_BYTES_MAX as usize {
+            let explanation =
+                format!("invalid message: its properties have more than {FRAME_BYTES_MAX} bytes");
+            return Err(Exception::new(Code::PreconditionFailed, explanation));
+        }
         // A TTL of 0 means none to Skein. 1 stands for AMQP's 0.
         let ttl_ms = properties.expiration.map(parse_expiration).transpose()?.map_or(0, |ms| ms.max(1));
         let (mut has_extra_keys, mut has_bcc, mut delay_ms) = (false, false, 0);
@@ -199,11 +205,15 @@ impl<'a> Prepared<'a> {
 /// Returns the properties without BCC. A delay is negated, so that a message that is published again is not delayed
 /// again.
 pub(crate) fn for_consumers(properties: Properties<'_>, delay_ms: u64) -> Vec<u8> {
-    let mut entries = Vec::new();
+    let (mut entries, mut is_negated) = (Vec::new(), false);
     for (name, _, entry) in properties.headers.unwrap_or_default().entries() {
         match name {
             BCC => {}
-            DELAY if delay_ms > 0 => put_number(&mut entries, DELAY, b'l', -delay_ms.cast_signed()),
+            DELAY if is_negated => {}
+            DELAY if delay_ms > 0 => {
+                put_number(&mut entries, DELAY, b'l', -delay_ms.cast_signed());
+                is_negated = true;
+            }
             _ => entries.extend_from_slice(entry),
         }
     }

@@ -2,7 +2,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, PoisonError},
+    sync::{Arc, Mutex, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -13,7 +13,10 @@ use futures::{
     stream::BoxStream,
 };
 use skein_proto::{
+    features::FeatureLevel,
     ids::{NodeId, ShardId},
+    limits::{BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX},
+    node::Reason,
     peer::ForwardFrames,
 };
 use tokio::time::{self, Instant};
@@ -21,7 +24,7 @@ use tonic::{Code, Streaming};
 
 use super::{
     FRAMES_BYTES_MAX,
-    call::{CallHeader, ForwardError, Received},
+    call::{CallHeader, Failure, ForwardError, Received},
     legacy,
     link::{CallReceiver, CallSender, Link, Role},
 };
@@ -54,7 +57,11 @@ enum Path {
 }
 
 /// The leader's side of a call. Dropping it cancels the call.
-pub struct Replies(Source);
+pub struct Replies {
+    source: Source,
+    /// Set if the requests were cut off before one that the leader may be too old for.
+    refusal: Arc<OnceLock<ForwardError>>,
+}
 
 enum Source {
     Link(CallReceiver),
@@ -79,18 +86,28 @@ impl Forwarder {
         first: Bytes,
         rest: Option<BoxStream<'static, Bytes>>,
     ) -> Result<Replies, ForwardError> {
+        check_size(&self.connections, &first)?;
+        let refusal = Arc::<OnceLock<_>>::default();
+        let rest = rest.map(|rest| {
+            let (connections, refusal) = (Arc::clone(&self.connections), Arc::clone(&refusal));
+            let fits = move |request: &Bytes| {
+                let checked = check_size(&connections, request).map_err(|error| refusal.set(error));
+                std::future::ready(checked.is_ok())
+            };
+            rest.take_while(fits).boxed()
+        });
         match self.path(node, shard).await {
             Path::Link(link) => {
                 let (sender, receiver) = link.open(header, first).ok_or(ForwardError::Unreachable)?;
                 if let Some(rest) = rest {
                     tasks::spawn(pump(rest, sender));
                 }
-                Ok(Replies(Source::Link(receiver)))
+                Ok(Replies { source: Source::Link(receiver), refusal })
             }
             Path::Legacy { .. } => {
                 let channel = self.connections.clients(node).ok_or(ForwardError::Unreachable)?;
                 let replies = Box::pin(legacy::call(channel, &header, first, rest)).await?;
-                Ok(Replies(Source::Legacy(Box::new(replies))))
+                Ok(Replies { source: Source::Legacy(Box::new(replies)), refusal })
             }
             Path::Unreachable => Err(ForwardError::Unreachable),
         }
@@ -118,6 +135,22 @@ impl Path {
             Self::Unreachable => false,
         }
     }
+}
+
+/// Refuses a request that a leader from before feature level 4 would answer by closing the link, with all its calls.
+fn check_size(connections: &Connections, request: &Bytes) -> Result<(), ForwardError> {
+    if request.len() <= GRPC_MESSAGE_BYTES_MAX || connections.identity().cluster_level >= FeatureLevel::FOURTH
+    {
+        return Ok(());
+    }
+    Err(ForwardError::Refused(Failure {
+        code: Code::InvalidArgument.into(),
+        reason: Reason::BatchTooLarge.as_str_name().to_owned(),
+        message: format!(
+            "the request has {} bytes; a batch may have {BATCH_BYTES_MAX}, and larger messages need feature level 4",
+            request.len()
+        ),
+    }))
 }
 
 async fn connect(connections: Arc<Connections>, node: NodeId) -> Path {
@@ -173,7 +206,7 @@ impl Replies {
     /// # Errors
     /// When it refuses the call.
     pub async fn accepted(&mut self) -> Result<(), ForwardError> {
-        match &mut self.0 {
+        match &mut self.source {
             Source::Link(receiver) => receiver.accepted().await,
             Source::Legacy(_) => Ok(()),
         }
@@ -184,15 +217,19 @@ impl Replies {
     /// # Errors
     /// When the call has failed, after the messages that came before.
     pub async fn next(&mut self) -> Result<Received, ForwardError> {
-        match &mut self.0 {
-            Source::Link(receiver) => receiver.next().await,
-            Source::Legacy(replies) => legacy::next(replies).await,
+        let next = match &mut self.source {
+            Source::Link(receiver) => receiver.next().await?,
+            Source::Legacy(replies) => legacy::next(replies).await?,
+        };
+        match (next, self.refusal.get()) {
+            (Received::End, Some(refusal)) => Err(refusal.clone()),
+            (next, _) => Ok(next),
         }
     }
 
     /// Ends a unary call that has its answer.
     pub async fn finish(self) {
-        if let Source::Legacy(mut replies) = self.0 {
+        if let Source::Legacy(mut replies) = self.source {
             // Dropped before its trailers, the stream would be reset, and HTTP/2 ends a connection with many resets.
             let _ = replies.trailers().await;
         }
@@ -200,7 +237,7 @@ impl Replies {
 
     /// Lets the leader send what it has announced.
     pub fn grant(&self) {
-        if let Source::Link(receiver) = &self.0 {
+        if let Source::Link(receiver) = &self.source {
             receiver.grant();
         }
     }

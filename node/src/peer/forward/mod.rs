@@ -18,11 +18,11 @@ pub use self::{
     link::{CallReceiver, CallSender},
     server::{ForwardHandler, ForwardService, IncomingCall},
 };
-use skein_proto::limits::GRPC_MESSAGE_BYTES_MAX;
+use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::peer::{
     ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, ProposeAccessRequest, ProposeAccessResponse,
     QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
 };
 
 /// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.
-pub const FRAMES_BYTES_MAX: usize = GRPC_MESSAGE_BYTES_MAX + (1 << 20);
+pub const FRAMES_BYTES_MAX: usize = LARGE_GRPC_MESSAGE_BYTES_MAX + (1 << 20);

@@ -161,7 +161,7 @@ fn a_draining_link_takes_no_new_calls_and_ends_with_its_last() {
 #[test]
 fn the_largest_requests_in_a_row_do_not_break_the_link() {
     let mut pair = Pair::new();
-    let largest = Bytes::from(vec![7; GRPC_MESSAGE_BYTES_MAX]);
+    let largest = Bytes::from(vec![7; LARGE_GRPC_MESSAGE_BYTES_MAX]);
     let (sender, _replies) = pair.caller.open(CallHeader::default(), largest.clone()).unwrap();
     let mut pump = Box::pin(client::pump(futures::stream::iter(vec![largest.clone(); 2]).boxed(), sender));
     for _ in 0..3 {

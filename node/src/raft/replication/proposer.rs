@@ -11,7 +11,7 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWriteResult};
-use skein_proto::{features::FeatureLevel, ids::NodeId};
+use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::pause::PauseWatch;
@@ -198,6 +198,11 @@ impl Proposer {
     }
 
     async fn propose(&mut self) {
+        // A large message gets an entry of its own, or reading its neighbours from disk would mean reading it too. It
+        // can only be the last, as nothing is taken from the mailbox behind it.
+        let last_bytes = self.queued.back().map_or(0, |last| last.proposed.encoded_len());
+        let large =
+            if self.queued.len() > 1 && last_bytes > BATCH_BYTES_MAX { self.queued.pop_back() } else { None };
         let mut commands = Vec::with_capacity(self.queued.len());
         let mut waiting = Vec::with_capacity(self.queued.len());
         for Proposal { proposed, reply, permit, trace, .. } in self.queued.drain(..) {
@@ -206,6 +211,9 @@ impl Proposer {
         }
         self.queued_bytes = 0;
         self.due = Duration::MAX;
+        if let Some(large) = large {
+            self.on_proposal(large);
+        }
         let replicated_index = self.replicated_index.load(Ordering::Relaxed);
         let head = EntryHead { leader_time_ms: self.clock.wall_ms(), replicated_index };
         let body = codec::encode_entry(head, &commands);

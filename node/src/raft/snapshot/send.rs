@@ -4,7 +4,10 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range, pin::pin, sync::Arc,
 
 use bytes::Bytes;
 use futures::StreamExt as _;
-use skein_proto::ids::{NodeId, ShardId};
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    limits::BATCH_BYTES_MAX,
+};
 use tokio::sync::mpsc;
 
 use super::{PIECE_BYTES, Throttle};
@@ -344,7 +347,9 @@ struct Call {
 
 impl Call {
     async fn send_entries(&mut self, entries: Vec<KeptEntry>) -> Result<(), SendError> {
-        while self.unanswered >= PIECES_IN_FLIGHT_MAX {
+        let is_large = entries.iter().any(|entry| entry.parts.bytes() > BATCH_BYTES_MAX);
+        // Two of the largest keep the receiver as busy as eight ordinary ones, and take as much memory.
+        while self.unanswered >= if is_large { 2 } else { PIECES_IN_FLIGHT_MAX } {
             self.answer(ANSWER_WAIT_MAX).await?;
             self.unanswered -= 1;
         }
