@@ -144,6 +144,23 @@ impl Blocks {
         sums
     }
 
+    /// Returns the bytes of the kept messages in `range`. A block's messages are taken to be of one size.
+    pub(super) fn bytes_in(&self, range: OffsetRange) -> u64 {
+        let first = self.pages.partition_point(|page| page.last_place().end <= range.first);
+        let pages = self.pages.range(first..).take_while(|page| page.first_place().first < range.end());
+        let share = |block: Block| {
+            let inside = OffsetRange::between(block.first, block.end()).intersect(range);
+            u64::from(block.span.length) * inside.count / u64::from(block.count)
+        };
+        let in_page = |page: &Page| {
+            if page.first_place().first >= range.first && page.last_place().end <= range.end() {
+                return page.sums().bytes;
+            }
+            page.blocks_from(range.first).take_while(|block| block.first < range.end()).map(share).sum()
+        };
+        pages.map(in_page).sum()
+    }
+
     /// Returns the parts of `range` that are in no block.
     pub(super) fn gaps(&self, range: OffsetRange) -> impl Iterator<Item = OffsetRange> {
         let end = OffsetRange::new(range.end(), 0);

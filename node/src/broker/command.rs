@@ -5,7 +5,9 @@ use skein_proto::{
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
 };
 
-use super::{AccessCommand, BatchRun, IdHash, NodeCommand, Properties, Settings, TopologyCommand};
+use super::{
+    AccessCommand, BatchRun, IdHash, NodeCommand, Properties, QueueChange, Settings, TopologyCommand,
+};
 use crate::offsets::OffsetRange;
 
 /// What an entry says besides its commands.
@@ -171,6 +173,13 @@ pub enum Command {
         queue: QueueId,
         /// Which messages, and what becomes of them.
         unpark: Unpark,
+    },
+    /// Changes a queue in one of the ways that the fourth feature level has added.
+    Change {
+        /// The queue.
+        queue: QueueId,
+        /// What happens to it.
+        change: QueueChange,
     },
 }
 

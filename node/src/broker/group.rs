@@ -4,7 +4,7 @@
 mod dead_letters;
 mod parked;
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use skein_proto::ids::{GroupId, Offset, Sequence};
 
@@ -404,6 +404,27 @@ impl Group {
             self.ack(run.range, next_offset);
         }
         moved.into_iter().map(|run| run.range).collect()
+    }
+
+    /// Returns those of the dead letters up to a sequence that are among `sequences`, and still wait.
+    pub(super) fn dead_letters_among(&self, up_to: Sequence, sequences: &[Sequence]) -> Vec<DeadLetter> {
+        let sequences: BTreeSet<_> =
+            sequences.iter().copied().filter(|sequence| *sequence <= up_to).collect();
+        sequences.into_iter().filter_map(|sequence| self.dead_letters.get(sequence)).collect()
+    }
+
+    /// Puts some of the dead letters up to a sequence behind all others, with new sequences.
+    pub(super) fn postpone_dead_letters(&mut self, up_to: Sequence, sequences: &[Sequence]) {
+        for DeadLetter { offset, given_up, .. } in self.dead_letters_among(up_to, sequences) {
+            self.dead_letters.remove(OffsetRange::new(offset, 1));
+            self.dead_letters.push(OffsetRange::new(offset, 1), given_up);
+        }
+    }
+
+    /// Counts messages as dropped that were counted as dead-lettered.
+    pub(super) const fn recount_as_dropped(&mut self, count: u64) {
+        self.dead_lettered_total -= count;
+        self.dropped_total += count;
     }
 
     /// Drops messages that wait to be moved to a dead-letter queue that the settings no longer name.

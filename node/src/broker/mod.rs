@@ -6,6 +6,7 @@
 mod access;
 mod blocks;
 mod catalog;
+mod change;
 mod closed_queues;
 mod command;
 mod dedup_window;
@@ -37,6 +38,7 @@ pub use access::{
 };
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
+pub use change::{ConsumerSummary, FittedPublish, QueueChange};
 pub use command::{
     BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, Routed, Unpark,
 };
@@ -56,7 +58,8 @@ pub use properties::{BatchRun, Properties};
 pub use queue::{Growth, PartitionProgress, Queue, Waiting};
 pub use record::{
     CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, GroupRecord, IdsRecord, PageRecord,
-    ProducerRecord, QueuePart, QueueRecord, Record, RecordKey, RestoreError, RoutedBatch, ShardRecord,
+    ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,
+    ShardRecord,
 };
 pub use settings::{Backoff, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings};
 pub use shard::Shard;

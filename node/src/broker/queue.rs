@@ -5,6 +5,7 @@ mod checkpoint;
 mod expansion_barrier;
 mod parked;
 mod partition_progress;
+mod ready;
 mod retention;
 
 use std::{
@@ -20,6 +21,7 @@ use skein_proto::{
 };
 
 pub(super) use self::append::{Batch, Each};
+use self::ready::ReadyState;
 pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
@@ -64,6 +66,8 @@ pub struct Queue {
     feature_level: FeatureLevel,
     /// Saved only from the second feature level on.
     drops: DropCounts,
+    /// `None` until there is something in it; then it has a record for good.
+    ready: Option<Box<ReadyState>>,
     /// Groups that were created, changed or forgotten since the last checkpoint.
     changed_groups: BTreeSet<GroupId>,
 }
@@ -122,6 +126,7 @@ impl Queue {
             growths: Vec::new(),
             feature_level,
             drops: DropCounts::default(),
+            ready: None,
             changed_groups: BTreeSet::new(),
         }
     }
@@ -252,14 +257,32 @@ impl Queue {
         self.blocks.ending_after(from).map(move |block| {
             let Properties { deliver_at_ms, priority, key_slot, .. } = block.properties;
             let queue_ttl_ms = self.settings.message_ttl_ms;
+            let expires_at_ms = block.properties.expires_at_ms(block.published_at_ms, queue_ttl_ms);
+            // A time to live of 1 ms stands for none at all: the message may only be taken on arrival.
+            let is_transient = deliver_at_ms == 0 && expires_at_ms == block.published_at_ms.checked_add(1);
             Waiting {
                 range: OffsetRange::between(block.first.max(from), block.end()),
                 deliver_at_ms,
-                expires_at_ms: block.properties.expires_at_ms(block.published_at_ms, queue_ttl_ms),
-                priority,
+                expires_at_ms: expires_at_ms.map(|at_ms| at_ms - u64::from(is_transient)),
+                priority: priority.min(self.settings.priority_max.unwrap_or(u8::MAX)),
                 key_slot,
             }
         })
+    }
+
+    /// Whether a consumer that waits for the messages from `from` on gets them, however short their time to live.
+    #[must_use]
+    pub fn spares_arrivals(&self, from: Offset) -> bool {
+        !self.is_ordinary()
+            && (self.settings.declaration.is_some()
+                || self.settings.message_ttl_ms == Some(1)
+                || self.blocks.ending_after(from).any(|block| block.properties.ttl_ms == 1))
+    }
+
+    /// Whether any group has messages that wait to be moved to another queue.
+    #[must_use]
+    pub fn has_dead_letters(&self) -> bool {
+        self.groups().any(|group| group.dead_letter_count() > 0)
     }
 
     /// Returns the size, in bytes, of the blocks from the group's oldest message on that is neither acked nor parked.
@@ -468,6 +491,7 @@ impl Queue {
         }
         self.groups.remove(&id);
         self.changed_groups.insert(id);
+        self.forget_summary(id);
         // It may have been the only group that still needed some of the messages.
         self.free_all_acked();
         Outcome::GroupDeleted
@@ -545,7 +569,7 @@ impl Queue {
     /// have to be moved first. Returns whether it is retired.
     pub(super) fn retire(&mut self, used_index: u64) -> bool {
         let is_unused = self.used_index == used_index && self.settings.expires_ms.is_some();
-        self.is_retired |= is_unused && self.groups().all(|group| group.dead_letter_count() == 0);
+        self.is_retired |= is_unused && !self.has_dead_letters();
         self.is_retired
     }
 

@@ -6,8 +6,8 @@ use skein_proto::{
 };
 
 use super::{
-    AccessKey, AccessRecord, Binding, Block, ClusterNode, DeadLetterRun, DropCounts, Growth, IdHash, LogTime,
-    PublishedBatch, Returned, Settings, TopologyKey, TopologyRecord,
+    AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
+    IdHash, LogTime, PublishedBatch, Returned, Settings, TopologyKey, TopologyRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -59,6 +59,8 @@ pub enum QueuePart {
     Producer(ProducerId),
     /// An [`IdsRecord`], by the number of the page.
     Ids(u64),
+    /// The [`ReadyRecord`].
+    Ready,
 }
 
 /// One piece of the state.
@@ -76,6 +78,8 @@ pub enum Record {
     Producer(ProducerRecord),
     /// Under [`QueuePart::Ids`].
     Ids(IdsRecord),
+    /// Under [`QueuePart::Ready`].
+    Ready(ReadyRecord),
     /// Under [`RecordKey::Catalog`].
     Catalog(CatalogRecord),
     /// Under [`RecordKey::CatalogQueue`].
@@ -195,6 +199,15 @@ pub struct IdsRecord {
     pub first_number: u64,
     /// The ids, each with how much time had passed when it was published.
     pub ids: Vec<(u64, IdHash)>,
+}
+
+/// What tells the ready messages of a queue from the others, and their size. Absent before the fourth feature level.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadyRecord {
+    /// What leaders have replicated of the consumers, by rising group.
+    pub summaries: Vec<(GroupId, ConsumerSummary)>,
+    /// How many bytes of each message are not its body.
+    pub overheads: Vec<(OffsetRange, u32)>,
 }
 
 /// The part of a published batch that a topic routed here.

@@ -48,10 +48,42 @@ pub struct Settings {
     pub dead_letter_route: Option<DeadLetterRoute>,
     /// The highest priority that is told apart; higher ones count as this. `None`: higher ones than 9 are refused.
     pub priority_max: Option<u8>,
-    /// Whether messages that consumers of the default group hold are exempt from `max_messages` and `max_bytes`.
+    /// Whether `max_messages` and `max_bytes` count only the messages that are ready for a group. They may then be 0.
     pub limits_spare_leased: bool,
     /// How an application has declared the queue. Such a queue is opened with the default group.
     pub declaration: Option<QueueDeclaration>,
+}
+
+impl Settings {
+    /// Whether it limits the number or the bytes of messages.
+    #[must_use]
+    pub const fn has_limits(&self) -> bool {
+        self.max_messages.is_some() || self.max_bytes.is_some()
+    }
+
+    /// Whether a publish may be refused for lack of room.
+    #[must_use]
+    pub fn rejects_when_full(&self) -> bool {
+        self.has_limits() && self.overflow == Overflow::RejectPublish
+    }
+
+    /// Whether it has a limit of bytes towards which only the bodies of messages count.
+    #[must_use]
+    pub const fn counts_body_bytes(&self) -> bool {
+        self.limits_spare_leased && self.max_bytes.is_some()
+    }
+
+    /// Whether dead messages go somewhere: to a queue, or along a route.
+    #[must_use]
+    pub const fn moves_dead_letters(&self) -> bool {
+        self.dead_letter_queue.is_some() || self.dead_letter_route.is_some()
+    }
+
+    /// Whether the queue is deleted when its last consumer has left.
+    #[must_use]
+    pub fn is_auto_delete(&self) -> bool {
+        self.declaration.as_ref().is_some_and(|declaration| declaration.auto_delete)
+    }
 }
 
 /// Where dead messages go. It is resolved when they are moved.
@@ -65,7 +97,7 @@ pub struct DeadLetterRoute {
     pub hold_unroutable: bool,
 }
 
-/// How an application has declared a queue. It never changes.
+/// How an application has declared a queue.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueueDeclaration {
     /// Only recorded.
@@ -76,6 +108,8 @@ pub struct QueueDeclaration {
     pub exclusive_to: Option<ConnectionId>,
     /// Encoded arguments, which the core keeps and does not read.
     pub arguments: Bytes,
+    /// The encoded definition of the policy that the settings reflect. The only part that changes.
+    pub policy: Bytes,
 }
 
 /// A client's connection, among all that the cluster ever had.

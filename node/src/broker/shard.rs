@@ -1,5 +1,6 @@
 //! The state of a shard that carries messages.
 
+mod change;
 mod checkpoint;
 mod parking;
 mod queue_expiry;
@@ -12,6 +13,7 @@ use std::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
+    names::DEFAULT_GROUP,
 };
 
 use super::{
@@ -174,7 +176,7 @@ impl Shard {
                 let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
                 let batch = Batch { index, time: self.time, span: *block, count, runs: &[] };
                 let (producer, routed, partitions) = (*producer, *routed, *partitions);
-                let each = Each { producer, routed, messages, partitions };
+                let each = Each { producer, routed, messages, partitions, body_lengths: &[] };
                 self.append(*queue, batch, |queue| queue.publish_each(each, batch))
             }
             Command::PublishTogether { producer, parts } => self.publish_together(index, *producer, parts),
@@ -189,12 +191,13 @@ impl Shard {
                 self.settle(*queue, *group, settlement)
             }
             Command::Trim { queue } => self.trim(*queue),
-            Command::DeadLettersMoved { queue, group, up_to } => match self.change_queue(*queue) {
+            Command::DeadLettersMoved { queue, group, up_to } => match self.change_dead_letters(*queue) {
                 Some(queue) => queue.dead_letters_moved(*group, *up_to),
                 None => Outcome::QueueNotFound,
             },
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
             Command::Unpark { queue, unpark } => self.unpark(*queue, *unpark),
+            Command::Change { queue, change } => self.apply_change(index, *queue, change),
         }
     }
 
@@ -211,6 +214,7 @@ impl Shard {
         }
         let at = (index, self.time);
         let settings = self.common_settings.share(settings);
+        let needs_group = settings.declaration.is_some() && self.queue(id).is_none();
         match self.change_queue(id) {
             Some(queue) => {
                 let taken = queue.reopen(name, settings, revision, at);
@@ -224,6 +228,9 @@ impl Shard {
         }
         self.note_aging(id);
         self.note(Event::QueueOpened { queue: id });
+        if needs_group {
+            self.create_group(id, DEFAULT_GROUP, Position::First, &[]);
+        }
         Outcome::Opened
     }
 
@@ -378,6 +385,12 @@ impl Shard {
         let Some(taken_back) = queue.settle(group, settlement, time_ms) else {
             return Outcome::GroupNotFound;
         };
+        self.note_taken_back(id, group, taken_back);
+        Outcome::Settled
+    }
+
+    /// Notes events for messages that came back to a group, or died.
+    fn note_taken_back(&mut self, id: QueueId, group: GroupId, taken_back: TakenBack) {
         self.note_loss(id, Some(group), taken_back.loss);
         for (range, returned) in taken_back.redeliver {
             let Returned { attempts, not_before_ms } = returned;
@@ -389,7 +402,6 @@ impl Shard {
         if taken_back.has_dead_letters {
             self.note(Event::DeadLettersPending { queue: id, group });
         }
-        Outcome::Settled
     }
 
     /// Notes events for what a queue dropped because of its limits.
@@ -407,7 +419,9 @@ impl Shard {
         let settings = self.queue(id).map(Queue::settings);
         let ages = |settings: &Settings| {
             let Settings { max_age_ms, message_ttl_ms, expires_ms, dedup_window_ms, .. } = settings;
-            max_age_ms.or(*message_ttl_ms).or(*expires_ms).or(*dedup_window_ms).is_some()
+            // A declared queue has a timer of its own for this.
+            let expires_ms = expires_ms.filter(|_| settings.declaration.is_none());
+            max_age_ms.or(*message_ttl_ms).or(expires_ms).or(*dedup_window_ms).is_some()
         };
         if settings.is_some_and(ages) {
             self.aging_queues.insert(id);
@@ -419,6 +433,14 @@ impl Shard {
     /// Returns a queue to be changed, and notes that for the next checkpoint; `None` if it is retired or not there.
     fn change_queue(&mut self, id: QueueId) -> Option<&mut Queue> {
         let queue = self.queues.get_mut(&id).filter(|queue| !queue.is_retired())?;
+        self.changed_queues.insert(id);
+        Some(queue)
+    }
+
+    /// Like [`Shard::change_queue`], and also returns a retired queue for as long as it has dead letters to move.
+    fn change_dead_letters(&mut self, id: QueueId) -> Option<&mut Queue> {
+        let queue =
+            self.queues.get_mut(&id).filter(|queue| !queue.is_retired() || queue.has_dead_letters())?;
         self.changed_queues.insert(id);
         Some(queue)
     }

@@ -8,7 +8,9 @@ use std::{
 
 use skein_proto::ids::Offset;
 
-use super::{ConsumerId, Credit, GroupKey, progress::Progress, round_robin::Slot, suspects::Suspicion};
+use super::{
+    ConsumerId, ConsumerOptions, Credit, GroupKey, progress::Progress, round_robin::Slot, suspects::Suspicion,
+};
 use crate::offsets::OffsetRange;
 
 /// Adjacent leases are joined up to this many bytes. When part of a joined lease ends, the rest is counted as if all
@@ -22,6 +24,10 @@ pub(super) struct Consumer {
     pub(super) credit: Credit,
     /// Consumers with a higher priority take messages first.
     pub(super) priority: i32,
+    /// One that was cancelled polls from then on.
+    pub(super) options: ConsumerOptions,
+    /// Its part of its group's `held_max`.
+    pub(super) held_max: u64,
     /// Whether it takes no more messages. It is then forgotten when its last lease ends.
     pub(super) detached: bool,
     /// Where it is in its group's round robin, which alone sets this.
@@ -66,6 +72,8 @@ impl Consumer {
             key,
             credit,
             priority,
+            options: ConsumerOptions::default(),
+            held_max: 0,
             detached: false,
             slot: None,
             before: None,
@@ -81,9 +89,14 @@ impl Consumer {
         }
     }
 
+    /// Whether it counts as a consumer, and is handed messages as they come.
+    pub(super) const fn is_attached(&self) -> bool {
+        !self.detached && !self.options.polls
+    }
+
     /// Whether it could take a message that is small enough.
     pub(super) fn takes_more(&self) -> bool {
-        !self.detached && self.messages_left() > 0 && (self.bytes_left() > 0 || self.leases.is_empty())
+        self.is_attached() && self.messages_left() > 0 && (self.bytes_left() > 0 || self.leases.is_empty())
     }
 
     pub(super) fn messages_left(&self) -> u32 {

@@ -3,6 +3,7 @@
 mod abandon;
 mod deprecated;
 mod filter_scan;
+mod ready;
 mod resume;
 mod settle;
 mod stats;
@@ -19,8 +20,8 @@ use skein_proto::{
 
 pub use self::resume::Resumption;
 use super::{
-    AddConsumerError, ConsumerId, Credit, Delivery, Expired, GroupKey, GroupStart, Now, Ready, Returned,
-    Rules, Stored,
+    AddConsumerError, ConsumerId, ConsumerOptions, Credit, Delivery, Expired, GroupKey, GroupStart, Now,
+    Ready, Returned, Rules, Stored,
     consumer::Consumer,
     deadlines::Deadlines,
     group::{Group, waiting_parts},
@@ -50,6 +51,8 @@ pub struct Dispatcher {
     unfinished: BTreeSet<GroupKey>,
     /// Consumers whose leases have expired, until [`Dispatcher::take_lapsed`] returns them.
     lapsed: Vec<(ConsumerId, u64)>,
+    /// Watched groups whose ready messages may have changed, until [`Dispatcher::take_changed`] returns them.
+    changed: Vec<GroupKey>,
     key_queue_max: KeyQueueMax,
 }
 
@@ -205,27 +208,80 @@ impl Dispatcher {
         credit: Credit,
         priority: i32,
     ) -> Result<(), AddConsumerError> {
+        self.add_with(before, key, id, credit, priority, ConsumerOptions::default())
+    }
+
+    /// Like [`Dispatcher::add_back`], for a consumer with options.
+    ///
+    /// # Errors
+    /// Also when a consumer would be beside an exclusive one.
+    ///
+    /// # Panics
+    /// When a consumer with this id is still known.
+    pub fn add_with(
+        &mut self,
+        before: ConsumerId,
+        key: GroupKey,
+        id: ConsumerId,
+        credit: Credit,
+        priority: i32,
+        options: ConsumerOptions,
+    ) -> Result<(), AddConsumerError> {
         let is_there = |former: &Consumer| former.key == key && !former.detached;
         let comes_back = before != ConsumerId::NOBODY && self.consumers.get(&before).is_some_and(is_there);
-        let places = GROUP_CONSUMERS_MAX + usize::from(comes_back);
         let group = self.groups.get_mut(&key).ok_or(AddConsumerError::NoGroup)?;
-        if group.attached.len() >= places {
+        let taken =
+            if options.polls { group.consumers.len() - group.attached.len() } else { group.attached.len() };
+        if taken >= GROUP_CONSUMERS_MAX + usize::from(comes_back) {
             return Err(AddConsumerError::TooMany);
         }
-        let previous = self.consumers.insert(id, Consumer::new(key, credit, priority));
-        assert!(previous.is_none(), "a consumer id was used twice");
-        group.attached.insert((Reverse(priority), id));
+        let unanswered = group.back.get(&before).copied();
+        let is_former = |other: ConsumerId| other == before || Some(other) == unanswered;
+        if !options.polls {
+            let has_others = || group.attached.iter().any(|&(_, other)| !is_former(other));
+            let is_not_alone = options.exclusive && (group.rules().single_active || has_others());
+            if is_not_alone || group.exclusive.is_some_and(|exclusive| !is_former(exclusive)) {
+                return Err(AddConsumerError::Exclusive);
+            }
+            group.attached.insert((Reverse(priority), id));
+            group.exclusive = options.exclusive.then_some(id);
+            let was_active = options.counts_prefetched && group.active.is_some_and(is_former);
+            if was_active || group.preferred.is_some_and(is_former) {
+                group.preferred = Some(id);
+            }
+        }
+        let mut consumer = Consumer::new(key, credit, priority);
+        consumer.options = options;
+        group.update_held_max(&mut consumer);
+        group.counting += u32::from(options.counts_prefetched);
         group.has_begun = true;
         group.consumers.insert(id);
+        let previous = self.consumers.insert(id, consumer);
+        assert!(previous.is_none(), "a consumer id was used twice");
         self.choose_active(key);
         self.offer_turn(id);
         Ok(())
+    }
+
+    /// Hands a consumer only what it polls for from now on. It no longer counts as one, and keeps its leases.
+    pub fn cancel(&mut self, id: ConsumerId) {
+        let Some(consumer) = self.consumers.get_mut(&id) else { return };
+        let key = consumer.key;
+        let Some(group) = self.groups.get_mut(&key) else { return };
+        consumer.options.polls = true;
+        group.unattach(id, consumer);
+        group.update_held_max(consumer);
+        self.choose_active(key);
+        self.work.insert(key);
     }
 
     /// Sets how much a consumer may hold. It keeps what it holds above that.
     pub fn set_credit(&mut self, id: ConsumerId, credit: Credit) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.credit = credit;
+            if let Some(group) = self.groups.get_mut(&consumer.key) {
+                group.update_held_max(consumer);
+            }
             self.offer_turn(id);
         }
     }
@@ -240,13 +296,14 @@ impl Dispatcher {
         let returned = self.abandon_all(id, &mut consumer);
         if let Some(group) = self.groups.get_mut(&key) {
             group.consumers.remove(&id);
-            group.attached.remove(&(Reverse(consumer.priority), id));
+            group.held_max -= consumer.held_max;
+            group.counting -= u32::from(consumer.options.counts_prefetched);
             if let Some(before) = consumer.before
                 && group.back.get(&before) == Some(&id)
             {
                 group.back.remove(&before);
             }
-            group.round_robin.remove(id, &mut consumer);
+            group.unattach(id, &mut consumer);
         }
         self.choose_active(key);
         self.work.insert(key);
@@ -262,8 +319,7 @@ impl Dispatcher {
         if !consumer.detached {
             consumer.detached = true;
             if let Some(group) = self.groups.get_mut(&consumer.key) {
-                group.attached.remove(&(Reverse(consumer.priority), id));
-                group.round_robin.remove(id, consumer);
+                group.unattach(id, consumer);
             }
             let key = consumer.key;
             self.choose_active(key);
@@ -301,8 +357,8 @@ impl Dispatcher {
         {
             self.timers.expiries.pop_first();
             let Some(group) = self.groups.get_mut(&key) else { continue };
-            if group.grace_until_ms > 0 {
-                // A consumer from before may hold them, and may still come back to say so.
+            if group.is_waiting() || group.arrived_from.is_some_and(|arrived| first >= arrived) {
+                // A consumer from before may come back to say that it holds them, or one may yet take them on arrival.
                 group.overdue.push(OffsetRange::new(first, count));
                 continue;
             }
@@ -332,11 +388,11 @@ impl Dispatcher {
         self.end_grace_periods(now.steady_ms);
         self.end_waits(now.steady_ms);
         self.work.extend(std::mem::take(&mut self.unfinished));
-        let delivers =
-            |group: &&mut Group| group.grace_until_ms == 0 && group.paused_until_ms <= now.steady_ms;
+        let delivers = |group: &&mut Group| !group.is_waiting() && group.paused_until_ms <= now.steady_ms;
         while let Some(key) = self.work.pop_first() {
             self.schedule_filter_scan(key);
             if let Some(group) = self.groups.get_mut(&key).filter(delivers) {
+                let before = deliveries.len();
                 let mut round = Round {
                     key,
                     steady_ms: now.steady_ms,
@@ -350,6 +406,14 @@ impl Dispatcher {
                 round.hand_out(deliveries);
                 if round.look_budget == 0 {
                     self.unfinished.insert(key);
+                }
+                group.delivered_total +=
+                    deliveries[before..].iter().map(|each| u64::from(each.count)).sum::<u64>();
+                if group.arrived_from.take().is_some() {
+                    self.timers.expire_overdue(key, &mut group.overdue);
+                }
+                if group.is_watched {
+                    self.changed.push(key);
                 }
             }
         }
@@ -387,11 +451,12 @@ impl Dispatcher {
     }
 
     /// Chooses the active consumer of a group in which only one takes messages: the one with the highest priority, and
-    /// of those the one that came first.
+    /// of those the preferred one, or the one that came first.
     fn choose_active(&mut self, key: GroupKey) {
         let Some(group) = self.groups.get_mut(&key) else { return };
         let first = group.attached.first().filter(|_| group.rules().single_active);
-        let active = first.map(|&(_, id)| id);
+        let preferred = |priority| group.preferred.filter(|&id| group.attached.contains(&(priority, id)));
+        let active = first.map(|&(priority, id)| preferred(priority).unwrap_or(id));
         if let Some(former) = std::mem::replace(&mut group.active, active) {
             self.offer_turn(former);
         }
@@ -413,8 +478,7 @@ impl Dispatcher {
             self.deadlines.grace_periods.pop_first();
             if let Some(group) = self.groups.get_mut(&key) {
                 group.grace_until_ms = 0;
-                let overdue = std::mem::take(&mut group.overdue).into_iter();
-                self.timers.expiries.extend(overdue.map(|range| (0, key, range.first, range.count)));
+                self.timers.expire_overdue(key, &mut group.overdue);
                 self.work.insert(key);
                 self.released.push(key);
             }

@@ -41,8 +41,14 @@ pub(super) struct Group {
     pub(super) grace_until_ms: u64,
     /// Nothing is delivered before this steady time, as a backoff.
     pub(super) paused_until_ms: u64,
+    /// Whether nothing is delivered or expired until the caller says so.
+    pub(super) is_held: bool,
+    /// Whether the caller wants to know when its ready messages may have changed.
+    pub(super) is_watched: bool,
+    /// Messages from here on have just arrived, and do not expire before the consumers have had a turn.
+    pub(super) arrived_from: Option<Offset>,
     pub(super) suspects: Suspects,
-    /// Messages that have expired during the grace period, or may have.
+    /// Messages that have expired while they could not be handed out, or may have.
     pub(super) overdue: Vec<OffsetRange>,
     /// The consumers that have come back, by their former ids.
     pub(super) back: BTreeMap<ConsumerId, ConsumerId>,
@@ -64,8 +70,17 @@ pub(super) struct Group {
     pub(super) round_robin: RoundRobin,
     /// The consumer that takes messages, if only one may.
     pub(super) active: Option<ConsumerId>,
+    /// The consumer that was active on an earlier stream. It goes before others of its priority.
+    pub(super) preferred: Option<ConsumerId>,
+    /// The consumer that must stay the only one.
+    pub(super) exclusive: Option<ConsumerId>,
+    /// How many consumers count what they have prefetched.
+    pub(super) counting: u32,
+    /// The most messages that all consumers hold, until one of them gets more credit.
+    pub(super) held_max: u64,
     /// Whether consumers have come.
     pub(super) has_begun: bool,
+    pub(super) delivered_total: u64,
 }
 
 /// Messages that could be delivered together.
@@ -89,6 +104,9 @@ impl Group {
             next_offset: start.next_offset.max(start.fresh_from),
             grace_until_ms: start.held_back_until_ms,
             paused_until_ms: 0,
+            is_held: false,
+            is_watched: false,
+            arrived_from: None,
             suspects: Suspects::default(),
             overdue: Vec::new(),
             back: BTreeMap::new(),
@@ -102,7 +120,12 @@ impl Group {
             attached: BTreeSet::new(),
             round_robin: RoundRobin::default(),
             active: None,
+            preferred: None,
+            exclusive: None,
+            counting: 0,
+            held_max: 0,
             has_begun: false,
+            delivered_total: 0,
         }
     }
 
@@ -116,13 +139,49 @@ impl Group {
     }
 
     /// Whether this consumer may take a turn. If only one is active, it waits until no other consumer holds anything
-    /// and nothing is on its way back, so that no message overtakes an earlier one.
+    /// and nothing is on its way back, so that no message overtakes an earlier one. As in AMQP, one that counts what it
+    /// has prefetched does not wait.
     pub(super) fn may_take(&self, id: ConsumerId, consumer: &Consumer) -> bool {
         !self.rules.single_active
             || is_planted(Bug::AllActive)
             || (self.active == Some(id)
-                && self.leased.len() == consumer.held().0
-                && self.returning.is_empty())
+                && (consumer.options.counts_prefetched
+                    || (self.leased.len() == consumer.held().0 && self.returning.is_empty())))
+    }
+
+    /// Whether it waits for its former consumers, or for the caller.
+    pub(super) const fn is_waiting(&self) -> bool {
+        self.grace_until_ms > 0 || self.is_held
+    }
+
+    /// Notes how many messages a consumer may hold from now on; a polling one, with its next message.
+    pub(super) fn update_held_max(&mut self, consumer: &mut Consumer) {
+        let (held, _) = consumer.held();
+        let held_max =
+            if consumer.options.polls { held + 1 } else { held.max(consumer.credit.messages.into()) };
+        self.held_max = self.held_max - std::mem::replace(&mut consumer.held_max, held_max) + held_max;
+    }
+
+    /// Stops counting a consumer as one, and takes it out of the round robin.
+    pub(super) fn unattach(&mut self, id: ConsumerId, consumer: &mut Consumer) {
+        self.attached.remove(&(Reverse(consumer.priority), id));
+        self.round_robin.remove(id, consumer);
+        self.exclusive.take_if(|exclusive| *exclusive == id);
+    }
+
+    /// Returns the messages that [`Group::ready_count`] counts: the highest priority first, and then the oldest.
+    pub(super) fn ready_ranges(&self) -> impl Iterator<Item = OffsetRange> {
+        let fresh = OffsetRange::between(self.fresh_from, self.next_offset);
+        self.ready.in_order().chain(self.keys.waiting()).chain((!fresh.is_empty()).then_some(fresh))
+    }
+
+    /// Removes the first messages of one of [`Group::ready_ranges`].
+    pub(super) fn remove_ready(&mut self, range: OffsetRange) {
+        if range.first == self.fresh_from {
+            self.fresh_from = range.end();
+        } else {
+            self.expire(range);
+        }
     }
 
     /// Returns what to deliver next: messages that are sorted or came back go before fresh ones.

@@ -104,6 +104,12 @@ impl KeyQueues {
         self.open.first_key_value().map(|(&first, &attempts)| (first, attempts))
     }
 
+    /// Returns all messages that wait: those in key queues, and then the backlog.
+    pub(super) fn waiting(&self) -> impl Iterator<Item = OffsetRange> {
+        let all = OffsetRange::new(Offset::ZERO, u64::MAX);
+        self.overlapping(all).map(|(offset, _)| OffsetRange::new(offset, 1)).chain(self.backlog.iter())
+    }
+
     /// Returns the messages of a range that wait in key queues, with their attempts.
     pub(super) fn overlapping(&self, range: OffsetRange) -> impl Iterator<Item = (Offset, u32)> {
         self.messages.range(offsets(range)).filter_map(|(&offset, member)| match member.place {

@@ -72,6 +72,32 @@ pub struct Credit {
     pub bytes: u64,
 }
 
+/// How a consumer differs from an ordinary one.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct ConsumerOptions {
+    /// It is the only consumer of its group.
+    pub exclusive: bool,
+    /// It gets a message only when it asks for one, and does not count as a consumer.
+    pub polls: bool,
+    /// Every message that it holds when it is lost has spent an attempt, and none becomes a suspect.
+    pub counts_prefetched: bool,
+}
+
+/// Who takes the messages of a group, and how many they may hold.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Occupancy {
+    /// How many consumers count what they have prefetched.
+    pub(crate) counting: u32,
+    /// The most messages that all consumers hold, until one of them gets more credit.
+    pub(crate) held_max: u64,
+    /// Whether a message is ready that comes before one that is held.
+    pub(crate) is_overtaken: bool,
+    pub(crate) is_exclusive: bool,
+    /// The single active consumer. During the grace period, the one that was active under the earlier leader.
+    pub(crate) active: Option<ConsumerId>,
+    pub(crate) is_in_grace: bool,
+}
+
 /// Gives access to the messages that are stored.
 pub trait Stored {
     /// Returns how many messages from `first` on fit into `bytes_max`, and how many bytes they have. They are at most
@@ -278,6 +304,9 @@ pub enum AddConsumerError {
     /// The group has as many consumers as allowed.
     #[error("the group has as many consumers as it may")]
     TooMany,
+    /// The group has an exclusive consumer, or this one cannot be its only consumer.
+    #[error("an exclusive consumer must be the only one of its group")]
+    Exclusive,
 }
 
 /// How busy a group is.

@@ -54,6 +54,11 @@ impl PriorityQueues {
         })
     }
 
+    /// Returns all messages: the highest priority first, and then the lowest offsets.
+    pub(super) fn in_order(&self) -> impl Iterator<Item = OffsetRange> {
+        self.by_priority.values().rev().flat_map(|queue| queue.iter().map(|(range, _)| range))
+    }
+
     pub(super) fn clear(&mut self) {
         self.by_priority.clear();
     }

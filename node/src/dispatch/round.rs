@@ -65,6 +65,30 @@ impl Round<'_> {
         }
     }
 
+    /// Gives a consumer the next message, whatever its credit and whoever's turn it is.
+    pub(super) fn hand_one(&mut self, id: ConsumerId) -> Option<Delivery> {
+        let queue = self.key.queue;
+        loop {
+            let Some(work) = self.next_work() else {
+                if self.look_budget == 0 || !self.group.could_look_further() {
+                    return None;
+                }
+                let timers = self.group.look_further(queue, self.stored, &mut self.look_budget);
+                self.timers.set(self.key, timers, self.stored);
+                continue;
+            };
+            match self.deliver(id, work, 1) {
+                Attempt::Delivered(delivery) => return Some(delivery),
+                Attempt::Blocked(_) => return None,
+                Attempt::Missing => {
+                    let first = work.range.first;
+                    let next = self.stored.next_kept(queue, first)?;
+                    self.group.forget(OffsetRange::between(first, next.max(first.plus(1))));
+                }
+            }
+        }
+    }
+
     /// Takes the next consumer that may take messages out of the round robin; a blocked one only if `work` may fit.
     /// Also returns how many messages it has credit for.
     fn next_consumer(&mut self, work: Option<Work>) -> Option<(ConsumerId, u32)> {

@@ -35,6 +35,12 @@ pub(super) struct Timers {
 const SWEPT_FOR_EACH: usize = 2;
 
 impl Timers {
+    /// Makes messages due that were kept from expiring.
+    pub(super) fn expire_overdue(&mut self, key: GroupKey, overdue: &mut Vec<OffsetRange>) {
+        let overdue = std::mem::take(overdue).into_iter();
+        self.expiries.extend(overdue.map(|range| (0, key, range.first, range.count)));
+    }
+
     pub(super) fn set(&mut self, key: GroupKey, timers: NewTimers, stored: &dyn Stored) {
         let NewTimers { delays, expiries } = timers;
         let [delays_swept_to, expiries_swept_to] = &mut self.swept_to;

@@ -2,6 +2,7 @@
 
 mod access;
 mod catalog;
+mod change;
 pub(super) mod digest;
 mod entry;
 mod level;

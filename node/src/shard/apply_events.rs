@@ -41,7 +41,12 @@ pub(super) fn apply_event(dispatcher: &mut Dispatcher, shard: &Shard, event: &Ev
             }
         }
         Event::QueueClosed { queue } => effects.ended = dispatcher.remove_queue(queue),
-        Event::Appended { queue, next_offset } => dispatcher.handle_appended(queue, next_offset, stored),
+        Event::Appended { queue, next_offset } => {
+            if let Some(queue) = shard.queue(queue).filter(|queue| !queue.is_ordinary()) {
+                spare_arrivals(dispatcher, queue);
+            }
+            dispatcher.handle_appended(queue, next_offset, stored);
+        }
         Event::GroupCreated { queue, group } => {
             effects.dead_letters = add_group(dispatcher, shard, GroupKey { queue, group }, 0);
         }
@@ -72,6 +77,16 @@ pub(super) fn apply_event(dispatcher: &mut Dispatcher, shard: &Shard, event: &Ev
         }
     }
     effects
+}
+
+/// Gives the consumers of a queue a turn at its new messages, if these might otherwise expire before that.
+fn spare_arrivals(dispatcher: &mut Dispatcher, queue: &Queue) {
+    for group in queue.groups() {
+        let key = GroupKey { queue: queue.id(), group: group.id() };
+        if dispatcher.known_end(key).is_some_and(|from| queue.spares_arrivals(from)) {
+            dispatcher.spare_arrivals(key);
+        }
+    }
 }
 
 /// Starts to deliver for a group. Returns it if dead letters wait to be moved.

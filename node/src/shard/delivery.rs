@@ -7,7 +7,12 @@
 
 mod backoff;
 mod filter_scan;
+mod lifetime;
+mod ready;
 mod settle;
+#[cfg(test)]
+mod tests;
+mod tracking;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,18 +22,27 @@ use std::{
 
 use futures::{
     FutureExt as _, StreamExt as _,
-    future::{BoxFuture, ready},
+    future::{self, BoxFuture},
     stream::FuturesOrdered,
 };
-use skein_proto::{ids::QueueId, limits::GROUP_CONSUMERS_LISTED_MAX};
+use skein_proto::{
+    ids::{Offset, QueueId},
+    limits::GROUP_CONSUMERS_LISTED_MAX,
+};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::Instant,
 };
 
-use self::settle::{Settling, answer, redelivery_delay_ms};
+use self::{
+    lifetime::Retiring,
+    ready::ready_count,
+    settle::{Settling, answer, redelivery_delay_ms},
+    tracking::keys_of,
+};
 use super::{
     apply_events::{Effects, add_all_groups, apply_event},
+    deletions::Deletions,
     departures::Departures,
     filter_scan::FilterScan,
     group_updates::GroupMembers,
@@ -36,15 +50,19 @@ use super::{
         DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Request, Resumed, SettleError, Subscribe,
         SubscribeError, Subscribed, Unsettled,
     },
+    internal_client::InternalClient,
     outbox::{OutboxItem, OutboxSender, outbox},
     pending_settlements::later,
+    questions::Question,
     queue_expiry::{IdleQueues, Unused},
     stored::StoredMessages,
+    tracked_group::TrackedGroup,
 };
 use crate::{
     broker::{self, Command, Event, Shard},
     clock::{Clock, millis},
     dispatch::{Claim, ConsumerId, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption},
+    offsets::OffsetRange,
     raft::RaftGroup,
     random::Random,
     tasks,
@@ -82,6 +100,7 @@ const IDLE_SLEEP_MAX: Duration = Duration::from_secs(60);
 /// A step that waits until everything before it has been replicated.
 enum Turn {
     Settled(Settling),
+    Retired(Retiring),
     /// A consumer that has come back is told which of its settlements took effect.
     Resumes(Subscribe),
 }
@@ -118,6 +137,12 @@ pub(super) struct Deliverer {
     unused: watch::Sender<Vec<Unused>>,
     /// Set while the scanner waits for something to do.
     scanner: Option<oneshot::Sender<FilterScan>>,
+    tracked: BTreeMap<GroupKey, TrackedGroup>,
+    /// The queues to look at in this turn, before and after their messages are handed out.
+    touched: BTreeSet<QueueId>,
+    /// In the order in which they came. Each has a caller that waits for it.
+    questions: BTreeMap<QueueId, Vec<Question>>,
+    deletions: Deletions,
 }
 
 /// Starts delivering. The task ends when `deposed` says so or its sender is gone, when the returned handle and its
@@ -126,6 +151,7 @@ pub(super) fn start(
     group: Arc<RaftGroup>,
     DeliveryEnv { clock, random, grace }: DeliveryEnv,
     term: u64,
+    client: Arc<dyn InternalClient>,
     dead_letters: mpsc::UnboundedSender<GroupKey>,
     unused: watch::Sender<Vec<Unused>>,
     deposed: oneshot::Receiver<()>,
@@ -145,6 +171,10 @@ pub(super) fn start(
         idle: IdleQueues::default(),
         unused,
         scanner: None,
+        tracked: BTreeMap::new(),
+        touched: BTreeSet::new(),
+        questions: BTreeMap::new(),
+        deletions: Deletions::new(Arc::clone(&group), client),
         group,
         clock,
         random,
@@ -169,12 +199,20 @@ impl Deliverer {
                     Turn::Settled(settling) => if !self.on_settled(settling) {
                         break;
                     },
+                    Turn::Retired(retiring) => if !self.on_retired(retiring) {
+                        break;
+                    },
                     Turn::Resumes(subscribe) => {
                         self.on_events();
                         self.resuming.remove(&subscribe.mode.before());
                         self.on_subscribe(subscribe);
                     }
                 },
+                Some(queue) = self.deletions.ended() => {
+                    // The queue is closed by then, or the deletion has failed.
+                    self.deletions.postpone(queue, self.now().steady_ms);
+                    self.touched.insert(queue);
+                }
                 count = mailbox.recv_many(&mut requests, REQUESTS_PER_TURN),
                     if self.settling.len() < SETTLES_IN_FLIGHT_MAX =>
                 {
@@ -198,6 +236,7 @@ impl Deliverer {
             }
             self.on_time().await;
             self.deliver(&mut deliveries).await;
+            self.review().await;
             self.offer_filter_scan();
         }
         self.end(mailbox).await;
@@ -215,13 +254,15 @@ impl Deliverer {
             }
         }
         // The consumers' streams end at once, and nobody takes events any more.
-        drop((mailbox, self.outboxes));
+        drop((mailbox, self.outboxes, self.questions, self.deletions));
         self.group.replica().with_messages(|shard| shard.observe(false));
         // A proposal has an outcome soon after its leader was deposed, if only that it is unknown.
         let mut settling = self.settling;
         while let Some(turn) = settling.next().await {
-            if let Turn::Settled(settling) = turn {
-                answer(settling);
+            match turn {
+                Turn::Settled(settling) => _ = answer(settling),
+                Turn::Retired(retiring) => _ = retiring.answer(),
+                Turn::Resumes(_) => {}
             }
         }
     }
@@ -229,10 +270,12 @@ impl Deliverer {
     /// Takes over everything that is not acked in the replicated state, and observes changes from here on.
     fn begin(&mut self) {
         let replica = Arc::clone(self.group.replica());
-        let held_back_until_ms = self.now().steady_ms + millis(self.grace);
+        let now_ms = self.now().steady_ms;
         let with_dead_letters = replica.with_messages(|shard| {
             shard.observe(true);
-            add_all_groups(&mut self.dispatcher, shard, held_back_until_ms)
+            let with_dead_letters = add_all_groups(&mut self.dispatcher, shard, now_ms + millis(self.grace));
+            shard.queues().for_each(|queue| self.take_over(queue, now_ms));
+            with_dead_letters
         });
         with_dead_letters.into_iter().for_each(|key| self.move_dead_letters(key));
     }
@@ -249,7 +292,9 @@ impl Deliverer {
     fn on_event(&mut self, shard: &Shard, event: &Event) {
         let Effects { ended, dead_letters } = apply_event(&mut self.dispatcher, shard, event);
         for consumer in ended {
-            self.outboxes.remove(&consumer);
+            if !self.has_ended_queue(event, consumer) {
+                self.outboxes.remove(&consumer);
+            }
         }
         if let Some(key) = dead_letters {
             self.move_dead_letters(key);
@@ -257,16 +302,52 @@ impl Deliverer {
         match *event {
             Event::QueueOpened { queue } => {
                 self.next_trim_ms = Some(0);
-                if let Some(settings) = shard.queue(queue).map(broker::Queue::settings) {
-                    self.members.change_lease(queue, settings.lease_ms);
+                self.deletions.note_use(queue);
+                if let Some(queue) = shard.queue(queue) {
+                    self.members.change_lease(queue.id(), queue.settings().lease_ms);
+                    self.move_dead_letters_of(queue);
                 }
             }
-            Event::QueueClosed { queue } => self.members.end_all(queue),
-            Event::GroupMoved { queue, group } | Event::GroupDeleted { queue, group } => {
+            Event::QueueClosed { queue } => {
+                self.members.end_all(queue);
+                self.tracked_keys(queue).iter().for_each(|key| _ = self.tracked.remove(key));
+                self.touched.insert(queue);
+            }
+            Event::GroupMoved { queue, group } => {
                 self.members.end(GroupKey { queue, group });
+                let now_ms = self.now().steady_ms;
+                self.touch(GroupKey { queue, group })
+                    .into_iter()
+                    .for_each(|tracked| tracked.on_moved(now_ms));
+            }
+            Event::GroupDeleted { queue, group } => {
+                self.members.end(GroupKey { queue, group });
+                self.tracked.remove(&GroupKey { queue, group });
+                self.touched.insert(queue);
             }
             _ => {}
         }
+        if let Event::QueueOpened { queue }
+        | Event::GroupCreated { queue, .. }
+        | Event::GroupMoved { queue, .. } = *event
+            && let Some(queue) = shard.queue(queue).filter(|queue| !queue.is_retired())
+        {
+            self.follow_settings(queue);
+        }
+    }
+
+    /// Whether a consumer waits for the end of its queue. Its stream then stays, so that it gets its answer.
+    fn has_ended_queue(&self, event: &Event, id: ConsumerId) -> bool {
+        let Event::QueueClosed { queue } = event else { return false };
+        let mut questions = self.questions.get(queue).into_iter().flatten();
+        questions.any(|question| matches!(question, Question::Left { consumer, .. } if *consumer == id))
+    }
+
+    /// Names the groups of a queue that have dead letters: where these go may have changed.
+    fn move_dead_letters_of(&self, queue: &broker::Queue) {
+        let has_any =
+            |key: &GroupKey| queue.group(key.group).is_some_and(|group| group.dead_letter_count() > 0);
+        keys_of(queue).filter(has_any).for_each(|key| self.move_dead_letters(key));
     }
 
     fn move_dead_letters(&self, key: GroupKey) {
@@ -283,27 +364,35 @@ impl Deliverer {
                 // The settlements under way may include messages that the consumer claims. What still comes on its
                 // former stream does not count.
                 self.resuming.insert(subscribe.mode.before());
-                self.settling.push_back(ready(Turn::Resumes(subscribe)).boxed());
+                self.settling.push_back(future::ready(Turn::Resumes(subscribe)).boxed());
             }
             Request::Subscribe(subscribe) => self.on_subscribe(subscribe),
-            Request::SetCredit { consumer, credit } => self.dispatcher.set_credit(consumer, credit),
+            Request::SetCredit { consumer, credit } => {
+                self.dispatcher.set_credit(consumer, credit);
+                self.touch_group_of(consumer);
+            }
             Request::Leave { consumer, seen, is_reported, done } => {
-                let replica = Arc::clone(self.group.replica());
-                let seen = seen.into_iter().collect();
+                self.on_leave(consumer, seen, is_reported, done)
+            }
+            Request::Cancel { consumer, done } => {
                 let key = self.dispatcher.group_of(consumer);
-                replica.with_messages(|shard| {
-                    self.dispatcher.leave(consumer, &seen, &StoredMessages(shard));
-                });
-                if is_reported {
-                    self.dispatcher.note_seen(consumer);
+                self.dispatcher.cancel(consumer);
+                self.answer_left(key, consumer, done);
+            }
+            Request::Poll { consumer, reply } => {
+                if let Some(key) = self.dispatcher.group_of(consumer) {
+                    self.dispatcher.expect_poll(consumer);
+                    self.ask(key.queue, Question::Poll { consumer, reply });
                 }
-                if let Some(key) = key {
-                    // The dispatcher may have forgotten the consumer by the time that its outbox is dropped.
-                    self.members.leave(key, consumer, self.dispatcher.expected(key));
-                }
-                let _ = done.send(());
+            }
+            Request::Ask { queue, question } => self.ask(queue, question),
+            Request::Activity { key, reply } => {
+                let ready =
+                    self.group.replica().with_messages(|shard| ready_count(&self.dispatcher, shard, key));
+                let _ = reply.send((ready, self.dispatcher.delivered_total(key)));
             }
             Request::Detach { consumer, done } => {
+                self.touch_group_of(consumer);
                 self.outboxes.remove(&consumer);
                 self.dispatcher.detach(consumer);
                 let _ = done.send(());
@@ -314,7 +403,8 @@ impl Deliverer {
                 self.on_scanned(&scanned, &unwanted, reply).await;
             }
             Request::Consumers { key, reply } => {
-                let of_group = self.members.consumers(key).filter_map(|(id, name)| {
+                let counted = self.members.consumers(key).filter(|(id, _)| self.dispatcher.is_attached(*id));
+                let of_group = counted.filter_map(|(id, name)| {
                     let (leased_messages, priority) = self.dispatcher.consumer(id)?;
                     Some(GroupConsumer { name: name.to_owned(), leased_messages, priority })
                 });
@@ -332,8 +422,45 @@ impl Deliverer {
         }
     }
 
+    fn on_leave(
+        &mut self,
+        consumer: ConsumerId,
+        seen: Vec<OffsetRange>,
+        is_reported: bool,
+        done: oneshot::Sender<()>,
+    ) {
+        let replica = Arc::clone(self.group.replica());
+        let seen = seen.into_iter().collect();
+        let key = self.dispatcher.group_of(consumer);
+        let now_ms = self.now().steady_ms;
+        if !is_reported && self.dispatcher.is_attached(consumer) {
+            // Its stream has failed, and it may come back.
+            key.and_then(|key| self.touch(key)).into_iter().for_each(|tracked| tracked.on_lost(now_ms));
+        }
+        replica.with_messages(|shard| self.dispatcher.leave(consumer, &seen, &StoredMessages(shard)));
+        if is_reported {
+            self.dispatcher.note_seen(consumer);
+        }
+        if let Some(key) = key {
+            // The dispatcher may have forgotten the consumer by the time that its outbox is dropped.
+            self.members.leave(key, consumer, self.dispatcher.expected(key));
+        }
+        self.answer_left(key, consumer, done);
+    }
+
+    /// Answers a consumer that no longer counts as one: at once, unless its queue may go with it.
+    fn answer_left(&mut self, key: Option<GroupKey>, consumer: ConsumerId, done: oneshot::Sender<()>) {
+        match key.filter(|key| self.tracked.contains_key(key)) {
+            Some(key) => self.ask(key.queue, Question::Left { consumer, done }),
+            None => _ = done.send(()),
+        }
+    }
+
     fn on_subscribe(&mut self, subscribe: Subscribe) {
-        let Subscribe { key, credit, mode, reply } = subscribe;
+        if self.must_wait(&subscribe) {
+            return self.ask(subscribe.key.queue, Question::Subscribe(subscribe));
+        }
+        let Subscribe { key, credit, mode, options, reply } = subscribe;
         let run = GroupRun { key, seek_count: self.dispatcher.seek_count(key) };
         if mode.is_from_before(run) {
             // The claimed offsets may be other messages now, or must be delivered as if for the first time.
@@ -345,10 +472,12 @@ impl Deliverer {
             JoinMode::ToStay { priority, name, .. } => (*priority, Some(name.clone())),
         };
         let consumer = ConsumerId::new(self.next_consumer);
-        let added = self.dispatcher.add_back(mode.before(), key, consumer, credit, priority);
+        let added = self.dispatcher.add_with(mode.before(), key, consumer, credit, priority, options);
         let subscribed = added.map_err(SubscribeError::from).map(|()| {
             self.next_consumer += 1;
             self.note_use(key.queue);
+            let replica = Arc::clone(self.group.replica());
+            replica.with_messages(|shard| self.track_consumer(shard, key, options, name.is_some()));
             let resumed = match mode {
                 JoinMode::ToStay { resume: Some(claim), .. } => self.resume(key, consumer, &claim),
                 _ => Resumed::default(),
@@ -370,6 +499,7 @@ impl Deliverer {
     /// Notes that a queue is used: a consumer has come, and may be gone before the next check.
     fn note_use(&mut self, queue: QueueId) {
         self.idle.note_use(queue, self.now().steady_ms);
+        self.deletions.note_use(queue);
         self.unused.send_if_modified(|unused| {
             unused.retain(|unused| unused.queue != queue);
             false
@@ -391,6 +521,12 @@ impl Deliverer {
             let stored = StoredMessages(shard);
             let Resumption { held, former } =
                 self.dispatcher.resume(consumer, claim, now, others_until_ms, &stored);
+            if let Some(tracked) = self.tracked.get_mut(&key)
+                && former.is_empty()
+                && claim.before != ConsumerId::NOBODY
+            {
+                tracked.on_resumed(claim.before);
+            }
             for former in former {
                 // No client listens on the lost stream.
                 self.outboxes.remove(&former);
@@ -402,10 +538,12 @@ impl Deliverer {
 
     /// Takes back the messages of consumers that have dropped their outboxes.
     async fn on_departed(&mut self, departed: Vec<ConsumerId>) {
-        let mut returned = Vec::new();
+        let (mut returned, now_ms) = (Vec::new(), self.now().steady_ms);
         for consumer in departed {
             self.outboxes.remove(&consumer);
             let Some(key) = self.dispatcher.group_of(consumer) else { continue };
+            let is_lost = self.dispatcher.is_attached(consumer);
+            self.touch(key).filter(|_| is_lost).into_iter().for_each(|tracked| tracked.on_lost(now_ms));
             returned.extend(self.dispatcher.remove_consumer(consumer));
             self.members.leave(key, consumer, self.dispatcher.expected(key));
         }
@@ -427,6 +565,7 @@ impl Deliverer {
             })
             .await;
         }
+        self.touched.extend(self.deletions.take_due(now.steady_ms));
         if self.next_trim_ms.is_some_and(|at_ms| at_ms <= now.steady_ms) {
             self.trim(now).await;
         }
@@ -456,39 +595,55 @@ impl Deliverer {
 
     async fn deliver(&mut self, deliveries: &mut Vec<Delivery>) {
         let now = self.now();
-        let handed_out_at = Instant::now();
         let replica = Arc::clone(self.group.replica());
+        let replicates = !self.touched.is_empty() && self.replicates_summaries();
         let expired = replica.with_messages(|shard| {
+            self.update_holds(shard, replicates);
             let stored = StoredMessages(shard);
-            let expired = self.dispatcher.take_expired(now, &stored);
+            let mut expired = self.dispatcher.take_expired(now, &stored);
             self.dispatcher.poll(now, &stored, deliveries);
-            let mut last: Option<OutboxItem> = None;
-            for &delivery in &*deliveries {
-                // A group's messages cannot vanish between two lines under one lock.
-                let Some(slice) = shard.locate(delivery.key.queue, delivery.first, delivery.count) else {
-                    continue;
-                };
-                let Some(queue) = shard.queue(delivery.key.queue) else { continue };
-                let filter = queue.group(delivery.key.group).and_then(broker::Group::filter).cloned();
-                let Some(outbox) = self.outboxes.get(&delivery.consumer) else { continue };
-                let lease = Duration::from_millis(queue.settings().lease_ms.into());
-                let leased_until = outbox.lease_end(&delivery, handed_out_at + lease);
-                let item = OutboxItem { delivery, slice, filter, leased_until };
-                if last.as_mut().is_none_or(|last| !last.join(&item)) {
-                    self.push(last.replace(item));
-                }
-            }
-            self.push(last);
+            // Those that were spared on arrival, and that no consumer has taken.
+            expired.extend(self.dispatcher.take_expired(now, &stored));
+            self.hand_over(shard, deliveries);
             expired
         });
         for key in self.dispatcher.take_released() {
             self.members.end_grace(key);
+            if self.tracked.contains_key(&key) || self.questions.contains_key(&key.queue) {
+                self.touched.insert(key.queue);
+            }
         }
+        self.touched.extend(self.dispatcher.take_changed().into_iter().map(|key| key.queue));
         // Not done above: spans are written as they end, and no consumer should wait for that.
-        for delivery in deliveries.drain(..) {
-            TRACES.deliver(delivery.key.queue, delivery.first..delivery.end());
-        }
+        deliveries.drain(..).for_each(|delivery| trace(&delivery));
         self.give_up(expired).await;
+    }
+
+    /// Puts deliveries into their consumers' outboxes.
+    fn hand_over(&self, shard: &Shard, deliveries: &[Delivery]) {
+        let handed_out_at = Instant::now();
+        let mut last: Option<OutboxItem> = None;
+        for &delivery in deliveries {
+            // A group's messages cannot vanish between two lines under one lock.
+            let Some(slice) = shard.locate(delivery.key.queue, delivery.first, delivery.count) else {
+                continue;
+            };
+            let Some(queue) = shard.queue(delivery.key.queue) else { continue };
+            let filter = queue.group(delivery.key.group).and_then(broker::Group::filter).cloned();
+            let Some(outbox) = self.outboxes.get(&delivery.consumer) else { continue };
+            let delivered_below =
+                self.tracked.get(&delivery.key).map_or(Offset::ZERO, TrackedGroup::delivered_below);
+            if delivery.first < delivered_below {
+                outbox.set_delivered_below(delivered_below);
+            }
+            let lease = Duration::from_millis(queue.settings().lease_ms.into());
+            let leased_until = outbox.lease_end(&delivery, handed_out_at + lease);
+            let item = OutboxItem { delivery, slice, filter, leased_until };
+            if last.as_mut().is_none_or(|last| !last.join(&item)) {
+                self.push(last.replace(item));
+            }
+        }
+        self.push(last);
     }
 
     fn push(&self, item: Option<OutboxItem>) {
@@ -500,9 +655,15 @@ impl Deliverer {
     }
 
     fn sleep_until_due(&self) -> Duration {
+        if !self.touched.is_empty() {
+            return Duration::ZERO;
+        }
         let now = self.now();
-        let trim_in_ms = self.next_trim_ms.map(|at_ms| at_ms.saturating_sub(now.steady_ms));
-        let due_in_ms = [self.dispatcher.due_in_ms(now), trim_in_ms].into_iter().flatten().min();
+        let timers = [self.next_trim_ms, self.deletions.next_ms()].into_iter().flatten();
+        let due_in_ms = timers
+            .map(|at_ms| at_ms.saturating_sub(now.steady_ms))
+            .chain(self.dispatcher.due_in_ms(now))
+            .min();
         due_in_ms.map_or(IDLE_SLEEP_MAX, Duration::from_millis).min(IDLE_SLEEP_MAX)
     }
 
@@ -511,18 +672,11 @@ impl Deliverer {
     }
 }
 
+fn trace(delivery: &Delivery) {
+    TRACES.deliver(delivery.key.queue, delivery.first..delivery.end());
+}
+
 /// Returns how long a new leader waits for the other consumers of a group, once one has come back.
 fn rejoin_wait(grace: Duration, group_consumers: u32) -> Duration {
     grace / OTHERS_GRACE_PART * group_consumers.div_ceil(CONSUMERS_PER_GRACE_PART).clamp(1, OTHERS_GRACE_PART)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn large_groups_have_longer_to_come_back_up_to_the_whole_grace() {
-        let wait_ms = |consumers| millis(rejoin_wait(Duration::from_secs(2), consumers));
-        assert_eq!([0, 1_024, 1_025, 20_000, u32::MAX].map(wait_ms), [250, 250, 500, 2_000, 2_000]);
-    }
 }

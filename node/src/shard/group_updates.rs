@@ -78,6 +78,13 @@ impl GroupMembers {
         members.flat_map(|members| members.consumers.iter().map(|(id, name)| (*id, name.as_str())))
     }
 
+    /// Returns how many consumers a group has, and the newest of them.
+    pub(super) fn census(&self, key: GroupKey) -> (u32, ConsumerId) {
+        let Some(Members { consumers, .. }) = self.0.get(&key) else { return (0, ConsumerId::NOBODY) };
+        let newest = consumers.last_key_value().map_or(ConsumerId::NOBODY, |(&id, _)| id);
+        (u32::try_from(consumers.len()).unwrap_or(u32::MAX), newest)
+    }
+
     /// Removes a consumer from a group, if it is there.
     pub(super) fn leave(&mut self, key: GroupKey, consumer: ConsumerId, expected: u32) {
         let Some(members) = self.0.get_mut(&key) else { return };

@@ -1,11 +1,16 @@
 //! The handle to a shard's delivery task, and the requests and answers that go through it.
 
-use skein_proto::ids::Offset;
+use skein_proto::ids::{Offset, QueueId};
 use tokio::sync::{mpsc, oneshot};
 
-use super::{filter_scan::FilterScan, group_updates::GroupUpdates, outbox::Outbox};
+use super::{
+    filter_scan::FilterScan,
+    group_updates::GroupUpdates,
+    outbox::{Outbox, OutboxItem},
+    questions::{Question, ReadyCounts, ReadyError, RetireIf},
+};
 use crate::{
-    dispatch::{AddConsumerError, Claim, ConsumerId, Credit, GroupKey, GroupRun, Refusal},
+    dispatch::{AddConsumerError, Claim, ConsumerId, ConsumerOptions, Credit, GroupKey, GroupRun, Refusal},
     offsets::{OffsetRange, OffsetSet},
 };
 
@@ -181,6 +186,7 @@ pub(super) struct Subscribe {
     pub(super) key: GroupKey,
     pub(super) credit: Credit,
     pub(super) mode: JoinMode,
+    pub(super) options: ConsumerOptions,
     pub(super) reply: oneshot::Sender<Result<Subscribed, SubscribeError>>,
 }
 
@@ -198,6 +204,25 @@ pub(super) enum Request {
         /// Whether the consumer says so itself. If not, `seen` is what it may have looked at.
         is_reported: bool,
         done: oneshot::Sender<()>,
+    },
+    /// The consumer no longer counts as one, and keeps its stream and what it holds.
+    Cancel {
+        consumer: ConsumerId,
+        done: oneshot::Sender<()>,
+    },
+    /// Answered with the number of messages that are still ready.
+    Poll {
+        consumer: ConsumerId,
+        reply: oneshot::Sender<u64>,
+    },
+    Ask {
+        queue: QueueId,
+        question: Question,
+    },
+    /// Answered with the number of ready messages, and of those that were delivered.
+    Activity {
+        key: GroupKey,
+        reply: oneshot::Sender<(u64, u64)>,
     },
     /// The consumer wants no more, but keeps what it holds.
     Detach {
@@ -250,8 +275,23 @@ impl DeliveryHandle {
         credit: Credit,
         mode: JoinMode,
     ) -> Result<Subscription, SubscribeError> {
+        self.subscribe_with(key, credit, mode, ConsumerOptions::default()).await
+    }
+
+    /// Like [`DeliveryHandle::subscribe`], for a consumer with options. One that was cancelled resumes as one that
+    /// polls.
+    ///
+    /// # Errors
+    /// See [`SubscribeError`].
+    pub async fn subscribe_with(
+        &self,
+        key: GroupKey,
+        credit: Credit,
+        mode: JoinMode,
+        options: ConsumerOptions,
+    ) -> Result<Subscription, SubscribeError> {
         let (reply, answer) = oneshot::channel();
-        self.send(Request::Subscribe(Subscribe { key, credit, mode, reply })).await;
+        self.send(Request::Subscribe(Subscribe { key, credit, mode, options, reply })).await;
         let subscribed = answer.await.unwrap_or(Err(SubscribeError::Ended))?;
         Ok(Subscription { subscribed, delivery: self.clone() })
     }
@@ -259,6 +299,79 @@ impl DeliveryHandle {
     /// Changes what a consumer may hold.
     pub async fn set_credit(&self, consumer: ConsumerId, credit: Credit) {
         self.send(Request::SetCredit { consumer, credit }).await;
+    }
+
+    /// Cancels a consumer, in the order of calls: it no longer counts as one, and keeps its leases. When the returned
+    /// future is ready, its last delivery is in its outbox, and a queue that goes with its last consumer is deleted.
+    pub async fn cancel_later(
+        &self,
+        consumer: ConsumerId,
+    ) -> impl Future<Output = Result<(), SettleError>> + Send + 'static {
+        let (done, answer) = oneshot::channel();
+        self.send(Request::Cancel { consumer, done }).await;
+        async move { answer.await.map_err(|_| SettleError::Ended) }
+    }
+
+    /// Asks for one message for a polling consumer, in the order of calls. When the returned future is ready, the
+    /// message is in the consumer's outbox, if there was one. It tells how many are still ready.
+    pub async fn poll_later(
+        &self,
+        consumer: ConsumerId,
+    ) -> impl Future<Output = Result<u64, SettleError>> + Send + 'static {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Poll { consumer, reply }).await;
+        async move { answer.await.map_err(|_| SettleError::Ended) }
+    }
+
+    /// Counts the ready messages and the consumers of a queue's default group, after all that was confirmed or settled
+    /// before. If `renews`, that is a use, which keeps a declared queue from expiring.
+    ///
+    /// # Errors
+    /// See [`ReadyError`].
+    pub async fn ready_counts(&self, queue: QueueId, renews: bool) -> Result<ReadyCounts, ReadyError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Ask { queue, question: Question::Counts { renews, reply } }).await;
+        answer.await.unwrap_or(Err(ReadyError::Ended))
+    }
+
+    /// Discards the messages before an offset that are ready for a queue's default group. Returns how many, once that
+    /// is replicated.
+    ///
+    /// # Errors
+    /// See [`ReadyError`].
+    pub async fn discard_ready(&self, queue: QueueId, before: Offset) -> Result<u64, ReadyError> {
+        let ((counted, count), (reply, answer)) = (oneshot::channel(), oneshot::channel());
+        self.send(Request::Ask { queue, question: Question::Discard { before, counted, reply } }).await;
+        let count = count.await.unwrap_or(Err(ReadyError::Ended))?;
+        answer.await.unwrap_or(Err(SettleError::OutcomeUnknown))?;
+        Ok(count)
+    }
+
+    /// Retires a queue if it meets a condition, and returns how many messages were ready. The caller deletes it from
+    /// the catalog; if it fails to, the leader does.
+    ///
+    /// # Errors
+    /// See [`ReadyError`].
+    pub async fn retire(&self, queue: QueueId, condition: RetireIf) -> Result<u64, ReadyError> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Ask { queue, question: Question::Retire { condition, reply } }).await;
+        answer.await.unwrap_or(Err(ReadyError::Ended))
+    }
+
+    /// Returns how many messages of a group could be delivered now. Does not wait for the end of the grace period.
+    pub async fn ready_messages(&self, key: GroupKey) -> u64 {
+        self.activity(key).await.0
+    }
+
+    /// Returns how many messages were handed to the consumers of a group since this node leads.
+    pub async fn delivered_total(&self, key: GroupKey) -> u64 {
+        self.activity(key).await.1
+    }
+
+    async fn activity(&self, key: GroupKey) -> (u64, u64) {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Activity { key, reply }).await;
+        answer.await.unwrap_or_default()
     }
 
     /// Hands nothing to a consumer any more, and gives others what it holds but has not looked at. Returns once done.
@@ -372,6 +485,12 @@ impl Subscription {
     #[must_use]
     pub fn news(&self) -> Option<GroupUpdates> {
         self.group_updates()
+    }
+
+    /// Whether a consumer that was lost together with an earlier leader may have got messages of a delivery.
+    #[must_use]
+    pub fn maybe_redelivered(&self, item: &OutboxItem) -> bool {
+        item.delivery.first < self.subscribed.outbox.delivered_below()
     }
 
     /// Returns the outbox with the messages that were handed to the consumer.

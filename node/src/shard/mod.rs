@@ -9,6 +9,7 @@
 mod apply_events;
 mod bodies;
 pub mod dead_letters;
+mod deletions;
 mod delivery;
 mod departures;
 mod filter_scan;
@@ -19,11 +20,13 @@ mod leases;
 mod outbox;
 mod parking;
 mod pending_settlements;
+mod questions;
 mod queue_expiry;
 mod server;
 mod stored;
 #[cfg(test)]
 mod tests;
+mod tracked_group;
 
 pub use bodies::{Bodies, BodyError, BodyReader};
 pub use group_updates::{GroupUpdate, GroupUpdates};
@@ -34,7 +37,10 @@ pub use handle::{
 pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 pub use leases::{LeaseToken, MalformedToken};
 pub use outbox::{Outbox, OutboxItem};
+pub use questions::{ReadyCounts, ReadyError, RetireIf};
 pub use server::{ShardServer, ShardServers, raise_of};
+
+pub use crate::dispatch::ConsumerOptions;
 
 /// The former name of [`GroupUpdates`].
 #[deprecated(since = "0.2.0", note = "use `GroupUpdates`")]

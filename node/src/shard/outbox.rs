@@ -13,6 +13,7 @@ use std::{
     task::{Poll, Waker},
 };
 
+use skein_proto::ids::Offset;
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
@@ -93,6 +94,8 @@ struct State {
     receiver: Option<Waker>,
     /// Whether the delivery task's end is gone.
     is_closed: bool,
+    /// A consumer of an earlier leader may have got the messages below this offset.
+    delivered_below: Option<Offset>,
 }
 
 impl Shared {
@@ -157,6 +160,10 @@ impl OutboxSender {
         LeaseEnd { earliest, place: delivery.place, lapsed_below: Arc::clone(&self.lapsed_below) }
     }
 
+    pub(super) fn set_delivered_below(&self, offset: Offset) {
+        self.shared.lock().delivered_below = Some(offset);
+    }
+
     /// Notes that the lease of the message before a place has expired.
     pub(super) fn lapse(&self, below: u64) {
         self.lapsed_below.fetch_max(below, Ordering::Relaxed);
@@ -190,6 +197,10 @@ impl Outbox {
         self.shared.lock().take(items, 1) > 0
     }
 
+    pub(super) fn delivered_below(&self) -> Offset {
+        self.shared.lock().delivered_below.unwrap_or(Offset::ZERO)
+    }
+
     /// From here on, what was handed out stays leased when the outbox is dropped.
     pub(super) fn keep_leases(&mut self) {
         self.gone = None;
@@ -207,7 +218,7 @@ impl Drop for Outbox {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::ids::{GroupId, Offset, QueueId};
+    use skein_proto::ids::{GroupId, QueueId};
 
     use super::*;
     use crate::dispatch::GroupKey;

@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// The most ranges of one kind in one command. An entry stays well below what a peer takes in one message.
-const COMMAND_RANGES_MAX: usize = 4_096;
+pub(super) const COMMAND_RANGES_MAX: usize = 4_096;
 
 /// How some messages of one group's deliveries ended.
 #[derive(Debug, Default, PartialEq, Eq)]

@@ -49,7 +49,11 @@ impl IdleQueues {
         let mut seen = BTreeMap::new();
         let mut unused = Vec::new();
         for queue in queues {
-            let Some(expires_ms) = queue.settings().expires_ms else { continue };
+            let settings = queue.settings();
+            // A declared queue has a timer of its own.
+            let Some(expires_ms) = settings.expires_ms.filter(|_| settings.declaration.is_none()) else {
+                continue;
+            };
             let (id, used_index, is_retired) = (queue.id(), queue.used_index(), queue.is_retired());
             let known = self.0.get(&id).filter(|idle| idle.used_index == used_index && !is_in_use(id));
             let since_ms = known.map_or(now_ms, |idle| idle.since_ms);

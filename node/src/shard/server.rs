@@ -129,7 +129,8 @@ impl ShardServer {
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
         let (group, env) = (Arc::clone(&self.group), self.env.clone());
-        let (handle, mut task) = delivery::start(group, env, held.term, dead_letters, unused, deposed);
+        let (handle, mut task) =
+            delivery::start(group, env, held.term, Arc::clone(client), dead_letters, unused, deposed);
         let scanner = tasks::spawn(filter_scan::run(self.bodies.clone(), Arc::clone(client), handle.clone()));
         let expiry = tasks::spawn(queue_expiry::run(Arc::clone(&self.group), Arc::clone(client), to_delete));
         let mover = tasks::spawn(dead_letters::run(

@@ -66,13 +66,17 @@ pub(super) fn group_start(shard: &Shard, key: GroupKey, held_back_until_ms: u64)
         ready.insert(range, Ready { attempts: returned.attempts, not_before_ms: returned.not_before_ms });
     }
     let (fresh_from, next_offset) = (group.untouched_from(), queue.next_offset());
-    let is_done = ready.is_empty() && fresh_from == next_offset;
+    // Where leaders replicate how many streams there are, it is known whether any will come back.
+    let awaits_consumers = match queue.consumer_summary(key.group) {
+        Some(summary) => summary.streams > 0,
+        None => queue.settings().declaration.is_none() && (!ready.is_empty() || fresh_from < next_offset),
+    };
     Some(GroupStart {
         rules: rules(queue.settings()),
         ready,
         fresh_from,
         next_offset,
-        held_back_until_ms: if is_done { 0 } else { held_back_until_ms },
+        held_back_until_ms: if awaits_consumers { held_back_until_ms } else { 0 },
         seek_count: group.seek_count(),
         is_filtered: group.filter().is_some(),
     })

@@ -92,6 +92,12 @@ impl DeadLetters {
         })
     }
 
+    pub(super) fn get(&self, sequence: Sequence) -> Option<DeadLetter> {
+        let (first, &(range, given_up)) = self.by_sequence.range(..=sequence).next_back()?;
+        let place = sequence.get() - first.get();
+        (place < range.count).then(|| DeadLetter { sequence, offset: range.first.plus(place), given_up })
+    }
+
     pub(super) fn push(&mut self, range: OffsetRange, given_up: DeadLetterInfo) {
         self.put(DeadLetterRun { first_sequence: self.next, range, given_up });
         self.next = Sequence::new(self.next.get() + range.count);

@@ -35,6 +35,18 @@ pub(in crate::broker) struct Each<'a> {
     pub(in crate::broker) messages: &'a [MessageMeta],
     /// How many partitions its publisher knew of; 0 if it did not choose one.
     pub(in crate::broker) partitions: u32,
+    /// The size of each message's body; empty if that does not matter.
+    pub(in crate::broker) body_lengths: &'a [u32],
+}
+
+impl Each<'_> {
+    /// Returns each message, with the bytes that it counts towards the limit.
+    fn sized(&self) -> impl Iterator<Item = (&MessageMeta, u32)> {
+        let size = |index: usize, message: &MessageMeta| {
+            self.body_lengths.get(index).copied().unwrap_or(message.length)
+        };
+        self.messages.iter().enumerate().map(move |(index, message)| (message, size(index, message)))
+    }
 }
 
 /// What becomes of the offsets of messages that are not stored.
@@ -125,11 +137,32 @@ impl Queue {
         if is_forgotten { Outcome::ProducerForgotten } else { Outcome::SequenceGap { expected } }
     }
 
+    /// Appends the first messages of a batch that there is room for, possibly none. The batch uses up its sequence,
+    /// and has that many messages from then on.
+    pub(in crate::broker) fn publish_prefix(&mut self, each: Each<'_>, batch: Batch<'_>) -> Outcome {
+        let sizes: Vec<_> = each.sized().map(|(_, size)| size).collect();
+        let messages = &each.messages[..self.fitting_count(&sizes)];
+        let count = u32::try_from(messages.len()).expect("no more than the messages of a batch");
+        if count > 0 {
+            return self.publish_each(Each { messages, ..each }, Batch { count, ..batch });
+        }
+        self.used_index = batch.index;
+        let (first, elapsed_ms) = (self.next_offset, batch.time.elapsed_ms);
+        let known = each.producer.and_then(|(id, sequence)| self.check_sequence(id, sequence, elapsed_ms));
+        if let Some(outcome) = known.or_else(|| self.check_partitions(each.partitions)) {
+            return outcome;
+        }
+        if let Some((id, sequence)) = each.producer {
+            self.producers.record(id, sequence, PublishedBatch { first, count }, elapsed_ms);
+        }
+        Outcome::Published { first_offset: first, count, duplicate: false }
+    }
+
     /// Appends those messages of a batch that are not here yet.
     pub(in crate::broker) fn publish_each(&mut self, each: Each<'_>, batch: Batch<'_>) -> Outcome {
         self.used_index = batch.index;
         self.forget_ids(batch.time);
-        let Each { producer, routed, messages, partitions } = each;
+        let Each { producer, routed, messages, partitions, .. } = each;
         let missing = match self.missing_places(each, batch.time.elapsed_ms) {
             Ok(missing) => missing,
             Err(outcome) => return outcome,
@@ -142,12 +175,13 @@ impl Queue {
             return refused;
         }
         let (new, ids) = self.without_known_ids(messages, &missing);
-        let length =
-            messages.iter().filter(|message| new.contains(message.offset())).map(|message| message.length);
-        let span = BlockSpan { length: length.sum(), ..batch.span };
         let count = u32::try_from(new.len()).expect("no more than the messages of a batch");
-        if count > 0 && !self.has_room(&Batch { count, span, ..batch }) {
-            return Outcome::QueueFull;
+        if self.settings.rejects_when_full() {
+            let stored = each.sized().filter(|(message, _)| new.contains(message.offset()));
+            let sizes: Vec<_> = stored.map(|(_, size)| size).collect();
+            if self.fitting_count(&sizes) < sizes.len() {
+                return Outcome::QueueFull;
+            }
         }
         if !self.ids.has_room(ids.len()) {
             return Outcome::TooManyIds;
@@ -164,10 +198,10 @@ impl Queue {
             (None, _) => {}
         }
         if routed.is_some() {
-            self.append_messages(&batch, messages, &new, Gaps::Close);
+            self.append_messages(&batch, each, &new, Gaps::Close);
             return Outcome::Published { first_offset, count, duplicate: count == 0 };
         }
-        self.append_messages(&batch, messages, &new, Gaps::Keep);
+        self.append_messages(&batch, each, &new, Gaps::Keep);
         Outcome::Published { first_offset, count: batch.count, duplicate: count == 0 }
     }
 
@@ -215,17 +249,11 @@ impl Queue {
     }
 
     /// Appends the messages at these places, with one block for each part that is treated alike.
-    fn append_messages(
-        &mut self,
-        batch: &Batch<'_>,
-        messages: &[MessageMeta],
-        places: &OffsetSet,
-        gaps: Gaps,
-    ) {
+    fn append_messages(&mut self, batch: &Batch<'_>, each: Each<'_>, places: &OffsetSet, gaps: Gaps) {
         let mut position = batch.span.position;
         let mut last: Option<(BlockSpan, BatchRun)> = None;
         let mut holes: Vec<OffsetRange> = Vec::new();
-        for message in messages {
+        for (message, size) in each.sized() {
             let MessageMeta { length, properties, delay_ms, .. } = *message;
             let start = position;
             position += length;
@@ -240,6 +268,13 @@ impl Queue {
                     }
                     self.next_offset = self.next_offset.plus(1);
                 }
+                continue;
+            }
+            if !each.body_lengths.is_empty() {
+                // A block of its own tells the size of the message.
+                self.note_overhead(length.saturating_sub(size));
+                let run = BatchRun { count: 1, length, properties, delay_ms };
+                self.push_run(batch, BlockSpan { position: start, length }, &run);
                 continue;
             }
             match &mut last {

@@ -6,7 +6,7 @@ use skein_proto::features::FeatureLevel;
 
 use super::{
     super::{QueuePart, QueueRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill},
-    Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId,
+    Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, ReadyState,
 };
 
 impl Queue {
@@ -19,7 +19,8 @@ impl Queue {
             self.producers.records().map(|(id, record)| (QueuePart::Producer(id), Record::Producer(record)));
         let ids = self.ids.records().map(|(page, record)| (QueuePart::Ids(page), Record::Ids(record)));
         let head = [(QueuePart::Head, self.head())].into_iter();
-        let parts = head.chain(groups).chain(pages).chain(producers).chain(ids);
+        let ready = self.ready.iter().map(|ready| (QueuePart::Ready, Record::Ready(ready.record())));
+        let parts = head.chain(groups).chain(pages).chain(producers).chain(ids).chain(ready);
         parts.map(|(part, record)| (self.key(part), record))
     }
 
@@ -40,6 +41,11 @@ impl Queue {
         parts.extend(producers.map(|(id, record)| (QueuePart::Producer(id), record.map(Record::Producer))));
         let ids = self.ids.take_changes().into_iter();
         parts.extend(ids.map(|(page, record)| (QueuePart::Ids(page), record.map(Record::Ids))));
+        if let Some(ready) = &mut self.ready
+            && std::mem::take(&mut ready.is_changed)
+        {
+            parts.push((QueuePart::Ready, Some(Record::Ready(ready.record()))));
+        }
         parts.into_iter().map(|(part, record)| (self.key(part), record)).collect()
     }
 
@@ -50,7 +56,8 @@ impl Queue {
         let producers = self.producers.ids().map(QueuePart::Producer);
         let ids = self.ids.saved_pages().map(QueuePart::Ids);
         let head = [QueuePart::Head].into_iter();
-        head.chain(groups).chain(pages).chain(producers).chain(ids).map(|part| self.key(part))
+        let ready = self.ready.is_some().then_some(QueuePart::Ready);
+        head.chain(groups).chain(pages).chain(producers).chain(ids).chain(ready).map(|part| self.key(part))
     }
 
     pub(in crate::broker) fn restore_head(
@@ -111,6 +118,9 @@ impl Queue {
             (QueuePart::Producer(id), Record::Producer(record)) => self.producers.restore(id, &record),
             (QueuePart::Ids(page), Record::Ids(record)) => {
                 self.ids.restore_page(page, &record).map_err(contradiction)?;
+            }
+            (QueuePart::Ready, Record::Ready(record)) => {
+                self.ready = Some(Box::new(ReadyState::restore(record)))
             }
             _ => return Err(RestoreError::Misplaced(key)),
         }

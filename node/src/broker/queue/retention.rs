@@ -1,6 +1,6 @@
 //! Retention: a queue drops what all groups have acked, and what its limits do not allow.
 
-use skein_proto::features::FeatureLevel;
+use skein_proto::{features::FeatureLevel, limits::BATCH_MESSAGES_MAX};
 
 use super::{
     super::{
@@ -22,11 +22,14 @@ const SETTLED_RANGES_MAX: usize = 4_096;
 impl Queue {
     /// Whether there is room for another batch. There always is if the oldest messages are dropped to make room.
     pub(super) fn has_room(&self, batch: &Batch<'_>) -> bool {
-        if self.settings.overflow == Overflow::DropOldest
-            || self.has_no_limits()
-            || is_planted(Bug::LimitIgnored)
-        {
+        if !self.settings.rejects_when_full() || is_planted(Bug::LimitIgnored) {
             return true;
+        }
+        if self.limits_ready() {
+            let count = batch.count as usize;
+            let sizes = std::iter::repeat_n(batch.span.length / batch.count.max(1), count);
+            return count <= BATCH_MESSAGES_MAX
+                && self.fitting_behind_ready(&sizes.collect::<Vec<_>>()) == count;
         }
         let Sums { messages, bytes, .. } = self.counted();
         let fits =
@@ -34,6 +37,26 @@ impl Queue {
         let has_room_for = |messages: u64| fits(messages, batch.count, self.settings.max_messages);
         fits(bytes, batch.span.length, self.settings.max_bytes)
             && (has_room_for(messages) || self.exact_count().is_some_and(has_room_for))
+    }
+
+    /// Returns how many of the messages with these sizes there is room for, from the first on.
+    pub(super) fn fitting_count(&self, sizes: &[u32]) -> usize {
+        if !self.settings.rejects_when_full() || is_planted(Bug::LimitIgnored) {
+            return sizes.len();
+        }
+        if self.limits_ready() {
+            return self.fitting_behind_ready(sizes);
+        }
+        let Sums { messages, mut bytes, .. } = self.counted();
+        let is_tight = self.settings.max_messages.is_some_and(|max| messages + sizes.len() as u64 > max);
+        let messages =
+            is_tight.then(|| self.exact_count()).flatten().map_or(messages, |exact| exact.min(messages));
+        let fitting = (messages + 1..).zip(sizes).take_while(|&(messages, &size)| {
+            bytes += u64::from(size);
+            self.settings.max_messages.is_none_or(|max| messages <= max)
+                && self.settings.max_bytes.is_none_or(|max| bytes <= max)
+        });
+        fitting.count()
     }
 
     /// Whether anything is kept longer than allowed.
@@ -100,7 +123,7 @@ impl Queue {
     /// Drops the dead letters that still wait, if there is no queue any more that they could be moved to.
     pub(super) fn drop_unmovable(&mut self) -> DropCounts {
         let mut drops = DropCounts::default();
-        if self.settings.dead_letter_queue.is_none() {
+        if !self.settings.moves_dead_letters() {
             for group in self.groups.values_mut().filter(|group| group.dead_letter_count() > 0) {
                 group.drop_dead_letters(self.next_offset, &mut drops);
                 self.changed_groups.insert(group.id());
@@ -114,13 +137,9 @@ impl Queue {
         DeadLetterPolicy {
             park_ms: parks.then_some(self.settings.park_ms),
             max_deliveries: self.settings.max_deliveries,
-            has_dead_letter_queue: self.settings.dead_letter_queue.is_some(),
+            has_dead_letter_queue: self.settings.moves_dead_letters(),
             now_ms,
         }
-    }
-
-    fn has_no_limits(&self) -> bool {
-        self.settings.max_messages.is_none() && self.settings.max_bytes.is_none()
     }
 
     /// Returns what counts towards the limits, by whole blocks. Fewer messages may count: see [`Queue::exact_count`].
@@ -194,7 +213,10 @@ impl Queue {
 
     /// Returns the offset below which everything exceeds the limits. The newest block may exceed the limit of bytes.
     fn too_much(&self) -> Offset {
-        if self.settings.overflow == Overflow::RejectPublish || self.has_no_limits() {
+        if self.settings.overflow == Overflow::RejectPublish
+            || !self.settings.has_limits()
+            || self.limits_ready()
+        {
             return self.length_floor;
         }
         let Sums { messages, bytes, .. } = self.counted();

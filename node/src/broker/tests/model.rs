@@ -71,7 +71,7 @@ impl Model {
             | Command::Settle { queue, .. }
             | Command::Trim { queue }
             | Command::DeadLettersMoved { queue, .. } => queue,
-            Command::RaiseFeatureLevel { .. } | Command::Unpark { .. } => {
+            Command::RaiseFeatureLevel { .. } | Command::Unpark { .. } | Command::Change { .. } => {
                 unreachable!("it models the first level")
             }
             Command::PublishTogether { producer, parts } => {

@@ -3,7 +3,8 @@
 //!
 //! Only those have that the consumer has evidently begun: the ones that it passed, the one that it stopped at, and the
 //! ones that it reported when it left. If it may have died, a last attempt is spent only by a message that it held
-//! alone, and all that it held are suspects.
+//! alone, and all that it held are suspects. None of this holds for a consumer that counts what it has prefetched: all
+//! of its messages spend an attempt.
 
 use std::collections::BTreeMap;
 
@@ -93,7 +94,10 @@ fn after_timeout(
 ) {
     leases.sort_unstable_by_key(|lease| lease.range.first);
     for lease in leases {
-        let begun_count = consumer.progress.begun_count(lease.place, lease.range.count);
+        let begun_count = match consumer.options.counts_prefetched {
+            true => lease.range.count,
+            false => consumer.progress.begun_count(lease.place, lease.range.count),
+        };
         group.suspects.clear(OffsetRange::new(lease.range.first, begun_count));
         give_back(group, consumer, lease, begun_count, returned);
     }
@@ -106,6 +110,9 @@ fn after_death(
     mut leases: Vec<Lease>,
     returned: &mut Vec<Returned>,
 ) {
+    if consumer.options.counts_prefetched {
+        return after_timeout(group, consumer, leases, returned);
+    }
     // Leases that expire one after the other were held together all the same.
     let held_count = consumer.held().0 + leases.iter().map(|lease| lease.range.count).sum::<u64>();
     consumer.abandoned_count = consumer.abandoned_count.max(held_count);

@@ -54,7 +54,13 @@ impl Dispatcher {
             self.timers.set(key, group.sort_for(key.queue, last_claimed, stored), stored);
         }
         let until_ms = now.steady_ms.saturating_add(u64::from(group.rules().lease_ms));
-        let most = consumer.credit.messages.saturating_mul(CLAIMED_CREDITS_MAX);
+        // The credit of these says nothing about what they hold: it may have been lowered, or does not apply.
+        let is_unbounded = consumer.options.polls || consumer.options.counts_prefetched;
+        let most = if is_unbounded {
+            u32::MAX
+        } else {
+            consumer.credit.messages.saturating_mul(CLAIMED_CREDITS_MAX)
+        };
         let returned = claim.returned.iter();
         let done: OffsetSet =
             returned.flat_map(|(range, &attempt)| group.back_since(range, attempt)).collect();
@@ -71,6 +77,7 @@ impl Dispatcher {
                 }
             }
         }
+        group.update_held_max(consumer);
         // The group does not wait for a consumer without a former id, such as one whose first attempt has failed.
         if claim.before != ConsumerId::NOBODY {
             consumer.before = Some(claim.before);
@@ -96,6 +103,14 @@ impl Dispatcher {
         let unanswered = self.groups.get(&key).and_then(|group| group.back.get(&claim.before).copied());
         let former = [Some(claim.before), unanswered].into_iter().flatten();
         former.filter(|former| *former != id && self.group_of(*former) == Some(key)).collect()
+    }
+
+    /// Tells a group in its grace period how many consumers it had under the earlier leader, and which was active.
+    pub(crate) fn await_consumers(&mut self, key: GroupKey, count: u32, active: Option<ConsumerId>) {
+        if let Some(group) = self.groups.get_mut(&key) {
+            group.back_expected = usize::try_from(count).unwrap_or(usize::MAX).min(GROUP_CONSUMERS_MAX);
+            group.preferred = active;
+        }
     }
 
     /// Returns how many consumers a group had under an earlier leader while it waits for them, and then 0.

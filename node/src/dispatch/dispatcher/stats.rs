@@ -1,11 +1,9 @@
 //! Statistics of groups and consumers.
 
-use skein_proto::ids::QueueId;
+use skein_proto::ids::{Offset, QueueId};
 
 use super::Dispatcher;
-#[cfg(test)]
-use crate::dispatch::consumer::Consumer;
-use crate::dispatch::{ConsumerId, GroupCounts, GroupKey};
+use crate::dispatch::{ConsumerId, GroupCounts, GroupKey, Occupancy, consumer::Consumer};
 
 impl Dispatcher {
     /// Returns how busy a group is; all zero for an unknown one.
@@ -17,6 +15,42 @@ impl Dispatcher {
             ready: group.ready_count(),
             delayed: group.delayed_count(),
         })
+    }
+
+    /// Returns how many messages a group was handed since it is known here.
+    #[must_use]
+    pub fn delivered_total(&self, key: GroupKey) -> u64 {
+        self.groups.get(&key).map_or(0, |group| group.delivered_total)
+    }
+
+    pub(crate) fn occupancy(&self, key: GroupKey) -> Occupancy {
+        self.groups.get(&key).map_or_else(Occupancy::default, |group| {
+            let is_in_grace = group.grace_until_ms > 0;
+            let next = group.next_work().map(|work| work.range.first);
+            Occupancy {
+                counting: group.counting,
+                held_max: group.held_max.max(group.leased.len()),
+                is_overtaken: next.zip(group.leased.end()).is_some_and(|(next, held_end)| next < held_end),
+                is_exclusive: group.exclusive.is_some(),
+                active: if is_in_grace { group.preferred } else { group.active },
+                is_in_grace,
+            }
+        })
+    }
+
+    /// Returns the end of a group's queue, as far as the group was told.
+    pub(crate) fn known_end(&self, key: GroupKey) -> Option<Offset> {
+        self.groups.get(&key).map(|group| group.next_offset)
+    }
+
+    /// Whether any group of a queue has a consumer that is handed messages as they come.
+    pub(crate) fn has_consumers(&self, queue: QueueId) -> bool {
+        self.groups.range(GroupKey::all_of(queue)).any(|(_, group)| !group.attached.is_empty())
+    }
+
+    /// Whether a consumer is handed messages as they come: it has neither left, nor was it cancelled, nor does it poll.
+    pub(crate) fn is_attached(&self, id: ConsumerId) -> bool {
+        self.consumers.get(&id).is_some_and(Consumer::is_attached)
     }
 
     /// Returns how often the core had moved a group when its current deliveries were handed out.

@@ -11,12 +11,12 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, catalog, level, range_from_wire, range_to_wire, required_range,
+    DecodeError, catalog, change, level, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
 };
 use crate::broker::{
-    BatchRun, BlockSpan, CatalogCommand, Command, EntryMeta, IdHash, MessageMeta, Position, PublishPart,
-    Return, Routed, Unpark,
+    BatchRun, BlockSpan, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta, Position,
+    PublishPart, QueueChange, Return, Routed, Unpark,
 };
 
 /// The tags of `EntryBody`'s fields. An entry is written field by field, since its commands are encoded one by one.
@@ -111,7 +111,24 @@ impl Proposed {
             messages: messages.collect(),
             routed,
             partitions,
+            partial: false,
+            body_lengths: Vec::new(),
         }))
+    }
+
+    /// Makes a command of [`Proposed::publish_each`] store the first messages that fit, if `partial`, and count only
+    /// the bodies towards the limit of bytes, if it gets the size of each. Either needs the fourth feature level.
+    ///
+    /// # Panics
+    /// If it is another command, or if there are sizes for only some of the messages.
+    #[must_use]
+    pub fn fitted(mut self, partial: bool, body_lengths: Vec<u32>) -> Self {
+        let Some(WireCommand::PublishEach(each)) = &mut self.0.command else {
+            panic!("only messages that are handled one by one can be fitted");
+        };
+        assert!(body_lengths.is_empty() || body_lengths.len() == each.messages.len(), "a size is missing");
+        (each.partial, each.body_lengths) = (partial, body_lengths);
+        self
     }
 
     /// Makes a command that publishes a batch to each of several queues. With each queue come the number of its
@@ -202,6 +219,9 @@ impl Proposed {
                 WireCommand::RaiseFeatureLevel(wire::RaiseFeatureLevel { feature_level: level.get() })
             }
             Command::Unpark { queue, unpark } => WireCommand::Unpark(unpark_to_wire(*queue, *unpark)),
+            Command::Change { queue, change } => {
+                WireCommand::ChangeQueue(change::command_to_wire(*queue, change))
+            }
         })
     }
 
@@ -309,16 +329,7 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
             runs: runs_from_wire(&command)?,
             partitions: command.partitions,
         },
-        WireCommand::PublishEach(command) => Command::PublishEach {
-            queue: QueueId::new(command.queue_id),
-            producer: command.producer.map(producer_from_wire),
-            block: span_in(payload, &command.batch)?,
-            messages: messages_from_wire(&command)?,
-            routed: command.routed.map(|routed| Routed {
-                follows: (routed.follows != 0).then(|| Sequence::new(routed.follows)),
-            }),
-            partitions: command.partitions,
-        },
+        WireCommand::PublishEach(command) => each_from_wire(command, payload)?,
         WireCommand::PublishTogether(command) => together_from_wire(&command, payload)?,
         WireCommand::CreateGroup(command) => Command::CreateGroup {
             queue: QueueId::new(command.queue_id),
@@ -351,8 +362,25 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
             Command::RaiseFeatureLevel { level: FeatureLevel::new(command.feature_level) }
         }
         WireCommand::Unpark(command) => unpark_from_wire(command)?,
+        WireCommand::ChangeQueue(command) => change::command_from_wire(command)?,
         _ => return Err(DecodeError::MixedCommands),
     })
+}
+
+fn each_from_wire(command: wire::PublishEach, payload: &Bytes) -> Result<Command, DecodeError> {
+    let (queue, producer) = (QueueId::new(command.queue_id), command.producer.map(producer_from_wire));
+    let (block, messages) = (span_in(payload, &command.batch)?, messages_from_wire(&command)?);
+    let wire::PublishEach { routed, partitions, partial, body_lengths, .. } = command;
+    let routed =
+        routed.map(|routed| Routed { follows: (routed.follows != 0).then(|| Sequence::new(routed.follows)) });
+    if !partial && body_lengths.is_empty() {
+        return Ok(Command::PublishEach { queue, producer, block, messages, routed, partitions });
+    }
+    if !body_lengths.is_empty() && body_lengths.len() != messages.len() {
+        return Err(DecodeError::BatchRuns);
+    }
+    let publish = FittedPublish { producer, block, messages, routed, partitions, partial, body_lengths };
+    Ok(Command::Change { queue, change: QueueChange::Publish(publish) })
 }
 
 fn settle_from_wire(command: wire::Settle) -> Result<Command, DecodeError> {

@@ -16,6 +16,8 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
         Command::Unpark(_) => FeatureLevel::SECOND,
+        Command::ChangeQueue(_) => FeatureLevel::FOURTH,
+        Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::FOURTH,
         Command::CatalogAccess(access) => needed_by_access(access),
         Command::CatalogCreateOwnedQueue(create) => {
             let settings = create.queue.as_ref().and_then(|queue| queue.settings.as_ref());

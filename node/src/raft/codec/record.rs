@@ -10,7 +10,7 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, access, id_from_wire, nodes, range_from_wire, range_to_wire, required_range,
+    DecodeError, access, change, id_from_wire, nodes, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
     topology,
 };
@@ -51,6 +51,7 @@ mod part {
     pub(super) const PAGE: u8 = 3;
     pub(super) const PRODUCER: u8 = 4;
     pub(super) const IDS: u8 = 5;
+    pub(super) const READY: u8 = 6;
 }
 
 /// Encodes a key. The bytes sort as the keys do.
@@ -63,6 +64,7 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes = queue_key_prefix(queue);
             match part {
                 QueuePart::Head => bytes.push(part::HEAD),
+                QueuePart::Ready => bytes.push(part::READY),
                 QueuePart::Group(group) => {
                     bytes.push(part::GROUP);
                     bytes.extend(group.get().to_be_bytes());
@@ -136,6 +138,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
         Record::Page(record) => encode_value(&page_to_wire(record)),
         Record::Producer(record) => encode_value(&producer_to_wire(record)),
         Record::Ids(record) => encode_value(&ids_to_wire(record)),
+        Record::Ready(record) => encode_value(&change::record_to_wire(record)),
         Record::Catalog(record) => encode_value(&wire::CatalogRecord {
             next_queue_id: record.next_queue.get(),
             revision: record.revision,
@@ -186,6 +189,9 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
         }
         RecordKey::Queue { part: QueuePart::Ids(_), .. } => {
             Record::Ids(ids_from_wire(Message::decode(value)?)?)
+        }
+        RecordKey::Queue { part: QueuePart::Ready, .. } => {
+            Record::Ready(change::record_from_wire(Message::decode(value)?)?)
         }
         RecordKey::Catalog => {
             let record: wire::CatalogRecord = Message::decode(value)?;
@@ -255,7 +261,8 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
                 part::PAGE => QueuePart::Page(number()?),
                 part::PRODUCER => QueuePart::Producer(ProducerId::new(number()?)),
                 part::IDS => QueuePart::Ids(number()?),
-                part::HEAD => return Err(length()),
+                part::READY if rest.is_empty() => QueuePart::Ready,
+                part::HEAD | part::READY => return Err(length()),
                 unknown => {
                     return Err(DecodeError::Unknown { field: "queue part", value: unknown.into() });
                 }

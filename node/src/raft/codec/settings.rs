@@ -50,6 +50,8 @@ pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
         }),
         priority_max: settings.priority_max.map(u32::from),
         limits_spare_leased: settings.limits_spare_leased,
+        has_no_messages: settings.limits_spare_leased && settings.max_messages == Some(0),
+        has_no_bytes: settings.limits_spare_leased && settings.max_bytes == Some(0),
         declaration: settings.declaration.as_ref().map(declaration_to_wire),
     }
 }
@@ -62,6 +64,7 @@ fn declaration_to_wire(declaration: &QueueDeclaration) -> wire::QueueDeclaration
         auto_delete: declaration.auto_delete,
         exclusive_to: declaration.exclusive_to.map(connection),
         arguments: declaration.arguments.clone(),
+        policy: declaration.policy.clone(),
     }
 }
 
@@ -77,6 +80,7 @@ fn declaration_from_wire(wire: &wire::QueueDeclaration) -> QueueDeclaration {
         auto_delete: wire.auto_delete,
         exclusive_to: wire.exclusive_to.map(connection),
         arguments: wire.arguments.to_vec().into(),
+        policy: wire.policy.to_vec().into(),
     }
 }
 
@@ -104,8 +108,8 @@ pub(super) fn settings_from_wire(settings: Option<wire::Settings>) -> Result<Set
             wire::Retention::Limits => Retention::Limits,
         },
         max_age_ms: some(wire.max_age_ms),
-        max_messages: some(wire.max_messages),
-        max_bytes: some(wire.max_bytes),
+        max_messages: some(wire.max_messages).or(wire.has_no_messages.then_some(0)),
+        max_bytes: some(wire.max_bytes).or(wire.has_no_bytes.then_some(0)),
         overflow: match wire.overflow() {
             wire::Overflow::RejectPublish if wire.overflow != 0 => {
                 return Err(DecodeError::Unknown { field: "overflow", value: wire.overflow.into() });

@@ -63,6 +63,7 @@ fn settings() -> impl Strategy<Value = Settings> {
                 partitions,
                 park_ms: max_age_ms.unwrap_or(Settings::default().park_ms),
                 drop_exhausted: multiplier % 4 == 0,
+                ..Settings::default()
             }
         },
     )

@@ -89,6 +89,7 @@ mod tests {
                 handle::{JoinMode, SettleItem, SettleKind},
             },
             DeliveryEnv, start,
+            tests::Catalog,
         },
         *,
     };
@@ -136,7 +137,15 @@ mod tests {
         let (_depose, deposed) = oneshot::channel();
         let (unused, clock) = (watch::channel(Vec::new()).0, Clock::from_source(node.time.clone()));
         let env = DeliveryEnv { clock, random: Random::seeded(1), grace: GRACE };
-        let (delivery, _task) = start(Arc::clone(node.group()), env, 1, dead_letters, unused, deposed);
+        let (delivery, _task) = start(
+            Arc::clone(node.group()),
+            env,
+            1,
+            Arc::new(Catalog::default()),
+            dead_letters,
+            unused,
+            deposed,
+        );
         // It has begun when it answers.
         delivery.counts(KEY).await;
         node.time.set(GRACE);

@@ -9,13 +9,15 @@ use super::{
         handle::{SettleError, SettleItem, SettleKind, Unsettled},
         pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
+        tracked_group::InFlight,
     },
     Deliverer, SettleReply, Turn,
     backoff::{Wait, wait_after_nack},
 };
 use crate::{
-    broker::{Command, Outcome, Return, Shard},
+    broker::{Command, Outcome, QueueChange, Return, Shard},
     dispatch::{Expired, GroupKey, Now, Refusal, Returned},
+    offsets::OffsetRange,
     planted::{Bug, is_planted},
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     telemetry::TRACES,
@@ -25,6 +27,8 @@ use crate::{
 pub(super) struct Settling {
     /// `None` if it was not about one group.
     key: Option<GroupKey>,
+    /// What it has ended, if its group is tracked.
+    ended: InFlight,
     result: Result<CommandOutcome, ProposeError>,
     unsettled: Vec<Unsettled>,
     reply: Option<SettleReply>,
@@ -166,13 +170,32 @@ impl Deliverer {
         reply: Option<SettleReply>,
     ) {
         let key = match *command {
-            Command::Settle { queue, group, .. } => Some(GroupKey { queue, group }),
+            Command::Settle { queue, group, .. }
+            | Command::Change {
+                queue,
+                change: QueueChange::Summarize { group, .. } | QueueChange::Overflow { group, .. },
+            } => Some(GroupKey { queue, group }),
             _ => None,
         };
-        let outcome = self.group.propose_patiently(Proposed::shard(command)).await;
+        let mut ended = InFlight::default();
+        if let Some(tracked) = key.and_then(|key| self.tracked.get_mut(&key)) {
+            ended = ended_by(command);
+            tracked.on_proposed(ended);
+        }
+        if let Some(key) = key.filter(|_| ended.messages > 0) {
+            self.touch(key);
+        }
+        // A group that is held back waits for these.
+        let is_awaited = ended.requeued > 0
+            || (matches!(command, Command::Change { .. })
+                && key.is_some_and(|key| self.dispatcher.is_waiting(key)));
+        let outcome = match is_awaited {
+            true => self.group.propose_later(Proposed::shard(command), None).await,
+            false => self.group.propose_patiently(Proposed::shard(command)).await,
+        };
         let settling = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
-            Turn::Settled(Settling { key, result, unsettled, reply })
+            Turn::Settled(Settling { key, ended, result, unsettled, reply })
         };
         self.settling.push_back(settling.boxed());
     }
@@ -182,8 +205,31 @@ impl Deliverer {
         if let Some(key) = settling.key {
             // Until now, the group may have had too many separate acks to be scanned.
             self.dispatcher.schedule_filter_scan(key);
+            if let Some(tracked) = self.touch(key) {
+                tracked.on_applied(settling.ended);
+            }
         }
         answer(settling)
+    }
+}
+
+/// Returns how many messages a command ends.
+fn ended_by(command: &Command) -> InFlight {
+    let count = |ranges: &[OffsetRange]| ranges.iter().map(|range| range.count).sum::<u64>();
+    match command {
+        Command::Settle { acks, returns, expired, .. } => {
+            let requeued = returns.iter().filter(|back| !back.rejected && back.not_before_ms == 0);
+            InFlight {
+                messages: count(acks)
+                    + count(expired)
+                    + returns.iter().map(|back| back.range.count).sum::<u64>(),
+                requeued: requeued.map(|back| back.range.count).sum(),
+            }
+        }
+        Command::Change { change: QueueChange::Overflow { ranges, .. }, .. } => {
+            InFlight { messages: count(ranges), requeued: 0 }
+        }
+        _ => InFlight::default(),
     }
 }
 
@@ -200,7 +246,11 @@ pub(super) fn answer(settling: Settling) -> bool {
     let replicated = result.is_ok();
     let answer = match result {
         Ok(CommandOutcome::Shard(
-            Outcome::Settled | Outcome::Trimmed | Outcome::GroupNotFound | Outcome::QueueNotFound,
+            Outcome::Settled
+            | Outcome::Trimmed
+            | Outcome::Revived
+            | Outcome::GroupNotFound
+            | Outcome::QueueNotFound,
         )) => Ok(unsettled),
         Ok(outcome) => unreachable!("a settlement came out as {outcome:?}"),
         Err(

@@ -109,6 +109,7 @@ impl ModelQueue {
             | Command::ReviveQueue { .. }
             | Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
+            | Command::Change { .. }
             | Command::PublishTogether { .. } => unreachable!("done by the model"),
             Command::PurgeQueue { .. } => {
                 let messages = self.message_count();
@@ -429,10 +430,13 @@ impl ModelQueue {
         let waiting = next.map(|next| {
             let block = self.messages[next];
             let ttl_ms = self.settings.message_ttl_ms;
+            let is_transient =
+                block.properties.deliver_at_ms == 0 && (ttl_ms == Some(1) || block.properties.ttl_ms == 1);
+            let expires_at_ms = block.properties.expires_at_ms(block.published_at_ms, ttl_ms);
             Waiting {
                 range: OffsetRange::between(Offset::new(next as u64), block.end()),
                 deliver_at_ms: block.properties.deliver_at_ms,
-                expires_at_ms: block.properties.expires_at_ms(block.published_at_ms, ttl_ms),
+                expires_at_ms: if is_transient { Some(block.published_at_ms) } else { expires_at_ms },
                 priority: block.properties.priority,
                 key_slot: block.properties.key_slot,
             }

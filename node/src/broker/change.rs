@@ -1,0 +1,101 @@
+//! The changes of a queue that the fourth feature level has added, and what a leader tells its successor of consumers.
+
+use skein_proto::ids::{GroupId, Offset, ProducerId, Sequence};
+
+use super::{BlockSpan, MessageMeta, Routed};
+use crate::offsets::OffsetRange;
+
+/// A change of one queue. Needs the fourth feature level.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QueueChange {
+    /// Appends messages like [`Command::PublishEach`](super::Command::PublishEach), with a closer look at the limits.
+    Publish(FittedPublish),
+    /// Replaces what is known of a group's consumers.
+    Summarize {
+        /// The group.
+        group: GroupId,
+        /// What its leader knows.
+        summary: ConsumerSummary,
+    },
+    /// Declares ready messages dead, because the group has more of them than the queue's limits allow.
+    Overflow {
+        /// The group.
+        group: GroupId,
+        /// Which messages.
+        ranges: Vec<OffsetRange>,
+        /// As in [`Command::Settle`](super::Command::Settle).
+        seek_count: u32,
+    },
+    /// Like [`Command::DeadLettersMoved`](super::Command::DeadLettersMoved), for dead letters that took a route.
+    DeadLettersRouted {
+        /// The group that gave them up.
+        group: GroupId,
+        /// The sequence of the last dead letter that is done.
+        up_to: Sequence,
+        /// Those that the route led nowhere. They count as dropped.
+        unroutable: Vec<Sequence>,
+        /// Those that wait on, behind all others and with new sequences.
+        postponed: Vec<Sequence>,
+    },
+    /// Retires the queue, as its leader has decided. Dead letters that wait can still be moved.
+    Retire {
+        /// The offset of the next message. If the queue has another, it stays. `None`: whatever was published.
+        if_ends_at: Option<Offset>,
+    },
+}
+
+/// A batch for a queue whose limits need a closer look.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FittedPublish {
+    /// The producer, and the sequence of its batch; `None` for a batch that may be stored twice.
+    pub producer: Option<(ProducerId, Sequence)>,
+    /// Where the messages lie in the entry that carries this command.
+    pub block: BlockSpan,
+    /// The messages.
+    pub messages: Vec<MessageMeta>,
+    /// How the messages came from a topic; `None` if the batch was published to the queue.
+    pub routed: Option<Routed>,
+    /// How many partitions the publisher knew of when it chose this one; 0 if it did not choose one.
+    pub partitions: u32,
+    /// Whether the first messages that fit are stored, where the whole batch would be refused. Not for routed ones.
+    pub partial: bool,
+    /// The size of each message's body, which counts towards the limit of bytes. Empty: the whole messages count.
+    pub body_lengths: Vec<u32>,
+}
+
+/// What a leader replicates of a group's consumers. It changes when they come and go, not with each delivery.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ConsumerSummary {
+    /// How many streams the group has, polling and cancelled ones too. The next leader waits for them.
+    pub streams: u32,
+    /// The id of the newest of those. A stream that has joined since is not among them.
+    pub newest: u64,
+    /// The id of the single active consumer; 0 for none.
+    pub active: u64,
+    /// Whether a consumer is exclusive.
+    pub is_exclusive: bool,
+    /// Whether the group has ever had a consumer. Noted only for a queue that is deleted with its last one.
+    pub had_consumer: bool,
+    /// Consumers that count what they have prefetched got nothing beyond this many of the oldest open messages.
+    pub window: u64,
+    /// A consumer that was lost together with a leader may have got the messages below this offset.
+    pub delivered_below: Offset,
+    /// How many open messages do not count towards the limits of a queue that rejects publishes.
+    pub exempt: u64,
+}
+
+impl Default for ConsumerSummary {
+    fn default() -> Self {
+        Self {
+            streams: 0,
+            newest: 0,
+            active: 0,
+            is_exclusive: false,
+            had_consumer: false,
+            window: 0,
+            delivered_below: Offset::ZERO,
+            exempt: 0,
+        }
+    }
+}

@@ -1,0 +1,228 @@
+//! What a leader replicates of a group's consumers, and what its successor makes of it.
+//!
+//! Leases are not replicated. The leader keeps a [`ConsumerSummary`] ahead of its deliveries instead: how many streams
+//! there are, and a *window* of the oldest open messages, beyond which nothing is delivered. If all streams resume, the
+//! next leader knows who holds what. If one stays away, what lay in the window may have been delivered.
+
+use skein_proto::ids::{GroupId, Offset};
+
+use crate::{
+    broker::{ConsumerSummary, Queue},
+    dispatch::{ConsumerId, Occupancy},
+    offsets::OffsetRange,
+};
+
+/// How long a consumer may take to come back before it no longer keeps an auto-delete queue.
+const RETURN_WAIT_MS: u64 = 30_000;
+
+/// A window shrinks once it is this many times what is needed, and more than that many times [`SMALL_NEED`]. Acks come
+/// in bursts, and the window must not follow each.
+const SHRINK_FACTOR: u64 = 16;
+const SMALL_NEED: u64 = 64;
+
+/// A leader's consumer ids count up from a random number. Those this close above one of them are later ones.
+const LATER_IDS_MAX: u64 = 1 << 32;
+
+/// A group whose consumers are summarized: one of a declared queue, one whose ready messages are limited, or one that
+/// has had a consumer with options.
+#[derive(Debug)]
+pub(super) struct TrackedGroup {
+    /// The newest summary, which may still be on its way.
+    proposed: ConsumerSummary,
+    in_flight: InFlight,
+    /// How many streams were lost and have not resumed, and until when they may, by the steady clock.
+    missing: u32,
+    missing_until_ms: u64,
+    /// During the grace period: where the earlier leader's window ended.
+    window_end: Option<Offset>,
+    /// The newest stream that the earlier leader's summary counts.
+    inherited_newest: u64,
+    delivered_below: Offset,
+    had_consumer: bool,
+}
+
+/// Messages whose end is proposed, and not applied yet.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct InFlight {
+    pub(super) messages: u64,
+    /// Those of them that are to be delivered again at once.
+    pub(super) requeued: u64,
+}
+
+/// A group's consumers as they are now.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Census {
+    pub(super) streams: u32,
+    pub(super) newest: ConsumerId,
+    pub(super) occupancy: Occupancy,
+}
+
+impl TrackedGroup {
+    /// Begins with a group that has this summary, and none of the consumers in it.
+    pub(super) fn new(stored: ConsumerSummary) -> Self {
+        let ConsumerSummary { delivered_below, had_consumer, .. } = stored;
+        Self {
+            proposed: stored,
+            delivered_below,
+            had_consumer,
+            in_flight: InFlight::default(),
+            missing: 0,
+            missing_until_ms: 0,
+            window_end: None,
+            inherited_newest: 0,
+        }
+    }
+
+    /// Takes a group over from an earlier leader.
+    pub(super) fn take_over(queue: &Queue, group: GroupId, stored: ConsumerSummary, now_ms: u64) -> Self {
+        Self {
+            // The earlier leader may have been waiting for one.
+            missing: stored.streams.max(stored.had_consumer.into()),
+            missing_until_ms: now_ms + RETURN_WAIT_MS,
+            window_end: (stored.streams > 0).then(|| window_end(queue, group, stored.window)),
+            inherited_newest: stored.newest,
+            ..Self::new(stored)
+        }
+    }
+
+    /// Notes that the group was moved: nothing counts as delivered, and its consumers subscribe again.
+    pub(super) fn on_moved(&mut self, now_ms: u64) {
+        (self.window_end, self.delivered_below) = (None, Offset::ZERO);
+        self.on_lost(now_ms);
+    }
+
+    /// Notes that a consumer has come to a queue that goes with its last one.
+    pub(super) const fn on_consumer(&mut self) {
+        self.had_consumer = true;
+    }
+
+    /// Notes that a stream has resumed which this leader did not know, or not any more.
+    pub(super) fn on_resumed(&mut self, before: ConsumerId) {
+        let is_later = (1..LATER_IDS_MAX).contains(&before.get().wrapping_sub(self.inherited_newest));
+        if !is_later || self.window_end.is_none() {
+            self.missing = self.missing.saturating_sub(1);
+        }
+    }
+
+    /// Notes that a consumer's stream has ended without a word.
+    pub(super) fn on_lost(&mut self, now_ms: u64) {
+        let before = if now_ms < self.missing_until_ms { self.missing } else { 0 };
+        self.missing = before.saturating_add(1);
+        self.missing_until_ms = now_ms + RETURN_WAIT_MS;
+    }
+
+    pub(super) const fn on_proposed(&mut self, ended: InFlight) {
+        self.in_flight.messages += ended.messages;
+        self.in_flight.requeued += ended.requeued;
+    }
+
+    pub(super) const fn on_applied(&mut self, ended: InFlight) {
+        self.in_flight.messages = self.in_flight.messages.saturating_sub(ended.messages);
+        self.in_flight.requeued = self.in_flight.requeued.saturating_sub(ended.requeued);
+    }
+
+    /// Whether an exclusive consumer of the earlier leader may yet come back.
+    pub(super) const fn awaits_exclusive(&self) -> bool {
+        self.window_end.is_some() && self.proposed.is_exclusive
+    }
+
+    pub(super) const fn had_consumer(&self) -> bool {
+        self.had_consumer
+    }
+
+    /// Returns until when a lost consumer may come back, if there is one.
+    pub(super) fn missing_until_ms(&self, now_ms: u64) -> Option<u64> {
+        (self.missing > 0 && now_ms < self.missing_until_ms).then_some(self.missing_until_ms)
+    }
+
+    /// Returns the offset below which a consumer may have got messages that has not come back by now.
+    pub(super) fn delivered_below(&self) -> Offset {
+        let window_end = self.window_end.filter(|_| self.missing > 0);
+        self.delivered_below.max(window_end.unwrap_or(Offset::ZERO))
+    }
+
+    /// Whether a message would overtake one that is on its way back to its place.
+    pub(super) const fn has_requeued(&self) -> bool {
+        self.in_flight.requeued > 0
+    }
+
+    /// Whether the next leader would know of all that the consumers may be handed now.
+    pub(super) fn is_covered(&self, census: &Census, stored: ConsumerSummary) -> bool {
+        let Census { streams, occupancy, .. } = census;
+        occupancy.counting == 0 || (stored.streams >= *streams && stored.window >= self.need(occupancy))
+    }
+
+    /// Returns the summary to replicate, unless it is the last one. `exempt` is that of the summary.
+    pub(super) fn next_summary(&mut self, census: &Census, exempt: u64) -> Option<ConsumerSummary> {
+        let Census { streams, newest, occupancy } = *census;
+        if !occupancy.is_in_grace {
+            (self.delivered_below, self.window_end) = (self.delivered_below(), None);
+        }
+        let last = self.proposed;
+        let mut summary = ConsumerSummary {
+            // A consumer that has left may still hold messages.
+            streams: streams.max(occupancy.counting),
+            newest: newest.get(),
+            active: occupancy.active.map_or(0, ConsumerId::get),
+            is_exclusive: occupancy.is_exclusive,
+            had_consumer: self.had_consumer,
+            window: self.window(&occupancy),
+            delivered_below: self.delivered_below,
+            exempt,
+        };
+        if self.window_end.is_some() {
+            // This leader may fail before the others have come back.
+            summary.streams = summary.streams.saturating_add(self.missing).max(last.streams);
+            summary.newest = if streams == 0 { last.newest } else { summary.newest };
+            summary.is_exclusive |= last.is_exclusive;
+            summary.window = summary.window.max(last.window);
+            summary.exempt = last.exempt;
+        }
+        self.proposed = summary;
+        (summary != last).then_some(summary)
+    }
+
+    /// Returns how many of the oldest messages that are open on other replicas the consumers may have got.
+    const fn need(&self, occupancy: &Occupancy) -> u64 {
+        occupancy.held_max.saturating_add(self.in_flight.messages)
+    }
+
+    /// Returns a window with room to spare, so that a larger one is mostly replicated before it is needed.
+    fn window(&self, occupancy: &Occupancy) -> u64 {
+        if occupancy.counting == 0 {
+            return 0;
+        }
+        let (need, last) = (self.need(occupancy), self.proposed.window);
+        let is_tight = need > last - last / 4;
+        // Messages that were given back lie before those that are held, and take places in the window.
+        let is_loose = last / SHRINK_FACTOR > need.max(SMALL_NEED) && !occupancy.is_overtaken;
+        if is_tight || is_loose { need.saturating_mul(2) } else { last }
+    }
+}
+
+/// Returns the offset behind the messages that a group's consumers may have got, if they got no more than `window` of
+/// those that are open.
+fn window_end(queue: &Queue, group: GroupId, window: u64) -> Offset {
+    let Some(group) = queue.group(group).filter(|_| window > 0) else { return Offset::ZERO };
+    let (first, end) = (group.acked_floor(), queue.next_offset());
+    if !is_delivered_in_order(queue, first) {
+        return end;
+    }
+    // Those that came back may have been passed over.
+    let mut left = window.saturating_add(group.returned_count());
+    for range in group.open_in(OffsetRange::between(first, end)) {
+        if range.count >= left {
+            return range.first.plus(left);
+        }
+        left -= range.count;
+    }
+    end
+}
+
+/// Whether the messages from an offset on are delivered by offset: no key, priority or delay decides.
+fn is_delivered_in_order(queue: &Queue, from: Offset) -> bool {
+    let priority = queue.waiting(from).next().map(|part| part.priority);
+    let are_alike =
+        || queue.waiting(from).all(|part| part.deliver_at_ms == 0 && Some(part.priority) == priority);
+    !queue.settings().order_by_key && (queue.is_ordinary() || are_alike())
+}
