@@ -197,7 +197,7 @@ impl TopicAdmin {
     }
 }
 
-/// Checks that a topic exists, and was declared like this, if a declaration is given. Only reserved names come with one.
+/// Checks that a topic exists, and is equivalent to the declaration, which only a reserved name comes with.
 fn check_existing(catalog: &Catalog, name: &str, received: Option<&TopicDeclaration>) -> Result<(), Error> {
     match (catalog.topic_declaration(name), received) {
         (Some(current), Some(received)) => rules::check_equivalent(name, received, current),
