@@ -66,6 +66,11 @@ impl FilteredReader {
             .unwrap_or(self.seek_count)
     }
 
+    /// Has the next message put into the consumer's outbox, if one is ready. Returns how many are ready after it.
+    pub(super) async fn poll(&mut self, consumer: ConsumerId) -> Result<u64, Error> {
+        self.delivery.poll_later(consumer).await.await.map_err(errors::from_settle)
+    }
+
     /// Returns the messages of a delivery that the group wants. Messages that were purged after they were handed out
     /// are left out; their lease ends by itself.
     pub(super) async fn read(&mut self, item: &OutboxItem) -> Result<Vec<Matched>, Error> {

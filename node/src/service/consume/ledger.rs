@@ -6,8 +6,8 @@ use skein_proto::{
     ids::Offset,
     limits,
     node::{
-        DeliveryBatch, GroupRun, OffsetRange as RangeRequest, Resume, Returned, StreamExtend, StreamNack,
-        StreamSettle, Subscribed,
+        DeliveryBatch, GroupRun, Leave, OffsetRange as RangeRequest, Resume, Returned, StreamExtend,
+        StreamNack, StreamSettle, Subscribed,
     },
 };
 
@@ -82,6 +82,13 @@ impl Ledger {
         let ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
         self.unanswered_ranges += ranges;
         self.unanswered.push_back(Unanswered { settle: settle.clone(), attempts, ranges });
+    }
+
+    /// Forgets what the consumer has not seen: others may have it by the time of a claim.
+    pub(super) fn on_leave(&mut self, leave: &Leave) {
+        let seen: OffsetSet = leave.seen.iter().map(|range| range_of(Some(*range))).collect();
+        let unseen: Vec<_> = self.held.iter().flat_map(|(range, _)| seen.gaps(range)).collect();
+        unseen.into_iter().for_each(|range| self.held.remove(range));
     }
 
     /// Notes the answer to the oldest settlement.
@@ -219,6 +226,13 @@ mod tests {
         );
         ledger.on_answer();
         assert_eq!(ledger.claim().unwrap().held, [range(7, 2)], "9 was not resumed");
+    }
+
+    #[test]
+    fn what_a_consumer_has_left_unseen_is_not_claimed() {
+        let mut ledger = busy();
+        ledger.on_leave(&Leave { seen: vec![range(7, 1)] });
+        assert_eq!(ledger.claim().unwrap().held, [range(1, 7)]);
     }
 
     #[test]

@@ -16,7 +16,7 @@ mod wire;
 use std::sync::Arc;
 
 use skein_proto::{
-    limits,
+    limits, names,
     node::{
         BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, ReceiveRequest, ReceiveResponse,
         SettleRequest, SettleResponse, Subscribe, consume_request::Request as Inbound,
@@ -27,7 +27,7 @@ pub(super) use self::wire::{DURATION_MS_MAX, check_duration};
 use self::{partitioned::AllPartitions, session::Session, subscriptions::Subscriptions};
 use super::{
     Charged, DeliveryBudget, Error, GroupAdmin, NodeHandles, Origin, RequestContext, Requests, Responses,
-    StreamLimit,
+    Service, StreamLimit,
     forwarding::{BROWSE, CONSUME},
     partition::Expansion,
     resolver::{self, Resolver},
@@ -161,6 +161,9 @@ impl Consuming {
             name_consumer(&mut subscribe.name, context);
         }
         resolver::check_group_name(&subscribe.group)?;
+        if subscribe.exclusive || subscribe.polls || subscribe.counts_prefetched {
+            local.require_fourth_level("a consumer with `exclusive`, `polls` or `counts_prefetched`").await?;
+        }
         let queue = local.resolver.find_queue(&subscribe.queue).await?;
         match router.route(context, queue.shard).await? {
             Route::Local => {
@@ -205,6 +208,14 @@ impl Consuming {
 
     fn all_partitions<'a>(&'a self, context: &'a RequestContext) -> AllPartitions<'a> {
         AllPartitions { consuming: self, node: &self.0.local, context }
+    }
+}
+
+impl Service {
+    /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose
+    /// consumer was refused with `PARTITIONED`.
+    pub(crate) fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
+        self.consuming.0.local.resolver.known_partitions(&names::qualify(&context.namespace, queue))
     }
 }
 

@@ -21,7 +21,7 @@ use crate::{
         resolver::QueueRef,
         response_size::{self, Matched},
     },
-    shard::{JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled},
+    shard::{ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled},
     tasks,
 };
 
@@ -77,8 +77,14 @@ impl Subscriptions {
         let bytes_ceiling = limits::BATCH_BYTES_MAX as u64;
         let bytes = if request.bytes_max == 0 { bytes_ceiling } else { request.bytes_max.min(bytes_ceiling) };
         let credit = Credit { messages: request.messages_max.clamp(1, RECEIVE_MESSAGES_MAX), bytes };
-        let (key, delivery, mut subscription) =
-            Box::pin(self.subscribe(queue, &request.group, credit, JoinMode::Once)).await?;
+        let (key, delivery, mut subscription) = Box::pin(self.subscribe(
+            queue,
+            &request.group,
+            credit,
+            JoinMode::Once,
+            ConsumerOptions::default(),
+        ))
+        .await?;
         let mut items = Vec::new();
         let items_max = credit.messages as usize;
         let mut stopping = self.handles.stopping.clone();
@@ -112,8 +118,14 @@ impl Subscriptions {
         if items.is_empty() {
             return Ok((Charged::free(ReceiveResponse::default()), false));
         }
+        // Only a single large message makes a larger answer.
+        let alone = items
+            .iter()
+            .filter(|item| item.delivery.count == 1)
+            .map(|item| budgeted_reader::estimate(&item.slice));
+        let bytes_max = alone.fold(limits::RESPONSE_BYTES_MAX, usize::max);
         let mut waiting = Unsent(Some((reader, items)));
-        let reservation = self.budget.reserve(bytes.min(limits::RESPONSE_BYTES_MAX)).await?;
+        let reservation = self.budget.reserve(bytes.min(bytes_max)).await?;
         let (mut reader, items) = waiting.0.take().expect("only its drop takes them otherwise");
         let Answer { messages, encoded_bytes, left, unreadable, .. } = answer.fill(&mut reader, items).await;
         let has_unmatched = reader.ack_unmatched().await;

@@ -1,14 +1,15 @@
 //! Carries a consumer across leader changes. This node subscribes again, reclaims the consumer's leases, and repeats
-//! the settlements that got no answer.
+//! the settlements, the polls and the cancel that got no answer.
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, iter};
 
 use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{self, BoxFuture, OptionFuture},
 };
 use skein_proto::node::{
-    ConsumeRequest, ConsumeResponse, Credit, Leave, SettleFailure, Subscribe, consume_request::Request,
+    Cancel, ConsumeRequest, ConsumeResponse, Credit, Leave, Poll, SettleFailure, Subscribe,
+    consume_request::Request,
 };
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -31,6 +32,8 @@ struct Subscriber {
     /// With the client's latest credit.
     subscribe: Subscribe,
     leave: Option<Leave>,
+    unanswered_cancels: usize,
+    unanswered_polls: usize,
     /// `None` once the client has ended its side.
     client: Option<Requests<ConsumeRequest>>,
     ledger: Ledger,
@@ -59,6 +62,8 @@ pub(super) async fn start(
         context: context.clone(),
         subscribe,
         leave: None,
+        unanswered_cancels: 0,
+        unanswered_polls: 0,
         client: Some(requests),
         ledger: Ledger::default(),
         failover: Failover::new(consuming.0.local.handles.stopping.clone()),
@@ -76,6 +81,7 @@ impl Subscriber {
             while let Err(error) = self.relay(upstream, &mut responder).await {
                 if self.client.is_none()
                     && self.ledger.is_answered()
+                    && self.unanswered_cancels == 0
                     && error.kind() == ErrorKind::Unavailable
                 {
                     break;
@@ -98,7 +104,7 @@ impl Subscriber {
     async fn connect(&mut self) -> Result<Upstream, Error> {
         let mut subscribe = self.subscribe.clone();
         subscribe.resume = self.ledger.claim().or(subscribe.resume);
-        if self.leave.is_some() || self.client.is_none() {
+        if self.leave.is_some() || self.client.is_none() || self.unanswered_cancels > 0 {
             subscribe.credit = Some(Credit::default());
         }
         loop {
@@ -109,8 +115,9 @@ impl Subscriber {
                 .await
             {
                 Ok(responses) => {
-                    let is_resuming =
-                        self.ledger.has_subscribed() || !self.ledger.is_answered() || self.leave.is_some();
+                    let is_resuming = self.ledger.has_subscribed()
+                        || !self.ledger.is_answered()
+                        || self.repeated().next().is_some();
                     let (requests, unsent, replaced) =
                         (Some(requests), VecDeque::new(), self.leader_replaced());
                     return Ok(Upstream { requests, unsent, responses, replaced, is_resuming });
@@ -118,6 +125,13 @@ impl Subscriber {
                 Err(error) => self.failover.pause_after(error).await?,
             }
         }
+    }
+
+    /// Returns what the next leader is told after the settlements.
+    fn repeated(&self) -> impl Iterator<Item = Request> {
+        let polls = iter::repeat_n(Request::Poll(Poll {}), self.unanswered_polls);
+        let cancels = iter::repeat_n(Request::Cancel(Cancel {}), self.unanswered_cancels);
+        polls.chain(cancels).chain(self.leave.clone().map(Request::Leave))
     }
 
     /// Resolves once this node knows of another leader than now. The stream would tell only a client that reads.
@@ -184,7 +198,12 @@ impl Subscriber {
         match &request.request {
             Some(Request::Settle(settle)) => self.ledger.on_settle(settle),
             Some(Request::Credit(credit)) => self.subscribe.credit = Some(*credit),
-            Some(Request::Leave(leave)) => self.leave = Some(leave.clone()),
+            Some(Request::Leave(leave)) => {
+                self.ledger.on_leave(leave);
+                self.leave = Some(leave.clone());
+            }
+            Some(Request::Cancel(_)) => self.unanswered_cancels += 1,
+            Some(Request::Poll(_)) => self.unanswered_polls += 1,
             // The leader refuses it.
             Some(Request::Subscribe(_)) | None => {}
         }
@@ -199,7 +218,7 @@ impl Subscriber {
             let is_first = !self.ledger.has_subscribed();
             let settlements = self.ledger.on_subscribed(subscribed).into_iter().map(Request::Settle);
             if std::mem::take(&mut upstream.is_resuming) {
-                let again = settlements.chain(self.leave.clone().map(Request::Leave));
+                let again = settlements.chain(self.repeated());
                 upstream.unsent.extend(again.map(|request| ConsumeRequest { request: Some(request) }));
             }
             if !is_first {
@@ -207,12 +226,20 @@ impl Subscriber {
                 response.subscribed = None;
             }
         }
+        if response.cancelled {
+            self.unanswered_cancels = self.unanswered_cancels.saturating_sub(1);
+            // A stream that polls keeps leases too, and is no consumer either.
+            (self.subscribe.polls, self.subscribe.exclusive) = (true, false);
+        }
+        self.unanswered_polls = self.unanswered_polls.saturating_sub(response.polled.is_some().into());
         // A failure without offsets says that the leader is gone, and stands for the whole settlement.
         let is_lost = |failures: &[SettleFailure]| failures.iter().any(|failure| failure.offsets.is_none());
         let lost_from = response.settled.iter().position(|answer| is_lost(&answer.failures));
         response.settled.truncate(lost_from.unwrap_or(usize::MAX));
         response.settled.iter().for_each(|_| self.ledger.on_answer());
-        response.deliveries.iter().for_each(|delivery| self.ledger.on_delivery(delivery));
+        if self.leave.is_none() {
+            response.deliveries.iter().for_each(|delivery| self.ledger.on_delivery(delivery));
+        }
         lost_from.map_or(Ok(()), |_| Err(errors::leader_moved()))
     }
 }

@@ -5,8 +5,11 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use skein_proto::node::{ConsumeResponse, DeliveryBatch};
-use tokio::time::{self, Instant};
+use skein_proto::node::{ConsumeResponse, DeliveryBatch, Polled};
+use tokio::{
+    sync::mpsc,
+    time::{self, Instant},
+};
 
 use super::{answers::Answers, filtered_reader::FilteredReader, subscriptions::Subscriptions};
 use crate::{
@@ -43,11 +46,23 @@ pub(super) struct Sender {
     pub partitions: PartitionCount,
     pub updates: GroupUpdates,
     pub answers: Answers,
+    pub questions: mpsc::Receiver<Question>,
+    /// The question that is answered next.
+    pub question: Option<Question>,
     /// What the next response tells besides deliveries and answers.
     pub next: ConsumeResponse,
     /// Deliveries that are taken from the outbox, and not sent yet.
     pub items: Vec<OutboxItem>,
     pub items_bytes: usize,
+}
+
+/// A request whose answer has its place among the deliveries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Question {
+    /// The consumer is cancelled. The answer follows what is in its outbox.
+    Cancel,
+    /// The answer shares a response with its message, so that a lost stream loses both or neither.
+    Poll,
 }
 
 /// Why a stream ends.
@@ -100,7 +115,7 @@ impl Sender {
             End::ByClient => None,
             End::Failed(error) => Some(error),
             End::Undeliverable(error) => {
-                while self.subscription.outbox().take_waiting(&mut self.items) {}
+                self.take_waiting();
                 Box::pin(self.reader.leave_unsent(&self.items)).await;
                 Some(error)
             }
@@ -118,8 +133,10 @@ impl Sender {
                 return Err(End::ByClient);
             }
             let answer_count = self.answers.unread_count();
-            let has_any =
-                answer_count > 0 || !self.items.is_empty() || self.next != ConsumeResponse::default();
+            let has_any = answer_count > 0
+                || !self.items.is_empty()
+                || self.question.is_some()
+                || self.next != ConsumeResponse::default();
             let backlog = turns + self.items.len() / ITEMS_PER_TURN + self.items_bytes / STREAMED_BYTES;
             let takes_items = self.answers.is_client_there() && backlog <= BEHIND_RESPONSES;
             if backlog + answer_count > BEHIND_RESPONSES {
@@ -141,6 +158,10 @@ impl Sender {
                     self.items_bytes += self.items.iter().rev().take(count).map(estimate).sum::<usize>();
                     turns += 1;
                 }
+                Some(question) = self.questions.recv(), if self.question.is_none() => {
+                    self.question = Some(question);
+                    self.take_waiting();
+                }
                 partitions = self.partitions.next() => self.next.partitions = partitions,
                 () = responder.demand(), if has_any => return Ok(()),
                 () = sleep_until(stalled_at) => return Err(End::Undeliverable(errors::stalled())),
@@ -152,27 +173,70 @@ impl Sender {
     async fn send(&mut self, responder: &mut Deliveries) -> Result<(), Error> {
         let (settled, settled_bytes) = self.answers.take();
         let mut response = ConsumeResponse { settled, ..mem::take(&mut self.next) };
-        let mut read = Ok(());
-        if settled_bytes <= SETTLED_BYTES && !self.items.is_empty() {
-            let (count, bytes) = self.next_items();
-            match self.subscriptions.budget.reserve(bytes).await {
-                Ok(reservation) => {
-                    let mut packer = Packer::new();
-                    read = self.read(count, &mut packer).await;
-                    let charge = reservation.hand_over(packer.bytes(), &self.context);
-                    for deliveries in packer.into_responses() {
-                        let response = ConsumeResponse { deliveries, ..mem::take(&mut response) };
-                        responder.send(Charged { response, charge: charge.clone() });
-                    }
-                }
-                Err(over_budget) => read = Err(over_budget),
-            }
+        let read = match self.question {
+            _ if settled_bytes > SETTLED_BYTES => Ok(()),
+            Some(Question::Poll) => self.poll(&mut response, responder).await,
+            _ => self.deliver(&mut response, responder).await,
+        };
+        if self.question == Some(Question::Cancel) && self.items.is_empty() && read.is_ok() {
+            (self.question, response.cancelled) = (None, true);
         }
         if response != ConsumeResponse::default() {
             responder.send(Charged::free(response));
         }
         self.reader.ack_unmatched().await;
         read
+    }
+
+    /// Answers a poll with the next message that the group wants. Without one, leaves the answer in `response`.
+    async fn poll(
+        &mut self,
+        response: &mut ConsumeResponse,
+        responder: &mut Deliveries,
+    ) -> Result<(), Error> {
+        self.question = None;
+        loop {
+            response.polled = None;
+            let ready_messages = self.reader.poll(self.subscription.consumer()).await?;
+            response.polled = Some(Polled { ready_messages });
+            self.take_waiting();
+            if self.items.is_empty() {
+                return Ok(());
+            }
+            self.deliver(response, responder).await.inspect_err(|_| response.polled = None)?;
+            if response.polled.is_none() {
+                return Ok(());
+            }
+            self.reader.ack_unmatched().await;
+        }
+    }
+
+    /// Sends the next deliveries. If there are any, `response` goes with the first ones.
+    async fn deliver(
+        &mut self,
+        response: &mut ConsumeResponse,
+        responder: &mut Deliveries,
+    ) -> Result<(), Error> {
+        if self.items.is_empty() {
+            return Ok(());
+        }
+        let (count, bytes) = self.next_items();
+        let reservation = self.subscriptions.budget.reserve(bytes).await?;
+        let mut packer = Packer::new();
+        let read = self.read(count, &mut packer).await;
+        let charge = reservation.hand_over(packer.bytes(), &self.context);
+        for deliveries in packer.into_responses() {
+            let response = ConsumeResponse { deliveries, ..mem::take(response) };
+            responder.send(Charged { response, charge: charge.clone() });
+        }
+        read
+    }
+
+    /// Takes all that is in the outbox now.
+    fn take_waiting(&mut self) {
+        while self.subscription.outbox().take_waiting(&mut self.items) {
+            self.items_bytes += self.items.last().map_or(0, estimate);
+        }
     }
 
     /// Returns how many of the items fill a response, and about how many bytes they have.
@@ -212,6 +276,7 @@ impl Sender {
                     attempt,
                     published_at_ms,
                     batch,
+                    maybe_redelivered: self.subscription.maybe_redelivered(&item),
                 });
             }
             if packer.bytes() >= STREAMED_BYTES {

@@ -9,7 +9,7 @@ use futures::StreamExt as _;
 use skein_proto::{
     limits,
     node::{
-        ConsumeRequest, ConsumeResponse, Credit as CreditRequest, Leave, Subscribe, Subscribed,
+        ConsumeRequest, ConsumeResponse, Leave, Polled, Subscribe, Subscribed,
         consume_request::Request as Inbound,
     },
 };
@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 
 use super::{
     answers::{Answers, Settling},
-    sender::{Sender, stalled_after},
+    sender::{Question, Sender, stalled_after},
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
@@ -27,9 +27,12 @@ use crate::{
         Charged, Error, RequestContext, Requests, Responses, errors, partition::PartitionCount,
         resolver::QueueRef, stream::Responder,
     },
-    shard::{DeliveryHandle, JoinMode},
+    shard::{ConsumerOptions, DeliveryHandle, JoinMode},
     tasks,
 };
+
+/// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.
+const QUESTIONS_MAX: usize = 16;
 
 /// A stream that has not joined its group yet.
 pub(super) struct Session {
@@ -53,11 +56,12 @@ impl Session {
         // Shows the client at once that the node has taken the stream.
         responder.send(Charged::free(ConsumeResponse::default()));
         tasks::spawn(async move {
-            let mut stopping = self.subscriptions.handles.stopping.clone();
+            let (mut stopping, gone) = (self.subscriptions.handles.stopping.clone(), responder.closed());
+            let group = self.subscribe.group.clone();
             tokio::select! {
-                () = self.subscriptions.expansion.wait_for_older_partitions(&self.queue, &self.subscribe.group) => {}
-                () = responder.closed() => return,
-                () = left(&mut self.inbound, &mut self.subscribe.credit) => return,
+                () = self.subscriptions.expansion.wait_for_older_partitions(&self.queue, &group) => {}
+                () = gone => return,
+                () = left(&mut self.inbound, &mut self.subscribe, &mut responder) => return,
                 () = async { drop(stopping.wait_for(|stopping| *stopping).await) } => {
                     return responder.fail(errors::shutting_down());
                 }
@@ -73,11 +77,14 @@ impl Session {
     /// Joins the group, and begins to take the client's requests.
     async fn join(self) -> Result<Sender, Error> {
         let Self { subscriptions, context, queue, subscribe, inbound } = self;
-        let credit = subscribe.credit.map_or(Ok(CREDIT_DEFAULT), check_credit)?;
+        let credit =
+            subscribe.credit.filter(|_| !subscribe.polls).map_or(Ok(CREDIT_DEFAULT), check_credit)?;
         let resume = subscribe.resume.map(claim).transpose()?;
-        let Subscribe { group, priority, name, .. } = subscribe;
+        let Subscribe { group, priority, name, exclusive, polls, counts_prefetched, .. } = subscribe;
         let mode = JoinMode::ToStay { priority, resume, name };
-        let (key, delivery, subscription) = subscriptions.subscribe(&queue, &group, credit, mode).await?;
+        let options = ConsumerOptions { exclusive, polls, counts_prefetched };
+        let (key, delivery, subscription) =
+            subscriptions.subscribe(&queue, &group, credit, mode, options).await?;
         let updates = subscription.group_updates().expect("it has come to stay");
         let consumer = subscription.consumer();
         let partitions = PartitionCount::of(&subscriptions.resolver, &queue);
@@ -98,7 +105,17 @@ impl Session {
         };
         let (settling, settled) = mpsc::channel(limits::SETTLES_IN_FLIGHT_MAX);
         let reader = subscriptions.reader(&queue, key, delivery.clone())?;
-        tasks::spawn(Receiver { delivery, key, consumer, settling }.run(inbound));
+        let (asking, questions) = mpsc::channel(QUESTIONS_MAX);
+        let receiver = Receiver {
+            delivery,
+            key,
+            consumer,
+            settling,
+            asking,
+            polls,
+            subscriptions: Arc::clone(&subscriptions),
+        };
+        tasks::spawn(receiver.run(inbound));
         Ok(Sender {
             subscriptions,
             context,
@@ -108,6 +125,8 @@ impl Session {
             partitions,
             updates,
             answers: Answers::new(settled),
+            questions,
+            question: None,
             next: first,
             items: Vec::new(),
             items_bytes: 0,
@@ -122,6 +141,9 @@ struct Receiver {
     key: GroupKey,
     consumer: ConsumerId,
     settling: mpsc::Sender<Result<Settling, Error>>,
+    asking: mpsc::Sender<Question>,
+    polls: bool,
+    subscriptions: Arc<Subscriptions>,
 }
 
 impl Receiver {
@@ -156,6 +178,18 @@ impl Receiver {
                         Err(refused) => return place.send(Err(refused)),
                     }
                 }
+                Some(ConsumeRequest { request: Some(Inbound::Cancel(_)) }) => {
+                    if let Err(refused) = Box::pin(self.cancel()).await {
+                        return place.send(Err(refused));
+                    }
+                }
+                Some(ConsumeRequest { request: Some(Inbound::Poll(_)) }) => {
+                    if !self.polls {
+                        let message = "only a stream that has subscribed with `polls` can poll";
+                        return place.send(Err(errors::wrong_first_message(message)));
+                    }
+                    let _ = self.asking.send(Question::Poll).await;
+                }
                 Some(_) => {
                     let message = "a consume stream subscribes once; credit, settlements and a leave follow";
                     return place.send(Err(errors::wrong_first_message(message)));
@@ -164,15 +198,38 @@ impl Receiver {
             }
         }
     }
+
+    async fn cancel(&self) -> Result<(), Error> {
+        self.subscriptions.require_fourth_level("cancel").await?;
+        self.delivery.cancel_later(self.consumer).await.await.map_err(errors::from_settle)?;
+        // Fails when the stream has ended.
+        let _ = self.asking.send(Question::Cancel).await;
+        Ok(())
+    }
 }
 
-/// Waits until a client that has no messages yet leaves or ends its stream. Notes if it changes its credit.
-async fn left(inbound: &mut Requests<ConsumeRequest>, credit: &mut Option<CreditRequest>) {
+/// Waits until a client that has no messages yet leaves or ends its stream. Notes if it changes its credit or is
+/// cancelled, and answers that nothing is ready.
+async fn left(
+    inbound: &mut Requests<ConsumeRequest>,
+    subscribe: &mut Subscribe,
+    responder: &mut Responder<Charged<ConsumeResponse>>,
+) {
+    let mut answer = ConsumeResponse::default();
     while let Some(ConsumeRequest { request }) = inbound.next().await {
         match request {
-            Some(Inbound::Credit(changed)) => *credit = Some(changed),
+            Some(Inbound::Credit(changed)) => subscribe.credit = Some(changed),
             Some(Inbound::Leave(_)) => return,
+            Some(Inbound::Cancel(_)) => {
+                (subscribe.polls, subscribe.exclusive, answer.cancelled) = (true, false, true)
+            }
+            Some(Inbound::Poll(_)) => answer.polled = Some(Polled::default()),
             _ => {}
+        }
+        if answer != ConsumeResponse::default() {
+            // Sent before the wait, which ends at any point when the partition becomes ready.
+            responder.send(Charged::free(std::mem::take(&mut answer)));
+            responder.demand().await;
         }
     }
 }

@@ -2,17 +2,19 @@
 
 use std::sync::Arc;
 
+use skein_proto::{features::FeatureLevel, node::Reason};
+
 use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
 use crate::{
     broker::{Outcome, Position},
     dispatch::{Credit, GroupKey},
     service::{
-        DeliveryBudget, Error, NodeHandles, errors,
+        DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
         partition::Expansion,
         resolver::{self, QueueRef, Resolver},
         shards::LocalShards,
     },
-    shard::{DeliveryHandle, JoinMode, Subscription},
+    shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription},
 };
 
 /// The leader's part of consuming.
@@ -32,6 +34,7 @@ impl Subscriptions {
         group_name: &str,
         credit: Credit,
         mode: JoinMode,
+        options: ConsumerOptions,
     ) -> Result<(GroupKey, DeliveryHandle, Subscription), Error> {
         resolver::check_group_name(group_name)?;
         self.expansion.ensure_open(queue).await?;
@@ -51,10 +54,26 @@ impl Subscriptions {
         };
         let key = GroupKey { queue: queue.id, group };
         let subscription = delivery
-            .subscribe(key, credit, mode)
+            .subscribe_with(key, credit, mode, options)
             .await
             .map_err(|error| errors::from_subscribe(error, &queue.name, group_name))?;
         Ok((key, delivery, subscription))
+    }
+
+    /// Refuses what a node of an older version would ignore, if it came to lead.
+    pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
+        let level = || self.handles.groups.catalog().feature_level();
+        if level() < FeatureLevel::FOURTH {
+            Box::pin(self.resolver.catch_up_catalog()).await;
+        }
+        if level() >= FeatureLevel::FOURTH {
+            return Ok(());
+        }
+        let message = format!(
+            "{what} needs feature level 4, and the cluster has {}; upgrade every node, and see skein cluster status",
+            level().get()
+        );
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
     }
 
     /// Returns a reader for the messages of one consumer.
