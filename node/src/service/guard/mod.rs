@@ -150,7 +150,10 @@ impl Guard {
             );
         }
         let access = self.view.current();
-        let is_guest = matches!(&credentials, Credentials::Password { user, password } if user == GUEST && password == GUEST);
+        let is_guest = match &credentials {
+            Credentials::Password { user, password } => user == GUEST && password == GUEST,
+            _ => false,
+        };
         if is_guest && !self.view.requires_authentication(&access) && access.user(GUEST).is_none() {
             return Ok(context);
         }
