@@ -53,6 +53,8 @@ pub(in crate::service) enum Source {
 pub(in crate::service) struct Rules {
     pub limits: MessageLimits,
     pub allowances: Allowances,
+    rejects_when_full: bool,
+    counts_body_bytes: bool,
 }
 
 /// The leader's part of publishing.
@@ -134,6 +136,8 @@ impl QueueWriter {
                     one_by_one,
                 },
                 allowances: Allowances::new(settings.priority_max, level),
+                rejects_when_full: settings.rejects_when_full(),
+                counts_body_bytes: settings.counts_body_bytes(),
             }
         })
     }
@@ -156,11 +160,12 @@ impl QueueWriter {
         let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
         let bytes = batch.len() + routed_count * size_of::<MessageMeta>();
         let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
-        let Rules { limits: mut message_limits, allowances } =
+        let Rules { limits: mut message_limits, allowances, rejects_when_full, counts_body_bytes } =
             self.rules(&permit, group, queue, message_bytes_max, ignores_ids);
         let allowances = Allowances { is_dead_letter: source == Source::DeadLetters, ..allowances };
         let dedups = message_limits.one_by_one;
-        message_limits.one_by_one |= routed.is_some();
+        let is_partial = source == Source::PartialPublisher && rejects_when_full;
+        message_limits.one_by_one |= routed.is_some() || is_partial || counts_body_bytes;
         let one_by_one = message_limits.one_by_one;
         let Checked { count, runs } =
             batch::check_with(&batch, &message_limits, allowances).map_err(errors::from_batch)?;
@@ -177,8 +182,9 @@ impl QueueWriter {
         let places = routed.map_or_else(|| (0..count).collect(), |routed| routed.places);
         let messages = each_message(&places, &runs, &batch, dedups)?;
         let trace = take_trace(&batch);
+        let body_lengths = if counts_body_bytes { body_lengths(&batch) } else { Vec::new() };
         let publish = Proposed::publish_each(queue.id, producer, batch, &messages, origin, partitions);
-        Ok(group.propose_followed(publish, permit, trace).await)
+        Ok(group.propose_followed(publish.fitted(is_partial, body_lengths), permit, trace).await)
     }
 }
 
@@ -231,6 +237,11 @@ fn each_message(
         MessageMeta { place, length, properties, delay_ms, id }
     });
     Ok(each.collect())
+}
+
+fn body_lengths(batch: &[u8]) -> Vec<u32> {
+    let lengths = batch::encoded_messages(batch).map(|(_, message)| Fields::of(message).body().len());
+    lengths.map(|length| u32::try_from(length).expect("a checked message is far smaller")).collect()
 }
 
 /// Returns the hash that stands for the id of a message, if it has one.

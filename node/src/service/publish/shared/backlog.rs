@@ -10,7 +10,10 @@ use skein_proto::{
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::flight::Run;
-use crate::service::Error;
+use crate::{
+    batch::{self, Fields},
+    service::Error,
+};
 
 /// So many bytes are sent without waiting for a confirm, as a shard's proposer does it.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
@@ -203,7 +206,12 @@ impl Backlog {
         let mut too_large = None;
         let mut smaller = Vec::new();
         while let Some(message) = take(&mut rest, 1) {
-            if message.bytes.len() < *too_large.get_or_insert(message.bytes.len()) {
+            // Some queues count whole messages, and others only their bodies.
+            let body =
+                batch::encoded_messages(&message.bytes).map(|(_, whole)| Fields::of(whole).body().len());
+            let (bytes, body_bytes) = (message.bytes.len(), body.sum::<usize>());
+            let (too_many, too_many_in_body) = *too_large.get_or_insert((bytes, body_bytes));
+            if bytes < too_many || body_bytes < too_many_in_body {
                 smaller.push(message);
             } else {
                 message.finish(Some(full));
@@ -240,10 +248,7 @@ fn take(runs: &mut VecDeque<Run>, count_max: usize) -> Option<Run> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{
-        batch,
-        service::{errors, publish::shared::flight::Flight},
-    };
+    use crate::service::{errors, publish::shared::flight::Flight};
 
     /// Adds one run of messages of these sizes, numbered from 1.
     fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<Flight> {
