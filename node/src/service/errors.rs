@@ -444,6 +444,14 @@ pub(super) fn from_subscribe(error: SubscribeError, queue: &str, group: &str) ->
         SubscribeError::Ended => leader_moved(),
         SubscribeError::Moved => group_moved(),
         SubscribeError::Refused(AddConsumerError::NoGroup) => group_not_found(queue, group),
+        SubscribeError::Refused(AddConsumerError::Exclusive) => Error::new(
+            ErrorKind::FailedPrecondition,
+            Reason::ConsumerExclusive,
+            format!(
+                "group {group:?} of queue {queue:?} is in exclusive use, or has consumers where one asks for that; \
+                 subscribe again when they have left"
+            ),
+        ),
         SubscribeError::Refused(error) => {
             Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, format!("{error}; consume with fewer"))
         }

@@ -44,8 +44,13 @@ impl LocalView {
         if let (Some(delivery), Some(counts)) = (delivery, &mut described.counts) {
             for group in &mut counts.groups {
                 if let Ok(id) = self.shards.find_group(queue, &group.name) {
-                    let GroupCounts { leased_messages, delayed_messages, consumers, .. } =
-                        delivery.counts(GroupKey { queue: queue.id, group: id }).await;
+                    let key = GroupKey { queue: queue.id, group: id };
+                    let (GroupCounts { leased_messages, delayed_messages, consumers, .. }, ready, delivered) = tokio::join!(
+                        delivery.counts(key),
+                        delivery.ready_messages(key),
+                        delivery.delivered_total(key)
+                    );
+                    (group.ready_messages, group.delivered_total) = (ready, delivered);
                     group.leased_messages = leased_messages;
                     group.delayed_messages = delayed_messages;
                     group.consumers = consumers;

@@ -86,7 +86,7 @@ impl PolicyAdmin {
         retry::across_leaders(&self.handles, context, attempt).await
     }
 
-    /// Lists the policies of the caller's namespace, by their local names. Without a leader, those that this node knows.
+    /// Lists the policies of the caller's namespace, by their local names. Without a leader, they may be stale.
     pub(in crate::service) async fn list(
         &self,
         context: &RequestContext,

@@ -135,7 +135,14 @@ pub(super) fn update(
         merged.overflow = OverflowChoice::RejectPublish.into();
     }
     let checked = check(queue, merged)?;
+    // A limit of 0 reads as none on the wire, and needs `limits_spare_leased`.
+    let limit = |field: &str, current: Option<u64>, checked_limit: Option<u64>| {
+        let stays = checked.limits_spare_leased && !fields.iter().any(|named| named == field);
+        if stays { current } else { checked_limit }
+    };
     Ok(Settings {
+        max_messages: limit("max_messages", current.max_messages, checked.max_messages),
+        max_bytes: limit("max_bytes", current.max_bytes, checked.max_bytes),
         message_ttl_ms: if keeps_ttl { current.message_ttl_ms } else { checked.message_ttl_ms },
         expires_ms: if keeps_expiry { current.expires_ms } else { checked.expires_ms },
         overflow: if drops_oldest { Overflow::DropOldest } else { checked.overflow },
@@ -504,6 +511,8 @@ mod tests {
         let declared = Settings {
             message_ttl_ms: Some(5 * limits::DELAY_MS_MAX),
             expires_ms: Some(1),
+            max_messages: Some(0),
+            limits_spare_leased: true,
             overflow: Overflow::DropOldest,
             declaration: Some(crate::broker::QueueDeclaration::default()),
             ..Settings::default()
@@ -512,6 +521,7 @@ mod tests {
         let changing = |field: &str| update("orders", &declared, &given, &[field.to_owned()]);
         assert_eq!(changing("lease_ms"), Ok(Settings { lease_ms: 500, ..declared.clone() }));
         assert_eq!(changing("message_ttl_ms"), Ok(Settings { message_ttl_ms: None, ..declared.clone() }));
+        assert_eq!(changing("max_messages"), Ok(Settings { max_messages: None, ..declared.clone() }));
         assert!(changing("expires_ms").unwrap_err().message().starts_with("expires_ms is less than"));
     }
 

@@ -76,6 +76,8 @@ pub(in crate::service::admin) fn with_policy(current: &Settings, policy: &Bytes)
         overflow,
         dead_letter_route
     );
+    // An operator may have turned it off, and a limit of 0 needs it.
+    merged.limits_spare_leased |= [merged.max_messages, merged.max_bytes].contains(&Some(0));
     Some(Settings { declaration: after.declaration, ..merged })
 }
 

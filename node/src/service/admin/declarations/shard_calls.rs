@@ -17,7 +17,7 @@ use crate::{
         router::Router,
         shards::LocalShards,
     },
-    shard,
+    shard::{ReadyCounts, ReadyError, RetireIf},
 };
 
 impl Call for UseQueueRequest {
@@ -25,8 +25,8 @@ impl Call for UseQueueRequest {
     type Response = UseQueueResponse;
 }
 
-/// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it from
-/// the catalog then.
+/// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it
+/// from the catalog then.
 pub(super) struct ShardCalls {
     router: Router,
     resolver: Resolver,
@@ -74,7 +74,7 @@ impl ShardCalls {
         let ready_messages = match request.action() {
             action @ (QueueUse::Count | QueueUse::Renew) => {
                 let counts = delivery.ready_counts(queue.id, action == QueueUse::Renew).await;
-                let shard::ReadyCounts { ready_messages, consumers } = counts.map_err(refused)?;
+                let ReadyCounts { ready_messages, consumers } = counts.map_err(refused)?;
                 let next_offset = self.read(queue, Queue::next_offset).unwrap_or(Offset::ZERO).get();
                 return Ok(UseQueueResponse { ready_messages, consumers, next_offset });
             }
@@ -84,7 +84,7 @@ impl ShardCalls {
             }
             QueueUse::Retire => {
                 delivery
-                    .retire(queue.id, shard::RetireIf { unused: request.if_unused, empty: request.if_empty })
+                    .retire(queue.id, RetireIf { unused: request.if_unused, empty: request.if_empty })
                     .await
             }
         };
@@ -123,14 +123,14 @@ impl ShardCalls {
     }
 }
 
-fn from_ready(error: shard::ReadyError, name: &str) -> Error {
+fn from_ready(error: ReadyError, name: &str) -> Error {
     match error {
         // The next attempt tells a queue that is gone from one that the delivery task has not heard of yet.
-        shard::ReadyError::QueueNotFound => refusals::changing(name),
-        shard::ReadyError::InUse => refusals::in_use(name),
-        shard::ReadyError::NotEmpty => refusals::not_empty(name),
-        shard::ReadyError::Ended => errors::leader_moved(),
-        shard::ReadyError::OutcomeUnknown => {
+        ReadyError::QueueNotFound => refusals::changing(name),
+        ReadyError::InUse => refusals::in_use(name),
+        ReadyError::NotEmpty => refusals::not_empty(name),
+        ReadyError::Ended => errors::leader_moved(),
+        ReadyError::OutcomeUnknown => {
             let message = "leadership moved while the call was in flight: it may have taken effect or not";
             Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
         }
