@@ -1,1 +1,380 @@
 //! Consuming by AMQP: deliveries, settlements, prefetch and cancellation.
+
+use std::{collections::BTreeSet, ops::Range, time::Duration};
+
+use anyhow::{Context as _, Result, ensure};
+use futures::{StreamExt as _, future};
+use lapin::{
+    BasicProperties, Channel, Connection, Consumer,
+    message::{BasicGetMessage, Delivery},
+    options::{
+        BasicAckOptions, BasicConsumeOptions, BasicGetOptions, BasicNackOptions, BasicQosOptions,
+        BasicRecoverOptions, QueueDeclareOptions,
+    },
+    types::{AMQPValue, FieldTable},
+};
+use skein_client::{Client, QueueSettings};
+use skein_cluster_tests::{
+    amqp,
+    cluster::Setup,
+    scenario::{self, Scenario},
+};
+
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// The node that the clients are connected to. It stays up, and does not lead at first.
+const HOME: u64 = 1;
+
+/// A channel with a queue of its own, whose messages are numbers.
+struct Desk {
+    channel: Channel,
+    queue: &'static str,
+}
+
+impl Desk {
+    async fn open(connection: &Connection, queue: &'static str) -> Result<Self> {
+        Ok(Self { channel: amqp::confirming_channel(connection).await?, queue })
+    }
+
+    /// Declares the queue, and publishes `count` messages.
+    async fn filled(
+        connection: &Connection,
+        queue: &'static str,
+        arguments: FieldTable,
+        count: u64,
+    ) -> Result<Self> {
+        let desk = Self::open(connection, queue).await?;
+        let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        desk.channel.queue_declare(queue.into(), options, arguments).await?;
+        desk.publish(0..count).await?;
+        Ok(desk)
+    }
+
+    async fn publish(&self, numbers: Range<u64>) -> Result<()> {
+        let mut confirms = Vec::new();
+        for body in numbers.map(|number| number.to_string()) {
+            let (options, properties) = (Default::default(), BasicProperties::default());
+            let publish = self.channel.basic_publish(
+                "".into(),
+                self.queue.into(),
+                options,
+                body.as_bytes(),
+                properties,
+            );
+            confirms.push(publish.await?);
+        }
+        ensure!(future::try_join_all(confirms).await?.iter().all(|confirm| confirm.is_ack()));
+        Ok(())
+    }
+
+    async fn qos(&self, prefetch: u16, global: bool) -> Result<()> {
+        Ok(self.channel.basic_qos(prefetch, BasicQosOptions { global }).await?)
+    }
+
+    async fn consume(&self) -> Result<Consumer> {
+        self.consume_with(BasicConsumeOptions::default(), FieldTable::default()).await
+    }
+
+    async fn consume_with(&self, options: BasicConsumeOptions, arguments: FieldTable) -> Result<Consumer> {
+        Ok(self.channel.basic_consume(self.queue.into(), "".into(), options, arguments).await?)
+    }
+
+    async fn cancel(&self, consumer: &Consumer) -> Result<()> {
+        Ok(self.channel.basic_cancel(consumer.tag(), Default::default()).await?)
+    }
+
+    async fn get(&self) -> Result<Option<BasicGetMessage>> {
+        Ok(self.channel.basic_get(self.queue.into(), BasicGetOptions::default()).await?)
+    }
+
+    /// Gets all that is ready. Returns the numbers, and whether they are flagged as redelivered.
+    async fn get_all(&self) -> Result<Vec<(u64, bool)>> {
+        let mut all = Vec::new();
+        while let Some(BasicGetMessage { delivery, .. }) = self.get().await? {
+            all.push((number(&delivery)?, delivery.redelivered));
+        }
+        Ok(all)
+    }
+
+    async fn ack(&self, tag: u64, multiple: bool) -> Result<()> {
+        Ok(self.channel.basic_ack(tag, BasicAckOptions { multiple }).await?)
+    }
+
+    async fn nack(&self, tag: u64, requeue: bool) -> Result<()> {
+        Ok(self.channel.basic_nack(tag, BasicNackOptions { multiple: false, requeue }).await?)
+    }
+
+    /// Returns the ready messages and the consumers.
+    async fn counts(&self) -> Result<(u32, u32)> {
+        let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+        let queue = self.channel.queue_declare(self.queue.into(), options, FieldTable::default()).await?;
+        Ok((queue.message_count(), queue.consumer_count()))
+    }
+
+    async fn close(&self) -> Result<()> {
+        Ok(self.channel.close(200, "".into()).await?)
+    }
+}
+
+fn table(name: &str, value: AMQPValue) -> FieldTable {
+    let mut table = FieldTable::default();
+    table.insert(name.into(), value);
+    table
+}
+
+fn number(delivery: &Delivery) -> Result<u64> {
+    Ok(str::from_utf8(&delivery.data)?.parse()?)
+}
+
+/// Returns the tag and the number of the next delivery, and whether it is flagged as redelivered.
+async fn next(consumer: &mut Consumer) -> Result<(u64, u64, bool)> {
+    let delivery = consumer.next().await.context("the consumer was cancelled")??;
+    Ok((delivery.delivery_tag, number(&delivery)?, delivery.redelivered))
+}
+
+/// Expects these messages for the first time, under consecutive tags.
+async fn expect(consumer: &mut Consumer, first_tag: u64, numbers: Range<u64>) -> Result<()> {
+    for (tag, number) in (first_tag..).zip(numbers) {
+        assert_eq!(next(consumer).await?, (tag, number, false));
+    }
+    Ok(())
+}
+
+fn expect_refusal<T>(result: Result<T>, text: &str) -> Result<()> {
+    let error = format!("{:#}", result.err().with_context(|| format!("no refusal with {text:?}"))?);
+    ensure!(error.contains(text), "{error}");
+    Ok(())
+}
+
+async fn prefetch_bounds_what_is_unacked_and_a_requeued_message_comes_first(
+    connection: &Connection,
+) -> Result<()> {
+    let quorum = table("x-queue-type", AMQPValue::LongString("quorum".into()));
+    let desk = Desk::filled(connection, "prefetch", quorum, 10).await?;
+    desk.qos(3, false).await?;
+    let mut consumer = desk.consume().await?;
+    expect(&mut consumer, 1, 0..3).await?;
+    assert_eq!(desk.counts().await?, (7, 1));
+    desk.ack(2, true).await?;
+    expect(&mut consumer, 4, 3..5).await?;
+    desk.nack(4, true).await?;
+    let again = consumer.next().await.context("no redelivery")??;
+    assert_eq!((again.delivery_tag, number(&again)?, again.redelivered), (6, 3, true));
+    assert_eq!(again.properties.headers(), &Some(table("x-delivery-count", AMQPValue::LongLongInt(1))));
+
+    // What a cancelled consumer was delivered can still be settled, and closing the channel requeues the rest.
+    desk.cancel(&consumer).await?;
+    desk.ack(3, false).await?;
+    assert_eq!(desk.counts().await?, (5, 0));
+    desk.close().await?;
+    let rest: Vec<_> = (3..10).map(|number| (number, number < 5)).collect();
+    assert_eq!(Desk::open(connection, desk.queue).await?.get_all().await?, rest);
+    Ok(())
+}
+
+async fn a_global_prefetch_is_shared_and_hoards_nothing_after_a_cancel(
+    connection: &Connection,
+) -> Result<()> {
+    let first = Desk::filled(connection, "global-1", FieldTable::default(), 5).await?;
+    Desk::filled(connection, "global-2", FieldTable::default(), 5).await?;
+    let second = Desk { channel: first.channel.clone(), queue: "global-2" };
+    first.qos(2, true).await?;
+    let mut consumer = first.consume().await?;
+    expect(&mut consumer, 1, 0..2).await?;
+    let mut other = second.consume().await?;
+    assert_eq!(second.counts().await?, (5, 1));
+    first.cancel(&consumer).await?;
+    first.ack(1, false).await?;
+    expect(&mut other, 3, 0..1).await?;
+    first.qos(4, true).await?;
+    expect(&mut other, 4, 1..3).await?;
+    second.cancel(&other).await?;
+    assert_eq!(second.get_all().await?, [(3, false), (4, false)]);
+    Ok(())
+}
+
+async fn gets_are_counted_recovered_and_rejected(connection: &Connection) -> Result<()> {
+    let dead = Desk::filled(connection, "dead", FieldTable::default(), 0).await?;
+    let mut route = table("x-dead-letter-exchange", AMQPValue::LongString("".into()));
+    route.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString(dead.queue.into()));
+    let desk = Desk::filled(connection, "gets", route.clone(), 3).await?;
+    let unacked = desk.channel.basic_get(desk.queue.into(), BasicGetOptions { no_ack: true }).await?;
+    assert_eq!(unacked.map(|got| (got.delivery.delivery_tag, got.message_count)), Some((1, 2)));
+    assert_eq!(desk.get_all().await?, [(1, false), (2, false)]);
+    desk.channel.basic_recover(BasicRecoverOptions { requeue: true }).await?;
+    assert_eq!(desk.get_all().await?, [(1, true), (2, true)]);
+    desk.nack(5, false).await?;
+    expect(&mut dead.consume().await?, 1, 2..3).await?;
+
+    // The stream that served the gets belongs to the queue that is deleted here.
+    desk.channel.queue_delete(desk.queue.into(), Default::default()).await?;
+    Desk::filled(connection, desk.queue, route, 1).await?;
+    desk.ack(4, false).await?;
+    assert_eq!(desk.get_all().await?, [(0, false)]);
+    Ok(())
+}
+
+async fn acks_in_a_transaction_count_from_its_commit(connection: &Connection) -> Result<()> {
+    let filled = Desk::filled(connection, "transacted", FieldTable::default(), 3).await?;
+    let desk = Desk { channel: connection.create_channel().await?, queue: filled.queue };
+    desk.channel.tx_select().await?;
+    assert_eq!(desk.get_all().await?.len(), 3);
+    desk.ack(2, true).await?;
+    desk.channel.tx_rollback().await?;
+    desk.ack(2, false).await?;
+    desk.channel.tx_commit().await?;
+    desk.ack(0, true).await?;
+    desk.close().await?;
+    assert_eq!(filled.get_all().await?, [(0, true), (2, true)]);
+    Ok(())
+}
+
+async fn consumers_are_exclusive_prioritised_and_told_of_a_deletion(connection: &Connection) -> Result<()> {
+    let desk = Desk::filled(connection, "ranked", FieldTable::default(), 0).await?;
+    let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
+    let alone = desk.consume_with(exclusive, FieldTable::default()).await?;
+    expect_refusal(Desk::open(connection, desk.queue).await?.consume().await, "in exclusive use")?;
+    desk.cancel(&alone).await?;
+
+    let mut low = desk.consume().await?;
+    desk.qos(2, false).await?;
+    let mut high = desk.consume_with(Default::default(), table("x-priority", AMQPValue::LongInt(5))).await?;
+    desk.publish(0..3).await?;
+    let numbers = [next(&mut high).await?.1, next(&mut high).await?.1, next(&mut low).await?.1];
+    assert_eq!(numbers, [0, 1, 2]);
+
+    desk.channel.queue_delete(desk.queue.into(), Default::default()).await?;
+    ensure!(low.next().await.is_none() && high.next().await.is_none(), "a consumer was not cancelled");
+    desk.ack(3, true).await?;
+    expect_refusal(desk.consume().await, "NOT_FOUND - no queue 'ranked' in vhost '/'")
+}
+
+async fn an_unknown_tag_closes_the_channel_and_no_ack_needs_no_tags(connection: &Connection) -> Result<()> {
+    // More than the first window.
+    let desk = Desk::filled(connection, "no-ack", FieldTable::default(), 1_000).await?;
+    desk.qos(1, false).await?;
+    let no_ack = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
+    let mut consumer = desk.consume_with(no_ack, FieldTable::default()).await?;
+    expect(&mut consumer, 1, 0..1_000).await?;
+    desk.ack(7, false).await?;
+    expect_refusal(next(&mut consumer).await, "PRECONDITION_FAILED - unknown delivery tag 7")?;
+    assert_eq!(Desk::open(connection, desk.queue).await?.counts().await?, (0, 0));
+    Ok(())
+}
+
+async fn a_partitioned_queue_is_consumed_under_one_tag(
+    connection: &Connection,
+    client: &Client,
+) -> Result<()> {
+    client.create_queue("parts", QueueSettings { partitions: Some(3), ..QueueSettings::default() }).await?;
+    for partition in ["parts/0", "parts/1", "parts/2"] {
+        Desk::open(connection, partition).await?.publish(0..4).await?;
+    }
+    let desk = Desk::open(connection, "parts").await?;
+    desk.qos(2, false).await?;
+    let mut consumer = desk.consume().await?;
+    let mut sum = 0;
+    for _ in 0..11 {
+        let (tag, number, _) = next(&mut consumer).await?;
+        sum += number;
+        desk.ack(tag, false).await?;
+    }
+    let (_, last, _) = next(&mut consumer).await?;
+    assert_eq!(sum + last, 18);
+    desk.close().await?;
+    assert_eq!(Desk::open(connection, "parts").await?.get_all().await?, [(last, true)]);
+    Ok(())
+}
+
+/// The consumer timeout of one queue is the clock that shows that the lease of another has been renewed.
+async fn the_node_renews_leases_and_times_consumers_out(
+    connection: &Connection,
+    client: &Client,
+) -> Result<()> {
+    let lease = Some(Duration::from_secs(2));
+    client.create_queue("short-lease", QueueSettings { lease, ..QueueSettings::default() }).await?;
+    let holder = Desk::open(connection, "short-lease").await?;
+    holder.publish(0..1).await?;
+    assert_eq!(holder.get_all().await?, [(0, false)]);
+
+    let desk =
+        Desk::filled(connection, "timed", table("x-consumer-timeout", AMQPValue::LongInt(2_000)), 1).await?;
+    let mut consumer = desk.consume().await?;
+    expect(&mut consumer, 1, 0..1).await?;
+    expect_refusal(next(&mut consumer).await, "timed out. Timeout value used: 2000 ms")?;
+    assert_eq!(Desk::open(connection, desk.queue).await?.get_all().await?, [(0, true)]);
+    assert_eq!(Desk::open(connection, holder.queue).await?.get_all().await?, []);
+    Ok(())
+}
+
+#[tokio::test]
+async fn consumers_behave_as_with_rabbitmq_on_a_node_that_does_not_lead() {
+    scenario::run_with(&Setup { shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let client = scenario.client().await?;
+        client.create_queue("anchor", QueueSettings::default()).await?;
+        let home = scenario.cluster.follower_of("anchor").await?;
+        let connection = &amqp::connect(&scenario.cluster, home).await?;
+        let checks: [future::LocalBoxFuture<'_, Result<()>>; 8] = [
+            Box::pin(prefetch_bounds_what_is_unacked_and_a_requeued_message_comes_first(connection)),
+            Box::pin(a_global_prefetch_is_shared_and_hoards_nothing_after_a_cancel(connection)),
+            Box::pin(gets_are_counted_recovered_and_rejected(connection)),
+            Box::pin(acks_in_a_transaction_count_from_its_commit(connection)),
+            Box::pin(consumers_are_exclusive_prioritised_and_told_of_a_deletion(connection)),
+            Box::pin(an_unknown_tag_closes_the_channel_and_no_ack_needs_no_tags(connection)),
+            Box::pin(a_partitioned_queue_is_consumed_under_one_tag(connection, &client)),
+            Box::pin(the_node_renews_leases_and_times_consumers_out(connection, &client)),
+        ];
+        future::try_join_all(checks).await.map(drop)
+    })
+    .await;
+}
+
+async fn fail_over_under_consumers(scenario: &mut Scenario) -> Result<()> {
+    const COUNT: u64 = 600;
+    let connection = &amqp::connect(&scenario.cluster, HOME).await?;
+    let busy = Desk::filled(connection, "busy", FieldTable::default(), COUNT).await?;
+    let held = Desk::filled(connection, "held", FieldTable::default(), 4).await?;
+    scenario.cluster.make_leader(busy.queue, 2).await?;
+
+    // Tags 1 and 2 belong to a consumer that is cancelled, and 3 to a get.
+    held.qos(2, false).await?;
+    let mut cancelled = held.consume().await?;
+    expect(&mut cancelled, 1, 0..2).await?;
+    held.cancel(&cancelled).await?;
+    held.get().await?.context("nothing to get")?;
+
+    busy.qos(50, false).await?;
+    let exclusive = BasicConsumeOptions { exclusive: true, ..BasicConsumeOptions::default() };
+    let mut consumer = busy.consume_with(exclusive, FieldTable::default()).await?;
+    let mut seen = BTreeSet::new();
+    for expected_tag in 1..=COUNT {
+        let (tag, number, is_redelivered) = next(&mut consumer).await?;
+        ensure!(tag == expected_tag && seen.insert(number), "{number} came under tag {tag}, or twice");
+        ensure!(!is_redelivered, "{number} is flagged, although the client never had it");
+        // The first ones stay unacked throughout.
+        if tag > 5 {
+            busy.ack(tag, false).await?;
+        }
+        if tag == COUNT / 3 {
+            scenario.cluster.kill(2)?;
+            assert_eq!(held.get_all().await?, [(3, false)]);
+        }
+    }
+    assert_eq!(held.counts().await?, (0, 0));
+    busy.ack(5, true).await?;
+    held.ack(1, false).await?;
+    held.ack(3, false).await?;
+    busy.close().await?;
+    held.close().await?;
+    assert_eq!(Desk::open(connection, busy.queue).await?.get_all().await?, []);
+    assert_eq!(Desk::open(connection, held.queue).await?.get_all().await?, [(1, true), (3, true)]);
+    Ok(())
+}
+
+#[tokio::test]
+async fn tags_outlive_the_leader_and_nothing_comes_twice() {
+    // The new leader waits for the consumers however busy the machine is.
+    let setup = Setup { shards: 1, settings: "[raft]\ngrace_ms = 10000\n".to_owned(), ..Setup::default() };
+    scenario::run_with(&setup, LIMIT, async |scenario| Box::pin(fail_over_under_consumers(scenario)).await)
+        .await;
+}

@@ -1,0 +1,207 @@
+//! One consumer of a channel, with a stream for each partition of its queue.
+
+use std::time::Duration;
+
+use bytes::BytesMut;
+use skein_amqp::{Framing, Outgoing, types::ShortString};
+use skein_proto::{limits::CREDIT_MESSAGES_MAX, node::Subscribe, partitions};
+use tokio::time::Instant;
+
+use super::{
+    super::context::ChannelContext,
+    outlet::Outlet,
+    subscription::{Allowance, Feed, Subscription},
+    tags::{Deadline, Run, Settle, Source, Tags},
+};
+
+/// A consumer's turn ends after this many bytes.
+const TURN_BYTES: usize = 64 << 10;
+
+/// What a client has asked for.
+#[derive(Clone)]
+pub(super) struct Terms {
+    /// `None` for the consumer that serves `basic.get` on a queue.
+    pub(super) tag: Option<ShortString>,
+    /// With the name of the whole queue.
+    pub(super) subscribe: Subscribe,
+    pub(super) no_ack: bool,
+    /// 0: no limit.
+    pub(super) prefetch: u16,
+    pub(super) timeout: Option<Duration>,
+}
+
+/// How far a consumer is on its way to its end.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum State {
+    Active,
+    /// What the leader has sent is still delivered.
+    Cancelling,
+    /// It only keeps the leases of what the client has yet to settle.
+    Cancelled,
+    /// Its streams are ending.
+    Released,
+}
+
+/// A consumer, from its first request until its last stream has ended.
+pub(super) struct Consumer {
+    id: u64,
+    pub(super) terms: Terms,
+    pub(super) state: State,
+    pub(super) subscriptions: Vec<Subscription>,
+    pub(super) is_partitioned: bool,
+    /// Whether its queue is a quorum queue, whose messages say how often they were delivered.
+    pub(super) counts_deliveries: bool,
+    /// The partition that is looked at first.
+    pub(super) next_partition: usize,
+    /// When it has last served `basic.get`.
+    pub(super) used_at: Instant,
+}
+
+impl Consumer {
+    pub(super) fn new(id: u64, terms: Terms, is_partitioned: bool) -> Self {
+        Self {
+            id,
+            terms,
+            state: State::Active,
+            subscriptions: Vec::with_capacity(1),
+            is_partitioned,
+            counts_deliveries: false,
+            next_partition: 0,
+            used_at: Instant::now(),
+        }
+    }
+
+    pub(super) fn queue(&self) -> &str {
+        &self.terms.subscribe.queue
+    }
+
+    /// Subscribes to the next partition, or to the queue if it has none.
+    pub(super) fn subscribe(&mut self, context: &ChannelContext, channel_allowance: u64) -> Feed {
+        let (mut subscribe, partition) = (self.terms.subscribe.clone(), self.subscriptions.len());
+        if self.is_partitioned {
+            subscribe.queue =
+                partitions::name(&subscribe.queue, u32::try_from(partition).unwrap_or(u32::MAX));
+        }
+        let (source, allowance) =
+            (Source { consumer: self.id, partition }, self.allowance(channel_allowance));
+        let (subscription, feed) = Subscription::open(context, source, subscribe, allowance);
+        self.subscriptions.push(subscription);
+        feed
+    }
+
+    /// Whether what it holds counts towards a prefetch.
+    pub(super) const fn is_limited(&self) -> bool {
+        self.terms.tag.is_some() && !self.terms.no_ack
+    }
+
+    pub(super) fn unacked_count(&self) -> u64 {
+        self.subscriptions.iter().map(Subscription::unacked_count).sum()
+    }
+
+    pub(super) fn backlog_count(&self) -> u64 {
+        self.subscriptions.iter().map(|subscription| subscription.backlog.count()).sum()
+    }
+
+    pub(super) fn is_answered(&self) -> bool {
+        self.subscriptions.iter().all(Subscription::is_answered)
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.is_answered() && self.unacked_count() == 0
+    }
+
+    /// Returns how many more messages the client may be sent, if the channel's prefetch leaves `channel_allowance`.
+    pub(super) fn allowance(&self, channel_allowance: u64) -> u64 {
+        let limit = match self.terms.prefetch {
+            _ if !self.is_limited() => return u64::MAX,
+            0 => CREDIT_MESSAGES_MAX.into(),
+            prefetch => u64::from(prefetch),
+        };
+        limit.saturating_sub(self.unacked_count()).min(channel_allowance)
+    }
+
+    /// Tells the leaders what the client has settled, and how much it takes.
+    pub(super) fn flush(&mut self, of_channel: Allowance) {
+        if self.state == State::Cancelled && self.unacked_count() == 0 {
+            return self.release();
+        }
+        let takes_more = self.state == State::Active && self.terms.tag.is_some();
+        let own = self.allowance(u64::MAX).saturating_sub(self.backlog_count());
+        let beyond_backlogs = if self.is_limited() { own.min(of_channel.beyond_backlogs) } else { own };
+        let allowance = Allowance { total: self.allowance(of_channel.total), beyond_backlogs };
+        for subscription in &mut self.subscriptions {
+            if takes_more {
+                subscription.grant(allowance);
+            }
+            subscription.flush();
+        }
+    }
+
+    /// Writes up to `count_max` messages of one partition's backlog, with `encode` for the frames of each. Returns when
+    /// they time out.
+    pub(super) fn write(
+        &mut self,
+        outlet: &mut Outlet,
+        tags: &mut Tags,
+        mut count_max: u64,
+        encode: impl Fn(&Outgoing<'_>, &mut BytesMut, Framing, u64, bool),
+    ) -> Option<Instant> {
+        let count = self.subscriptions.len();
+        let mut in_turn = (0..count).map(|later| (self.next_partition + later) % count);
+        let partition = in_turn.find(|partition| self.subscriptions[*partition].backlog.count() > 0)?;
+        self.next_partition = (partition + 1) % count;
+        let (source, subscription) =
+            (Source { consumer: self.id, partition }, &mut self.subscriptions[partition]);
+        let Terms { subscribe, no_ack, timeout, .. } = &self.terms;
+        let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
+        let mut bytes_left = TURN_BYTES;
+        while count_max > 0 && bytes_left > 0 && subscription.backlog.count() > 0 {
+            outlet.messages(|out, framing| {
+                out.reserve(subscription.backlog.bytes().min(bytes_left));
+                let mut tag = tags.next();
+                let (offsets, bytes, charge) =
+                    subscription.backlog.take(count_max, bytes_left, |message, history| {
+                        let delivery_count =
+                            if self.counts_deliveries { history.delivery_count.into() } else { 0 };
+                        let message = Outgoing::of(message)
+                            .in_queue(&subscribe.queue)
+                            .with_delivery_count(delivery_count);
+                        encode(&message, out, framing, tag, history.is_redelivered);
+                        tag += 1;
+                    })?;
+                (count_max, bytes_left) = (count_max - offsets.count, bytes_left.saturating_sub(bytes));
+                subscription.hold(offsets);
+                if *no_ack {
+                    tags.skip(offsets.count);
+                    subscription.settle(offsets, Settle::Ack);
+                } else {
+                    tags.push(Run { source, offsets, deadline });
+                }
+                Some(charge)
+            });
+        }
+        deadline?.at()
+    }
+
+    /// Asks the leaders to end the deliveries.
+    pub(super) fn cancel(&mut self) {
+        if self.state == State::Active && self.terms.tag.is_some() {
+            self.state = State::Cancelling;
+            self.subscriptions.iter_mut().for_each(Subscription::cancel);
+        }
+    }
+
+    /// Gives back the messages that the client has not been sent.
+    pub(super) fn leave_backlog(&mut self) {
+        let waiting = self.subscriptions.iter_mut().filter(|subscription| subscription.backlog.count() > 0);
+        waiting.for_each(Subscription::leave);
+    }
+
+    /// Requeues all that the client has not settled, and ends the streams.
+    pub(super) fn release(&mut self) {
+        // First, or it would be delivered what it requeues.
+        self.cancel();
+        self.state = State::Released;
+        self.subscriptions.iter_mut().for_each(Subscription::release);
+    }
+}

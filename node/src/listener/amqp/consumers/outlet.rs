@@ -1,0 +1,63 @@
+//! Where the consumers of a channel write their frames.
+
+use bytes::BytesMut;
+use skein_amqp::{AMQPClass, Framing, encode, protocol::basic};
+
+use super::super::{
+    context::ChannelContext,
+    output::{Output, Position},
+};
+use crate::service::Charge;
+
+/// One channel's share of its connection's output.
+pub(super) struct Outlet {
+    output: Output,
+    framing: Framing,
+    /// Where its last delivery ends.
+    last: Position,
+}
+
+impl Outlet {
+    pub(super) fn new(context: &ChannelContext) -> Self {
+        let framing = Framing { channel: context.number, frame_max: context.client.frame_max };
+        Self { output: context.output.clone(), framing, last: Position::default() }
+    }
+
+    /// Whether deliveries may be written. A channel whose last ones are on the wire may, even without room: a busy one
+    /// could otherwise take all the room that a slow socket makes.
+    pub(super) fn is_ready(&self) -> bool {
+        self.output.has_room() || (self.output.is_written(self.last) && !self.output.is_sealed())
+    }
+
+    /// Waits until deliveries may be written. Cancel-safe.
+    pub(super) async fn ready(&self) {
+        if self.is_ready() {
+            return;
+        }
+        // Boxed, so that an idle channel stays small.
+        Box::pin(async {
+            tokio::select! {
+                biased;
+                () = self.output.room() => {}
+                () = self.output.written(self.last) => {}
+            }
+            if self.output.is_sealed() {
+                std::future::pending::<()>().await;
+            }
+        })
+        .await;
+    }
+
+    pub(super) fn method(&self, method: basic::AMQPMethod) {
+        self.output.append(|out| encode::method(out, self.framing.channel, &AMQPClass::Basic(method)));
+    }
+
+    /// Writes messages, and keeps the charge that `encode` returns until they are on the wire.
+    pub(super) fn messages(&mut self, encode: impl FnOnce(&mut BytesMut, Framing) -> Option<Charge>) {
+        let mut charge = None;
+        self.last = self.output.append(|out| charge = encode(out, self.framing));
+        if let Some(charge) = charge {
+            self.output.hold(charge);
+        }
+    }
+}

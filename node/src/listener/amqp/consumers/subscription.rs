@@ -1,0 +1,336 @@
+//! One consume stream of a channel: its credit, its leases, and its settlements.
+
+use std::{
+    mem,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
+use skein_proto::{
+    limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
+    node::{
+        self, Cancel, ConsumeResponse, Credit, GroupRun, Leave, StreamExtend, StreamNack, StreamSettle,
+        Subscribe, consume_request::Request,
+    },
+};
+use tokio::time::Instant;
+
+use super::{
+    super::context::ChannelContext,
+    backlog::Backlog,
+    mailbox::Mailbox,
+    tags::{Settle, Source},
+};
+use crate::{
+    offsets::{OffsetRange, OffsetSet},
+    service::{Charged, Error, FailoverBy, Responses},
+};
+
+/// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
+/// trip at full speed, and is all that a slow reader keeps from others.
+const WINDOW_BYTES: u64 = 4 << 20;
+const WINDOW_MESSAGES_MIN: u64 = 2;
+const WINDOW_MESSAGES_MAX: u64 = 4_096;
+
+/// The size that messages are taken to have before the first has come, and for how many messages the past counts.
+const MESSAGE_BYTES_GUESS: u64 = 16 << 10;
+const AVERAGE_WEIGHT: u64 = 16;
+
+/// With this many bytes waiting for the client, further messages stay with the leader.
+const BACKLOG_BYTES_MAX: usize = 512 << 10;
+
+/// Leases are renewed after a third of their time, or this. Renewals also tell the leader that a consumer whose client
+/// reads slowly has not stalled.
+const RENEWAL_INTERVAL_MAX: Duration = Duration::from_secs(10);
+
+/// The least that a renewed lease lasts, so that a short one survives a pause of this node.
+const RENEWED_LEASE_MS_MIN: u32 = 30_000;
+
+/// How many more messages a prefetch lets a client have.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Allowance {
+    pub(super) total: u64,
+    /// Those that are left once the backlogs of all streams under that prefetch are sent.
+    pub(super) beyond_backlogs: u64,
+}
+
+/// The responses of one stream.
+pub(super) struct Feed {
+    pub(super) source: Source,
+    responses: Responses<Charged<ConsumeResponse>>,
+}
+
+impl Stream for Feed {
+    type Item = Result<Charged<ConsumeResponse>, Error>;
+
+    fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
+        self.responses.poll_next_unpin(cx)
+    }
+}
+
+/// A stream to one queue or partition. The service carries it across leader changes.
+pub(super) struct Subscription {
+    /// `None` once this side has ended.
+    requests: Option<Mailbox>,
+    /// The responses, while they are not read because of the backlog.
+    pub(super) paused: Option<Feed>,
+    pub(super) backlog: Backlog,
+    /// What the client was sent, until its settlement is sent too.
+    held: OffsetSet,
+    /// How many of those the client has not settled.
+    unacked_count: u64,
+    unsent: Vec<(OffsetRange, Settle)>,
+    sent_settlements: u64,
+    answered_settlements: u64,
+    credit: u32,
+    message_bytes: u64,
+    lease_ms: u32,
+    renew_at: Option<Instant>,
+    /// Whose offsets these are.
+    pub(super) run: Option<GroupRun>,
+    /// How many messages have come, also those that the client had already.
+    pub(super) received_count: u64,
+    /// How many messages were ready after the last poll.
+    pub(super) ready_count: u64,
+    is_open: bool,
+    /// Whether a poll or a cancel has no answer yet.
+    is_asking: bool,
+    /// Whether the leader has taken back all but what the client has. Deliveries that still come are void.
+    pub(super) has_left: bool,
+    pub(super) has_ended: bool,
+}
+
+impl Subscription {
+    /// Begins to subscribe, for at most `allowance` messages. The first response tells whether that has worked.
+    pub(super) fn open(
+        context: &ChannelContext,
+        source: Source,
+        mut subscribe: Subscribe,
+        allowance: u64,
+    ) -> (Self, Feed) {
+        let (mailbox, requests) = Mailbox::new();
+        let credit = credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS));
+        subscribe.credit = Some(credit);
+        let (service, request) = (Arc::clone(&context.service), Arc::clone(&context.request));
+        let opening =
+            async move { Box::pin(service.consume(&request, subscribe, requests, FailoverBy::Node)).await };
+        let subscription = Self {
+            requests: Some(mailbox),
+            paused: None,
+            backlog: Backlog::default(),
+            held: OffsetSet::new(),
+            unacked_count: 0,
+            unsent: Vec::new(),
+            sent_settlements: 0,
+            answered_settlements: 0,
+            credit: credit.messages,
+            message_bytes: MESSAGE_BYTES_GUESS,
+            lease_ms: RENEWED_LEASE_MS_MIN,
+            renew_at: None,
+            run: None,
+            received_count: 0,
+            ready_count: 0,
+            is_open: false,
+            is_asking: false,
+            has_left: false,
+            has_ended: false,
+        };
+        (subscription, Feed { source, responses: stream::once(opening).try_flatten().boxed() })
+    }
+
+    pub(super) const fn unacked_count(&self) -> u64 {
+        self.unacked_count
+    }
+
+    /// Whether the stream is open, and all that was sent on it has its answer.
+    pub(super) const fn is_answered(&self) -> bool {
+        self.has_ended
+            || (self.is_open && !self.is_asking && self.answered_settlements >= self.sent_settlements)
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.backlog.bytes() >= BACKLOG_BYTES_MAX
+    }
+
+    /// Takes in a response, and returns when leases are to be renewed. A settlement that fails needs no answer to the
+    /// client: the message is delivered again.
+    pub(super) fn on_response(&mut self, response: Charged<ConsumeResponse>) -> Option<Instant> {
+        let Charged { response, charge } = response;
+        let ConsumeResponse { subscribed, deliveries, settled, mut lease_ms, cancelled, polled, .. } =
+            response;
+        if let Some(subscribed) = subscribed {
+            (self.run, lease_ms) = (subscribed.run, subscribed.lease_ms);
+        }
+        if lease_ms > 0 {
+            self.lease_ms = lease_ms;
+        }
+        self.answered_settlements += settled.len() as u64;
+        self.is_open = true;
+        self.is_asking &= !cancelled && polled.is_none();
+        self.ready_count = polled.map_or(self.ready_count, |polled| polled.ready_messages);
+        let has_new_leases = lease_ms > 0 || !deliveries.is_empty();
+        for delivery in deliveries.into_iter().filter(|_| !self.has_left) {
+            let bytes = self.message_bytes * AVERAGE_WEIGHT + delivery.batch.len() as u64;
+            self.message_bytes = bytes / (AVERAGE_WEIGHT + u64::from(delivery.count));
+            self.received_count += u64::from(delivery.count);
+            self.backlog.push(delivery, &charge, &self.held);
+        }
+        if has_new_leases && !self.holds_nothing() {
+            let due = Instant::now() + self.renewal_interval();
+            self.renew_at = Some(self.renew_at.map_or(due, |at| at.min(due)));
+        }
+        self.renew_at
+    }
+
+    /// Notes that the client has these messages.
+    pub(super) fn hold(&mut self, offsets: OffsetRange) {
+        self.held.insert(offsets);
+        self.unacked_count += offsets.count;
+    }
+
+    /// Gives up those of these messages that the client has, because another stream has their leases.
+    pub(super) fn disown(&mut self, offsets: OffsetRange) -> Vec<OffsetRange> {
+        if !self.held.intersects(offsets) {
+            return Vec::new();
+        }
+        self.send_settlements();
+        let lost: Vec<_> = self.held.overlapping(offsets).collect();
+        self.held.remove(offsets);
+        self.unacked_count = self.unacked_count.saturating_sub(lost.iter().map(|part| part.count).sum());
+        lost
+    }
+
+    /// Notes a settlement, which is sent with the next.
+    pub(super) fn settle(&mut self, offsets: OffsetRange, how: Settle) {
+        self.unacked_count = self.unacked_count.saturating_sub(offsets.count);
+        match self.unsent.last_mut() {
+            Some((last, last_how)) if *last_how == how && last.end() == offsets.first => {
+                last.count += offsets.count
+            }
+            _ => self.unsent.push((offsets, how)),
+        }
+    }
+
+    /// Lets the leader send as many messages as the client may be sent, as far as the window reaches.
+    pub(super) fn grant(&mut self, allowance: Allowance) {
+        let window =
+            (WINDOW_BYTES / self.message_bytes.max(1)).clamp(WINDOW_MESSAGES_MIN, WINDOW_MESSAGES_MAX);
+        let ahead = self.backlog.count().saturating_add(allowance.beyond_backlogs).min(allowance.total);
+        let credit = credit_for(self.unacked_count + ahead.min(window));
+        // A prefetch is kept exactly. The window is not worth a request for each message.
+        let slack = if ahead > window && credit.messages < CREDIT_MESSAGES_MAX { window / 2 } else { 1 };
+        if u64::from(credit.messages.abs_diff(self.credit)) >= slack {
+            self.credit = credit.messages;
+            self.send(Request::Credit(credit));
+        }
+    }
+
+    /// Sends what the client has settled. A few acks wait for the answer to the last settlement instead, if the
+    /// consumer has credit to spare: a client that acks one by one would cost a command each.
+    pub(super) fn flush(&mut self) {
+        let unsent_count = self.held.len().saturating_sub(self.unacked_count);
+        let can_wait = !self.is_answered()
+            && self.paused.is_none()
+            && unsent_count < u64::from(self.credit / 4)
+            && self.unsent.iter().all(|(_, how)| *how == Settle::Ack);
+        if !can_wait {
+            self.send_settlements();
+        }
+    }
+
+    pub(super) fn send_settlements(&mut self) {
+        for chunk in mem::take(&mut self.unsent).chunks(SETTLE_RANGES_MAX) {
+            let mut settle = StreamSettle::default();
+            for &(range, how) in chunk {
+                self.held.remove(range);
+                let offsets = on_wire(range);
+                let nack = |delay_ms, reject| StreamNack { offsets: Some(offsets), delay_ms, reject };
+                match how {
+                    Settle::Ack => settle.acks.push(offsets),
+                    Settle::Requeue => settle.nacks.push(nack(Some(0), false)),
+                    Settle::Reject => settle.nacks.push(nack(None, true)),
+                }
+            }
+            self.send_settlement(settle);
+        }
+    }
+
+    /// Renews the leases if that is due, or nearly: the streams of a channel then share a tick. Returns when it is due
+    /// next.
+    pub(super) fn renew(&mut self, now: Instant) -> Option<Instant> {
+        let interval = self.renewal_interval();
+        if self.renew_at? > now + interval / 2 {
+            return self.renew_at;
+        }
+        let lease_ms = self.lease_ms.max(RENEWED_LEASE_MS_MIN);
+        let extend = |range| StreamExtend { offsets: Some(on_wire(range)), lease_ms };
+        let extends: Vec<_> = self.held.iter().chain(self.backlog.offsets()).map(extend).collect();
+        for chunk in extends.chunks(SETTLE_RANGES_MAX) {
+            self.send_settlement(StreamSettle { extends: chunk.to_vec(), ..StreamSettle::default() });
+        }
+        self.renew_at = (!extends.is_empty()).then_some(now + interval);
+        self.renew_at
+    }
+
+    pub(super) fn poll(&mut self) {
+        self.is_asking = true;
+        self.send(Request::Poll(node::Poll {}));
+    }
+
+    pub(super) fn cancel(&mut self) {
+        self.send_settlements();
+        self.is_asking = true;
+        self.send(Request::Cancel(Cancel {}));
+    }
+
+    /// Gives back what the client has not been sent, as if it had never been delivered. No more deliveries come.
+    pub(super) fn leave(&mut self) {
+        (self.backlog, self.has_left) = (Backlog::default(), true);
+        let seen = self.held.iter().map(on_wire).take(RESUME_RANGES_MAX).collect();
+        self.send(Request::Leave(Leave { seen }));
+        // Its answer shows that the leave is done too.
+        self.send_settlement(StreamSettle::default());
+    }
+
+    /// Requeues all that the client has not settled, and ends the stream. It must get no more deliveries by itself.
+    pub(super) fn release(&mut self) {
+        self.send_settlements();
+        self.unsent.extend(self.held.iter().map(|range| (range, Settle::Requeue)));
+        self.send_settlements();
+        (self.backlog, self.has_left, self.unacked_count) = (Backlog::default(), true, 0);
+        self.send(Request::Leave(Leave::default()));
+        self.requests = None;
+    }
+
+    fn holds_nothing(&self) -> bool {
+        self.held.is_empty() && self.backlog.count() == 0
+    }
+
+    fn renewal_interval(&self) -> Duration {
+        (Duration::from_millis(self.lease_ms.into()) / 3).min(RENEWAL_INTERVAL_MAX)
+    }
+
+    fn send_settlement(&mut self, settle: StreamSettle) {
+        self.sent_settlements += 1;
+        self.send(Request::Settle(StreamSettle { settle_id: self.sent_settlements, ..settle }));
+    }
+
+    fn send(&self, request: Request) {
+        if let Some(requests) = &self.requests {
+            requests.send(request);
+        }
+    }
+}
+
+/// AMQP limits no bytes. The window does, for what the client has not been sent.
+fn credit_for(messages: u64) -> Credit {
+    Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX).min(CREDIT_MESSAGES_MAX), bytes: u64::MAX }
+}
+
+/// A consumer holds far fewer messages than a `u32` counts.
+fn on_wire(range: OffsetRange) -> node::OffsetRange {
+    node::OffsetRange { first: range.first.get(), count: u32::try_from(range.count).unwrap_or(u32::MAX) }
+}

@@ -1,0 +1,307 @@
+//! The delivery tags of a channel, and the messages that they stand for.
+
+use std::{collections::BTreeMap, mem, time::Duration};
+
+use tokio::time::Instant;
+
+use crate::offsets::OffsetRange;
+
+/// Deliveries whose deadlines are this close share a run, and the later deadline.
+const DEADLINE_SLACK: Duration = Duration::from_millis(500);
+
+/// Which stream a message came on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Source {
+    /// Counts the consumers of the channel.
+    pub(super) consumer: u64,
+    /// 0 for a queue without partitions.
+    pub(super) partition: usize,
+}
+
+/// What a client does with messages that it was delivered.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(in crate::listener::amqp) enum Settle {
+    Ack,
+    /// They are delivered again at once.
+    Requeue,
+    /// They are dead-lettered, or dropped.
+    Reject,
+}
+
+/// When a consumer timeout ends.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Deadline {
+    pub(super) since: Instant,
+    pub(super) timeout: Duration,
+}
+
+/// Messages with consecutive offsets and consecutive tags.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Run {
+    pub(super) source: Source,
+    pub(super) offsets: OffsetRange,
+    pub(super) deadline: Option<Deadline>,
+}
+
+/// The client has named a tag that is not outstanding.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct UnknownTag;
+
+/// The tags that a channel has given out.
+#[derive(Default)]
+pub(super) struct Tags {
+    last: u64,
+    /// By the last tag of each run, so that an ack of its first message changes it in place.
+    unacked: BTreeMap<u64, Run>,
+    /// What the open transaction has settled, with the last tag of each run. `None` without transactions.
+    uncommitted: Option<Vec<(u64, Run, Settle)>>,
+}
+
+impl Deadline {
+    /// Returns a time by which all deliveries of the run have timed out; `None` if that is too far off to tell.
+    pub(super) fn at(self) -> Option<Instant> {
+        self.since.checked_add(self.timeout.saturating_add(DEADLINE_SLACK))
+    }
+}
+
+impl Run {
+    /// Returns the first `count` messages, and the others.
+    fn split(self, count: u64) -> (Self, Self) {
+        let (before, after) = self.offsets.split_at(self.offsets.first.plus(count));
+        (Self { offsets: before, ..self }, Self { offsets: after, ..self })
+    }
+
+    fn is_continued_by(&self, next: &Self) -> bool {
+        let is_close = match (self.deadline, next.deadline) {
+            (Some(this), Some(next)) => next.since <= this.since + DEADLINE_SLACK,
+            (this, next) => this == next,
+        };
+        is_close && self.source == next.source && self.offsets.end() == next.offsets.first
+    }
+}
+
+impl Tags {
+    /// Returns the tag of the next delivery.
+    pub(super) const fn next(&self) -> u64 {
+        self.last + 1
+    }
+
+    /// Uses up tags for deliveries that need no ack.
+    pub(super) const fn skip(&mut self, count: u64) {
+        self.last += count;
+    }
+
+    /// Gives the next tags to these messages.
+    pub(super) fn push(&mut self, mut run: Run) {
+        let count = run.offsets.count;
+        if let Some(newest) = self.unacked.last_entry()
+            && *newest.key() == self.last
+            && newest.get().is_continued_by(&run)
+        {
+            run = newest.remove();
+            run.offsets.count += count;
+        }
+        self.last += count;
+        self.unacked.insert(self.last, run);
+    }
+
+    /// Settles a tag, or with `multiple` all up to it; all that there are if it is 0. Passes the messages to `apply`,
+    /// unless they wait for a commit.
+    pub(super) fn settle(
+        &mut self,
+        tag: u64,
+        multiple: bool,
+        how: Settle,
+        mut apply: impl FnMut(Run, Settle),
+    ) -> Result<(), UnknownTag> {
+        let Self { unacked, uncommitted, .. } = self;
+        let mut settle = |last, run| match uncommitted {
+            Some(uncommitted) => uncommitted.push((last, run, how)),
+            None => apply(run, how),
+        };
+        if multiple && tag == 0 {
+            mem::take(unacked).into_iter().for_each(|(last, run)| settle(last, run));
+            return Ok(());
+        }
+        let (&last, run) = unacked.range_mut(tag..).next().ok_or(UnknownTag)?;
+        let head_count =
+            run.offsets.count.checked_sub(last - tag).filter(|count| *count > 0).ok_or(UnknownTag)?;
+        let (head, tail) = run.split(head_count);
+        *run = tail;
+        if tail.offsets.is_empty() {
+            unacked.remove(&last);
+        }
+        if multiple {
+            while let Some(older) = unacked.first_entry().filter(|older| *older.key() < tag) {
+                let (last, run) = older.remove_entry();
+                settle(last, run);
+            }
+            settle(tag, head);
+            return Ok(());
+        }
+        let (older, named) = head.split(head_count - 1);
+        if !older.offsets.is_empty() {
+            unacked.insert(tag - 1, older);
+        }
+        settle(tag, named);
+        Ok(())
+    }
+
+    /// Takes all that is outstanding, also in a transaction. What that has settled stays for its commit.
+    pub(super) fn take_all(&mut self) -> impl Iterator<Item = Run> + use<> {
+        mem::take(&mut self.unacked).into_values()
+    }
+
+    pub(super) fn select_tx(&mut self) {
+        self.uncommitted.get_or_insert_default();
+    }
+
+    /// Takes what the transaction has settled.
+    pub(super) fn commit(&mut self) -> Vec<(u64, Run, Settle)> {
+        self.uncommitted.as_mut().map(mem::take).unwrap_or_default()
+    }
+
+    /// Makes what the transaction has settled outstanding again.
+    pub(super) fn rollback(&mut self) {
+        let undone = self.commit();
+        self.unacked.extend(undone.into_iter().map(|(last, run, _)| (last, run)));
+    }
+
+    /// Lets the tags of these messages settle them on another stream, which has been delivered them again.
+    pub(super) fn repoint(&mut self, from: Source, offsets: OffsetRange, to: Source) {
+        let parts = |last: u64, run: Run| {
+            let moved = run.offsets.intersect(offsets);
+            if run.source != from || moved.is_empty() {
+                return vec![(last, run)];
+            }
+            let (before, rest) = run.split(moved.first.since(run.offsets.first));
+            let (inside, after) = rest.split(moved.count);
+            let inside_last = last - after.offsets.count;
+            let parts = [
+                (inside_last - moved.count, before),
+                (inside_last, Run { source: to, ..inside }),
+                (last, after),
+            ];
+            parts.into_iter().filter(|(_, part)| !part.offsets.is_empty()).collect()
+        };
+        self.unacked =
+            mem::take(&mut self.unacked).into_iter().flat_map(|(last, run)| parts(last, run)).collect();
+        for (last, run, how) in self.commit() {
+            let parts = parts(last, run).into_iter().map(|(last, part)| (last, part, how));
+            self.uncommitted.get_or_insert_default().extend(parts);
+        }
+    }
+
+    /// Returns the consumer timeout that ends first, and when. Looks at every run.
+    pub(super) fn first_deadline(&self) -> Option<(Instant, Duration)> {
+        let runs = self.unacked.values().chain(self.uncommitted.iter().flatten().map(|(_, run, _)| run));
+        runs.filter_map(|run| run.deadline)
+            .filter_map(|deadline| Some((deadline.at()?, deadline.timeout)))
+            .min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_proto::ids::Offset;
+
+    use super::*;
+    use crate::random::Random;
+
+    fn source(consumer: u64) -> Source {
+        Source { consumer, partition: 0 }
+    }
+
+    fn run(consumer: u64, first: u64, count: u64) -> Run {
+        Run { source: source(consumer), offsets: OffsetRange::new(Offset::new(first), count), deadline: None }
+    }
+
+    fn ack(tags: &mut Tags, tag: u64, multiple: bool) -> Result<Vec<Run>, UnknownTag> {
+        let mut acked = Vec::new();
+        tags.settle(tag, multiple, Settle::Ack, |run, _| acked.push(run)).map(|()| acked)
+    }
+
+    #[test]
+    fn consecutive_deliveries_are_one_run_and_acks_in_order_keep_it_so() {
+        let mut tags = Tags::default();
+        (0..1_000).for_each(|offset| tags.push(run(1, offset, 1)));
+        for tag in 1..1_000 {
+            assert_eq!(ack(&mut tags, tag, false), Ok(vec![run(1, tag - 1, 1)]));
+            assert_eq!(tags.unacked.len(), 1);
+        }
+    }
+
+    #[test]
+    fn tags_settle_what_a_map_of_single_tags_would() {
+        let random = Random::seeded(7);
+        let below = |bound: u64| random.u64() % bound;
+        let (mut tags, mut model, mut offset) = (Tags::default(), BTreeMap::new(), 0);
+        for _ in 0..5_000 {
+            let (count, consumer) = (1 + below(4), below(2));
+            match below(8) {
+                0 => tags.skip(count),
+                1 | 2 => {
+                    offset += below(2);
+                    model.extend((0..count).map(|n| (tags.next() + n, run(consumer, offset + n, 1))));
+                    tags.push(run(consumer, offset, count));
+                    offset += count;
+                }
+                _ => {
+                    let tag = if below(50) == 0 { 0 } else { tags.next().saturating_sub(below(12)) };
+                    let multiple = below(4) == 0;
+                    let is_all = multiple && tag == 0;
+                    let is_named = |other: &u64| is_all || *other == tag || (multiple && *other < tag);
+                    let expected = (is_all || model.contains_key(&tag)).then(|| {
+                        let named: Vec<_> = model.keys().copied().filter(is_named).collect();
+                        named.iter().filter_map(|tag| model.remove(tag)).collect::<Vec<_>>()
+                    });
+                    let singles = |run: Run| (0..run.offsets.count).map(move |n| run.split(n).1.split(1).0);
+                    let acked = ack(&mut tags, tag, multiple).ok();
+                    assert_eq!(
+                        acked.map(|runs| runs.into_iter().flat_map(singles).collect::<Vec<_>>()),
+                        expected
+                    );
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn a_transaction_settles_at_its_commit_and_a_rollback_brings_its_tags_back() {
+        let mut tags = Tags::default();
+        tags.select_tx();
+        tags.push(run(1, 10, 4));
+        assert_eq!(ack(&mut tags, 2, true), Ok(Vec::new()));
+        assert_eq!(ack(&mut tags, 2, false), Err(UnknownTag));
+        tags.rollback();
+        assert_eq!(ack(&mut tags, 2, false), Ok(Vec::new()));
+        assert_eq!(tags.take_all().collect::<Vec<_>>(), [run(1, 10, 1), run(1, 12, 2)]);
+        assert_eq!(tags.commit(), [(2, run(1, 11, 1), Settle::Ack)]);
+        assert_eq!(tags.commit(), []);
+    }
+
+    #[test]
+    fn a_tag_follows_its_message_to_another_stream() {
+        let mut tags = Tags::default();
+        tags.push(run(1, 10, 4));
+        tags.push(run(3, 11, 1));
+        tags.repoint(source(1), run(1, 11, 2).offsets, source(2));
+        assert_eq!(ack(&mut tags, 3, false), Ok(vec![run(2, 12, 1)]));
+        assert_eq!(
+            ack(&mut tags, 0, true),
+            Ok(vec![run(1, 10, 1), run(2, 11, 1), run(1, 13, 1), run(3, 11, 1)])
+        );
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_late_delivery_does_not_time_out_with_an_early_one() {
+        let (mut tags, start, timeout) = (Tags::default(), Instant::now(), Duration::from_secs(60));
+        let later = start + Duration::from_secs(10);
+        for (offset, since) in [(0, start), (1, later)] {
+            tags.push(Run { deadline: Some(Deadline { since, timeout }), ..run(1, offset, 1) });
+        }
+        assert_eq!(tags.first_deadline(), Some((start + timeout + DEADLINE_SLACK, timeout)));
+        ack(&mut tags, 1, false).unwrap();
+        assert_eq!(tags.first_deadline(), Some((later + timeout + DEADLINE_SLACK, timeout)));
+    }
+}
