@@ -14,6 +14,7 @@ use crate::{
         scram::Mechanism,
         throttle::Address,
     },
+    broker::PasswordVerifier,
     random::Random,
 };
 
@@ -221,4 +222,37 @@ async fn the_port_of_a_connection_that_has_logged_in_gives_no_free_guesses() {
     assert!(fixture.password("ann", "ann's", HERE[0]).await.is_ok(), "that one was known to be wrong");
     assert_eq!(fixture.password("ann", "a new guess", HERE[0]).await, throttled_for(1));
     assert_eq!(fixture.password("ann", "ann's", HERE[0]).await, throttled_for(1));
+}
+
+#[tokio::test]
+async fn an_imported_hash_of_either_size_verifies_a_password_and_no_scram_proof() {
+    let mut fixture = Fixture::plain().await;
+    for algorithm in [&ring::digest::SHA256, &ring::digest::SHA512] {
+        let digest = ring::digest::digest(algorithm, b"saltmoved in").as_ref().to_vec();
+        fixture.change_ann(|ann| ann.password = Some(PasswordVerifier::imported(b"salt".to_vec(), digest)));
+        assert!(fixture.password("ann", "moved in", HERE[0]).await.is_ok());
+        assert_invalid(fixture.password("ann", "moved out", ELSEWHERE).await, WRONG);
+    }
+    // With a salt and a password of 32 bytes together, they would be the client's key.
+    let key = [b'k'; 32];
+    let digest = ring::digest::digest(&ring::digest::SHA256, &key);
+    let verifier = PasswordVerifier::imported(key[..4].to_vec(), digest.as_ref().to_vec()).sha256;
+    let signature =
+        ring::hmac::sign(&ring::hmac::Key::new(ring::hmac::HMAC_SHA256, digest.as_ref()), b"message");
+    let proof: Vec<_> = key.iter().zip(signature.as_ref()).map(|(left, right)| left ^ right).collect();
+    assert!(!Mechanism::Sha256.verify_proof(&verifier, b"message", &proof));
+}
+
+#[tokio::test]
+async fn a_renewed_login_outlives_its_password_and_others_with_that_password_do_not() {
+    let mut fixture = Fixture::plain().await;
+    let other = fixture.password("ann", "ann's", HERE[0]).await.unwrap();
+    let connection = other.renewable();
+    let stream = connection.clone();
+    let token = fixture.give_ann_a_token("next", None);
+    assert!(!connection.renew(&fixture.password("bob", "bob's", HERE[1]).await.unwrap()));
+    assert!(connection.renew(&fixture.token(&token).await.unwrap()));
+    fixture.change_ann(|ann| ann.password = None);
+    assert!(fixture.check(&stream).is_ok());
+    assert_invalid(fixture.check(&other), "changed");
 }
