@@ -1,8 +1,8 @@
 //! Starts and stops a node: the only place where its parts are wired together and taken apart.
 //!
 //! Starting: data directory → cluster joined, if it exists → gRPC listeners (answer Hello) → cluster bootstrapped or
-//! found → log → raft groups → shards → service → HTTP. Stopping: streams end with a hint → leaders move → listeners
-//! close → groups stop → controllers stop → log closes.
+//! found → log → raft groups → shards → service → HTTP and AMQP. Stopping: AMQP connections close → streams end with
+//! a hint → leaders move → listeners close → groups stop → controllers stop → log closes.
 
 mod acceptor;
 mod connection;
@@ -203,14 +203,14 @@ impl Node {
     ) -> Result<Self, StartError> {
         let mut node_config = config.into();
         let dir = DataDir::open(&node_config.base.data_dir, Arc::clone(env.disk()))?;
-        let (grpc_ports, http_port) = listeners::bind(&env, &node_config).await?;
+        let (grpc_ports, late_ports) = listeners::bind(&env, &node_config).await?;
         let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
         let (config, local) = (&node_config.base, LocalNode::new(&node_config.base, owner));
         let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
         let background = TaskGroup::default();
         let tls = security::load_tls(&env, &node_config, local.node, &background)?;
         let authenticator = Authenticator::new(&env, &node_config.auth)?;
-        let listeners = Listeners::new(tls.clone());
+        let listeners = Listeners::new(tls.clone(), node_config.connections_max);
         let (members, own) = (local.members.clone(), identity_watch.clone());
         let connections = Arc::new(Connections::with_tls(env.clone(), members, own, tls)?);
         let (disk_state, disk_watch) = watch::channel(DiskState::default());
@@ -246,8 +246,10 @@ impl Node {
         let controllers =
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
         let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
-        let serving = Serving { authenticator, slot: late.service, health, is_founding, owner: &owner };
-        listeners.serve_http(http_port, serving.start(&node_config, &handles, &log, &background));
+        let serving =
+            Serving { authenticator, slot: late.service.clone(), health, is_founding, owner: &owner };
+        let start = |metrics| serving.start(&node_config, &handles, &log, &background, metrics);
+        listeners.serve_late(late_ports, &env, &node_config, &late.service, start);
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {
             drain,
@@ -285,6 +287,7 @@ impl Node {
     /// Stops gracefully: ends streams with a hint, hands leadership over, stops the groups, and closes the log.
     pub async fn stop(self) {
         let Self { drain, groups, log, handles, serving, listeners, background, .. } = self;
+        listeners.close_amqp().await;
         drop(serving);
         // Streams are to end because the node stops, not because their leader moves. An error means the same as true.
         let _ = handles.stopping.clone().wait_for(|stopping| *stopping).await;

@@ -74,6 +74,7 @@ pub struct TlsError {
 pub(crate) enum Protocol {
     Http1,
     Http2,
+    Amqp,
 }
 
 impl TlsError {

@@ -56,6 +56,10 @@ pub(super) enum Serves {
         slots: Slots,
         requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
     },
+    Amqp {
+        slots: Slots,
+        requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
+    },
     /// Probes need no login, so no connection is safe from eviction: idle ones would otherwise keep probes out.
     Http,
 }
@@ -90,6 +94,7 @@ impl Acceptor {
     ) -> Self {
         let (protocol, speaking) = match serves {
             Serves::Grpc { .. } => (Protocol::Http2, "connections without a login or beyond the limit"),
+            Serves::Amqp { .. } => (Protocol::Amqp, "AMQP connections without a login or beyond the limit"),
             Serves::Http => (Protocol::Http1, "HTTP connections"),
         };
         let (sender, ready) = mpsc::unbounded_channel();
@@ -103,7 +108,8 @@ impl Acceptor {
         Self { listener, entrance, silent, ready, close_all, accepted_count: 0 }
     }
 
-    async fn next(&mut self) -> Connection {
+    /// Cancel-safe, but for the connection that it may be accepting.
+    pub(super) async fn next(&mut self) -> Connection {
         loop {
             let accepted = tokio::select! {
                 biased;
@@ -174,7 +180,9 @@ impl Entrance {
         deadline: Instant,
     ) -> Option<(Admission, Instant)> {
         let pending = || self.speaking.enter(remote_addr.ip(), closed);
-        let Serves::Grpc { slots, requires_authentication } = &self.serves else {
+        let (Serves::Grpc { slots, requires_authentication }
+        | Serves::Amqp { slots, requires_authentication }) = &self.serves
+        else {
             let admission = Slots::new([]).pending(pending().await, false);
             admission.admitted().cancel();
             return Some((admission, deadline));
@@ -185,7 +193,8 @@ impl Entrance {
         if let Some(admission) = slots.try_admit() {
             return Some((admission, deadline));
         }
-        if !slots.has_peer_reserve() {
+        // An AMQP client is told of the limit, at the end of its handshake.
+        if !slots.has_peer_reserve() && matches!(self.serves, Serves::Grpc { .. }) {
             return None;
         }
         Some((slots.pending(pending().await, false), deadline.min(Instant::now() + PROBATION)))

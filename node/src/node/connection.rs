@@ -99,6 +99,12 @@ impl Drop for Connection {
     }
 }
 
+impl Socket for Connection {
+    fn reset_on_drop(&self) {
+        self.socket.reset_on_drop();
+    }
+}
+
 impl Connected for Connection {
     type ConnectInfo = Accepted;
 

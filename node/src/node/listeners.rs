@@ -3,12 +3,15 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, getrlimit};
-use tokio_util::sync::CancellationToken;
+use tokio_util::{sync::CancellationToken, task::TaskTracker};
+use tonic::transport::server::Connected as _;
 
 use super::{
     StartError,
     acceptor::{Acceptor, PendingLimits, Serves},
+    connection::Accepted,
     connection_limit::{ConnectionLimit, Slots},
+    opening::Encryption,
     services::Services,
 };
 use crate::{
@@ -18,12 +21,19 @@ use crate::{
         net::{Listener, ListenerRole},
     },
     http::{self, HttpState},
-    tasks::TaskGroup,
+    listener::amqp::{AmqpListener, Incoming},
+    service::ServiceSlot,
+    tasks::{self, TaskGroup},
+    telemetry::Metrics,
     tls::NodeTls,
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// How long AMQP connections have to close before the service stops: a second for what they have read, and a moment
+/// for the answers of their clients.
+const AMQP_CLOSE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 
 /// Clients may take this part of the files that the process may open. The log and the checkpoints cannot go on without
 /// files, and the node would have to end.
@@ -50,8 +60,9 @@ const SILENT_MAX: usize = 4_096;
 const TALKING_PART: usize = 32;
 const TALKING_MAX: usize = 1_024;
 
-/// The shares of the peer port and of the HTTP listener, as parts of the client port's.
+/// The shares of the other ports, as parts of the client port's.
 const PEER_PORT_PART: usize = 2;
+const AMQP_PORT_PART: usize = 2;
 const HTTP_PORT_PART: usize = 8;
 
 /// The listeners of a node. Dropping them stops them from accepting.
@@ -60,27 +71,37 @@ pub(super) struct Listeners {
     tasks: TaskGroup,
     /// Resets every connection that is still open.
     close_all: CancellationToken,
+    /// Shared by the clients of all protocols.
+    clients: ConnectionLimit,
+    amqp_stopping: CancellationToken,
+    amqp_connections: TaskTracker,
+}
+
+/// The ports that are served once the node has a service.
+pub(super) struct LatePorts {
+    http: Box<dyn Listener>,
+    amqp: Option<Box<dyn Listener>>,
 }
 
 /// The gRPC ports, bound and not served yet.
 pub(super) struct GrpcPorts {
     clients: Box<dyn Listener>,
     peers: Option<Box<dyn Listener>>,
-    connections_max: Option<usize>,
 }
 
-/// Binds all ports, so that one that is taken shows before the node does anything. The second value is for HTTP.
-pub(super) async fn bind(
-    env: &Env,
-    config: &NodeConfig,
-) -> Result<(GrpcPorts, Box<dyn Listener>), StartError> {
+/// Binds all ports, so that one that is taken shows before the node does anything.
+pub(super) async fn bind(env: &Env, config: &NodeConfig) -> Result<(GrpcPorts, LatePorts), StartError> {
     let clients = listen(env, "listen.grpc", config.base.listen_grpc).await?;
     let peers = match config.listen_peer() {
         Some(address) => Some(listen(env, "listen.peer", address).await?),
         None => None,
     };
     let http = listen(env, "listen.http", config.base.listen_http).await?;
-    Ok((GrpcPorts { clients, peers, connections_max: config.connections_max }, http))
+    let amqp = match config.amqp.listen {
+        Some(address) => Some(listen(env, "listen.amqp", address).await?),
+        None => None,
+    };
+    Ok((GrpcPorts { clients, peers }, LatePorts { http, amqp }))
 }
 
 async fn listen(
@@ -102,8 +123,23 @@ fn pending_limits(files: usize) -> PendingLimits {
 }
 
 impl Listeners {
-    pub(super) fn new(tls: Option<NodeTls>) -> Self {
-        Self { tls, tasks: TaskGroup::default(), close_all: CancellationToken::new() }
+    pub(super) fn new(tls: Option<NodeTls>, connections_max: Option<usize>) -> Self {
+        let clients_max = connections_max.unwrap_or(usize::MAX).min(files_max() / CLIENTS_PART);
+        if connections_max.is_some_and(|configured| configured > clients_max) {
+            tracing::warn!(
+                connections_max = clients_max,
+                "limits.connections_max is lowered to half the limit of open files; raise that (ulimit -Hn)"
+            );
+        }
+        let tasks = TaskGroup::default();
+        Self {
+            tls,
+            close_all: CancellationToken::new(),
+            clients: ConnectionLimit::new(clients_max),
+            amqp_stopping: tasks.token().child_token(),
+            amqp_connections: TaskTracker::new(),
+            tasks,
+        }
     }
 
     /// Returns the token that is cancelled when the listeners close.
@@ -119,14 +155,7 @@ impl Listeners {
     ) {
         let requires_authentication: Arc<dyn Fn() -> bool + Send + Sync> = Arc::new(requires_authentication);
         let files = files_max();
-        let clients_max = ports.connections_max.unwrap_or(usize::MAX).min(files / CLIENTS_PART);
-        if ports.connections_max.is_some_and(|configured| configured > clients_max) {
-            tracing::warn!(
-                connections_max = clients_max,
-                "limits.connections_max is lowered to half the limit of open files; raise that (ulimit -Hn)"
-            );
-        }
-        let clients = ConnectionLimit::new(clients_max);
+        let clients = self.clients.clone();
         let peers_max = (files / PEERS_PART).clamp(PEER_CONNECTIONS_MIN, PEER_CONNECTIONS_MAX);
         let serve = |listener, role, slots| {
             let requires_authentication = Arc::clone(&requires_authentication);
@@ -148,7 +177,57 @@ impl Listeners {
         serve(peer_port, ListenerRole::Peers, slots);
     }
 
-    pub(super) fn serve_http(&self, listener: Box<dyn Listener>, state: HttpState) {
+    /// Serves HTTP and, if the node has a port for it, AMQP. `start` gets the registry of metrics.
+    pub(super) fn serve_late(
+        &self,
+        ports: LatePorts,
+        env: &Env,
+        config: &NodeConfig,
+        slot: &ServiceSlot,
+        start: impl FnOnce(Metrics) -> HttpState,
+    ) {
+        let metrics = Metrics::default();
+        let amqp = AmqpListener::new(env, &config.amqp, slot, self.amqp_stopping.clone());
+        amqp.register_metrics(&metrics);
+        self.serve_http(ports.http, start(metrics));
+        if let Some(port) = ports.amqp {
+            self.serve_amqp(port, amqp, slot.clone());
+        }
+    }
+
+    fn serve_amqp(&self, port: Box<dyn Listener>, amqp: AmqpListener, slot: ServiceSlot) {
+        let serves = Serves::Amqp {
+            slots: Slots::new([self.clients.clone()]),
+            requires_authentication: Arc::new(move || slot.requires_authentication()),
+        };
+        let mut acceptor = self.acceptor(port, serves, pending_limits(files_max() / AMQP_PORT_PART));
+        let (stopping, connections, closed) =
+            (self.amqp_stopping.clone(), self.amqp_connections.clone(), self.closed());
+        self.tasks.spawn(amqp.clone().watch_quorum());
+        self.tasks.spawn(async move {
+            while let Some(connection) = stopping.run_until_cancelled(acceptor.next()).await {
+                let Accepted { info, encryption, admission } = connection.connect_info();
+                let incoming = Incoming {
+                    socket: Box::new(connection),
+                    info: info.clone(),
+                    lacks_tls: encryption == Encryption::Missing,
+                    admit: Box::new(move || admission.admit_client(&info)),
+                };
+                let served = closed.child_token().run_until_cancelled_owned(amqp.clone().serve(incoming));
+                tasks::spawn(connections.track_future(served));
+            }
+        });
+    }
+
+    /// Stops accepting AMQP connections, and gives the open ones a moment to finish what they have read. They need the
+    /// service for that, and for deleting their exclusive queues.
+    pub(super) async fn close_amqp(&self) {
+        self.amqp_stopping.cancel();
+        self.amqp_connections.close();
+        let _ = tokio::time::timeout(AMQP_CLOSE_WAIT_MAX, self.amqp_connections.wait()).await;
+    }
+
+    fn serve_http(&self, listener: Box<dyn Listener>, state: HttpState) {
         let limits =
             PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
         let (acceptor, closed) = (self.acceptor(listener, Serves::Http, limits), self.closed());

@@ -88,7 +88,8 @@ impl Opener {
         Ok(Opened { socket, received: received.freeze(), encryption })
     }
 
-    /// Reads the preface of HTTP/2 or the head of an HTTP/1 request, or until it is clear that this is neither.
+    /// Reads the preface of HTTP/2, the head of an HTTP/1 request or the header of AMQP, or until it is clear that this
+    /// is something else.
     async fn read_beginning(&self, socket: &mut Box<dyn Socket>) -> io::Result<BytesMut> {
         let mut received = BytesMut::with_capacity(HTTP2_PREFACE.len());
         loop {
@@ -101,6 +102,7 @@ impl Opener {
                 Protocol::Http2 => {
                     received.len() >= HTTP2_PREFACE.len() || !HTTP2_PREFACE.starts_with(&received)
                 }
+                Protocol::Amqp => received.len() >= skein_amqp::PROTOCOL_HEADER.len(),
                 Protocol::Http1 => {
                     !received[0].is_ascii_alphabetic()
                         || has_new(b"\n\r\n")

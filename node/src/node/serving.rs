@@ -8,7 +8,7 @@ use tonic_health::server::HealthReporter;
 use super::{level, services::open_to_clients};
 use crate::{
     auth::Authenticator,
-    config::NodeConfig,
+    config::{Guest, NodeConfig},
     datadir::NodeIdentity,
     http::HttpState,
     log::Log,
@@ -39,16 +39,17 @@ impl Serving<'_> {
         handles: &Arc<NodeHandles>,
         log: &Log,
         tasks: &TaskGroup,
+        metrics: Metrics,
     ) -> HttpState {
         let Self { authenticator, slot, health, is_founding, owner } = self;
         let (handles, has_joined) = (Arc::clone(handles), owner.has_joined());
         let service =
             Service::with_auth(Arc::clone(&handles), config.service_limits, &config.auth, authenticator);
-        let (service, metrics) = (Arc::new(service), Metrics::default());
+        let service = Arc::new(service);
         service.register_metrics(&metrics);
-        service.warn_if_open(
-            [config.base.listen_grpc, config.base.listen_http].into_iter().chain(config.listen_peer()),
-        );
+        let open_amqp = config.amqp.listen.filter(|_| config.amqp.guest == Guest::Anywhere);
+        let listeners = [config.base.listen_grpc, config.base.listen_http].into_iter();
+        service.warn_if_open(listeners.chain(config.listen_peer()).chain(open_amqp));
         handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
         tasks.spawn(Arc::clone(&service).run(config.base.data_dir.clone()));
         let http = HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
@@ -67,5 +68,6 @@ impl Serving<'_> {
 fn log_started(node: NodeId, config: &NodeConfig) {
     let (grpc, http) = (config.base.listen_grpc, config.base.listen_http);
     let peer = config.listen_peer().map(tracing::field::display);
-    tracing::info!(%node, %grpc, peer, %http, "the node takes calls");
+    let amqp = config.amqp.listen.map(tracing::field::display);
+    tracing::info!(%node, %grpc, peer, %http, amqp, "the node takes calls");
 }

@@ -4,9 +4,66 @@
 //! they have put out. A channel is a future within that task, so a message changes no thread on its way, and a channel
 //! that waits holds up no other.
 
+mod channel;
+mod channels;
+mod closing;
+mod connection;
 mod consumers;
+mod content;
 mod context;
+mod declarations;
 mod exceptions;
+mod handshake;
+mod inbox;
+mod liveness;
+mod meter;
 mod output;
 mod publishes;
 mod replies;
+mod sasl;
+mod shared;
+mod wakeup;
+mod wire;
+
+use std::sync::Arc;
+
+use tokio_util::sync::CancellationToken;
+
+pub(crate) use self::handshake::Incoming;
+use self::{connection::Connection, shared::Shared};
+use crate::{config::AmqpConfig, env::Env, service::ServiceSlot, telemetry::Metrics};
+
+/// Serves the AMQP connections of one node. Clones share everything.
+#[derive(Clone)]
+pub(crate) struct AmqpListener(Arc<Shared>);
+
+impl AmqpListener {
+    /// Once `stopping` is cancelled, the connections close in good order.
+    pub(crate) fn new(
+        env: &Env,
+        config: &AmqpConfig,
+        slot: &ServiceSlot,
+        stopping: CancellationToken,
+    ) -> Self {
+        Self(Arc::new(Shared::new(env.clone(), config.clone(), slot.clone(), stopping)))
+    }
+
+    pub(crate) fn register_metrics(&self, metrics: &Metrics) {
+        self.0.register_metrics(metrics);
+    }
+
+    /// Closes the connections whenever the node has been cut off for long. Never returns.
+    pub(crate) async fn watch_quorum(self) {
+        self.0.watch_quorum().await;
+    }
+
+    /// Serves a connection until it has ended, and all that was read from it is done.
+    pub(crate) async fn serve(self, incoming: Incoming) {
+        // Each part is boxed, so that an open connection does not keep the memory of its handshake.
+        let opened = Box::pin(handshake::open(&self.0, incoming)).await;
+        let Some(mut connection) = opened.map(|opened| Box::new(Connection::new(self.0, opened))) else {
+            return;
+        };
+        connection.run().await;
+    }
+}

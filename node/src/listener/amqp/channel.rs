@@ -1,0 +1,242 @@
+//! An open channel. It serves its requests in order, while confirms and deliveries go on.
+
+use std::{
+    future::poll_fn,
+    pin::{Pin, pin},
+};
+
+use skein_amqp::{
+    AMQPClass, Ack, Code, Exception, encode,
+    protocol::{access, basic, channel, confirm, tx},
+};
+use tokio::task::consume_budget;
+
+use super::{
+    consumers::{Consumers, Settle},
+    context::ChannelContext,
+    declarations::{Answer, Declarations, unimplemented_method},
+    inbox::{Burst, Inbox, Request},
+    publishes::Publishes,
+};
+
+pub(super) struct Channel {
+    context: ChannelContext,
+    publishes: Publishes,
+    consumers: Consumers,
+    declarations: Declarations,
+}
+
+impl Channel {
+    pub(super) fn boxed(context: ChannelContext) -> Box<Self> {
+        Box::new(Self {
+            publishes: Publishes::new(context.clone()),
+            consumers: Consumers::new(context.clone()),
+            declarations: Declarations::new(context.clone()),
+            context,
+        })
+    }
+
+    /// Serves the inbox until it is finished, or a request fails. When this returns, what the channel has published is
+    /// stored, and what it has left unacked is back in its queues.
+    pub(super) async fn run(mut self: Box<Self>, inbox: Inbox) -> Result<(), Exception> {
+        let served = self.serve(&inbox).await;
+        inbox.finish();
+        drop(inbox.take());
+        Box::pin(self.close(served)).await
+    }
+
+    async fn serve(&mut self, inbox: &Inbox) -> Result<(), Exception> {
+        loop {
+            let Burst { requests, is_last, charge } = inbox.take();
+            if !requests.is_empty() {
+                for request in requests {
+                    self.request(request).await?;
+                }
+                self.publishes.flush();
+                self.consumers.flush();
+            }
+            drop(charge);
+            if is_last {
+                return Ok(());
+            }
+            tokio::select! {
+                biased;
+                progressed = self.publishes.progress() => progressed?,
+                progressed = self.consumers.progress() => progressed?,
+                () = poll_fn(|cx| inbox.poll_ready(cx)) => {}
+            }
+            consume_budget().await;
+        }
+    }
+
+    async fn close(&mut self, served: Result<(), Exception>) -> Result<(), Exception> {
+        let Self { publishes, consumers, .. } = self;
+        let stored = async {
+            let outcome = if served.is_ok() { publishes.drain().await } else { served };
+            publishes.close().await;
+            outcome
+        };
+        tokio::join!(stored, consumers.close()).0
+    }
+
+    async fn request(&mut self, request: Request) -> Result<(), Exception> {
+        match request {
+            Request::Publish(message, _memory) => {
+                alongside(pin!(self.publishes.publish(message)), keep_delivering(&mut self.consumers)).await
+            }
+            Request::Ack(Ack { delivery_tag, multiple }) => {
+                let settled = self.consumers.settle(delivery_tag, multiple, Settle::Ack);
+                settled.map_err(|exception| exception.during(basic::CLASS_ID, basic::Ack::METHOD_ID))
+            }
+            // Boxed, so that an idle channel does not pay for the size of these calls.
+            Request::Method(method) => Box::pin(self.method(method)).await,
+            // The confirms of earlier messages tell the client which one it was.
+            Request::Refused(exception) => Box::pin(self.publishes.drain()).await.and(Err(exception)),
+        }
+    }
+
+    async fn method(&mut self, method: AMQPClass) -> Result<(), Exception> {
+        let ids = (method.get_amqp_class_id(), method.get_amqp_method_id());
+        let answer = self.dispatch(method).await.map_err(|exception| exception.during(ids.0, ids.1))?;
+        if let Some(answer) = answer {
+            self.context.output.append(|out| encode::method(out, self.context.number, &answer));
+        }
+        Ok(())
+    }
+
+    async fn dispatch(&mut self, method: AMQPClass) -> Answer {
+        match method {
+            AMQPClass::Basic(method) => self.basic(method).await.map(|()| None),
+            AMQPClass::Exchange(method) => {
+                self.drain().await?;
+                let call = Box::pin(self.declarations.exchange(method));
+                alongside(pin!(call), keep_delivering(&mut self.consumers)).await
+            }
+            AMQPClass::Queue(method) => {
+                self.drain().await?;
+                let call = Box::pin(self.declarations.queue(method));
+                alongside(pin!(call), keep_delivering(&mut self.consumers)).await
+            }
+            AMQPClass::Tx(method) => {
+                Box::pin(self.tx(method)).await.map(|answer| Some(AMQPClass::Tx(answer)))
+            }
+            AMQPClass::Confirm(confirm::AMQPMethod::Select(select)) => {
+                self.publishes.select_confirms()?;
+                let answer = AMQPClass::Confirm(confirm::AMQPMethod::SelectOk(confirm::SelectOk {}));
+                Ok((!select.nowait).then_some(answer))
+            }
+            AMQPClass::Channel(channel::AMQPMethod::Flow(channel::Flow { active: true })) => {
+                Ok(Some(AMQPClass::Channel(channel::AMQPMethod::FlowOk(channel::FlowOk { active: true }))))
+            }
+            AMQPClass::Channel(channel::AMQPMethod::Flow(_)) => {
+                Err(Exception::new(Code::NotImplemented, "active=false"))
+            }
+            AMQPClass::Access(access::AMQPMethod::Request(_)) => {
+                Ok(Some(AMQPClass::Access(access::AMQPMethod::RequestOk(access::RequestOk {}))))
+            }
+            _ => Err(unimplemented_method()),
+        }
+    }
+
+    /// The consumers write their own answers, since deliveries must follow or precede those.
+    async fn basic(&mut self, method: basic::AMQPMethod) -> Result<(), Exception> {
+        use basic::AMQPMethod as Method;
+
+        if matches!(method, Method::Get(_)) {
+            self.drain().await?;
+        }
+        let Self { publishes, consumers, declarations, .. } = self;
+        let refused = |requeue| if requeue { Settle::Requeue } else { Settle::Reject };
+        let call = async {
+            match method {
+                Method::Nack(nack) => {
+                    consumers.settle(nack.delivery_tag, nack.multiple, refused(nack.requeue))
+                }
+                Method::Reject(reject) => {
+                    consumers.settle(reject.delivery_tag, false, refused(reject.requeue))
+                }
+                Method::Qos(qos) => {
+                    consumers.qos(&qos);
+                    Ok(())
+                }
+                Method::Consume(consume) => {
+                    let queue = declarations.queue_name(&consume.queue)?;
+                    Box::pin(consumers.consume(basic::Consume { queue, ..consume })).await
+                }
+                Method::Get(get) => {
+                    let queue = declarations.queue_name(&get.queue)?;
+                    Box::pin(consumers.get(basic::Get { queue, ..get })).await
+                }
+                Method::Cancel(cancel) => Box::pin(consumers.cancel(cancel)).await,
+                // Some clients answer the notice that a consumer was cancelled.
+                Method::CancelOk(_) => Ok(()),
+                Method::Recover(recover) => Box::pin(consumers.recover(recover.requeue, true)).await,
+                Method::RecoverAsync(recover) => Box::pin(consumers.recover(recover.requeue, false)).await,
+                _ => Err(unimplemented_method()),
+            }
+        };
+        alongside(pin!(call), keep_confirming(publishes)).await
+    }
+
+    async fn tx(&mut self, method: tx::AMQPMethod) -> Result<tx::AMQPMethod, Exception> {
+        match method {
+            tx::AMQPMethod::Select(_) => {
+                self.publishes.select_tx()?;
+                self.consumers.select_tx();
+                Ok(tx::AMQPMethod::SelectOk(tx::SelectOk {}))
+            }
+            tx::AMQPMethod::Commit(_) => {
+                // In this order, a failure in between repeats a message and loses none.
+                alongside(pin!(self.publishes.commit()), keep_delivering(&mut self.consumers)).await?;
+                self.consumers.commit().await?;
+                Ok(tx::AMQPMethod::CommitOk(tx::CommitOk {}))
+            }
+            tx::AMQPMethod::Rollback(_) => {
+                self.publishes.rollback()?;
+                self.consumers.rollback();
+                Ok(tx::AMQPMethod::RollbackOk(tx::RollbackOk {}))
+            }
+            _ => Err(unimplemented_method()),
+        }
+    }
+
+    /// Waits until the channel's publishes and settlements have taken effect, so that its next call sees them.
+    async fn drain(&mut self) -> Result<(), Exception> {
+        alongside(pin!(self.publishes.drain()), keep_delivering(&mut self.consumers)).await?;
+        self.consumers.drain().await
+    }
+}
+
+/// Waits for a call, and runs the rest of the channel if that takes time. The call is never left half done.
+async fn alongside<T>(
+    mut call: Pin<&mut impl Future<Output = Result<T, Exception>>>,
+    rest: impl Future<Output = Exception>,
+) -> Result<T, Exception> {
+    let exception = tokio::select! {
+        biased;
+        outcome = &mut call => return outcome,
+        exception = rest => exception,
+    };
+    drop(call.await);
+    Err(exception)
+}
+
+async fn keep_confirming(publishes: &mut Publishes) -> Exception {
+    publishes.flush();
+    loop {
+        if let Err(exception) = publishes.progress().await {
+            return exception;
+        }
+    }
+}
+
+async fn keep_delivering(consumers: &mut Consumers) -> Exception {
+    consumers.flush();
+    loop {
+        // Boxed, since this is a part of every publish.
+        if let Err(exception) = Box::pin(consumers.progress()).await {
+            return exception;
+        }
+        consume_budget().await;
+    }
+}

@@ -1,0 +1,331 @@
+//! Puts the frames of a publish together, within the memory that its connection and its node have for that.
+
+use std::{
+    mem,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures::{FutureExt as _, future::BoxFuture};
+use skein_amqp::{Code, ContentHeader, Exception, Payload, Publish, Published, protocol::basic};
+use tokio::{
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::{self, Instant},
+};
+
+use super::{
+    inbox::Request,
+    meter::{Charge, Meter},
+};
+
+/// What a node has for unfinished messages beyond their connections' own memory: 16 of the largest.
+pub(super) const NODE_BYTES_MAX: usize = 256 << 20;
+
+/// What each connection has for itself, so that ordinary messages never wait for large ones.
+const OWN_BYTES_MAX: usize = 256 << 10;
+
+/// The most of one connection, whose channels may take turns with their frames: three of the largest, and some.
+const CONNECTION_BYTES_MAX: usize = 64 << 20;
+
+/// How long a message waits for the node's memory before it is refused.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(60);
+
+/// A client that holds some of the node's memory has this time to fill it, and more by the slowest rate below.
+const SEND_WAIT_MIN: Duration = Duration::from_secs(30);
+const SEND_BYTES_PER_S_MIN: usize = 32 << 10;
+
+/// How far one channel has come with a publish.
+#[derive(Default)]
+pub(super) enum Content {
+    #[default]
+    None,
+    AwaitsHeader(Publish),
+    AwaitsBody(Partial),
+    /// The message is refused, and so many bytes of it are still to come.
+    Skips(u64),
+}
+
+pub(super) struct Partial {
+    method: Publish,
+    properties: Bytes,
+    body: BytesMut,
+    missing_bytes: usize,
+    /// Whether its parts have been copied out of the buffers that they were read into.
+    is_detached: bool,
+    permit: Option<OwnedSemaphorePermit>,
+    _charge: Charge,
+}
+
+/// The memory of one connection's unfinished messages.
+pub(super) struct ContentMemory {
+    node: Arc<Semaphore>,
+    used: Meter,
+    message_bytes_max: usize,
+    /// For the message whose header was read last. Nothing is read meanwhile.
+    waiting: Option<BoxFuture<'static, Option<OwnedSemaphorePermit>>>,
+    /// When the messages that hold the node's memory must have arrived.
+    due: Option<Instant>,
+}
+
+impl Content {
+    /// Takes a channel's next frame, and returns the request that it completes.
+    pub(super) fn accept(
+        &mut self,
+        payload: Payload,
+        memory: &mut ContentMemory,
+    ) -> Result<Option<Request>, Exception> {
+        match (mem::take(self), payload) {
+            (Self::None, Payload::Publish(method)) => *self = Self::AwaitsHeader(method),
+            (Self::None, Payload::Ack(ack)) => return Ok(Some(Request::Ack(ack))),
+            (Self::None, Payload::Method(method)) => return Ok(Some(Request::Method(method))),
+            (Self::None, Payload::Deliver(_)) => {
+                let exception = Exception::new(Code::CommandInvalid, "unimplemented method");
+                return Err(exception.during(basic::CLASS_ID, basic::Deliver::METHOD_ID));
+            }
+            (Self::None, _) => {
+                let explanation = "expected method frame, got non method frame instead";
+                return Err(Exception::new(Code::UnexpectedFrame, explanation));
+            }
+            (Self::AwaitsHeader(method), Payload::Header(header)) => {
+                return Ok(self.begin(method, header, memory));
+            }
+            (Self::AwaitsHeader(_), _) => {
+                let explanation =
+                    "expected content header for class 60, got non content header frame instead";
+                return Err(of_publish(Code::UnexpectedFrame, explanation));
+            }
+            (Self::AwaitsBody(partial), Payload::Body(part)) if part.len() <= partial.missing_bytes => {
+                return Ok(self.extend(partial, part));
+            }
+            (Self::Skips(missing), Payload::Body(part)) if part.len() as u64 <= missing => {
+                self.skip(missing - part.len() as u64);
+            }
+            (_, Payload::Body(_)) => {
+                return Err(of_publish(
+                    Code::FrameError,
+                    "content body frame exceeds remaining content size",
+                ));
+            }
+            _ => {
+                let explanation = "expected content body, got non content body frame instead";
+                return Err(of_publish(Code::UnexpectedFrame, explanation));
+            }
+        }
+        Ok(None)
+    }
+
+    pub(super) const fn is_unfinished(&self) -> bool {
+        !matches!(self, Self::None)
+    }
+
+    /// Copies what has arrived, so that it does not keep whole reads in memory while other channels go on.
+    pub(super) fn detach(&mut self) {
+        let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
+        let method = match self {
+            Self::AwaitsHeader(method) => method,
+            Self::AwaitsBody(partial) if !partial.is_detached => {
+                partial.is_detached = true;
+                copy(&mut partial.properties);
+                &mut partial.method
+            }
+            _ => return,
+        };
+        copy(&mut method.exchange);
+        copy(&mut method.routing_key);
+    }
+
+    /// Ends the wait for the node's memory. Without a permit, it returns the refusal.
+    pub(super) fn resume(&mut self, permit: Option<OwnedSemaphorePermit>) -> Option<Request> {
+        let Self::AwaitsBody(partial) = self else { return None };
+        if permit.is_some() {
+            partial.permit = permit;
+            return None;
+        }
+        *self = Self::Skips(partial.missing_bytes as u64);
+        Some(Request::Refused(no_memory()))
+    }
+
+    fn begin(
+        &mut self,
+        method: Publish,
+        header: ContentHeader,
+        memory: &mut ContentMemory,
+    ) -> Option<Request> {
+        let ContentHeader { body_bytes, properties } = header;
+        let max = memory.message_bytes_max;
+        let refusal = if method.immediate {
+            of_publish(Code::NotImplemented, "immediate=true")
+        } else if body_bytes > max as u64 {
+            let explanation = format!("message size {body_bytes} is larger than configured max size {max}");
+            of_publish(Code::PreconditionFailed, &explanation)
+        } else if body_bytes == 0 {
+            return Some(Request::Publish(Published::new(method, properties, Bytes::new()), None));
+        } else if let Some((_charge, permit)) = memory.reserve(properties.len() + body_bytes as usize) {
+            let (body, missing_bytes, is_detached) = (BytesMut::new(), body_bytes as usize, false);
+            *self = Self::AwaitsBody(Partial {
+                method,
+                properties,
+                body,
+                missing_bytes,
+                is_detached,
+                permit,
+                _charge,
+            });
+            return None;
+        } else {
+            no_memory()
+        };
+        self.skip(body_bytes);
+        Some(Request::Refused(refusal))
+    }
+
+    fn extend(&mut self, mut partial: Partial, part: Bytes) -> Option<Request> {
+        let body = if partial.body.is_empty() && part.len() == partial.missing_bytes {
+            part
+        } else {
+            partial.body.reserve(partial.missing_bytes);
+            partial.body.extend_from_slice(&part);
+            partial.missing_bytes -= part.len();
+            if partial.missing_bytes > 0 {
+                *self = Self::AwaitsBody(partial);
+                return None;
+            }
+            partial.body.freeze()
+        };
+        Some(Request::Publish(Published::new(partial.method, partial.properties, body), partial.permit))
+    }
+
+    fn skip(&mut self, missing_bytes: u64) {
+        *self = if missing_bytes == 0 { Self::None } else { Self::Skips(missing_bytes) };
+    }
+}
+
+impl ContentMemory {
+    pub(super) fn new(node: &Arc<Semaphore>, message_bytes_max: usize) -> Self {
+        Self { node: Arc::clone(node), used: Meter::default(), message_bytes_max, waiting: None, due: None }
+    }
+
+    pub(super) const fn is_waiting(&self) -> bool {
+        self.waiting.is_some()
+    }
+
+    /// Returns the node's memory for the message that waits, or `None` if it has waited too long.
+    pub(super) fn poll_waiting(&mut self, cx: &mut Context<'_>) -> Poll<Option<OwnedSemaphorePermit>> {
+        let Some(waiting) = &mut self.waiting else { return Poll::Pending };
+        let permit = ready!(waiting.poll_unpin(cx));
+        self.waiting = None;
+        self.allow_time_for(self.used.used());
+        Poll::Ready(permit)
+    }
+
+    pub(super) fn stop_waiting(&mut self) {
+        self.waiting = None;
+    }
+
+    /// Returns when the unfinished messages must have arrived, if they hold any of the node's memory.
+    pub(super) fn due(&mut self) -> Option<Instant> {
+        self.due = self.due.filter(|_| self.used.used() > 0);
+        self.due
+    }
+
+    /// Gives the client its time again, because it was the node that did not read.
+    pub(super) fn excuse(&mut self) {
+        if self.due().is_some() {
+            self.allow_time_for(self.used.used());
+        }
+    }
+
+    /// `None` if the message is refused. It may have to wait for its permit.
+    fn reserve(&mut self, bytes: usize) -> Option<(Charge, Option<OwnedSemaphorePermit>)> {
+        let others = self.used.used();
+        if others == 0 {
+            self.due = None;
+        }
+        if others + bytes <= OWN_BYTES_MAX {
+            return Some((self.used.charge(bytes), None));
+        }
+        if others + bytes > CONNECTION_BYTES_MAX {
+            return None;
+        }
+        let permit = Arc::clone(&self.node).try_acquire_many_owned(bytes as u32).ok();
+        if permit.is_none() {
+            // Connections that waited while they held some of the memory would wait for each other.
+            if others > OWN_BYTES_MAX {
+                return None;
+            }
+            let permit =
+                time::timeout(MEMORY_WAIT_MAX, Arc::clone(&self.node).acquire_many_owned(bytes as u32));
+            self.waiting = Some(async { permit.await.ok()?.ok() }.boxed());
+        }
+        self.allow_time_for(others + bytes);
+        Some((self.used.charge(bytes), permit))
+    }
+
+    fn allow_time_for(&mut self, bytes: usize) {
+        let time = SEND_WAIT_MIN + Duration::from_secs((bytes / SEND_BYTES_PER_S_MIN) as u64);
+        self.due = self.due.max(Some(Instant::now() + time));
+    }
+}
+
+fn no_memory() -> Exception {
+    let explanation =
+        "the node, or this connection, has too many large messages on their way; publish it again later";
+    of_publish(Code::ContentTooLarge, explanation)
+}
+
+fn of_publish(code: Code, explanation: &str) -> Exception {
+    Exception::new(code, explanation).during(basic::CLASS_ID, basic::Publish::METHOD_ID)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::future::poll_fn;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Sends a method and a header, and returns the code of a refusal.
+    fn announce(content: &mut Content, memory: &mut ContentMemory, bytes: usize) -> Option<Code> {
+        assert!(content.accept(Payload::Publish(Publish::default()), memory).unwrap().is_none());
+        let header = ContentHeader { body_bytes: bytes as u64, properties: Bytes::new() };
+        match content.accept(Payload::Header(header), memory).unwrap()? {
+            Request::Refused(exception) => Some(exception.code()),
+            _ => panic!("the message has a body"),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn large_messages_share_the_nodes_memory_and_small_ones_need_none() {
+        let node = Arc::new(Semaphore::new(3 * MIB));
+        let [mut first, mut second] = [(); 2].map(|()| ContentMemory::new(&node, 2 * MIB));
+        let [mut large, mut beside, mut late] = [(); 3].map(|()| Content::None);
+        assert_eq!(announce(&mut Content::None, &mut first, 2 * MIB + 1), Some(Code::PreconditionFailed));
+        assert_eq!(announce(&mut large, &mut first, 2 * MIB), None);
+        assert_eq!(
+            announce(&mut beside, &mut first, 2 * MIB),
+            Some(Code::ContentTooLarge),
+            "it must not wait"
+        );
+        assert_eq!(announce(&mut Content::None, &mut second, OWN_BYTES_MAX), None);
+        assert!(first.due().is_some() && second.due().is_none() && !second.is_waiting());
+
+        assert_eq!(announce(&mut late, &mut second, 2 * MIB), None);
+        assert!(second.is_waiting());
+        let mut half = |byte| large.accept(Payload::Body(vec![byte; MIB].into()), &mut first).unwrap();
+        let (None, Some(Request::Publish(message, permit))) = (half(1), half(2)) else { panic!("not whole") };
+        assert_eq!((message.body.len(), message.body[MIB - 1], message.body[MIB]), (2 * MIB, 1, 2));
+        assert_eq!((first.due(), node.available_permits()), (None, 0), "the rest is set aside for the other");
+        drop(permit);
+        assert!(late.resume(poll_fn(|cx| second.poll_waiting(cx)).await).is_none());
+
+        // That one never comes.
+        assert_eq!(announce(&mut large, &mut first, 2 * MIB), None);
+        let refused = large.resume(poll_fn(|cx| first.poll_waiting(cx)).await);
+        assert!(matches!(refused, Some(Request::Refused(_))));
+        drop(late);
+        assert_eq!(node.available_permits(), 3 * MIB);
+    }
+}
