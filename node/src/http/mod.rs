@@ -1,12 +1,13 @@
-//! Health and metrics over HTTP, for probes and scrapers.
+//! Health, metrics and the management API over HTTP, for probes, scrapers and autoscalers.
 
 mod login;
+mod management;
 mod metrics;
 mod queues;
 mod scrape;
 
 use std::{
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -18,10 +19,11 @@ use axum::{
     extract::State,
     http::StatusCode,
     middleware,
-    routing::get,
+    routing::{any, get},
     serve::{Listener, ListenerExt as _},
 };
 
+use self::management::{GuestRule, Management};
 use crate::{
     log::Log,
     raft::RaftGroup,
@@ -40,13 +42,29 @@ pub struct HttpState {
     metrics: Metrics,
     /// Whether all replicas of this node have caught up since it started. Others may come and go after that.
     has_caught_up: Arc<AtomicBool>,
+    management: Arc<Management>,
+    admits_guest: GuestRule,
 }
 
 impl HttpState {
     /// Returns the state of a node that has just started.
     #[must_use]
     pub fn new(api: Arc<NodeHandles>, log: Log) -> Self {
-        Self { api, log, clients: None, metrics: Metrics::default(), has_caught_up: Arc::default() }
+        Self {
+            api,
+            log,
+            clients: None,
+            metrics: Metrics::default(),
+            has_caught_up: Arc::default(),
+            management: Arc::default(),
+            admits_guest: Arc::new(|address: IpAddr| address.to_canonical().is_loopback()),
+        }
+    }
+
+    /// Sets from which addresses `guest` may use the management API. Default: from loopback.
+    #[must_use]
+    pub fn admitting_guests(self, from: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
+        Self { admits_guest: Arc::new(from), ..self }
     }
 
     /// Makes `/metrics` include a registry, to which listeners and other parts can add at any time.
@@ -91,6 +109,7 @@ fn router(state: HttpState) -> Router {
         .route_layer(middleware::from_fn_with_state(state.clone(), login::require_monitor))
         .route("/livez", get(async || "ok\n"))
         .route("/readyz", get(ready))
+        .route("/api/{*resource}", any(management::serve))
         .with_state(state)
 }
 

@@ -100,7 +100,9 @@ pub(crate) fn value(
     user: &str,
     Permission { namespace, configure, publish, consume, regex, .. }: &Permission,
 ) -> Value {
-    let mut value = json!({ "user": user, "namespace": namespace, "configure": configure, "publish": publish, "consume": consume });
+    let mut value = json!({
+        "user": user, "namespace": namespace, "configure": configure, "publish": publish, "consume": consume
+    });
     if *regex {
         value["regex"] = json!(true);
     }

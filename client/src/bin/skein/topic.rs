@@ -133,7 +133,7 @@ pub(crate) async fn run(client: &Client, command: TopicCommand, output: &Output)
             output.result(&topic_value(&updated, &declared), || format!("updated {topic}"))?;
         }
         TopicCommand::List => {
-            list(&client.list_topics().await?, declared_bindings(client, None).await?, output)?
+            list(&client.list_topics().await?, declared_bindings(client, None).await?, output)?;
         }
         TopicCommand::Show { topic } => {
             let topic = client.get_topic(&topic).await?;

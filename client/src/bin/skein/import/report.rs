@@ -63,7 +63,9 @@ impl<'a> Report<'a> {
             return;
         }
         let Step { kind, name, namespace, .. } = step;
-        let value = json!({ "kind": kind, "name": name, "namespace": namespace, "outcome": WORDS[place][0], "reason": reason });
+        let value = json!({
+            "kind": kind, "name": name, "namespace": namespace, "outcome": WORDS[place][0], "reason": reason
+        });
         let word = WORDS[place][1 + usize::from(self.is_dry_run)];
         self.written = self.output.result(&value, || {
             let name = if *kind == "binding" { name.clone() } else { format!("{name:?}") };
@@ -90,8 +92,8 @@ impl<'a> Report<'a> {
             "created": created, "updated": updated, "unchanged": unchanged, "skipped": skipped, "failed": failed,
         });
         let written = self.written.and(self.output.result(&value, || {
-            let sums =
-                format!("{created} created, {updated} updated, {unchanged} unchanged, {skipped} skipped, {failed} failed");
+            let taken = format!("{created} created, {updated} updated, {unchanged} unchanged");
+            let sums = format!("{taken}, {skipped} skipped, {failed} failed");
             if self.is_dry_run { format!("dry run, nothing was changed: {sums}") } else { sums }
         }));
         imported.context("the import has stopped, and can be run again")?;

@@ -142,7 +142,7 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
             output.result(&json!({ "queue": name, "deleted": true }), || format!("deleted {name}"))?;
         }
         QueueCommand::Purge { name, parked, .. } if parked.parked => {
-            parked.purge(client, &name, output).await?
+            parked.purge(client, &name, output).await?;
         }
         QueueCommand::Purge { name, ready, .. } => {
             let purged =

@@ -81,7 +81,9 @@ fn guest_is_imported_only_with_a_password_of_its_own() {
 
 #[test]
 fn a_permission_is_never_wider_than_it_was() {
-    let permission = |user: &str, vhost: &str, write: &str| json!({ "user": user, "vhost": vhost, "configure": "", "write": write, "read": "" });
+    fn permission(user: &str, vhost: &str, write: &str) -> Value {
+        json!({ "user": user, "vhost": vhost, "configure": "", "write": write, "read": "" })
+    }
     let steps = steps(&json!({
         "permissions": [
             permission("app", "/", "^a"), permission("app", "shop", "^a"), permission("idle", "/", ""),
@@ -105,7 +107,9 @@ fn a_permission_is_never_wider_than_it_was() {
 
 #[test]
 fn the_export_of_one_vhost_names_all_that_is_left_out() {
-    let bind = |source: &str, queue: &str| json!({ "source": source, "destination": queue, "destination_type": "queue" });
+    fn bind(source: &str, queue: &str) -> Value {
+        json!({ "source": source, "destination": queue, "destination_type": "queue" })
+    }
     let steps = steps(&json!({
         "rabbit_version": "4.2.0",
         "metadata": { "default_queue_type": "quorum", "tags": [] },

@@ -1,0 +1,168 @@
+//! Filters and pages a listing as RabbitMQ does, and keeps only the items that are answered.
+
+use std::sync::Arc;
+
+use percent_encoding::percent_decode_str;
+use serde_json::Value;
+
+use super::refusal::Refusal;
+use crate::service::regex::{self, Regex};
+
+/// RabbitMQ's default size of a page, and its largest.
+const PAGE_ITEMS: usize = 100;
+pub(super) const PAGE_ITEMS_MAX: usize = 500;
+
+/// The most items of a listing without pages: some tens of megabytes.
+const ITEMS_MAX: usize = 100_000;
+
+/// What is asked for. As in RabbitMQ, only `page` turns pages and the filter on, whatever `pagination` says.
+#[derive(Debug, Default)]
+pub(super) struct Query {
+    page: Option<Page>,
+    filter: Filter,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct Page {
+    /// From 1.
+    number: usize,
+    size: usize,
+}
+
+/// Matches any part of a name, in any case.
+#[derive(Debug, Default)]
+enum Filter {
+    #[default]
+    All,
+    /// In lower case.
+    Text(String),
+    Regex(Arc<Regex>),
+}
+
+/// Takes all items in their order.
+pub(super) struct Listing<T> {
+    query: Query,
+    total_count: usize,
+    filtered_count: usize,
+    pub(super) items: Vec<T>,
+}
+
+impl Query {
+    pub(super) fn parse(query: &str) -> Result<Self, Refusal> {
+        let value = |wanted: &str| {
+            let (_, value) =
+                query.split('&').filter_map(|pair| pair.split_once('=')).find(|(name, _)| *name == wanted)?;
+            Some(percent_decode_str(&value.replace('+', " ")).decode_utf8_lossy().into_owned())
+        };
+        let Some(number) = value("page") else { return Ok(Self::default()) };
+        let size = value("page_size").unwrap_or_else(|| PAGE_ITEMS.to_string());
+        let page = match (number.parse::<usize>(), size.parse::<usize>()) {
+            (Ok(number @ 1..), Ok(size @ 1..=PAGE_ITEMS_MAX)) => Page { number, size },
+            _ => {
+                let reason = format!("Invalid pagination parameters: page number {number}, page size {size}");
+                return Err(Refusal::bad_request("invalid_pagination_parameters", &reason));
+            }
+        };
+        let filter = match value("name") {
+            None => Filter::All,
+            Some(name) if value("use_regex").as_deref() == Some("true") => {
+                let regex = regex::compile(&format!("(?i){name}"));
+                Filter::Regex(regex.map_err(|error| Refusal::bad_request("bad_request", error.message()))?)
+            }
+            Some(name) => Filter::Text(name.to_lowercase()),
+        };
+        Ok(Self { page: Some(page), filter })
+    }
+}
+
+impl<T> Listing<T> {
+    pub(super) const fn new(query: Query) -> Self {
+        Self { query, total_count: 0, filtered_count: 0, items: Vec::new() }
+    }
+
+    /// Counts an item of this name, and returns whether it belongs in `items`.
+    pub(super) fn admits(&mut self, name: &str) -> Result<bool, Refusal> {
+        self.total_count += 1;
+        let matches = match &self.query.filter {
+            Filter::All => true,
+            Filter::Text(text) => name.to_lowercase().contains(text.as_str()),
+            Filter::Regex(regex) => regex.is_match(name),
+        };
+        let place = self.filtered_count;
+        self.filtered_count += usize::from(matches);
+        match self.query.page {
+            Some(Page { number, size }) => Ok(matches && place / size == number - 1),
+            None if place < ITEMS_MAX => Ok(true),
+            None => {
+                let reason = format!("there are more than {ITEMS_MAX} items; ask for a page");
+                Err(Refusal::bad_request("bad_request", &reason))
+            }
+        }
+    }
+
+    /// Returns the answer, with these values for its items. Only one of them is in memory at a time.
+    pub(super) fn to_json(&self, values: impl Iterator<Item = Value>) -> Result<String, Refusal> {
+        let (mut items, mut item_count) = (String::new(), 0);
+        for value in values {
+            items.push_str(if item_count == 0 { "" } else { "," });
+            items.push_str(&value.to_string());
+            item_count += 1;
+        }
+        let Some(Page { number, size }) = self.query.page else { return Ok(format!("[{items}]")) };
+        let (total_count, filtered_count) = (self.total_count, self.filtered_count);
+        let page_count = filtered_count.div_ceil(size);
+        if number > page_count.max(1) {
+            let reason =
+                format!("Page out of range, page: {number} page size: {size}, len: {filtered_count}");
+            return Err(Refusal::bad_request("page_out_of_range", &reason));
+        }
+        Ok(format!(
+            "{{\"filtered_count\":{filtered_count},\"item_count\":{item_count},\"items\":[{items}],\"page\":{number},\
+             \"page_count\":{page_count},\"page_size\":{size},\"total_count\":{total_count}}}"
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn listed(query: &str) -> Result<Value, Refusal> {
+        let mut listing = Listing::new(Query::parse(query)?);
+        for name in ["a 1", "a 2", "A+3", "b"] {
+            if listing.admits(name)? {
+                listing.items.push(name);
+            }
+        }
+        Ok(serde_json::from_str(&listing.to_json(listing.items.iter().map(|name| json!(name)))?).unwrap())
+    }
+
+    #[test]
+    fn only_a_page_is_filtered() {
+        assert_eq!(listed("name=b&pagination=true").unwrap(), json!(["a 1", "a 2", "A+3", "b"]));
+        let second = json!({
+            "items": ["A+3"], "item_count": 1, "filtered_count": 3, "total_count": 4,
+            "page": 2, "page_count": 2, "page_size": 2,
+        });
+        assert_eq!(listed("page=2&use_regex=true&pagination=false&name=%5Ea&page_size=2").unwrap(), second);
+        assert_eq!(listed("page=1&name=a+").unwrap()["items"], json!(["a 1", "a 2"]));
+        assert_eq!(listed("page=1&name=a%2B").unwrap()["items"], json!(["A+3"]));
+        assert_eq!(listed("page=1&name=none").unwrap()["page_count"], 0);
+    }
+
+    #[test]
+    fn bad_parameters_are_refused() {
+        for (query, error) in [
+            ("page=0", "invalid_pagination_parameters"),
+            ("page=x", "invalid_pagination_parameters"),
+            ("page=1&page_size=501", "invalid_pagination_parameters"),
+            ("page=18446744073709551615", "page_out_of_range"),
+            ("page=1&use_regex=true&name=(", "bad_request"),
+        ] {
+            let refusal = format!("{:?}", listed(query).unwrap_err());
+            assert!(refusal.contains(error), "{query}: {refusal}");
+        }
+    }
+}

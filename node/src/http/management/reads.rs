@@ -1,0 +1,289 @@
+//! Answers each resource with calls of the service, in the caller's name.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use serde_json::{Value, json};
+use skein_proto::{
+    names::{self, namespace_of_vhost},
+    node::{
+        DeclaredBinding, GetQueueRequest, GetTopicRequest, ListBindingsRequest, ListNamespacesRequest,
+        ListPoliciesRequest, ListQueuesRequest, ListTopicsRequest, Policy, Queue, Reason, Role, Routing,
+        TopicDeclaration, WhoAmIRequest,
+    },
+    partitions,
+};
+use tokio::task;
+
+use super::{
+    counts::{Counted, Counter, Counts, Sampler},
+    listing::{Listing, Query},
+    objects::{self, IMPLICIT_EXCHANGES},
+    refusal::Refusal,
+};
+use crate::service::{NodeHandles, RequestContext, Service};
+
+/// The release whose API this follows. Tools decide by it what they may ask.
+const RABBITMQ_VERSION: &str = "4.2.0";
+
+/// The reads of one caller.
+pub(super) struct Reads<'a> {
+    pub(super) service: &'a Service,
+    pub(super) node: &'a NodeHandles,
+    pub(super) sampler: &'a Sampler,
+    pub(super) context: RequestContext,
+}
+
+impl Reads<'_> {
+    pub(super) async fn whoami(&self) -> Result<Value, Refusal> {
+        let user = self.service.who_am_i(&self.context, WhoAmIRequest {}).await?.user;
+        let tag = match user.as_ref().map_or(Role::Admin, |user| user.role()) {
+            Role::Admin => "administrator",
+            Role::Monitor => "monitoring",
+            Role::None => "management",
+        };
+        Ok(json!({ "name": user.as_ref().map_or("guest", |user| user.name.as_str()), "tags": [tag] }))
+    }
+
+    pub(super) async fn overview(&self) -> Result<Value, Refusal> {
+        let contexts = self.contexts(None).await?;
+        let (mut queues, mut exchange_count) = (Vec::new(), 0);
+        for context in &contexts {
+            exchange_count += self.exchanges_in(context).await?.len();
+            let mut after = Some(String::new());
+            while let Some(page) = self.next_queues(context, &mut after).await? {
+                queues.extend(page.into_iter().map(|queue| Counted {
+                    context,
+                    name: queue.name,
+                    id: queue.queue_id,
+                }));
+            }
+        }
+        let mut overview = json!({
+            "product_name": "Skein",
+            "product_version": env!("CARGO_PKG_VERSION"),
+            "rabbitmq_version": RABBITMQ_VERSION,
+            "management_version": RABBITMQ_VERSION,
+            "cluster_name": self.node.cluster_id,
+            "node": format!("skein@{}", self.node.node),
+            "object_totals": { "queues": queues.len(), "exchanges": exchange_count },
+        });
+        // The rest is still of use while a shard has no leader.
+        if let Ok(total) = self.counter().total(&queues).await {
+            overview["queue_totals"] = objects::messages(&total);
+            overview["object_totals"]["consumers"] = json!(total.consumers);
+        }
+        Ok(overview)
+    }
+
+    pub(super) async fn vhost(&self, vhost: &str) -> Result<Value, Refusal> {
+        // Every user of a namespace may list its topics, and no other.
+        let request = ListTopicsRequest { page_size: 1, ..ListTopicsRequest::default() };
+        self.service.list_topics(&self.context_of(vhost), request).await?;
+        Ok(objects::vhost(vhost))
+    }
+
+    pub(super) async fn vhosts(&self, query: Query) -> Result<String, Refusal> {
+        let mut listing = Listing::new(query);
+        for context in self.contexts(None).await? {
+            if listing.admits(vhost_of(&context))? {
+                listing.items.push(context);
+            }
+        }
+        listing.to_json(listing.items.iter().map(|context| objects::vhost(vhost_of(context))))
+    }
+
+    pub(super) async fn queue(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
+        let context = &self.context_of(vhost);
+        let answer = self.service.get_queue(context, GetQueueRequest { name: name.to_owned() }).await?;
+        let queue = answer.queue.ok_or_else(Refusal::not_found)?;
+        // A partitioned queue has no id, and no leader that could vouch for its counts.
+        let partitions = queue.settings.as_ref().map_or(0, |settings| settings.partitions);
+        let names: Vec<String> = match queue.queue_id {
+            0 => (0..partitions).map(|partition| partitions::name(name, partition)).collect(),
+            _ => vec![name.to_owned()],
+        };
+        let parts: Vec<_> =
+            names.into_iter().map(|name| Counted { context, name, id: queue.queue_id }).collect();
+        let counts: Option<Counts> = self.counter().count(&parts).await?.into_iter().sum();
+        Ok(self.queue_value(context, &queue, &counts.ok_or_else(Refusal::not_found)?))
+    }
+
+    pub(super) async fn queues(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
+        let contexts = self.contexts(vhost).await?;
+        let (mut listing, mut counted) = (Listing::new(query), Vec::new());
+        for context in &contexts {
+            let mut after = Some(String::new());
+            while let Some(page) = self.next_queues(context, &mut after).await? {
+                for queue in page {
+                    if listing.admits(&queue.name)? {
+                        counted.push(Counted { context, name: queue.name.clone(), id: queue.queue_id });
+                        listing.items.push(Queue { counts: None, settings: None, ..queue });
+                    }
+                    // A regular expression may be slow.
+                    task::consume_budget().await;
+                }
+            }
+        }
+        let counts = self.counter().count(&counted).await?;
+        let all = listing.items.iter().zip(&counted).zip(counts);
+        listing.to_json(
+            all.filter_map(|((queue, of), counts)| Some(self.queue_value(of.context, queue, &counts?))),
+        )
+    }
+
+    pub(super) async fn exchange(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
+        let name = if name == "amq.default" { "" } else { name };
+        if let Some((_, routing)) = IMPLICIT_EXCHANGES.into_iter().find(|(implicit, _)| *implicit == name) {
+            self.vhost(vhost).await?;
+            return Ok(objects::exchange(vhost, name, &objects::plain(routing)));
+        }
+        let request = GetTopicRequest { name: name.to_owned() };
+        let topic = self.service.get_topic(&self.context_of(vhost), request).await?.topic.unwrap_or_default();
+        Ok(objects::exchange(
+            vhost,
+            name,
+            &topic.declaration.unwrap_or_else(|| objects::plain(Routing::Topic)),
+        ))
+    }
+
+    pub(super) async fn exchanges(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
+        let (contexts, mut listing) = (self.contexts(vhost).await?, Listing::new(query));
+        for context in &contexts {
+            for (name, declaration) in self.exchanges_in(context).await? {
+                if listing.admits(&name)? {
+                    listing.items.push((vhost_of(context), name, declaration));
+                }
+                task::consume_budget().await;
+            }
+        }
+        listing.to_json(
+            listing.items.iter().map(|(vhost, name, declared)| objects::exchange(vhost, name, declared)),
+        )
+    }
+
+    /// The bindings of the default exchange come first, as in RabbitMQ. Bindings have no names to filter by.
+    pub(super) async fn bindings(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
+        let (contexts, mut listing) = (self.contexts(vhost).await?, Listing::new(query));
+        for context in &contexts {
+            let mut after = Some(String::new());
+            while let Some(page) = self.next_queues(context, &mut after).await? {
+                for Queue { name, .. } in page {
+                    if listing.admits("")? {
+                        let key = name.clone().into();
+                        let binding =
+                            DeclaredBinding { destination: name, key, ..DeclaredBinding::default() };
+                        listing.items.push((vhost_of(context), binding));
+                    }
+                }
+            }
+            let mut request = Some(ListBindingsRequest::default());
+            while let Some(asked) = request.take() {
+                let page = match self.service.list_bindings(context, asked).await {
+                    Err(error) if error.reason() == Some(Reason::FeatureLevelTooLow) => break,
+                    page => page?,
+                };
+                let last = page.bindings.last().filter(|_| page.more).cloned();
+                request = last.map(|last| ListBindingsRequest { source: String::new(), after: Some(last) });
+                for binding in page.bindings {
+                    if listing.admits("")? {
+                        listing.items.push((vhost_of(context), binding));
+                    }
+                }
+            }
+        }
+        listing.to_json(listing.items.iter().map(|(vhost, binding)| objects::binding(vhost, binding)))
+    }
+
+    pub(super) async fn policy(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
+        let policies = self.policies_in(&self.context_of(vhost)).await?;
+        let policy = policies.iter().find(|policy| policy.name == name).ok_or_else(Refusal::not_found)?;
+        Ok(objects::policy(vhost, policy))
+    }
+
+    pub(super) async fn policies(&self, vhost: Option<&str>, query: Query) -> Result<String, Refusal> {
+        let (contexts, mut listing) = (self.contexts(vhost).await?, Listing::new(query));
+        for context in &contexts {
+            for policy in self.policies_in(context).await? {
+                if listing.admits(&policy.name)? {
+                    listing.items.push((vhost_of(context), policy));
+                }
+            }
+        }
+        listing.to_json(listing.items.iter().map(|(vhost, policy)| objects::policy(vhost, policy)))
+    }
+
+    fn queue_value(&self, context: &RequestContext, queue: &Queue, counts: &Counts) -> Value {
+        let policy = self.service.policy_of(&names::qualify(&context.namespace, &queue.name));
+        objects::queue(vhost_of(context), queue, policy.as_ref(), counts)
+    }
+
+    /// Returns the page of queues after a name, and moves that on; `None` at the end.
+    async fn next_queues(
+        &self,
+        context: &RequestContext,
+        next: &mut Option<String>,
+    ) -> Result<Option<Vec<Queue>>, Refusal> {
+        let Some(after) = next.take() else { return Ok(None) };
+        task::yield_now().await;
+        let page =
+            self.service.list_queues(context, ListQueuesRequest { after, ..Default::default() }).await?;
+        *next = page.queues.last().filter(|_| page.more).map(|last| last.name.clone());
+        Ok(Some(page.queues))
+    }
+
+    async fn exchanges_in(
+        &self,
+        context: &RequestContext,
+    ) -> Result<BTreeMap<String, TopicDeclaration>, Refusal> {
+        let mut exchanges = BTreeMap::from(
+            IMPLICIT_EXCHANGES.map(|(name, routing)| (name.to_owned(), objects::plain(routing))),
+        );
+        let mut next = Some(String::new());
+        while let Some(after) = next.take() {
+            let request = ListTopicsRequest { after, page_size: u32::MAX, prefix: String::new() };
+            let page = self.service.list_topics(context, request).await?;
+            next = page.topics.last().filter(|_| page.more).map(|last| last.name.clone());
+            for topic in page.topics {
+                exchanges
+                    .insert(topic.name, topic.declaration.unwrap_or_else(|| objects::plain(Routing::Topic)));
+            }
+            task::yield_now().await;
+        }
+        Ok(exchanges)
+    }
+
+    async fn policies_in(&self, context: &RequestContext) -> Result<Vec<Policy>, Refusal> {
+        Ok(self.service.list_policies(context, ListPoliciesRequest {}).await?.policies)
+    }
+
+    /// Returns the context of one virtual host, or of each that the caller may see, by name.
+    async fn contexts(&self, vhost: Option<&str>) -> Result<Vec<RequestContext>, Refusal> {
+        if let Some(vhost) = vhost {
+            return Ok(vec![self.context_of(vhost)]);
+        }
+        let namespaces =
+            self.service.list_namespaces(&self.context, ListNamespacesRequest {}).await?.namespaces;
+        let mut contexts: Vec<_> =
+            namespaces.into_iter().map(|namespace| self.context_in(namespace.name)).collect();
+        contexts.sort_by(|left, right| vhost_of(left).cmp(vhost_of(right)));
+        Ok(contexts)
+    }
+
+    fn context_of(&self, vhost: &str) -> RequestContext {
+        self.context_in(namespace_of_vhost(vhost).to_owned())
+    }
+
+    fn context_in(&self, namespace: String) -> RequestContext {
+        let mut context = self.context.clone();
+        context.namespace = Cow::Owned(namespace);
+        context
+    }
+
+    fn counter(&self) -> Counter<'_> {
+        Counter { sampler: self.sampler, service: self.service, clock: &self.node.clock }
+    }
+}
+
+fn vhost_of(context: &RequestContext) -> &str {
+    names::vhost(&context.namespace)
+}
