@@ -7,7 +7,7 @@ mod queues;
 mod scrape;
 
 use std::{
-    net::{IpAddr, SocketAddr},
+    net::SocketAddr,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -57,13 +57,13 @@ impl HttpState {
             metrics: Metrics::default(),
             has_caught_up: Arc::default(),
             management: Arc::default(),
-            admits_guest: Arc::new(|address: IpAddr| address.to_canonical().is_loopback()),
+            admits_guest: Arc::new(|address: SocketAddr| address.ip().to_canonical().is_loopback()),
         }
     }
 
     /// Sets from which addresses `guest` may use the management API. Default: from loopback.
     #[must_use]
-    pub fn admitting_guests(self, from: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> Self {
+    pub fn admitting_guests(self, from: impl Fn(SocketAddr) -> bool + Send + Sync + 'static) -> Self {
         Self { admits_guest: Arc::new(from), ..self }
     }
 

@@ -6,11 +6,7 @@ mod objects;
 mod reads;
 mod refusal;
 
-use std::{
-    net::{IpAddr, SocketAddr},
-    sync::Arc,
-    time::Duration,
-};
+use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use axum::{
     extract::{ConnectInfo, Request, State},
@@ -39,7 +35,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 const LISTINGS_MAX: usize = 8;
 
 /// Decides by its address whether a client may call itself `guest`.
-pub(super) type GuestRule = Arc<dyn Fn(IpAddr) -> bool + Send + Sync>;
+pub(super) type GuestRule = Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>;
 
 /// What the requests to one node share.
 pub(super) struct Management {
@@ -114,7 +110,7 @@ async fn log_in(state: &HttpState, service: &Service, head: &Parts) -> Result<Re
         head.headers.get(AUTHORIZATION).map(|value| Credentials::from_authorization(value.as_bytes()));
     Ok(match credentials {
         Some(Ok(credentials @ Credentials::Password { .. })) => {
-            let admits_guest = remote_addr.is_some_and(|address| (state.admits_guest)(address.ip()));
+            let admits_guest = remote_addr.is_some_and(|address| (state.admits_guest)(address));
             service.log_in(context, credentials, admits_guest).await?
         }
         other => service.authenticate(context, other).await?,
