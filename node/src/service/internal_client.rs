@@ -1,6 +1,8 @@
 //! Calls that a shard makes on this node's own behalf: it moves dead letters, and deletes queues that have expired.
 
-use std::collections::BTreeMap;
+mod dead_letter_route;
+
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
@@ -9,6 +11,7 @@ use skein_proto::{
     node::{DeleteQueueRequest, Routed, SendRequest},
 };
 
+use self::dead_letter_route::RouteFollower;
 use super::{
     Error, Publishing, RequestContext, Service,
     filter::{self, Filter},
@@ -16,7 +19,10 @@ use super::{
 };
 use crate::{
     batch::{self, Fields},
-    shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
+    shard::{
+        DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
+        dead_letters::{Fate, RoutedLetters},
+    },
 };
 
 /// The most messages on their way to partitions at once.
@@ -42,6 +48,12 @@ impl InternalClient for Service {
             sent.map_err(|error| InternalClientError(error.to_string()))
         }
         .boxed()
+    }
+
+    fn route(&self, letters: RoutedLetters) -> BoxFuture<'static, Result<Vec<Fate>, InternalClientError>> {
+        RouteFollower { handles: Arc::clone(&self.handles), publishing: self.publishing.clone() }
+            .follow(letters)
+            .boxed()
     }
 
     fn filter(&self, kept: &[u8]) -> FilterPredicate {

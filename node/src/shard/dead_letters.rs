@@ -1,9 +1,11 @@
-//! Moves dead letters to their queue's dead-letter queue.
+//! Moves dead letters to their queue's dead-letter queue, or along its dead-letter route.
 //!
 //! The core keeps them, with a sequence each, until the leader says that they are in the other queue. If a leader fails
 //! in between, its successor publishes them again, and the other queue still takes each of them once. For that, all
 //! dead letters of a group come from one producer, whose id depends only on their origin. Each belongs to a part and
 //! has a place in it; both depend only on its sequence, whichever others are published with it.
+
+mod routed;
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -26,6 +28,8 @@ use tokio::{
     time::{self, Instant},
 };
 
+use self::routed::{Patience, Verdict};
+pub use super::internal_client::{Fate, RoutedLetters};
 // Former names. A type alias could neither be implemented nor used as a constructor.
 #[doc(hidden)]
 pub use super::internal_client::{InternalClient as Courier, InternalClientError as CourierError};
@@ -35,7 +39,7 @@ use super::{
 };
 use crate::{
     batch,
-    broker::{BlockSlice, Command, DeadLetter, DeadLetterReason},
+    broker::{BlockSlice, Command, DeadLetter, DeadLetterReason, DeadLetterRoute, QueueChange},
     dispatch::GroupKey,
     planted::{Bug, is_planted},
     raft::{ProposeError, Proposed, RaftGroup},
@@ -47,14 +51,14 @@ const RETRY_AFTER: Duration = Duration::from_millis(200);
 /// The most rounds at once, each of a different group: some may wait for a queue whose leader is gone.
 const ROUNDS_AT_ONCE: usize = 16;
 
-/// A round that takes longer is restarted, which stores nothing twice.
-const ROUND_WAIT_MAX: Duration = Duration::from_secs(5);
+/// If a step of a round takes longer, the round is restarted, which stores nothing twice.
+const STEP_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The most that [`origin`] adds to a message, in bytes: two names, four numbers, a reason, seven header names and what
 /// protobuf puts around them; and the headers from an earlier origin, each no longer than a name.
 const ORIGIN_BYTES_MAX: usize = 1_024 + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
 
-/// The largest dead letter. Its queue takes it whatever publishers may send now: a larger message may have been
+/// The largest dead letter below feature level 4. Its queue takes it whatever publishers may send now: a larger message may have been
 /// accepted before, and would hold up all later ones for ever.
 pub const DEAD_LETTER_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX_CEILING + ORIGIN_BYTES_MAX;
 
@@ -81,7 +85,7 @@ pub type Wants = FilterPredicate;
 /// Why a dead letter was not moved.
 #[derive(Debug, thiserror::Error)]
 enum MoveError {
-    #[error("no answer within {ROUND_WAIT_MAX:?}")]
+    #[error("no answer in time")]
     Late,
     #[error(transparent)]
     Body(#[from] BodyError),
@@ -98,6 +102,15 @@ struct Waiting {
     letters_max: usize,
     /// When the next round may begin: later after a failure.
     not_before: Instant,
+    /// Whether it waits only because the route leads nowhere for any of its letters. It may for a new one.
+    wakes_early: bool,
+    patience: Patience,
+}
+
+/// Where a queue's dead letters go.
+enum Destination {
+    Queue(String),
+    Route(DeadLetterRoute),
 }
 
 /// Dead letters of a group that belong to one part, with all that is needed to move them.
@@ -107,7 +120,9 @@ struct Round {
     from_queue: String,
     from_partition: Option<u32>,
     from_group: String,
-    to_queue: String,
+    to: Destination,
+    /// Whether the group has no dead letters behind these.
+    is_last: bool,
     /// The filter of the group; `None` if it wants every message.
     filter: Option<Arc<[u8]>>,
 }
@@ -134,37 +149,52 @@ pub(super) async fn run(
             busy.insert(next.key);
             let (group, bodies, client) = (&*group, &bodies, client.as_ref());
             moving.push(async move {
-                let moved = move_round(group, bodies, client, next.key, &round);
-                let moved = time::timeout(ROUND_WAIT_MAX, moved).await.unwrap_or(Err(MoveError::Late));
+                let moved = match &round.to {
+                    Destination::Queue(to) => move_round(group, bodies, client, next.key, &round, to).await,
+                    Destination::Route(route) => {
+                        route_round(group, bodies, client, &next, &round, route).await
+                    }
+                };
                 (moved, next, round)
             });
         }
         let due = waiting.iter().map(|waiting| waiting.not_before).min();
         tokio::select! {
             named = pending.recv() => match named {
-                Some(key) if busy.contains(&key) || waiting.iter().any(|waiting| waiting.key == key) => {}
-                Some(key) => waiting.push_back(Waiting::new(key)),
+                Some(key) if busy.contains(&key) => {}
+                Some(key) => match waiting.iter_mut().find(|waiting| waiting.key == key) {
+                    Some(known) if known.wakes_early => known.not_before = Instant::now(),
+                    Some(_) => {}
+                    None => waiting.push_back(Waiting::new(key)),
+                },
                 None => return,
             },
-            Some((moved, Waiting { key, letters_max, .. }, round)) = moving.next() => {
-                busy.remove(&key);
-                waiting.push_back(Waiting::after(key, letters_max, &round, moved));
+            Some((moved, before, round)) = moving.next() => {
+                busy.remove(&before.key);
+                waiting.push_back(before.after(&round, moved));
             }
             () = time::sleep_until(due.unwrap_or(now)), if due.is_some() && moving.len() < ROUNDS_AT_ONCE => {}
         }
     }
 }
 
+/// Returns how long storing dead letters of this size may take: a second more for each MiB.
+pub(crate) fn send_wait_max(bytes: usize) -> Duration {
+    STEP_WAIT_MAX + Duration::from_secs((bytes >> 20) as u64)
+}
+
 impl Waiting {
     fn new(key: GroupKey) -> Self {
-        Self { key, letters_max: PART_LETTERS as usize, not_before: Instant::now() }
+        let (letters_max, patience) = (PART_LETTERS as usize, Patience::default());
+        Self { key, letters_max, not_before: Instant::now(), wakes_early: false, patience }
     }
 
     /// Returns the entry for a group's next round, after one has ended.
-    fn after(key: GroupKey, letters_max: usize, round: &Round, moved: Result<(), MoveError>) -> Self {
+    fn after(mut self, round: &Round, moved: Result<Verdict, MoveError>) -> Self {
         let now = Instant::now();
-        let (letters_max, not_before) = match moved {
-            Ok(()) => (letters_max * 2, now),
+        self.wakes_early = moved.as_ref().is_ok_and(|verdict| round.is_last && !verdict.met_full_queue);
+        let (letters_max, pause) = match moved {
+            Ok(verdict) => (self.letters_max * 2, self.patience.after(&verdict, now)),
             Err(error) => {
                 tracing::warn!(
                     namespace = names::namespace(&round.from_queue),
@@ -172,14 +202,17 @@ impl Waiting {
                     group = round.from_group,
                     letters = round.letters.len(),
                     offset = %round.letters[0].0.offset,
-                    to = names::local(&round.to_queue),
+                    to = match &round.to {
+                        Destination::Queue(queue) => names::local(queue),
+                        Destination::Route(route) => route.topic.as_str(),
+                    },
                     %error,
                     "dead letters could not be moved; trying again"
                 );
-                (round.letters.len() / 2, now + RETRY_AFTER)
+                (round.letters.len() / 2, RETRY_AFTER)
             }
         };
-        Self { key, letters_max: letters_max.clamp(1, PART_LETTERS as usize), not_before }
+        Self { letters_max: letters_max.clamp(1, PART_LETTERS as usize), not_before: now + pause, ..self }
     }
 }
 
@@ -196,79 +229,160 @@ fn next_round(group: &RaftGroup, key: GroupKey, letters_max: usize) -> Option<Ro
             return None;
         }
         let partition = partitions::parse(queue.name()).filter(|_| queue.settings().partitions > 0);
+        let to = match &queue.settings().dead_letter_route {
+            Some(route) => Destination::Route(route.clone()),
+            None => Destination::Queue(queue.settings().dead_letter_queue.clone()?),
+        };
         Some(Round {
+            is_last: letters.len() as u64 == group.dead_letter_count(),
             letters,
             from_queue: partition.map_or(queue.name(), |(whole, _)| whole).to_owned(),
             from_partition: partition.map(|(_, number)| number),
             from_group: group.name().to_owned(),
-            to_queue: queue.settings().dead_letter_queue.clone()?,
+            to,
             filter: group.filter().cloned(),
         })
     })
 }
 
+/// Moves dead letters to a dead-letter queue.
 async fn move_round(
     group: &RaftGroup,
     bodies: &Bodies,
     client: &dyn InternalClient,
     key: GroupKey,
     round: &Round,
-) -> Result<(), MoveError> {
-    let (messages, up_to) = read_round(bodies, client, key.queue, round).await?;
+    to_queue: &str,
+) -> Result<Verdict, MoveError> {
+    let read = read_round(bodies, client, key.queue, round, |letter, message| {
+        let batch = with_origin(round, letter, message);
+        (batch.len(), batch)
+    });
+    let read = within(STEP_WAIT_MAX, read).await?;
+    let up_to = read.last().expect("a round has a letter").0;
+    let messages: Vec<_> =
+        read.into_iter().filter_map(|(sequence, batch)| Some((place_of(sequence), batch?))).collect();
     if !messages.is_empty() {
-        let part = part_of(up_to);
-        let letters = DeadLetterBatch { producer: producer(key), part, messages };
+        let wait_max = send_wait_max(messages.iter().map(|(_, batch)| batch.len()).sum());
+        let letters = DeadLetterBatch { producer: producer(key), part: part_of(up_to), messages };
         if is_planted(Bug::DeadLetterDoubled) {
             let somebody_else =
                 DeadLetterBatch { producer: ProducerId::mixed([producer(key).get()]), ..letters.clone() };
-            client.publish(round.to_queue.clone(), somebody_else).await?;
+            within(wait_max, client.publish(to_queue.to_owned(), somebody_else)).await?;
         }
-        client.publish(round.to_queue.clone(), letters).await?;
+        within(wait_max, client.publish(to_queue.to_owned(), letters)).await?;
     }
-    let GroupKey { queue, group: group_id } = key;
-    group.propose(Proposed::shard(&Command::DeadLettersMoved { queue, group: group_id, up_to })).await?;
-    Ok(())
+    let moved = Command::DeadLettersMoved { queue: key.queue, group: key.group, up_to };
+    within(STEP_WAIT_MAX, group.propose(Proposed::shard(&moved))).await?;
+    Ok(Verdict { up_to: Some(up_to), is_progress: true, ..Verdict::default() })
 }
 
-/// Returns the messages to publish, with their places, and the last dead letter that is done once they are published.
-async fn read_round(
+/// Moves dead letters along a route.
+async fn route_round(
+    group: &RaftGroup,
+    bodies: &Bodies,
+    client: &dyn InternalClient,
+    waiting: &Waiting,
+    round: &Round,
+    route: &DeadLetterRoute,
+) -> Result<Verdict, MoveError> {
+    let key = waiting.key;
+    let read = read_round(bodies, client, key.queue, round, |letter, message| {
+        let message = for_route(round, route, letter, message);
+        (message.encoded_len(), message)
+    });
+    let read = within(STEP_WAIT_MAX, read).await?;
+    let is_last = round.is_last && read.len() == round.letters.len();
+    let is_wanted: Vec<_> = read.iter().map(|(sequence, message)| (*sequence, message.is_some())).collect();
+    let letters = RoutedLetters {
+        namespace: names::split(&round.from_queue).0.to_owned(),
+        topic: route.topic.clone(),
+        producer: producer(key),
+        part: part_of(round.letters[0].0.sequence),
+        messages: read.into_iter().filter_map(|(sequence, it)| Some((place_of(sequence), it?))).collect(),
+    };
+    // The client bounds the wait for each queue; there may be thousands.
+    let mut fates = client.route(letters).await?.into_iter();
+    let fate_of = |(sequence, is_wanted)| (sequence, if is_wanted { fates.next() } else { None });
+    let fates: Vec<_> = is_wanted.into_iter().map(fate_of).collect();
+    let mut verdict = waiting.patience.judge(&fates, route.hold_unroutable, is_last, Instant::now());
+    if let Some(up_to) = verdict.up_to {
+        let (unroutable, postponed) =
+            (std::mem::take(&mut verdict.dropped), std::mem::take(&mut verdict.postponed));
+        let change = QueueChange::DeadLettersRouted { group: key.group, up_to, unroutable, postponed };
+        let routed = Proposed::shard(&Command::Change { queue: key.queue, change });
+        within(STEP_WAIT_MAX, group.propose(routed)).await?;
+    }
+    Ok(verdict)
+}
+
+async fn within<T, E: Into<MoveError>>(
+    wait_max: Duration,
+    step: impl Future<Output = Result<T, E>>,
+) -> Result<T, MoveError> {
+    time::timeout(wait_max, step).await.map_err(|_| MoveError::Late)?.map_err(Into::into)
+}
+
+/// Reads the first letters of a round, at least one, and returns each with what `prepare` makes of its message, which
+/// also tells the size of that. A letter that the group does not want has nothing.
+async fn read_round<T>(
     bodies: &Bodies,
     client: &dyn InternalClient,
     queue: QueueId,
     round: &Round,
-) -> Result<(Vec<(u32, Bytes)>, Sequence), MoveError> {
+    prepare: impl Fn(&DeadLetter, &Bytes) -> (usize, T),
+) -> Result<Vec<(Sequence, Option<T>)>, MoveError> {
     let mut reader = bodies.reader();
     let matches = round.filter.as_ref().map(|filter| client.filter(filter));
-    let mut messages = Vec::new();
+    let mut read = Vec::new();
     let mut bytes = 0;
-    let mut up_to = None;
     for (letter, slice) in &round.letters {
         let message = match reader.read(queue, slice).await {
             Ok(batch) => Some(batch::messages(&batch).next().unwrap_or_default()),
             Err(_) if bodies.is_lost(slice.index) => None,
+            Err(error) if read.is_empty() => return Err(error.into()),
             // The dead letters before it need not wait for it.
-            Err(error) => match up_to {
-                Some(up_to) => return Ok((messages, up_to)),
-                None => return Err(error.into()),
-            },
+            Err(_) => break,
         };
         // What the group does not want is dropped without a trace, as its delivery would have been skipped. Whether it
         // wants what nobody can read is not known.
         let is_wanted = |message: &Bytes| matches.as_ref().is_none_or(|matches| matches(message));
-        if message.as_ref().is_none_or(is_wanted) {
-            let message = message.unwrap_or_else(damaged);
-            let batch = batch::single(&message, &origin(round, letter, batch::Fields::of(&message)));
-            bytes += batch.len();
-            if bytes > ROUND_BYTES_MAX
-                && let Some(up_to) = up_to
-            {
-                return Ok((messages, up_to));
-            }
-            messages.push((place_of(letter.sequence), batch));
+        if !message.as_ref().is_none_or(is_wanted) {
+            read.push((letter.sequence, None));
+            continue;
         }
-        up_to = Some(letter.sequence);
+        let (prepared_bytes, prepared) = prepare(letter, &message.unwrap_or_else(damaged));
+        bytes += prepared_bytes;
+        if bytes > ROUND_BYTES_MAX && !read.is_empty() {
+            break;
+        }
+        read.push((letter.sequence, Some(prepared)));
+        if bytes > ROUND_BYTES_MAX {
+            break;
+        }
     }
-    Ok((messages, up_to.expect("a round has a letter")))
+    Ok(read)
+}
+
+/// Returns a dead letter for a dead-letter queue, as a batch.
+fn with_origin(round: &Round, letter: &DeadLetter, message: &[u8]) -> Bytes {
+    batch::single(message, &origin(round, letter, batch::Fields::of(message)))
+}
+
+/// Returns a dead letter for a route. It is encoded anew, or it would grow with every turn of a retry loop.
+fn for_route(round: &Round, route: &DeadLetterRoute, letter: &DeadLetter, encoded: &Bytes) -> Message {
+    let mut message = Message::decode(encoded.clone())
+        .or_else(|_| Message::decode(&batch::without_later_fields(encoded)[..]))
+        .unwrap_or_else(|_| Message::decode(damaged()).expect("it was just encoded"));
+    let queue = names::local(&round.from_queue);
+    skein_amqp::dead_letter::record_death(&mut message, queue, reason_of(letter), letter.given_up.at_ms);
+    message.merge(&origin(round, letter, batch::Fields::of(encoded))[..]).expect("it was just encoded");
+    message.topic.clone_from(&route.topic);
+    if let Some(key) = &route.key {
+        message.key = key.clone();
+        message.extra_keys.clear();
+    }
+    message
 }
 
 /// Returns what is moved in the place of a message that no replica can read any more: it must not vanish without a
@@ -283,18 +397,12 @@ fn damaged() -> Bytes {
 /// over, and must not count in the dead-letter queue.
 fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec<u8> {
     let given_up = letter.given_up;
-    let reason = match given_up.reason {
-        DeadLetterReason::MaxDeliveries => dead_letter::REASON_MAX_DELIVERIES,
-        DeadLetterReason::Expired => dead_letter::REASON_EXPIRED,
-        DeadLetterReason::Overflow => dead_letter::REASON_OVERFLOW,
-        DeadLetterReason::Rejected => dead_letter::REASON_REJECTED,
-    };
     let headers = [
         (dead_letter::HEADER_QUEUE, names::local(&round.from_queue).to_owned()),
         (dead_letter::HEADER_GROUP, round.from_group.clone()),
         (dead_letter::HEADER_OFFSET, letter.offset.to_string()),
         (dead_letter::HEADER_ATTEMPTS, given_up.attempts.to_string()),
-        (dead_letter::HEADER_REASON, reason.to_owned()),
+        (dead_letter::HEADER_REASON, reason_of(letter).to_owned()),
         (dead_letter::HEADER_TIME, given_up.at_ms.to_string()),
     ];
     // A partition number that the message has from before, of another queue, is no longer true. A header cannot be
@@ -309,6 +417,15 @@ fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec
     origin.extend(NO_TIMES);
     assert!(origin.len() <= ORIGIN_BYTES_MAX, "names are shorter than NAME_BYTES_MAX");
     origin
+}
+
+const fn reason_of(letter: &DeadLetter) -> &'static str {
+    match letter.given_up.reason {
+        DeadLetterReason::MaxDeliveries => dead_letter::REASON_MAX_DELIVERIES,
+        DeadLetterReason::Expired => dead_letter::REASON_EXPIRED,
+        DeadLetterReason::Overflow => dead_letter::REASON_OVERFLOW,
+        DeadLetterReason::Rejected => dead_letter::REASON_REJECTED,
+    }
 }
 
 /// Returns headers that say where a message first came from, if it was a dead letter before and has no such headers.
@@ -389,13 +506,16 @@ mod tests {
             from_queue: "orders".to_owned(),
             from_partition: None,
             from_group: "mail".to_owned(),
-            to_queue: "dead".to_owned(),
+            to: Destination::Queue("dead".to_owned()),
+            is_last: true,
             filter: Some(Arc::new([1])),
         };
         let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()));
-        let (messages, up_to) = read_round(&bodies, &Unwilling, QUEUE, &round).await.unwrap();
-        assert_eq!((messages.len(), up_to), (1, Sequence::FIRST));
-        let message = batch::messages(&messages[0].1).next().unwrap();
+        let read = read_round(&bodies, &Unwilling, QUEUE, &round, |letter, message| {
+            (message.len(), with_origin(&round, letter, message))
+        });
+        let [(Sequence::FIRST, Some(batch))] = &read.await.unwrap()[..] else { panic!("no letter") };
+        let message = batch::messages(batch).next().unwrap();
         let header = |name| batch::Fields::of(&message).header(name).map(<[u8]>::to_vec);
         assert_eq!(header(dead_letter::HEADER_DAMAGED), Some(b"true".to_vec()));
         assert_eq!(header(dead_letter::HEADER_QUEUE), Some(b"orders".to_vec()));

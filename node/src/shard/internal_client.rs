@@ -2,7 +2,10 @@
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
-use skein_proto::ids::{ProducerId, QueueId, Sequence};
+use skein_proto::{
+    broker::Message,
+    ids::{ProducerId, QueueId, Sequence},
+};
 
 /// The node's own client: reaches queues wherever their leaders are. The layer above implements it.
 pub trait InternalClient: Send + Sync + 'static {
@@ -12,6 +15,14 @@ pub trait InternalClient: Send + Sync + 'static {
         queue: String,
         letters: DeadLetterBatch,
     ) -> BoxFuture<'static, Result<(), InternalClientError>>;
+
+    /// Publishes messages to the queues that a dead-letter route leads to: to each once, however often this is called
+    /// for it. Returns what has become of each message.
+    fn route(&self, _letters: RoutedLetters) -> BoxFuture<'static, Result<Vec<Fate>, InternalClientError>> {
+        Box::pin(async {
+            Err(InternalClientError("this client cannot follow dead-letter routes".to_owned()))
+        })
+    }
 
     /// Compiles a group's stored filter.
     fn filter(&self, kept: &[u8]) -> FilterPredicate;
@@ -40,4 +51,36 @@ pub struct DeadLetterBatch {
     pub part: Sequence,
     /// Each message as a batch, with its place in that part. Places rise.
     pub messages: Vec<(u32, Bytes)>,
+}
+
+/// Dead letters that take a route together.
+#[derive(Debug, Clone)]
+pub struct RoutedLetters {
+    /// The namespace of their queue.
+    pub namespace: String,
+    /// The local name of the topic; empty for the queues that their keys name.
+    pub topic: String,
+    /// The producer that publishes them, the same under every leader.
+    pub producer: ProducerId,
+    /// The part of the producer's messages that they belong to.
+    pub part: Sequence,
+    /// Each message, with its place in that part. Places rise.
+    pub messages: Vec<(u32, Message)>,
+}
+
+/// What has become of a dead letter on its route.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fate {
+    /// All queues that want it have stored it.
+    Stored,
+    /// Some have, and the others are full.
+    PartlyStored,
+    /// All are full.
+    Refused,
+    /// No queue wants it.
+    Unroutable,
+    /// The topic does not exist.
+    NoTopic,
+    /// It has died in all queues that want it, and no consumer has rejected it since.
+    Cycle,
 }
