@@ -61,7 +61,8 @@ impl Serving<'_> {
             open_to_clients(service, handles, has_joined, slot, health).await;
         });
         log_started(owner.node(), config);
-        http.with_metrics(metrics)
+        let guest = config.amqp.guest;
+        http.with_metrics(metrics).admitting_guests(move |address| guest.admits(address))
     }
 }
 

@@ -7,7 +7,11 @@ use std::{
 };
 
 use bytes::Bytes;
-use skein_amqp::{AMQPClass, Ack, Exception, Published};
+use skein_amqp::{
+    AMQPClass, Ack, Exception, Published,
+    protocol::{basic, exchange, queue},
+    types::{AMQPValue, FieldTable},
+};
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::meter::{Charge, Meter};
@@ -15,8 +19,9 @@ use super::meter::{Charge, Meter};
 /// The cost of a request besides its bytes.
 const REQUEST_OVERHEAD_BYTES: usize = size_of::<Request>();
 
-/// The cost of a table of arguments. It is not measured, so this is near the most that one can have on the wire.
-const TABLE_BYTES: usize = 64 << 10;
+/// The cost of a decoded table that is not empty, and of each value in it, besides their texts.
+const TABLE_OVERHEAD_BYTES: usize = 640;
+const VALUE_OVERHEAD_BYTES: usize = 128;
 
 /// A smaller message that has to wait is copied: it would keep all of its read in memory.
 const COPY_BELOW_BYTES: usize = 4 << 10;
@@ -123,8 +128,6 @@ impl State {
 impl Request {
     /// Estimates the memory that it holds.
     fn bytes(&self) -> usize {
-        use skein_amqp::protocol::{basic, exchange, queue};
-
         let table = match self {
             Self::Publish(Published { exchange, routing_key, properties, body, .. }, _) => {
                 return exchange.len() + routing_key.len() + properties.len() + body.len();
@@ -144,6 +147,23 @@ impl Request {
             ) => arguments,
             Self::Method(_) | Self::Ack(_) | Self::Refused(_) => return 0,
         };
-        if table.inner().is_empty() { 0 } else { TABLE_BYTES }
+        table_bytes(table)
     }
+}
+
+/// The decoder has bounded the depth.
+fn table_bytes(table: &FieldTable) -> usize {
+    let entries: usize = table.into_iter().map(|(name, value)| name.len() + value_bytes(value)).sum();
+    if entries == 0 { 0 } else { TABLE_OVERHEAD_BYTES + entries }
+}
+
+fn value_bytes(value: &AMQPValue) -> usize {
+    let inner = match value {
+        AMQPValue::LongString(text) => text.len(),
+        AMQPValue::ByteArray(bytes) => bytes.len(),
+        AMQPValue::FieldArray(array) => array.into_iter().map(value_bytes).sum(),
+        AMQPValue::FieldTable(table) => table_bytes(table),
+        _ => 0,
+    };
+    VALUE_OVERHEAD_BYTES + inner
 }

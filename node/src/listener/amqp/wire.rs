@@ -1,6 +1,7 @@
 //! The socket of a connection, with the bytes that were read and not decoded, or taken and not written.
 
 use std::{
+    future::poll_fn,
     io,
     mem::MaybeUninit,
     pin::Pin,
@@ -8,8 +9,12 @@ use std::{
 };
 
 use bytes::{Buf as _, Bytes, BytesMut};
+use futures::FutureExt as _;
 use skein_amqp::{BadFrame, Frame};
-use tokio::io::{AsyncRead as _, AsyncWrite as _, ReadBuf};
+use tokio::{
+    io::{AsyncRead as _, AsyncWrite as _, ReadBuf},
+    task::unconstrained,
+};
 
 use super::output::Output;
 use crate::env::net::Socket;
@@ -76,6 +81,12 @@ impl Wire {
     /// Writes as much of the output as the socket takes, and returns how much that was. The task is woken when there is
     /// more to do.
     pub(super) fn write(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
+        // Channels that use up the task's budget in every turn would otherwise keep confirms and heartbeats back.
+        let write = unconstrained(poll_fn(|_| Poll::Ready(self.write_gathered(cx))));
+        write.now_or_never().expect("it is ready at once")
+    }
+
+    fn write_gathered(&mut self, cx: &mut Context<'_>) -> io::Result<usize> {
         let mut written = 0;
         loop {
             if self.writing.is_empty() {
