@@ -5,6 +5,7 @@
 //! bytes were valid, so that seeds can be told from noise. An input with several parts has them one after another, each
 //! preceded by its length.
 
+mod amqp;
 #[cfg(test)]
 mod replay;
 
@@ -63,6 +64,11 @@ pub fn entry(bytes: &[u8]) -> bool {
         return payloads.iter().all(|batch| messages(batch));
     }
     raft::fuzz::entries(shard_of(shard), payloads)
+}
+
+/// Decodes what an AMQP client sends, and takes its messages to a consumer.
+pub fn amqp(bytes: &[u8]) -> bool {
+    amqp::frames(bytes)
 }
 
 /// Checks that every accepted batch can also be decoded and cut.

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{LENGTH_BYTES, checkpoint, entry, record, segment, snapshot};
+use super::{LENGTH_BYTES, amqp, checkpoint, entry, record, segment, snapshot};
 use crate::{log, peer, raft};
 use skein_proto::ids::ShardId;
 
@@ -78,6 +78,14 @@ fn entries() {
         of("messages", vec![], messages()),
     ];
     replay("entry", entry, &seeds);
+}
+
+#[test]
+fn amqp_frames() {
+    // AMQP's encoding does not change, so the files are the seeds.
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/amqp");
+    let seeds = ["publish", "methods"].map(|name| (name.to_owned(), fs::read(corpus.join(name)).unwrap()));
+    replay("amqp", amqp, &seeds);
 }
 
 /// Returns batches of messages, as clients encode them.
