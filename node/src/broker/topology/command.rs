@@ -7,6 +7,7 @@ use crate::broker::Settings;
 
 /// A change of what applications have declared.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "no larger than the other commands of the catalog")]
 pub enum TopologyCommand {
     /// Creates a queue, even if a topic has its name. It has the outcomes of `CatalogCommand::CreateQueue`, and no
     /// [`TopologyOutcome`].
