@@ -36,7 +36,7 @@ pub(super) struct QueueRef {
 
 /// What messages are published to.
 pub(super) enum Destination {
-    Queue(QueueRef),
+    Queue,
     Topic,
 }
 
@@ -154,7 +154,7 @@ impl Resolver {
             if catalog.means_topic(name) {
                 return Some(Destination::Topic);
             }
-            catalog.queue(name).map(|queue| Destination::Queue(QueueRef::new(name, queue)))
+            catalog.queue(name).map(|_| Destination::Queue)
         })
     }
 

@@ -188,7 +188,7 @@ impl Publishes {
         }
     }
 
-    /// A full queue drops silently what is published without confirms, as its declaration asks. No other loss is silent.
+    /// Without confirms, a full queue drops messages silently, as it was declared to. No other loss is silent.
     fn answer(&mut self, Finished { last_number, refusals, .. }: Finished) -> Result<(), Exception> {
         let close = |error: &Arc<Error>| refusal(error, &self.context, Subject::None);
         let mut errors = refusals.iter().map(|refusal| &refusal.error);

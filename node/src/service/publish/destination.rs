@@ -94,7 +94,8 @@ impl Wanted {
             return Ok(());
         }
         Box::pin(resolver.catch_up_catalog()).await;
-        let message = "partial, to_topic and queue_id need feature level 4; upgrade every node, and see skein cluster status";
+        let message = "partial, to_topic and queue_id need feature level 4; upgrade every node, and see \
+                       skein cluster status";
         let too_low = || Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message);
         has_level().then_some(()).ok_or_else(too_low)
     }

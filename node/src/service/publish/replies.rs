@@ -52,6 +52,9 @@ pub(super) struct ReplyAddress {
     name: Arc<str>,
 }
 
+/// Replies, with the qualified name of their address.
+type Addressed = (Arc<str>, Run);
+
 /// The direct replies of one node.
 pub(super) struct Replies {
     handles: Arc<NodeHandles>,
@@ -61,7 +64,7 @@ pub(super) struct Replies {
     mailboxes: Mutex<BTreeMap<Arc<str>, Arc<Mutex<Unread>>>>,
     unread: Arc<Budget>,
     /// What waits for the call that is under way to a node. Its publishers' windows bound it.
-    outgoing: Mutex<BTreeMap<NodeId, VecDeque<(Arc<str>, Run)>>>,
+    outgoing: Mutex<BTreeMap<NodeId, VecDeque<Addressed>>>,
 }
 
 /// Receives the replies to one address, until it is dropped.
@@ -201,7 +204,7 @@ impl Replies {
         }
     }
 
-    fn next_runs(&self, node: NodeId) -> Option<Vec<(Arc<str>, Run)>> {
+    fn next_runs(&self, node: NodeId) -> Option<Vec<Addressed>> {
         let mut outgoing = lock(&self.outgoing);
         let waiting = outgoing.get_mut(&node)?;
         if waiting.is_empty() {
@@ -286,7 +289,7 @@ impl Drop for ReplyMailbox {
     }
 }
 
-fn request_for(runs: &[(Arc<str>, Run)]) -> SendRequest {
+fn request_for(runs: &[Addressed]) -> SendRequest {
     let mut batches =
         runs.iter().map(|(name, run)| QueueBatch { queue: name.to_string(), batch: run.bytes.clone() });
     let QueueBatch { queue, batch } = batches.next().unwrap_or_default();
