@@ -26,8 +26,8 @@ pub async fn connect_to(url: &str) -> Result<Connection> {
         .context("cannot connect by AMQP")
 }
 
-/// Returns a local address whose connections reach `node` by TLS, since the client is built without. It lasts as long as
-/// `tasks`.
+/// Returns a local address whose connections reach `node` by TLS, since the client is built without. It lasts as
+/// long as `tasks`.
 ///
 /// # Errors
 /// When no port is free.

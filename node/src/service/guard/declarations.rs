@@ -54,8 +54,8 @@ rules! {
         |declare| declare.declaration.as_ref().map(|_| format!("name: {:?}", declare.name));
     node::RemoveTopicRequest: |remove| vec![Use::Topic(&[Configure], &mut remove.name)],
         |remove| Some(format!("{remove:?}"));
-    node::DeclareBindingRequest: |bind| ends(bind.binding.as_mut()), |bind| bind.binding.as_ref().map(describe);
-    node::RemoveBindingRequest: |bind| ends(bind.binding.as_mut()), |bind| bind.binding.as_ref().map(describe);
+    node::DeclareBindingRequest: |bind| ends(&mut bind.binding), |bind| bind.binding.as_ref().map(describe);
+    node::RemoveBindingRequest: |bind| ends(&mut bind.binding), |bind| bind.binding.as_ref().map(describe);
     node::ListBindingsRequest: |list| listed(list);
 
     node::SetPolicyRequest: |set| policy(set.policy.as_mut().map(|policy| &mut policy.name)),
@@ -95,7 +95,7 @@ fn declared_topic(declare: &mut node::DeclareTopicRequest) -> Vec<Use<'_>> {
     vec![Use::Topic(&[Configure, Consume], &mut declare.name), Use::Other(onward)]
 }
 
-fn ends(binding: Option<&mut DeclaredBinding>) -> Vec<Use<'_>> {
+fn ends(binding: &mut Option<DeclaredBinding>) -> Vec<Use<'_>> {
     let Some(DeclaredBinding { source, destination, to_topic, .. }) = binding else {
         return vec![Use::Other(Need::Namespace)];
     };

@@ -74,11 +74,11 @@ rules! {
 
     CreateQueueRequest changes |create| {
         let neighbour = optional(&[Describe], &mut create.colocated_with);
-        configured(&mut create.name, create.settings.as_mut(), |_| true).chain(neighbour)
+        configured(&mut create.name, &mut create.settings, |_| true).chain(neighbour)
     };
     UpdateQueueRequest changes |update| {
         let is_set = |name: &str| update.update_fields.iter().any(|field| field == name);
-        configured(&mut update.name, update.settings.as_mut(), is_set)
+        configured(&mut update.name, &mut update.settings, is_set)
     };
     DeleteQueueRequest changes |delete| [Use::Queue(&[Configure], &mut delete.name)];
     PurgeQueueRequest changes |purge| [Use::Queue(&[Configure], &mut purge.name)];
@@ -196,7 +196,7 @@ impl Rule for node::EnrollNodeRequest {
 /// A dead-letter queue or route takes messages out of one queue and puts them into others.
 fn configured<'a>(
     queue: &'a mut String,
-    settings: Option<&'a mut QueueSettings>,
+    settings: &'a mut Option<QueueSettings>,
     is_set: impl Fn(&str) -> bool,
 ) -> std::vec::IntoIter<Use<'a>> {
     let mut uses = Vec::new();
