@@ -221,7 +221,7 @@ async fn left(
             Some(Inbound::Credit(changed)) => subscribe.credit = Some(changed),
             Some(Inbound::Leave(_)) => return,
             Some(Inbound::Cancel(_)) => {
-                (subscribe.polls, subscribe.exclusive, answer.cancelled) = (true, false, true)
+                (subscribe.polls, subscribe.exclusive, answer.cancelled) = (true, false, true);
             }
             Some(Inbound::Poll(_)) => answer.polled = Some(Polled::default()),
             _ => {}

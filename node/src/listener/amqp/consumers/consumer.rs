@@ -71,10 +71,6 @@ impl Consumer {
         }
     }
 
-    pub(super) fn queue(&self) -> &str {
-        &self.terms.subscribe.queue
-    }
-
     /// Subscribes to the next partition, or to the queue if it has none.
     pub(super) fn subscribe(&mut self, context: &ChannelContext, channel_allowance: u64) -> Feed {
         let (mut subscribe, partition) = (self.terms.subscribe.clone(), self.subscriptions.len());

@@ -208,7 +208,7 @@ impl Subscription {
         self.unacked_count = self.unacked_count.saturating_sub(offsets.count);
         match self.unsent.last_mut() {
             Some((last, last_how)) if *last_how == how && last.end() == offsets.first => {
-                last.count += offsets.count
+                last.count += offsets.count;
             }
             _ => self.unsent.push((offsets, how)),
         }
