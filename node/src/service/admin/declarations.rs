@@ -25,7 +25,11 @@ use skein_proto::{
     },
 };
 
-use self::{catalog_calls::CatalogCalls, exclusive::ExclusiveQueues, shard_calls::ShardCalls};
+use self::{
+    catalog_calls::CatalogCalls,
+    exclusive::ExclusiveQueues,
+    shard_calls::{ShardCalls, request},
+};
 pub(super) use self::{
     effective::with_policy,
     queue_arguments::{QueueType, check_policy_value},
@@ -57,13 +61,13 @@ struct Found(Vec<(QueueRef, UseQueueResponse)>);
 
 impl QueueDeclarations {
     pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
-        let catalog = CatalogCalls::new(handles, router);
+        let (catalog, shards) = (CatalogCalls::new(handles, router), ShardCalls::new(handles, router));
         Self {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
-            shards: ShardCalls::new(handles, router),
-            exclusive: ExclusiveQueues::new(handles, &catalog),
+            exclusive: ExclusiveQueues::new(handles, &catalog, &shards),
             catalog,
+            shards,
         }
     }
 
@@ -333,8 +337,4 @@ impl Service {
         let catalog = self.handles.groups.catalog().replica();
         catalog.with_catalog(|catalog| catalog.queue(queue)?.settings.declaration.clone())
     }
-}
-
-fn request(action: QueueUse) -> UseQueueRequest {
-    UseQueueRequest { action: action.into(), ..UseQueueRequest::default() }
 }

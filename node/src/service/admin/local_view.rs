@@ -45,12 +45,10 @@ impl LocalView {
             for group in &mut counts.groups {
                 if let Ok(id) = self.shards.find_group(queue, &group.name) {
                     let key = GroupKey { queue: queue.id, group: id };
-                    let (GroupCounts { leased_messages, delayed_messages, consumers, .. }, ready, delivered) = tokio::join!(
-                        delivery.counts(key),
-                        delivery.ready_messages(key),
-                        delivery.delivered_total(key)
-                    );
-                    (group.ready_messages, group.delivered_total) = (ready, delivered);
+                    let GroupCounts { leased_messages, delayed_messages, consumers, .. } =
+                        delivery.counts(key).await;
+                    (group.ready_messages, group.delivered_total) =
+                        tokio::join!(delivery.ready_messages(key), delivery.delivered_total(key));
                     group.leased_messages = leased_messages;
                     group.delayed_messages = delayed_messages;
                     group.consumers = consumers;

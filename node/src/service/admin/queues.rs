@@ -259,7 +259,8 @@ impl QueueAdmin {
         let command = CatalogCommand::DeleteQueue { name: request.name.clone(), queue };
         match self.catalog.propose(&command).await? {
             CatalogOutcome::Deleted { .. } => {
-                if was_bound {
+                // Every node routes to a declared queue, through the default exchange.
+                if was_bound || parts.iter().any(|part| part.settings.declaration.is_some()) {
                     self.catalog.propagate().await;
                 }
                 // A queue of the same name may be created next, in another shard. Until this one is closed, publishers

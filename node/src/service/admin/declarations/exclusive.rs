@@ -9,13 +9,22 @@ use std::{
     time::Duration,
 };
 
+use futures::future;
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time::{self, Instant};
 
-use super::{catalog_calls::CatalogCalls, connections::OwningConnections, refusals};
+use super::{
+    catalog_calls::CatalogCalls,
+    connections::OwningConnections,
+    refusals,
+    shard_calls::{ShardCalls, request},
+};
 use crate::{
     broker::{Catalog, ConnectionId, Settings},
-    peer::{PeerHealth, forward::QueueToDelete},
+    peer::{
+        PeerHealth,
+        forward::{QueueToDelete, QueueUse},
+    },
     service::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef},
 };
 
@@ -29,6 +38,10 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 /// How long one round of deleting may take. The next one goes on.
 const ROUND_MAX: Duration = Duration::from_secs(5);
 
+/// How long the queues that have a dead-letter route may take to retire, and how many do so at a time.
+const RETIRE_WAIT_MAX: Duration = Duration::from_secs(2);
+const RETIRING_MAX: usize = 256;
+
 /// How long a node has to accept a connection, and to answer on it, before it counts as dead.
 const PROBE_MAX: Duration = Duration::from_secs(1);
 
@@ -41,13 +54,14 @@ const VERDICT_WAIT_UNREACHABLE: Duration = Duration::from_secs(5);
 pub(super) struct ExclusiveQueues {
     handles: Arc<NodeHandles>,
     catalog: CatalogCalls,
+    shards: ShardCalls,
     connections: Arc<OwningConnections>,
 }
 
 impl ExclusiveQueues {
-    pub(super) fn new(handles: &Arc<NodeHandles>, catalog: &CatalogCalls) -> Self {
+    pub(super) fn new(handles: &Arc<NodeHandles>, catalog: &CatalogCalls, shards: &ShardCalls) -> Self {
         let connections = OwningConnections::new(handles.node, handles.connections.env().random().u64());
-        Self { handles: Arc::clone(handles), catalog: catalog.clone(), connections }
+        Self { handles: Arc::clone(handles), catalog: catalog.clone(), shards: shards.clone(), connections }
     }
 
     /// Returns the id under which the caller's connection owns queues.
@@ -93,9 +107,7 @@ impl ExclusiveQueues {
             catalog.exclusive_queues(connection..=connection).map(|(_, queue)| queue).collect()
         });
         let context = RequestContext::internal();
-        if let Err(error) =
-            retry::across_leaders(&self.handles, &context, || self.catalog.delete(&queues)).await
-        {
+        if let Err(error) = retry::across_leaders(&self.handles, &context, || self.delete(&queues)).await {
             tracing::debug!(%error, "the exclusive queues of a connection are not deleted yet");
         }
     }
@@ -142,7 +154,7 @@ impl ExclusiveQueues {
             |owner: &ConnectionId| lost.contains(&owner.node) || self.connections.has_ended(*owner);
         let ended = owned.into_iter().filter(|(owner, _)| has_ended(owner)).map(|(_, queue)| queue).collect();
         let queues = self.to_delete(|_| ended);
-        let deleted = self.catalog.delete(&queues).await;
+        let deleted = self.delete(&queues).await;
         if deleted.is_ok() && !lost.is_empty() && !queues.is_empty() {
             tracing::info!(nodes = ?lost, queues = queues.len(), "deleted the exclusive queues of nodes that are gone");
         }
@@ -150,14 +162,34 @@ impl ExclusiveQueues {
     }
 
     /// Leaves out the queues that others need. They are deleted once nobody does.
-    fn to_delete(&self, queues: impl FnOnce(&Catalog) -> Vec<QueueId>) -> Vec<QueueToDelete> {
+    fn to_delete(&self, queues: impl FnOnce(&Catalog) -> Vec<QueueId>) -> Vec<QueueRef> {
         self.handles.groups.catalog().replica().with_catalog(|catalog| {
-            let named = |queue: QueueId| {
+            let known = |queue: QueueId| {
                 let name = catalog.queue_name(queue).filter(|name| !catalog.is_needed(name))?;
-                Some(QueueToDelete { name: name.to_owned(), queue_id: queue.get(), is_retired: false })
+                Some(QueueRef::new(name, catalog.queue(name)?))
             };
-            queues(catalog).into_iter().filter_map(named).collect()
+            queues(catalog).into_iter().filter_map(known).collect()
         })
+    }
+
+    async fn delete(&self, queues: &[QueueRef]) -> Result<(), Error> {
+        // Retiring lets the dead letters out that a queue still has. A shard without a leader holds nothing up.
+        let context = RequestContext::internal().with_timeout(Some(RETIRE_WAIT_MAX));
+        let with_dead_letters: Vec<_> =
+            queues.iter().filter(|queue| queue.settings.moves_dead_letters()).collect();
+        for queues in with_dead_letters.chunks(RETIRING_MAX) {
+            future::join_all(
+                queues.iter().map(|queue| self.shards.call(&context, queue, request(QueueUse::Retire))),
+            )
+            .await;
+        }
+        let by_id = |queue: &QueueRef| QueueToDelete {
+            name: queue.name.clone(),
+            queue_id: queue.id.get(),
+            is_retired: false,
+        };
+        let queues: Vec<_> = queues.iter().map(by_id).collect();
+        self.catalog.delete(&queues).await
     }
 }
 

@@ -1,10 +1,13 @@
 //! Counts, renews, empties and retires a queue on the leader of its shard.
 
+use std::time::Duration;
+
 use skein_proto::{
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
     node::Reason,
 };
+use tokio::time;
 
 use super::refusals;
 use crate::{
@@ -20,6 +23,9 @@ use crate::{
     shard::{ReadyCounts, ReadyError, RetireIf},
 };
 
+/// How long the dead letters of a retired queue have to be moved. A client is waiting.
+const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_secs(1);
+
 impl Call for UseQueueRequest {
     const METHOD: &'static str = "Declarations/UseQueue";
     type Response = UseQueueResponse;
@@ -27,6 +33,7 @@ impl Call for UseQueueRequest {
 
 /// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it
 /// from the catalog then.
+#[derive(Clone)]
 pub(super) struct ShardCalls {
     router: Router,
     resolver: Resolver,
@@ -47,7 +54,10 @@ impl ShardCalls {
     ) -> Result<UseQueueResponse, Error> {
         let request = UseQueueRequest { name: queue.name.clone(), queue_id: queue.id.get(), ..request };
         let local = |request| async move {
-            self.use_here(queue, &request).await.map_err(|error| self.explain(queue, error))
+            let answer = self.use_here(queue, &request).await.map_err(|error| self.explain(queue, error));
+            // The caller deletes a retired queue next, and the dead letters that it still has.
+            let _ = time::timeout(DEAD_LETTERS_WAIT_MAX, self.dead_letters_of_retired_moved(queue)).await;
+            answer
         };
         self.router.on_shard(context, queue.shard, request, local).await
     }
@@ -118,9 +128,22 @@ impl ShardCalls {
         }
     }
 
+    async fn dead_letters_of_retired_moved(&self, queue: &QueueRef) {
+        let Some(group) = self.shards.replica_of(queue.shard) else { return };
+        let mut applied = group.replica().applied_index();
+        let has_any =
+            || self.read(queue, |queue| queue.is_retired() && queue.has_dead_letters()) == Some(true);
+        while has_any() && applied.changed().await.is_ok() {}
+    }
+
     fn read<T>(&self, queue: &QueueRef, read: impl FnOnce(&Queue) -> T) -> Option<T> {
         self.shards.replica_of(queue.shard)?.replica().with_messages(|shard| shard.queue(queue.id).map(read))
     }
+}
+
+/// Returns a request for [`ShardCalls::call`].
+pub(super) fn request(action: QueueUse) -> UseQueueRequest {
+    UseQueueRequest { action: action.into(), ..UseQueueRequest::default() }
 }
 
 fn from_ready(error: ReadyError, name: &str) -> Error {
