@@ -415,7 +415,7 @@ async fn dev_gives_an_older_directory_an_amqp_port_and_keeps_it() -> Result<()> 
     for round in 0..2 {
         let (mut command, log) = (Command::new(node_binary()?), dir.path().join(format!("{round}.log")));
         command.args(["dev", "--nodes", "1", "--dir"]).arg(dir.path());
-        let mut dev = Process::start(command, &log)?;
+        let dev = Process::start(command, &log)?;
         let test = async {
             let printed = wait::until("the URL", STEP_LIMIT, async || match fs::read_to_string(&log)? {
                 printed if printed.contains("kill -9") => Ok(printed),

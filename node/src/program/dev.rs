@@ -111,7 +111,7 @@ fn tell(cluster: &LocalCluster) {
         println!("\nRabbitMQ's clients connect to:");
         match cluster.login() {
             Some(login) => {
-                println!("  amqps://{}:$SKEIN_PASSWORD@{address}/%2F   # with the CA above", login.user)
+                println!("  amqps://{}:$SKEIN_PASSWORD@{address}/%2F   # with the CA above", login.user);
             }
             None => println!("  amqp://guest:guest@{address}/%2F"),
         }

@@ -223,7 +223,7 @@ impl Connection {
         match (channel, payload) {
             (0, Payload::Heartbeat) => {}
             (0, Payload::Method(AMQPClass::Connection(Method::Close(_)))) => {
-                self.begin_closing().received_close()
+                self.begin_closing().received_close();
             }
             (0, Payload::Method(AMQPClass::Connection(Method::UpdateSecret(update)))) => {
                 let ChannelContext { service, request, .. } = self.context.clone();
@@ -255,7 +255,7 @@ impl Connection {
     fn on_frame_while_closing(&mut self, frame: &Frame) {
         match (frame.channel, &frame.payload) {
             (0, Payload::Method(AMQPClass::Connection(Method::Close(_)))) => {
-                self.begin_closing().received_close()
+                self.begin_closing().received_close();
             }
             (0, Payload::Method(AMQPClass::Connection(Method::CloseOk(_)))) => {
                 self.begin_closing().received_close_ok();

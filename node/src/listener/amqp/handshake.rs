@@ -252,7 +252,7 @@ impl Handshake<'_> {
                 self.wire.output.append_own(|out| encode::close(out, 0, &exception));
             }
             Failure::OtherProtocol => {
-                self.wire.output.append_own(|out| out.extend_from_slice(PROTOCOL_HEADER))
+                self.wire.output.append_own(|out| out.extend_from_slice(PROTOCOL_HEADER));
             }
             Failure::ClosedByClient => self.send(Method::CloseOk(connection::CloseOk {})),
         }

@@ -8,7 +8,7 @@ use crate::auth::Credentials;
 
 /// Returns the mechanisms for a client that has shown a certificate with this name, or none.
 pub(super) const fn mechanisms(certificate: Option<&Arc<str>>) -> &'static str {
-    if certificate.is_some() { "PLAIN AMQPLAIN EXTERNAL" } else { "PLAIN AMQPLAIN" }
+    if certificate.is_some() { "PLAIN AMQPLAIN ANONYMOUS EXTERNAL" } else { "PLAIN AMQPLAIN ANONYMOUS" }
 }
 
 /// Decodes a response. No exception quotes it.
@@ -20,6 +20,8 @@ pub(super) fn credentials(
     let pair = match (mechanism, certificate) {
         ("PLAIN", _) => plain(response),
         ("AMQPLAIN", _) => amqplain(response),
+        // As with RabbitMQ, this stands for the guest, and is admitted where that is.
+        ("ANONYMOUS", _) => Some((&b"guest"[..], &b"guest"[..])),
         ("EXTERNAL", Some(name)) => return Ok(Credentials::Certificate(Arc::clone(name))),
         ("EXTERNAL", None) => {
             return Err(refused(mechanism, "it needs a client certificate that tls.client_ca has signed"));
@@ -70,6 +72,7 @@ mod tests {
         assert_eq!(read("PLAIN", b"ann\0ann\0pw", Some(&name)), ann);
         assert_eq!(read("AMQPLAIN", b"\x05LOGINS\0\0\0\x03ann\x08PASSWORDS\0\0\0\x02pw", None), ann);
         assert_eq!(read("EXTERNAL", b"bob", Some(&name)), Ok(Credentials::Certificate(Arc::clone(&name))));
+        assert_eq!(read("ANONYMOUS", b"trace", None), read("PLAIN", b"\0guest\0guest", None));
         for bad in [&b"admin\0ann\0pw"[..], b"\0ann", b"\0ann\0pw\0", b"\0\xff\0pw", b""] {
             for mechanism in ["PLAIN", "AMQPLAIN", "EXTERNAL"] {
                 assert_eq!(read(mechanism, bad, None), Err(Code::AccessRefused));
