@@ -142,8 +142,13 @@ impl Channel {
     async fn basic(&mut self, method: basic::AMQPMethod) -> Result<(), Exception> {
         use basic::AMQPMethod as Method;
 
-        if matches!(method, Method::Get(_)) {
-            self.drain().await?;
+        match method {
+            Method::Get(_) => self.drain().await?,
+            // With RabbitMQ, these reach a queue after the channel's earlier messages, and applications rely on that.
+            Method::Consume(_) | Method::Cancel(_) | Method::Recover(_) | Method::RecoverAsync(_) => {
+                self.drain_publishes().await?;
+            }
+            _ => {}
         }
         let Self { publishes, consumers, declarations, .. } = self;
         let refused = |requeue| if requeue { Settle::Requeue } else { Settle::Reject };
@@ -202,8 +207,12 @@ impl Channel {
 
     /// Waits until the channel's publishes and settlements have taken effect, so that its next call sees them.
     async fn drain(&mut self) -> Result<(), Exception> {
-        alongside(pin!(self.publishes.drain()), keep_delivering(&mut self.consumers)).await?;
+        self.drain_publishes().await?;
         self.consumers.drain().await
+    }
+
+    async fn drain_publishes(&mut self) -> Result<(), Exception> {
+        alongside(pin!(self.publishes.drain()), keep_delivering(&mut self.consumers)).await
     }
 }
 
