@@ -313,7 +313,7 @@ fn check_death(mut rest: &[u8]) -> Option<()> {
         match take_tag(&mut rest)? {
             (1 | 2 | 5, 2) => check_string(take_delimited(&mut rest)?)?,
             (6, wire_type @ 2) | (3 | 4 | 7 | 8, wire_type @ 0) | (9.., wire_type) => {
-                skip(&mut rest, wire_type)?
+                skip(&mut rest, wire_type)?;
             }
             _ => return None,
         }

@@ -270,12 +270,18 @@ fn content_header(mut payload: Bytes) -> Result<Payload, Exception> {
     if payload.len() < 12 {
         return Err(malformed());
     }
-    let (class_id, _weight, body_bytes) = (payload.get_u16(), payload.get_u16(), payload.get_u64());
+    let (class_id, weight, body_bytes) = (payload.get_u16(), payload.get_u16(), payload.get_u64());
     if class_id != BASIC {
         let explanation =
             format!("expected content header for class {BASIC}, got one for class {class_id} instead");
         return Err(Exception::new(Code::UnexpectedFrame, explanation).during(PUBLISH.0, PUBLISH.1));
     }
-    Properties::parse(&payload).ok_or_else(malformed)?;
-    Ok(Payload::Header(ContentHeader { body_bytes, properties: payload }))
+    match Properties::parse(&payload) {
+        Some(_) => Ok(Payload::Header(ContentHeader { body_bytes, properties: payload })),
+        // A method has its id where a header has its weight, which is 0.
+        None if weight != 0 => {
+            Err(Exception::new(Code::UnexpectedFrame, "got a method in a content header frame"))
+        }
+        None => Err(malformed()),
+    }
 }

@@ -13,10 +13,10 @@ use futures::{
     stream::BoxStream,
 };
 use skein_proto::{
+    broker::Reason,
     features::FeatureLevel,
     ids::{NodeId, ShardId},
     limits::{BATCH_BYTES_MAX, GRPC_MESSAGE_BYTES_MAX},
-    node::Reason,
     peer::ForwardFrames,
 };
 use tokio::time::{self, Instant};

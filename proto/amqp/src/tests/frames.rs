@@ -193,6 +193,11 @@ fn bad_frames_get_their_codes() {
     assert_eq!(refusal(&framed(1, &[0, 60, 0, 30, 1, 0, 0])), (501, true), "a consumer tag with a NUL");
     assert_eq!(refusal(&framed(1, &[0, 60, 0, 10, 0, 0, 0, 1, 0, 0, 0])), (540, true), "a prefetch size");
     assert_eq!(refusal(&framed(2, &[0, 60])), (501, true));
+    assert_eq!(
+        refusal(&framed(2, b"\0\x3c\0\x28\0\0\0\x0brouting key\0")),
+        (505, true),
+        "a publish as a header"
+    );
     assert_eq!(refusal(&framed(2, &[0, 50, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0])), (505, true));
     assert_eq!(refusal(&framed(2, &[0, 60, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0x80, 0])), (501, true));
 }
