@@ -253,7 +253,7 @@ impl Driver {
             }
             state.producer_id
         };
-        let batches = Arc::clone(&self.producer).requests(parts.handles.passing_on.clone());
+        let batches = Arc::clone(&self.producer).requests(parts.retained.clone());
         let open = PublishOpen { queue: queue.name.clone(), producer_id, ..PublishOpen::default() };
         if self.is_partitioned {
             return Ok(parts.topics.publish_to_partitions(&context, queue.id, open, batches));
