@@ -43,6 +43,7 @@ use crate::{
     dispatch::GroupKey,
     planted::{Bug, is_planted},
     raft::{ProposeError, Proposed, RaftGroup},
+    telemetry::LogLimit,
 };
 
 /// The pause after a failed publish; a dead-letter queue without a leader gets one within a second or two.
@@ -139,6 +140,7 @@ pub(super) async fn run(
     // The groups with a round under way. They are looked at again afterwards, whether or not they are named meanwhile.
     let mut busy = BTreeSet::new();
     let mut moving = FuturesUnordered::new();
+    let log_limit = LogLimit::default();
     loop {
         let now = Instant::now();
         while moving.len() < ROUNDS_AT_ONCE
@@ -171,10 +173,28 @@ pub(super) async fn run(
             },
             Some((moved, before, round)) = moving.next() => {
                 busy.remove(&before.key);
+                if let Ok(verdict) = &moved {
+                    report_obstacle(&round, verdict, &log_limit);
+                }
                 waiting.push_back(before.after(&round, moved));
             }
             () = time::sleep_until(due.unwrap_or(now)), if due.is_some() && moving.len() < ROUNDS_AT_ONCE => {}
         }
+    }
+}
+
+/// Tells the operator of letters that wait, or that a full queue has missed. Dropped ones are logged with all drops.
+fn report_obstacle(round: &Round, verdict: &Verdict, limit: &LogLimit) {
+    let Destination::Route(route) = &round.to else { return };
+    let obstacle = match verdict {
+        Verdict { met_full_queue: true, is_blocked: true, .. } => "dead letters wait for a full queue",
+        Verdict { met_full_queue: true, .. } => "a full queue has refused dead letters",
+        Verdict { is_progress: false, .. } => "dead letters wait, because their route leads nowhere",
+        _ => return,
+    };
+    if limit.allows() {
+        let (namespace, queue) = (names::namespace(&round.from_queue), names::local(&round.from_queue));
+        tracing::warn!(namespace, queue, group = round.from_group, topic = route.topic, "{obstacle}");
     }
 }
 
