@@ -183,6 +183,25 @@ async fn an_answer_that_never_comes_is_of_unknown_outcome() {
 }
 
 #[tokio::test]
+async fn what_older_nodes_would_misread_is_refused_here() {
+    use skein_client::{CreateOptions, Permission, QueueDeclaration};
+
+    let cluster = Cluster::start().await;
+    let client = cluster.client().await;
+    let options = CreateOptions::new().priority_max(20);
+    let answers = [
+        client.declare_queue("new", QueueDeclaration::new()).await.map(drop),
+        client.create_queue_with("new", QueueSettings::default(), options).await.map(drop),
+        client.update_queue("orders", QueueUpdate::new().limits_spare_leased(true)).await.map(drop),
+        client.consumer("orders", "mail").exclusive().build().await.map(drop),
+        client.set_permission("app", Permission::new("default").regex(true).consume(["^a"])).await,
+        client.import_password("app", b"salt", &[0; 32]).await,
+    ];
+    assert_eq!(answers.map(|answer| answer.unwrap_err().reason()), [Reason::FeatureLevelTooLow; 6]);
+    assert!(!cluster.shared.state().queues.contains_key("new"));
+}
+
+#[tokio::test]
 async fn batches_over_the_limit_are_refused_here() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;

@@ -36,9 +36,9 @@ const AGE_MAX: Duration = Duration::from_secs(90);
 /// The most queues with samples, at some 200 bytes each.
 const QUEUES_MAX: usize = 200_000;
 
-/// A queue without a leader is asked for this often, with this pause: for as long as a failover takes.
-const ATTEMPTS: u32 = 4;
-const RETRY_AFTER: Duration = Duration::from_millis(250);
+/// A queue without a leader is asked for again for this long: more than a failover takes, and less than KEDA waits.
+const FAILOVER_WAIT_MAX: Duration = Duration::from_secs(1);
+const RETRY_AFTER: Duration = Duration::from_millis(100);
 
 /// The samples that this node has taken, by the id of the queue.
 #[derive(Default)]
@@ -137,28 +137,37 @@ impl Counter<'_> {
         if known.is_some_and(|known| self.clock.monotonic().saturating_sub(known.latest.at) < reuse) {
             return Ok(known);
         }
-        let mut why = String::new();
-        for attempt in 0..ATTEMPTS {
-            if attempt > 0 {
-                time::sleep(RETRY_AFTER).await;
-            }
-            let request = GetQueueRequest { name: queue.name.clone() };
-            match self.service.get_queue(queue.context, request).await.map(|answer| answer.queue) {
-                // Without a leader, the answer is that of a follower, which knows no consumers and nothing ready.
-                Ok(Some(Queue { queue_id, leader_node_id: 1.., counts: Some(counts), .. })) => {
-                    let mut histories = self.sampler.lock();
-                    let sample = Sample { at: self.clock.monotonic(), counts: Counts::of(&counts) };
-                    return Ok(Some(histories.record(queue_id, sample)));
+        let described = self.describe(queue.context, &queue.name).await?;
+        let Some(Queue { queue_id, counts: Some(counts), .. }) = described else { return Ok(None) };
+        let mut histories = self.sampler.lock();
+        let sample = Sample { at: self.clock.monotonic(), counts: Counts::of(&counts) };
+        Ok(Some(histories.record(queue_id, sample)))
+    }
+
+    /// Describes a queue as its leader sees it; `None` if there is none. A partitioned queue has no id and no leader.
+    pub(super) async fn describe(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> Result<Option<Queue>, Refusal> {
+        let deadline = self.clock.monotonic() + FAILOVER_WAIT_MAX;
+        loop {
+            let answer = self.service.get_queue(context, GetQueueRequest { name: name.to_owned() }).await;
+            let why = match answer.map(|answer| answer.queue) {
+                Ok(Some(queue)) if queue.queue_id == 0 || queue.leader_node_id != 0 => {
+                    return Ok(Some(queue));
                 }
-                Ok(_) => {
-                    why = format!("queue {:?} has no leader, so its messages cannot be counted", queue.name)
-                }
+                // The answer of a follower, which knows no consumers and nothing that is ready.
+                Ok(_) => format!("queue {name:?} has no leader, so its messages cannot be counted"),
                 Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-                Err(error) if error.kind() == ErrorKind::Unavailable => why = error.to_string(),
+                Err(error) if error.kind() == ErrorKind::Unavailable => error.to_string(),
                 Err(error) => return Err(error.into()),
+            };
+            if self.clock.monotonic() >= deadline {
+                return Err(Refusal::unavailable(&why));
             }
+            time::sleep(RETRY_AFTER).await;
         }
-        Err(Refusal::unavailable(&why))
     }
 }
 

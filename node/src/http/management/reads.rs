@@ -6,9 +6,9 @@ use serde_json::{Value, json};
 use skein_proto::{
     names::{self, namespace_of_vhost},
     node::{
-        DeclaredBinding, GetQueueRequest, GetTopicRequest, ListBindingsRequest, ListNamespacesRequest,
-        ListPoliciesRequest, ListQueuesRequest, ListTopicsRequest, Policy, Queue, Reason, Role, Routing,
-        TopicDeclaration, WhoAmIRequest,
+        DeclaredBinding, GetTopicRequest, ListBindingsRequest, ListNamespacesRequest, ListPoliciesRequest,
+        ListQueuesRequest, ListTopicsRequest, Policy, Queue, Reason, Role, Routing, TopicDeclaration,
+        WhoAmIRequest,
     },
     partitions,
 };
@@ -94,9 +94,8 @@ impl Reads<'_> {
 
     pub(super) async fn queue(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
         let context = &self.context_of(vhost);
-        let answer = self.service.get_queue(context, GetQueueRequest { name: name.to_owned() }).await?;
-        let queue = answer.queue.ok_or_else(Refusal::not_found)?;
-        // A partitioned queue has no id, and no leader that could vouch for its counts.
+        let queue = self.counter().describe(context, name).await?.ok_or_else(Refusal::not_found)?;
+        // The totals of a partitioned queue do not tell whether each partition has a leader.
         let partitions = queue.settings.as_ref().map_or(0, |settings| settings.partitions);
         let names: Vec<String> = match queue.queue_id {
             0 => (0..partitions).map(|partition| partitions::name(name, partition)).collect(),
