@@ -3,7 +3,9 @@
 use skein_proto::{
     broker::{self, Reason, topics_client::TopicsClient},
     ids::ShardId,
-    limits, partitions,
+    limits,
+    names::DIRECT_REPLY_TO,
+    partitions,
 };
 
 use crate::{
@@ -15,6 +17,9 @@ use crate::{
 impl Client {
     /// Returns the number of partitions of a queue; `None` if it has none or does not exist.
     pub(crate) async fn partitions_of(&self, queue: &str) -> Result<Option<u32>, Error> {
+        if self.is_reply_address(queue) {
+            return Ok(None);
+        }
         match self.shard_of(queue).await {
             // No real queue is in the catalog's shard. The name is that of a partitioned queue, which has no shard of
             // its own.
@@ -30,6 +35,10 @@ impl Client {
     /// Returns the shard whose leader takes publishes to a queue or a topic. Asks the cluster only if it is not
     /// remembered.
     pub(crate) async fn shard_to_publish_to(&self, destination: &str) -> Result<ShardId, Error> {
+        if self.is_reply_address(destination) {
+            // Any node takes it.
+            return Ok(ShardId::CATALOG);
+        }
         let not_a_queue = match self.shard_of(destination).await {
             Err(error) if error.reason() == Reason::QueueNotFound => error,
             other => return other,
@@ -42,6 +51,11 @@ impl Client {
                 Ok(shard)
             }
         }
+    }
+
+    /// Whether a name is that to which an AMQP requester wants its direct replies: neither a queue nor a topic.
+    fn is_reply_address(&self, name: &str) -> bool {
+        name.strip_prefix(DIRECT_REPLY_TO).is_some_and(|suffix| suffix.starts_with('.')) && self.has_level_4()
     }
 
     /// Returns the shard whose leader is the best one to take publishes to a topic.

@@ -179,7 +179,8 @@ async fn check_priority(client: &Client, PublishArgs { queue, priority, .. }: &P
     };
     if !is_allowed {
         let why = format!(
-            "invalid value '{priority}' for '--priority': above 9, it needs a queue with --priority-max\n"
+            "invalid value '{priority}' for '--priority <PRIORITY>': {priority} is not in 0..=9\n\n\
+             For more information, try '--help'.\n"
         );
         clap::Error::raw(ErrorKind::ValueValidation, why).exit();
     }
