@@ -4,6 +4,7 @@ use std::{path::PathBuf, process::Stdio, sync::LazyLock, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use base64::{Engine as _, prelude::BASE64_STANDARD};
+use futures::StreamExt as _;
 use lapin::{
     BasicProperties, Channel,
     options::{
@@ -87,6 +88,7 @@ async fn native_clients_use_what_amqp_has_brought() {
         let cluster = &mut scenario.cluster;
         Box::pin(a_queue_and_a_topic_share_a_name(cluster, &client)).await.context("shared name")?;
         Box::pin(a_dead_letter_keeps_its_properties(cluster, &client)).await.context("redrive")?;
+        Box::pin(a_native_server_answers_directly(cluster, &client)).await.context("direct reply")?;
         Box::pin(large_and_urgent_messages_reach_one_consumer(&client)).await.context("settings")?;
 
         let (survivor, path) = (cluster.follower_of("work").await?, "queues/%2F/work");
@@ -321,6 +323,23 @@ async fn a_dead_letter_keeps_its_properties(cluster: &Cluster, client: &Client) 
         let headers = got.delivery.properties.headers().as_ref().context("no headers")?.inner();
         ensure!(headers.get("n") == Some(&expected) && !headers.contains_key("x-death"), "{headers:?}");
     }
+    Ok(())
+}
+
+async fn a_native_server_answers_directly(cluster: &Cluster, client: &Client) -> Result<()> {
+    client.declare_queue("echo", QueueDeclaration::new()).await?;
+    let connection = amqp::connect(cluster, 2).await?;
+    let channel = amqp::confirming_channel(&connection).await?;
+    let (address, options) =
+        ("amq.rabbitmq.reply-to", BasicConsumeOptions { no_ack: true, ..Default::default() });
+    let mut replies =
+        channel.basic_consume(address.into(), "".into(), options, FieldTable::default()).await?;
+    ensure!(publish(&channel, "", "echo", BasicProperties::default().with_reply_to(address.into())).await?);
+    let reply = tokio::select! {
+        reply = replies.next() => reply.context("no reply")??,
+        ended = client.serve("echo", |_| async { Ok(Message::new("answer")) }) => anyhow::bail!("{ended:?}"),
+    };
+    ensure!(reply.data == b"answer");
     Ok(())
 }
 
