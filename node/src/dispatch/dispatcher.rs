@@ -478,6 +478,8 @@ impl Dispatcher {
             self.deadlines.grace_periods.pop_first();
             if let Some(group) = self.groups.get_mut(&key) {
                 group.grace_until_ms = 0;
+                // One that comes back too late must not displace its successor.
+                group.preferred.take_if(|preferred| Some(*preferred) != group.active);
                 self.timers.expire_overdue(key, &mut group.overdue);
                 self.work.insert(key);
                 self.released.push(key);

@@ -14,6 +14,7 @@ use super::internal_client::InternalClient;
 use crate::{
     broker::{Queue, Shard},
     raft::RaftGroup,
+    tasks,
 };
 
 /// No more timers go off while this many queues are being retired or deleted: about one entry of the catalog.
@@ -139,23 +140,20 @@ impl Deletions {
     pub(super) fn delete(&mut self, queue: QueueId, name: String) {
         let (group, client) = (Arc::clone(&self.group), Arc::clone(&self.client));
         self.deleting.insert(queue);
-        self.running.push(
-            async move {
-                // Those that cannot be moved go with the queue.
-                let _ = time::timeout(DEAD_LETTERS_WAIT_MAX, dead_letters_moved(&group, queue)).await;
-                let deleted = time::timeout(DELETE_WAIT_MAX, client.delete(name.clone(), queue)).await;
-                let (namespace, name) = (names::namespace(&name), names::local(&name));
-                match deleted {
-                    Ok(Ok(())) => tracing::debug!(namespace, queue = name, "deleted a retired queue"),
-                    Ok(Err(error)) => {
-                        tracing::debug!(namespace, queue = name, %error, "a retired queue could not be deleted");
-                    }
-                    Err(_) => tracing::debug!(namespace, queue = name, "deleting a retired queue timed out"),
+        let deletion = tasks::spawn(async move {
+            // Those that cannot be moved go with the queue.
+            let _ = time::timeout(DEAD_LETTERS_WAIT_MAX, dead_letters_moved(&group, queue)).await;
+            let deleted = time::timeout(DELETE_WAIT_MAX, client.delete(name.clone(), queue)).await;
+            let (namespace, name) = (names::namespace(&name), names::local(&name));
+            match deleted {
+                Ok(Ok(())) => tracing::debug!(namespace, queue = name, "deleted a retired queue"),
+                Ok(Err(error)) => {
+                    tracing::debug!(namespace, queue = name, %error, "a retired queue could not be deleted");
                 }
-                queue
+                Err(_) => tracing::debug!(namespace, queue = name, "deleting a retired queue timed out"),
             }
-            .boxed(),
-        );
+        });
+        self.running.push(deletion.map(move |_| queue).boxed());
     }
 
     /// Waits until a deletion has ended, whether or not it has worked. `None` if there is none. Cancel safe.
