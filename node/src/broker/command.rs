@@ -23,6 +23,7 @@ pub struct EntryMeta {
 
 /// A change of a shard that carries messages.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
 pub enum Command {
     /// Opens a queue that the catalog placed here. A queue that is already open takes the name and settings, if they
     /// are not older than its own. A queue that was closed stays closed.
@@ -270,6 +271,7 @@ pub struct Return {
 
 /// A change of the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
 pub enum CatalogCommand {
     /// Creates a queue and places it, unless one of that name exists.
     CreateQueue {

@@ -107,6 +107,7 @@ pub enum Outcome {
 
 /// What became of a [`CatalogCommand`](super::CatalogCommand).
 #[derive(Debug, Clone, PartialEq, Eq)]
+#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
 pub enum CatalogOutcome {
     /// The queue was created.
     Created {

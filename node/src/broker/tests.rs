@@ -8,6 +8,7 @@ mod holes;
 mod limits;
 mod model;
 mod parking;
+mod ready;
 mod scenarios;
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};

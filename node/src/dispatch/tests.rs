@@ -5,6 +5,7 @@ mod filter_scan;
 mod groups;
 mod keys;
 mod model;
+mod options;
 mod returns;
 mod scale;
 mod scenarios;
@@ -16,8 +17,8 @@ use skein_proto::ids::{GroupId, Offset, QueueId};
 
 use self::model::Model;
 use super::{
-    AddConsumerError, Claim, ConsumerId, Credit, Delivery, Dispatcher, Expired, GroupCounts, GroupKey,
-    GroupStart, Now, Ready, Refusal, Returned, Rules, Stored, Waiting,
+    AddConsumerError, Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, Expired, GroupCounts,
+    GroupKey, GroupStart, Now, Ready, Refusal, Returned, Rules, Stored, Waiting,
 };
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
@@ -133,6 +134,11 @@ enum Step {
     /// The group of this number wants nothing of the range.
     Scan(usize, OffsetRange),
     Poll,
+    Cancel(usize),
+    /// A consumer that was cancelled asks for one message.
+    PollOne(usize),
+    /// All that is ready for the group of this number is discarded.
+    Discard(usize),
 }
 
 fn step() -> impl Strategy<Value = Step> {
@@ -158,6 +164,9 @@ fn step() -> impl Strategy<Value = Step> {
         1 => range().prop_map(Step::GiveUp),
         1 => (0..2_usize, range()).prop_map(|(group, range)| Step::Scan(group, range)),
         6 => Just(Step::Poll),
+        2 => slot().prop_map(Step::Cancel),
+        3 => slot().prop_map(Step::PollOne),
+        1 => (0..2_usize).prop_map(Step::Discard),
     ]
 }
 

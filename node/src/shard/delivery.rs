@@ -372,7 +372,7 @@ impl Deliverer {
                 self.touch_group_of(consumer);
             }
             Request::Leave { consumer, seen, is_reported, done } => {
-                self.on_leave(consumer, seen, is_reported, done)
+                self.on_leave(consumer, seen, is_reported, done);
             }
             Request::Cancel { consumer, done } => {
                 let key = self.dispatcher.group_of(consumer);

@@ -17,6 +17,7 @@ use crate::{
 const LEASE_MS: u32 = 50;
 
 #[derive(Debug, Clone)]
+#[expect(clippy::large_enum_variant, reason = "a test has few steps")]
 enum Step {
     Publish(Vec<BatchRun>),
     /// Slots stand for consumers. One that was there before claims what it held.

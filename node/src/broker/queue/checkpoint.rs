@@ -120,7 +120,7 @@ impl Queue {
                 self.ids.restore_page(page, &record).map_err(contradiction)?;
             }
             (QueuePart::Ready, Record::Ready(record)) => {
-                self.ready = Some(Box::new(ReadyState::restore(record)))
+                self.ready = Some(Box::new(ReadyState::restore(record)));
             }
             _ => return Err(RestoreError::Misplaced(key)),
         }

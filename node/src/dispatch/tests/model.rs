@@ -25,6 +25,7 @@ struct ModelConsumer {
     group: usize,
     credit: Credit,
     detached: bool,
+    polls: bool,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -136,6 +137,12 @@ impl Model {
             Step::GiveUp(range) => self.give_up(range),
             Step::Scan(group, range) => self.scan(group, range),
             Step::Poll => self.poll(),
+            Step::Cancel(slot) => self.with(slot, |dispatcher, id, consumer| {
+                consumer.polls = true;
+                dispatcher.cancel(id);
+            }),
+            Step::PollOne(slot) => self.poll_one(slot),
+            Step::Discard(group) => self.discard(group),
         }
         self.check();
     }
@@ -186,7 +193,7 @@ impl Model {
         self.next_consumer += 1;
         self.remove(slot);
         self.slots[slot] = Some(id);
-        self.consumers.insert(id, ModelConsumer { group, credit, detached: false });
+        self.consumers.insert(id, ModelConsumer { group, credit, detached: false, polls: false });
         self.dispatcher.add_consumer(key(group as u32), id, credit, 0).unwrap();
     }
 
@@ -392,6 +399,7 @@ impl Model {
         takers.sort_unstable();
         takers.dedup();
         for id in takers {
+            assert!(!self.consumers[&id].polls, "{id:?} has not asked");
             let credit = self.consumers[&id].credit;
             let (messages, bytes) = self.dispatcher.held(id).unwrap();
             assert!(messages <= u64::from(credit.messages), "{messages} messages for {credit:?}");
@@ -399,6 +407,38 @@ impl Model {
         }
         for group in 0..self.groups.len() {
             self.check_nothing_left(group);
+        }
+    }
+
+    /// Checks that a polling consumer gets the next message if there is one, whatever its credit.
+    fn poll_one(&mut self, slot: usize) {
+        self.poll();
+        let Some(id) = self.slots[slot] else { return };
+        let ModelConsumer { group, detached, polls, .. } = self.consumers[&id];
+        let delivery = self.dispatcher.poll_one(id, self.now, &self.stored);
+        let gets_one = polls && !detached && self.next_work(group).is_some();
+        assert_eq!(delivery.map(|delivery| delivery.count), gets_one.then_some(1));
+        delivery.into_iter().for_each(|delivery| self.deliver(delivery));
+    }
+
+    /// Checks that exactly the messages are ready that wait and are due.
+    fn discard(&mut self, group: usize) {
+        self.poll();
+        let key = key(group as u32);
+        let ranges: Vec<_> = self.dispatcher.ready_ranges(key).collect();
+        self.dispatcher.remove_ready(key, &ranges, &self.stored);
+        assert_eq!(self.dispatcher.counts(key).ready, 0);
+        let ready: OffsetSet = ranges.iter().copied().collect();
+        assert_eq!(ready.len(), ranges.iter().map(|range| range.count).sum::<u64>(), "listed twice");
+        for (offset, state) in (0..).zip(&mut self.groups[group]) {
+            let is_due = |at_ms: u64| at_ms.max(self.stored.waits(offset).deliver_at_ms) <= self.now.wall_ms;
+            let is_ready = match *state {
+                State::Fresh => is_due(0),
+                State::Ready { not_before_ms, .. } => is_due(not_before_ms),
+                _ => false,
+            };
+            assert_eq!(ready.contains(Offset::new(offset)), is_ready, "at {offset}");
+            *state = if is_ready { State::Gone } else { *state };
         }
     }
 
@@ -448,7 +488,7 @@ impl Model {
             return;
         };
         for (&id, consumer) in &self.consumers {
-            if consumer.group != group || consumer.detached {
+            if consumer.group != group || consumer.detached || consumer.polls {
                 continue;
             }
             let (messages, bytes) = self.dispatcher.held(id).unwrap();
@@ -484,7 +524,7 @@ impl Model {
             let attached = self
                 .consumers
                 .values()
-                .filter(|consumer| consumer.group == group && !consumer.detached)
+                .filter(|consumer| consumer.group == group && !consumer.detached && !consumer.polls)
                 .count();
             assert_eq!((counts.leased, counts.ready + counts.delayed), (leased, waiting));
             assert_eq!(counts.consumers, attached as u32);

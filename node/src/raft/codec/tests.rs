@@ -2,6 +2,7 @@
 
 mod access;
 mod catalog;
+mod change;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};

@@ -50,6 +50,7 @@ const OUTCOME_WAIT_MAX: Duration = Duration::from_millis(300);
 
 /// The outcome of one command.
 #[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
 pub enum CommandOutcome {
     /// The outcome of a message shard's command.
     Shard(Outcome),

@@ -30,6 +30,7 @@ const DIGESTS_MAX: usize = 8;
 
 /// The replicated state of a shard.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "there is one for each replica")]
 pub(crate) enum Machine {
     /// Shard 0.
     Catalog(Catalog),

@@ -37,7 +37,8 @@ impl Model {
     /// Returns the place of a message that is being delivered.
     pub(super) fn note_delivered(&mut self, id: ConsumerId, message: Message) -> u64 {
         // After a second, a consumer may have run out of patience.
-        assert!(self.has_room(id, message) || self.now.steady_ms >= Self::START_MS + 1_000, "it is isolated");
+        let is_exempt = self.consumers[&id].polls || self.now.steady_ms >= Self::START_MS + 1_000;
+        assert!(self.has_room(id, message) || is_exempt, "it is isolated");
         let held_max = self.held_max(message);
         let way = self.records.ways.entry(id).or_default();
         self.records.latest.insert(message, Latest { place: way.delivered, is_cut_short: false, held_max });

@@ -1,0 +1,90 @@
+//! The commands, settings and records of queues that the fourth feature level has added.
+
+use super::*;
+use crate::broker::{
+    ConnectionId, ConsumerSummary, DeadLetterRoute, FittedPublish, QueueChange, QueueDeclaration, ReadyRecord,
+};
+
+const QUEUE: QueueId = QueueId::new(3);
+const GROUP: GroupId = GroupId::new(4);
+const SUMMARY: ConsumerSummary = ConsumerSummary {
+    streams: 1,
+    newest: 2,
+    active: 3,
+    is_exclusive: true,
+    had_consumer: false,
+    window: 4,
+    delivered_below: Offset::new(5),
+    exempt: 6,
+};
+
+/// Checks that a command needs the fourth level, and returns it as it is read again.
+fn decoded(proposed: Proposed) -> Result<Command, DecodeError> {
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::FOURTH);
+    let entry =
+        decode_entry(&encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &[proposed]))?;
+    let Commands::Shard(mut commands) = entry.commands else { panic!("commands of the other kind") };
+    Ok(commands.remove(0))
+}
+
+#[test]
+fn changes_and_settings_round_trip_at_the_fourth_level() {
+    let [up_to, lost, held] = [9, 7, 8].map(Sequence::new);
+    let changes = [
+        QueueChange::Summarize { group: GROUP, summary: SUMMARY },
+        QueueChange::Overflow {
+            group: GROUP,
+            ranges: vec![OffsetRange::new(Offset::new(1), 2)],
+            seek_count: 5,
+        },
+        QueueChange::DeadLettersRouted { group: GROUP, up_to, unroutable: vec![lost], postponed: vec![held] },
+        QueueChange::Retire { if_ends_at: Some(Offset::ZERO) },
+        QueueChange::Retire { if_ends_at: None },
+    ];
+    let declaration = QueueDeclaration {
+        durable: true,
+        auto_delete: false,
+        exclusive_to: Some(ConnectionId { node: skein_proto::ids::NodeId::new(1), boot: 2, number: 3 }),
+        arguments: "arguments".into(),
+        policy: "policy".into(),
+    };
+    let route = DeadLetterRoute { topic: String::new(), key: Some(Bytes::new()), hold_unroutable: true };
+    let settings = [
+        Settings { declaration: Some(declaration), ..Settings::default() },
+        Settings { dead_letter_route: Some(route), ..Settings::default() },
+        Settings { priority_max: Some(0), ..Settings::default() },
+        Settings { limits_spare_leased: true, max_messages: Some(0), ..Settings::default() },
+        Settings { limits_spare_leased: true, max_bytes: Some(0), ..Settings::default() },
+    ];
+    let opens =
+        settings.map(|settings| Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 1 });
+    for command in changes.map(|change| Command::Change { queue: QUEUE, change }).into_iter().chain(opens) {
+        assert_eq!(decoded(Proposed::shard(&command)).unwrap(), command);
+    }
+}
+
+#[test]
+fn only_a_fitted_publish_needs_the_fourth_level() {
+    let messages =
+        [MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None }];
+    let each = || Proposed::publish_each(QUEUE, None, "hello".into(), &messages, None, 0);
+    assert_eq!(each().fitted(false, Vec::new()).feature_level(), FeatureLevel::FIRST);
+    for sent in [(true, vec![]), (false, vec![3])] {
+        let command = decoded(each().fitted(sent.0, sent.1.clone())).unwrap();
+        let Command::Change { change: QueueChange::Publish(publish), .. } = command else {
+            panic!("{command:?}")
+        };
+        let FittedPublish { partial, body_lengths, block, .. } = publish;
+        assert_eq!(((partial, body_lengths), block.length), (sent, 5));
+    }
+}
+
+#[test]
+fn the_ready_record_round_trips_and_sorts_last_in_its_queue() {
+    let key = |part| RecordKey::Queue { queue: QUEUE, part };
+    let overheads = vec![(OffsetRange::new(Offset::new(7), 8), 9)];
+    let record = Record::Ready(ReadyRecord { summaries: vec![(GROUP, SUMMARY)], overheads });
+    let bytes = encode_key(key(QueuePart::Ready));
+    assert_eq!(decode_record(&bytes, &encode_record(&record)).unwrap(), (key(QueuePart::Ready), record));
+    assert!(bytes > encode_key(key(QueuePart::Ids(u64::MAX))) && QueuePart::Ready > QueuePart::Ids(u64::MAX));
+}
