@@ -258,6 +258,16 @@ impl Delivery {
     pub const fn end(&self) -> Offset {
         self.first.plus(self.count as u64)
     }
+
+    /// Returns the messages before an offset and those from it on, as far as there are any.
+    pub(crate) fn split_at(self, offset: Offset) -> impl Iterator<Item = Self> {
+        let before = offset.get().saturating_sub(self.first.get());
+        let count = u32::try_from(before).map_or(self.count, |before| before.min(self.count));
+        let bytes = if count == 0 { 0 } else { self.bytes * u64::from(count) / u64::from(self.count) };
+        let (first, place) = (self.first.plus(count.into()), self.place + u64::from(count));
+        let rest = Self { first, place, count: self.count - count, bytes: self.bytes - bytes, ..self };
+        [Self { count, bytes, ..self }, rest].into_iter().filter(|part| part.count > 0)
+    }
 }
 
 /// Deliveries that ended without an ack. The core has to take the messages back.

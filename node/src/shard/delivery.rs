@@ -301,7 +301,10 @@ impl Deliverer {
         }
         match *event {
             Event::QueueOpened { queue } => {
-                self.next_trim_ms = Some(0);
+                // Declared queues come by the thousand, and need not be checked sooner than the others.
+                let is_declared =
+                    shard.queue(queue).is_some_and(|queue| queue.settings().declaration.is_some());
+                self.next_trim_ms = self.next_trim_ms.filter(|_| is_declared).or(Some(0));
                 self.deletions.note_use(queue);
                 if let Some(queue) = shard.queue(queue) {
                     self.members.change_lease(queue.id(), queue.settings().lease_ms);
@@ -623,7 +626,12 @@ impl Deliverer {
     fn hand_over(&self, shard: &Shard, deliveries: &[Delivery]) {
         let handed_out_at = Instant::now();
         let mut last: Option<OutboxItem> = None;
-        for &delivery in deliveries {
+        let parts = deliveries.iter().flat_map(|delivery| {
+            let below = self.tracked.get(&delivery.key).map_or(Offset::ZERO, TrackedGroup::delivered_below);
+            // What may have been delivered before is sent apart from the rest.
+            delivery.split_at(below).map(move |part| (part, below))
+        });
+        for (delivery, delivered_below) in parts {
             // A group's messages cannot vanish between two lines under one lock.
             let Some(slice) = shard.locate(delivery.key.queue, delivery.first, delivery.count) else {
                 continue;
@@ -631,15 +639,13 @@ impl Deliverer {
             let Some(queue) = shard.queue(delivery.key.queue) else { continue };
             let filter = queue.group(delivery.key.group).and_then(broker::Group::filter).cloned();
             let Some(outbox) = self.outboxes.get(&delivery.consumer) else { continue };
-            let delivered_below =
-                self.tracked.get(&delivery.key).map_or(Offset::ZERO, TrackedGroup::delivered_below);
             if delivery.first < delivered_below {
                 outbox.set_delivered_below(delivered_below);
             }
             let lease = Duration::from_millis(queue.settings().lease_ms.into());
             let leased_until = outbox.lease_end(&delivery, handed_out_at + lease);
             let item = OutboxItem { delivery, slice, filter, leased_until };
-            if last.as_mut().is_none_or(|last| !last.join(&item)) {
+            if delivery.first == delivered_below || last.as_mut().is_none_or(|last| !last.join(&item)) {
                 self.push(last.replace(item));
             }
         }

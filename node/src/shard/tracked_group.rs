@@ -20,6 +20,10 @@ const RETURN_WAIT_MS: u64 = 30_000;
 const SHRINK_FACTOR: u64 = 16;
 const SMALL_NEED: u64 = 64;
 
+/// A group waits for requeued messages unless they have kept coming for this long. It would otherwise stand still for
+/// as long as one consumer requeues all that it has.
+const REQUEUE_STREAK_MAX_MS: u64 = 100;
+
 /// A leader's consumer ids count up from a random number. Those this close above one of them are later ones.
 const LATER_IDS_MAX: u64 = 1 << 32;
 
@@ -30,6 +34,8 @@ pub(super) struct TrackedGroup {
     /// The newest summary, which may still be on its way.
     proposed: ConsumerSummary,
     in_flight: InFlight,
+    /// When the first and the last requeue were proposed, since there was none in flight.
+    requeue_streak_ms: (u64, u64),
     /// How many streams were lost and have not resumed, and until when they may, by the steady clock.
     missing: u32,
     missing_until_ms: u64,
@@ -66,6 +72,7 @@ impl TrackedGroup {
             delivered_below,
             had_consumer,
             in_flight: InFlight::default(),
+            requeue_streak_ms: (0, 0),
             missing: 0,
             missing_until_ms: 0,
             window_end: None,
@@ -111,7 +118,11 @@ impl TrackedGroup {
         self.missing_until_ms = now_ms + RETURN_WAIT_MS;
     }
 
-    pub(super) const fn on_proposed(&mut self, ended: InFlight) {
+    pub(super) const fn on_proposed(&mut self, ended: InFlight, now_ms: u64) {
+        if ended.requeued > 0 {
+            let first_ms = if self.in_flight.requeued > 0 { self.requeue_streak_ms.0 } else { now_ms };
+            self.requeue_streak_ms = (first_ms, now_ms);
+        }
         self.in_flight.messages += ended.messages;
         self.in_flight.requeued += ended.requeued;
     }
@@ -141,9 +152,10 @@ impl TrackedGroup {
         self.delivered_below.max(window_end.unwrap_or(Offset::ZERO))
     }
 
-    /// Whether a message would overtake one that is on its way back to its place.
-    pub(super) const fn has_requeued(&self) -> bool {
-        self.in_flight.requeued > 0
+    /// Whether deliveries wait, so that no message overtakes one that is on its way back to its place.
+    pub(super) const fn awaits_requeued(&self) -> bool {
+        let (first_ms, last_ms) = self.requeue_streak_ms;
+        self.in_flight.requeued > 0 && last_ms.saturating_sub(first_ms) < REQUEUE_STREAK_MAX_MS
     }
 
     /// Whether the next leader would know of all that the consumers may be handed now.
@@ -225,4 +237,58 @@ fn is_delivered_in_order(queue: &Queue, from: Offset) -> bool {
     let are_alike =
         || queue.waiting(from).all(|part| part.deliver_at_ms == 0 && Some(part.priority) == priority);
     !queue.settings().order_by_key && (queue.is_ordinary() || are_alike())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn census(streams: u32, newest: u64, held_max: u64) -> Census {
+        let occupancy = Occupancy { counting: streams, held_max, ..Occupancy::default() };
+        Census { streams, newest: ConsumerId::new(newest), occupancy }
+    }
+
+    #[test]
+    fn the_window_stays_ahead_of_acks_in_flight_and_is_replicated_only_a_few_times() {
+        let mut tracked = TrackedGroup::new(ConsumerSummary::default());
+        let (census, ack) = (census(1, 7, 10), InFlight { messages: 1, requeued: 0 });
+        assert!(!tracked.is_covered(&census, ConsumerSummary::default()));
+        let mut summaries = vec![tracked.next_summary(&census, 0).unwrap()];
+        for _ in 0..100 {
+            for _ in 0..50 {
+                tracked.on_proposed(ack, 0);
+                assert!(tracked.is_covered(&census, *summaries.last().unwrap()));
+                summaries.extend(tracked.next_summary(&census, 0));
+            }
+            tracked.on_applied(InFlight { messages: 50, requeued: 0 });
+            summaries.extend(tracked.next_summary(&census, 0));
+        }
+        assert!(summaries.len() <= 5, "{summaries:?}");
+        tracked.on_proposed(InFlight { messages: 1_000, requeued: 0 }, 0);
+        assert!(!tracked.is_covered(&census, *summaries.last().unwrap()));
+    }
+
+    #[test]
+    fn a_stream_that_the_summary_does_not_count_stands_in_for_none_that_it_does() {
+        let below = Offset::new(20);
+        let new = TrackedGroup::new(ConsumerSummary::default());
+        let mut tracked = TrackedGroup { missing: 1, window_end: Some(below), inherited_newest: 7, ..new };
+        tracked.on_resumed(ConsumerId::new(8));
+        assert_eq!(tracked.delivered_below(), below);
+        tracked.on_resumed(ConsumerId::new(7));
+        assert_eq!(tracked.delivered_below(), Offset::ZERO);
+    }
+
+    #[test]
+    fn a_group_does_not_wait_for_requeues_that_never_end() {
+        let mut tracked = TrackedGroup::new(ConsumerSummary::default());
+        let requeue = InFlight { messages: 1, requeued: 1 };
+        for (now_ms, waits) in [(1_000, true), (1_099, true), (1_100, false)] {
+            tracked.on_proposed(requeue, now_ms);
+            assert_eq!(tracked.awaits_requeued(), waits);
+        }
+        (0..3).for_each(|_| tracked.on_applied(requeue));
+        tracked.on_proposed(requeue, 1_101);
+        assert!(tracked.awaits_requeued());
+    }
 }

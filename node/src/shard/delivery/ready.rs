@@ -53,8 +53,11 @@ impl Deliverer {
             for question in self.questions.remove(&queue).unwrap_or_default() {
                 waiting.extend(self.answer(queue, question).await);
             }
-            // Those that wait may be uses.
-            if waiting.iter().all(|question| matches!(question, Question::Left { .. })) {
+            if waiting.iter().any(|question| !matches!(question, Question::Left { .. })) {
+                // They may be uses.
+                self.deletions.note_use(queue);
+            }
+            if !waiting.iter().any(|question| matches!(question, Question::Subscribe(_))) {
                 self.review_lifetime(queue).await;
             }
             for key in keys {

@@ -16,6 +16,7 @@ use super::{
 };
 use crate::{
     broker::{Command, Outcome, QueueChange, Return, Shard},
+    clock::millis,
     dispatch::{Expired, GroupKey, Now, Refusal, Returned},
     offsets::OffsetRange,
     planted::{Bug, is_planted},
@@ -180,7 +181,7 @@ impl Deliverer {
         let mut ended = InFlight::default();
         if let Some(tracked) = key.and_then(|key| self.tracked.get_mut(&key)) {
             ended = ended_by(command);
-            tracked.on_proposed(ended);
+            tracked.on_proposed(ended, millis(self.clock.monotonic()));
         }
         if let Some(key) = key.filter(|_| ended.messages > 0) {
             self.touch(key);

@@ -255,6 +255,7 @@ async fn counts_polls_and_discards_follow_what_is_confirmed_and_settled() {
         [(Some(1), 1), (Some(5), 0)]
     );
     assert_eq!(leader.delivery.delivered_total(KEY).await, 5);
+    leader.settle(&poller, range(0, 2), SettleKind::Ack).await;
 }
 
 #[tokio::test]
@@ -326,15 +327,8 @@ async fn only_what_a_consumer_that_stays_away_may_have_had_is_flagged() {
     let leader = leader.fail_over().await;
     let mut next = leader.join(100, PREFETCHING).await;
     leader.counts().await;
-    let flags: Vec<_> = taken(&mut next).into_iter().map(|(_, flag)| flag).collect();
-    assert!(flags[..6].iter().all(|flag| *flag), "{flags:?}");
-    leader.settle(&next, range(0, 100), SettleKind::Ack).await;
-    leader.publish(1).await;
-    leader.counts().await;
-    assert_eq!(taken(&mut next), [(100, false)]);
-    let stored =
-        leader.node.group().replica().with_messages(|shard| shard.queue(QUEUE)?.consumer_summary(KEY.group));
-    assert_eq!(stored.unwrap().delivered_below, Offset::new(10), "twice the first credit");
+    let expected: Vec<_> = (0..100).map(|offset| (offset, offset < 10)).collect();
+    assert_eq!(taken(&mut next), expected, "the window was twice the first credit");
 }
 
 #[tokio::test]

@@ -95,7 +95,7 @@ impl Deliverer {
                 let stored = shard.queue(queue).and_then(|queue| queue.consumer_summary(key.group));
                 let is_covered =
                     !replicates || tracked.is_covered(&self.census(key), stored.unwrap_or_default());
-                self.dispatcher.hold(key, !is_covered || tracked.has_requeued());
+                self.dispatcher.hold(key, !is_covered || tracked.awaits_requeued());
             }
         }
     }
