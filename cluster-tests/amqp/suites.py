@@ -32,7 +32,8 @@ class Suite:
 
 SUITES = (
     Suite("aiormq", ("tests",), ("tests/test_channel.py", "-k", "amqp-amqp_channel0 or amqp_channel0-amqp]")),
-    Suite("aio-pika", ("tests",), ("tests/test_amqp.py", "-k", "not robust")),
+    # test_robust_recovery.py starts RabbitMQ containers of its own.
+    Suite("aio-pika", ("tests", "--ignore=tests/test_robust_recovery.py"), ("tests/test_amqp.py", "-k", "not robust")),
     Suite("kombu", ("t/integration/test_py_amqp.py",), ("t/integration/test_py_amqp.py",)),
     Suite("celery", ("t/integration",), ()),
 )
