@@ -190,6 +190,13 @@ async fn a_global_prefetch_is_shared_and_hoards_nothing_after_a_cancel(
     expect(&mut other, 4, 1..3).await?;
     second.cancel(&other).await?;
     assert_eq!(second.get_all().await?, [(3, false), (4, false)]);
+
+    // A consumer without acks waits too, while the prefetch is used up.
+    let no_ack = BasicConsumeOptions { no_ack: true, ..BasicConsumeOptions::default() };
+    let mut waiting = first.consume_with(no_ack, FieldTable::default()).await?;
+    assert_eq!(first.counts().await?, (3, 1));
+    first.ack(2, false).await?;
+    expect(&mut waiting, 8, 2..5).await?;
     Ok(())
 }
 

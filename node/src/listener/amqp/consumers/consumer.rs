@@ -109,7 +109,8 @@ impl Consumer {
     /// Returns how many more messages the client may be sent, if the channel's prefetch leaves `channel_allowance`.
     pub(super) fn allowance(&self, channel_allowance: u64) -> u64 {
         let limit = match self.terms.prefetch {
-            _ if !self.is_limited() => return u64::MAX,
+            // As with RabbitMQ, it uses none of the channel's prefetch, but waits while that is used up.
+            _ if !self.is_limited() => return if channel_allowance == 0 { 0 } else { u64::MAX },
             0 => CREDIT_MESSAGES_MAX.into(),
             prefetch => u64::from(prefetch),
         };
