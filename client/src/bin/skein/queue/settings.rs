@@ -206,8 +206,12 @@ pub(crate) fn settings_text(settings: &QueueSettings) -> Vec<[String; 2]> {
     let time = |value: Option<Duration>, unless_set| text(value.map(span), unless_set);
     let yes = |value| if value { "yes" } else { "no" }.to_owned();
     let count = |value: Option<u64>, unless_set| text(value.map(|count| count.to_string()), unless_set);
+    let max_deliveries = match settings.max_deliveries {
+        Some(u32::MAX) => "no limit".to_owned(),
+        limit => count(limit.map(u64::from), "default"),
+    };
     let rows = [
-        ("max deliveries", count(settings.max_deliveries.map(u64::from), "default")),
+        ("max deliveries", max_deliveries),
         ("dead-letter queue", text(settings.dead_letter_queue.clone(), "none")),
         ("lease", time(settings.lease, "default")),
         ("redelivery delay", time(settings.redelivery_delay, "none")),
