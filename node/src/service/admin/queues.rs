@@ -18,7 +18,9 @@ use super::{access, catalog_writer::CatalogWriter, cluster_view::ClusterView, se
 use crate::{
     broker::{CatalogCommand, CatalogOutcome, Command, Outcome, Settings},
     service::{
-        Error, ErrorKind, NodeHandles, Origin, Principal, RequestContext, errors,
+        Error, ErrorKind, NodeHandles, Origin, Principal, RequestContext,
+        connections::require_fourth_level,
+        errors,
         partition::{self, Expansion},
         resolver::{self, Destination, QueueRef, Resolver},
         response_size,
@@ -70,6 +72,10 @@ impl QueueAdmin {
         context: &RequestContext,
         request: CreateQueueRequest,
     ) -> Result<CreateQueueResponse, Error> {
+        // An older leader would ignore these settings, and create the queue without them.
+        if let Some(setting) = request.settings.as_ref().and_then(settings::first_of_fourth_level) {
+            context.until_deadline(require_fourth_level(&self.handles, setting)).await?;
+        }
         self.router.on_catalog(context, request, |request| self.create_queue(context, request)).await
     }
 

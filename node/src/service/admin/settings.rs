@@ -109,6 +109,16 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error
     Ok(settings)
 }
 
+/// Names a setting that needs feature level 4, if one is given.
+pub(super) fn first_of_fourth_level(given: &QueueSettings) -> Option<&'static str> {
+    let settings = [
+        ("dead_letter_route", given.dead_letter_route.is_some()),
+        ("priority_max", given.priority_max.is_some()),
+        ("limits_spare_leased", given.limits_spare_leased),
+    ];
+    settings.into_iter().find_map(|(name, is_given)| is_given.then_some(name))
+}
+
 /// Returns a queue's settings, with the named ones taken over from `given`.
 pub(super) fn update(
     queue: &str,
