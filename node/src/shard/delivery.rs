@@ -38,7 +38,7 @@ use self::{
     lifetime::Retiring,
     ready::ready_count,
     settle::{Settling, answer, redelivery_delay_ms},
-    tracking::keys_of,
+    tracking::{Joining, keys_of},
 };
 use super::{
     apply_events::{Effects, add_all_groups, apply_event},
@@ -61,7 +61,9 @@ use super::{
 use crate::{
     broker::{self, Command, Event, Shard},
     clock::{Clock, millis},
-    dispatch::{Claim, ConsumerId, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption},
+    dispatch::{
+        Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption,
+    },
     offsets::OffsetRange,
     raft::RaftGroup,
     random::Random,
@@ -138,6 +140,7 @@ pub(super) struct Deliverer {
     /// Set while the scanner waits for something to do.
     scanner: Option<oneshot::Sender<FilterScan>>,
     tracked: BTreeMap<GroupKey, TrackedGroup>,
+    joining: BTreeMap<GroupKey, Vec<Joining>>,
     /// The queues to look at in this turn, before and after their messages are handed out.
     touched: BTreeSet<QueueId>,
     /// In the order in which they came. Each has a caller that waits for it.
@@ -172,6 +175,7 @@ pub(super) fn start(
         unused,
         scanner: None,
         tracked: BTreeMap::new(),
+        joining: BTreeMap::new(),
         touched: BTreeSet::new(),
         questions: BTreeMap::new(),
         deletions: Deletions::new(Arc::clone(&group), client),
@@ -254,7 +258,7 @@ impl Deliverer {
             }
         }
         // The consumers' streams end at once, and nobody takes events any more.
-        drop((mailbox, self.outboxes, self.questions, self.deletions));
+        drop((mailbox, self.outboxes, self.questions, self.joining, self.deletions));
         self.group.replica().with_messages(|shard| shard.observe(false));
         // A proposal has an outcome soon after its leader was deposed, if only that it is unknown.
         let mut settling = self.settling;
@@ -475,7 +479,12 @@ impl Deliverer {
             JoinMode::ToStay { priority, name, .. } => (*priority, Some(name.clone())),
         };
         let consumer = ConsumerId::new(self.next_consumer);
-        let added = self.dispatcher.add_with(mode.before(), key, consumer, credit, priority, options);
+        let waits =
+            options != ConsumerOptions::default() && matches!(mode, JoinMode::ToStay { resume: None, .. });
+        let none = Credit { messages: 0, ..credit };
+        let (credit, first_credit) =
+            (if options.polls { none } else { credit }, if waits { none } else { credit });
+        let added = self.dispatcher.add_with(mode.before(), key, consumer, first_credit, priority, options);
         let subscribed = added.map_err(SubscribeError::from).map(|()| {
             self.next_consumer += 1;
             self.note_use(key.queue);
@@ -495,8 +504,13 @@ impl Deliverer {
             let updates = name.map(|name| self.members.join(key, (consumer, name), expected, lease_ms));
             Subscribed { consumer, run, outbox, resumed, updates }
         });
-        // If the caller is gone, the outbox is dropped, here or there, which reports the consumer as gone.
-        let _ = reply.send(subscribed);
+        match subscribed {
+            Ok(subscribed) if waits => {
+                self.joining.entry(key).or_default().push(Joining { credit, subscribed, reply });
+            }
+            // If the caller is gone, the outbox is dropped, here or there, which reports the consumer as gone.
+            subscribed => _ = reply.send(subscribed),
+        }
     }
 
     /// Notes that a queue is used: a consumer has come, and may be gone before the next check.
@@ -601,6 +615,7 @@ impl Deliverer {
         let replica = Arc::clone(self.group.replica());
         let replicates = !self.touched.is_empty() && self.replicates_summaries();
         let expired = replica.with_messages(|shard| {
+            self.admit_joining(shard, replicates);
             self.update_holds(shard, replicates);
             let stored = StoredMessages(shard);
             let mut expired = self.dispatcher.take_expired(now, &stored);

@@ -61,6 +61,9 @@ pub(super) struct Census {
     pub(super) streams: u32,
     pub(super) newest: ConsumerId,
     pub(super) occupancy: Occupancy,
+    /// How many of the streams wait to be counted before they begin, and the credit that they will have.
+    pub(super) joining: u32,
+    pub(super) joining_credit: u64,
 }
 
 impl TrackedGroup {
@@ -160,13 +163,14 @@ impl TrackedGroup {
 
     /// Whether the next leader would know of all that the consumers may be handed now.
     pub(super) fn is_covered(&self, census: &Census, stored: ConsumerSummary) -> bool {
-        let Census { streams, occupancy, .. } = census;
-        occupancy.counting == 0 || (stored.streams >= *streams && stored.window >= self.need(occupancy))
+        let Census { streams, occupancy, joining, .. } = census;
+        occupancy.counting == 0
+            || (stored.streams >= streams.saturating_sub(*joining) && stored.window >= self.need(occupancy))
     }
 
     /// Returns the summary to replicate, unless it is the last one. `exempt` is that of the summary.
     pub(super) fn next_summary(&mut self, census: &Census, exempt: u64) -> Option<ConsumerSummary> {
-        let Census { streams, newest, occupancy } = *census;
+        let Census { streams, newest, occupancy, joining_credit, .. } = *census;
         if !occupancy.is_in_grace {
             (self.delivered_below, self.window_end) = (self.delivered_below(), None);
         }
@@ -178,7 +182,7 @@ impl TrackedGroup {
             active: occupancy.active.map_or(0, ConsumerId::get),
             is_exclusive: occupancy.is_exclusive,
             had_consumer: self.had_consumer,
-            window: self.window(&occupancy),
+            window: self.window(&occupancy, joining_credit),
             delivered_below: self.delivered_below,
             exempt,
         };
@@ -200,16 +204,21 @@ impl TrackedGroup {
     }
 
     /// Returns a window with room to spare, so that a larger one is mostly replicated before it is needed.
-    fn window(&self, occupancy: &Occupancy) -> u64 {
+    fn window(&self, occupancy: &Occupancy, joining_credit: u64) -> u64 {
         if occupancy.counting == 0 {
             return 0;
         }
-        let (need, last) = (self.need(occupancy), self.proposed.window);
+        let (need, last) = (self.need(occupancy).saturating_add(joining_credit), self.proposed.window);
         let is_tight = need > last - last / 4;
         // Messages that were given back lie before those that are held, and take places in the window.
         let is_loose = last / SHRINK_FACTOR > need.max(SMALL_NEED) && !occupancy.is_overtaken;
         if is_tight || is_loose { need.saturating_mul(2) } else { last }
     }
+}
+
+/// Whether a summary counts a consumer of this leader.
+pub(super) const fn is_counted(stored: ConsumerSummary, consumer: ConsumerId) -> bool {
+    stored.newest.wrapping_sub(consumer.get()) < LATER_IDS_MAX
 }
 
 /// Returns the offset behind the messages that a group's consumers may have got, if they got no more than `window` of
@@ -245,7 +254,7 @@ mod tests {
 
     fn census(streams: u32, newest: u64, held_max: u64) -> Census {
         let occupancy = Occupancy { counting: streams, held_max, ..Occupancy::default() };
-        Census { streams, newest: ConsumerId::new(newest), occupancy }
+        Census { streams, newest: ConsumerId::new(newest), occupancy, joining: 0, joining_credit: 0 }
     }
 
     #[test]
@@ -266,6 +275,16 @@ mod tests {
         assert!(summaries.len() <= 5, "{summaries:?}");
         tracked.on_proposed(InFlight { messages: 1_000, requeued: 0 }, 0);
         assert!(!tracked.is_covered(&census, *summaries.last().unwrap()));
+    }
+
+    #[test]
+    fn a_consumer_that_joins_holds_up_no_other() {
+        let mut tracked = TrackedGroup::new(ConsumerSummary::default());
+        let before = tracked.next_summary(&census(1, 7, 10), 0).unwrap();
+        let joining = Census { joining: 1, joining_credit: 500, ..census(2, 8, 10) };
+        assert!(tracked.is_covered(&joining, before) && !is_counted(before, ConsumerId::new(8)));
+        let after = tracked.next_summary(&joining, 0).unwrap();
+        assert!(tracked.is_covered(&census(2, 8, 510), after) && is_counted(after, ConsumerId::new(8)));
     }
 
     #[test]

@@ -186,10 +186,10 @@ impl Deliverer {
         if let Some(key) = key.filter(|_| ended.messages > 0) {
             self.touch(key);
         }
-        // A group that is held back waits for these.
+        // A group that is held back waits for these, or a consumer that joins.
         let is_awaited = ended.requeued > 0
             || (matches!(command, Command::Change { .. })
-                && key.is_some_and(|key| self.dispatcher.is_waiting(key)));
+                && key.is_some_and(|key| self.dispatcher.is_waiting(key) || self.joining.contains_key(&key)));
         let outcome = match is_awaited {
             true => self.group.propose_later(Proposed::shard(command), None).await,
             false => self.group.propose_patiently(Proposed::shard(command)).await,

@@ -15,7 +15,7 @@ use crate::{
         QueueDeclaration, Settings,
     },
     clock::TimeSource as _,
-    dispatch::{AddConsumerError, ConsumerOptions, Credit},
+    dispatch::AddConsumerError,
     offsets::OffsetRuns,
     raft::{
         CommandOutcome, Proposed,
@@ -304,7 +304,6 @@ async fn a_queue_that_rejects_publishes_counts_only_what_stays_ready() {
     assert_eq!(leader.publish(9).await, 1);
     let _consumer = leader.join(5, PREFETCHING).await;
     leader.counts().await;
-    leader.counts().await;
     assert_eq!(leader.publish(9).await, 3 + 2);
     assert_eq!((leader.counts().await, leader.publish(1).await), (Some((2, 1)), 0));
 }
@@ -329,6 +328,18 @@ async fn only_what_a_consumer_that_stays_away_may_have_had_is_flagged() {
     leader.counts().await;
     let expected: Vec<_> = (0..100).map(|offset| (offset, offset < 10)).collect();
     assert_eq!(taken(&mut next), expected, "the window was twice the first credit");
+}
+
+#[tokio::test]
+async fn a_consumer_is_replicated_and_has_its_first_messages_when_it_is_answered() {
+    let leader = Leader::of(Settings::default()).await;
+    leader.publish(3).await;
+    let mut consumer = leader.join(2, EXCLUSIVE).await;
+    let stored =
+        leader.node.group().replica().with_messages(|shard| shard.queue(QUEUE)?.consumer_summary(KEY.group));
+    assert!(stored.is_some_and(|stored| stored.is_exclusive && stored.window >= 2), "{stored:?}");
+    leader.cancel(&consumer).await;
+    assert_eq!(taken(&mut consumer), [(0, false), (1, false)]);
 }
 
 #[tokio::test]

@@ -1,15 +1,27 @@
 //! Keeps the summaries of tracked groups ahead of their deliveries, and holds a group back until they are.
 
 use skein_proto::{features::FeatureLevel, ids::QueueId};
+use tokio::sync::oneshot;
 
 use super::{
-    super::tracked_group::{Census, TrackedGroup},
+    super::{
+        handle::{SubscribeError, Subscribed},
+        tracked_group::{Census, TrackedGroup, is_counted},
+    },
     Deliverer,
 };
 use crate::{
     broker::{Command, Queue, QueueChange, Shard},
-    dispatch::{ConsumerId, ConsumerOptions, GroupKey},
+    dispatch::{ConsumerId, ConsumerOptions, Credit, GroupKey},
 };
+
+/// A consumer that gets its credit and its answer once a replicated summary counts it. So the next leader knows of
+/// every consumer that was told that it is one, and the others need not wait meanwhile.
+pub(super) struct Joining {
+    pub(super) credit: Credit,
+    pub(super) subscribed: Subscribed,
+    pub(super) reply: oneshot::Sender<Result<Subscribed, SubscribeError>>,
+}
 
 impl Deliverer {
     /// Takes over what earlier leaders have replicated of a queue's consumers.
@@ -88,6 +100,25 @@ impl Deliverer {
         self.tracked.range(GroupKey::all_of(queue)).map(|(key, _)| *key).collect()
     }
 
+    /// Lets the joining consumers begin that are counted, and those whose group is gone.
+    pub(super) fn admit_joining(&mut self, shard: &Shard, replicates: bool) {
+        for &queue in &self.touched {
+            let keys: Vec<_> = self.joining.range(GroupKey::all_of(queue)).map(|(key, _)| *key).collect();
+            for key in keys {
+                let stored = shard.queue(queue).and_then(|queue| queue.consumer_summary(key.group));
+                for joining in self.joining.remove(&key).unwrap_or_default() {
+                    let consumer = joining.subscribed.consumer;
+                    let is_there = self.dispatcher.group_of(consumer).is_some();
+                    if replicates && is_there && !stored.is_some_and(|stored| is_counted(stored, consumer)) {
+                        self.joining.entry(key).or_default().push(joining);
+                    } else if joining.reply.send(Ok(joining.subscribed)).is_ok() {
+                        self.dispatcher.set_credit(consumer, joining.credit);
+                    }
+                }
+            }
+        }
+    }
+
     /// Holds back the groups that must not deliver now, and lets the others go on.
     pub(super) fn update_holds(&mut self, shard: &Shard, replicates: bool) {
         for &queue in &self.touched {
@@ -122,7 +153,14 @@ impl Deliverer {
 
     fn census(&self, key: GroupKey) -> Census {
         let (streams, newest) = self.members.census(key);
-        Census { streams, newest, occupancy: self.dispatcher.occupancy(key) }
+        let joining = self.joining.get(&key).map_or(&[][..], Vec::as_slice);
+        Census {
+            streams,
+            newest,
+            occupancy: self.dispatcher.occupancy(key),
+            joining: u32::try_from(joining.len()).unwrap_or(u32::MAX),
+            joining_credit: joining.iter().map(|joining| u64::from(joining.credit.messages)).sum(),
+        }
     }
 }
 
