@@ -7,7 +7,10 @@ use futures::{StreamExt as _, future};
 use lapin::{
     BasicProperties, Channel, Confirmation, Connection, Consumer, ExchangeKind, PublisherConfirm,
     message::Delivery,
-    options::{BasicConsumeOptions, BasicPublishOptions, ExchangeDeclareOptions, QueueDeclareOptions},
+    options::{
+        BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, ExchangeDeclareOptions,
+        QueueDeclareOptions,
+    },
     types::{AMQPValue, FieldTable},
 };
 use skein_client::{Client, QueueSettings};
@@ -48,6 +51,7 @@ async fn messages_are_routed_confirmed_returned_and_refused() {
         cluster.make_leader("first", 2).await?;
         check_routing(&channel, &client).await.context("routing")?;
         check_full_queues(&channel, &client).await.context("full queues")?;
+        check_unconfirmed(&connection, &channel).await.context("without confirms")?;
         check_refusals(&connection).await.context("refusals")?;
         check_transactions(&connection, &client).await.context("transactions")?;
         check_direct_replies(cluster, &connection).await.context("direct replies")?;
@@ -119,6 +123,20 @@ async fn check_full_queues(channel: &Channel, client: &Client) -> Result<()> {
             ensure!(confirm.is_ack() == stored.contains(body), "{limit}: {confirm:?} for {body}");
         }
         ensure!(stored_bodies(client, limit).await? == stored);
+    }
+    Ok(())
+}
+
+/// Nothing orders two channels, but applications rely on a broker that is quicker than they are.
+async fn check_unconfirmed(connection: &Connection, reader: &Channel) -> Result<()> {
+    let writer = connection.create_channel().await?;
+    declare(&writer, "hasty", &[]).await?;
+    for _ in 0..10 {
+        send(&writer, ("", "hasty"), "got").await?;
+        // Its answer shows that the node has taken the message, and does not wait for it to be stored.
+        writer.basic_qos(1, Default::default()).await?;
+        let got = reader.basic_get("hasty".into(), BasicGetOptions { no_ack: true }).await?;
+        ensure!(got.is_some_and(|got| got.delivery.data == b"got"));
     }
     Ok(())
 }

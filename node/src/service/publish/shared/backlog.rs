@@ -9,7 +9,7 @@ use skein_proto::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::flight::Run;
+use super::flight::{Flight, Run};
 use crate::{
     batch::{self, Fields},
     service::Error,
@@ -64,6 +64,12 @@ impl Backlog {
 
     pub(super) fn is_empty(&self) -> bool {
         self.batches.is_empty() && self.waiting.is_empty()
+    }
+
+    /// Returns the flight of the newest message.
+    pub(super) fn last_flight(&self) -> Option<Arc<Flight>> {
+        let last = self.waiting.back().or_else(|| self.batches.back()?.runs.last())?;
+        Some(Arc::clone(&last.flight))
     }
 
     pub(super) const fn has_sent(&self) -> bool {
@@ -247,8 +253,10 @@ fn take(runs: &mut VecDeque<Run>, count_max: usize) -> Option<Run> {
 
 #[cfg(test)]
 mod tests {
+    use futures::FutureExt as _;
+
     use super::*;
-    use crate::service::{errors, publish::shared::flight::Flight};
+    use crate::service::errors;
 
     /// Adds one run of messages of these sizes, numbered from 1.
     fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<Flight> {
@@ -287,6 +295,21 @@ mod tests {
         assert_eq!(send(&mut backlog), Some((3, vec![BATCH_BYTES])));
         assert_eq!(send(&mut backlog), Some((4, vec![16 << 20])), "a large message travels alone");
         assert_eq!(send(&mut backlog), None, "too much is in flight");
+    }
+
+    #[test]
+    fn a_reader_waits_for_the_messages_before_it_and_not_for_later_ones() {
+        let mut backlog = Backlog::default();
+        assert!(backlog.last_flight().is_none());
+        push(&mut backlog, &[1]);
+        send(&mut backlog);
+        let flight = backlog.last_flight().unwrap();
+        let mut finished = Box::pin(flight.finished());
+        push(&mut backlog, &[2]);
+        assert!((&mut finished).now_or_never().is_none());
+        backlog.confirm(1, errors::stalled);
+        assert!(finished.now_or_never().is_some() && flight.finished().now_or_never().is_some());
+        assert!(!backlog.last_flight().unwrap().is_finished());
     }
 
     #[test]

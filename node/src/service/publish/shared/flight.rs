@@ -12,6 +12,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::task::AtomicWaker;
+use tokio::sync::watch;
 
 use super::budget::Charge;
 use crate::{batch, service::Error};
@@ -38,6 +39,8 @@ struct State {
     refusals: Vec<Refusal>,
     /// Released by the last answer, whether or not the publisher looks.
     charge: Option<Charge>,
+    /// For others than the publisher. The last answer drops it.
+    watched: Option<watch::Sender<()>>,
 }
 
 /// Consecutive messages of a flight, for one queue. It must be finished: dropping it is no answer.
@@ -51,7 +54,8 @@ pub(in crate::service::publish) struct Run {
 
 impl Flight {
     pub(super) fn new(copies: usize, charge: Option<Charge>) -> Arc<Self> {
-        let state = Mutex::new(State { refusals: Vec::new(), charge: charge.filter(|_| copies > 0) });
+        let state =
+            Mutex::new(State { refusals: Vec::new(), charge: charge.filter(|_| copies > 0), watched: None });
         Arc::new(Self { unanswered: AtomicUsize::new(copies), waker: AtomicWaker::new(), state })
     }
 
@@ -64,6 +68,14 @@ impl Flight {
             self.waker.register(context.waker());
         }
         if self.is_finished() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Waits until the flight is finished, beside its publisher.
+    pub(super) async fn finished(&self) {
+        let mut watched = self.state().watched.get_or_insert_default().subscribe();
+        if !self.is_finished() {
+            let _ = watched.changed().await;
+        }
     }
 
     pub(super) fn take_refusals(&self) -> Vec<Refusal> {
@@ -84,7 +96,9 @@ impl Run {
             flight.state().refusals.push(Refusal { numbers, error: Arc::clone(error) });
         }
         if flight.unanswered.fetch_sub(count, Ordering::AcqRel) == count {
-            flight.state().charge = None;
+            let mut state = flight.state();
+            (state.charge, state.watched) = (None, None);
+            drop(state);
             flight.waker.wake();
         }
     }

@@ -16,7 +16,8 @@ use std::{
     time::Duration,
 };
 
-use skein_proto::ids::QueueId;
+use skein_proto::{ids::QueueId, limits, names};
+use tokio::time;
 
 use self::producer::Producer;
 pub(super) use self::{
@@ -25,10 +26,13 @@ pub(super) use self::{
 };
 pub use self::{flight::Refusal, outbox::Finished, publisher::Publisher};
 use super::{Publishing, replies::ReplyAddress};
-use crate::service::{NodeHandles, resolver::SharedCatchUp};
+use crate::service::{NodeHandles, RequestContext, Service, resolver::SharedCatchUp};
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long a reader waits for other clients' messages. They may be held up by a full disk, which it is about to free.
+const READER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// With fewer producers, those of deleted queues are not looked for.
 const SWEEP_PRODUCERS_MIN: usize = 256;
@@ -61,6 +65,22 @@ struct Registry {
     producers: BTreeMap<(QueueId, bool), Arc<Producer>>,
     /// How many the last sweep has left.
     swept_count: usize,
+}
+
+impl Service {
+    /// Waits briefly for the messages that this node's publishers have under way to a queue, and returns whether there
+    /// were any. Applications that publish without confirms expect to find a message at once, by any channel.
+    pub async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
+        let flight = limits::is_valid_name(queue).then(|| {
+            let name = names::qualify(&context.namespace, queue);
+            let id = self.publishing.0.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
+            let registry = self.publishing.0.shared.registry.lock().unwrap_or_else(PoisonError::into_inner);
+            registry.producers.get(&(id, true))?.last_flight()
+        });
+        let Some(flight) = flight.flatten() else { return false };
+        let _ = time::timeout(READER_WAIT_MAX, flight.finished()).await;
+        true
+    }
 }
 
 impl SharedProducers {

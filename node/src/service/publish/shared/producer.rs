@@ -20,7 +20,12 @@ use tokio::{
     time::{self, Instant, MissedTickBehavior},
 };
 
-use super::{OUTAGE_MAX, backlog::Backlog, budget::Charge, flight::Run};
+use super::{
+    OUTAGE_MAX,
+    backlog::Backlog,
+    budget::Charge,
+    flight::{Flight, Run},
+};
 use crate::{
     broker::{Outcome, Overflow},
     raft::Leadership,
@@ -94,6 +99,10 @@ impl Producer {
                 Driver { producer: self, publishing, failover, name, is_partitioned: false, pressure: None };
             tasks::spawn(driver.run());
         }
+    }
+
+    pub(super) fn last_flight(&self) -> Option<Arc<Flight>> {
+        self.state().backlog.last_flight()
     }
 
     /// Returns the batches for the current stream. `budget` bounds their copies, however many queues get a message.
