@@ -166,6 +166,7 @@ impl Channel {
                 }
                 Method::Consume(consume) => {
                     let queue = declarations.queue_name(&consume.queue)?;
+                    declarations.wait_for_publishes(queue.as_str()).await;
                     Box::pin(consumers.consume(basic::Consume { queue, ..consume })).await
                 }
                 Method::Get(get) => {

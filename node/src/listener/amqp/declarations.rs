@@ -41,6 +41,12 @@ impl Declarations {
         self.last_queue.clone().ok_or_else(|| Exception::new(Code::NotFound, "no previously declared queue"))
     }
 
+    /// Gives what other channels have just published to a queue a moment to arrive. Applications publish without
+    /// confirms on one channel and count or purge on another, which works with RabbitMQ.
+    pub(super) async fn wait_for_publishes(&self, queue: &str) {
+        Box::pin(self.context.service.wait_for_publishes(&self.context.request, queue)).await;
+    }
+
     pub(super) async fn exchange(&self, method: exchange::AMQPMethod) -> Answer {
         use exchange::AMQPMethod as Method;
 
@@ -140,6 +146,7 @@ impl Declarations {
             auto_delete: declare.auto_delete,
             arguments: Some(arguments::from_table(&declare.arguments)),
         });
+        self.wait_for_publishes(&name).await;
         let request = node::DeclareQueueRequest { name: name.clone(), declaration };
         let declared = Box::pin(service.declare_queue(caller, request)).await;
         let declared = declared.map_err(|error| self.refusal(&error, Subject::Queue(&name)))?;
@@ -152,6 +159,7 @@ impl Declarations {
 
     async fn purge(&self, name: &str) -> Result<u32, Exception> {
         self.must_be_possible("queue", name)?;
+        self.wait_for_publishes(name).await;
         let request = node::DiscardReadyRequest { queue: name.to_owned() };
         match Box::pin(self.context.service.discard_ready(&self.context.request, request)).await {
             Ok(discarded) => Ok(count(discarded.discarded_messages)),
@@ -164,6 +172,7 @@ impl Declarations {
         if !is_valid_name(&name) || name.starts_with(DIRECT_REPLY_TO) {
             return Ok(0);
         }
+        self.wait_for_publishes(&name).await;
         let request = node::RemoveQueueRequest {
             name: name.clone(),
             if_unused: delete.if_unused,
