@@ -33,8 +33,8 @@ use crate::service::Error;
 const READS_MAX: usize = 4;
 
 /// No more is read while a client leaves so many bytes of answers unread, beyond the room of its output. The first
-/// limit applies until all clients together have the last, and is more than one turn of deliveries.
-const OVERRUN_BYTES_MAX: usize = 8 << 20;
+/// limit applies until all clients together have the last, and has room for the return of the largest message.
+const OVERRUN_BYTES_MAX: usize = 20 << 20;
 const OVERRUN_BYTES_SCARCE: usize = 64 << 10;
 const NODE_OVERRUN_BYTES_MAX: usize = 256 << 20;
 

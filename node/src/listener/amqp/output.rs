@@ -3,6 +3,7 @@
 use std::{
     collections::VecDeque,
     mem,
+    ops::Range,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     task::{Context, Poll, Waker},
 };
@@ -35,10 +36,11 @@ struct State {
     gathered: BytesMut,
     appended_bytes: u64,
     written_bytes: u64,
-    /// What has been appended since there was last room.
-    overrun_bytes: usize,
-    /// Values to drop once so many bytes are written.
-    held: VecDeque<(u64, Box<dyn Send>)>,
+    /// Where the last append began.
+    last_start: u64,
+    /// The charges of unwritten frames, and the bytes of those frames together.
+    held: VecDeque<(Range<u64>, Box<dyn Send>)>,
+    charged_bytes: u64,
     writer: Option<Waker>,
     is_sealed: bool,
 }
@@ -56,12 +58,14 @@ impl Output {
         state.append(encode)
     }
 
-    /// Keeps a value, such as a charge to a budget, until all that was appended so far is written or never will be.
-    pub(super) fn hold(&self, value: impl Send + 'static) {
+    /// Keeps the charge for the frames that were appended last, until they are written or never will be.
+    pub(super) fn hold(&self, charge: impl Send + 'static) {
         let mut state = self.state();
-        let end = state.appended_bytes;
-        if end > state.written_bytes {
-            state.held.push_back((end, Box::new(value)));
+        let frames = state.last_start..state.appended_bytes;
+        if !state.is_sealed && frames.end > state.written_bytes {
+            (state.last_start, state.charged_bytes) =
+                (frames.end, state.charged_bytes + frames.end - frames.start);
+            state.held.push_back((frames, Box::new(charge)));
         }
     }
 
@@ -105,9 +109,12 @@ impl Output {
         state.appended_bytes - state.written_bytes
     }
 
-    /// Returns how much was appended although there was no room.
+    /// Returns the unwritten bytes beyond the room that no budget accounts for. Deliveries are not among them: a client
+    /// that reads them steadily always has more of them waiting, and must still be heard.
     pub(super) fn overrun_bytes(&self) -> usize {
-        self.state().overrun_bytes
+        let state = self.state();
+        let unwritten_bytes = state.appended_bytes - state.written_bytes;
+        unwritten_bytes.saturating_sub(state.charged_bytes + UNWRITTEN_BYTES_MAX) as usize
     }
 
     /// Takes all that has gathered. The buffer goes with it, so an idle connection has none.
@@ -125,10 +132,9 @@ impl Output {
         let mut state = self.state();
         state.written_bytes += count as u64;
         let written_bytes = state.written_bytes;
-        let beyond_room = (state.appended_bytes - written_bytes).saturating_sub(UNWRITTEN_BYTES_MAX);
-        state.overrun_bytes = state.overrun_bytes.min(beyond_room as usize);
-        let done = state.held.partition_point(|(end, _)| *end <= written_bytes);
+        let done = state.held.partition_point(|(frames, _)| frames.end <= written_bytes);
         let released: Vec<_> = state.held.drain(..done).collect();
+        state.charged_bytes -= released.iter().map(|(frames, _)| frames.end - frames.start).sum::<u64>();
         drop(state);
         drop(released);
         self.0.progress.notify_waiters();
@@ -137,7 +143,7 @@ impl Output {
     /// Frees what is unwritten, because the socket has failed.
     pub(super) fn abandon(&self) {
         let mut state = self.state();
-        (state.appended_bytes, state.overrun_bytes) = (state.written_bytes, 0);
+        (state.appended_bytes, state.charged_bytes) = (state.written_bytes, 0);
         state.is_sealed = true;
         let released = (mem::take(&mut state.gathered), mem::take(&mut state.held));
         drop(state);
@@ -167,11 +173,8 @@ impl State {
     fn append(&mut self, encode: impl FnOnce(&mut BytesMut)) -> Position {
         let before = self.gathered.len();
         encode(&mut self.gathered);
-        let count = self.gathered.len() - before;
-        if self.is_full() {
-            self.overrun_bytes += count;
-        }
-        self.appended_bytes += count as u64;
+        self.last_start = self.appended_bytes;
+        self.appended_bytes += (self.gathered.len() - before) as u64;
         if let Some(writer) = self.writer.take() {
             writer.wake();
         }
@@ -184,6 +187,22 @@ mod tests {
     use futures::FutureExt as _;
 
     use super::*;
+
+    #[test]
+    fn only_bytes_without_a_charge_are_an_overrun() {
+        const ROOM: usize = UNWRITTEN_BYTES_MAX as usize;
+        let output = Output::default();
+        let append = |count: usize| output.append(|buffer| buffer.resize(buffer.len() + count, 1));
+        for _ in 0..3 {
+            append(2 * ROOM);
+            output.hold(());
+        }
+        assert_eq!(output.overrun_bytes(), 0);
+        append(ROOM + 7);
+        assert_eq!(output.overrun_bytes(), 7);
+        output.advance(6 * ROOM + 2);
+        assert_eq!(output.overrun_bytes(), 5);
+    }
 
     #[test]
     fn room_and_held_values_follow_the_socket_and_nothing_follows_the_seal() {
