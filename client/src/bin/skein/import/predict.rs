@@ -16,6 +16,17 @@ use crate::{arguments::to_json, policy::APPLY_TO};
 pub(super) const IMPLICIT_EXCHANGES: [&str; 5] =
     ["amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match"];
 
+/// The arguments that only one type of queue takes.
+const CLASSIC_ONLY: &[&str] =
+    &["x-max-priority", "x-queue-mode", "x-queue-version", "x-queue-master-locator"];
+const QUORUM_ONLY: &[&str] = &[
+    "x-delivery-limit",
+    "x-dead-letter-strategy",
+    "x-max-in-memory-length",
+    "x-max-in-memory-bytes",
+    "x-quorum-initial-group-size",
+];
+
 /// What a namespace holds, together with what the import would have added so far.
 #[derive(Default)]
 pub(super) struct Contents {
@@ -51,6 +62,10 @@ impl Contents {
         let is_quorum = |of: &QueueDeclaration| of.arguments.get("x-queue-type") == Some(&"quorum".into());
         if is_quorum(wanted) && (wanted.auto_delete || !wanted.durable) {
             return Err("a quorum queue is durable, and not auto-delete".to_owned());
+        }
+        let of_other_type = if is_quorum(wanted) { CLASSIC_ONLY } else { QUORUM_ONLY };
+        if let Some(name) = of_other_type.iter().find(|name| given.contains_key(**name)) {
+            return Err(format!("a queue of its type does not take the argument {name}"));
         }
         let Some(existing) = self.queues.get(name) else {
             self.queues.insert(name.to_owned(), Some(wanted.clone()));
@@ -212,6 +227,10 @@ mod tests {
     fn bad_values_and_patterns_are_foreseen() {
         let queue = QueueDeclaration::new().argument("x-message-ttl", "5");
         assert!(Contents::default().declare_queue("q", &queue).unwrap_err().contains("message-ttl"));
+        let classic = QueueDeclaration::new().argument("x-delivery-limit", 5);
+        assert!(Contents::default().declare_queue("q", &classic).is_err());
+        let quorum = classic.argument("x-queue-type", "quorum");
+        assert_eq!(Contents::default().declare_queue("q", &quorum), Ok(true));
         assert_eq!(check_policy(&Policy::new("p", r"^(?!amq\.)").set("max-length", 0)), Ok(()));
         assert!(check_policy(&Policy::new("p", "(").set("max-length", 0)).is_err());
         assert!(check_policy(&Policy::new("p", "").set("overflow", "reject-publish-dlx")).is_err());
