@@ -15,10 +15,13 @@ mod tags;
 use std::{
     collections::{BTreeMap, BTreeSet},
     future, mem,
+    pin::pin,
+    sync::Arc,
     task::Poll,
 };
 
 use bytes::Bytes;
+use futures::future::maybe_done;
 use skein_amqp::{
     Code, Exception, Outgoing,
     protocol::basic::{self, AMQPMethod},
@@ -169,22 +172,26 @@ impl Consumers {
         Ok(())
     }
 
+    /// Sees the channel's earlier settlements. It does not wait for the acks of earlier gets, which the leader takes in
+    /// order: each get would take as long as a write.
     pub(super) async fn get(&mut self, get: basic::Get) -> Result<(), Exception> {
+        self.drain_until(|consumer| match consumer.terms.tag {
+            Some(_) => consumer.is_answered(),
+            None => consumer.subscriptions.iter().all(Subscription::has_returned_all),
+        })
+        .await?;
         let queue = get.queue.as_str();
-        let kept = self.getters.get(queue).copied();
-        let kept =
-            kept.filter(|id| self.streams.get(*id).is_some_and(|getter| getter.state == State::Active));
-        // A stream that was kept may belong to a queue of this name that is gone.
-        let id = match kept {
-            Some(id) if self.poll(id).await?.is_ok() => id,
-            _ => {
-                let id = Box::pin(self.open_getter(queue)).await?;
-                self.poll(id)
-                    .await?
-                    .map_err(|error| refusal(&error, &self.context, Subject::Queue(queue)))?;
-                id
+        let (service, request) = (Arc::clone(&self.context.service), Arc::clone(&self.context.request));
+        // Begun before the poll, so that no publish slips between the two.
+        let mut publishes = pin!(maybe_done(service.wait_for_publishes(&request, queue)));
+        let _ = futures::poll!(publishes.as_mut());
+        let mut id = self.poll_queue(queue).await?;
+        if self.streams.get(id).is_none_or(|getter| getter.backlog_count() == 0) {
+            publishes.as_mut().await;
+            if publishes.take_output() == Some(true) {
+                id = self.poll_queue(queue).await?;
             }
-        };
+        }
         let Some(getter) = self.streams.get_mut(id).filter(|getter| getter.backlog_count() > 0) else {
             self.outlet.method(AMQPMethod::GetEmpty(basic::GetEmpty {}));
             return Ok(());
@@ -270,14 +277,7 @@ impl Consumers {
 
     /// Waits until all that the client has settled is replicated, so that the next call sees it.
     pub(super) async fn drain(&mut self) -> Result<(), Exception> {
-        self.flush();
-        for id in self.streams.send_settlements() {
-            if let Some(failure) = self.answered(id).await? {
-                self.on_failure(failure)?;
-            }
-        }
-        self.flush();
-        Ok(())
+        self.drain_until(Consumer::is_answered).await
     }
 
     /// Cancels the consumers, requeues what is unacked, and waits until that is done. Writes nothing.
@@ -295,14 +295,25 @@ impl Consumers {
         }
     }
 
+    async fn drain_until(&mut self, is_done: fn(&Consumer) -> bool) -> Result<(), Exception> {
+        self.flush();
+        for id in self.streams.send_settlements() {
+            if let Some(failure) = self.run_until(id, is_done).await? {
+                self.on_failure(failure)?;
+            }
+        }
+        self.flush();
+        Ok(())
+    }
+
     /// Adds a consumer, and waits until its leaders have taken it.
     async fn open(&mut self, terms: Terms) -> Result<u64, Exception> {
         let mut id = self.streams.add(terms.clone());
-        let mut failure = self.answered(id).await?;
+        let mut failure = self.run_until(id, Consumer::is_answered).await?;
         if failure.as_ref().is_some_and(|failure| failure.error.reason() == Some(Reason::Partitioned)) {
             // This node has learned of the queue only now.
             id = self.streams.add(terms.clone());
-            failure = self.answered(id).await?;
+            failure = self.run_until(id, Consumer::is_answered).await?;
         }
         let (ChannelContext { service, request, client, .. }, queue) =
             (&self.context, &terms.subscribe.queue);
@@ -314,6 +325,22 @@ impl Consumers {
             consumer.terms.timeout = terms.timeout.or_else(of_queue).or(client.consumer_timeout);
             consumer.counts_deliveries = service.is_quorum_queue(request, queue);
         }
+        Ok(id)
+    }
+
+    /// Polls a queue, and returns the getter whose backlog has the message, if there was one.
+    async fn poll_queue(&mut self, queue: &str) -> Result<u64, Exception> {
+        let kept = self.getters.get(queue).copied();
+        let kept =
+            kept.filter(|id| self.streams.get(*id).is_some_and(|getter| getter.state == State::Active));
+        // A stream that was kept may belong to a queue of this name that is gone.
+        if let Some(id) = kept
+            && self.poll(id).await?.is_ok()
+        {
+            return Ok(id);
+        }
+        let id = Box::pin(self.open_getter(queue)).await?;
+        self.poll(id).await?.map_err(|error| refusal(&error, &self.context, Subject::Queue(queue)))?;
         Ok(id)
     }
 
@@ -349,7 +376,8 @@ impl Consumers {
             let received_count = getter.subscriptions[partition].received_count;
             getter.used_at = Instant::now();
             getter.subscriptions[partition].poll();
-            if let Some(failure) = self.answered(id).await? {
+            let is_polled = |getter: &Consumer| !getter.subscriptions.iter().any(Subscription::is_asking);
+            if let Some(failure) = self.run_until(id, is_polled).await? {
                 return Ok(Err(failure.error));
             }
             // A message that the client has already is left out, and does not show that there is no other.
@@ -360,9 +388,13 @@ impl Consumers {
         Ok(Ok(()))
     }
 
-    /// Runs the streams, without writing deliveries, until a consumer has all its answers or has failed.
-    async fn answered(&mut self, id: u64) -> Result<Option<Failure>, Exception> {
-        while self.streams.get(id).is_some_and(|consumer| !consumer.is_answered()) {
+    /// Runs the streams, without writing deliveries, until a consumer is done or has failed.
+    async fn run_until(
+        &mut self,
+        id: u64,
+        is_done: fn(&Consumer) -> bool,
+    ) -> Result<Option<Failure>, Exception> {
+        while self.streams.get(id).is_some_and(|consumer| !is_done(consumer)) {
             self.streams.read_on(id);
             let event = self.streams.next().await;
             match self.on_event(event)? {

@@ -85,6 +85,8 @@ pub(super) struct Subscription {
     unsent: Vec<(OffsetRange, Settle)>,
     sent_settlements: u64,
     answered_settlements: u64,
+    /// The last settlement that had more than acks.
+    last_return: u64,
     credit: u32,
     message_bytes: u64,
     lease_ms: u32,
@@ -126,6 +128,7 @@ impl Subscription {
             unsent: Vec::new(),
             sent_settlements: 0,
             answered_settlements: 0,
+            last_return: 0,
             credit: credit.messages,
             message_bytes: MESSAGE_BYTES_GUESS,
             lease_ms: RENEWED_LEASE_MS_MIN,
@@ -147,8 +150,17 @@ impl Subscription {
 
     /// Whether the stream is open, and all that was sent on it has its answer.
     pub(super) const fn is_answered(&self) -> bool {
-        self.has_ended
-            || (self.is_open && !self.is_asking && self.answered_settlements >= self.sent_settlements)
+        self.has_ended || (!self.is_asking() && self.answered_settlements >= self.sent_settlements)
+    }
+
+    /// Whether the stream is being opened, or a poll or a cancel has no answer yet.
+    pub(super) const fn is_asking(&self) -> bool {
+        !self.has_ended && (!self.is_open || self.is_asking)
+    }
+
+    /// Whether all requeues and rejects have their answer.
+    pub(super) const fn has_returned_all(&self) -> bool {
+        self.has_ended || self.answered_settlements >= self.last_return
     }
 
     pub(super) const fn is_full(&self) -> bool {
@@ -315,6 +327,9 @@ impl Subscription {
 
     fn send_settlement(&mut self, settle: StreamSettle) {
         self.sent_settlements += 1;
+        if !settle.nacks.is_empty() {
+            self.last_return = self.sent_settlements;
+        }
         self.send(Request::Settle(StreamSettle { settle_id: self.sent_settlements, ..settle }));
     }
 
