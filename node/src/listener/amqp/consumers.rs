@@ -198,7 +198,8 @@ impl Consumers {
         };
         let ready_count: u64 = getter.subscriptions.iter().map(|subscription| subscription.ready_count).sum();
         let ready_count = u32::try_from(ready_count).unwrap_or(u32::MAX);
-        getter.terms.no_ack = get.no_ack;
+        // A client that is gone gets no answer, and its message is requeued when the channel closes.
+        getter.terms.no_ack = get.no_ack && !self.context.output.is_sealed();
         let deadline =
             getter.write(&mut self.outlet, &mut self.tags, 1, |message, out, framing, tag, redelivered| {
                 message.encode_get_ok(out, framing, tag, redelivered, ready_count);
