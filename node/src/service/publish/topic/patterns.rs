@@ -14,9 +14,15 @@ pub(super) fn matching<'a>(bindings: &'a TopicBindings, key: &[u8], matched: &mu
     tree.reach(Some(Place::Root), &mut reached);
     for word in key.split(|&byte| byte == b'.').filter(|_| !key.is_empty()) {
         for place in reached.drain(..) {
-            let stays = place.words().rsplit(|&byte| byte == b'.').next() == Some(b"#");
-            let after = [stays.then_some(place), tree.step(place, word), tree.step(place, b"*")];
-            after.into_iter().for_each(|place| tree.reach(place, &mut next));
+            // The places after further `#` came with this one and stay too. Looking for them again, also by a word
+            // that is `#` itself, would cost the square of their number.
+            if place.words().rsplit(|&byte| byte == b'.').next() == Some(b"#") {
+                next.push(place);
+            }
+            let literal = if word == b"#" { None } else { tree.step(place, word) };
+            for after in [literal, tree.step(place, b"*")] {
+                tree.reach(after, &mut next);
+            }
         }
         next.sort_unstable();
         next.dedup();
