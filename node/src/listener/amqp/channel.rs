@@ -142,13 +142,14 @@ impl Channel {
     async fn basic(&mut self, method: basic::AMQPMethod) -> Result<(), Exception> {
         use basic::AMQPMethod as Method;
 
-        match method {
-            Method::Get(_) => self.drain().await?,
-            // With RabbitMQ, these reach a queue after the channel's earlier messages, and applications rely on that.
-            Method::Consume(_) | Method::Cancel(_) | Method::Recover(_) | Method::RecoverAsync(_) => {
-                self.drain_publishes().await?;
-            }
-            _ => {}
+        // With RabbitMQ, these reach a queue after the channel's earlier messages, and applications rely on that.
+        if let Method::Get(_)
+        | Method::Consume(_)
+        | Method::Cancel(_)
+        | Method::Recover(_)
+        | Method::RecoverAsync(_) = method
+        {
+            self.drain_publishes().await?;
         }
         let Self { publishes, consumers, declarations, .. } = self;
         let refused = |requeue| if requeue { Settle::Requeue } else { Settle::Reject };
