@@ -3,6 +3,7 @@
 import hashlib
 import time
 from collections import Counter
+from contextlib import suppress
 from typing import Any
 
 import pika
@@ -21,7 +22,7 @@ class Session:
         self.connection: Any = pika.BlockingConnection(pika.ConnectionParameters("127.0.0.1", port, heartbeat=0))
         self.watcher: Any = self.connection.channel()
         self.channel: Any = None
-        self.unacked: list[tuple[int, str]] = []
+        self.unacked: list[int] = []
         self.reopen()
 
     def answer(self, operation: Operation) -> object:
@@ -55,7 +56,7 @@ class Session:
         if method is None:
             return "empty"
         if not auto_ack:
-            self.unacked.append((method.delivery_tag, queue))
+            self.unacked.append(method.delivery_tag)
         return describe(method, properties, body)
 
     def consume(self, queue: str, prefetch: int) -> object:
@@ -65,19 +66,21 @@ class Session:
         self.channel.basic_consume(queue, lambda _, *delivery: got.append(delivery), consumer_tag="tag")
         deadline = time.monotonic() + CATCH_UP_S
         while len(got) < due and time.monotonic() < deadline:
-            self.connection.process_data_events(0.01)
+            # pika reports the closes of earlier channels here once more.
+            with suppress(exceptions.ChannelClosedByBroker):
+                self.connection.process_data_events(0.01)
         counts = vars(self.channel.queue_declare(queue, passive=True).method)
         self.channel.basic_cancel("tag")
-        self.unacked += [(method.delivery_tag, queue) for method, _, _ in got]
+        self.unacked += [method.delivery_tag for method, _, _ in got]
         return counts, [describe(*delivery) for delivery in got]
 
     def settle(self, how: str, which: float, multiple: bool) -> object:
         if not self.unacked:
             return None
         last = int(which * len(self.unacked))
-        # The dead letters of different queues would arrive in any order.
-        multiple = multiple and (how != "reject" or len({queue for _, queue in self.unacked[: last + 1]}) == 1)
-        tag = self.unacked[last][0]
+        # The brokers move the dead letters of one nack in different orders.
+        multiple = multiple and how != "reject"
+        tag = self.unacked[last]
         del self.unacked[0 if multiple else last : last + 1]
         if how == "ack":
             self.channel.basic_ack(tag, multiple)

@@ -67,10 +67,10 @@ class Draw:
         how = pick(("ack", "ack", "requeue", "reject", "reject"))
         deleted = {"queue": queue, "if_unused": chance(0.3), "if_empty": chance(0.5)}
         weighted = [
-            (30, self.publish()),
-            (14, Operation("get", {"queue": source, "auto_ack": chance(0.2)})),
+            (36, self.publish()),
+            (20, Operation("get", {"queue": source, "auto_ack": chance(0.2)})),
             (4, Operation("consume", {"queue": source, "prefetch": self.random.randint(1, 4)})),
-            (14, Operation("settle", {"how": how, "which": self.random.random(), "multiple": chance(0.3)})),
+            (24, Operation("settle", {"how": how, "which": self.random.random(), "multiple": chance(0.3)})),
             (0.5, Operation("settle_unknown")),
             (1, Operation("recover")),
             (1, Operation("reopen")),
@@ -121,7 +121,7 @@ class Draw:
 
     def publish(self) -> Operation:
         self.published += 1
-        exchange = self.random.choice(EXCHANGES + ("",) * 2)
+        exchange = self.random.choice(EXCHANGES + ("",) * 3)
         keys = KEYS if exchange else (*QUEUES, "nowhere")
         headers = self.headers() | ({"other": self.random.choice(OTHER_VALUES)} if self.chance(0.3) else {})
         headers |= {name: self.random.sample(keys, 2) for name in ("CC", "BCC") if self.chance(0.1)}
