@@ -24,7 +24,7 @@ pub(super) fn frames(bytes: &[u8]) -> bool {
             Err(bad) if bad.was_skipped => is_valid = false,
             Err(_) => return false,
             Ok(Some(Payload::Publish(method))) => {
-                message = Published::new(method, Bytes::new(), Bytes::new())
+                message = Published::new(method, Bytes::new(), Bytes::new());
             }
             Ok(Some(Payload::Header(header))) => message.properties = header.properties,
             Ok(Some(Payload::Body(body))) => {

@@ -59,8 +59,8 @@ const STEP_WAIT_MAX: Duration = Duration::from_secs(5);
 /// protobuf puts around them; and the headers from an earlier origin, each no longer than a name.
 const ORIGIN_BYTES_MAX: usize = 1_024 + dead_letter::HEADERS.len() * (NAME_BYTES_MAX + 64);
 
-/// The largest dead letter below feature level 4. Its queue takes it whatever publishers may send now: a larger message may have been
-/// accepted before, and would hold up all later ones for ever.
+/// The largest dead letter below feature level 4. Its queue takes it whatever publishers may send now: a larger message
+/// may have been accepted before, and would hold up all later ones for ever.
 pub const DEAD_LETTER_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX_CEILING + ORIGIN_BYTES_MAX;
 
 /// `ttl_ms`, `deliver_at_ms` and `delay_ms`, fields 8 to 10 of a message, each as the number 0.

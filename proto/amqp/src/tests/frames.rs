@@ -84,7 +84,8 @@ proptest! {
         piece_bytes in 1..5_000_usize,
     ) {
         let body: Bytes = (0..body_bytes).map(|at| at as u8).collect();
-        let method = Publish { exchange: bytes_of(&exchange), routing_key: bytes_of(&routing_key), mandatory, immediate: false };
+        let (name, key) = (bytes_of(&exchange), bytes_of(&routing_key));
+        let method = Publish { exchange: name, routing_key: key, mandatory, immediate: false };
         let mut written = BytesMut::new();
         encode::publish(&mut written, FRAMING, &Published::new(method.clone(), raw(&properties), body.clone()));
         let theirs = basic::Publish { exchange, routing_key, mandatory, immediate: false };
