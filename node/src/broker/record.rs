@@ -11,7 +11,7 @@ use super::{
 };
 use crate::offsets::OffsetRange;
 
-/// The name of a record. Keys sort so that everything about a queue lies together, its [`QueuePart::Head`] first.
+/// The name of a record. Keys sort so that the parts of a queue lie together, its [`QueuePart::Head`] first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum RecordKey {
     /// The one [`ShardRecord`].
@@ -44,6 +44,11 @@ pub enum RecordKey {
     Access(AccessKey),
     /// A [`TopologyRecord`].
     Topology(TopologyKey),
+    /// A queue's [`ReadyRecord`]. These come after all queues.
+    Ready {
+        /// The queue.
+        queue: QueueId,
+    },
 }
 
 /// The parts that a queue is cut into.
@@ -59,8 +64,6 @@ pub enum QueuePart {
     Producer(ProducerId),
     /// An [`IdsRecord`], by the number of the page.
     Ids(u64),
-    /// The [`ReadyRecord`].
-    Ready,
 }
 
 /// One piece of the state.
@@ -78,7 +81,7 @@ pub enum Record {
     Producer(ProducerRecord),
     /// Under [`QueuePart::Ids`].
     Ids(IdsRecord),
-    /// Under [`QueuePart::Ready`].
+    /// Under [`RecordKey::Ready`].
     Ready(ReadyRecord),
     /// Under [`RecordKey::Catalog`].
     Catalog(CatalogRecord),

@@ -35,6 +35,18 @@ pub enum SubscribeError {
     Ended,
 }
 
+/// Why a consumer with options could not subscribe.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum JoinError {
+    /// The group has an exclusive consumer, or this one cannot be its only consumer.
+    #[error("an exclusive consumer must be the only one of its group")]
+    Exclusive,
+    /// Any consumer would be refused.
+    #[error(transparent)]
+    Other(#[from] SubscribeError),
+}
+
 /// A consumer of a group. Dropping it returns what it holds; detaching it does not.
 pub struct Subscription {
     subscribed: Subscribed,

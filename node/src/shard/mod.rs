@@ -31,8 +31,8 @@ mod tracked_group;
 pub use bodies::{Bodies, BodyError, BodyReader};
 pub use group_updates::{GroupUpdate, GroupUpdates};
 pub use handle::{
-    DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Resumed, SettleError, SettleItem, SettleKind,
-    SubscribeError, Subscription, Unsettled,
+    DeliveryHandle, GroupConsumer, GroupCounts, JoinError, JoinMode, Resumed, SettleError, SettleItem,
+    SettleKind, SubscribeError, Subscription, Unsettled,
 };
 pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 pub use leases::{LeaseToken, MalformedToken};

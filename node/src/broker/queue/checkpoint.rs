@@ -5,12 +5,14 @@ use std::sync::Arc;
 use skein_proto::features::FeatureLevel;
 
 use super::{
-    super::{QueuePart, QueueRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill},
+    super::{
+        QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill,
+    },
     Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, ReadyState,
 };
 
 impl Queue {
-    /// Returns all records, for a snapshot.
+    /// Returns the records of all parts, for a snapshot.
     pub(in crate::broker) fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
         let groups =
             self.groups.values().map(|group| (QueuePart::Group(group.id()), Record::Group(group.record())));
@@ -19,9 +21,17 @@ impl Queue {
             self.producers.records().map(|(id, record)| (QueuePart::Producer(id), Record::Producer(record)));
         let ids = self.ids.records().map(|(page, record)| (QueuePart::Ids(page), Record::Ids(record)));
         let head = [(QueuePart::Head, self.head())].into_iter();
-        let ready = self.ready.iter().map(|ready| (QueuePart::Ready, Record::Ready(ready.record())));
-        let parts = head.chain(groups).chain(pages).chain(producers).chain(ids).chain(ready);
+        let parts = head.chain(groups).chain(pages).chain(producers).chain(ids);
         parts.map(|(part, record)| (self.key(part), record))
+    }
+
+    /// Returns the record that is no part, and sorts after all queues.
+    pub(in crate::broker) fn ready_record(&self) -> Option<(RecordKey, Record)> {
+        Some((RecordKey::Ready { queue: self.id }, Record::Ready(self.ready.as_ref()?.record())))
+    }
+
+    pub(in crate::broker) fn restore_ready(&mut self, record: ReadyRecord) {
+        self.ready = Some(Box::new(ReadyState::restore(record)));
     }
 
     /// Takes the records that changed since the last call; `None` for those that are gone.
@@ -41,12 +51,10 @@ impl Queue {
         parts.extend(producers.map(|(id, record)| (QueuePart::Producer(id), record.map(Record::Producer))));
         let ids = self.ids.take_changes().into_iter();
         parts.extend(ids.map(|(page, record)| (QueuePart::Ids(page), record.map(Record::Ids))));
-        if let Some(ready) = &mut self.ready
-            && std::mem::take(&mut ready.is_changed)
-        {
-            parts.push((QueuePart::Ready, Some(Record::Ready(ready.record()))));
-        }
-        parts.into_iter().map(|(part, record)| (self.key(part), record)).collect()
+        let is_changed = self.ready.as_mut().is_some_and(|ready| std::mem::take(&mut ready.is_changed));
+        let ready =
+            is_changed.then(|| self.ready_record()).flatten().map(|(key, record)| (key, Some(record)));
+        parts.into_iter().map(|(part, record)| (self.key(part), record)).chain(ready).collect()
     }
 
     /// Returns the keys of all records that a checkpoint may have of this queue.
@@ -56,8 +64,8 @@ impl Queue {
         let producers = self.producers.ids().map(QueuePart::Producer);
         let ids = self.ids.saved_pages().map(QueuePart::Ids);
         let head = [QueuePart::Head].into_iter();
-        let ready = self.ready.is_some().then_some(QueuePart::Ready);
-        head.chain(groups).chain(pages).chain(producers).chain(ids).chain(ready).map(|part| self.key(part))
+        let ready = self.ready.is_some().then_some(RecordKey::Ready { queue: self.id });
+        head.chain(groups).chain(pages).chain(producers).chain(ids).map(|part| self.key(part)).chain(ready)
     }
 
     pub(in crate::broker) fn restore_head(
@@ -118,9 +126,6 @@ impl Queue {
             (QueuePart::Producer(id), Record::Producer(record)) => self.producers.restore(id, &record),
             (QueuePart::Ids(page), Record::Ids(record)) => {
                 self.ids.restore_page(page, &record).map_err(contradiction)?;
-            }
-            (QueuePart::Ready, Record::Ready(record)) => {
-                self.ready = Some(Box::new(ReadyState::restore(record)));
             }
             _ => return Err(RestoreError::Misplaced(key)),
         }

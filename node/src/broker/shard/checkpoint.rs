@@ -10,7 +10,9 @@ use super::{
 impl Shard {
     /// Returns the whole state, in key order, for a snapshot.
     pub fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
-        [(RecordKey::Shard, self.head())].into_iter().chain(self.queues().flat_map(Queue::records))
+        let queues =
+            self.queues().flat_map(Queue::records).chain(self.queues().filter_map(Queue::ready_record));
+        [(RecordKey::Shard, self.head())].into_iter().chain(queues)
     }
 
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
@@ -93,6 +95,9 @@ impl Shard {
                     if let (Some(spill), QueuePart::Page(_)) = (spill, part) {
                         page_bytes = queue.spill_restored(spill, page_bytes);
                     }
+                }
+                (RecordKey::Ready { queue }, Record::Ready(record)) => {
+                    shard.queues.get_mut(&queue).ok_or(RestoreError::Orphan(key))?.restore_ready(record);
                 }
                 _ => return Err(RestoreError::Misplaced(key)),
             }

@@ -149,7 +149,7 @@ fn the_sizes_that_a_queue_remembers_are_bounded() {
         body_lengths,
     };
     core.apply(change(QueueChange::Publish(publish)));
-    let record = &core.0.store[&RecordKey::Queue { queue: QUEUE, part: QueuePart::Ready }];
+    let record = &core.0.store[&RecordKey::Ready { queue: QUEUE }];
     assert!(matches!(record, Record::Ready(ready) if ready.overheads.len() == 1_024));
     let bytes = core.queue().counted_bytes([range_of(0, 3_000)].into_iter(), 3_000);
     assert_eq!(bytes, 512 * 10 + (3_000 - 512) * 11);

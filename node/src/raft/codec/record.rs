@@ -42,6 +42,7 @@ mod kind {
     pub(super) const DECLARED_TOPIC: u8 = 11;
     pub(super) const DECLARED_BINDING: u8 = 12;
     pub(super) const POLICY: u8 = 13;
+    pub(super) const READY: u8 = 14;
 }
 
 /// The byte after the queue id in the keys of a queue: which part it is.
@@ -51,7 +52,6 @@ mod part {
     pub(super) const PAGE: u8 = 3;
     pub(super) const PRODUCER: u8 = 4;
     pub(super) const IDS: u8 = 5;
-    pub(super) const READY: u8 = 6;
 }
 
 /// Encodes a key. The bytes sort as the keys do.
@@ -64,7 +64,6 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes = queue_key_prefix(queue);
             match part {
                 QueuePart::Head => bytes.push(part::HEAD),
-                QueuePart::Ready => bytes.push(part::READY),
                 QueuePart::Group(group) => {
                     bytes.push(part::GROUP);
                     bytes.extend(group.get().to_be_bytes());
@@ -82,6 +81,10 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
                     bytes.extend(number.to_be_bytes());
                 }
             }
+        }
+        RecordKey::Ready { queue } => {
+            bytes.push(kind::READY);
+            bytes.extend(queue.get().to_be_bytes());
         }
         RecordKey::Catalog => bytes.push(kind::CATALOG),
         RecordKey::CatalogQueue { queue } => {
@@ -119,7 +122,7 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
     bytes
 }
 
-/// Returns the prefix of the keys of all records of a queue.
+/// Returns the prefix of the keys of all parts of a queue.
 #[must_use]
 pub fn queue_key_prefix(queue: QueueId) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(KEY_BYTES_MAX);
@@ -190,9 +193,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
         RecordKey::Queue { part: QueuePart::Ids(_), .. } => {
             Record::Ids(ids_from_wire(Message::decode(value)?)?)
         }
-        RecordKey::Queue { part: QueuePart::Ready, .. } => {
-            Record::Ready(change::record_from_wire(Message::decode(value)?)?)
-        }
+        RecordKey::Ready { .. } => Record::Ready(change::record_from_wire(Message::decode(value)?)?),
         RecordKey::Catalog => {
             let record: wire::CatalogRecord = Message::decode(value)?;
             Record::Catalog(CatalogRecord {
@@ -248,6 +249,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::DECLARED_TOPIC => Ok(RecordKey::Topology(TopologyKey::Topic(TopicId::new(id()?)))),
         kind::DECLARED_BINDING => Ok(RecordKey::Topology(TopologyKey::Binding(id()?))),
         kind::POLICY => Ok(RecordKey::Topology(TopologyKey::Policy(id()?))),
+        kind::READY => Ok(RecordKey::Ready { queue: QueueId::new(id()?) }),
         kind::QUEUE => {
             let (&queue, rest) = rest.split_first_chunk().ok_or_else(length)?;
             let (&part, rest) = rest.split_first().ok_or_else(length)?;
@@ -261,8 +263,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
                 part::PAGE => QueuePart::Page(number()?),
                 part::PRODUCER => QueuePart::Producer(ProducerId::new(number()?)),
                 part::IDS => QueuePart::Ids(number()?),
-                part::READY if rest.is_empty() => QueuePart::Ready,
-                part::HEAD | part::READY => return Err(length()),
+                part::HEAD => return Err(length()),
                 unknown => {
                     return Err(DecodeError::Unknown { field: "queue part", value: unknown.into() });
                 }

@@ -80,11 +80,11 @@ fn only_a_fitted_publish_needs_the_fourth_level() {
 }
 
 #[test]
-fn the_ready_record_round_trips_and_sorts_last_in_its_queue() {
-    let key = |part| RecordKey::Queue { queue: QUEUE, part };
+fn the_ready_record_round_trips_and_sorts_after_all_queues() {
     let overheads = vec![(OffsetRange::new(Offset::new(7), 8), 9)];
     let record = Record::Ready(ReadyRecord { summaries: vec![(GROUP, SUMMARY)], overheads });
-    let bytes = encode_key(key(QueuePart::Ready));
-    assert_eq!(decode_record(&bytes, &encode_record(&record)).unwrap(), (key(QueuePart::Ready), record));
-    assert!(bytes > encode_key(key(QueuePart::Ids(u64::MAX))) && QueuePart::Ready > QueuePart::Ids(u64::MAX));
+    let key = RecordKey::Ready { queue: QUEUE };
+    assert_eq!(decode_record(&encode_key(key), &encode_record(&record)).unwrap(), (key, record));
+    let last = RecordKey::Queue { queue: QueueId::new(u64::MAX), part: QueuePart::Ids(u64::MAX) };
+    assert!(key > last && encode_key(key) > encode_key(last));
 }
