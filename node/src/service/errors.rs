@@ -19,7 +19,7 @@ use crate::{
     broker::{Outcome, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX},
     dispatch::{AddConsumerError, Refusal},
     raft::{ProposeError, TransferError},
-    shard::{BodyError, MalformedToken, SettleError, SubscribeError},
+    shard::{BodyError, JoinError, MalformedToken, SettleError, SubscribeError},
 };
 
 /// How much of an invalid name is quoted. Escaped, a character takes up to ten bytes.
@@ -439,12 +439,9 @@ fn queue_full(queue: &str) -> Error {
     Error::new(ErrorKind::ResourceExhausted, Reason::QueueFull, message)
 }
 
-pub(super) fn from_subscribe(error: SubscribeError, queue: &str, group: &str) -> Error {
-    match error {
-        SubscribeError::Ended => leader_moved(),
-        SubscribeError::Moved => group_moved(),
-        SubscribeError::Refused(AddConsumerError::NoGroup) => group_not_found(queue, group),
-        SubscribeError::Refused(AddConsumerError::Exclusive) => Error::new(
+pub(super) fn from_subscribe(error: impl Into<JoinError>, queue: &str, group: &str) -> Error {
+    match error.into() {
+        JoinError::Exclusive => Error::new(
             ErrorKind::FailedPrecondition,
             Reason::ConsumerExclusive,
             format!(
@@ -452,7 +449,10 @@ pub(super) fn from_subscribe(error: SubscribeError, queue: &str, group: &str) ->
                  subscribe again when they have left"
             ),
         ),
-        SubscribeError::Refused(error) => {
+        JoinError::Other(SubscribeError::Ended) => leader_moved(),
+        JoinError::Other(SubscribeError::Moved) => group_moved(),
+        JoinError::Other(SubscribeError::Refused(AddConsumerError::NoGroup)) => group_not_found(queue, group),
+        JoinError::Other(SubscribeError::Refused(error)) => {
             Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, format!("{error}; consume with fewer"))
         }
     }
