@@ -20,8 +20,8 @@ use skein_proto::{
 
 pub use self::resume::Resumption;
 use super::{
-    AddConsumerError, ConsumerId, ConsumerOptions, Credit, Delivery, Expired, GroupKey, GroupStart, Now,
-    Ready, Returned, Rules, Stored,
+    AddConsumerError, AddWithError, ConsumerId, ConsumerOptions, Credit, Delivery, Expired, GroupKey,
+    GroupStart, Now, Ready, Returned, Rules, Stored,
     consumer::Consumer,
     deadlines::Deadlines,
     group::{Group, waiting_parts},
@@ -196,7 +196,7 @@ impl Dispatcher {
     /// that is still there, it takes no place of its own.
     ///
     /// # Errors
-    /// When there is no such group, or it has [`GROUP_CONSUMERS_MAX`] other consumers.
+    /// When there is no such group, or it has [`GROUP_CONSUMERS_MAX`] other consumers or an exclusive one.
     ///
     /// # Panics
     /// When a consumer with this id is still known.
@@ -208,17 +208,19 @@ impl Dispatcher {
         credit: Credit,
         priority: i32,
     ) -> Result<(), AddConsumerError> {
-        self.add_with(before, key, id, credit, priority, ConsumerOptions::default())
+        self.add_with(before, key, id, credit, priority, ConsumerOptions::default()).map_err(|error| {
+            match error {
+                AddWithError::Exclusive => AddConsumerError::TooMany,
+                AddWithError::Other(error) => error,
+            }
+        })
     }
 
     /// Like [`Dispatcher::add_back`], for a consumer with options.
     ///
-    /// # Errors
-    /// Also when a consumer would be beside an exclusive one.
-    ///
     /// # Panics
     /// When a consumer with this id is still known.
-    pub fn add_with(
+    pub(crate) fn add_with(
         &mut self,
         before: ConsumerId,
         key: GroupKey,
@@ -226,14 +228,14 @@ impl Dispatcher {
         credit: Credit,
         priority: i32,
         options: ConsumerOptions,
-    ) -> Result<(), AddConsumerError> {
+    ) -> Result<(), AddWithError> {
         let is_there = |former: &Consumer| former.key == key && !former.detached;
         let comes_back = before != ConsumerId::NOBODY && self.consumers.get(&before).is_some_and(is_there);
-        let group = self.groups.get_mut(&key).ok_or(AddConsumerError::NoGroup)?;
+        let group = self.groups.get_mut(&key).ok_or(AddWithError::Other(AddConsumerError::NoGroup))?;
         let taken =
             if options.polls { group.consumers.len() - group.attached.len() } else { group.attached.len() };
         if taken >= GROUP_CONSUMERS_MAX + usize::from(comes_back) {
-            return Err(AddConsumerError::TooMany);
+            return Err(AddWithError::Other(AddConsumerError::TooMany));
         }
         let unanswered = group.back.get(&before).copied();
         let is_former = |other: ConsumerId| other == before || Some(other) == unanswered;
@@ -241,7 +243,7 @@ impl Dispatcher {
             let has_others = || group.attached.iter().any(|&(_, other)| !is_former(other));
             let is_not_alone = options.exclusive && (group.rules().single_active || has_others());
             if is_not_alone || group.exclusive.is_some_and(|exclusive| !is_former(exclusive)) {
-                return Err(AddConsumerError::Exclusive);
+                return Err(AddWithError::Exclusive);
             }
             group.attached.insert((Reverse(priority), id));
             group.exclusive = options.exclusive.then_some(id);

@@ -314,9 +314,14 @@ pub enum AddConsumerError {
     /// The group has as many consumers as allowed.
     #[error("the group has as many consumers as it may")]
     TooMany,
+}
+
+/// Why a consumer with options cannot join a group.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum AddWithError {
     /// The group has an exclusive consumer, or this one cannot be its only consumer.
-    #[error("an exclusive consumer must be the only one of its group")]
     Exclusive,
+    Other(AddConsumerError),
 }
 
 /// How busy a group is.

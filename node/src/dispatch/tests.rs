@@ -17,8 +17,8 @@ use skein_proto::ids::{GroupId, Offset, QueueId};
 
 use self::model::Model;
 use super::{
-    AddConsumerError, Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, Expired, GroupCounts,
-    GroupKey, GroupStart, Now, Ready, Refusal, Returned, Rules, Stored, Waiting,
+    AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher,
+    Expired, GroupCounts, GroupKey, GroupStart, Now, Ready, Refusal, Returned, Rules, Stored, Waiting,
 };
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 

@@ -47,8 +47,8 @@ use super::{
     filter_scan::FilterScan,
     group_updates::GroupMembers,
     handle::{
-        DeliveryHandle, GroupConsumer, GroupCounts, JoinMode, Request, Resumed, SettleError, Subscribe,
-        SubscribeError, Subscribed, Unsettled,
+        DeliveryHandle, GroupConsumer, GroupCounts, JoinError, JoinMode, Request, Resumed, SettleError,
+        Subscribe, SubscribeError, Subscribed, Unsettled,
     },
     internal_client::InternalClient,
     outbox::{OutboxItem, OutboxSender, outbox},
@@ -471,7 +471,7 @@ impl Deliverer {
         let run = GroupRun { key, seek_count: self.dispatcher.seek_count(key) };
         if mode.is_from_before(run) {
             // The claimed offsets may be other messages now, or must be delivered as if for the first time.
-            let _ = reply.send(Err(SubscribeError::Moved));
+            let _ = reply.send(Err(SubscribeError::Moved.into()));
             return;
         }
         let (priority, name) = match &mode {
@@ -485,7 +485,7 @@ impl Deliverer {
         let (credit, first_credit) =
             (if options.polls { none } else { credit }, if waits { none } else { credit });
         let added = self.dispatcher.add_with(mode.before(), key, consumer, first_credit, priority, options);
-        let subscribed = added.map_err(SubscribeError::from).map(|()| {
+        let subscribed = added.map_err(JoinError::of).map(|()| {
             self.next_consumer += 1;
             self.note_use(key.queue);
             let replica = Arc::clone(self.group.replica());

@@ -10,7 +10,10 @@ use super::{
     questions::{Question, ReadyCounts, ReadyError, RetireIf},
 };
 use crate::{
-    dispatch::{AddConsumerError, Claim, ConsumerId, ConsumerOptions, Credit, GroupKey, GroupRun, Refusal},
+    dispatch::{
+        AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerOptions, Credit, GroupKey, GroupRun,
+        Refusal,
+    },
     offsets::{OffsetRange, OffsetSet},
 };
 
@@ -45,6 +48,15 @@ pub enum JoinError {
     /// Any consumer would be refused.
     #[error(transparent)]
     Other(#[from] SubscribeError),
+}
+
+impl JoinError {
+    pub(super) fn of(refusal: AddWithError) -> Self {
+        match refusal {
+            AddWithError::Exclusive => Self::Exclusive,
+            AddWithError::Other(error) => Self::Other(error.into()),
+        }
+    }
 }
 
 /// A consumer of a group. Dropping it returns what it holds; detaching it does not.
@@ -199,7 +211,7 @@ pub(super) struct Subscribe {
     pub(super) credit: Credit,
     pub(super) mode: JoinMode,
     pub(super) options: ConsumerOptions,
-    pub(super) reply: oneshot::Sender<Result<Subscribed, SubscribeError>>,
+    pub(super) reply: oneshot::Sender<Result<Subscribed, JoinError>>,
 }
 
 /// A request to the delivery task.
@@ -287,24 +299,30 @@ impl DeliveryHandle {
         credit: Credit,
         mode: JoinMode,
     ) -> Result<Subscription, SubscribeError> {
-        self.subscribe_with(key, credit, mode, ConsumerOptions::default()).await
+        self.subscribe_with(key, credit, mode, ConsumerOptions::default()).await.map_err(
+            |error| match error {
+                // A group with an exclusive consumer has as many as it may.
+                JoinError::Exclusive => AddConsumerError::TooMany.into(),
+                JoinError::Other(error) => error,
+            },
+        )
     }
 
     /// Like [`DeliveryHandle::subscribe`], for a consumer with options. One that was cancelled resumes as one that
     /// polls.
     ///
     /// # Errors
-    /// See [`SubscribeError`].
+    /// See [`JoinError`].
     pub async fn subscribe_with(
         &self,
         key: GroupKey,
         credit: Credit,
         mode: JoinMode,
         options: ConsumerOptions,
-    ) -> Result<Subscription, SubscribeError> {
+    ) -> Result<Subscription, JoinError> {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Subscribe(Subscribe { key, credit, mode, options, reply })).await;
-        let subscribed = answer.await.unwrap_or(Err(SubscribeError::Ended))?;
+        let subscribed = answer.await.unwrap_or(Err(JoinError::Other(SubscribeError::Ended)))?;
         Ok(Subscription { subscribed, delivery: self.clone() })
     }
 

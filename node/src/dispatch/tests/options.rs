@@ -22,13 +22,13 @@ fn add(
     before: u64,
     consumer: u64,
     options: ConsumerOptions,
-) -> Result<(), AddConsumerError> {
+) -> Result<(), AddWithError> {
     dispatcher.add_with(id(before), key(1), id(consumer), PLENTY, 0, options)
 }
 
 #[test]
 fn an_exclusive_consumer_is_alone_but_for_those_that_poll_and_its_former_self() {
-    let refused = Err(AddConsumerError::Exclusive);
+    let refused = Err(AddWithError::Exclusive);
     let mut dispatcher = dispatcher(0, NEW);
     add(&mut dispatcher, 0, 1, PLAIN).unwrap();
     assert_eq!(add(&mut dispatcher, 0, 2, EXCLUSIVE), refused);
@@ -62,7 +62,7 @@ fn all_that_a_counting_consumer_held_spends_an_attempt_and_is_never_isolated() {
 #[test]
 fn the_next_consumer_becomes_active_while_a_cancelled_one_keeps_its_leases() {
     let mut dispatcher = dispatcher(2, GroupStart { rules: Rules { single_active: true, ..RULES }, ..NEW });
-    assert_eq!(add(&mut dispatcher, 0, 1, EXCLUSIVE), Err(AddConsumerError::Exclusive));
+    assert_eq!(add(&mut dispatcher, 0, 1, EXCLUSIVE), Err(AddWithError::Exclusive));
     add(&mut dispatcher, 0, 1, COUNTING).unwrap();
     add(&mut dispatcher, 0, 2, COUNTING).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 2, 1)]);

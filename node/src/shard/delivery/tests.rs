@@ -15,7 +15,6 @@ use crate::{
         QueueDeclaration, Settings,
     },
     clock::TimeSource as _,
-    dispatch::AddConsumerError,
     offsets::OffsetRuns,
     raft::{
         CommandOutcome, Proposed,
@@ -156,7 +155,7 @@ impl Leader {
         messages: u32,
         options: ConsumerOptions,
         resume: Option<Claim>,
-    ) -> Result<Subscription, SubscribeError> {
+    ) -> Result<Subscription, JoinError> {
         let mode = JoinMode::ToStay { priority: 0, resume, name: String::new() };
         self.delivery.subscribe_with(KEY, Credit { messages, bytes: u64::MAX }, mode, options).await
     }
@@ -350,7 +349,7 @@ async fn an_exclusive_consumer_keeps_its_queue_through_a_failover() {
     let (other, _owner) =
         future::join(leader.try_join(1, PREFETCHING, None), leader.resume(&owner, 1, EXCLUSIVE, range(0, 0)))
             .await;
-    assert_eq!(other.err(), Some(SubscribeError::Refused(AddConsumerError::Exclusive)));
+    assert_eq!(other.err(), Some(JoinError::Exclusive));
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@ use tokio::sync::oneshot;
 
 use super::{
     super::{
-        handle::{SubscribeError, Subscribed},
+        handle::{JoinError, Subscribed},
         tracked_group::{Census, TrackedGroup, is_counted},
     },
     Deliverer,
@@ -20,7 +20,7 @@ use crate::{
 pub(super) struct Joining {
     pub(super) credit: Credit,
     pub(super) subscribed: Subscribed,
-    pub(super) reply: oneshot::Sender<Result<Subscribed, SubscribeError>>,
+    pub(super) reply: oneshot::Sender<Result<Subscribed, JoinError>>,
 }
 
 impl Deliverer {
