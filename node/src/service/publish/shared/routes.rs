@@ -23,7 +23,7 @@ use crate::{
 /// The most topics that are remembered. Another one costs a check of the client's rights.
 const TOPICS_MAX: usize = 32;
 
-/// The most keys and targets that are remembered, together: some tens of KiB.
+/// The most keys and targets that are remembered, together: 300 KiB with the longest keys.
 const REMEMBERED_MAX: usize = 1_024;
 
 /// What a message is routed by, besides its topic and its headers.
@@ -269,7 +269,8 @@ impl Topic {
 
     fn route_by_names(&self, keys: Keys<'_>, targets: &mut Vec<Target>) -> Option<Doubt> {
         let mut unknown = Vec::new();
-        for key in [keys.key].iter().chain(keys.extra) {
+        // Longer keys name nothing, and would take much memory to remember.
+        for key in [keys.key].iter().chain(keys.extra).filter(|key| key.len() <= limits::NAME_BYTES_MAX) {
             match self.by_key.get(*key) {
                 Some(known) => targets.extend_from_slice(known),
                 None => unknown.push(Box::from(*key)),
@@ -292,4 +293,20 @@ fn named(catalog: &Catalog, name: &str) -> Option<Target> {
     }
     catalog.partitions(name)?;
     catalog.queue(&partitions::name(name, 0)).map(|first| Target::Queue(first.queue))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn keys_of_the_default_topic_name_each_queue_once_and_overlong_ones_are_not_looked_up() {
+        let queue = Target::Queue(QueueId::new(1));
+        let by_key = [(Box::from(&b"known"[..]), Box::from([queue.clone()]))].into();
+        let topic = Topic { name: String::new(), is_delayed: false, by_key };
+        let (mut targets, overlong) = (Vec::new(), [b'x'; limits::NAME_BYTES_MAX + 1]);
+        let keys = Keys { key: b"known", extra: &[b"known", b"new", &overlong] };
+        let Some(Doubt::Keys(unknown)) = topic.route_by_names(keys, &mut targets) else { panic!("no doubt") };
+        assert_eq!((targets, unknown.concat()), (vec![queue], b"new".to_vec()));
+    }
 }
