@@ -161,6 +161,15 @@ mod tests {
         assert!(cut.iter().flat_map(|piece| piece.batch.iter()).eq(batch.iter()));
     }
 
+    #[test]
+    fn a_large_message_has_a_response_of_its_own() {
+        let mut packer = Packer::new();
+        for size in [10, 10, limits::RESPONSE_BYTES_MAX, 10] {
+            packer.push(Bytes::from(vec![0; size]));
+        }
+        assert_eq!(packer.into_responses().iter().map(Vec::len).collect::<Vec<_>>(), [2, 1, 1]);
+    }
+
     fn with_filters(group_count: usize) -> Queue {
         let filter = Some(Filter { filter: Some(Condition::KeyEquals(vec![0; 100_000].into())) });
         let groups = vec![Group { filter, ..Group::default() }; group_count];
