@@ -77,6 +77,7 @@ def run(
             wait_until("Redis", lambda: is_listening(6379))
         command = [sys.executable, "-m", "pytest", "-v", "--timeout=300", f"--junitxml={report}", *arguments]
         variables = os.environ | {"BROKER_TLS_PORT": str(broker.tls_port), "C_FORCE_ROOT": "1"}
+        variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}"
         if suite.name in ("kombu", "celery"):
             command += ["-p", "no:aiomisc", "-p", "celery.contrib.pytest", "--continue-on-collection-errors"]
         with others.log("pytest").open("wb") as log:
