@@ -317,7 +317,7 @@ mod tests {
         let mut half = |byte| large.accept(Payload::Body(vec![byte; MIB].into()), &mut first).unwrap();
         let (None, Some(Request::Publish(message, permit))) = (half(1), half(2)) else { panic!("not whole") };
         assert_eq!((message.body.len(), message.body[MIB - 1], message.body[MIB]), (2 * MIB, 1, 2));
-        assert_eq!((first.due(), node.available_permits()), (None, 0), "the rest is set aside for the other");
+        assert_eq!((first.due(), node.available_permits()), (None, MIB), "the permit goes with the message");
         drop(permit);
         assert!(late.resume(poll_fn(|cx| second.poll_waiting(cx)).await).is_none());
 
