@@ -6,8 +6,8 @@ use anyhow::{Context as _, Result, bail, ensure};
 use lapin::{
     BasicProperties, Connection, ErrorKind, Queue,
     options::{
-        BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, QueueDeclareOptions,
-        QueueDeleteOptions, QueuePurgeOptions,
+        BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, BasicRejectOptions,
+        QueueDeclareOptions, QueueDeleteOptions, QueuePurgeOptions,
     },
     types::{AMQPValue, FieldTable},
 };
@@ -49,6 +49,7 @@ async fn queues_are_declared_changed_and_removed_through_nodes_that_do_not_lead(
         Box::pin(only_ready_messages_are_counted_and_purged(&home, &other)).await.context("counts")?;
         Box::pin(a_retired_queue_is_missing(&home, &other)).await.context("auto-delete")?;
         Box::pin(a_native_queue_is_declared(cluster, &home)).await.context("native queue")?;
+        Box::pin(dead_letters_leave_before_their_queue(cluster, &other)).await.context("dead letters")?;
         Box::pin(policies_come_and_go(cluster, &home)).await.context("policies")?;
         Box::pin(exclusive_queues_end_with_their_connections(cluster, &home, &other))
             .await
@@ -78,6 +79,16 @@ async fn a_client_whose_node_dies_gets_the_name_of_its_exclusive_queue_back() {
         ensure!(again.await?.message_count() == 0, "it is a new queue");
         refused(describe(&home, "kept").await, LOCKED, "locked queue 'kept'")?;
         describe(&other, "kept").await?;
+
+        // No node that could act on it sees this death. The owner's node finds the queue of its earlier start.
+        [HOME, OTHER].into_iter().try_for_each(|node_id| cluster.kill(node_id))?;
+        [HOME, LEADER, OTHER].into_iter().try_for_each(|node_id| cluster.restart(node_id))?;
+        let again = connect(cluster, LEADER).await?;
+        wait::until("the queue of an earlier start to go", VERDICT_LIMIT, async || {
+            refused(describe(&again, "kept").await, NOT_FOUND, "no queue 'kept'")
+        })
+        .await?;
+        describe(&again, "during").await?;
         Ok(())
     })
     .await;
@@ -152,6 +163,29 @@ async fn a_native_queue_is_declared(cluster: &Cluster, home: &Connection) -> Res
     );
     remove(home, "native", QueueDeleteOptions::default()).await?;
     refused(describe(home, "native").await, NOT_FOUND, "no queue 'native'")
+}
+
+async fn dead_letters_leave_before_their_queue(cluster: &Cluster, other: &Connection) -> Result<()> {
+    declare(other, "dead", QueueDeclareOptions::durable(), &[]).await?;
+    let mut route = FieldTable::default();
+    route.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("".into()));
+    route.insert("x-dead-letter-routing-key".into(), AMQPValue::LongString("dead".into()));
+    for (exclusive, dead_count) in [(false, 1), (true, 2)] {
+        let owner = connect(cluster, HOME).await?;
+        let channel = owner.create_channel().await?;
+        let options = QueueDeclareOptions { exclusive, ..QueueDeclareOptions::default() };
+        channel.queue_declare("doomed".into(), options, route.clone()).await?;
+        publish(&owner, "doomed", 1).await?;
+        let got =
+            channel.basic_get("doomed".into(), BasicGetOptions::default()).await?.context("no message")?;
+        channel.basic_reject(got.delivery.delivery_tag, BasicRejectOptions { requeue: false }).await?;
+        if !exclusive {
+            channel.queue_delete("doomed".into(), QueueDeleteOptions::default()).await?;
+        }
+        owner.close(200, "done".into()).await?;
+        ensure!(describe(other, "dead").await?.message_count() == dead_count, "exclusive: {exclusive}");
+    }
+    Ok(())
 }
 
 async fn policies_come_and_go(cluster: &Cluster, home: &Connection) -> Result<()> {
