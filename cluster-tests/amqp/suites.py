@@ -35,7 +35,12 @@ SUITES = (
     # test_robust_recovery.py starts RabbitMQ containers of its own.
     Suite("aio-pika", ("tests", "--ignore=tests/test_robust_recovery.py"), ("tests/test_amqp.py", "-k", "not robust")),
     Suite("kombu", ("t/integration/test_py_amqp.py",), ("t/integration/test_py_amqp.py",)),
-    Suite("celery", ("t/integration",), ()),
+    # These two test result backends in Azure and in SQL.
+    Suite(
+        "celery",
+        ("t/integration", *(f"--ignore=t/integration/test_{kind}backend.py" for kind in ("", "database_"))),
+        (),
+    ),
 )
 
 
@@ -79,7 +84,7 @@ def run(
         variables = os.environ | {"BROKER_TLS_PORT": str(broker.tls_port), "C_FORCE_ROOT": "1"}
         variables["PATH"] = f"{Path(sys.executable).parent}:{variables['PATH']}"
         if suite.name in ("kombu", "celery"):
-            command += ["-p", "no:aiomisc", "-p", "celery.contrib.pytest", "--continue-on-collection-errors"]
+            command += ["-p", "no:aiomisc", "-p", "celery.contrib.pytest"]
         with others.log("pytest").open("wb") as log:
             subprocess.run(command, cwd=source, env=variables, stdout=log, stderr=log, check=False)
     return outcomes(report)

@@ -207,8 +207,8 @@ fn role_from_wire(role: i32) -> Result<Role, DecodeError> {
 }
 
 fn password_to_wire(password: PasswordVerifier) -> wire::PasswordVerifier {
-    if password.sha256.is_imported() {
-        let ScramVerifier { salt, stored_key, .. } = password.sha256;
+    let ScramVerifier { salt, stored_key, .. } = password.sha256.clone();
+    if password == PasswordVerifier::imported(salt.0.clone(), stored_key.0.clone()) {
         let imported = Some(wire::SaltedHash { salt: salt.0.into(), digest: stored_key.0.into() });
         return wire::PasswordVerifier { imported, ..wire::PasswordVerifier::default() };
     }
