@@ -315,8 +315,8 @@ impl Log {
     /// entries are dropped and `done` gets the failure; if the log is closed, on the calling thread.
     ///
     /// # Panics
-    /// When the entries do not continue the shard's log without a gap, or a payload is larger than both 32 MiB and
-    /// half a segment.
+    /// When the entries do not continue the shard's log without a gap, or a payload is larger than half a segment.
+    /// With segments of 16 MiB or more, a payload may have 32 MiB in any case.
     pub fn append(&self, shard: ShardId, entries: Vec<Entry>, done: Done) {
         let too_large = |entry: &&Entry| entry.payload.len() > self.shared.payload_bytes_max;
         if let Some(entry) = entries.iter().find(too_large) {
@@ -440,7 +440,7 @@ impl Log {
     /// durable and readable when `done` is called. [`read`](Self::read) uses them only where they are a whole payload.
     ///
     /// # Panics
-    /// When the parts of an entry are larger than both 32 MiB and half a segment.
+    /// When the parts of an entry are larger than a payload may be; see [`append`](Self::append).
     pub fn keep(&self, shard: ShardId, entries: &[KeptEntry], done: Done) {
         let records = entries.iter().map(|KeptEntry { index, term, parts }| {
             assert!(

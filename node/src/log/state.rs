@@ -25,7 +25,10 @@ use super::{
 };
 use crate::telemetry::Histogram;
 
-/// The largest payload, in bytes, unless half a segment is more. It does not depend on the size of segments, because a
+/// The smallest segment that a node can be configured with. From this size on, a payload may exceed half a segment.
+const NODE_SEGMENT_BYTES_MIN: u64 = 16 << 20;
+
+/// The largest payload of such a log, in bytes, unless half a segment is more. It is the same on every node, because a
 /// follower has to take whatever its leader has accepted.
 const LARGE_PAYLOAD_BYTES_MAX: usize = 32 << 20;
 
@@ -148,8 +151,10 @@ impl Shared {
         spare_bytes: Arc<AtomicU64>,
         state: State,
     ) -> Self {
+        let half_bytes = usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX);
+        let takes_large = segment_bytes >= NODE_SEGMENT_BYTES_MIN;
         let payload_bytes_max =
-            usize::try_from(segment_bytes / 2).unwrap_or(usize::MAX).max(LARGE_PAYLOAD_BYTES_MAX);
+            if takes_large { half_bytes.max(LARGE_PAYLOAD_BYTES_MAX) } else { half_bytes };
         let (state, work) = (Mutex::new(state), Condvar::new());
         let (sync_times, bytes_rewritten) = (Histogram::default(), AtomicU64::new(0));
         Self {

@@ -124,18 +124,18 @@ fn what_was_appended_comes_back_from_cache_disk_and_after_reopening() {
 #[test]
 fn an_entry_that_is_larger_than_a_segment_gets_a_larger_one() {
     let disk = FaultyDisk::new(1);
-    let log = open(&disk);
-    let segment_bytes = SEGMENT_BYTES_MIN as usize;
-    let sizes =
-        [100, 5 * segment_bytes, segment_bytes, 100, segment_bytes * 3 / 4, segment_bytes / 2 + 1, 100];
-    let all: Vec<_> = (1..).zip(sizes).map(|(index, bytes)| entry(index, 1, bytes)).collect();
-    append(&log, A, all.clone());
-    let largest = |log: &Log| log.survey().iter().map(|segment| segment.file_bytes).max().unwrap();
-    assert!((5 * SEGMENT_BYTES_MIN..6 * SEGMENT_BYTES_MIN).contains(&largest(&log)));
+    let options = LogOptions { segment_bytes: 16 << 20, ..small() };
+    let open = || Log::open(Arc::new(disk.clone()), &dir(), options, |_| {}).unwrap();
+    let large = Entry { index: 2, term: 1, payload: entry(2, 1, 4_099).payload.repeat(4_400).into() };
+    let all = [entry(1, 1, 100), large, entry(3, 1, 100)];
+    let log = open();
+    append(&log, A, all.to_vec());
+    assert_eq!(log.survey().iter().map(|segment| segment.file_bytes >> 20).collect::<Vec<_>>(), [16, 21]);
     drop(log);
-    let log = open(&disk);
+    let log = open();
     for entry in all {
-        assert_eq!(log.read(A, entry.index..entry.index + 1, usize::MAX).unwrap(), [entry]);
+        let read = log.read(A, entry.index..entry.index + 1, usize::MAX).unwrap();
+        assert!(read.len() == 1 && read[0] == entry, "entry {} differs", entry.index);
     }
 }
 
