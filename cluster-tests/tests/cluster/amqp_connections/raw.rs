@@ -154,7 +154,7 @@ pub(super) fn refused<T: std::fmt::Debug>(outcome: Result<T>, beginning: &str) -
     match outcome {
         Ok(answer) => bail!("expected {beginning:?}, got {answer:?}"),
         Err(error) => {
-            ensure!(error.to_string().starts_with(beginning), "expected {beginning:?}, got {error:#}")
+            ensure!(error.to_string().starts_with(beginning), "expected {beginning:?}, got {error:#}");
         }
     }
     Ok(())
