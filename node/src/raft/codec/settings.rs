@@ -91,6 +91,7 @@ pub(super) fn settings_from_wire(settings: Option<wire::Settings>) -> Result<Set
         return Err(DecodeError::Unknown { field: "partitions", value: wire.partitions.into() });
     }
     let some = |value: u64| (value != 0).then_some(value);
+    let limit = |value, is_zero: bool| some(value).or((is_zero && wire.limits_spare_leased).then_some(0));
     Ok(Settings {
         max_deliveries: wire.max_deliveries,
         lease_ms: wire.lease_ms,
@@ -108,8 +109,8 @@ pub(super) fn settings_from_wire(settings: Option<wire::Settings>) -> Result<Set
             wire::Retention::Limits => Retention::Limits,
         },
         max_age_ms: some(wire.max_age_ms),
-        max_messages: some(wire.max_messages).or(wire.has_no_messages.then_some(0)),
-        max_bytes: some(wire.max_bytes).or(wire.has_no_bytes.then_some(0)),
+        max_messages: limit(wire.max_messages, wire.has_no_messages),
+        max_bytes: limit(wire.max_bytes, wire.has_no_bytes),
         overflow: match wire.overflow() {
             wire::Overflow::RejectPublish if wire.overflow != 0 => {
                 return Err(DecodeError::Unknown { field: "overflow", value: wire.overflow.into() });

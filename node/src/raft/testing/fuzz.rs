@@ -9,7 +9,7 @@ use bytes::Bytes;
 use skein_proto::ids::{Offset, ShardId};
 
 use crate::{
-    broker::{Catalog, Command, PublishPart, Record, RecordKey, Shard},
+    broker::{Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, Shard},
     log::{self, Entry},
     raft::{
         adapter::state_machine::snapshot_meta,
@@ -78,6 +78,14 @@ fn propose(command: &Command, payload: &Bytes) -> Proposed {
             });
             Proposed::publish_together(*producer, batches.collect())
         }
+        Command::Change { queue, change: QueueChange::Publish(publish) } => {
+            let FittedPublish { producer, block, messages, routed, partitions, partial, body_lengths } =
+                publish;
+            let start = block.position as usize;
+            let batch = payload.slice(start..start + block.length as usize);
+            Proposed::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
+                .fitted(*partial, body_lengths.clone())
+        }
         _ => Proposed::shard(command),
     }
 }
@@ -89,6 +97,9 @@ fn without_places(mut entry: DecodedEntry) -> DecodedEntry {
         for command in commands {
             if let Command::Publish { block, .. } | Command::PublishEach { block, .. } = command {
                 block.position = 0;
+            }
+            if let Command::Change { change: QueueChange::Publish(publish), .. } = command {
+                publish.block.position = 0;
             }
             if let Command::PublishTogether { parts, .. } = command {
                 parts.iter_mut().for_each(|part| part.block.position = 0);
@@ -216,4 +227,26 @@ fn ask_queues(shard: &Shard) {
 
 fn encode_records(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Vec<StoredRecord> {
     records.into_iter().map(|(key, record)| (codec::encode_key(key), codec::encode_record(&record))).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_proto::ids::QueueId;
+
+    use super::*;
+    use crate::broker::{MessageMeta, Properties, QueueDeclaration, Settings};
+
+    #[test]
+    fn a_fitted_publish_is_encoded_again_with_its_batch() {
+        let (queue, declaration) = (QueueId::new(1), Some(QueueDeclaration::default()));
+        let settings =
+            Settings { declaration, limits_spare_leased: true, max_bytes: Some(9), ..Settings::default() };
+        let open = Proposed::shard(&Command::OpenQueue { queue, name: "a".into(), settings, revision: 1 });
+        let message =
+            MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None };
+        let publish =
+            Proposed::publish_each(queue, None, "hello".into(), &[message], None, 0).fitted(true, vec![3]);
+        let head = codec::EntryHead { leader_time_ms: 1, replicated_index: 0 };
+        assert!(entries(ShardId::new(1), &[&codec::encode_entry(head, &[open, publish])[..]]));
+    }
 }
