@@ -9,7 +9,7 @@ use lapin::{
     message::Delivery,
     options::{
         BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, ExchangeDeclareOptions,
-        QueueDeclareOptions,
+        QueueDeclareOptions, QueueDeleteOptions,
     },
     types::{AMQPValue, FieldTable},
 };
@@ -18,6 +18,7 @@ use skein_cluster_tests::{
     amqp::{confirming_channel, connect, connect_to},
     by_hand::stored_bodies,
     cluster::{Cluster, Setup},
+    faults::links,
     scenario, wait,
 };
 use skein_proto::{
@@ -26,6 +27,7 @@ use skein_proto::{
         SendRequest, SetPermissionRequest, access_client::AccessClient, broker_client::BrokerClient,
         publish_request::Request, queues_client::QueuesClient,
     },
+    ids::{NodeId, ShardId},
     names::{DEFAULT_NAMESPACE, DIRECT_REPLY_TO},
     partitions,
 };
@@ -283,6 +285,30 @@ async fn check_revoked_rights(cluster: &Cluster) -> Result<()> {
         fails(send(&channel, ("", "second"), "").await?.await, "ACCESS_REFUSED")
     })
     .await
+}
+
+#[tokio::test]
+async fn a_node_whose_catalog_lags_confirms_nothing_for_a_queue_that_was_replaced() {
+    scenario::run_with(&Setup { shards: 1, links: true, ..Setup::patient() }, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        let connections = (connect(cluster, HOME).await?, connect(cluster, 3).await?);
+        let (lagging, current) =
+            (confirming_channel(&connections.0).await?, connections.1.create_channel().await?);
+        declare(&lagging, "orders", &[]).await?;
+        cluster.make_leader("orders", 3).await?;
+        let transfer = async || Ok(client.transfer_leader(ShardId::new(0), NodeId::new(2)).await?);
+        wait::until("node 2 to lead the catalog", LIMIT, transfer).await?;
+        acked(send(&lagging, ("", "orders"), "old").await?).await?;
+
+        links::cut_pair(cluster, &scenario.recorder, HOME, 2)?;
+        current.queue_delete("orders".into(), QueueDeleteOptions::default()).await?;
+        declare(&current, "orders", &[]).await?;
+        let is_acked = send(&lagging, ("", "orders"), "new").await?.await?.is_ack();
+        let stored = declare(&current, "orders", &[]).await?;
+        ensure!(stored == u32::from(is_acked), "acked: {is_acked}, and {stored} are stored");
+        Ok(())
+    })
+    .await;
 }
 
 /// Two channels share the producers of a queue and of a partitioned one.

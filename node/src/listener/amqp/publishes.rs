@@ -207,7 +207,7 @@ impl Publishes {
             Mode::Plain | Mode::Confirms(_) => {}
         }
         errors
-            .find(|error| error.reason() != Some(Reason::QueueFull))
+            .find(|error| !matches!(error.reason(), Some(Reason::QueueFull | Reason::QueueNotFound)))
             .map_or(Ok(()), |error| Err(close(error)))
     }
 }

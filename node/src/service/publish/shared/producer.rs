@@ -73,7 +73,7 @@ struct Driver {
     producer: Arc<Producer>,
     publishing: Publishing,
     failover: Failover,
-    /// The queue's name within its namespace.
+    /// The queue's qualified name; empty until the catalog has shown it.
     name: String,
     /// Whether the stream spreads each batch over partitions, so that some may have a batch that another refuses.
     is_partitioned: bool,
@@ -246,7 +246,7 @@ impl Driver {
         let queue = self.publishing.0.resolver.known_queue_with_id(self.producer.queue)?;
         let whole = queue.as_partition().filter(|_| self.producer.is_whole).map(|(whole, _)| whole);
         self.is_partitioned = whole.is_some();
-        names::local(whole.unwrap_or(&queue.name)).clone_into(&mut self.name);
+        whole.unwrap_or(&queue.name).clone_into(&mut self.name);
         let rejects_by_size =
             queue.settings.overflow == Overflow::RejectPublish && queue.settings.max_bytes.is_some();
         self.producer.state().backlog.has_byte_limit = rejects_by_size && !self.is_partitioned;
@@ -276,10 +276,21 @@ impl Driver {
         self.pressure = None;
         let mut state = self.producer.state();
         for confirm in confirms {
-            let full = || errors::from_outcome(&Outcome::QueueFull, &self.name);
+            let full = || errors::from_outcome(&Outcome::QueueFull, names::local(&self.name));
             state.backlog.confirm(confirm.count as usize, full);
         }
         wake_stream(state);
+    }
+
+    /// Whether another queue may have the name of the deleted one. The messages may then be meant for that one, and
+    /// have been routed by a catalog that lagged.
+    async fn may_have_successor(&self) -> bool {
+        let parts = &*self.publishing.0;
+        let is_replaced = || {
+            let now = parts.resolver.known_queue(&self.name);
+            now.is_some_and(|now| now.id != self.producer.queue)
+        };
+        !self.name.is_empty() && (!parts.shared.catch_up.catch_up().await || is_replaced())
     }
 
     /// Decides what becomes of the backlog after a stream has failed, and pauses before the next one.
@@ -296,7 +307,10 @@ impl Driver {
         };
         match next_step(&error, is_unknown, self.is_partitioned) {
             _ if is_empty => {}
-            Step::Discard => self.producer.state().finish_all(None),
+            Step::Discard => {
+                let refusal = self.may_have_successor().await.then_some(error);
+                self.producer.state().finish_all(refusal);
+            }
             Step::Refuse if self.is_partitioned => self.producer.state().backlog.refuse_first(error),
             Step::Refuse => self.producer.state().refuse(error),
             Step::Wait if !*self.publishing.0.handles.stopping.borrow() => {
@@ -304,7 +318,7 @@ impl Driver {
                 time::sleep(BACKPRESSURE_PAUSE).await;
             }
             Step::Wait | Step::FailOver => {
-                let name = &self.name;
+                let name = names::local(&self.name);
                 let message =
                     format!("queue {name:?} does not confirm, and messages may be stored or not: {error}");
                 let unknown = Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message);
@@ -320,7 +334,7 @@ impl Driver {
 /// What follows a failed stream.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
-    /// The queue is deleted, and its messages with it: all count as stored.
+    /// The queue is deleted, and its messages with it: all count as stored, unless it has a successor.
     Discard,
     /// Backpressure: everything is sent again, for as long as it takes.
     Wait,
