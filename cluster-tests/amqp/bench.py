@@ -43,6 +43,7 @@ def measure(broker: Skein | RabbitMq, program: Path, seconds: int) -> dict[str, 
                 figures[f"{name}: median confirm, ms"] = report["confirm_median_ms"]
             else:
                 figures[f"{name}: messages/s"] = min(report["confirmed_per_s"], report["consumed_per_s"])
+    print(f"{broker.name}: {figures}", flush=True)
     return figures
 
 

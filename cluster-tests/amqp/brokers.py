@@ -167,7 +167,9 @@ class RabbitMq(Processes):
         self.spawn("epmd", [shutil.which("epmd", path=path) or "epmd"])
         for port in self.ports:
             self.start(port, path)
-            wait_until(f"RabbitMQ at port {port}", lambda port=port: is_listening(port))  # type: ignore[misc]
+            # The first node writes the cookie that all share. It listens only once it has found the others.
+            wait_until("RabbitMQ to start", (self.directory / f"{port}.pid").exists)
+        wait_until("RabbitMQ to listen", lambda: all(map(is_listening, self.ports)))
         return self
 
     def start(self, port: int, path: str) -> None:
