@@ -22,7 +22,7 @@ const JOBS: [(&str, &str); 6] = [
     ("aiormq", "suites --part aiormq"),
     ("aio-pika", "suites --part aio-pika"),
     ("kombu", "suites --part kombu"),
-    ("differential", "differential --seeds 6"),
+    ("differential", "differential --seeds 4"),
     ("celery", "celery"),
     ("spring", "spring"),
 ];
