@@ -1,6 +1,7 @@
 //! `skein-node run`: runs one node until it is told to stop or fails.
 
 mod client_ports;
+mod runtime;
 
 use std::{
     net::{SocketAddr, ToSocketAddrs as _},
@@ -13,7 +14,7 @@ use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::client_ports::ClientPort;
+use self::{client_ports::ClientPort, runtime::NodeRuntime};
 use super::{teardown::DeferredTeardown, unconfigured::UnconfiguredOptions};
 use crate::{
     checkpoint::Checkpoints,
@@ -93,17 +94,10 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     if let Some(Err(error)) = &teardown {
         tracing::warn!(%error, "runtime.defer_teardown does not work here; peers will notice a crash a little later");
     }
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(config.base.threads)
-        .enable_all()
-        .build()
-        .context("the async runtime does not start")?;
+    let runtime = NodeRuntime::start(config.base.threads).context("the async runtime does not start")?;
     // The token is empty where one file sets the environment of several nodes.
     let join_token = options.join_token.as_deref().filter(|token| !token.is_empty());
-    let ended = runtime.block_on(run_node(config, join_token));
-    // Background reads, such as the scrub's, are not awaited: nothing depends on them.
-    runtime.shutdown_background();
-    ended
+    runtime.run(run_node(config, join_token))
 }
 
 /// Reads the configuration, and applies the flags that override it.
