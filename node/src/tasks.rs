@@ -75,6 +75,12 @@ impl Drop for TaskGroup {
     }
 }
 
+/// Wakes `waker` once this thread has run the tasks that are ready, or a few hundred of them. Outside a runtime,
+/// that is at once.
+pub(crate) fn wake_after_turn(waker: &std::task::Waker) {
+    let _ = std::pin::pin!(tokio::task::yield_now()).poll(&mut std::task::Context::from_waker(waker));
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot::{self, error::TryRecvError};

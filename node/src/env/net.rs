@@ -1,5 +1,6 @@
 //! The network as a node needs it: listening, connecting, and byte streams. gRPC and HTTP run on top of it.
 
+mod coalescing;
 #[cfg(test)]
 pub(crate) mod memory;
 mod tcp;
@@ -10,6 +11,7 @@ use futures::future::BoxFuture;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
+pub(crate) use self::coalescing::Coalescing;
 pub use self::tcp::Tcp;
 
 /// A network of reliable, ordered byte streams.

@@ -23,7 +23,7 @@ use super::{
     pending::{Pending, PendingPool},
 };
 use crate::{
-    env::net::{Listener, Socket},
+    env::net::{Coalescing, Listener, Socket},
     tasks,
     tls::{NodeTls, Protocol},
 };
@@ -135,8 +135,10 @@ impl Acceptor {
     }
 
     /// Returns the connections for gRPC.
-    pub(super) fn into_stream(self) -> impl Stream<Item = io::Result<Connection>> {
-        stream::unfold(self, async |mut acceptor| Some((Ok(acceptor.next().await), acceptor)))
+    pub(super) fn into_stream(self) -> impl Stream<Item = io::Result<Coalescing<Connection>>> {
+        stream::unfold(self, async |mut acceptor| {
+            Some((Ok(Coalescing::new(acceptor.next().await)), acceptor))
+        })
     }
 }
 

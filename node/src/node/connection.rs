@@ -18,7 +18,7 @@ use super::{
     opening::{Encryption, Opened},
 };
 use crate::{
-    env::net::{ConnectionInfo, Socket},
+    env::net::{Coalescing, ConnectionInfo, Socket},
     tls::Caller,
 };
 
@@ -110,6 +110,14 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> Accepted {
         self.accepted.clone()
+    }
+}
+
+impl Connected for Coalescing<Connection> {
+    type ConnectInfo = Accepted;
+
+    fn connect_info(&self) -> Accepted {
+        self.socket().connect_info()
     }
 }
 

@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use crate::{
-    env::net::{Network, Socket},
+    env::net::{Coalescing, Network, Socket},
     telemetry::LogLimit,
     tls::{self, NodeTls},
 };
@@ -117,7 +117,7 @@ impl Dialer {
 }
 
 impl Service<Uri> for Dialer {
-    type Response = TokioIo<Box<dyn Socket>>;
+    type Response = TokioIo<Coalescing<Box<dyn Socket>>>;
     type Error = io::Error;
     type Future = BoxFuture<'static, io::Result<Self::Response>>;
 
@@ -126,7 +126,7 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        self.clone().connect(uri).map(|socket| socket.map(TokioIo::new)).boxed()
+        self.clone().connect(uri).map(|socket| socket.map(Coalescing::new).map(TokioIo::new)).boxed()
     }
 }
 

@@ -1,0 +1,192 @@
+//! Makes one write of the HTTP/2 frames that a turn of the runtime produces for a connection.
+//!
+//! h2 writes and flushes whenever a stream has woken it, and after every data frame of 256 bytes or more. For small
+//! frames the system call, and the wake-up of the receiver, cost more than all else.
+
+use std::{
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll, Wake, ready},
+};
+
+use bytes::{Buf as _, BytesMut};
+use futures::task::AtomicWaker;
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+
+use crate::tasks;
+
+/// The most bytes that are held back. Beyond that, copying costs more than the write that it saves.
+const HELD_BYTES_MAX: usize = 64 << 10;
+
+/// A socket that holds small writes back until the tasks that are ready have run.
+///
+/// Only for HTTP/2, which flushes whenever its task is woken: a flush may succeed while bytes are held, and the task is
+/// then woken for the flush that writes them.
+pub(crate) struct Coalescing<S> {
+    socket: S,
+    /// Has no memory while it is empty.
+    held: BytesMut,
+    turn: Arc<Turn>,
+    /// Nothing is held before the first flush: after its greeting, a server waits without flushing again.
+    has_flushed: bool,
+}
+
+/// The turn of the runtime in which the first held bytes came.
+#[derive(Default)]
+struct Turn {
+    is_over: AtomicBool,
+    task: AtomicWaker,
+}
+
+impl Wake for Turn {
+    fn wake(self: Arc<Self>) {
+        self.is_over.store(true, Ordering::Release);
+        self.task.wake();
+    }
+}
+
+impl<S: AsyncWrite + Unpin> Coalescing<S> {
+    pub(crate) fn new(socket: S) -> Self {
+        Self { socket, held: BytesMut::new(), turn: Arc::default(), has_flushed: false }
+    }
+
+    pub(crate) const fn socket(&self) -> &S {
+        &self.socket
+    }
+
+    fn poll_write_held(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.held.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.held))? {
+                0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                count if count == self.held.len() => self.held = BytesMut::new(),
+                count => self.held.advance(count),
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
+    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+        self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        parts: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        let bytes = parts.iter().map(|part| part.len()).sum();
+        if !self.has_flushed || self.held.len() + bytes > HELD_BYTES_MAX {
+            ready!(self.poll_write_held(cx))?;
+            return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
+        }
+        if self.held.is_empty() {
+            self.turn.is_over.store(false, Ordering::Release);
+            self.turn.task.register(cx.waker());
+            tasks::wake_after_turn(&Arc::clone(&self.turn).into());
+        }
+        self.held.reserve(bytes);
+        parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        Poll::Ready(Ok(bytes))
+    }
+
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.has_flushed = true;
+        if !self.held.is_empty() {
+            self.turn.task.register(cx.waker());
+            if !self.turn.is_over.load(Ordering::Acquire) {
+                // While a flush is pending, h2 would hand over no further frames.
+                return Poll::Ready(Ok(()));
+            }
+            ready!(self.poll_write_held(cx))?;
+        }
+        Pin::new(&mut self.socket).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_write_held(cx))?;
+        Pin::new(&mut self.socket).poll_shutdown(cx)
+    }
+}
+
+impl<S: AsyncRead + Unpin> AsyncRead for Coalescing<S> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.socket).poll_read(cx, buffer)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
+
+    use super::*;
+
+    fn after_greeting<S: AsyncWrite + Unpin>(socket: S) -> Coalescing<S> {
+        Coalescing { has_flushed: true, ..Coalescing::new(socket) }
+    }
+
+    #[tokio::test]
+    async fn the_greeting_is_not_held() {
+        let mut socket = Coalescing::new(Vec::<u8>::new());
+        for part in [b"ab", b"cd"] {
+            socket.write_all(part).await.unwrap();
+            socket.flush().await.unwrap();
+            assert_eq!(socket.socket(), b"ab");
+        }
+    }
+
+    #[tokio::test]
+    async fn small_writes_leave_together_once_the_turn_is_over() {
+        let mut socket = after_greeting(Vec::<u8>::new());
+        for part in [b"ab", b"cd"] {
+            socket.write_all(part).await.unwrap();
+            socket.flush().await.unwrap();
+        }
+        assert!(socket.socket().is_empty());
+        // Only the socket wakes this task.
+        std::future::poll_fn(|cx| {
+            assert!(Pin::new(&mut socket).poll_flush(cx).is_ready());
+            if socket.socket().is_empty() { Poll::Pending } else { Poll::Ready(()) }
+        })
+        .await;
+        assert_eq!((socket.socket().as_slice(), socket.held.capacity()), (&b"abcd"[..], 0));
+    }
+
+    #[tokio::test]
+    async fn neither_a_large_write_nor_the_end_overtakes_what_is_held() {
+        let ((near, mut far), large) = (duplex(7), vec![b'x'; HELD_BYTES_MAX]);
+        let (mut socket, mut received) = (after_greeting(near), Vec::new());
+        let parts = [&b"the first part"[..], &large[..], &b"the last part"[..]];
+        let writing = async {
+            for part in parts {
+                socket.write_all(part).await.unwrap();
+            }
+            socket.shutdown().await.unwrap();
+        };
+        let ((), read) = tokio::join!(writing, far.read_to_end(&mut received));
+        read.unwrap();
+        assert_eq!(received, parts.concat());
+    }
+
+    #[tokio::test]
+    async fn a_reader_that_stalls_stops_the_writer() {
+        let (near, _far) = duplex(1);
+        let mut socket = after_greeting(near);
+        let taken = (0..1_000).take_while(|_| socket.write(&[0; 1_024]).now_or_never().is_some()).count();
+        assert_eq!(taken, HELD_BYTES_MAX / 1_024);
+    }
+}
