@@ -60,7 +60,7 @@ use format::{BLOCK_BYTES, Record, SegmentNumber};
 use index::Index;
 use recovery::{Recovered, recover};
 use segment::{IndexPlace, Slot};
-use state::{Shared, State};
+use state::{Shared, State, Urgency};
 use witness::{LostFile, Witness};
 use writer::{ActiveSegment, SealReserve, SegmentStart, Writer};
 
@@ -318,6 +318,16 @@ impl Log {
     /// When the entries do not continue the shard's log without a gap, or a payload is larger than half a segment.
     /// With segments of 16 MiB or more, a payload may have 32 MiB in any case.
     pub fn append(&self, shard: ShardId, entries: Vec<Entry>, done: Done) {
+        self.append_with(shard, entries, done, Urgency::Now);
+    }
+
+    /// Like [`append`](Self::append), but an idle writer begins only once the tasks that are ready have run, so that
+    /// other shards share the fsync. The caller must not block its thread until `done` is called.
+    pub(crate) fn append_after_turn(&self, shard: ShardId, entries: Vec<Entry>, done: Done) {
+        self.append_with(shard, entries, done, Urgency::AfterTurn);
+    }
+
+    fn append_with(&self, shard: ShardId, entries: Vec<Entry>, done: Done, urgency: Urgency) {
         let too_large = |entry: &&Entry| entry.payload.len() > self.shared.payload_bytes_max;
         if let Some(entry) = entries.iter().find(too_large) {
             panic!(
@@ -343,7 +353,7 @@ impl Log {
         }
         let records: Vec<_> = entries.iter().map(|entry| Record::entry(shard, entry)).collect();
         entries.into_iter().for_each(|entry| state.cache.push(shard, entry));
-        self.enqueue(state, records, Some(done));
+        self.shared.enqueue(state, records.into_iter(), Some(done), urgency);
     }
 
     /// Replaces a shard's vote, in order with the shard's appends. The vote is durable when `done` is called, which may
@@ -512,7 +522,7 @@ impl Log {
         records: impl IntoIterator<Item = Record>,
         done: Option<Done>,
     ) {
-        self.shared.enqueue(state, records.into_iter(), done);
+        self.shared.enqueue(state, records.into_iter(), done, Urgency::Now);
     }
 }
 

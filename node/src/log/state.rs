@@ -8,6 +8,7 @@ use std::{
         Arc, Condvar, Mutex, MutexGuard,
         atomic::{AtomicU64, Ordering},
     },
+    task::Wake,
 };
 
 use skein_proto::ids::ShardId;
@@ -23,7 +24,7 @@ use super::{
     segment::Slot,
     shard_metadata::ShardMetadata,
 };
-use crate::telemetry::Histogram;
+use crate::{tasks, telemetry::Histogram};
 
 /// The smallest segment that a node can be configured with. From this size on, a payload may exceed half a segment.
 const NODE_SEGMENT_BYTES_MIN: u64 = 16 << 20;
@@ -35,6 +36,17 @@ const LARGE_PAYLOAD_BYTES_MAX: usize = 32 << 20;
 /// How many indexes of sealed segments stay in memory after use. Readers of old entries move forward one segment at a
 /// time. This is room for two indexes per shard of a default cluster, one of which may turn out not to be needed.
 pub(super) const RECENT_INDEXES_MAX: usize = 16;
+
+/// Once so many bytes wait, the writer is woken at once: the write then costs more than its fsync.
+const WORTHWHILE_BYTES: u64 = 256 << 10;
+
+/// When an idle writer learns of new records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Urgency {
+    Now,
+    /// Once the tasks that are ready have run, whose records then share the fsync.
+    AfterTurn,
+}
 
 /// The part of a log that its handles and its writer share.
 pub(super) struct Shared {
@@ -178,10 +190,11 @@ impl Shared {
     /// Queues records and a callback for the writer. If the log is closed, nothing is queued and the callback gets an
     /// error.
     pub(super) fn enqueue(
-        &self,
+        self: &Arc<Self>,
         mut state: MutexGuard<'_, State>,
         items: impl Iterator<Item = Record>,
         done: Option<Done>,
+        urgency: Urgency,
     ) {
         if state.closing {
             drop(state);
@@ -197,14 +210,19 @@ impl Shared {
             self.waiting_bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         state.queue.extend(done.map(Item::Done));
-        self.wake_writer(state);
+        if urgency == Urgency::Now || self.waiting_bytes.load(Ordering::Relaxed) >= WORTHWHILE_BYTES {
+            self.wake_writer(state);
+        } else if state.writer_waits {
+            drop(state);
+            tasks::wake_after_turn(&Arc::clone(self).into());
+        }
     }
 
     /// Queues a vote right after what is queued for its shard, before what is queued for others: candidates do not wait
     /// for long, and the disk may have much to write.
-    pub(super) fn enqueue_vote(&self, mut state: MutexGuard<'_, State>, vote: Record, done: Done) {
+    pub(super) fn enqueue_vote(self: &Arc<Self>, mut state: MutexGuard<'_, State>, vote: Record, done: Done) {
         if !state.is_writable() {
-            return self.enqueue(state, std::iter::empty(), Some(done));
+            return self.enqueue(state, std::iter::empty(), Some(done), Urgency::Now);
         }
         let is_own = |item: &Item| matches!(item, Item::Record(record) if record.shard == vote.shard);
         let after_own = state.queue.iter().rposition(is_own).map_or(0, |last| last + 1);
@@ -311,6 +329,15 @@ impl Shared {
             sync_count: state.sync_count,
             live_entry_count: live.map(|live| live.end - live.start).sum(),
             cache_bytes: state.cache.bytes(),
+        }
+    }
+}
+
+impl Wake for Shared {
+    fn wake(self: Arc<Self>) {
+        let state = self.lock();
+        if !state.queue.is_empty() {
+            self.wake_writer(state);
         }
     }
 }

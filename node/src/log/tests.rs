@@ -369,3 +369,26 @@ fn a_purge_point_may_come_below_the_first_entry() {
     log.close();
     assert_eq!(open(&disk).shard_state(A), state);
 }
+
+#[tokio::test]
+async fn appends_that_wait_for_the_end_of_the_turn_are_written_without_further_calls() {
+    let log = open(&FaultyDisk::new(1));
+    for index in 0..20 {
+        let results = [A, B].map(|shard| {
+            let (done, result) = tokio::sync::oneshot::channel();
+            log.append_after_turn(
+                shard,
+                vec![entry(index, 1, 10)],
+                Box::new(move |ended| drop(done.send(ended))),
+            );
+            result
+        });
+        for result in results {
+            result.await.unwrap().unwrap();
+        }
+    }
+    // An urgent append does not wait for the turn, which this thread holds up.
+    log.append_after_turn(A, vec![entry(20, 1, 10)], Box::new(drop));
+    flush(&log);
+    assert_eq!(read_all(&log, A).unwrap(), entries(0..21, 1, 10));
+}

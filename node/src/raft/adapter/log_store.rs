@@ -239,7 +239,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             appended(&result);
             callback.io_completed(result.map_err(io::Error::other));
         };
-        self.log.append(self.shard, entries, Box::new(done));
+        self.log.append_after_turn(self.shard, entries, Box::new(done));
         Ok(())
     }
 
