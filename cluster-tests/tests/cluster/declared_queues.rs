@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use lapin::{
-    BasicProperties, Connection, ErrorKind, Queue,
+    BasicProperties, Connection, ErrorKind, ExchangeKind, Queue,
     options::{
         BasicCancelOptions, BasicConsumeOptions, BasicGetOptions, BasicPublishOptions, BasicRejectOptions,
-        QueueDeclareOptions, QueueDeleteOptions, QueuePurgeOptions,
+        ExchangeDeclareOptions, QueueDeclareOptions, QueueDeleteOptions, QueuePurgeOptions,
     },
     types::{AMQPValue, FieldTable},
 };
@@ -89,6 +89,36 @@ async fn a_client_whose_node_dies_gets_the_name_of_its_exclusive_queue_back() {
         })
         .await?;
         describe(&again, "during").await?;
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_queue_goes_to_a_shard_that_its_clients_node_leads() {
+    let setup = Setup { shards: 2, variables: Vec::new(), ..Setup::patient() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let cluster = &scenario.cluster;
+        let home = connect(cluster, HOME).await?;
+        lead_all(cluster).await?;
+        wait::until("the client's node to lead shard 2", LIMIT, async || {
+            let request = TransferLeaderRequest { shard_id: 2, node_id: HOME };
+            Ok(ClusterClient::new(cluster.channel(HOME)?).transfer_leader(request).await?)
+        })
+        .await?;
+        let (options, arguments) = (ExchangeDeclareOptions::default(), FieldTable::default());
+        home.create_channel()
+            .await?
+            .exchange_declare("both".into(), ExchangeKind::Direct, options, arguments)
+            .await?;
+        // Empty shards come first, and the emptiest takes a queue that is named like an exchange.
+        for (name, expected) in [("first", 1), ("second", 2), ("near", 2), ("both", 1), ("nearer", 2)] {
+            declare(&home, name, QueueDeclareOptions::durable(), &[]).await?;
+            let mut queues = QueuesClient::new(cluster.channel(LEADER)?);
+            let answer = queues.get_queue(GetQueueRequest { name: name.into() }).await?;
+            let shard_id = answer.into_inner().queue.context("no queue")?.shard_id;
+            ensure!(shard_id == expected, "{name} is in shard {shard_id}");
+        }
         Ok(())
     })
     .await;

@@ -164,6 +164,17 @@ impl Catalog {
         self.recent.since(revision).map(Iterator::collect)
     }
 
+    /// Returns the names of all queues with their shards, the newest first.
+    pub fn newest_queues(&self) -> impl Iterator<Item = (&str, ShardId)> {
+        self.queue_names.values().rev().filter_map(|name| Some((name.as_str(), self.queues.get(name)?.shard)))
+    }
+
+    /// Returns how many queues a shard carries.
+    #[must_use]
+    pub fn shard_load(&self, shard: ShardId) -> u64 {
+        self.shard_loads.get(&shard).copied().unwrap_or_default()
+    }
+
     /// Returns the name of a queue.
     #[must_use]
     pub fn queue_name(&self, queue: QueueId) -> Option<&str> {
@@ -538,9 +549,8 @@ impl Catalog {
 
     /// Returns the shard with the fewest queues; of several, the one with the lowest id.
     fn place(&self, shard_count: u32) -> ShardId {
-        let load = |shard: &ShardId| self.shard_loads.get(shard).copied().unwrap_or_default();
         let shards = (1..=shard_count).map(ShardId::new);
-        shards.min_by_key(load).unwrap_or(ShardId::new(1))
+        shards.min_by_key(|shard| self.shard_load(*shard)).unwrap_or(ShardId::new(1))
     }
 }
 

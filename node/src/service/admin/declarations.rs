@@ -7,6 +7,7 @@ mod catalog_calls;
 mod connections;
 mod effective;
 mod exclusive;
+mod locality;
 mod queue_arguments;
 mod refusals;
 mod shard_calls;

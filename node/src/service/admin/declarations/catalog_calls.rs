@@ -6,9 +6,9 @@ use futures::future;
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
-use super::{effective, queue_arguments::QueueType, refusals};
+use super::{effective, locality::Locality, queue_arguments::QueueType, refusals};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, TopologyCommand},
+    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand},
     peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
     service::{
         Error, ErrorKind, NodeHandles, Principal, RequestContext,
@@ -38,12 +38,19 @@ pub(super) struct CatalogCalls {
     router: Router,
     resolver: Resolver,
     catalog: CatalogWriter,
+    locality: Locality,
 }
 
 impl CatalogCalls {
     pub(super) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         let (resolver, catalog) = (Resolver::new(handles), CatalogWriter::new(handles));
-        Self { handles: Arc::clone(handles), router: router.clone(), resolver, catalog }
+        Self {
+            handles: Arc::clone(handles),
+            router: router.clone(),
+            resolver,
+            catalog,
+            locality: Locality::new(handles),
+        }
     }
 
     /// Creates a queue unless its name is taken, and returns whether it did. Its shard opens it on first use.
@@ -63,6 +70,7 @@ impl CatalogCalls {
             owner_node_id: owner.node.get(),
             owner_boot: owner.boot,
             owner_number: owner.number,
+            client_node_id: self.handles.node.get(),
         };
         self.call(context, ChangeQueuesRequest { delete: Vec::new(), create: Some(queue) }).await
     }
@@ -101,8 +109,16 @@ impl CatalogCalls {
     }
 
     async fn create_here(&self, context: &RequestContext, queue: NewQueue) -> Result<bool, Error> {
-        let NewQueue { name, durable, auto_delete, arguments, owner_node_id, owner_boot, owner_number } =
-            queue;
+        let NewQueue {
+            name,
+            durable,
+            auto_delete,
+            arguments,
+            owner_node_id,
+            owner_boot,
+            owner_number,
+            client_node_id,
+        } = queue;
         let owner = ConnectionId { node: NodeId::new(owner_node_id), boot: owner_boot, number: owner_number };
         let queue_type = QueueType::of(&arguments::decode(&arguments));
         let declaration = QueueDeclaration {
@@ -113,15 +129,16 @@ impl CatalogCalls {
             arguments: arguments.to_vec().into(),
             policy: Matcher::beside(&self.handles, &name).queue_definition(&name, queue_type),
         };
-        let command = TopologyCommand::DeclareQueue {
-            name: name.clone(),
-            settings: effective::settings(declaration),
-            shard_count: self.handles.shard_count,
-            owner: match &context.principal {
-                Principal::User(user) => Some(user.to_string()),
-                Principal::Anonymous => None,
-            },
+        let settings = effective::settings(declaration);
+        let owner = match &context.principal {
+            Principal::User(user) => Some(user.to_string()),
+            Principal::Anonymous => None,
         };
+        if self.create_near(NodeId::new(client_node_id), &name, &settings, owner.clone()).await? {
+            return Ok(true);
+        }
+        let shard_count = self.handles.shard_count;
+        let command = TopologyCommand::DeclareQueue { name: name.clone(), settings, shard_count, owner };
         match self.catalog.propose(&CatalogCommand::Topology(command)).await? {
             CatalogOutcome::Created { .. } => Ok(true),
             CatalogOutcome::Exists { .. } | CatalogOutcome::ExistsDifferent { .. } => Ok(false),
@@ -129,6 +146,27 @@ impl CatalogCalls {
             CatalogOutcome::Access(refused) => Err(access::refused_name(&refused, &name)),
             outcome => Err(unexpected(&outcome)),
         }
+    }
+
+    /// Tries to create a queue in a shard that `node` leads, and returns whether it did. A declaration cannot name a
+    /// shard, so this uses the native command. That refuses more: the name of a topic, and a neighbour that has gone.
+    async fn create_near(
+        &self,
+        node: NodeId,
+        name: &str,
+        settings: &Settings,
+        owner: Option<String>,
+    ) -> Result<bool, Error> {
+        let Some((neighbour, _permit)) = self.locality.neighbour(node) else { return Ok(false) };
+        let (name, settings) = (name.to_owned(), settings.clone());
+        let (shard_count, colocated_with) = (self.handles.shard_count, Some(neighbour));
+        let command = match owner {
+            Some(owner) => {
+                CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count, colocated_with }
+            }
+            None => CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with },
+        };
+        Ok(matches!(self.catalog.propose(&command).await?, CatalogOutcome::Created { .. }))
     }
 
     async fn delete_here(&self, queues: &[QueueToDelete]) -> Result<(), Error> {
