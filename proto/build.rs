@@ -9,12 +9,13 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 13] = [
+const FILES: [&str; 14] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
     "skein/broker/v1/topics.proto",
     "skein/broker/v1/declarations.proto",
+    "skein/broker/v1/kafka.proto",
     "skein/broker/v1/cluster.proto",
     "skein/broker/v1/access.proto",
     "skein/peer/v1/peer.proto",

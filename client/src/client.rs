@@ -138,16 +138,22 @@ impl Client {
 
     /// Refuses what needs feature level 4 on an older cluster, whose nodes would skip the fields that they do not know.
     pub(crate) async fn require_level_4(&self, what: &str) -> Result<(), Error> {
-        if self.has_level_4() {
+        self.require_level(FeatureLevel::FOURTH, what).await
+    }
+
+    /// Like [`Self::require_level_4`], for any level.
+    pub(crate) async fn require_level(&self, needed: FeatureLevel, what: &str) -> Result<(), Error> {
+        let known = self.router().subscribe().borrow().feature_level;
+        if known >= needed.get() {
             return Ok(());
         }
         let level = self.topology().await?.feature_level;
-        if level >= FeatureLevel::FOURTH.get() {
+        if level >= needed.get() {
             return Ok(());
         }
         let sentence = format!(
-            "{what} need feature level 4, and the cluster is at {level}; upgrade every node (skein cluster status \
-             tells what it waits for)"
+            "{what} need feature level {needed}, and the cluster is at {level}; upgrade every node (skein cluster \
+             status tells what it waits for)"
         );
         Err(Error::NotAccepted(Cause::new(Code::FailedPrecondition, Reason::FeatureLevelTooLow, sentence)))
     }

@@ -45,6 +45,7 @@ mod credentials;
 mod declarations;
 mod error;
 mod filter;
+mod kafka_groups;
 mod long_poll;
 mod message;
 mod nodes;
@@ -73,6 +74,7 @@ pub use skein_proto::{
     broker::Reason,
     ids::{NodeId, Offset, QueueId, ShardId},
     limits,
+    partitions::KeyHash,
 };
 pub use tonic::Code;
 
@@ -94,7 +96,8 @@ pub use crate::{
         SendError, ServeError, SettleError,
     },
     filter::{Filter, ParseFilterError},
-    message::{AmqpProperties, Death, Message, Provenance},
+    kafka_groups::{KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset},
+    message::{AmqpProperties, Death, KafkaRecord, Message, Provenance},
     nodes::JoinTicket,
     options::ConnectOptions,
     parking::{Parked, Parking},
@@ -104,7 +107,7 @@ pub use crate::{
     redrive::{DeadLetterReason, REDRIVE_GROUP, RedriveOptions, RedriveProgress},
     request::Requester,
     serve::{HandlerError, SERVER_GROUP},
-    settings::{DeadLetterRoute, Overflow, QueueSettings, QueueUpdate, Retention, Setting},
+    settings::{Compaction, DeadLetterRoute, Overflow, QueueSettings, QueueUpdate, Retention, Setting},
     tls::{Tls, TlsError},
     topics::{Binding, Topic, TopicPublishResult},
     topology::{MemberState, Node, Shard, Topology},
@@ -170,4 +173,6 @@ mod guide {
     struct Replay;
     #[doc = include_str!("../../docs/guide/changing-settings.md")]
     struct ChangingSettings;
+    #[doc = include_str!("../../docs/guide/compaction.md")]
+    struct Compaction;
 }

@@ -1,5 +1,7 @@
 //! Messages, and how a batch of them is encoded and read.
 
+mod fingerprint;
+mod kafka;
 mod provenance;
 
 use std::{
@@ -11,7 +13,10 @@ use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::{Message as _, encoding};
 use skein_proto::{broker, limits, partitions};
 
-pub use self::provenance::{AmqpProperties, Death, Provenance};
+pub use self::{
+    kafka::KafkaRecord,
+    provenance::{AmqpProperties, Death, Provenance},
+};
 use crate::{
     error::{MalformedMessage, SendError},
     wire_time::{unix_ms, wall_time},
@@ -215,7 +220,8 @@ impl EncodableMessage {
 
     pub(crate) fn with_provenance(message: Message, provenance: &Provenance) -> Self {
         let properties = provenance.properties_for(&message);
-        let (plain, provenance) = (Self::new(message), provenance.encode(properties));
+        let provenance = provenance.encode(&message, properties);
+        let plain = Self::new(message);
         let message_bytes = plain.message_bytes + provenance.len();
         Self { provenance, has_amqp_properties: properties.is_some(), message_bytes, ..plain }
     }

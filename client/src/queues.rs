@@ -1,10 +1,11 @@
 //! Queues and consumer groups: creating, changing, looking at and deleting them.
 
-use std::time::SystemTime;
+use std::{collections::BTreeMap, mem, time::SystemTime};
 
 use skein_proto::{
     broker::{self, Reason, queues_client::QueuesClient},
     ids::{NodeId, Offset, QueueId, ShardId},
+    partitions::KeyHash,
 };
 use tonic::{Code, Status};
 
@@ -15,7 +16,7 @@ use crate::{
     filter::Filter,
     parking::Parking,
     position::Position,
-    settings::{DeadLetterRoute, ExtraSettings, QueueSettings, QueueUpdate},
+    settings::{Compaction, DeadLetterRoute, ExtraSettings, QueueSettings, QueueUpdate},
     topology,
     wire_time::wall_time,
 };
@@ -42,6 +43,12 @@ pub struct Queue {
     pub priority_max: Option<u8>,
     /// Whether messages that consumers of the group `default` hold are exempt from `max_messages` and `max_bytes`.
     pub limits_spare_leased: bool,
+    /// How it drops messages that a newer one with the same key has replaced; `None` if it does not.
+    pub compaction: Option<Compaction>,
+    /// How publishers turn a key into a partition.
+    pub partitioner: KeyHash,
+    /// Its configuration as a Kafka topic, such as `max.message.bytes`. Where a setting says the same, that one counts.
+    pub kafka_config: BTreeMap<String, String>,
     /// How it was declared; `None` if it was created.
     pub declaration: Option<QueueDeclaration>,
     /// The node that leads the shard; `None` while there is no leader.
@@ -173,6 +180,27 @@ impl CreateOptions {
         self.extra.limits_spare_leased = Some(true);
         self
     }
+
+    /// Keeps only the newest message of each key. This and the next two need feature level 5.
+    #[must_use]
+    pub const fn compaction(mut self, compaction: Compaction) -> Self {
+        self.extra.compaction = Some(Some(compaction));
+        self
+    }
+
+    /// Sets [`Queue::partitioner`], which cannot be changed later.
+    #[must_use]
+    pub const fn partitioner(mut self, partitioner: KeyHash) -> Self {
+        self.extra.partitioner = partitioner;
+        self
+    }
+
+    /// Adds an entry to [`Queue::kafka_config`]. Without any, a queue that exists may have any.
+    #[must_use]
+    pub fn kafka_config(mut self, name: impl Into<String>, value: impl Into<String>) -> Self {
+        self.extra.kafka_config.insert(name.into(), Some(value.into()));
+        self
+    }
 }
 
 impl Client {
@@ -214,8 +242,8 @@ impl Client {
     ) -> Result<bool, Error> {
         let CreateOptions { colocated_with, parking, extra } = options;
         let mut settings = settings.try_into_wire()?;
-        if !extra.is_empty() {
-            self.require_level_4(ExtraSettings::NAMES).await?;
+        if let Some((level, names)) = extra.level() {
+            self.require_level(level, names).await?;
             extra.add_to(&mut settings);
         }
         if let Some(parking) = parking {
@@ -255,8 +283,8 @@ impl Client {
             // Nodes refuse an update that names no setting.
             return self.get_queue(name).await;
         }
-        if !update.extra.is_empty() {
-            self.require_level_4(ExtraSettings::NAMES).await?;
+        if let Some((level, names)) = update.extra.level() {
+            self.require_level(level, names).await?;
         }
         let request = update.try_into_wire(name)?;
         let answer = self
@@ -517,6 +545,12 @@ impl From<broker::Queue> for Queue {
             dead_letter_route: settings.dead_letter_route.take().map(Into::into),
             priority_max: settings.priority_max.map(|priority| u8::try_from(priority).unwrap_or(u8::MAX)),
             limits_spare_leased: settings.limits_spare_leased,
+            compaction: settings.compaction.map(Into::into),
+            partitioner: match settings.partitioner() {
+                broker::Partitioner::Unspecified => KeyHash::Jump,
+                broker::Partitioner::Murmur2 => KeyHash::Murmur2,
+            },
+            kafka_config: mem::take(&mut settings.kafka_config),
             settings: settings.into(),
             declaration: wire.declaration.map(Into::into),
             leader: topology::node_id(wire.leader_node_id),

@@ -5,7 +5,7 @@ use skein_proto::{
     ids::ShardId,
     limits,
     names::DIRECT_REPLY_TO,
-    partitions,
+    partitions::{self, KeyHash},
 };
 
 use crate::{
@@ -17,6 +17,11 @@ use crate::{
 impl Client {
     /// Returns the number of partitions of a queue; `None` if it has none or does not exist.
     pub(crate) async fn partitions_of(&self, queue: &str) -> Result<Option<u32>, Error> {
+        Ok(self.partitioning_of(queue).await?.map(|(partitions, _)| partitions))
+    }
+
+    /// Like [`Self::partitions_of`], with the hash that chooses among them.
+    pub(crate) async fn partitioning_of(&self, queue: &str) -> Result<Option<(u32, KeyHash)>, Error> {
         if self.is_reply_address(queue) {
             return Ok(None);
         }
@@ -24,7 +29,8 @@ impl Client {
             // No real queue is in the catalog's shard. The name is that of a partitioned queue, which has no shard of
             // its own.
             Ok(ShardId::CATALOG) => {
-                Ok(self.get_queue(&partitions::name(queue, 0)).await?.settings.partitions)
+                let first = self.get_queue(&partitions::name(queue, 0)).await?;
+                Ok(first.settings.partitions.map(|partitions| (partitions, first.partitioner)))
             }
             Err(error) if error.reason() == Reason::QueueNotFound => Ok(None),
             Ok(_) => Ok(None),

@@ -10,7 +10,7 @@ use tonic::Code;
 
 pub(crate) use self::extra::ExtraSettings;
 pub use self::{
-    extra::DeadLetterRoute,
+    extra::{Compaction, DeadLetterRoute},
     update::{QueueUpdate, Setting},
 };
 use crate::error::{Cause, Error};

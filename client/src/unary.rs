@@ -8,7 +8,7 @@ use skein_proto::{
     ids::{Offset, ProducerId, QueueId, Sequence},
     limits,
     node::{self, broker_client::BrokerClient},
-    partitions,
+    partitions::{self, KeyHash},
 };
 use tokio::time::{self, Instant};
 use tonic::Code;
@@ -110,8 +110,8 @@ impl Client {
     }
 
     async fn send_to_queue(&self, queue: &str, messages: Vec<Message>) -> Result<node::Confirm, Error> {
-        match self.partitions_of(queue).await? {
-            Some(partitions) => self.send_to_partition(queue, partitions, messages).await,
+        match self.partitioning_of(queue).await? {
+            Some(partitioning) => self.send_to_partition(queue, partitioning, messages).await,
             None => self.send_batch(queue, messages, Sending::default()).await,
         }
     }
@@ -172,13 +172,13 @@ impl Client {
     async fn send_to_partition(
         &self,
         queue: &str,
-        mut partitions: u32,
+        (mut partitions, hash): (u32, KeyHash),
         messages: Vec<Message>,
     ) -> Result<node::Confirm, Error> {
         let deadline = Instant::now() + self.request_timeout();
         let mut backoff = Backoff::default();
         loop {
-            let partition = partition_of(&messages, partitions)?;
+            let partition = partition_of(&messages, hash, partitions)?;
             let sending = Sending { partitions, ..Sending::default() };
             let sent = self.send_batch(&partitions::name(queue, partition), messages.clone(), sending).await;
             match sent {
@@ -448,9 +448,9 @@ fn new_count(confirm: node::Confirm) -> u32 {
 }
 
 /// Returns the one partition that all of these messages belong to, or a random one if they have neither key nor id.
-fn partition_of(messages: &[Message], partitions: u32) -> Result<u32, Error> {
+fn partition_of(messages: &[Message], hash: KeyHash, partitions: u32) -> Result<u32, Error> {
     let keys = messages.iter().filter_map(Message::partition_key);
-    let partition = partitions::common_partition(keys, partitions).map_err(|partitions::MixedPartitions| {
+    let partition = hash.common_partition(keys, partitions).map_err(|partitions::MixedPartitions| {
         let sentence = "the messages belong to several partitions, and are published all or none; send those with the \
                         same key together, or use a producer";
         Error::NotAccepted(Cause::new(Code::InvalidArgument, Reason::Partitioned, sentence))

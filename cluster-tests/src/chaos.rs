@@ -6,6 +6,7 @@
 mod amqp;
 pub mod contained;
 mod fault;
+mod kafka;
 mod keyed;
 mod load;
 mod plan;
@@ -24,7 +25,7 @@ use skein_client::{Client, NodeId};
 use skein_proto::{limits::SHARD_REPLICAS_DEFAULT, names::DEFAULT_NAMESPACE};
 use tokio::time;
 
-use self::{amqp::AmqpWorkload, keyed::Keyed, load::Load, plan::Round, probe::Probe};
+use self::{amqp::AmqpWorkload, kafka::KafkaWorkload, keyed::Keyed, load::Load, plan::Round, probe::Probe};
 pub use self::{
     fault::Fault,
     plan::{FaultPlan, Order},
@@ -139,6 +140,7 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
         let load = Load::start(&client, plan.load_per_s).await?;
         let amqp =
             AmqpWorkload::start(&scenario.cluster, client.clone(), &scenario.recorder, plan.seed).await?;
+        let kafka = KafkaWorkload::start(&scenario.cluster, &scenario.recorder, plan.seed).await?;
         let keyed = Keyed::start(client).await?;
         let mut chaos = Chaos::new(&setup, keyed, probes);
         let injected = chaos.run_faults(scenario, plan, &mut report.events).await;
@@ -153,8 +155,10 @@ async fn run_on(base: Setup, plan: &FaultPlan) -> Result<Report, (Report, String
             // fails.
             let keyed = chaos.keyed.finish().await.context("the queue with partitions");
             amqp.finish(&scenario.cluster).await.context("the AMQP clients")?;
+            let observed = kafka.finish().await.context("the Kafka clients")?;
             is_judged = true;
             scenario.finish(work).await?;
+            scenario.recorder.with(|history| observed.check(history)).context("the Kafka consumer")?;
             keyed
         };
         let finished = finished.await;

@@ -75,6 +75,7 @@ struct Node {
     grpc: SocketAddr,
     http: SocketAddr,
     amqp: SocketAddr,
+    kafka: SocketAddr,
     config: PathBuf,
     log: PathBuf,
     /// How long the log was when the node was last started.
@@ -141,15 +142,15 @@ impl Cluster {
         let dir = tempfile::Builder::new().prefix("skein-").tempdir().context("cannot make a directory")?;
         let node_ids: Vec<_> = (1..=setup.node_count).collect();
         let network = setup.network.then(|| Network::new(&node_ids)).transpose()?;
-        let addresses = free_addresses(3 * node_ids.len())?;
+        let addresses = free_addresses(4 * node_ids.len())?;
         let mut nodes = BTreeMap::new();
-        for (node_id, free) in node_ids.into_iter().zip(addresses.chunks(3)) {
+        for (node_id, free) in node_ids.into_iter().zip(addresses.chunks(4)) {
             let host = network.as_ref().and_then(|network| network.host(node_id)).cloned();
             let address = |free: SocketAddr| match &host {
                 Some(host) => SocketAddr::from((host.address(), free.port())),
                 None => free,
             };
-            let (grpc, http, amqp) = (address(free[0]), address(free[1]), address(free[2]));
+            let [grpc, http, amqp, kafka] = [0, 1, 2, 3].map(|place| address(free[place]));
             let node_dir = dir.path().join(format!("node-{node_id}"));
             fs::create_dir(&node_dir).context("cannot make a node's directory")?;
             let (config, log) = (node_dir.join("node.toml"), node_dir.join("log"));
@@ -161,6 +162,7 @@ impl Cluster {
                 grpc,
                 http,
                 amqp,
+                kafka,
                 config,
                 log,
                 log_start,
@@ -221,6 +223,14 @@ impl Cluster {
         Ok(self.node(node_id)?.amqp)
     }
 
+    /// Returns the address of a node's Kafka listener.
+    ///
+    /// # Errors
+    /// When there is no such node.
+    pub fn kafka_address(&self, node_id: u64) -> Result<SocketAddr> {
+        Ok(self.node(node_id)?.kafka)
+    }
+
     /// Returns the address of a node's gRPC listener.
     ///
     /// # Errors
@@ -262,15 +272,14 @@ impl Cluster {
     pub fn set_program(&mut self, node_id: u64, program: Option<&Path>) -> Result<()> {
         let node = self.nodes.get_mut(&node_id).context("no such node")?;
         node.program = program.map(Path::to_owned);
-        // Versions without an AMQP listener refuse its setting.
-        let help =
-            program.map(|program| std::process::Command::new(program).args(["run", "--help"]).output());
-        if help
-            .transpose()?
-            .is_some_and(|help| !String::from_utf8_lossy(&help.stdout).contains("--listen-amqp"))
-        {
-            let listens = format!("amqp = \"{}\"\n", node.amqp);
-            fs::write(&node.config, fs::read_to_string(&node.config)?.replace(&listens, ""))?;
+        let Some(program) = program else { return Ok(()) };
+        let help = std::process::Command::new(program).args(["run", "--help"]).output()?.stdout;
+        // Versions without a listener refuse its setting.
+        for (protocol, address) in [("amqp", node.amqp), ("kafka", node.kafka)] {
+            if !String::from_utf8_lossy(&help).contains(&format!("--listen-{protocol}")) {
+                let listens = format!("{protocol} = \"{address}\"\n");
+                fs::write(&node.config, fs::read_to_string(&node.config)?.replace(&listens, ""))?;
+            }
         }
         Ok(())
     }
@@ -520,11 +529,11 @@ impl Cluster {
 
     fn config_of(&self, node_id: u64, Setup { shards, settings, .. }: &Setup) -> Result<String> {
         let members = self.members(node_id);
-        let Node { grpc, http, amqp, config, .. } = self.node(node_id)?;
+        let Node { grpc, http, amqp, kafka, config, .. } = self.node(node_id)?;
         let data_dir = data_dir(config);
         Ok(format!(
             "node_id = {node_id}\ndata_dir = {data_dir:?}\n\n\
-             [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\n\n\
+             [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\nkafka = \"{kafka}\"\n\n\
              [cluster]\nshards = {shards}\nmembers = [\n{members}]\n\n{settings}"
         ))
     }

@@ -401,6 +401,7 @@ impl Project {
             command.env(format!("SKEIN_{node_id}_GRPC_PORT"), grpc.to_string());
             command.env(format!("SKEIN_{node_id}_HTTP_PORT"), http.to_string());
             command.env(format!("SKEIN_{node_id}_AMQP_PORT"), "0");
+            command.env(format!("SKEIN_{node_id}_KAFKA_PORT"), "0");
         }
         command
     }

@@ -5,6 +5,7 @@
 //! writing, so schedules, times to live and deduplication windows never run out.
 
 mod amqp;
+mod kafka;
 mod script;
 
 use std::{
@@ -22,7 +23,7 @@ use tokio::{process::Command, time};
 
 use self::script::{Script, Step};
 use crate::{
-    cluster::{Cluster, Setup},
+    cluster::{Cluster, HOLD_LEVEL, Setup},
     process::Programs,
 };
 
@@ -31,6 +32,9 @@ const TRANSCRIPT: &str = "transcript.json";
 
 /// When the writing of every fixture begins by the node's clock: 2026-01-01T00:00:00Z.
 const WRITTEN_AT_MS: i64 = 1_767_225_600_000;
+
+/// By the node's clock, the writing has ended by then.
+const HELD_AFTER_S: i64 = 600;
 
 /// A node saves checkpoints every 30 s, and does not tell.
 const CHECKPOINT_WAIT: Duration = Duration::from_secs(34);
@@ -82,6 +86,18 @@ pub async fn compare(fixture: &Path, programs: &Programs) -> Result<()> {
         }
     }
     node.dump().await.map(drop)
+}
+
+/// Starts this build's node on a fixture's data directory, and holds it at the fixture's feature level.
+///
+/// # Errors
+/// When the node does not start.
+pub async fn open_held(fixture: &Path) -> Result<Cluster> {
+    let programs = Programs::of_this_build()?;
+    let mut node = LoneNode::on_archive(&fixture.join(ARCHIVE), &programs).await?;
+    node.cluster.set_variables(NODE, &[HOLD_LEVEL])?;
+    node.start(HELD_AFTER_S).await?;
+    Ok(node.cluster)
 }
 
 /// Writes a fixture with these programs, as `fixtures/script.txt` says.
@@ -171,6 +187,10 @@ impl<'a> LoneNode<'a> {
         if let Some(command) = command.strip_prefix("@amqp ") {
             let ran = time::timeout(COMMAND_LIMIT, amqp::run(&self.cluster, NODE, command)).await;
             return ran.context("it does not end")?.with_context(|| format!("`@amqp {command}`"));
+        }
+        if let Some(command) = command.strip_prefix("@kafka ") {
+            let ran = time::timeout(COMMAND_LIMIT, Box::pin(kafka::run(&self.cluster, command))).await;
+            return ran.context("it does not end")?.with_context(|| format!("`@kafka {command}`"));
         }
         let folder = self.programs.command_line.parent().context("the command line lies nowhere")?;
         let path = env::var_os("PATH").unwrap_or_default();

@@ -190,8 +190,11 @@ fn the_services_of_compose_are_the_members_of_its_configuration() {
         );
         assert!(strings(&service["volumes"]).contains(&format!("{name}:/var/lib/skein").as_str()));
         assert!(compose["volumes"].as_mapping().unwrap().contains_key(&name), "the volume of {name}");
-        let listen = string(&service["environment"]["SKEIN_LISTEN_AMQP"]);
-        let ports = [grpc_port, http_port, listen.strip_prefix("0.0.0.0:").unwrap().parse().unwrap()];
+        let listen =
+            |name| string(&service["environment"][name]).strip_prefix("0.0.0.0:").unwrap().parse().unwrap();
+        let ports = [grpc_port, http_port, listen("SKEIN_LISTEN_AMQP"), listen("SKEIN_LISTEN_KAFKA")];
+        let advertised = string(&service["environment"]["SKEIN_KAFKA_ADVERTISE"]);
+        assert_eq!(strings(&service["ports"])[3], format!("{advertised}:{}", ports[3]));
         assert_eq!(sequence(&service["ports"]).len(), ports.len());
         for (published, port) in strings(&service["ports"]).into_iter().zip(ports) {
             assert!(
@@ -248,11 +251,12 @@ fn a_pod_is_probed_where_it_answers_and_has_what_it_needs() {
     let ports: Vec<_> =
         ports.map(|port| (string(&port["name"]), port["containerPort"].as_u64().unwrap())).collect();
     let [grpc_port, http_port] = config("kubernetes/node.toml").ports();
-    let listen = string(&named(&container["env"], "SKEIN_LISTEN_AMQP")["value"]);
-    let amqp_port = listen.strip_prefix("0.0.0.0:").unwrap().parse().unwrap();
-    assert_eq!(ports, [("grpc", grpc_port), ("http", http_port), ("amqp", amqp_port)]);
+    let listen = |name| string(&named(&container["env"], name)["value"]).strip_prefix("0.0.0.0:").unwrap();
+    let [amqp, kafka] = ["SKEIN_LISTEN_AMQP", "SKEIN_LISTEN_KAFKA"].map(|name| listen(name).parse().unwrap());
+    assert_eq!(ports, [("grpc", grpc_port), ("http", http_port), ("amqp", amqp), ("kafka", kafka)]);
     let clients = manifest("kubernetes/services.yaml", "Service", "skein");
     assert_eq!(string(&named(&clients["spec"]["ports"], "amqp")["targetPort"]), "amqp");
+    assert_eq!(string(&named(&clients["spec"]["ports"], "kafka")["targetPort"]), "kafka");
     for (probe, path) in
         [("startupProbe", "/livez"), ("livenessProbe", "/livez"), ("readinessProbe", "/readyz")]
     {

@@ -58,12 +58,14 @@ spec:
                 secretKeyRef: {name: skein-join, key: token, optional: true}
             - {name: SKEIN_LOG_FORMAT, value: json}
             - {name: SKEIN_LISTEN_AMQP, value: "0.0.0.0:5672"}
+            - {name: SKEIN_LISTEN_KAFKA, value: "0.0.0.0:9092"}
             # Without logins, the gRPC port is open to the same clients. Where a login is required, this has no effect.
             - {name: SKEIN_AMQP_GUEST, value: anywhere}
           ports:
             - {name: grpc, containerPort: 7101}
             - {name: http, containerPort: 7201}
             - {name: amqp, containerPort: 5672}
+            - {name: kafka, containerPort: 9092}
           # A node answers here once it has read its log and found the others, which may take long. Ending it meanwhile
           # would not help, so it has half an hour.
           startupProbe:

@@ -68,6 +68,16 @@ impl Authenticator {
         self.jwts.is_some()
     }
 
+    /// Begins a SCRAM exchange. It does not show whether the user exists.
+    pub(crate) fn challenge(
+        &self,
+        user: &str,
+        mechanism: scram::Mechanism,
+        access: &Access,
+    ) -> scram::Challenge {
+        self.passwords.challenge(user, mechanism, access)
+    }
+
     /// Finds out whose credentials these are. Only the first login with a password or a JWT is slow, so this may be
     /// called for every request. Clients without a `remote` address are throttled together.
     ///
@@ -93,6 +103,7 @@ impl Authenticator {
                     "the token is not an API token, which begins with skein_, and this node accepts no JWTs",
                 )),
             },
+            Credentials::Scram(answer) => self.passwords.login_by_scram(answer, remote, access),
             Credentials::Certificate(name) => match access.user(name) {
                 Some(user) => Ok(Login::new(user, Proof::Certificate)),
                 None => Err(LoginError::no_such_user("the client certificate", name)),

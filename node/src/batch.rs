@@ -16,7 +16,7 @@ use self::{
     runs::{DeliveryFields, Facts, Runs},
     wire::{MESSAGE_TAG, skip, take_delimited, take_message, take_tag, take_varint},
 };
-use crate::broker::BatchRun;
+use crate::broker::{BatchRun, MessageMeta, Properties};
 
 /// Fields of `Message` by number; see the schema.
 const FIELD_BODY: u64 = 1;
@@ -32,6 +32,8 @@ const FIELD_TOPIC: u64 = 12;
 const FIELD_EXTRA_KEYS: u64 = 13;
 const FIELD_AMQP_PROPERTIES: u64 = 14;
 const FIELD_DEATHS: u64 = 15;
+const FIELD_TOMBSTONE: u64 = 16;
+const FIELD_KAFKA: u64 = 17;
 
 /// The most bytes of `amqp_properties`: a frame, and room for what the listener replaces in them.
 const AMQP_PROPERTY_BYTES_MAX: usize = skein_amqp::FRAME_BYTES_MAX as usize + 1_024;
@@ -173,6 +175,18 @@ pub fn check_with(
     }
 }
 
+/// Describes the messages of a batch that was converted from Kafka records. They have no ids, times or priorities.
+#[must_use]
+pub fn check_converted(batch: &[u8], by_key: bool) -> Vec<MessageMeta> {
+    let each = (0..).zip(encoded_messages(batch)).map(|(place, (entry, message))| {
+        let key_slot = if by_key { key_slot(Fields::of(message).key()) } else { 0 };
+        let length = u32::try_from(entry.len()).expect("a converted batch is far smaller");
+        let properties = Properties { key_slot, ..Properties::default() };
+        MessageMeta { place, length, properties, delay_ms: 0, id: None }
+    });
+    each.collect()
+}
+
 /// Whether a batch is a single message that may be larger than a batch.
 fn is_one_large_message(mut batch: &[u8], limits: &MessageLimits, allowances: Allowances) -> bool {
     take_message(&mut batch).filter(|_| batch.is_empty()).is_some_and(|message| {
@@ -277,7 +291,8 @@ fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryField
     while !rest.is_empty() {
         let (field, wire_type) = take_tag(&mut rest)?;
         match (field, wire_type) {
-            (FIELD_BODY | FIELD_KEY, 2) => drop(take_delimited(&mut rest)?),
+            (FIELD_BODY, 2) => facts.body_bytes = take_delimited(&mut rest)?.len(),
+            (FIELD_KEY, 2) => drop(take_delimited(&mut rest)?),
             (FIELD_HEADERS, 2) => check_header(take_delimited(&mut rest)?)?,
             (field, 2) if FIELDS_STRING.contains(&field) => check_string(take_delimited(&mut rest)?)?,
             (FIELD_TTL_MS, 0) => delivery.ttl_ms = take_varint(&mut rest)?,
@@ -294,7 +309,9 @@ fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryField
             }
             (FIELD_AMQP_PROPERTIES, 2) => amqp_properties = take_delimited(&mut rest)?,
             (FIELD_DEATHS, 2) => check_death(take_delimited(&mut rest)?)?,
-            (field, _) if field <= FIELD_DEATHS => return None,
+            (FIELD_TOMBSTONE, 0) => facts.is_tombstone = take_varint(&mut rest)? != 0,
+            (FIELD_KAFKA, 2) => check_record(take_delimited(&mut rest)?)?,
+            (field, _) if field <= FIELD_KAFKA => return None,
             (_, wire_type) => skip(&mut rest, wire_type)?,
         }
     }
@@ -315,6 +332,24 @@ fn check_death(mut rest: &[u8]) -> Option<()> {
             (6, wire_type @ 2) | (3 | 4 | 7 | 8, wire_type @ 0) | (9.., wire_type) => {
                 skip(&mut rest, wire_type)?;
             }
+            _ => return None,
+        }
+    }
+    Some(())
+}
+
+/// A `KafkaRecord`: fields 1 and 2 are numbers, and 3 is a header, whose fields 1 and 2 are bytes.
+fn check_record(mut rest: &[u8]) -> Option<()> {
+    while !rest.is_empty() {
+        match take_tag(&mut rest)? {
+            (3, 2) => {
+                let mut header = take_delimited(&mut rest)?;
+                while !header.is_empty() {
+                    let (field, wire_type) = take_tag(&mut header)?;
+                    skip(&mut header, wire_type).filter(|()| field > 2 || wire_type == 2)?;
+                }
+            }
+            (1 | 2, wire_type @ 0) | (4.., wire_type) => skip(&mut rest, wire_type)?,
             _ => return None,
         }
     }
@@ -344,10 +379,9 @@ mod tests {
 
     use proptest::{collection, prelude::*};
     use prost::Message as _;
-    use skein_proto::broker::{Death, Message, MessageBatch};
+    use skein_proto::broker::{Death, KafkaHeader, KafkaRecord, Message, MessageBatch};
 
     use super::*;
-    use crate::broker::Properties;
 
     const ANY: MessageLimits = MessageLimits { deliver_at_ms_max: 1_000, ..MessageLimits::up_to(1 << 20) };
 
@@ -362,10 +396,15 @@ mod tests {
             |(queue, count, keys, ttl_ms)| Death { queue, count, keys, ttl_ms, ..Death::default() },
         );
         let routing = (".{0,4}", collection::vec(bytes(), 0..2), collection::vec(death, 0..2));
-        (bytes(), bytes(), headers, ".{0,8}", numbers, routing).prop_map(
-            |(body, key, headers, message_id, numbers, (topic, extra_keys, deaths))| {
+        let header =
+            (bytes(), prop::option::of(bytes())).prop_map(|(name, value)| KafkaHeader { name, value });
+        let record = (any::<(i64, bool)>(), collection::vec(header, 0..2)).prop_map(
+            |((timestamp_ms, has_empty_key), headers)| KafkaRecord { timestamp_ms, has_empty_key, headers },
+        );
+        (bytes(), bytes(), headers, ".{0,8}", numbers, routing, prop::option::of(record)).prop_map(
+            |(body, key, headers, message_id, numbers, (topic, extra_keys, deaths), kafka)| {
                 let (ttl_ms, deliver_at_ms, delay_ms, priority) = numbers;
-                let message = Message { body, key, headers, message_id, ..Message::default() };
+                let message = Message { body, key, headers, message_id, kafka, ..Message::default() };
                 Message { ttl_ms, deliver_at_ms, delay_ms, priority, topic, extra_keys, deaths, ..message }
             },
         )
@@ -467,6 +506,43 @@ mod tests {
             Some(BatchError::TooManyBytes { .. })
         ));
         assert_eq!(refused(b"GET / HTTP/1.1", 10), Some(BatchError::Malformed { position: 0 }));
+    }
+
+    #[test]
+    fn what_kafka_adds_is_checked_and_counts_towards_the_size() {
+        let one = |message: Message| single(&message.encode_to_vec(), &[]);
+        let tombstone = Message { key: "k".into(), tombstone: true, ..Message::default() };
+        assert_eq!(refused(&one(tombstone.clone()), 10), None);
+        let with_body = refused(&one(Message { body: "b".into(), ..tombstone }), 10);
+        assert!(matches!(with_body, Some(BatchError::Property { value: 1, .. })));
+        let headers = vec![KafkaHeader { name: vec![0xff; 20].into(), value: None }];
+        let record =
+            one(Message { kafka: Some(KafkaRecord { headers, ..Default::default() }), ..Message::default() });
+        assert_eq!(refused(&record, 100), None);
+        assert!(matches!(refused(&record, 20), Some(BatchError::MessageTooLarge { .. })));
+        // A tombstone of bytes, a record that is a number, and a header whose name is a number.
+        for junk in [&[0x82, 1, 0][..], &[0x88, 1, 1], &[0x8a, 1, 4, 0x1a, 2, 0x08, 1]] {
+            assert_eq!(
+                refused(&single(junk, &[]), 100),
+                Some(BatchError::Malformed { position: 0 }),
+                "{junk:?}"
+            );
+        }
+        // Readers would take it for a Kafka batch.
+        assert_eq!(refused(&[0; 70], 100), Some(BatchError::Malformed { position: 0 }));
+    }
+
+    #[test]
+    fn an_empty_key_counts_only_if_kafka_has_sent_it() {
+        let key_of =
+            |message: Message| Fields::of(&message.encode_to_vec()).compaction_key().map(<[u8]>::len);
+        let record = |has_empty_key| Message {
+            kafka: Some(KafkaRecord { has_empty_key, timestamp_ms: 1, ..KafkaRecord::default() }),
+            ..Message::default()
+        };
+        let messages =
+            [Message::default(), record(false), record(true), Message { key: "k".into(), ..record(false) }];
+        assert_eq!(messages.map(key_of), [None, None, Some(0), Some(1)]);
     }
 
     #[test]

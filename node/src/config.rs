@@ -2,6 +2,7 @@
 
 mod amqp;
 mod file;
+mod kafka;
 mod node_config;
 mod raft;
 mod security;
@@ -17,6 +18,7 @@ use skein_proto::ids::NodeId;
 use self::file::{Contradiction, File};
 pub use self::{
     amqp::{AmqpConfig, Guest},
+    kafka::KafkaConfig,
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     security::{AuthConfig, JwtConfig},
 };

@@ -6,6 +6,7 @@
 //! preceded by its length.
 
 mod amqp;
+mod kafka;
 #[cfg(test)]
 mod replay;
 
@@ -69,6 +70,11 @@ pub fn entry(bytes: &[u8]) -> bool {
 /// Decodes what an AMQP client sends, and takes its messages to a consumer.
 pub fn amqp(bytes: &[u8]) -> bool {
     amqp::frames(bytes)
+}
+
+/// Decodes a Kafka request, and takes its records to a native consumer and back.
+pub fn kafka(bytes: &[u8]) -> bool {
+    kafka::request(bytes)
 }
 
 /// Checks that every accepted batch can also be decoded and cut.

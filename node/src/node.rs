@@ -1,8 +1,8 @@
 //! Starts and stops a node: the only place where its parts are wired together and taken apart.
 //!
 //! Starting: data directory → cluster joined, if it exists → gRPC listeners (answer Hello) → cluster bootstrapped or
-//! found → log → raft groups → shards → service → HTTP and AMQP. Stopping: AMQP connections close → streams end with
-//! a hint → leaders move → listeners close → groups stop → controllers stop → log closes.
+//! found → log → raft groups → shards → service → HTTP, AMQP and Kafka. Stopping: AMQP connections close → streams
+//! end with a hint → leaders move → listeners close → groups stop → controllers stop → log closes.
 
 mod acceptor;
 mod connection;
@@ -206,7 +206,7 @@ impl Node {
         let (grpc_ports, late_ports) = listeners::bind(&env, &node_config).await?;
         let owner = joining::join_node(&env, &mut node_config, token, &dir).await?;
         let (config, local) = (&node_config.base, LocalNode::new(&node_config.base, owner));
-        let (identity, identity_watch) = watch::channel(local.identity(config, dir.feature_level()));
+        let (identity, identity_watch) = watch::channel(local.identity(&node_config, dir.feature_level()));
         let background = TaskGroup::default();
         let tls = security::load_tls(&env, &node_config, local.node, &background)?;
         let authenticator = Authenticator::new(&env, &node_config.auth)?;

@@ -75,6 +75,7 @@ pub(crate) enum Protocol {
     Http1,
     Http2,
     Amqp,
+    Kafka,
 }
 
 impl TlsError {

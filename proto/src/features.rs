@@ -18,8 +18,10 @@ impl FeatureLevel {
     pub const THIRD: Self = Self(3);
     /// Has declared queues, topics and bindings, policies, dead-letter routes and large messages: what AMQP needs.
     pub const FOURTH: Self = Self(4);
+    /// Has Kafka's record batches, producers and consumer groups, and compaction by key.
+    pub const FIFTH: Self = Self(5);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::FOURTH;
+    pub const NEWEST: Self = Self::FIFTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

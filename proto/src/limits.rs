@@ -83,6 +83,9 @@ pub const LONG_DELAY_MS_MAX: u64 = 10 * 365 * 24 * 60 * 60 * 1_000;
 /// leave this value out, so it cannot change.
 pub const PARK_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
 
+/// How long a tombstone stays in a queue with compaction by default, in milliseconds: a day, as in Kafka.
+pub const TOMBSTONE_MS_DEFAULT: u64 = 24 * 60 * 60 * 1_000;
+
 /// The flow-control window of one gRPC stream, in bytes: two of the largest messages, so that one can be in flight
 /// while the other is read.
 pub const STREAM_WINDOW_BYTES: u32 = 2 * GRPC_MESSAGE_BYTES_MAX as u32;

@@ -40,9 +40,63 @@ pub fn common_partition<'a>(
     keys: impl Iterator<Item = &'a [u8]>,
     partitions: u32,
 ) -> Result<Option<u32>, MixedPartitions> {
-    let mut wanted = keys.map(|key| of_key(key, partitions));
-    let first = wanted.next();
-    if wanted.all(|other| Some(other) == first) { Ok(first) } else { Err(MixedPartitions) }
+    KeyHash::Jump.common_partition(keys, partitions)
+}
+
+/// How a queue's publishers turn a key into a partition. Nodes do not check that they do.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum KeyHash {
+    /// The jump consistent hash. Keys keep their order when partitions are added.
+    #[default]
+    Jump,
+    /// As in Kafka's Java client. Keys lose their order when partitions are added.
+    Murmur2,
+}
+
+impl KeyHash {
+    /// Returns the partition of a key, given the number of partitions.
+    ///
+    /// # Panics
+    /// If `partitions` is 0.
+    #[must_use]
+    pub fn partition(self, key: &[u8], partitions: u32) -> u32 {
+        match self {
+            Self::Jump => of_key(key, partitions),
+            Self::Murmur2 => (murmur2(key) & 0x7fff_ffff) % partitions,
+        }
+    }
+
+    /// Like [`common_partition`], with this hash.
+    ///
+    /// # Errors
+    /// If the messages belong to several partitions.
+    pub fn common_partition<'a>(
+        self,
+        keys: impl Iterator<Item = &'a [u8]>,
+        partitions: u32,
+    ) -> Result<Option<u32>, MixedPartitions> {
+        let mut wanted = keys.map(|key| self.partition(key, partitions));
+        let first = wanted.next();
+        if wanted.all(|other| Some(other) == first) { Ok(first) } else { Err(MixedPartitions) }
+    }
+}
+
+/// Appleby's `MurmurHash2`, with Kafka's seed.
+fn murmur2(key: &[u8]) -> u32 {
+    const FACTOR: u32 = 0x5bd1_e995;
+    let (words, tail) = key.as_chunks::<4>();
+    let mut hash = 0x9747_b28c ^ key.len() as u32;
+    for word in words {
+        let word = u32::from_le_bytes(*word).wrapping_mul(FACTOR);
+        hash = hash.wrapping_mul(FACTOR) ^ (word ^ (word >> 24)).wrapping_mul(FACTOR);
+    }
+    if !tail.is_empty() {
+        let word = tail.iter().rev().fold(0, |word, byte| (word << 8) | u32::from(*byte));
+        hash = (hash ^ word).wrapping_mul(FACTOR);
+    }
+    hash = (hash ^ (hash >> 13)).wrapping_mul(FACTOR);
+    hash ^ (hash >> 15)
 }
 
 /// Returns the partition of a key, given the number of partitions. If partitions are added, a key stays where it is or
@@ -126,6 +180,22 @@ mod tests {
         assert_eq!(of(&[]), Ok(None));
         assert_eq!(of(&["customer-1", "customer-1"]), Ok(Some(4)));
         assert_eq!(of(&["customer-1", "customer-2"]), Err(MixedPartitions));
+    }
+
+    /// The values are those of Kafka's Java client.
+    #[test]
+    fn murmur2_agrees_with_kafka() {
+        for (key, hash) in [
+            ("21", -973_932_308),
+            ("abc", 479_470_107),
+            ("foobar", -790_332_482),
+            ("a-little-bit-long-string", -985_981_536),
+            ("a-little-bit-longer-string", -1_486_304_829),
+            ("lkjh234lh9fiuh90y23oiuhsafujhadof229phr9h19h89h8", -58_897_971),
+        ] {
+            assert_eq!(murmur2(key.as_bytes()) as i32, hash, "{key}");
+        }
+        assert_eq!(KeyHash::Murmur2.partition(b"foobar", 50), 16, "the sign bit is dropped");
     }
 
     /// Stored messages do not move: another partition for a key would send its new messages past its old ones.

@@ -1,13 +1,13 @@
-//! What a received message tells about its past: its topic, its deaths, and the properties that AMQP gave it.
+//! What a received message tells about its past: its topic, its deaths, and what AMQP or Kafka gave it.
 
 use std::{fmt, mem, str::FromStr, time::SystemTime};
 
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use prost::Message as _;
-use skein_proto::{broker, dead_letter::HEADER_PREFIX};
+use skein_proto::broker;
 
-use super::{Message, whole_ms};
+use super::{KafkaRecord, Message, fingerprint::with_headers, whole_ms};
 use crate::{
     error::MalformedMessage,
     wire_time::{unix_ms, wall_time},
@@ -23,6 +23,10 @@ pub struct Provenance {
     pub deaths: Vec<Death>,
     /// The properties that an AMQP client gave it. [`Producer::republish`](crate::Producer::republish) keeps them.
     pub amqp_properties: Option<AmqpProperties>,
+    /// Whether it deletes its key from a queue with compaction. For Kafka clients, that is a null value.
+    pub is_tombstone: bool,
+    /// What a Kafka producer gave it besides. [`Producer::republish`](crate::Producer::republish) keeps it.
+    pub kafka: Option<KafkaRecord>,
     extra_keys: Vec<Bytes>,
 }
 
@@ -56,21 +60,36 @@ pub struct AmqpProperties {
 }
 
 impl Provenance {
+    /// Returns what makes a message without a body a tombstone, for
+    /// [`Producer::republish`](crate::Producer::republish).
+    #[must_use]
+    pub fn tombstone() -> Self {
+        Self { is_tombstone: true, ..Self::default() }
+    }
+
     /// Splits a message on the wire in two.
     pub(super) fn split(mut wire: broker::Message) -> (Message, Self) {
         let topic = mem::take(&mut wire.topic);
         let deaths = mem::take(&mut wire.deaths).into_iter().map(Death::from_wire).collect();
         let extra_keys = mem::take(&mut wire.extra_keys);
         let encoded = mem::take(&mut wire.amqp_properties);
+        let (is_tombstone, kafka) = (wire.tombstone, wire.kafka.take());
         let message = Message::from(wire);
+        let kafka = kafka.map(|record| KafkaRecord::of(record, &message));
         let amqp_properties =
             (!encoded.is_empty()).then(|| AmqpProperties { encoded, fingerprint: fingerprint(&message) });
-        (message, Self { topic, deaths, amqp_properties, extra_keys })
+        (message, Self { topic, deaths, amqp_properties, is_tombstone, kafka, extra_keys })
     }
 
     /// Returns what a message keeps when it is published anew.
     pub(crate) fn republished(&self) -> Self {
-        Self { amqp_properties: self.amqp_properties.clone(), ..Self::default() }
+        let Self { amqp_properties, is_tombstone, kafka, .. } = self;
+        Self {
+            amqp_properties: amqp_properties.clone(),
+            is_tombstone: *is_tombstone,
+            kafka: kafka.clone(),
+            ..Self::default()
+        }
     }
 
     /// Returns what a dead letter keeps when it is redriven.
@@ -85,12 +104,14 @@ impl Provenance {
     }
 
     /// Encodes the fields that follow those of the message.
-    pub(super) fn encode(&self, properties: Option<&Bytes>) -> Vec<u8> {
+    pub(super) fn encode(&self, message: &Message, properties: Option<&Bytes>) -> Vec<u8> {
         let wire = broker::Message {
             topic: self.topic.clone(),
             extra_keys: self.extra_keys.clone(),
             amqp_properties: properties.cloned().unwrap_or_default(),
             deaths: self.deaths.iter().cloned().map(Death::into_wire).collect(),
+            tombstone: self.is_tombstone && message.body.is_empty(),
+            kafka: self.kafka.as_ref().and_then(|record| record.wire_for(message)),
             ..broker::Message::default()
         };
         wire.encode_to_vec()
@@ -126,21 +147,12 @@ impl FromStr for AmqpProperties {
     }
 }
 
-/// Hashes the fields that repeat AMQP properties, with FNV-1a: the result may be stored, so it must not change between
-/// releases. The headers of a dead letter do not count, since nodes add them and a redrive removes them.
+/// Hashes the fields that repeat AMQP properties.
 fn fingerprint(message: &Message) -> u64 {
     let numbers = [message.ttl.map_or(0, whole_ms), message.priority.into()].map(u64::to_be_bytes);
     let texts = [&message.message_id, &message.correlation_id, &message.reply_to, &message.content_type];
-    let headers = message.headers.iter().filter(|(name, _)| !name.starts_with(HEADER_PREFIX));
-    let fields = numbers
-        .iter()
-        .map(|number| &number[..])
-        .chain(texts.iter().map(|text| text.as_bytes()))
-        .chain(headers.flat_map(|(name, value)| [name.as_bytes(), &value[..]]));
-    let mix = |hash: u64, word: u64| (hash ^ word).wrapping_mul(0x0100_0000_01b3);
-    fields.fold(0xcbf2_9ce4_8422_2325, |hash, field| {
-        field.iter().fold(mix(hash, field.len() as u64), |hash, byte| mix(hash, (*byte).into()))
-    })
+    let fields = numbers.iter().map(|number| &number[..]).chain(texts.iter().map(|text| text.as_bytes()));
+    with_headers(fields, message)
 }
 
 #[cfg(test)]
@@ -211,6 +223,27 @@ mod tests {
             |message| message.priority(1),
         ];
         assert_eq!(changes.map(|change| keeps(change(message.clone()))), [false; 8]);
+    }
+
+    #[test]
+    fn a_kafka_record_outlasts_a_redrive_but_no_change_of_key_or_headers() {
+        let headers = vec![broker::KafkaHeader { name: "n".into(), value: None }];
+        let kafka = Some(broker::KafkaRecord { timestamp_ms: 7, has_empty_key: true, headers });
+        let wire = broker::Message { body: Bytes::new(), tombstone: true, kafka, ..dead_amqp_message() };
+        let (message, provenance) = Provenance::split(wire.clone());
+        let record = provenance.kafka.clone().unwrap();
+        assert_eq!((record.timestamp(), provenance.is_tombstone), (Some(wall_time(7)), true));
+        assert_eq!(record.to_string().parse(), Ok(record));
+
+        let mut revived = message.clone();
+        revived.headers.remove(HEADER_QUEUE);
+        for provenance in [provenance.revived(), provenance.republished()] {
+            let again = sent(revived.clone(), &provenance);
+            assert_eq!((&again.kafka, again.tombstone), (&wire.kafka, true));
+        }
+        assert_eq!(sent(message.clone().key("k"), &provenance).kafka, None);
+        assert_eq!(sent(message.clone().header("m", ""), &provenance).kafka, None);
+        assert!(!sent(Message { body: "back".into(), ..message }, &provenance).tombstone);
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod session;
 
 use std::{sync::Arc, time::Duration};
 
+use bytes::Bytes;
 use skein_proto::{broker::Reason, ids::ShardId, limits};
 use tokio::time;
 
@@ -181,8 +182,8 @@ impl ProducerBuilder {
         if queue.as_ref().is_some_and(|queue| queue.priority_max.is_some()) {
             limits.priority_max = u8::MAX;
         }
-        if let Some(partitions) = queue.as_ref().filter(|queue| queue.is_partitioned()) {
-            let partitions = partitions.settings.partitions.unwrap_or(1);
+        if let Some(whole) = queue.as_ref().filter(|queue| queue.is_partitioned()) {
+            let partitions = (whole.settings.partitions.unwrap_or(1), whole.partitioner);
             // Its streams stay open until all are done: what one partition refuses may go to another.
             let settings = (Limits { until_failure: false, ..limits }, delivery_timeout);
             let partitioner = Partitioner::start(client, destination.name, partitions, settings).await?;
@@ -275,11 +276,23 @@ impl Producer {
 
     /// Like [`Self::send`], for a message that was received. If an AMQP client has published it, AMQP consumers get its
     /// original properties, unless you have changed its headers, ids, reply queue, content type, TTL or priority.
+    /// A Kafka record keeps its timestamp and the order of its headers, unless you have changed its key or headers. A
+    /// tombstone stays one, unless you have given it a body.
     ///
     /// # Errors
     /// Like [`Self::send`].
     pub async fn republish(&self, message: Message, provenance: &Provenance) -> Result<Confirm, SendError> {
         self.send_encodable(EncodableMessage::with_provenance(message, &provenance.republished())).await
+    }
+
+    /// Like [`Self::send`], for a tombstone: a message without a body, which deletes its key from a queue with
+    /// [compaction](crate::Compaction). Kafka consumers see a null value.
+    ///
+    /// # Errors
+    /// Like [`Self::send`].
+    pub async fn send_tombstone(&self, key: impl Into<Bytes>) -> Result<Confirm, SendError> {
+        let message = Message::default().key(key);
+        self.send_encodable(EncodableMessage::with_provenance(message, &Provenance::tombstone())).await
     }
 
     async fn send_encodable(&self, message: EncodableMessage) -> Result<Confirm, SendError> {

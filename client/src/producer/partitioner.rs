@@ -10,7 +10,7 @@ use std::{
 };
 
 use futures::future;
-use skein_proto::partitions;
+use skein_proto::partitions::{self, KeyHash};
 use tokio::{runtime::Handle, sync::Notify};
 
 use super::{
@@ -45,6 +45,7 @@ struct State {
     /// The number of partitions when the producer was built, and those that partitions have reported since, in rising
     /// order.
     counts: Vec<u32>,
+    hash: KeyHash,
     streams: Vec<Partition>,
     /// The partition that messages without a key go to, and how many more of them it gets.
     turn: usize,
@@ -66,11 +67,12 @@ impl Partitioner {
     pub(super) async fn start(
         client: Client,
         queue: String,
-        partitions: u32,
+        (partitions, hash): (u32, KeyHash),
         settings: (Limits, Duration),
     ) -> Result<Arc<Self>, Error> {
         let state = State {
             counts: vec![partitions],
+            hash,
             streams: Vec::new(),
             turn: rand::random_range(0..partitions as usize),
             turn_left: TURN_MESSAGES,
@@ -215,7 +217,7 @@ impl Partitioner {
 impl State {
     fn stream_for(&mut self, message: &EncodableMessage) -> Arc<PartitionStream> {
         let place = match message.message().partition_key() {
-            Some(key) => place_of(key, &self.counts, |place| self.streams[place].partitions),
+            Some(key) => place_of(key, self.hash, &self.counts, |place| self.streams[place].partitions),
             None => self.place_in_turn(message),
         };
         Arc::clone(&self.streams[place].stream)
@@ -267,8 +269,8 @@ impl State {
 /// Returns the partition of a key. That is the one it had with fewer partitions, until that partition reports that
 /// there are more; then the next one in the same way. None is skipped, since each may have messages of the key on their
 /// way.
-fn place_of(key: &[u8], counts: &[u32], told: impl Fn(usize) -> u32) -> usize {
-    let place = |count: u32| partitions::of_key(key, count) as usize;
+fn place_of(key: &[u8], hash: KeyHash, counts: &[u32], told: impl Fn(usize) -> u32) -> usize {
+    let place = |count: u32| hash.partition(key, count) as usize;
     let (first, later) = counts.split_first().expect("the count at first is there");
     let mut at = place(*first);
     for count in later {
@@ -294,7 +296,7 @@ mod tests {
         let [first, second, third] = places(&key);
         let at = |told_first: u32, told_second: u32| {
             let told = |place: usize| if place == first { told_first } else { told_second };
-            place_of(key.as_bytes(), &counts, told)
+            place_of(key.as_bytes(), KeyHash::Jump, &counts, told)
         };
         assert_eq!([at(2, 9), at(5, 5), at(9, 5), at(9, 9)], [first, second, second, third]);
     }

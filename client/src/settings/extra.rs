@@ -1,7 +1,11 @@
-//! The settings that need feature level 4. [`QueueSettings`](super::QueueSettings) cannot get further fields.
+//! The settings that need feature level 4 or 5. [`QueueSettings`](super::QueueSettings) cannot get further fields.
+
+use std::{collections::BTreeMap, time::Duration};
 
 use bytes::Bytes;
-use skein_proto::broker;
+use skein_proto::{broker, features::FeatureLevel, limits::TOMBSTONE_MS_DEFAULT, partitions::KeyHash};
+
+use super::long_ms;
 
 /// Where the messages go that a queue gives up. The topic need not exist yet, and may lead back to the same queue.
 ///
@@ -20,12 +24,60 @@ pub struct DeadLetterRoute {
     pub hold_unroutable: bool,
 }
 
+/// How a queue drops messages that a newer one with the same key has replaced. Only with
+/// [`Retention::Limits`](super::Retention::Limits).
+///
+/// ```
+/// # use std::time::Duration;
+/// # use skein_client::Compaction;
+/// let compaction = Compaction::new().min_lag(Duration::from_secs(60));
+/// ```
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Compaction {
+    /// How long a tombstone stays after compaction has first seen it. Default: a day.
+    pub tombstone_retention: Duration,
+    /// How long every message stays at least. Default: zero.
+    pub min_lag: Duration,
+}
+
 /// Each setting as far as it is named. An inner `None` is the default.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct ExtraSettings {
     pub(crate) dead_letter_route: Option<Option<DeadLetterRoute>>,
     pub(crate) priority_max: Option<Option<u8>>,
     pub(crate) limits_spare_leased: Option<bool>,
+    pub(crate) compaction: Option<Option<Compaction>>,
+    pub(crate) partitioner: KeyHash,
+    pub(crate) kafka_config: BTreeMap<String, Option<String>>,
+    /// Whether the entries of `kafka_config` that are not named go.
+    pub(crate) replaces_kafka_config: bool,
+}
+
+impl Compaction {
+    /// Creates the defaults.
+    #[must_use]
+    pub const fn new() -> Self {
+        Self { tombstone_retention: Duration::from_millis(TOMBSTONE_MS_DEFAULT), min_lag: Duration::ZERO }
+    }
+
+    /// Sets how long a tombstone stays, so that readers learn of the deletion.
+    #[must_use]
+    pub const fn tombstone_retention(self, tombstone_retention: Duration) -> Self {
+        Self { tombstone_retention, ..self }
+    }
+
+    /// Sets how long every message stays at least.
+    #[must_use]
+    pub const fn min_lag(self, min_lag: Duration) -> Self {
+        Self { min_lag, ..self }
+    }
+}
+
+impl Default for Compaction {
+    fn default() -> Self {
+        Self::new()
+    }
 }
 
 impl DeadLetterRoute {
@@ -49,8 +101,15 @@ impl DeadLetterRoute {
 }
 
 impl ExtraSettings {
-    /// For the error of a cluster that does not have them.
-    pub(crate) const NAMES: &str = "dead-letter routes, priority_max and limits_spare_leased";
+    /// Returns the feature level that they need, and their names for the error of a cluster that lacks it.
+    pub(crate) fn level(&self) -> Option<(FeatureLevel, &'static str)> {
+        let names_config = self.replaces_kafka_config || !self.kafka_config.is_empty();
+        if self.compaction.is_some() || self.partitioner != KeyHash::Jump || names_config {
+            return Some((FeatureLevel::FIFTH, "compaction, partitioner and kafka_config"));
+        }
+        (!self.is_empty())
+            .then_some((FeatureLevel::FOURTH, "dead-letter routes, priority_max and limits_spare_leased"))
+    }
 
     pub(crate) fn is_empty(&self) -> bool {
         *self == Self::default()
@@ -62,11 +121,35 @@ impl ExtraSettings {
             ("dead_letter_route", self.dead_letter_route.is_some()),
             ("priority_max", self.priority_max.is_some()),
             ("limits_spare_leased", self.limits_spare_leased.is_some()),
+            ("compaction", self.compaction.is_some()),
+            ("kafka_config", self.replaces_kafka_config),
         ];
         wire.dead_letter_route = self.dead_letter_route.flatten().map(Into::into);
         wire.priority_max = self.priority_max.flatten().map(u32::from);
         wire.limits_spare_leased = self.limits_spare_leased.unwrap_or_default();
-        named.into_iter().filter(|(_, is_named)| *is_named).map(|(field, _)| field.to_owned()).collect()
+        wire.compaction = self.compaction.flatten().map(Into::into);
+        if self.partitioner == KeyHash::Murmur2 {
+            wire.partitioner = broker::Partitioner::Murmur2.into();
+        }
+        let named = named.into_iter().filter(|(_, is_named)| *is_named).map(|(field, _)| field.to_owned());
+        let fields =
+            named.chain(self.kafka_config.keys().map(|name| format!("kafka_config.{name}"))).collect();
+        wire.kafka_config =
+            self.kafka_config.into_iter().filter_map(|(name, value)| Some((name, value?))).collect();
+        fields
+    }
+}
+
+impl From<Compaction> for broker::Compaction {
+    fn from(Compaction { tombstone_retention, min_lag }: Compaction) -> Self {
+        Self { tombstone_ms: Some(long_ms(Some(tombstone_retention))), min_lag_ms: long_ms(Some(min_lag)) }
+    }
+}
+
+impl From<broker::Compaction> for Compaction {
+    fn from(broker::Compaction { tombstone_ms, min_lag_ms }: broker::Compaction) -> Self {
+        let tombstone_retention = Duration::from_millis(tombstone_ms.unwrap_or(TOMBSTONE_MS_DEFAULT));
+        Self { tombstone_retention, min_lag: Duration::from_millis(min_lag_ms) }
     }
 }
 

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use skein_proto::broker;
 
-use super::{DeadLetterRoute, ExtraSettings, Overflow, QueueSettings, Retention};
+use super::{Compaction, DeadLetterRoute, ExtraSettings, Overflow, QueueSettings, Retention};
 use crate::{error::Error, parking::Parking};
 
 /// Which settings of a queue to change, and how. The others stay as they are.
@@ -302,6 +302,27 @@ impl QueueUpdate {
     #[must_use]
     pub fn limits_spare_leased(mut self, spare: bool) -> Self {
         self.extra.limits_spare_leased = Some(spare);
+        self
+    }
+
+    /// Turns compaction by key on or off. This and the next two need feature level 5.
+    #[must_use]
+    pub fn compaction(mut self, compaction: Option<Compaction>) -> Self {
+        self.extra.compaction = Some(compaction);
+        self
+    }
+
+    /// Sets or removes one entry of [`Queue::kafka_config`](crate::Queue::kafka_config).
+    #[must_use]
+    pub fn kafka_config(mut self, name: impl Into<String>, value: Option<String>) -> Self {
+        self.extra.kafka_config.insert(name.into(), value);
+        self
+    }
+
+    /// Removes the entries of [`Queue::kafka_config`](crate::Queue::kafka_config) that this update does not set.
+    #[must_use]
+    pub fn no_kafka_config(mut self) -> Self {
+        self.extra.replaces_kafka_config = true;
         self
     }
 

@@ -79,15 +79,16 @@ impl Cluster {
     /// # Errors
     /// When they cannot be written.
     pub fn prepare_to_join(&mut self, node_id: u64, settings: &str) -> Result<()> {
-        let addresses = free_addresses(3)?;
-        let (grpc, http, amqp) = (addresses[0], addresses[1], addresses[2]);
+        let addresses = free_addresses(4)?;
+        let [grpc, http, amqp, kafka] = [0, 1, 2, 3].map(|place| addresses[place]);
         let node_dir = self.dir.path().join(format!("node-{node_id}"));
         fs::create_dir(&node_dir).context("cannot make a node's directory")?;
         let (config, log) = (node_dir.join("node.toml"), node_dir.join("log"));
         let members = self.members(node_id);
         let data_dir = node_dir.join(DATA_DIR);
         let text = format!(
-            "data_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\n\n\
+            "data_dir = {data_dir:?}\n\n[listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\n\
+             kafka = \"{kafka}\"\n\n\
              [advertise]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\n\n[cluster]\nmembers = [\n{members}]\n\n{settings}"
         );
         fs::write(&config, text).context("cannot configure")?;
@@ -96,6 +97,7 @@ impl Cluster {
             grpc,
             http,
             amqp,
+            kafka,
             config,
             log,
             log_start: 0,

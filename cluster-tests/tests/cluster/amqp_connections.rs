@@ -22,6 +22,7 @@ use skein_client::Quota;
 use skein_cluster_tests::{
     amqp,
     cluster::{Cluster, Setup},
+    kafka,
     mount::DiskKind,
     process::{Process, node_binary},
     scenario,
@@ -427,6 +428,11 @@ async fn dev_gives_an_older_directory_an_amqp_port_and_keeps_it() -> Result<()> 
             let address = file["nodes"][0]["amqp"].as_str().context("cluster.json has no address")?;
             ensure!(printed.contains(&format!("amqp://guest:guest@{address}/%2F")), "{printed}");
             Raw::guest(address.parse()?).await?;
+            let kafka = file["nodes"][0]["kafka"].as_str().context("cluster.json has no Kafka address")?;
+            ensure!(printed.contains(&format!("bootstrap.servers={kafka}")), "{printed}");
+            let mut connection = kafka::Connection::open(kafka.parse()?, None).await?;
+            let brokers = connection.call(1, &kafka::messages::MetadataRequest::default()).await?.brokers;
+            ensure!(format!("{}:{}", brokers[0].host, brokers[0].port) == kafka, "{brokers:?}");
             Ok(address.to_owned())
         };
         let address = Box::pin(test).await;

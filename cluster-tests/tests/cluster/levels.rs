@@ -4,9 +4,10 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use serde_json::Value;
-use skein_client::{Client, NewUser, QueueSettings, Quota, Reason};
+use skein_client::{Client, Compaction, CreateOptions, NewUser, QueueSettings, QueueUpdate, Quota, Reason};
 use skein_cluster_tests::{
     cluster::{Cluster, HOLD_LEVEL, Setup},
+    fixture, kafka,
     process::command_line_binary,
     scenario, wait,
 };
@@ -163,6 +164,42 @@ async fn a_command_raises_a_held_level_unless_a_node_is_silent() {
         wait_level(cluster, NEWEST, "").await
     })
     .await;
+}
+
+#[tokio::test]
+async fn kafka_and_compaction_are_refused_with_a_sentence_until_the_fifth_level() -> Result<()> {
+    let cluster = fixture::open_held(&fixture::directory().join("level-4")).await?;
+    let client = cluster.admin_client().await?;
+    let create = async || {
+        let options = CreateOptions::new().compaction(Compaction::new());
+        let settings =
+            QueueSettings { retention: skein_client::Retention::Limits, ..QueueSettings::default() };
+        client.create_queue_with("prices", settings, options).await
+    };
+    let log_in = async || kafka::connect(&cluster, 1).await?.log_in("moved", "moved").await;
+    let updated =
+        client.update_queue("history", QueueUpdate::new().compaction(Some(Compaction::new()))).await;
+    for refused in [create().await.err(), updated.err()] {
+        let refused = refused.context("compaction was turned on")?;
+        ensure!(refused.reason() == Reason::FeatureLevelTooLow, "{refused}");
+        ensure!(refused.to_string().contains("need feature level 5, and the cluster is at 4"), "{refused}");
+    }
+
+    // Only a login can be answered with a sentence. Other clients are disconnected, and the log has it.
+    let sentence = "Kafka's protocol needs feature level 5, and the cluster has 4";
+    ensure!(kafka::create_topic(&cluster, "stock", 1, &[]).await.is_err(), "a topic was created");
+    wait::until("the reason in the log", NOTICE_LIMIT, async || {
+        ensure!(cluster.log_text(1)?.contains(sentence));
+        Ok(())
+    })
+    .await?;
+    let refused = log_in().await.err().context("it has logged in")?;
+    ensure!(refused.to_string().contains(sentence), "{refused}");
+
+    client.raise_feature_level().await?;
+    log_in().await?;
+    create().await?;
+    kafka::create_topic(&cluster, "stock", 1, &[]).await
 }
 
 #[tokio::test]

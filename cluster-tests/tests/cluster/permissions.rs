@@ -106,6 +106,10 @@ fn queue_rows() -> Vec<Row> {
         "Queues/GetGroup" GetGroupRequest { queue: "q", group: "g" } => DESCRIBERS;
         "Queues/Unpark" UnparkRequest { queue: "q" } => MOVERS;
         "Queues/Unpark" UnparkRequest { queue: "q", discard: true } => CONSUMERS;
+        "KafkaGroups/ListKafkaGroups" ListKafkaGroupsRequest {} => IN_NAMESPACE;
+        "KafkaGroups/ListKafkaGroups" ListKafkaGroupsRequest { queue: "parts" } => DESCRIBERS;
+        "KafkaGroups/GetKafkaGroup" GetKafkaGroupRequest { name: "gone" } => DESCRIBERS, GroupNotFound;
+        "KafkaGroups/DeleteKafkaGroup" DeleteKafkaGroupRequest { name: "gone" } => CONFIGURERS;
         "Topics/CreateTopic" CreateTopicRequest { name: "new.f" } => CONFIGURERS;
         "Topics/CreateTopic" CreateTopicRequest { name: "new.g", alternate_queue: "q" } => "cpr admin";
         "Topics/CreateTopic" CreateTopicRequest { name: "new.h", alternate_queue: "other" } => ADMIN;

@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 use base64::{Engine as _, engine::general_purpose::STANDARD_NO_PAD};
 use skein_proto::limits::NAME_BYTES_MAX;
 
-use super::error::LoginError;
+use super::{error::LoginError, scram::Answer};
 
 /// The longest password or token. JWTs that list many groups reach 8 KiB.
 pub(super) const CREDENTIALS_BYTES_MAX: usize = 16 << 10;
@@ -24,6 +24,8 @@ pub enum Credentials {
     Token(String),
     /// The common name of a client certificate that TLS has verified.
     Certificate(Arc<str>),
+    /// The last message of a SCRAM exchange.
+    Scram(Answer),
 }
 
 impl Credentials {
@@ -72,6 +74,7 @@ impl Credentials {
             Self::Password { user, .. } => Some(user),
             Self::Token(_) => None,
             Self::Certificate(name) => Some(name),
+            Self::Scram(answer) => Some(&answer.user),
         }
     }
 }
@@ -84,6 +87,7 @@ impl fmt::Debug for Credentials {
             }
             Self::Token(_) => formatter.debug_tuple("Token").finish_non_exhaustive(),
             Self::Certificate(name) => formatter.debug_tuple("Certificate").field(name).finish(),
+            Self::Scram(answer) => formatter.debug_tuple("Scram").field(&answer.user).finish_non_exhaustive(),
         }
     }
 }

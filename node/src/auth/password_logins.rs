@@ -19,7 +19,7 @@ use super::{
     fingerprint::{Fingerprint, FingerprintKey},
     login::{Login, Proof},
     passwords::{Passwords, Source},
-    scram::Mechanism,
+    scram::{Answer, Challenge, Mechanism},
     throttle::{Address, Throttle},
 };
 use crate::{
@@ -126,6 +126,47 @@ impl PasswordLogins {
         let verdict = pending.wait_for(Option::is_some).await.ok().and_then(|verdict| verdict.clone());
         let login = verdict.unwrap_or(Err(LoginError::Busy))?;
         Ok(self.state().remember(connection, credentials, login))
+    }
+
+    pub(super) fn challenge(&self, name: &str, mechanism: Mechanism, access: &Access) -> Challenge {
+        if let Some(verifier) =
+            access.user(name).and_then(|user| mechanism.verifier_in(user.password.as_ref()?))
+        {
+            return Challenge::new(mechanism, verifier.clone());
+        }
+        // Like a real salt, it is the same on every node and each time, and cannot be computed from the name.
+        let secret = access.users().find_map(|user| mechanism.verifier_in(user.password.as_ref()?));
+        let mut decoy = self.decoy.clone();
+        let salt =
+            mechanism.hmac(&secret.unwrap_or(&decoy).server_key.0, format!("\0salt of {name}").as_bytes());
+        let length = decoy.salt.0.len();
+        decoy.salt.0.copy_from_slice(&salt[..length]);
+        Challenge::new(mechanism, decoy)
+    }
+
+    /// The client has done the hashing, so there is nothing to cache.
+    pub(super) fn login_by_scram(
+        &self,
+        answer: &Answer,
+        remote: Option<SocketAddr>,
+        access: &Access,
+    ) -> Result<Login, LoginError> {
+        let Answer { user: name, mechanism, auth_message, proof } = answer;
+        let credentials = self.key.of(&[name.as_bytes(), proof]);
+        let attempt =
+            Attempt { address: Address::of(remote), name: self.key.of(&[name.as_bytes()]), credentials };
+        let known = access.user(name).and_then(|user| Some((user, user.password.as_ref()?)));
+        let verifier = known.and_then(|(_, password)| mechanism.verifier_in(password));
+        let is_right =
+            mechanism.verify_proof(verifier.unwrap_or(&self.decoy), auth_message.as_bytes(), proof);
+        let (mut state, now) = (self.state(), self.clock.monotonic());
+        state.admit(attempt, now)?;
+        let Some((user, password)) = known.filter(|_| is_right) else {
+            state.count_miss(attempt, now);
+            return state.record(attempt, None, now);
+        };
+        state.by_user.forgive(&(attempt.address, attempt.name));
+        Ok(Login::new(user, Proof::Password(password.sha256.stored_key.clone())))
     }
 
     /// Verifies in a task of its own, so that the result counts even if the client leaves.

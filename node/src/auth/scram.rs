@@ -5,7 +5,7 @@ use std::{borrow::Cow, num::NonZeroU32};
 use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
-use crate::broker::{ScramVerifier, SecretBytes};
+use crate::broker::{PasswordVerifier, ScramVerifier, SecretBytes};
 
 /// A SCRAM mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,6 +14,43 @@ pub enum Mechanism {
     Sha256,
     /// SCRAM-SHA-512.
     Sha512,
+}
+
+/// What a server needs for one exchange. It is made up for a user who does not exist, or has no verifier.
+pub struct Challenge {
+    mechanism: Mechanism,
+    verifier: ScramVerifier,
+}
+
+/// A client's answer to a [`Challenge`], not verified yet.
+#[derive(Clone, PartialEq, Eq)]
+pub struct Answer {
+    pub(super) user: String,
+    pub(super) mechanism: Mechanism,
+    pub(super) auth_message: String,
+    pub(super) proof: Vec<u8>,
+}
+
+impl Challenge {
+    pub(crate) const fn new(mechanism: Mechanism, verifier: ScramVerifier) -> Self {
+        Self { mechanism, verifier }
+    }
+
+    pub(crate) fn salt(&self) -> &[u8] {
+        &self.verifier.salt.0
+    }
+
+    pub(crate) const fn iterations(&self) -> u32 {
+        self.verifier.iterations
+    }
+
+    pub(crate) fn server_signature(&self, auth_message: &[u8]) -> Vec<u8> {
+        self.mechanism.server_signature(&self.verifier, auth_message)
+    }
+
+    pub(crate) const fn answered(&self, user: String, auth_message: String, proof: Vec<u8>) -> Answer {
+        Answer { user, mechanism: self.mechanism, auth_message, proof }
+    }
 }
 
 impl Mechanism {
@@ -70,7 +107,13 @@ impl Mechanism {
         self.hmac(&verifier.server_key.0, auth_message)
     }
 
-    fn hmac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
+    /// Returns this mechanism's verifier of a password; `None` for an imported hash.
+    pub(super) fn verifier_in(self, password: &PasswordVerifier) -> Option<&ScramVerifier> {
+        let verifier = if self == Self::Sha256 { &password.sha256 } else { &password.sha512 };
+        (!password.sha256.is_imported()).then_some(verifier)
+    }
+
+    pub(super) fn hmac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
         hmac::sign(&hmac::Key::new(self.algorithm(), key), message).as_ref().to_vec()
     }
 

@@ -1,9 +1,13 @@
 //! Reads fields of an encoded message without decoding it.
 
 use super::{
-    FIELD_AMQP_PROPERTIES, FIELD_BODY, FIELD_EXTRA_KEYS, FIELD_HEADERS, FIELD_KEY, FIELD_MESSAGE_ID,
-    wire::{skip, take_delimited, take_tag},
+    FIELD_AMQP_PROPERTIES, FIELD_BODY, FIELD_EXTRA_KEYS, FIELD_HEADERS, FIELD_KAFKA, FIELD_KEY,
+    FIELD_MESSAGE_ID, FIELD_TOMBSTONE,
+    wire::{skip, take_delimited, take_tag, take_varint},
 };
+
+/// `KafkaRecord.has_empty_key`.
+const FIELD_HAS_EMPTY_KEY: u64 = 2;
 
 /// A checked message whose fields can be read without decoding it. Each call searches the message, which costs less
 /// than decoding it for one field.
@@ -27,6 +31,20 @@ impl<'a> Fields<'a> {
     #[must_use]
     pub fn key(&self) -> &'a [u8] {
         delimited(self.0).filter(|(field, _)| *field == FIELD_KEY).last().map_or(&[], |(_, key)| key)
+    }
+
+    /// Returns the key by which it is compacted, if it has one. That of a Kafka record may be empty.
+    pub(crate) fn compaction_key(&self) -> Option<&'a [u8]> {
+        let has_empty_key = || {
+            let records = delimited(self.0).filter(|(field, _)| *field == FIELD_KAFKA);
+            records.filter_map(|(_, record)| flag(record, FIELD_HAS_EMPTY_KEY)).last() == Some(true)
+        };
+        Some(self.key()).filter(|key| !key.is_empty() || has_empty_key())
+    }
+
+    /// Whether it deletes its key.
+    pub(crate) fn is_tombstone(&self) -> bool {
+        flag(self.0, FIELD_TOMBSTONE) == Some(true)
     }
 
     /// Returns the further keys by which declared bindings match it.
@@ -59,6 +77,19 @@ impl<'a> Fields<'a> {
         // If there are several, a decoder takes the last.
         named.last()
     }
+}
+
+/// Returns the last value of a boolean field.
+fn flag(mut rest: &[u8], wanted: u64) -> Option<bool> {
+    let mut found = None;
+    while let Some((field, wire_type)) = take_tag(&mut rest) {
+        if (field, wire_type) == (wanted, 0) {
+            found = Some(take_varint(&mut rest)? != 0);
+        } else {
+            skip(&mut rest, wire_type)?;
+        }
+    }
+    found
 }
 
 /// Returns the length-delimited fields of an encoded message with their numbers, up to the first one that cannot be

@@ -21,6 +21,8 @@ pub(super) struct DeliveryFields {
 pub(super) struct Facts {
     pub(super) is_from_amqp: bool,
     pub(super) extra_key_count: u64,
+    pub(super) is_tombstone: bool,
+    pub(super) body_bytes: usize,
 }
 
 impl DeliveryFields {
@@ -32,7 +34,7 @@ impl DeliveryFields {
         facts: Facts,
         position: usize,
     ) -> Result<(), BatchError> {
-        let Facts { is_from_amqp, extra_key_count } = facts;
+        let Facts { is_from_amqp, extra_key_count, is_tombstone, body_bytes } = facts;
         let delay_ms_max = allowances.delay_ms_max(is_from_amqp);
         let bounds = [
             ("ttl_ms", self.ttl_ms, delay_ms_max),
@@ -40,6 +42,7 @@ impl DeliveryFields {
             ("delay_ms", self.delay_ms, delay_ms_max),
             ("priority", self.priority, allowances.accepted_priority_max(is_from_amqp).into()),
             ("a count of extra_keys of", extra_key_count, limits::EXTRA_KEYS_MAX as u64),
+            ("tombstone set and a body of length", if is_tombstone { body_bytes as u64 } else { 0 }, 0),
         ];
         if let Some((field, value, value_max)) =
             bounds.into_iter().find(|(_, value, value_max)| value > value_max)

@@ -122,6 +122,13 @@ impl Blocks {
         self.pages.range(page..).flat_map(move |page| page.blocks_from(offset))
     }
 
+    /// Returns the offset after the last kept message before `offset`.
+    pub(super) fn end_before(&self, offset: Offset) -> Option<Offset> {
+        let page = self.pages.partition_point(|page| page.first_place().first < offset).checked_sub(1)?;
+        let last = self.pages[page].blocks().take_while(|block| block.first < offset).last()?;
+        Some(last.end().min(offset))
+    }
+
     /// Returns the first block that was published at this time or later.
     pub(super) fn first_published_from(&self, time_ms: u64) -> Option<Block> {
         let page = self.pages.partition_point(|page| page.last_place().published_at_ms < time_ms);

@@ -44,6 +44,8 @@ pub struct Catalog {
     next_queue: QueueId,
     revision: u64,
     replicated_index: u64,
+    /// How many ids Kafka producers have got. Nothing reads it from a replica, so it is no part of a revision.
+    producer_id_count: u64,
     /// How many queues each shard carries. Derived from `queues`.
     shard_loads: BTreeMap<ShardId, u64>,
     /// For each dead-letter queue, the names of the queues that name it. Derived from `queues`.
@@ -95,6 +97,7 @@ impl Catalog {
             next_queue: QueueId::new(1),
             revision: 0,
             replicated_index: 0,
+            producer_id_count: 0,
             shard_loads: BTreeMap::new(),
             dead_letter_sources: BTreeMap::new(),
             head_changed: false,
@@ -132,6 +135,11 @@ impl Catalog {
                 CatalogCommand::Bind { topic, queue, filter } => self.bind(topic, queue, filter),
                 CatalogCommand::Unbind { topic, queue, filter } => self.unbind(topic, queue, filter),
                 CatalogCommand::Topology(command) => self.change_topology(command),
+                CatalogCommand::AllocateProducerIds { count } => {
+                    let first = self.producer_id_count.saturating_add(1);
+                    self.producer_id_count = self.producer_id_count.saturating_add((*count).into());
+                    CatalogOutcome::ProducerIds { first }
+                }
                 CatalogCommand::Node(command) => self.change_nodes(command),
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))

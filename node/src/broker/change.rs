@@ -1,11 +1,11 @@
-//! The changes of a queue that the fourth feature level has added, and what a leader tells its successor of consumers.
+//! The changes of a queue from the fourth feature level on, and what a leader tells its successor of consumers.
 
 use skein_proto::ids::{GroupId, Offset, ProducerId, Sequence};
 
-use super::{BlockSpan, MessageMeta, Routed};
+use super::{BlockSpan, MessageMeta, RecordProducer, Routed};
 use crate::offsets::OffsetRange;
 
-/// A change of one queue. Needs the fourth feature level.
+/// A change of one queue. Needs the fourth feature level, unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum QueueChange {
@@ -43,6 +43,36 @@ pub enum QueueChange {
         /// The offset of the next message. If the queue has another, it stays. `None`: whatever was published.
         if_ends_at: Option<Offset>,
     },
+    /// Appends a batch of a Kafka producer. Needs the fifth feature level.
+    PublishRecords(RecordsPublish),
+    /// Deletes the messages before an offset, for all groups. Needs the fifth feature level.
+    TrimBefore {
+        /// At most the offset of the next message. It may lie within a block.
+        offset: Offset,
+    },
+    /// Drops messages that compaction has found dead, and acks them for all groups. Does nothing in a queue without
+    /// compaction. Needs the fifth feature level.
+    Compact {
+        /// The blocks go whose kept messages are all among these.
+        dead: Vec<OffsetRange>,
+        /// Compaction has seen the keys of all messages before this offset. Never lowers what the queue has noted.
+        cleaned_below: Offset,
+    },
+}
+
+/// A batch of a Kafka producer. Each record takes an offset.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RecordsPublish {
+    /// `None` for a batch that may be stored twice.
+    pub producer: Option<RecordProducer>,
+    /// How many records it has.
+    pub count: u32,
+    /// The greatest timestamp of its records.
+    pub max_timestamp_ms: i64,
+    /// Where it lies in the entry that carries this command.
+    pub block: BlockSpan,
+    /// One for each record, if it was converted to messages. Empty if it is stored as it was sent, as one block.
+    pub messages: Vec<MessageMeta>,
 }
 
 /// A batch for a queue whose limits need a closer look.

@@ -6,7 +6,8 @@ use skein_proto::{
 };
 
 use super::{
-    AccessCommand, BatchRun, IdHash, NodeCommand, Properties, QueueChange, Settings, TopologyCommand,
+    AccessCommand, BatchRun, Coordination, IdHash, NodeCommand, Properties, QueueChange, Settings,
+    TopologyCommand,
 };
 use crate::offsets::OffsetRange;
 
@@ -175,12 +176,19 @@ pub enum Command {
         /// Which messages, and what becomes of them.
         unpark: Unpark,
     },
-    /// Changes a queue in one of the ways that the fourth feature level has added.
+    /// Changes a queue in one of the ways that were added from the fourth feature level on.
     Change {
         /// The queue.
         queue: QueueId,
         /// What happens to it.
         change: QueueChange,
+    },
+    /// Changes what is stored of the Kafka groups that this shard's leader coordinates. Needs the fifth feature level.
+    Coordinate {
+        /// The coordinator's raft term. Nothing happens if an earlier command had a higher one.
+        term: u64,
+        /// What happens.
+        change: Coordination,
     },
 }
 
@@ -358,4 +366,9 @@ pub enum CatalogCommand {
     },
     /// Changes what applications have declared.
     Topology(TopologyCommand),
+    /// Reserves ids for Kafka producers. Needs the fifth feature level.
+    AllocateProducerIds {
+        /// How many.
+        count: u32,
+    },
 }

@@ -81,6 +81,13 @@ pub enum Event {
         /// The offset of the first message that was not, or of the next one to come.
         below: Offset,
     },
+    /// Compaction has dropped messages, and acked them for all groups.
+    Compacted {
+        /// The queue.
+        queue: QueueId,
+        /// Which messages, lowest first. Some may have been gone already.
+        ranges: Vec<OffsetRange>,
+    },
     /// A group has messages that wait to be moved to the dead-letter queue.
     DeadLettersPending {
         /// The queue.

@@ -467,6 +467,16 @@ impl Group {
         self.ack(range, next_offset);
     }
 
+    /// Counts the dead letters and parked messages in ranges that are about to be acked as dropped. The others were
+    /// replaced by newer messages, which the group gets instead.
+    pub(super) fn count_dead_as_dropped(&mut self, ranges: &[OffsetRange]) -> DropCounts {
+        let count: u64 = ranges.iter().flat_map(|range| self.dead_in(*range)).map(|part| part.count).sum();
+        self.dropped_total += count;
+        let mut drops = DropCounts::default();
+        drops.add(DropReason::Retention, count);
+        drops
+    }
+
     pub(super) fn record(&self) -> GroupRecord {
         GroupRecord {
             name: self.name.clone(),

@@ -9,10 +9,13 @@ mod catalog;
 mod change;
 mod closed_queues;
 mod command;
+mod coordination;
 mod dedup_window;
 mod drops;
 mod event;
 mod group;
+mod kafka_producers;
+mod kafka_record;
 mod live;
 mod log_time;
 mod nodes;
@@ -29,6 +32,7 @@ mod shard;
 mod spill;
 #[cfg(test)]
 mod tests;
+mod time_index;
 mod topics;
 mod topology;
 
@@ -38,9 +42,13 @@ pub use access::{
 };
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
-pub use change::{ConsumerSummary, FittedPublish, QueueChange};
+pub use change::{ConsumerSummary, FittedPublish, QueueChange, RecordsPublish};
 pub use command::{
     BlockSpan, CatalogCommand, Command, EntryMeta, MessageMeta, Position, PublishPart, Return, Routed, Unpark,
+};
+pub use coordination::{
+    COMMITTED_OFFSETS_MAX, COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, CommittedOffset, CoordinatedGroup,
+    Coordination,
 };
 pub use dedup_window::{IdHash, QUEUE_IDS_MAX};
 pub use drops::{DropCounts, DropReason, Loss, Losses};
@@ -48,6 +56,8 @@ pub use event::Event;
 pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
+pub use kafka_producers::RecordProducer;
+pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
 pub use live::{Live, LivePart};
 pub use log_time::LogTime;
 pub use nodes::{ClusterNode, MemberState, NodeAddresses, NodeCommand, NodeOutcome};
@@ -61,9 +71,12 @@ pub use record::{
     ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,
     ShardRecord,
 };
-pub use settings::{Backoff, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings};
+pub use settings::{
+    Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings,
+};
 pub use shard::Shard;
 pub use spill::{SavedPages, Spill};
+pub use time_index::TimeSpan;
 pub use topics::{Binding, Topic};
 pub use topology::{
     DeclaredBinding, Destination, IMPLICIT_TOPICS, NamedBinding, Policy, Routing, TopicBindings,

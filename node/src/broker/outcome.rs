@@ -88,7 +88,7 @@ pub enum Outcome {
     DeadLettersPending,
     /// The group was deleted.
     GroupDeleted,
-    /// The queue has as many groups as allowed.
+    /// The queue has as many groups as allowed, or the shard stores as much of Kafka groups as it may.
     TooManyGroups,
     /// The deliveries have ended.
     Settled,
@@ -103,6 +103,12 @@ pub enum Outcome {
         /// How many, once for each group.
         messages: u64,
     },
+    /// The Kafka producer has published with a higher epoch; nothing was appended.
+    ProducerFenced,
+    /// The coordinator's change is stored.
+    Coordinated,
+    /// A coordinator of a later term has taken over; nothing happened.
+    CoordinatorFenced,
 }
 
 /// What became of a [`CatalogCommand`](super::CatalogCommand).
@@ -207,4 +213,9 @@ pub enum CatalogOutcome {
     Access(AccessOutcome),
     /// The outcome of a [`TopologyCommand`](super::TopologyCommand).
     Topology(TopologyOutcome),
+    /// Consecutive ids for Kafka producers are reserved. They rise, from 1.
+    ProducerIds {
+        /// The lowest of them.
+        first: u64,
+    },
 }

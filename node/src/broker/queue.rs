@@ -2,7 +2,9 @@
 
 mod append;
 mod checkpoint;
+mod deletion;
 mod expansion_barrier;
+mod kafka;
 mod parked;
 mod partition_progress;
 mod ready;
@@ -21,8 +23,8 @@ use skein_proto::{
 };
 
 pub(super) use self::append::{Batch, Each};
-use self::ready::ReadyState;
 pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
+use self::{kafka::KafkaState, ready::ReadyState};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
     Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::TakenBack,
@@ -68,6 +70,8 @@ pub struct Queue {
     drops: DropCounts,
     /// `None` until there is something in it; then it has a record for good.
     ready: Option<Box<ReadyState>>,
+    /// Likewise.
+    kafka: Option<Box<KafkaState>>,
     /// Groups that were created, changed or forgotten since the last checkpoint.
     changed_groups: BTreeSet<GroupId>,
 }
@@ -127,6 +131,7 @@ impl Queue {
             feature_level,
             drops: DropCounts::default(),
             ready: None,
+            kafka: None,
             changed_groups: BTreeSet::new(),
         }
     }
@@ -183,6 +188,11 @@ impl Queue {
     /// Returns the blocks that hold kept messages, oldest first.
     pub fn blocks(&self) -> impl Iterator<Item = Block> {
         self.blocks.iter()
+    }
+
+    /// Returns the blocks that hold kept messages from `from` on, oldest first.
+    pub fn blocks_from(&self, from: Offset) -> impl Iterator<Item = Block> {
+        self.blocks.ending_after(from.max(self.first_offset))
     }
 
     /// Returns all groups, by id.
@@ -381,6 +391,7 @@ impl Queue {
         self.first_offset = self.next_offset;
         self.length_floor = self.next_offset;
         self.blocks.drop_below(self.first_offset);
+        self.start_log_at(self.first_offset);
         messages
     }
 

@@ -7,7 +7,8 @@ use skein_proto::{
 
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
-    IdHash, LogTime, PublishedBatch, Returned, Settings, TopologyKey, TopologyRecord,
+    IdHash, KafkaKey, KafkaStateRecord, LogTime, PublishedBatch, Returned, Settings, TopologyKey,
+    TopologyRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -49,6 +50,8 @@ pub enum RecordKey {
         /// The queue.
         queue: QueueId,
     },
+    /// A [`KafkaStateRecord`].
+    Kafka(KafkaKey),
 }
 
 /// The parts that a queue is cut into.
@@ -95,6 +98,8 @@ pub enum Record {
     Access(AccessRecord),
     /// Under [`RecordKey::Topology`].
     Topology(TopologyRecord),
+    /// Under [`RecordKey::Kafka`].
+    Kafka(KafkaStateRecord),
 }
 
 /// What concerns a whole shard.

@@ -1,6 +1,6 @@
 //! How a queue behaves. All of it can be changed while the queue lives.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use skein_proto::{ids::NodeId, limits::PARK_MS_DEFAULT};
@@ -52,6 +52,12 @@ pub struct Settings {
     pub limits_spare_leased: bool,
     /// How an application has declared the queue. Such a queue is opened with the default group.
     pub declaration: Option<QueueDeclaration>,
+    /// How messages are dropped that a newer one with the same key has replaced; `None` if they stay.
+    pub compaction: Option<Compaction>,
+    /// Whether publishers choose a key's partition as Kafka's Java client does.
+    pub murmur2: bool,
+    /// The topic configuration that Kafka clients have set, which the core keeps and does not read.
+    pub kafka_config: BTreeMap<String, String>,
 }
 
 impl Settings {
@@ -84,6 +90,15 @@ impl Settings {
     pub fn is_auto_delete(&self) -> bool {
         self.declaration.as_ref().is_some_and(|declaration| declaration.auto_delete)
     }
+}
+
+/// How a queue is compacted by key. Its leader decides what goes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Compaction {
+    /// How long a tombstone stays after compaction has first seen it.
+    pub tombstone_ms: u64,
+    /// How long a message stays at least.
+    pub min_lag_ms: u64,
 }
 
 /// Where dead messages go. It is resolved when they are moved.
@@ -195,6 +210,9 @@ impl Default for Settings {
             priority_max: None,
             limits_spare_leased: false,
             declaration: None,
+            compaction: None,
+            murmur2: false,
+            kafka_config: BTreeMap::new(),
         }
     }
 }

@@ -17,9 +17,10 @@ use skein_proto::{
 };
 
 use super::{
-    BlockSlice, Command, DropCounts, EntryMeta, Event, Live, LivePart, LogTime, Losses, Outcome, Position,
-    PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
+    BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, Live, LivePart, LogTime, Losses,
+    Outcome, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
     closed_queues::ClosedQueues,
+    coordination::CoordinatedGroups,
     group::TakenBack,
     live::LiveTally,
     queue::{Batch, Each, Settlement},
@@ -45,6 +46,7 @@ pub struct Shard {
     drops: DropCounts,
     losses: Losses,
     common_settings: CommonSettings,
+    coordinated: CoordinatedGroups,
     observer: Option<Observed>,
     /// Queues that changed since the last checkpoint.
     changed_queues: BTreeSet<QueueId>,
@@ -84,6 +86,17 @@ impl Shard {
     /// Returns all queues, by id.
     pub fn queues(&self) -> impl Iterator<Item = &Queue> {
         self.queues.values().map(Box::as_ref)
+    }
+
+    /// Returns the Kafka groups that this shard's leader coordinates, by name.
+    pub fn coordinated_groups(&self) -> impl Iterator<Item = &CoordinatedGroup> {
+        self.coordinated.iter()
+    }
+
+    /// Returns the Kafka group with this qualified name.
+    #[must_use]
+    pub fn coordinated_group(&self, name: &str) -> Option<&CoordinatedGroup> {
+        self.coordinated.get(name)
     }
 
     /// Returns where the message at `first` is stored, with up to `count_max` messages of the same block. `None` if
@@ -169,12 +182,20 @@ impl Shard {
             Command::ReviveQueue { queue } => self.revive_queue(*queue),
             Command::PurgeQueue { queue } => self.purge_queue(*queue),
             Command::Publish { queue, producer, count, block, runs, partitions } => {
-                let batch = Batch { index, time: self.time, span: *block, count: *count, runs };
+                let batch = Batch {
+                    index,
+                    time: self.time,
+                    span: *block,
+                    count: *count,
+                    runs,
+                    max_timestamp_ms: None,
+                };
                 self.append(*queue, batch, |queue| queue.publish(*producer, *partitions, batch))
             }
             Command::PublishEach { queue, producer, block, messages, routed, partitions } => {
                 let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
-                let batch = Batch { index, time: self.time, span: *block, count, runs: &[] };
+                let batch =
+                    Batch { index, time: self.time, span: *block, count, runs: &[], max_timestamp_ms: None };
                 let (producer, routed, partitions) = (*producer, *routed, *partitions);
                 let each = Each { producer, routed, messages, partitions, body_lengths: &[] };
                 self.append(*queue, batch, |queue| queue.publish_each(each, batch))
@@ -198,6 +219,9 @@ impl Shard {
             Command::RaiseFeatureLevel { level } => self.raise_feature_level(*level),
             Command::Unpark { queue, unpark } => self.unpark(*queue, *unpark),
             Command::Change { queue, change } => self.apply_change(index, *queue, change),
+            Command::Coordinate { term, change } => {
+                self.coordinated.apply(*term, change, self.time.highest_ms)
+            }
         }
     }
 
@@ -460,5 +484,5 @@ impl Shard {
 
 fn batch_of(part: &PublishPart, (index, time): (u64, LogTime)) -> Batch<'_> {
     let PublishPart { block: span, count, runs, .. } = part;
-    Batch { index, time, span: *span, count: *count, runs }
+    Batch { index, time, span: *span, count: *count, runs, max_timestamp_ms: None }
 }

@@ -16,6 +16,7 @@ use toml::Spanned;
 use super::{
     Config, Limits, LogConfig, NodeConfig, ServiceLimits,
     amqp::AmqpFile,
+    kafka::KafkaFile,
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
 };
@@ -48,6 +49,7 @@ pub(super) struct File {
     tls: Option<Spanned<TlsFile>>,
     auth: Option<Spanned<AuthFile>>,
     amqp: Option<Spanned<AmqpFile>>,
+    kafka: Option<Spanned<KafkaFile>>,
 }
 
 #[derive(Deserialize)]
@@ -57,6 +59,7 @@ struct ListenFile {
     http: Spanned<String>,
     peer: Option<Spanned<String>>,
     amqp: Option<Spanned<String>>,
+    kafka: Option<Spanned<String>>,
 }
 
 #[derive(Deserialize)]
@@ -215,6 +218,7 @@ impl File {
         let service_limits = self.limits.check_service_limits()?;
         let (tls, auth) = (self.tls.take(), self.auth.take());
         let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
+        let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
         let mut config = NodeConfig::from(self.check_base(given)?);
         let paths = Paths { dir, node: config.base.node.or(given) };
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
@@ -222,14 +226,20 @@ impl File {
         config.service_limits = service_limits;
         config.connections_max = (connections_max > 0).then_some(connections_max);
         config.amqp = amqp.map(|amqp| amqp.into_inner().check()).transpose()?.unwrap_or_default();
+        config.kafka = kafka.map(|kafka| kafka.into_inner().check()).transpose()?.unwrap_or_default();
         if let Some(peer) = peer {
             config = config
                 .with_listen_peer(address("listen.peer", &peer)?)
                 .or_else(|error| refuse(&peer, error.to_string()))?;
         }
-        let Some(listen_amqp) = listen_amqp else { return Ok(config) };
-        config.amqp.listen = Some(address("listen.amqp", &listen_amqp)?);
-        config.check_amqp_port().or_else(|message| refuse(&listen_amqp, message))?;
+        if let Some(listen) = listen_amqp {
+            config.amqp.listen = Some(address("listen.amqp", &listen)?);
+            config.check_protocol_ports().or_else(|message| refuse(&listen, message))?;
+        }
+        if let Some(listen) = listen_kafka {
+            config.kafka.listen = Some(address("listen.kafka", &listen)?);
+            config.check_protocol_ports().or_else(|message| refuse(&listen, message))?;
+        }
         Ok(config)
     }
 
@@ -250,6 +260,12 @@ impl File {
         }
         if let Some(amqp) = &self.amqp {
             return refuse(amqp, message("[amqp]"));
+        }
+        if let Some(kafka) = &self.listen.kafka {
+            return refuse(kafka, message("listen.kafka"));
+        }
+        if let Some(kafka) = &self.kafka {
+            return refuse(kafka, message("[kafka]"));
         }
         if *self.limits.connections_max.get_ref() > 0 {
             return refuse(&self.limits.connections_max, message("limits.connections_max"));

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::Path};
 
 use skein_proto::ids::NodeId;
 
-use super::{AmqpConfig, AuthConfig, Config, ConfigError, TlsConfig};
+use super::{AmqpConfig, AuthConfig, Config, ConfigError, KafkaConfig, TlsConfig};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -22,6 +22,8 @@ pub struct NodeConfig {
     pub auth: AuthConfig,
     /// Whether and how the node speaks AMQP.
     pub amqp: AmqpConfig,
+    /// Whether and how the node speaks Kafka's protocol.
+    pub kafka: KafkaConfig,
     listen_peer: Option<SocketAddr>,
 }
 
@@ -56,6 +58,7 @@ impl From<Config> for NodeConfig {
             tls: None,
             auth,
             amqp: AmqpConfig::default(),
+            kafka: KafkaConfig::default(),
             listen_peer: None,
         }
     }
@@ -118,18 +121,18 @@ impl NodeConfig {
         Ok(config)
     }
 
-    /// Fails if another listener has the port of `listen.amqp`.
-    pub(crate) fn check_amqp_port(&self) -> Result<(), String> {
-        let others = [
-            ("listen.grpc", Some(self.base.listen_grpc)),
-            ("listen.http", Some(self.base.listen_http)),
-            ("listen.peer", self.listen_peer),
-        ];
-        let collides = |other| self.amqp.listen.zip(other).is_some_and(|(amqp, other)| collide(amqp, other));
-        match others.into_iter().find(|(_, other)| collides(*other)) {
-            Some((field, _)) => Err(format!("listen.amqp has the same port as {field}; write another one")),
-            None => Ok(()),
+    /// Fails if another listener has the port of `listen.amqp` or `listen.kafka`.
+    pub(crate) fn check_protocol_ports(&self) -> Result<(), String> {
+        let mut taken = vec![("listen.grpc", self.base.listen_grpc), ("listen.http", self.base.listen_http)];
+        taken.extend(self.listen_peer.map(|peer| ("listen.peer", peer)));
+        for (field, address) in [("listen.amqp", self.amqp.listen), ("listen.kafka", self.kafka.listen)] {
+            let Some(address) = address else { continue };
+            if let Some((other, _)) = taken.iter().find(|(_, other)| collide(address, *other)) {
+                return Err(format!("{field} has the same port as {other}; write another one"));
+            }
+            taken.push((field, address));
         }
+        Ok(())
     }
 
     /// Whether `host:port`, as an address of this node, has the port that serves no peers.

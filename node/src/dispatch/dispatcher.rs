@@ -180,6 +180,19 @@ impl Dispatcher {
         }
     }
 
+    /// Forgets messages that compaction has dropped. One that a consumer holds keeps the next of its key waiting until
+    /// its lease ends: that is the very message which has replaced it.
+    pub(crate) fn handle_compacted(&mut self, queue: QueueId, ranges: &[OffsetRange]) {
+        let keys: Vec<_> = self.groups.range(GroupKey::all_of(queue)).map(|(key, _)| *key).collect();
+        for key in keys {
+            let Some(group) = self.groups.get_mut(&key) else { continue };
+            let unleased: Vec<_> = ranges.iter().flat_map(|range| group.leased.gaps(*range)).collect();
+            unleased.into_iter().for_each(|range| group.forget(range));
+            self.work.insert(key);
+            self.offer_turn_to_active(key);
+        }
+    }
+
     /// Adds a consumer that was not there before.
     #[cfg(test)]
     pub(crate) fn add_consumer(

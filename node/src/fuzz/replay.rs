@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use super::{LENGTH_BYTES, amqp, checkpoint, entry, record, segment, snapshot};
+use super::{LENGTH_BYTES, amqp, checkpoint, entry, kafka, record, segment, snapshot};
 use crate::{log, peer, raft};
 use skein_proto::ids::ShardId;
 
@@ -86,6 +86,14 @@ fn amqp_frames() {
     let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/amqp");
     let seeds = ["publish", "methods"].map(|name| (name.to_owned(), fs::read(corpus.join(name)).unwrap()));
     replay("amqp", amqp, &seeds);
+}
+
+#[test]
+fn kafka_requests() {
+    // The files are the seeds here too. zlib, liblz4 and libzstd have compressed theirs.
+    let corpus = Path::new(env!("CARGO_MANIFEST_DIR")).join("fuzz/corpus/kafka");
+    let names = ["plain", "gzip", "snappy", "xerial", "lz4", "zstd", "fetch", "join-group"];
+    replay("kafka", kafka, &names.map(|name| (name.to_owned(), fs::read(corpus.join(name)).unwrap())));
 }
 
 /// Returns batches of messages, as clients encode them.

@@ -8,7 +8,7 @@ use axum::{
 use skein_proto::ids::ShardId;
 
 use super::{
-    HttpState, queues,
+    HttpState, kafka_groups, queues,
     scrape::{
         Kind::{self, Counter, Gauge},
         Scrape,
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// Returns all metrics in the Prometheus text format. `?queues=` gives the number of queues to report, those with the
-/// longest backlog first, or `all`.
+/// longest backlog first, or `all`. As many Kafka groups are reported.
 pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): RawQuery) -> impl IntoResponse {
     let mut scrape = Scrape::default();
     add_node(&mut scrape, &state);
@@ -37,6 +37,9 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
         asked => asked.and_then(|count| count.parse().ok()).unwrap_or(queues::QUEUES_DEFAULT),
     };
     queues::add_queues(&mut scrape, &state.api, queues_max).await;
+    if let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) {
+        kafka_groups::add_kafka_groups(&mut scrape, service, queues_max).await;
+    }
     ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], scrape.into_text() + &state.metrics.to_text())
 }
 

@@ -1,5 +1,6 @@
 //! Health, metrics and the management API over HTTP, for probes, scrapers and autoscalers.
 
+mod kafka_groups;
 mod login;
 mod management;
 mod metrics;

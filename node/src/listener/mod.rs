@@ -3,3 +3,7 @@
 
 pub(crate) mod amqp;
 pub mod grpc;
+pub(crate) mod kafka;
+mod stream;
+
+pub(crate) use self::stream::Incoming;

@@ -56,7 +56,9 @@ pub(super) enum Serves {
         slots: Slots,
         requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
     },
-    Amqp {
+    /// A protocol whose clients log in once for a connection.
+    Stream {
+        protocol: Protocol,
         slots: Slots,
         requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
     },
@@ -94,7 +96,12 @@ impl Acceptor {
     ) -> Self {
         let (protocol, speaking) = match serves {
             Serves::Grpc { .. } => (Protocol::Http2, "connections without a login or beyond the limit"),
-            Serves::Amqp { .. } => (Protocol::Amqp, "AMQP connections without a login or beyond the limit"),
+            Serves::Stream { protocol: Protocol::Kafka, .. } => {
+                (Protocol::Kafka, "Kafka connections without a login or beyond the limit")
+            }
+            Serves::Stream { protocol, .. } => {
+                (protocol, "AMQP connections without a login or beyond the limit")
+            }
             Serves::Http => (Protocol::Http1, "HTTP connections"),
         };
         let (sender, ready) = mpsc::unbounded_channel();
@@ -183,7 +190,7 @@ impl Entrance {
     ) -> Option<(Admission, Instant)> {
         let pending = || self.speaking.enter(remote_addr.ip(), closed);
         let (Serves::Grpc { slots, requires_authentication }
-        | Serves::Amqp { slots, requires_authentication }) = &self.serves
+        | Serves::Stream { slots, requires_authentication, .. }) = &self.serves
         else {
             let admission = Slots::new([]).pending(pending().await, false);
             admission.admitted().cancel();

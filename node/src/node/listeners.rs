@@ -9,7 +9,7 @@ use tonic::transport::server::Connected as _;
 use super::{
     StartError,
     acceptor::{Acceptor, PendingLimits, Serves},
-    connection::Accepted,
+    connection::{Accepted, Connection},
     connection_limit::{ConnectionLimit, Slots},
     opening::Encryption,
     services::Services,
@@ -21,11 +21,11 @@ use crate::{
         net::{Listener, ListenerRole},
     },
     http::{self, HttpState},
-    listener::amqp::{AmqpListener, Incoming},
+    listener::{Incoming, amqp::AmqpListener, kafka::KafkaListener},
     service::ServiceSlot,
     tasks::{self, TaskGroup},
     telemetry::Metrics,
-    tls::NodeTls,
+    tls::{NodeTls, Protocol},
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.
@@ -62,7 +62,7 @@ const TALKING_MAX: usize = 1_024;
 
 /// The shares of the other ports, as parts of the client port's.
 const PEER_PORT_PART: usize = 2;
-const AMQP_PORT_PART: usize = 2;
+const STREAM_PORT_PART: usize = 2;
 const HTTP_PORT_PART: usize = 8;
 
 /// The listeners of a node. Dropping them stops them from accepting.
@@ -81,6 +81,7 @@ pub(super) struct Listeners {
 pub(super) struct LatePorts {
     http: Box<dyn Listener>,
     amqp: Option<Box<dyn Listener>>,
+    kafka: Option<Box<dyn Listener>>,
 }
 
 /// The gRPC ports, bound and not served yet.
@@ -101,7 +102,11 @@ pub(super) async fn bind(env: &Env, config: &NodeConfig) -> Result<(GrpcPorts, L
         Some(address) => Some(listen(env, "listen.amqp", address).await?),
         None => None,
     };
-    Ok((GrpcPorts { clients, peers }, LatePorts { http, amqp }))
+    let kafka = match config.kafka.listen {
+        Some(address) => Some(listen(env, "listen.kafka", address).await?),
+        None => None,
+    };
+    Ok((GrpcPorts { clients, peers }, LatePorts { http, amqp, kafka }))
 }
 
 async fn listen(
@@ -110,6 +115,16 @@ async fn listen(
     address: SocketAddr,
 ) -> Result<Box<dyn Listener>, StartError> {
     env.network().listen(address).await.map_err(|source| StartError::Listen { field, address, source })
+}
+
+fn incoming(connection: Connection) -> Incoming {
+    let Accepted { info, encryption, admission } = connection.connect_info();
+    Incoming {
+        socket: Box::new(connection),
+        info: info.clone(),
+        lacks_tls: encryption == Encryption::Missing,
+        admit: Box::new(move || admission.admit_client(&info)),
+    }
 }
 
 fn files_max() -> usize {
@@ -177,7 +192,7 @@ impl Listeners {
         serve(peer_port, ListenerRole::Peers, slots);
     }
 
-    /// Serves HTTP and, if the node has a port for it, AMQP. `start` gets the registry of metrics.
+    /// Serves HTTP, and AMQP and Kafka's protocol where they have ports. `start` gets the registry of metrics.
     pub(super) fn serve_late(
         &self,
         ports: LatePorts,
@@ -189,34 +204,49 @@ impl Listeners {
         let metrics = Metrics::default();
         let amqp = AmqpListener::new(env, &config.amqp, slot, self.amqp_stopping.clone());
         amqp.register_metrics(&metrics);
+        let kafka = KafkaListener::new(env, &config.kafka, slot, &metrics);
         self.serve_http(ports.http, start(metrics));
         if let Some(port) = ports.amqp {
             self.serve_amqp(port, amqp, slot.clone());
         }
+        if let Some(port) = ports.kafka {
+            self.serve_kafka(port, kafka, slot.clone());
+        }
     }
 
     fn serve_amqp(&self, port: Box<dyn Listener>, amqp: AmqpListener, slot: ServiceSlot) {
-        let serves = Serves::Amqp {
-            slots: Slots::new([self.clients.clone()]),
-            requires_authentication: Arc::new(move || slot.requires_authentication()),
-        };
-        let mut acceptor = self.acceptor(port, serves, pending_limits(files_max() / AMQP_PORT_PART));
+        let mut acceptor = self.stream_acceptor(port, Protocol::Amqp, slot);
         let (stopping, connections, closed) =
             (self.amqp_stopping.clone(), self.amqp_connections.clone(), self.closed());
         self.tasks.spawn(amqp.clone().watch_quorum());
         self.tasks.spawn(async move {
             while let Some(connection) = stopping.run_until_cancelled(acceptor.next()).await {
-                let Accepted { info, encryption, admission } = connection.connect_info();
-                let incoming = Incoming {
-                    socket: Box::new(connection),
-                    info: info.clone(),
-                    lacks_tls: encryption == Encryption::Missing,
-                    admit: Box::new(move || admission.admit_client(&info)),
-                };
-                let served = closed.child_token().run_until_cancelled_owned(amqp.clone().serve(incoming));
+                let served =
+                    closed.child_token().run_until_cancelled_owned(amqp.clone().serve(incoming(connection)));
                 tasks::spawn(connections.track_future(served));
             }
         });
+    }
+
+    /// Kafka connections stay open while the node hands its shards over, so that clients are told the new leaders.
+    fn serve_kafka(&self, port: Box<dyn Listener>, kafka: Arc<KafkaListener>, slot: ServiceSlot) {
+        let (mut acceptor, closed) = (self.stream_acceptor(port, Protocol::Kafka, slot), self.closed());
+        self.tasks.spawn(Arc::clone(&kafka).watch_quorum());
+        self.tasks.spawn(async move {
+            loop {
+                let served = Arc::clone(&kafka).serve(incoming(acceptor.next().await));
+                tasks::spawn(closed.child_token().run_until_cancelled_owned(Box::pin(served)));
+            }
+        });
+    }
+
+    fn stream_acceptor(&self, port: Box<dyn Listener>, protocol: Protocol, slot: ServiceSlot) -> Acceptor {
+        let serves = Serves::Stream {
+            protocol,
+            slots: Slots::new([self.clients.clone()]),
+            requires_authentication: Arc::new(move || slot.requires_authentication()),
+        };
+        self.acceptor(port, serves, pending_limits(files_max() / STREAM_PORT_PART))
     }
 
     /// Stops accepting AMQP connections, and gives the open ones a moment to finish what they have read. They need the

@@ -64,7 +64,9 @@ impl LocalNode {
         Ok(())
     }
 
-    pub(super) fn identity(&self, config: &Config, cluster_level: FeatureLevel) -> Identity {
+    pub(super) fn identity(&self, config: &NodeConfig, cluster_level: FeatureLevel) -> Identity {
+        let (config, kafka_address) =
+            (&config.base, config.kafka.advertised(self.node, &config.base.advertised.clients));
         let joined = self.owner.as_ref().filter(|owner| owner.has_joined());
         Identity {
             node: self.node,
@@ -73,7 +75,7 @@ impl LocalNode {
             shard_count: joined.map_or(config.shard_count, |owner| owner.shards),
             members: config.members.clone(),
             roster: None,
-            version: NodeVersion::own(!config.auto_raise_feature_level),
+            version: NodeVersion { kafka_address, ..NodeVersion::own(!config.auto_raise_feature_level) },
             cluster_level,
         }
     }

@@ -103,6 +103,7 @@ impl Opener {
                     received.len() >= HTTP2_PREFACE.len() || !HTTP2_PREFACE.starts_with(&received)
                 }
                 Protocol::Amqp => received.len() >= skein_amqp::PROTOCOL_HEADER.len(),
+                Protocol::Kafka => true,
                 Protocol::Http1 => {
                     !received[0].is_ascii_alphabetic()
                         || has_new(b"\n\r\n")

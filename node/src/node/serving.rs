@@ -49,7 +49,8 @@ impl Serving<'_> {
         service.register_metrics(&metrics);
         let open_amqp = config.amqp.listen.filter(|_| config.amqp.guest == Guest::Anywhere);
         let listeners = [config.base.listen_grpc, config.base.listen_http].into_iter();
-        service.warn_if_open(listeners.chain(config.listen_peer()).chain(open_amqp));
+        service
+            .warn_if_open(listeners.chain(config.listen_peer()).chain(open_amqp).chain(config.kafka.listen));
         handles.shards.start(&(Arc::clone(&service) as Arc<dyn InternalClient>));
         tasks.spawn(Arc::clone(&service).run(config.base.data_dir.clone()));
         let http = HttpState::new(Arc::clone(&handles), log.clone()).waiting_for(slot.clone());
@@ -70,5 +71,6 @@ fn log_started(node: NodeId, config: &NodeConfig) {
     let (grpc, http) = (config.base.listen_grpc, config.base.listen_http);
     let peer = config.listen_peer().map(tracing::field::display);
     let amqp = config.amqp.listen.map(tracing::field::display);
-    tracing::info!(%node, %grpc, peer, %http, amqp, "the node takes calls");
+    let kafka = config.kafka.listen.map(tracing::field::display);
+    tracing::info!(%node, %grpc, peer, %http, amqp, kafka, "the node takes calls");
 }

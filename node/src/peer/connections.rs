@@ -11,7 +11,7 @@ use std::{
 use skein_proto::{
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
-    peer::{forwarding_client::ForwardingClient, peer_client::PeerClient},
+    peer::{HelloRequest, forwarding_client::ForwardingClient, peer_client::PeerClient},
 };
 use tokio::sync::watch;
 use tonic::{
@@ -132,6 +132,14 @@ impl Connections {
     pub async fn is_gone(&self, node: NodeId, within: Duration) -> bool {
         let Some(address) = self.address(node) else { return false };
         probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::Probed::Gone
+    }
+
+    /// Whether a call to a node fails within this time. One that takes longer has not failed.
+    pub(crate) async fn refuses_calls(&self, node: NodeId, within: Duration) -> bool {
+        let Some(mut client) = self.peer(node) else { return true };
+        tokio::time::timeout(within, client.hello(HelloRequest::default()))
+            .await
+            .is_ok_and(|answer| answer.is_err())
     }
 
     /// Returns the nodes of the cluster, now and whenever they change.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_proto::{features::FeatureLevel, ids::NodeId, peer};
+use skein_proto::{features::FeatureLevel, ids::NodeId, limits::NODE_TEXT_BYTES_MAX, peer};
 
 use crate::broker::{Catalog, MemberState};
 
@@ -18,6 +18,8 @@ pub struct NodeVersion {
     pub supports: FeatureLevel,
     /// Whether its configuration forbids raising the cluster's level without a command.
     pub holds_level: bool,
+    /// The `host:port` at which Kafka clients reach it, if it speaks their protocol.
+    pub kafka_address: Option<String>,
 }
 
 /// How the nodes of a cluster stand to the feature level after the cluster's.
@@ -33,7 +35,12 @@ impl NodeVersion {
     /// Returns the report of this program.
     #[must_use]
     pub fn own(holds_level: bool) -> Self {
-        Self { version: env!("CARGO_PKG_VERSION").to_owned(), supports: FeatureLevel::NEWEST, holds_level }
+        Self {
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            supports: FeatureLevel::NEWEST,
+            holds_level,
+            kafka_address: None,
+        }
     }
 
     pub(super) fn to_proto(&self) -> peer::NodeVersion {
@@ -41,16 +48,20 @@ impl NodeVersion {
             version: self.version.clone(),
             feature_level: self.supports.get(),
             holds_feature_level: self.holds_level,
+            kafka_address: self.kafka_address.clone().unwrap_or_default(),
         }
     }
 
     pub(super) fn from_proto(reported: Option<peer::NodeVersion>) -> Self {
-        let peer::NodeVersion { version, feature_level, holds_feature_level } = reported.unwrap_or_default();
+        let peer::NodeVersion { version, feature_level, holds_feature_level, kafka_address } =
+            reported.unwrap_or_default();
         Self {
             // It ends up in terminals.
             version: version.chars().filter(char::is_ascii_graphic).take(VERSION_CHARS_MAX).collect(),
             supports: FeatureLevel::new(feature_level),
             holds_level: holds_feature_level,
+            kafka_address: Some(kafka_address)
+                .filter(|address| (1..=NODE_TEXT_BYTES_MAX).contains(&address.len())),
         }
     }
 }
@@ -142,6 +153,7 @@ mod tests {
     /// Surveys nodes 1, 2, and so on, each with the level that it supports and whether it holds the cluster's.
     fn survey(current: u32, reports: &[Option<(u32, bool)>]) -> LevelSurvey {
         let report = |(supports, holds_level)| NodeVersion {
+            kafka_address: None,
             version: String::new(),
             supports: FeatureLevel::new(supports),
             holds_level,
@@ -179,9 +191,14 @@ mod tests {
 
     #[test]
     fn a_node_that_reports_nothing_has_the_first_level_and_a_version_is_plain_text() {
-        let first = NodeVersion { version: String::new(), supports: FeatureLevel::FIRST, holds_level: false };
+        let first = NodeVersion {
+            version: String::new(),
+            supports: FeatureLevel::FIRST,
+            holds_level: false,
+            kafka_address: None,
+        };
         assert_eq!(NodeVersion::from_proto(None), first);
-        let own = NodeVersion::own(true);
+        let own = NodeVersion { kafka_address: Some("a:9092".to_owned()), ..NodeVersion::own(true) };
         assert_eq!(NodeVersion::from_proto(Some(own.to_proto())), own);
         let odd = peer::NodeVersion { version: "1.\u{1b}[2J\n".repeat(99), ..own.to_proto() };
         let shown = NodeVersion::from_proto(Some(odd)).version;

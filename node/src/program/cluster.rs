@@ -1,6 +1,6 @@
 //! A cluster of real node processes on loopback, for `dev` and `demo`.
 
-mod amqp_port;
+mod protocol_port;
 
 use std::{
     fs::{self, File},
@@ -16,8 +16,9 @@ use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use skein_client::{Client, Tls};
 
-use self::amqp_port::AmqpPort;
+use self::protocol_port::ProtocolPort;
 use super::credentials::{AdminLogin, ClusterFile, Credentials, NodeEntry, PASSWORD_FILE, sections};
+use super::init::{AMQP_PORT, KAFKA_PORT};
 use crate::env::Env;
 
 /// The directory with the certificates and the admin's password of a secure cluster.
@@ -37,13 +38,16 @@ const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
 const GRPC_PORT: u16 = 7101;
 const HTTP_PORT: u16 = 7201;
 
+/// The other protocols of clients: their keys in `[listen]`, and their usual ports.
+const PROTOCOLS: [(&str, u16); 2] = [("amqp", AMQP_PORT), ("kafka", KAFKA_PORT)];
+
 /// Which ports the nodes of a new cluster listen on.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Ports {
     /// The well-known ports, or any if one of those is taken: on only some of them, clients would find two clusters.
-    /// For AMQP, the first that are free from 5672 on.
+    /// For AMQP, the first that are free from 5672 on, and for Kafka's protocol from 9092 on.
     WellKnown,
-    /// Any free ports, and no AMQP.
+    /// Any free ports, and only gRPC and HTTP.
     Any,
 }
 
@@ -67,9 +71,9 @@ pub(super) struct LocalNode {
     pub id: u64,
     pub grpc: String,
     pub http: String,
-    /// The address in its configuration, which another program may have taken since.
-    saved_amqp: Option<String>,
-    amqp: Option<AmqpPort>,
+    /// For each of [`PROTOCOLS`], the address in its configuration, which another program may have taken since.
+    saved_ports: [Option<String>; 2],
+    ports: [Option<ProtocolPort>; 2],
     config: PathBuf,
     log: PathBuf,
     data_dir: PathBuf,
@@ -87,6 +91,7 @@ struct SavedListen {
     grpc: String,
     http: String,
     amqp: Option<String>,
+    kafka: Option<String>,
 }
 
 #[expect(clippy::disallowed_methods, reason = "sets up nodes from outside, as a person would")]
@@ -130,7 +135,7 @@ impl LocalCluster {
             configure_nodes(&dir, node_count, if claim.is_some() { ports } else { Ports::Any }, is_secure)?
         };
         if ports == Ports::WellKnown {
-            claim_amqp_ports(&mut nodes)?;
+            claim_protocol_ports(&mut nodes)?;
         }
         let login = is_secure_dir(&dir).then(|| AdminLogin::read(&secrets)).transpose()?;
         let claim = claim.filter(|_| nodes.iter().all(LocalNode::is_well_known));
@@ -307,6 +312,7 @@ impl LocalCluster {
             grpc: &node.grpc,
             http: &node.http,
             amqp: node.amqp(),
+            kafka: node.kafka(),
         });
         ClusterFile { nodes: nodes.collect(), login: self.login() }.write(&Env::real(), &self.dir)
     }
@@ -319,7 +325,11 @@ impl LocalNode {
     }
 
     pub(super) fn amqp(&self) -> Option<&str> {
-        self.amqp.as_ref().map(|port| port.address.as_str())
+        self.ports[0].as_ref().map(|port| port.address.as_str())
+    }
+
+    pub(super) fn kafka(&self) -> Option<&str> {
+        self.ports[1].as_ref().map(|port| port.address.as_str())
     }
 
     /// Whether the node was removed from the cluster, and cannot be started again: its data directory remembers that.
@@ -449,13 +459,15 @@ fn configure_nodes(
         .collect()
 }
 
-/// Lets each node keep its AMQP port if that is still free, and gives the others a new one.
-fn claim_amqp_ports(nodes: &mut [LocalNode]) -> anyhow::Result<()> {
-    for node in nodes.iter_mut() {
-        node.amqp = node.saved_amqp.as_deref().and_then(AmqpPort::claim);
-    }
-    for node in nodes.iter_mut().filter(|node| node.amqp.is_none()) {
-        node.amqp = Some(AmqpPort::assign(&node.config)?);
+/// Lets each node keep the ports of [`PROTOCOLS`] that are still free, and gives it new ones for the others.
+fn claim_protocol_ports(nodes: &mut [LocalNode]) -> anyhow::Result<()> {
+    for (place, (key, usual)) in PROTOCOLS.into_iter().enumerate() {
+        for node in nodes.iter_mut() {
+            node.ports[place] = node.saved_ports[place].as_deref().and_then(ProtocolPort::claim);
+        }
+        for node in nodes.iter_mut().filter(|node| node.ports[place].is_none()) {
+            node.ports[place] = Some(ProtocolPort::assign(&node.config, key, usual)?);
+        }
     }
     Ok(())
 }
@@ -484,8 +496,8 @@ fn load_nodes(dir: &Path, node_count: u64) -> anyhow::Result<Vec<LocalNode>> {
         let text = fs::read_to_string(&path).with_context(|| format!("{} cannot be read", path.display()))?;
         let saved: SavedConfig =
             toml::from_str(&text).with_context(|| format!("{} is not a node's", path.display()))?;
-        let SavedListen { grpc, http, amqp } = saved.listen;
-        nodes.push(LocalNode { saved_amqp: amqp, ..local_node(dir, saved.node_id, grpc, http) });
+        let SavedListen { grpc, http, amqp, kafka } = saved.listen;
+        nodes.push(LocalNode { saved_ports: [amqp, kafka], ..local_node(dir, saved.node_id, grpc, http) });
     }
     if nodes.len() as u64 != node_count {
         bail!(
@@ -503,8 +515,8 @@ fn local_node(dir: &Path, id: u64, grpc: String, http: String) -> LocalNode {
         id,
         grpc,
         http,
-        saved_amqp: None,
-        amqp: None,
+        saved_ports: [None, None],
+        ports: [None, None],
         config: dir.join(format!("node-{id}.toml")),
         log: dir.join(format!("node-{id}.log")),
         data_dir: dir.join(format!("node-{id}")),

@@ -45,6 +45,8 @@ pub(super) struct NodeEntry<'a> {
     pub http: &'a str,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub amqp: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub kafka: Option<&'a str>,
 }
 
 /// What a client of a secure cluster needs.

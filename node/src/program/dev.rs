@@ -87,11 +87,12 @@ fn tell(cluster: &LocalCluster) {
     println!("A cluster of {} nodes is up. Ctrl-C ends it.\n", cluster.nodes().len());
     for node in cluster.nodes() {
         println!(
-            "  node {}   grpc {}   http {}   amqp {}   pid {}",
+            "  node {}   grpc {}   http {}   amqp {}   kafka {}   pid {}",
             node.id,
             node.grpc,
             node.http,
             node.amqp().unwrap_or_default(),
+            node.kafka().unwrap_or_default(),
             node.pid().unwrap_or_default()
         );
     }
@@ -115,6 +116,13 @@ fn tell(cluster: &LocalCluster) {
             }
             None => println!("  amqp://guest:guest@{address}/%2F"),
         }
+    }
+    let servers: Vec<_> = cluster.nodes().iter().filter_map(|node| node.kafka()).collect();
+    println!("\nKafka's clients connect to:\n  bootstrap.servers={}", servers.join(","));
+    if cluster.login().is_some() {
+        println!(
+            "  security.protocol=SASL_SSL sasl.mechanism=PLAIN   # with the CA, user and password above"
+        );
     }
     println!(
         "\nKill a node with kill -9 and its pid to see the others carry on; it comes back after a while.\n"

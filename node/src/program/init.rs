@@ -23,9 +23,10 @@ use crate::{env::Env, pki};
 /// The directory that all nodes share, with `--shared`.
 const SHARED_DIR: &str = "shared";
 
-/// The usual ports for clients, by gRPC and by AMQP.
+/// The usual ports for clients, by gRPC, by AMQP and by Kafka's protocol.
 const GRPC_PORT: u16 = 7101;
 pub(super) const AMQP_PORT: u16 = 5672;
+pub(super) const KAFKA_PORT: u16 = 9092;
 
 /// What `skein-node init` takes.
 #[derive(Clone, clap::Args)]
@@ -64,6 +65,9 @@ pub struct InitOptions {
     /// if the nodes are on this machine and another program has the port.
     #[arg(long, value_name = "PORT")]
     amqp_port: Option<u16>,
+    /// The port for Kafka clients; 0 for none. Default: 9092, but none in the same cases as for --amqp-port.
+    #[arg(long, value_name = "PORT")]
+    kafka_port: Option<u16>,
     /// The address to listen on. Default: all addresses, or only loopback if the hosts are loopback.
     #[arg(long, value_name = "IP")]
     listen: Option<IpAddr>,
@@ -93,9 +97,14 @@ pub fn init(options: &InitOptions) -> anyhow::Result<()> {
     let env = Env::real();
     let out = std::path::absolute(&options.out).context("--out is refused")?;
     let mut plan = Plan::new(options, &out)?;
-    let is_amqp_taken = options.amqp_port.is_none() && !options.shared && is_amqp_taken_here(&plan);
-    if is_amqp_taken {
-        plan = Plan::new(&InitOptions { amqp_port: Some(0), ..options.clone() }, &out)?;
+    let is_amqp_taken =
+        options.amqp_port.is_none() && !options.shared && is_taken_here(&plan, |node| node.amqp_port);
+    let is_kafka_taken =
+        options.kafka_port.is_none() && !options.shared && is_taken_here(&plan, |node| node.kafka_port);
+    if is_amqp_taken || is_kafka_taken {
+        let amqp_port = options.amqp_port.or(is_amqp_taken.then_some(0));
+        let kafka_port = options.kafka_port.or(is_kafka_taken.then_some(0));
+        plan = Plan::new(&InitOptions { amqp_port, kafka_port, ..options.clone() }, &out)?;
     }
     let present = match env.disk().list(&out) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
@@ -120,12 +129,19 @@ pub fn init(options: &InitOptions) -> anyhow::Result<()> {
     } else if let Some(address) = &plan.nodes[0].amqp {
         println!("RabbitMQ's clients connect to amqps://{}:PASSWORD@{address}/%2F.", credentials::ADMIN);
     }
+    if is_kafka_taken {
+        println!(
+            "Kafka's clients cannot connect, because its usual ports are in use; set listen.kafka to let them."
+        );
+    } else if let Some(address) = &plan.nodes[0].kafka {
+        println!("Kafka's clients connect to {address}, with security.protocol=SASL_SSL.");
+    }
     Ok(())
 }
 
-fn is_amqp_taken_here(plan: &Plan) -> bool {
+fn is_taken_here(plan: &Plan, port: impl Fn(&plan::PlannedNode) -> Option<u16>) -> bool {
     let mut listeners =
-        plan.nodes.iter().filter_map(|node| Some((listen_ip(&node.host, false), node.amqp_port?)));
+        plan.nodes.iter().filter_map(|node| Some((listen_ip(&node.host, false), port(node)?)));
     plan.is_local && listeners.any(|address| TcpListener::bind(address).is_err())
 }
 
@@ -156,6 +172,7 @@ fn write(
         grpc: &node.clients,
         http: &node.http,
         amqp: node.amqp.as_deref(),
+        kafka: node.kafka.as_deref(),
     });
     // Written last: it says that the directory is complete.
     ClusterFile { nodes: nodes.collect(), login: Some(&AdminLogin::read(out)?) }.write(env, out)

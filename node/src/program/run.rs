@@ -72,6 +72,12 @@ pub struct RunOptions {
     /// Overrides amqp.guest: from where AMQP clients may log in as guest/guest, as long as no login is required.
     #[arg(long, value_name = "WHERE", env = "SKEIN_AMQP_GUEST")]
     amqp_guest: Option<Guest>,
+    /// Overrides listen.kafka: where Kafka clients connect. An empty address overrides nothing.
+    #[arg(long, value_name = "HOST:PORT", env = "SKEIN_LISTEN_KAFKA")]
+    listen_kafka: Option<String>,
+    /// Overrides kafka.advertise: the address that Kafka clients are told for this node, unless it is empty.
+    #[arg(long, value_name = "HOST:PORT", env = "SKEIN_KAFKA_ADVERTISE")]
+    kafka_advertise: Option<String>,
     #[command(flatten)]
     unconfigured: UnconfiguredOptions,
 }
@@ -119,7 +125,17 @@ fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
         })?;
         config.amqp.listen = Some(address);
     }
-    config.check_amqp_port().map_err(anyhow::Error::msg)?;
+    if let Some(given) = options.listen_kafka.as_deref().filter(|given| !given.is_empty()) {
+        let address = resolve(given).with_context(|| {
+            format!("--listen-kafka or SKEIN_LISTEN_KAFKA, {given:?}, is refused: write host:port, such as [::]:9092")
+        })?;
+        config.kafka.listen = Some(address);
+    }
+    if let Some(given) = options.kafka_advertise.as_deref().filter(|given| !given.is_empty()) {
+        let refused = |why| anyhow::anyhow!("--kafka-advertise or SKEIN_KAFKA_ADVERTISE {why}");
+        config.kafka.set_advertise(given).map_err(refused)?;
+    }
+    config.check_protocol_ports().map_err(anyhow::Error::msg)?;
     Ok(config)
 }
 

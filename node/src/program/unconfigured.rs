@@ -13,7 +13,7 @@ use anyhow::{Context as _, bail, ensure};
 
 use super::{
     credentials::write_text,
-    init::{AMQP_PORT, listen_ip},
+    init::{AMQP_PORT, KAFKA_PORT, listen_ip},
 };
 use crate::{
     config::NodeConfig,
@@ -53,6 +53,9 @@ pub(super) struct UnconfiguredOptions {
     /// The port for AMQP 0-9-1 clients; 0 for none. Default: 5672, or a later one; none if --port is given.
     #[arg(long, value_name = "PORT", conflicts_with = "config")]
     amqp_port: Option<u16>,
+    /// The port for Kafka clients; 0 for none. Default: 9092, or a later one; none if --port is given.
+    #[arg(long, value_name = "PORT", conflicts_with = "config")]
+    kafka_port: Option<u16>,
 }
 
 impl UnconfiguredOptions {
@@ -107,6 +110,7 @@ impl UnconfiguredOptions {
         ports.all(|(given, saved)| given.is_none() || given == saved.map(|saved| saved.port()))
             && (self.advertise.is_none() || self.advertise == host)
             && self.amqp_port.is_none_or(|given| given == saved.amqp.listen.map_or(0, |saved| saved.port()))
+            && self.kafka_port.is_none_or(|given| given == saved.kafka.listen.map_or(0, |saved| saved.port()))
     }
 
     fn given_ports(&self) -> [Option<u16>; 3] {
@@ -128,7 +132,10 @@ impl UnconfiguredOptions {
         let ip = listen_ip(&host, false);
         let [port, http_port, peer_port] = self.ports(ip, &host, token)?;
         let [grpc, http, peer] = [port, http_port, peer_port].map(|port| SocketAddr::new(ip, port));
-        let amqp = self.amqp_address(ip, port).map(|amqp| format!("amqp = \"{amqp}\"\n")).unwrap_or_default();
+        let protocols = [("amqp", self.amqp_port, AMQP_PORT), ("kafka", self.kafka_port, KAFKA_PORT)];
+        let listens =
+            |(key, given, usual)| Some(format!("{key} = \"{}\"\n", self.address(ip, port, given, usual)?));
+        let others: String = protocols.into_iter().filter_map(listens).collect();
         let data_dir = toml::Value::String(dir.to_str().context("--data-dir is not UTF-8")?.to_owned());
         Ok(format!(
             r#"# Written by skein-node run when this node joined. deploy/node.example.toml describes every setting.
@@ -139,7 +146,7 @@ data_dir = {data_dir}
 grpc = "{grpc}"
 http = "{http}"
 peer = "{peer}"
-{amqp}
+{others}
 [advertise]
 grpc = "{host}:{peer_port}"
 http = "{host}:{http_port}"
@@ -149,11 +156,11 @@ clients = "{host}:{port}"
     }
 
     /// Returns the given port, or the one that is as far from the usual one as the clients' port is, if it is free.
-    fn amqp_address(&self, ip: IpAddr, client_port: u16) -> Option<SocketAddr> {
-        let port = match (self.amqp_port, self.port) {
+    fn address(&self, ip: IpAddr, client_port: u16, given: Option<u16>, usual: u16) -> Option<SocketAddr> {
+        let port = match (given, self.port) {
             (Some(0), _) | (None, Some(_)) => return None,
             (Some(given), _) => return Some(SocketAddr::new(ip, given)),
-            (None, None) => AMQP_PORT + (client_port - PORTS[0]),
+            (None, None) => usual + (client_port - PORTS[0]),
         };
         TcpListener::bind((ip, port)).and_then(|listener| listener.local_addr()).ok()
     }

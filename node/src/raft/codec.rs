@@ -5,6 +5,7 @@ mod catalog;
 mod change;
 pub(super) mod digest;
 mod entry;
+mod kafka;
 mod level;
 pub(super) mod metadata;
 mod nodes;

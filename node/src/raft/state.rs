@@ -1,5 +1,6 @@
 //! A replica's state on this node: in memory, in its checkpoint, and which of its entries are corrupt.
 
+mod appends;
 pub(super) mod damage;
 pub(super) mod load;
 pub(super) mod offline;

@@ -10,7 +10,10 @@ use super::{
     Error, ErrorKind, NodeHandles, RequestContext, Service, guard::Enter, resolver::Resolver,
     shards::LocalShards,
 };
-use crate::auth::Credentials;
+use crate::auth::{
+    Credentials,
+    scram::{Challenge, Mechanism},
+};
 
 /// A connection that has been admitted to its namespace.
 pub struct OpenConnection(BoxFuture<'static, Error>);
@@ -35,6 +38,11 @@ impl Service {
         admits_guest: bool,
     ) -> Result<RequestContext, Error> {
         self.guard.authenticate_named(context, credentials, admits_guest).await
+    }
+
+    /// Begins a SCRAM exchange. The client's answer is then passed to [`Self::authenticate`].
+    pub(crate) async fn scram_challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
+        self.guard.challenge(user, mechanism).await
     }
 
     /// Replaces the password or token on which the login of a connection rests.
@@ -101,15 +109,24 @@ impl Service {
 
 /// Refuses `what` unless the cluster has feature level 4.
 pub(super) async fn require_fourth_level(handles: &NodeHandles, what: &str) -> Result<(), Error> {
+    require_level(handles, FeatureLevel::FOURTH, what).await
+}
+
+/// Refuses what needs a higher feature level than the cluster has.
+pub(super) async fn require_level(
+    handles: &NodeHandles,
+    needed: FeatureLevel,
+    what: &str,
+) -> Result<(), Error> {
     let level = || handles.groups.catalog().replica().with_catalog(|catalog| catalog.feature_level());
-    if level() < FeatureLevel::FOURTH {
+    if level() < needed {
         Box::pin(Resolver::new(handles).catch_up_catalog()).await;
     }
-    if level() >= FeatureLevel::FOURTH {
+    if level() >= needed {
         return Ok(());
     }
     let message = format!(
-        "{what} needs feature level 4, and the cluster has {}; upgrade every node, and see skein cluster status",
+        "{what} needs feature level {needed}, and the cluster has {}; upgrade every node, and see skein cluster status",
         level()
     );
     Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))

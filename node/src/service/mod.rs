@@ -21,6 +21,7 @@ mod forwarding;
 mod guard;
 mod handles;
 mod internal_client;
+pub(crate) mod kafka;
 mod partition;
 mod position;
 mod publish;
@@ -80,6 +81,7 @@ pub struct Service {
     enrollment: EnrollmentAdmin,
     access: AccessAdmin,
     security: SecurityAdmin,
+    kafka: kafka::Kafka,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
     handles: Arc<NodeHandles>,
@@ -120,6 +122,7 @@ impl Service {
             enrollment: EnrollmentAdmin::new(&handles, auth),
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
             security: SecurityAdmin::new(&handles, &router, auth),
+            kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
             quotas,
             streams,
@@ -136,6 +139,8 @@ impl Service {
             self.quotas.follow(&self.handles),
             Box::pin(self.declarations.run()),
             Box::pin(self.policies.run()),
+            self.watch_leaders(),
+            Box::pin(self.coordinate_continually()),
             Box::pin(self.access.reconcile(data_dir)),
         );
     }

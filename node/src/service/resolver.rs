@@ -4,7 +4,8 @@ use std::{sync::Arc, time::Duration};
 
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
-    limits, names, partitions,
+    limits, names,
+    partitions::{self, KeyHash},
 };
 
 use tokio::{
@@ -50,6 +51,11 @@ impl QueueRef {
             settings_revision: queue.settings_revision,
             partitions_before: queue.partitions_before,
         }
+    }
+
+    /// Returns how keys are spread over the partitions of which this is one.
+    pub(super) fn key_hash(&self) -> KeyHash {
+        if self.settings.murmur2 { KeyHash::Murmur2 } else { KeyHash::Jump }
     }
 
     /// Returns the names of the partitions that were there before this one, and whose keys it may have taken over.

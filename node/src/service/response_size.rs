@@ -76,12 +76,12 @@ pub(super) fn item_bytes(item: &impl Message) -> usize {
     prost::encoding::message::encoded_len(1, item)
 }
 
-/// Cuts a batch between messages, into pieces that fit a response on a stream. Shares the batch's memory.
+/// Cuts a batch between messages, into batches that fit a response on a stream. Shares the batch's memory.
 pub(super) fn pieces(whole: Matched) -> impl Iterator<Item = Matched> {
     let mut left = Some(whole);
     std::iter::from_fn(move || {
         let mut rest = left.take()?;
-        if rest.batch.len() <= PIECE_BYTES_MAX {
+        if rest.batch.len() <= PIECE_BYTES_MAX && rest.count as usize <= limits::BATCH_MESSAGES_MAX {
             return Some(rest);
         }
         let (count, length) = fitting(&rest.batch);
@@ -95,7 +95,7 @@ pub(super) fn pieces(whole: Matched) -> impl Iterator<Item = Matched> {
 /// Returns how many messages from the start of a batch fit a piece, and their length.
 fn fitting(batch: &[u8]) -> (u32, usize) {
     let (mut count, mut length) = (0, 0);
-    for (encoded, _) in batch::encoded_messages(batch) {
+    for (encoded, _) in batch::encoded_messages(batch).take(limits::BATCH_MESSAGES_MAX) {
         if count > 0 && length + encoded.len() > PIECE_BYTES_MAX {
             break;
         }
@@ -159,6 +159,9 @@ mod tests {
         assert_eq!(places, [(7, 1), (8, 2), (10, 2)]);
         assert!(cut.iter().all(|piece| batch::messages(&piece.batch).count() == piece.count as usize));
         assert!(cut.iter().flat_map(|piece| piece.batch.iter()).eq(batch.iter()));
+        let batch = batch::single(&[], &[]).repeat(20_000).into();
+        let counts = pieces(Matched { first: Offset::ZERO, count: 20_000, batch }).map(|piece| piece.count);
+        assert!(counts.eq([16_384, 3_616]));
     }
 
     #[test]

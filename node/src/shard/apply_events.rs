@@ -72,6 +72,7 @@ pub(super) fn apply_event(dispatcher: &mut Dispatcher, shard: &Shard, event: &Ev
             dispatcher.handle_dead_lettered(GroupKey { queue, group }, range);
         }
         Event::Purged { queue, below } => dispatcher.handle_purged(queue, below),
+        Event::Compacted { queue, ref ranges } => dispatcher.handle_compacted(queue, ranges),
         Event::DeadLettersPending { queue, group } => {
             effects.dead_letters = Some(GroupKey { queue, group });
         }

@@ -1,17 +1,22 @@
 //! Reads message bodies, to which the core only refers, from the log.
 
+mod conversions;
+
 use std::{
     collections::VecDeque,
     sync::{Arc, Mutex, PoisonError},
 };
 
 use bytes::{Bytes, BytesMut};
+use skein_kafka::records;
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
     limits::BATCH_BYTES_MAX,
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+pub(super) use self::conversions::Conversions;
+use self::conversions::Converted;
 use crate::{
     batch,
     broker::{BlockSlice, Shard},
@@ -47,6 +52,7 @@ pub struct Bodies {
     group: Arc<RaftGroup>,
     reads: Arc<Mutex<VecDeque<Read>>>,
     read_slots: Arc<Semaphore>,
+    conversions: Arc<Conversions>,
 }
 
 /// Entries that were read from disk together, by index.
@@ -57,6 +63,20 @@ pub struct BodyReader {
     bodies: Bodies,
     /// The entries that it used last.
     ahead: Read,
+}
+
+/// The first messages of a slice.
+pub(crate) struct Piece {
+    pub(crate) count: u32,
+    pub(crate) batch: Bytes,
+    /// Set if they were converted from a Kafka batch: the size of the slice's next message, or 0 if none is left.
+    pub(crate) next_bytes: Option<usize>,
+}
+
+/// The block of a slice.
+enum Source {
+    Native(Bytes),
+    Kafka(Arc<Converted>),
 }
 
 /// Why messages could not be read.
@@ -92,8 +112,9 @@ pub enum BodyError {
 }
 
 impl Bodies {
-    pub(super) fn new(log: Log, group: Arc<RaftGroup>) -> Self {
-        Self { log, group, reads: Arc::default(), read_slots: Arc::new(Semaphore::new(CONCURRENT_READS_MAX)) }
+    pub(super) fn new(log: Log, group: Arc<RaftGroup>, conversions: Arc<Conversions>) -> Self {
+        let read_slots = Arc::new(Semaphore::new(CONCURRENT_READS_MAX));
+        Self { log, group, reads: Arc::default(), read_slots, conversions }
     }
 
     /// Creates a reader for one stream, which remembers the entries that it read last.
@@ -210,30 +231,85 @@ impl BodyReader {
         self.ahead = Arc::default();
     }
 
-    /// Reads the batch that a slice names, in its wire form.
+    /// Reads the messages that a slice names, as a native batch in its wire form. Those of a Kafka batch are converted,
+    /// and may be far more and larger than a published batch.
     ///
     /// # Errors
     /// See [`BodyError`].
     pub async fn read(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Bytes, BodyError> {
-        let (shard, index) = (self.bodies.group.shard(), slice.index);
-        let block = match self.block(slice).await {
-            Err(BodyError::Gone { shard, index }) => {
-                let kept = self.bodies.kept(queue, slice);
-                if kept.iter().map(|block| block.take).sum::<u32>() < slice.take {
-                    return Err(BodyError::Gone { shard, index });
-                }
-                self.kept_blocks(index, &kept).await?
+        match self.source(queue, slice).await? {
+            Source::Native(block) => self.cut(block, slice),
+            Source::Kafka(converted) => converted.cut(slice.skip, slice.take).ok_or(self.mismatch(slice)),
+        }
+    }
+
+    /// Like [`Self::read`], but reads only as much of a Kafka batch as fits `converted_bytes_max` and a native batch.
+    /// That may be nothing.
+    pub(crate) async fn read_within(
+        &mut self,
+        queue: QueueId,
+        slice: &BlockSlice,
+        converted_bytes_max: usize,
+    ) -> Result<Piece, BodyError> {
+        let converted = match self.source(queue, slice).await? {
+            Source::Native(block) => {
+                return Ok(Piece { count: slice.take, batch: self.cut(block, slice)?, next_bytes: None });
             }
-            block => block?,
+            Source::Kafka(converted) => converted,
         };
+        let count = converted.fitting(slice.skip, slice.take, converted_bytes_max);
+        let batch = converted.cut(slice.skip, count).ok_or(self.mismatch(slice))?;
+        let next_bytes = if count < slice.take { converted.message_bytes(slice.skip + count) } else { 0 };
+        Ok(Piece { count, batch, next_bytes: Some(next_bytes) })
+    }
+
+    async fn source(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Source, BodyError> {
+        let id = (self.bodies.group.shard(), slice.index, slice.position);
+        let converted = match self.bodies.conversions.cached(id) {
+            Some(converted) => Some(converted),
+            None => {
+                let block = self.read_stored(queue, slice).await?;
+                if !records::is_record_batch(&block) {
+                    return Ok(Source::Native(block));
+                }
+                Box::pin(self.bodies.conversions.convert(id, block)).await
+            }
+        };
+        let converted = converted.filter(|converted| converted.count() == slice.block_count as usize);
+        converted.map(Source::Kafka).ok_or(self.mismatch(slice))
+    }
+
+    fn mismatch(&self, slice: &BlockSlice) -> BodyError {
+        BodyError::Mismatch { shard: self.bodies.group.shard(), index: slice.index }
+    }
+
+    /// Returns the messages of a slice from its native block.
+    fn cut(&self, block: Bytes, slice: &BlockSlice) -> Result<Bytes, BodyError> {
         if slice.take == slice.block_count {
             return Ok(block);
         }
         let skip =
             if is_planted(Bug::NeighbourDelivered) { slice.skip.saturating_sub(1) } else { slice.skip };
-        let cut = batch::cut(&block, skip, slice.take).ok_or(BodyError::Mismatch { shard, index })?;
-        let pins_disk_read = cut.len() < block.len() / 4 && place_of(&self.ahead, index).is_some();
+        let cut = batch::cut(&block, skip, slice.take).ok_or(self.mismatch(slice))?;
+        let pins_disk_read = cut.len() < block.len() / 4 && place_of(&self.ahead, slice.index).is_some();
         Ok(if pins_disk_read { Bytes::copy_from_slice(&cut) } else { cut })
+    }
+
+    /// Reads the whole block of a slice as it is stored: a native batch, or a Kafka batch.
+    ///
+    /// # Errors
+    /// See [`BodyError`].
+    pub async fn read_stored(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Bytes, BodyError> {
+        match self.block(slice).await {
+            Err(BodyError::Gone { shard, index }) => {
+                let kept = self.bodies.kept(queue, slice);
+                if kept.iter().map(|block| block.take).sum::<u32>() < slice.take {
+                    return Err(BodyError::Gone { shard, index });
+                }
+                self.kept_blocks(index, &kept).await
+            }
+            block => block,
+        }
     }
 
     /// Reads what is left of a slice that is gone as a whole, because some of its blocks are not kept any more. Returns
@@ -325,7 +401,7 @@ mod tests {
             send(node.group(), snapshot_without_entries()).await.unwrap();
             let locate = |shard: &mut Shard| shard.locate(QUEUE, Offset::new(0), 1).unwrap();
             let slice = node.group().replica().with_messages(locate);
-            let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()));
+            let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()), Conversions::new());
             match bodies.reader().read(QUEUE, &slice).await {
                 Ok(batch) => assert!(theirs.is_some() && batch.len() == BATCH_BYTES),
                 Err(error) => assert!(theirs.is_none() && matches!(error, BodyError::Lost { .. }), "{error}"),

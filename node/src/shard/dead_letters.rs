@@ -401,6 +401,9 @@ fn for_route(round: &Round, route: &DeadLetterRoute, letter: &DeadLetter, encode
     if let Some(key) = &route.key {
         message.key = key.clone();
         message.extra_keys.clear();
+        if let Some(record) = &mut message.kafka {
+            record.has_empty_key = false;
+        }
     }
     message
 }
@@ -487,6 +490,7 @@ mod tests {
     use crate::{
         broker::DeadLetterInfo,
         raft::testing::{Alone, QUEUE, send, snapshot_without_entries},
+        shard::bodies::Conversions,
     };
 
     /// FilterPredicate no message, and has no other answer.
@@ -530,7 +534,7 @@ mod tests {
             is_last: true,
             filter: Some(Arc::new([1])),
         };
-        let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()));
+        let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()), Conversions::new());
         let read = read_round(&bodies, &Unwilling, QUEUE, &round, |letter, message| {
             (message.len(), with_origin(&round, letter, message))
         });

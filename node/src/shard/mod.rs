@@ -3,8 +3,9 @@
 //! Every node has a [`ShardServer`] for each message shard. While its node leads, the server runs a delivery task
 //! ([`delivery`]) that owns the [`Dispatcher`](crate::dispatch::Dispatcher), one that moves dead letters
 //! ([`dead_letters`]), one that deletes unused queues ([`queue_expiry`]), one that applies the filters of groups
-//! without consumers ([`filter_scan`]) and one that watches parked and dropped messages ([`parking`]). All of them end
-//! with the leadership, and a new leader starts from the replicated state alone.
+//! without consumers ([`filter_scan`]), one that watches parked and dropped messages ([`parking`]) and one that
+//! compacts queues by key ([`key_compaction`]). All of them end with the leadership, and a new leader starts from the
+//! replicated state alone.
 
 mod apply_events;
 mod bodies;
@@ -16,6 +17,7 @@ mod filter_scan;
 mod group_updates;
 mod handle;
 mod internal_client;
+mod key_compaction;
 mod leases;
 mod outbox;
 mod parking;
@@ -28,6 +30,7 @@ mod stored;
 mod tests;
 mod tracked_group;
 
+pub(crate) use bodies::Piece;
 pub use bodies::{Bodies, BodyError, BodyReader};
 pub use group_updates::{GroupUpdate, GroupUpdates};
 pub use handle::{

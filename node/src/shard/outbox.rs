@@ -13,7 +13,7 @@ use std::{
     task::{Poll, Waker},
 };
 
-use skein_proto::ids::Offset;
+use skein_proto::{ids::Offset, limits};
 use tokio::{sync::mpsc, time::Instant};
 
 use crate::{
@@ -62,6 +62,14 @@ impl PartialOrd<Instant> for LeaseEnd {
 }
 
 impl OutboxItem {
+    /// Returns what is left after the first `count` messages, if anything is.
+    pub(crate) fn after(&self, count: u32) -> Option<Self> {
+        let delivery = self.delivery.split_at(self.delivery.first.plus(count.into())).last()?;
+        let take = self.slice.take.checked_sub(count).filter(|take| *take > 0)?;
+        let slice = BlockSlice { skip: self.slice.skip + count, take, ..self.slice };
+        Some(Self { delivery, slice, ..self.clone() })
+    }
+
     /// Joins the next item to this one, if it has the same consumer and attempt and its messages lie right behind: they
     /// are read and sent as one. Returns false if it does not.
     pub(super) fn join(&mut self, next: &Self) -> bool {
@@ -71,7 +79,11 @@ impl OutboxItem {
         let is_whole = |slice: &BlockSlice| (slice.skip, slice.take) == (0, slice.block_count);
         let (block, behind) = (&self.slice, &next.slice);
         let is_behind = (block.index, block.position + block.length) == (behind.index, behind.position);
-        let joins = is_next && is_behind && is_whole(block) && is_whole(behind) && self.filter == next.filter;
+        // A converted Kafka batch may be larger than any that a client can publish.
+        let fits = (block.take + behind.take) as usize <= limits::BATCH_MESSAGES_MAX
+            && (block.length + behind.length) as usize <= limits::BATCH_BYTES_MAX;
+        let joins =
+            is_next && is_behind && is_whole(block) && is_whole(behind) && fits && self.filter == next.filter;
         if joins {
             self.delivery.count += there.count;
             self.delivery.bytes += there.bytes;
@@ -275,6 +287,7 @@ mod tests {
             change(&|next| next.delivery.consumer = ConsumerId::new(2)),
             change(&|next| next.delivery.attempt = 2),
             change(&|next| next.slice.index = 8),
+            change(&|next| next.slice.length = limits::BATCH_BYTES_MAX as u32),
             change(&|next| (next.slice.skip, next.slice.block_count) = (1, 2)),
             change(&|next| next.filter = Some(Arc::new([1]))),
         ];
@@ -282,6 +295,11 @@ mod tests {
             assert!(!joined.clone().join(&other), "{other:?}");
         }
         assert!(joined.join(&item(3, 130)));
+        let left = |count| {
+            let OutboxItem { delivery, slice, .. } = joined.after(count)?;
+            Some((delivery.first.get(), delivery.count, slice.skip, slice.take))
+        };
+        assert_eq!([0, 3, 4].map(left), [Some((0, 4, 0, 4)), Some((3, 1, 3, 1)), None]);
     }
 
     #[tokio::test]

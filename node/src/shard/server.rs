@@ -3,15 +3,16 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_proto::ids::{QueueId, ShardId};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use super::{
-    bodies::Bodies,
+    bodies::{Bodies, Conversions},
     dead_letters,
     delivery::{self, DeliveryEnv},
     filter_scan,
     handle::DeliveryHandle,
     internal_client::InternalClient,
+    key_compaction::{self, Cleaner},
     parking, queue_expiry,
 };
 use crate::{
@@ -31,14 +32,15 @@ pub struct ShardServer {
     group: Arc<RaftGroup>,
     bodies: Bodies,
     env: DeliveryEnv,
+    /// Limits the passes of key compaction on this node.
+    pass_slots: Arc<Semaphore>,
     /// Set while this node leads and delivers.
     delivery: watch::Sender<Option<DeliveryHandle>>,
 }
 
 impl ShardServer {
-    fn new(group: Arc<RaftGroup>, log: Log, env: DeliveryEnv) -> Self {
-        let bodies = Bodies::new(log, Arc::clone(&group));
-        Self { group, bodies, env, delivery: watch::Sender::new(None) }
+    fn new(group: Arc<RaftGroup>, bodies: Bodies, env: DeliveryEnv, pass_slots: Arc<Semaphore>) -> Self {
+        Self { group, bodies, env, pass_slots, delivery: watch::Sender::new(None) }
     }
 
     /// Returns the raft group.
@@ -142,6 +144,7 @@ impl ShardServer {
         // The leaders before have reported what this node applied as a follower.
         drop(self.group.replica().with_messages(Shard::take_losses));
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
+        let cleaner = tasks::spawn(self.cleaner().run());
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
@@ -153,6 +156,7 @@ impl ShardServer {
         expiry.abort();
         scanner.abort();
         parking_timer.abort();
+        cleaner.abort();
         parking::report(&self.group);
         if is_deposed {
             // Fails if the task has ended by itself.
@@ -162,6 +166,16 @@ impl ShardServer {
         }
         self.group.replica().with_messages(|shard| shard.observe(false));
         tracing::info!(shard = %self.group.shard(), term = held.term, "stopped serving as leader");
+    }
+
+    fn cleaner(&self) -> Cleaner {
+        Cleaner {
+            group: Arc::clone(&self.group),
+            bodies: self.bodies.clone(),
+            clock: self.env.clock.clone(),
+            random: self.env.random.clone(),
+            slots: Arc::clone(&self.pass_slots),
+        }
     }
 }
 
@@ -190,11 +204,15 @@ impl ShardServers {
     #[must_use]
     pub fn new_in(groups: &RaftGroups, log: &Log, clock: &Clock, random: &Random, grace: Duration) -> Self {
         let env = DeliveryEnv { clock: clock.clone(), random: random.clone(), grace };
+        let conversions = Conversions::new();
+        let pass_slots = Arc::new(Semaphore::new(key_compaction::CONCURRENT_PASSES_MAX));
         let servers = groups
             .iter()
             .filter(|group| group.shard() != ShardId::CATALOG)
             .map(|group| {
-                let server = ShardServer::new(Arc::clone(group), log.clone(), env.clone());
+                let bodies = Bodies::new(log.clone(), Arc::clone(group), Arc::clone(&conversions));
+                let server =
+                    ShardServer::new(Arc::clone(group), bodies, env.clone(), Arc::clone(&pass_slots));
                 (group.shard(), Arc::new(server))
             })
             .collect();

@@ -1,6 +1,7 @@
 //! The broker core and the dispatcher together, against a plain model of a queue: while messages expire, groups are
 //! moved and settings change, and while leaders follow each other, each with a part of what the last one had sent.
 
+mod compacted;
 mod model;
 mod world;
 

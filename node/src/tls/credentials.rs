@@ -41,7 +41,7 @@ pub(super) struct Credentials {
     users: Option<Trusted>,
     http1: Arc<ServerConfig>,
     http2: Arc<ServerConfig>,
-    amqp: Arc<ServerConfig>,
+    without_alpn: Arc<ServerConfig>,
 }
 
 /// The CAs of one file.
@@ -78,14 +78,14 @@ impl Credentials {
             Arc::new(server)
         };
         let (http1, http2) = (speaking(&["http/1.1", "http/1.0"]), speaking(&["h2"]));
-        Ok(Self { contents, name, expiries, key, nodes, users, http1, http2, amqp: speaking(&[]) })
+        Ok(Self { contents, name, expiries, key, nodes, users, http1, http2, without_alpn: speaking(&[]) })
     }
 
     pub(super) fn server_config(&self, protocol: Protocol) -> Arc<ServerConfig> {
         Arc::clone(match protocol {
             Protocol::Http1 => &self.http1,
             Protocol::Http2 => &self.http2,
-            Protocol::Amqp => &self.amqp,
+            Protocol::Amqp | Protocol::Kafka => &self.without_alpn,
         })
     }
 

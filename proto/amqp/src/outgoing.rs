@@ -11,6 +11,7 @@ use crate::{
     dead_letter::{DEATH, put_deaths, summary_headers},
     encode::{content, method_frame},
     frame::{BASIC, DELIVER},
+    published::TOMBSTONE,
     stored::{Stored, field},
     table::{put_entry, put_number, put_short},
 };
@@ -175,7 +176,11 @@ impl<'a> Outgoing<'a> {
         // `x-death` tells the same.
         let is_hidden = |name: &[u8]| stored.has_deaths() && name.starts_with(HEADER_PREFIX.as_bytes());
         let headers = stored.headers().filter(|(name, _)| !is_hidden(name) && !is_replaced(name));
-        for (name, value) in unfit.map(|(field, name)| (name, stored.get(field))).chain(headers) {
+        let tombstone = stored.is_tombstone.then_some((TOMBSTONE, &b"true"[..]));
+        let headers = headers.filter(|(name, _)| !stored.is_tombstone || *name != TOMBSTONE);
+        for (name, value) in
+            unfit.map(|(field, name)| (name, stored.get(field))).chain(tombstone).chain(headers)
+        {
             let bytes = entries.len() + ENTRY_OVERHEAD_BYTES + name.len() + value.len();
             if name.len() <= SHORT_STRING_BYTES_MAX && bytes <= bytes_max {
                 put_entry(&mut entries, name, b'S', value);
@@ -192,6 +197,7 @@ impl<'a> Outgoing<'a> {
             reply_to: text(field::REPLY_TO),
             expiration: expiration.as_ref().map(String::as_bytes),
             message_id: text(field::MESSAGE_ID),
+            timestamp: stored.record_time_s(),
             ..Properties::default()
         };
         properties.to_vec()

@@ -18,6 +18,12 @@ const BCC: &[u8] = b"BCC";
 /// The header by which a delayed exchange delays a message.
 pub(crate) const DELAY: &[u8] = b"x-delay";
 
+/// The header that makes a message without a body a tombstone, if it is true.
+pub(crate) const TOMBSTONE: &[u8] = b"skein-tombstone";
+
+/// `Message.tombstone` set, whose tag has two bytes.
+const TOMBSTONE_FIELD: [u8; 3] = [field::TOMBSTONE << 3, 1, 1];
+
 /// The tag of `MessageBatch.messages`.
 const ENTRY_TAG: u8 = 0x0a;
 
@@ -197,6 +203,10 @@ impl<'a> Prepared<'a> {
             self.extra_keys().for_each(|key| sink.delimited(field::EXTRA_KEYS, key));
         }
         sink.delimited(field::AMQP_PROPERTIES, &self.encoded);
+        let header = || properties.headers.unwrap_or_default().get(TOMBSTONE);
+        if message.body.is_empty() && matches!(header(), Some(Field::Boolean(true) | Field::Text(b"true"))) {
+            sink.bytes(&TOMBSTONE_FIELD);
+        }
         // Last, so that whoever reads the other fields finds them in the same few cache lines.
         sink.unless_empty(field::BODY, &message.body);
     }

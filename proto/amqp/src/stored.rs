@@ -21,25 +21,29 @@ pub(crate) mod field {
     pub(crate) const EXTRA_KEYS: u8 = 13;
     pub(crate) const AMQP_PROPERTIES: u8 = 14;
     pub(crate) const DEATHS: u8 = 15;
+    pub(crate) const TOMBSTONE: u8 = 16;
+    pub(crate) const KAFKA: u8 = 17;
 }
 
 /// The fields of an encoded message. Of a field that appears twice, the last counts, as for a decoder.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stored<'a> {
     encoded: &'a [u8],
-    delimited: [&'a [u8]; 16],
+    delimited: [&'a [u8]; 18],
     pub(crate) ttl_ms: u64,
     pub(crate) priority: u64,
+    pub(crate) is_tombstone: bool,
 }
 
 impl<'a> Stored<'a> {
     pub(crate) fn of(encoded: &'a [u8]) -> Self {
-        let mut stored = Self { encoded, delimited: [&[]; 16], ttl_ms: 0, priority: 0 };
+        let mut stored = Self { encoded, delimited: [&[]; 18], ttl_ms: 0, priority: 0, is_tombstone: false };
         for (number, value) in fields(encoded) {
             match (number, value) {
                 (field::TTL_MS, Wire::Number(value)) => stored.ttl_ms = value,
                 (field::PRIORITY, Wire::Number(value)) => stored.priority = value,
-                (0..16, Wire::Delimited(value)) => stored.delimited[usize::from(number)] = value,
+                (field::TOMBSTONE, Wire::Number(value)) => stored.is_tombstone = value != 0,
+                (0..18, Wire::Delimited(value)) => stored.delimited[usize::from(number)] = value,
                 _ => {}
             }
         }
@@ -54,6 +58,16 @@ impl<'a> Stored<'a> {
     /// Returns the names and values of the native headers.
     pub(crate) fn headers(&self) -> impl Iterator<Item = (&'a [u8], &'a [u8])> + use<'a> {
         repeated(self.encoded, field::HEADERS).map(|entry| (last(entry, 1), last(entry, 2)))
+    }
+
+    /// Returns the timestamp of a Kafka record, in whole seconds.
+    pub(crate) fn record_time_s(&self) -> Option<u64> {
+        let times = fields(self.get(field::KAFKA)).filter_map(|field| match field {
+            (1, Wire::Number(time_ms)) => Some(time_ms),
+            _ => None,
+        });
+        // A record without one has -1.
+        times.last().filter(|time_ms| time_ms.cast_signed() > 0).map(|time_ms| time_ms / 1_000)
     }
 
     pub(crate) fn has_deaths(&self) -> bool {

@@ -127,7 +127,14 @@ const DOORS: [Door; 7] = [
     },
     Door {
         path: "skein_proto::node",
-        open_to: &["service", "listener", "http/management", "joining", "node/services.rs"],
+        open_to: &[
+            "service",
+            "listener",
+            "http/management",
+            "http/kafka_groups",
+            "joining",
+            "node/services.rs",
+        ],
     },
     // gRPC is one protocol among others: its listener, the peer protocol, start-up, and the connector below them.
     Door {

@@ -1,4 +1,4 @@
-//! `skein group`: create, update, seek, show, delete.
+//! `skein group`: create, update, seek, list, show, delete.
 
 use std::time::SystemTime;
 
@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use skein_client::{Client, Filter, GroupConsumer, Offset, Position};
 
 use crate::{
-    args,
+    args, kafka_group,
     output::{Output, table},
     queue::{group_table, group_value, parked_note},
 };
@@ -75,6 +75,8 @@ pub(crate) enum GroupCommand {
         #[command(flatten)]
         place: PlaceArgs,
     },
+    /// List the consumer groups of a queue, and the Kafka consumer groups that read it.
+    List { queue: String },
     /// Show the progress of a consumer group.
     Show { queue: String, group: String },
     /// Delete a consumer group.
@@ -155,6 +157,7 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
                 None => format!("moved {group} in all partitions of {queue}"),
             })?;
         }
+        GroupCommand::List { queue } => list(client, &queue, output).await?,
         GroupCommand::Show { queue, group } => {
             let group = client.get_group(&queue, &group).await?;
             let mut value = group_value(&group);
@@ -173,6 +176,18 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
         }
     }
     Ok(())
+}
+
+async fn list(client: &Client, queue: &str, output: &Output) -> anyhow::Result<()> {
+    let groups = client.get_queue(queue).await?.groups;
+    let of_kafka = kafka_group::of_queue(client, queue).await;
+    let of_kafka = of_kafka.as_deref();
+    if of_kafka.is_none() && output.is_json() {
+        output.note(kafka_group::NOT_KNOWN);
+    }
+    let kafka_values = of_kafka.unwrap_or_default().iter().map(kafka_group::group_value);
+    let values: Vec<_> = groups.iter().map(group_value).chain(kafka_values).collect();
+    Ok(output.list(&values, Value::clone, || group_table(&groups) + &kafka_group::beside(of_kafka))?)
 }
 
 fn consumer_value(consumer: &GroupConsumer) -> Value {

@@ -29,6 +29,7 @@ fn hint(reason: Reason, sentence: &str) -> Option<&'static str> {
         Reason::TopicNotFound => Some("see `skein topic list`"),
         Reason::QueueExists => Some("`skein queue show` has its settings"),
         Reason::DeclarationDiffers => Some("`skein queue show` and `skein topic show` have the declaration"),
+        Reason::GroupNotFound if sentence.contains("skein kafka-group") => None,
         Reason::GroupNotFound => Some("`skein queue show` has the groups of a queue"),
         Reason::NoLeader | Reason::NotLeader => Some("see `skein cluster status`, and try again"),
         Reason::CredentialsMissing => Some(
@@ -81,5 +82,12 @@ mod tests {
     fn errors_without_reason_stay_as_they_are() {
         let error = anyhow::anyhow!("the file is gone").context("cannot publish");
         assert_eq!(explain(&error), "cannot publish: the file is gone");
+    }
+
+    #[test]
+    fn a_missing_kafka_group_gets_no_hint_about_the_groups_of_queues() {
+        let sentence = "there is no Kafka group \"mail\"; see skein kafka-group list";
+        assert_eq!(hint(Reason::GroupNotFound, sentence), None);
+        assert!(hint(Reason::GroupNotFound, "there is no such group").is_some());
     }
 }

@@ -12,6 +12,7 @@ mod group;
 mod hints;
 mod import;
 mod interrupt;
+mod kafka_group;
 mod namespace;
 mod output;
 mod permission;
@@ -66,9 +67,12 @@ enum Command {
     /// Create, declare, update, list, show, purge and delete queues, and redrive dead letters.
     #[command(subcommand)]
     Queue(queue::QueueCommand),
-    /// Create, update, seek, show and delete consumer groups.
+    /// Create, update, seek, list, show and delete consumer groups.
     #[command(subcommand)]
     Group(group::GroupCommand),
+    /// List, show and delete the consumer groups of Kafka clients.
+    #[command(subcommand)]
+    KafkaGroup(kafka_group::KafkaGroupCommand),
     /// Create, declare, bind, show and delete topics, which route messages to queues.
     #[command(subcommand)]
     Topic(topic::TopicCommand),
@@ -155,6 +159,7 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
     match cli.command {
         Command::Queue(command) => queue::run(&client, command, output).await,
         Command::Group(command) => group::run(&client, command, output).await,
+        Command::KafkaGroup(command) => kafka_group::run(&client, command, output).await,
         Command::Topic(command) => topic::run(&client, command, output).await,
         Command::Policy(command) => policy::run(&client, command, output).await,
         Command::Publish(args) => publish::run(&client, args, output).await,

@@ -204,7 +204,8 @@ pub(crate) fn message_value(message: &Message, seen: &Seen) -> Value {
     value
 }
 
-fn add_provenance(value: &mut Value, Provenance { topic, deaths, amqp_properties, .. }: &Provenance) {
+fn add_provenance(value: &mut Value, provenance: &Provenance) {
+    let Provenance { topic, deaths, amqp_properties, is_tombstone, kafka, .. } = provenance;
     let death = |Death { queue, reason, count, time, topic, keys, .. }: &Death| {
         let keys: Value = keys.iter().map(|key| bytes_value(key)).collect();
         json!({
@@ -219,6 +220,13 @@ fn add_provenance(value: &mut Value, Provenance { topic, deaths, amqp_properties
     }
     if let Some(properties) = amqp_properties {
         value["amqp_properties"] = json!(properties.to_string());
+    }
+    if *is_tombstone {
+        value["tombstone"] = json!(true);
+    }
+    if let Some(record) = kafka {
+        value["kafka_record"] = json!(record.to_string());
+        value["kafka_timestamp_ms"] = json!(record.timestamp().map(unix_ms));
     }
 }
 

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum, error::ErrorKind};
 use serde_json::json;
 use skein_client::{
@@ -43,6 +43,7 @@ Examples:
   skein publish orders --file picture.png --format whole
   skein browse orders --json | skein publish copy --format json
   seq 1000 | skein publish orders --rate 100
+  skein publish prices --key geese --tombstone
   skein publish orders ping --count 1000
   skein publish orders 'wake up' --delay 10m --priority 9
   skein publish events 'order 7' --key orders.7.created --mandatory";
@@ -69,6 +70,9 @@ pub(crate) struct PublishArgs {
     /// Key of the messages.
     #[arg(long, default_value = "", hide_default_value = true)]
     key: String,
+    /// Publish a message without a body, which deletes --key from a queue with --compaction.
+    #[arg(long, requires = "key", conflicts_with_all = ["message", "file", "format"])]
+    tombstone: bool,
     /// Header of the messages; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = args::header)]
     headers: Vec<(String, String)>,
@@ -113,6 +117,10 @@ enum To {
 pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output) -> anyhow::Result<()> {
     args::check_no_header_twice(&args.headers)?;
     args.message.take_if(|message| message == "-");
+    if args.tombstone {
+        ensure!(!args.key.is_empty(), "a tombstone deletes a key; give one with --key");
+        args.message = Some(String::new());
+    }
     if args.message.is_some() && args.format != Format::Lines {
         bail!("--format is for messages from --file or stdin, and the message is given as an argument");
     }
@@ -120,6 +128,7 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     let kind = kind_of(client, &args.queue, args.to).await?;
     let is_topic = kind == Kind::Topic;
     if is_topic
+        && !args.tombstone
         && let Some(body) = &args.message
         && args.count.is_none_or(|count| count == 1)
     {
@@ -135,7 +144,7 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     let producer = if args.mandatory { producer.mandatory() } else { producer }.build().await?;
     let mut publisher = Publisher::new(&producer, &args);
     let sent = match (&args.message, &args.file) {
-        (Some(body), _) => publisher.repeat(body, args.count.unwrap_or(1)).await,
+        (Some(body), _) => publisher.repeat(body, args.tombstone, args.count.unwrap_or(1)).await,
         (None, Some(path)) => {
             let file = File::open(path).await.with_context(|| format!("cannot read {}", path.display()))?;
             publisher.read(Input::new(file, args.format), args.count).await
@@ -326,13 +335,14 @@ impl<'a> Publisher<'a> {
         Self { producer, template, rate: args.rate, started, progress, tally: Tally::default() }
     }
 
-    async fn repeat(&mut self, body: &str, count: u64) -> anyhow::Result<()> {
+    async fn repeat(&mut self, body: &str, is_tombstone: bool, count: u64) -> anyhow::Result<()> {
+        let provenance = if is_tombstone { Provenance::tombstone() } else { Provenance::default() };
         for _ in 0..count {
             if self.tally.has_failed() {
                 break;
             }
             let message = Message { body: body.to_owned().into(), ..self.template.clone() };
-            self.send(message, &Provenance::default()).await?;
+            self.send(message, &provenance).await?;
         }
         Ok(())
     }

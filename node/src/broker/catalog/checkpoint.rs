@@ -2,7 +2,8 @@
 
 use super::{
     super::{
-        AccessKey, AccessRecord, CatalogQueueRecord, CatalogRecord, Record, RecordKey, RestoreError, Settings,
+        AccessKey, AccessRecord, CatalogQueueRecord, CatalogRecord, KafkaKey, KafkaStateRecord, Record,
+        RecordKey, RestoreError, Settings,
     },
     Catalog, CatalogQueue, RecentChanges,
 };
@@ -31,6 +32,7 @@ impl Catalog {
         let head = [(RecordKey::Catalog, self.head())];
         let mut records: Vec<_> =
             head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).chain(topology).collect();
+        records.extend(self.producer_ids());
         records.sort_unstable_by_key(|(key, _)| *key);
         records
     }
@@ -39,6 +41,7 @@ impl Catalog {
     /// those that are gone.
     pub fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
         let head = std::mem::take(&mut self.head_changed).then(|| (RecordKey::Catalog, Some(self.head())));
+        let ids = self.producer_ids().filter(|_| head.is_some()).map(|(key, record)| (key, Some(record)));
         let queues = std::mem::take(&mut self.changed).into_iter();
         let queues = queues
             .map(|(queue, record)| (RecordKey::CatalogQueue { queue }, record.map(Record::CatalogQueue)));
@@ -54,7 +57,14 @@ impl Catalog {
         let access = access.map(|(key, record)| (RecordKey::Access(key), record.map(Record::Access)));
         let topology = self.topology.take_changes().into_iter();
         let topology = topology.map(|(key, record)| (RecordKey::Topology(key), record.map(Record::Topology)));
-        head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).chain(topology).collect()
+        head.into_iter()
+            .chain(queues)
+            .chain(topics)
+            .chain(nodes)
+            .chain(access)
+            .chain(topology)
+            .chain(ids)
+            .collect()
     }
 
     /// Restores the state from its records, which may come in any order.
@@ -111,12 +121,21 @@ impl Catalog {
                         return Err(RestoreError::Contradiction { key, what });
                     }
                 }
+                (RecordKey::Kafka(_), Record::Kafka(KafkaStateRecord::ProducerIds { allocated_count })) => {
+                    catalog.producer_id_count = allocated_count;
+                }
                 _ => return Err(RestoreError::Misplaced(key)),
             }
         }
         catalog.recent = RecentChanges::starting_at(catalog.revision);
         catalog.policy_revision = catalog.revision;
         Ok(catalog)
+    }
+
+    fn producer_ids(&self) -> Option<(RecordKey, Record)> {
+        let record = KafkaStateRecord::ProducerIds { allocated_count: self.producer_id_count };
+        (self.producer_id_count > 0)
+            .then_some((RecordKey::Kafka(KafkaKey::ProducerIds), Record::Kafka(record)))
     }
 
     const fn head(&self) -> Record {

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use skein_proto::{
     features::FeatureLevel,
     ids::{Offset, ProducerId, Sequence},
+    limits::BATCH_MESSAGES_MAX,
 };
 
 use super::Queue;
@@ -25,6 +26,8 @@ pub(in crate::broker) struct Batch<'a> {
     pub(in crate::broker) span: BlockSpan,
     pub(in crate::broker) count: u32,
     pub(in crate::broker) runs: &'a [BatchRun],
+    /// The greatest timestamp of its records, if it is from a Kafka producer.
+    pub(in crate::broker) max_timestamp_ms: Option<i64>,
 }
 
 /// A batch whose messages are checked one by one, and where it comes from.
@@ -250,6 +253,9 @@ impl Queue {
 
     /// Appends the messages at these places, with one block for each part that is treated alike.
     fn append_messages(&mut self, batch: &Batch<'_>, each: Each<'_>, places: &OffsetSet, gaps: Gaps) {
+        if !places.is_empty() {
+            self.index_time(batch);
+        }
         let mut position = batch.span.position;
         let mut last: Option<(BlockSpan, BatchRun)> = None;
         let mut holes: Vec<OffsetRange> = Vec::new();
@@ -271,15 +277,19 @@ impl Queue {
                 continue;
             }
             if !each.body_lengths.is_empty() {
-                // A block of its own tells the size of the message.
                 self.note_overhead(length.saturating_sub(size));
+            }
+            if !each.body_lengths.is_empty() || self.settings.compaction.is_some() {
+                // A block of its own tells the size of the message, and can be dropped alone.
                 let run = BatchRun { count: 1, length, properties, delay_ms };
                 self.push_run(batch, BlockSpan { position: start, length }, &run);
                 continue;
             }
             match &mut last {
                 Some((span, run))
+                    // Readers walk a block from its start, so a converted Kafka batch is cut to the usual size.
                     if span.position + span.length == start
+                        && (run.count as usize) < BATCH_MESSAGES_MAX
                         && (run.properties, run.delay_ms) == (properties, delay_ms) =>
                 {
                     span.length += length;
@@ -298,11 +308,12 @@ impl Queue {
         self.pass_over(&holes);
     }
 
-    /// Acks offsets at which there never was a message, so that no group waits for them.
-    fn pass_over(&mut self, holes: &[OffsetRange]) {
+    /// Acks offsets that have no block, so that no group waits for them.
+    pub(super) fn pass_over(&mut self, holes: &[OffsetRange]) {
         if holes.is_empty() {
             return;
         }
+        let log_start = self.log_start_offset();
         for group in self.groups.values_mut() {
             holes.iter().for_each(|hole| group.ack(*hole, self.next_offset));
             self.changed_groups.insert(group.id());
@@ -313,11 +324,15 @@ impl Queue {
         } else {
             self.free_acked();
         }
+        self.start_log_at(log_start);
     }
 
     /// Appends a batch, with one block for each part that is treated alike.
     fn append(&mut self, batch: &Batch<'_>) {
         let Batch { span, count, runs, .. } = *batch;
+        if count > 0 {
+            self.index_time(batch);
+        }
         if runs.is_empty() {
             let whole =
                 BatchRun { count, length: span.length, properties: Properties::default(), delay_ms: 0 };

@@ -54,7 +54,8 @@ impl Queue {
         let is_changed = self.ready.as_mut().is_some_and(|ready| std::mem::take(&mut ready.is_changed));
         let ready =
             is_changed.then(|| self.ready_record()).flatten().map(|(key, record)| (key, Some(record)));
-        parts.into_iter().map(|(part, record)| (self.key(part), record)).chain(ready).collect()
+        let kafka = self.take_kafka_changes();
+        parts.into_iter().map(|(part, record)| (self.key(part), record)).chain(ready).chain(kafka).collect()
     }
 
     /// Returns the keys of all records that a checkpoint may have of this queue.
@@ -65,7 +66,8 @@ impl Queue {
         let ids = self.ids.saved_pages().map(QueuePart::Ids);
         let head = [QueuePart::Head].into_iter();
         let ready = self.ready.is_some().then_some(RecordKey::Ready { queue: self.id });
-        head.chain(groups).chain(pages).chain(producers).chain(ids).map(|part| self.key(part)).chain(ready)
+        let parts = head.chain(groups).chain(pages).chain(producers).chain(ids);
+        parts.map(|part| self.key(part)).chain(ready).chain(self.saved_kafka_keys())
     }
 
     pub(in crate::broker) fn restore_head(

@@ -1,6 +1,6 @@
 //! Retention: a queue drops what all groups have acked, and what its limits do not allow.
 
-use skein_proto::{features::FeatureLevel, limits::BATCH_MESSAGES_MAX};
+use skein_proto::features::FeatureLevel;
 
 use super::{
     super::{
@@ -19,6 +19,9 @@ use crate::{
 /// at this many takes a few tenths of a millisecond, which a full queue would spend on each publish.
 const SETTLED_RANGES_MAX: usize = 4_096;
 
+/// The most messages in a block: the records of a Kafka batch. Other batches have fewer.
+const BLOCK_MESSAGES_MAX: usize = 1 << 18;
+
 impl Queue {
     /// Whether there is room for another batch. There always is if the oldest messages are dropped to make room.
     pub(super) fn has_room(&self, batch: &Batch<'_>) -> bool {
@@ -28,7 +31,7 @@ impl Queue {
         if self.limits_ready() {
             let count = batch.count as usize;
             let sizes = std::iter::repeat_n(batch.span.length / batch.count.max(1), count);
-            return count <= BATCH_MESSAGES_MAX
+            return count <= BLOCK_MESSAGES_MAX
                 && self.fitting_behind_ready(&sizes.collect::<Vec<_>>()) == count;
         }
         let Sums { messages, bytes, .. } = self.counted();
@@ -98,6 +101,10 @@ impl Queue {
             // There may be a hole here: begin at the next message that is kept.
             self.first_offset = self.next_kept(floor).unwrap_or(self.next_offset);
             self.length_floor = self.first_offset;
+            // A reader in a hole that compaction left behind the dropped messages has missed nothing.
+            if self.settings.compaction.is_some() {
+                self.start_log_at(self.blocks.end_before(floor).unwrap_or(floor));
+            }
             self.blocks.drop_below(self.first_offset);
         } else {
             self.free_acked();
@@ -148,7 +155,7 @@ impl Queue {
     }
 
     /// Returns the kept messages from `from` on, and the bytes of their blocks.
-    fn sums_from(&self, from: Offset) -> Sums {
+    pub(super) fn sums_from(&self, from: Offset) -> Sums {
         let mut sums = self.blocks.sums_from(from);
         if let Some(block) = self.blocks.find(from) {
             sums.messages -= from.since(block.first);

@@ -1,9 +1,12 @@
-//! Applies the changes of a queue that the fourth feature level has added.
+//! Applies the changes of a queue that were added from the fourth feature level on.
 
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{Batch, Each, Event, Outcome, Shard};
-use crate::broker::{FittedPublish, QueueChange};
+use crate::{
+    broker::{FittedPublish, QueueChange, RecordsPublish},
+    offsets::OffsetRange,
+};
 
 impl Shard {
     pub(super) fn apply_change(&mut self, index: u64, id: QueueId, change: &QueueChange) -> Outcome {
@@ -34,14 +37,44 @@ impl Shard {
                 Outcome::DeadLettersMoved
             }
             QueueChange::Retire { if_ends_at } => self.retire_at(id, if_ends_at),
+            QueueChange::PublishRecords(ref records) => self.publish_records(index, id, records),
+            QueueChange::TrimBefore { offset } => self.trim_before(id, offset),
+            QueueChange::Compact { ref dead, cleaned_below } => self.compact(id, dead, cleaned_below),
         }
+    }
+
+    fn publish_records(&mut self, index: u64, id: QueueId, records: &RecordsPublish) -> Outcome {
+        let (span, count, max_timestamp_ms) = (records.block, records.count, Some(records.max_timestamp_ms));
+        let batch = Batch { index, time: self.time, span, count, runs: &[], max_timestamp_ms };
+        self.append(id, batch, |queue| queue.publish_records(records, batch))
+    }
+
+    fn trim_before(&mut self, id: QueueId, offset: Offset) -> Outcome {
+        let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+        let outcome = queue.trim_before(offset);
+        if outcome == Outcome::Trimmed {
+            self.note(Event::Purged { queue: id, below: offset });
+        }
+        outcome
+    }
+
+    fn compact(&mut self, id: QueueId, dead: &[OffsetRange], cleaned_below: Offset) -> Outcome {
+        let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+        let compacted = queue.compact(dead, cleaned_below);
+        for (group, loss) in compacted.losses {
+            self.note_loss(id, Some(group), loss);
+        }
+        if !compacted.ranges.is_empty() {
+            self.note(Event::Compacted { queue: id, ranges: compacted.ranges });
+        }
+        Outcome::Trimmed
     }
 
     fn publish_fitted(&mut self, index: u64, id: QueueId, publish: &FittedPublish) -> Outcome {
         let &FittedPublish { producer, block, ref messages, routed, partitions, partial, ref body_lengths } =
             publish;
         let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
-        let batch = Batch { index, time: self.time, span: block, count, runs: &[] };
+        let batch = Batch { index, time: self.time, span: block, count, runs: &[], max_timestamp_ms: None };
         let each = Each { producer, routed, messages, partitions, body_lengths };
         self.append(id, batch, |queue| match partial && routed.is_none() {
             true => queue.publish_prefix(each, batch),

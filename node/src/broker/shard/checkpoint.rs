@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    super::{QueuePart, Record, RecordKey, RestoreError, ShardRecord, Spill},
+    super::{KafkaKey, QueuePart, Record, RecordKey, RestoreError, ShardRecord, Spill},
     ClosedQueues, Queue, Shard,
 };
 
@@ -12,7 +12,8 @@ impl Shard {
     pub fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
         let queues =
             self.queues().flat_map(Queue::records).chain(self.queues().filter_map(Queue::ready_record));
-        [(RecordKey::Shard, self.head())].into_iter().chain(queues)
+        let kafka = self.queues().flat_map(Queue::kafka_records).chain(self.coordinated.records());
+        [(RecordKey::Shard, self.head())].into_iter().chain(queues).chain(kafka)
     }
 
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
@@ -28,6 +29,7 @@ impl Shard {
                 changes.extend(queue.take_changes());
             }
         }
+        changes.extend(self.coordinated.take_changes());
         changes.into_iter().collect()
     }
 
@@ -99,6 +101,11 @@ impl Shard {
                 (RecordKey::Ready { queue }, Record::Ready(record)) => {
                     shard.queues.get_mut(&queue).ok_or(RestoreError::Orphan(key))?.restore_ready(record);
                 }
+                (RecordKey::Kafka(KafkaKey::Queue { queue, producer }), Record::Kafka(record)) => {
+                    let queue = shard.queues.get_mut(&queue).ok_or(RestoreError::Orphan(key))?;
+                    queue.restore_kafka(producer, record)?;
+                }
+                (RecordKey::Kafka(part), Record::Kafka(record)) => shard.coordinated.restore(part, record)?,
                 _ => return Err(RestoreError::Misplaced(key)),
             }
         }

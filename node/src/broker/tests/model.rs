@@ -71,7 +71,10 @@ impl Model {
             | Command::Settle { queue, .. }
             | Command::Trim { queue }
             | Command::DeadLettersMoved { queue, .. } => queue,
-            Command::RaiseFeatureLevel { .. } | Command::Unpark { .. } | Command::Change { .. } => {
+            Command::RaiseFeatureLevel { .. }
+            | Command::Unpark { .. }
+            | Command::Change { .. }
+            | Command::Coordinate { .. } => {
                 unreachable!("it models the first level")
             }
             Command::PublishTogether { producer, parts } => {

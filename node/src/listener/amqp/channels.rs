@@ -17,8 +17,9 @@ use super::{
     context::ChannelContext,
     inbox::Inbox,
     meter::Meter,
-    shared::{Counted, Shared},
+    shared::Shared,
 };
+use crate::listener::stream::Counted;
 
 /// The most channels of a node. An idle one costs a few KiB.
 const NODE_CHANNELS_MAX: i64 = 1 << 18;

@@ -23,11 +23,11 @@ use super::{
     handshake::Opened,
     liveness::Liveness,
     meter::Charge,
-    shared::{Counted, Shared},
+    shared::Shared,
     wakeup::Wakeup,
     wire::Wire,
 };
-use crate::service::Error;
+use crate::{listener::stream::Counted, service::Error};
 
 /// The most reads before the channels run. What they bring goes into the same batches.
 const READS_MAX: usize = 4;

@@ -9,7 +9,7 @@ use skein_amqp::{
     types::{AMQPValue, FieldTable},
 };
 use skein_proto::{limits, names, node::Reason};
-use tokio::time::{self, Instant};
+use tokio::time;
 
 use super::{
     channels::during,
@@ -19,9 +19,9 @@ use super::{
     wire::Wire,
 };
 use crate::{
-    auth::Credentials,
-    env::net::{ConnectionInfo, Socket},
-    service::{Error, ErrorKind, OpenConnection, Principal, RequestContext, Service},
+    env::net::ConnectionInfo,
+    listener::stream::{Incoming, patiently},
+    service::{ErrorKind, OpenConnection, Principal, RequestContext, Service},
 };
 
 /// What clients sent before the specification had its own header.
@@ -32,10 +32,6 @@ const FIRST_FRAME_BYTES_MAX: u32 = 8 << 10;
 
 /// How long a handshake may take.
 const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
-
-/// How long a step waits for a node that starts, or for an election, and how often it is tried.
-const PATIENCE: Duration = Duration::from_secs(5);
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// How long a refused client has to read why. Closing with unread bytes would reset the connection.
 const LINGER: Duration = Duration::from_secs(1);
@@ -55,16 +51,6 @@ const CAPABILITIES: [&str; 9] = [
     "per_consumer_qos",
     "publisher_confirms",
 ];
-
-/// A connection that a port has accepted.
-pub(crate) struct Incoming {
-    pub(crate) socket: Box<dyn Socket>,
-    pub(crate) info: ConnectionInfo,
-    /// Whether it speaks plain text to a node that requires TLS.
-    pub(crate) lacks_tls: bool,
-    /// Takes one of the node's slots for connections, after the login. False if none is free.
-    pub(crate) admit: Box<dyn Fn() -> bool + Send + Sync>,
-}
 
 /// A connection whose client may open channels.
 pub(super) struct Opened {
@@ -186,9 +172,7 @@ impl Handshake<'_> {
         })?;
         client.user = match (&request.principal, credentials) {
             (Principal::User(name), _) => name.to_string(),
-            (_, Credentials::Password { user, .. }) => user,
-            (_, Credentials::Certificate(name)) => name.to_string(),
-            (_, Credentials::Token(_)) => String::new(),
+            (_, credentials) => credentials.claimed_user().unwrap_or_default().to_owned(),
         };
         Ok((request, client))
     }
@@ -316,18 +300,6 @@ async fn enter(
             }
         }
     })
-}
-
-/// Repeats a call without effect for a while, as long as it says that it may succeed later.
-async fn patiently<T, F: Future<Output = Result<T, Error>>>(mut call: impl FnMut() -> F) -> Result<T, Error> {
-    let deadline = Instant::now() + PATIENCE;
-    loop {
-        match call().await {
-            Err(error) if error.kind() == ErrorKind::Unavailable && Instant::now() < deadline => {}
-            outcome => return outcome,
-        }
-        time::sleep(TRY_AGAIN_AFTER).await;
-    }
 }
 
 fn server_properties(version: &str) -> FieldTable {

@@ -29,8 +29,8 @@ use std::sync::Arc;
 
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::handshake::Incoming;
 use self::{connection::Connection, shared::Shared};
+use super::Incoming;
 use crate::{config::AmqpConfig, env::Env, service::ServiceSlot, telemetry::Metrics};
 
 /// Serves the AMQP connections of one node. Clones share everything.

@@ -1,4 +1,4 @@
-//! The gRPC services `Queues`, `Topics`, `Declarations`, `Cluster`, `Access` and `Enrollment`.
+//! The gRPC services `Queues`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access` and `Enrollment`.
 
 use futures::stream::BoxStream;
 use skein_proto::{
@@ -6,7 +6,8 @@ use skein_proto::{
     ids::NodeId,
     node::{
         self, access_server::Access, cluster_server::Cluster, declarations_server::Declarations,
-        enrollment_server::Enrollment, queues_server::Queues, topics_server::Topics,
+        enrollment_server::Enrollment, kafka_groups_server::KafkaGroups, queues_server::Queues,
+        topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -28,6 +29,9 @@ pub struct ClusterService(pub ServiceSlot);
 
 /// Declared queues, topics and bindings, and policies.
 pub(super) struct DeclarationsService(pub ServiceSlot);
+
+/// The consumer groups of Kafka clients.
+pub(super) struct KafkaGroupsService(pub ServiceSlot);
 
 /// Users and namespaces.
 pub(super) struct AccessService(pub ServiceSlot);
@@ -88,6 +92,14 @@ unary_calls! {
         set_policy(SetPolicyRequest) -> SetPolicyResponse;
         delete_policy(DeletePolicyRequest) -> DeletePolicyResponse;
         list_policies(ListPoliciesRequest) -> ListPoliciesResponse;
+    }
+}
+
+unary_calls! {
+    KafkaGroups for KafkaGroupsService {
+        list_kafka_groups(ListKafkaGroupsRequest) -> ListKafkaGroupsResponse;
+        get_kafka_group(GetKafkaGroupRequest) -> GetKafkaGroupResponse;
+        delete_kafka_group(DeleteKafkaGroupRequest) -> DeleteKafkaGroupResponse;
     }
 }
 

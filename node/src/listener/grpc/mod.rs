@@ -13,7 +13,7 @@ use skein_proto::{
     node::{
         Reason, access_server::AccessServer, broker_server::BrokerServer, cluster_server::ClusterServer,
         declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
-        queues_server::QueuesServer, topics_server::TopicsServer,
+        kafka_groups_server::KafkaGroupsServer, queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -23,7 +23,7 @@ use tonic::{
 };
 
 use self::{
-    admin::{AccessService, DeclarationsService, EnrollmentService},
+    admin::{AccessService, DeclarationsService, EnrollmentService, KafkaGroupsService},
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
 };
@@ -55,6 +55,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(QueuesServer::new(QueuesService(slot.clone()))))
         .add_service(checked!(TopicsServer::new(TopicsService(slot.clone()))))
         .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
+        .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))

@@ -10,7 +10,7 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX};
 
-use super::{AMQP_PORT, GRPC_PORT, InitOptions};
+use super::{AMQP_PORT, GRPC_PORT, InitOptions, KAFKA_PORT};
 use crate::{config::NodeConfig, pki::Host, program::credentials::sections};
 
 /// Stands for each node's id.
@@ -40,6 +40,9 @@ pub(super) struct PlannedNode {
     /// Where AMQP clients reach it, and the port of that.
     pub amqp: Option<String>,
     pub amqp_port: Option<u16>,
+    /// The same for Kafka clients.
+    pub kafka: Option<String>,
+    pub kafka_port: Option<u16>,
     /// The ports for clients, HTTP and peers.
     ports: [u16; 3],
     /// The text of its file.
@@ -58,9 +61,9 @@ impl Plan {
             bail!("--hosts mixes loopback with other hosts, whose nodes could not reach it");
         }
         let mut taken = BTreeSet::new();
-        let ports = nodes
-            .iter()
-            .flat_map(|node| node.ports.into_iter().chain(node.amqp_port).map(move |port| (node, port)));
+        let ports = nodes.iter().flat_map(|node| {
+            node.ports.into_iter().chain(node.amqp_port).chain(node.kafka_port).map(move |port| (node, port))
+        });
         for (node, port) in ports {
             let is_free = taken.insert((machine(&node.host), port));
             ensure!(
@@ -93,8 +96,10 @@ impl Plan {
         let data_dir = toml::Value::String(self.data_dir(options, node, out)?);
         let ip = options.listen.unwrap_or_else(|| listen_ip(&node.host, options.shared));
         let [grpc, http, peer] = node.ports.map(|port| SocketAddr::new(ip, port));
-        let amqp = node.amqp_port.map(|port| format!("amqp = \"{}\"\n", SocketAddr::new(ip, port)));
-        let amqp = amqp.unwrap_or_default();
+        let listens =
+            |(key, port): (&str, Option<u16>)| Some(format!("{key} = \"{}\"\n", SocketAddr::new(ip, port?)));
+        let others: String =
+            [("amqp", node.amqp_port), ("kafka", node.kafka_port)].into_iter().filter_map(listens).collect();
         let members: String = self.nodes.iter().map(PlannedNode::member).collect();
         let advertise = advertise(options).unwrap_or_default();
         let text = format!(
@@ -106,7 +111,7 @@ impl Plan {
 grpc = "{grpc}"
 http = "{http}"
 peer = "{peer}"
-{amqp}
+{others}
 [cluster]
 members = [
 {members}]
@@ -154,9 +159,13 @@ impl PlannedNode {
         };
         let clients = format!("{client_host}:{}", client_port.unwrap_or(ports[0]));
         // Whoever moves the other ports may run several clusters on one machine.
-        let usual = if options.port.get() == GRPC_PORT { AMQP_PORT } else { 0 };
-        let amqp_port = NonZero::new(options.amqp_port.unwrap_or(usual)).filter(|_| !options.existing);
-        let amqp_port = amqp_port.map(port).transpose()?;
+        let optional = |given: Option<u16>, usual| {
+            let first = given.unwrap_or(if options.port.get() == GRPC_PORT { usual } else { 0 });
+            NonZero::new(first).filter(|_| !options.existing).map(port).transpose()
+        };
+        let (amqp_port, kafka_port) =
+            (optional(options.amqp_port, AMQP_PORT)?, optional(options.kafka_port, KAFKA_PORT)?);
+        let kafka = kafka_port.map(|port| format!("{client_host}:{port}"));
         // A port in --clients is translated on the way, and nothing says what becomes of this one.
         let amqp_host = if client_port.is_some() { &host } else { &client_host };
         let amqp = amqp_port.map(|port| format!("{amqp_host}:{port}"));
@@ -172,6 +181,8 @@ impl PlannedNode {
             clients,
             amqp,
             amqp_port,
+            kafka,
+            kafka_port,
             ports,
             config: String::new(),
         })
@@ -297,6 +308,11 @@ mod tests {
         assert_eq!(listen("--hosts a,b,c --port 9000 --amqp-port 5671").unwrap(), "0.0.0.0:5671");
         assert_eq!((listen("--port 9000"), listen("--amqp-port 0")), (None, None));
         assert_eq!(plan("--hosts a,b,c --clients x,y,z").unwrap().nodes[1].amqp.as_deref(), Some("y:5672"));
+        let kafka = |flags| config(&plan(flags).unwrap(), 2, 3).kafka.listen.map(|it| it.port());
+        assert_eq!(
+            [kafka("--hosts a,b,c"), kafka("--port 9000"), kafka("--kafka-port 0")],
+            [Some(9092), None, None]
+        );
         assert!(plan("--amqp-port 7103").unwrap_err().contains("port 7103 of 127.0.0.1 is used twice"));
     }
 

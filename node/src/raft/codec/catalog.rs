@@ -59,6 +59,9 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
             WireCommand::CatalogUnbind(bind_to_wire(topic, queue, filter))
         }
         CatalogCommand::Topology(command) => topology::command_to_wire(command),
+        CatalogCommand::AllocateProducerIds { count } => {
+            WireCommand::CatalogAllocateProducerIds(wire::CatalogAllocateProducerIds { count: *count })
+        }
         CatalogCommand::Node(command) => nodes::command_to_wire(command),
         CatalogCommand::Access(command) => WireCommand::CatalogAccess(access::command_to_wire(command)),
     }
@@ -123,6 +126,9 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
         }
         WireCommand::CatalogDeclareQueue(command) => {
             CatalogCommand::Topology(topology::declare_queue_from_wire(command.clone())?)
+        }
+        WireCommand::CatalogAllocateProducerIds(command) => {
+            CatalogCommand::AllocateProducerIds { count: command.count }
         }
         command => return Ok(nodes::command_from_wire(command)?.map(CatalogCommand::Node)),
     }))

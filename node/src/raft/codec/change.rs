@@ -1,4 +1,4 @@
-//! Encodes and decodes the changes of a queue that the fourth feature level has added, and the record that they fill.
+//! Encodes and decodes the changes of a queue from the fourth feature level on, and the record that they fill.
 
 use skein_proto::{
     ids::{GroupId, Offset, QueueId, Sequence},
@@ -12,7 +12,9 @@ use crate::broker::{Command, ConsumerSummary, QueueChange, ReadyRecord};
 /// If the change is a publish, which is not complete without its batch.
 pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::ChangeQueue {
     let change = match change {
-        QueueChange::Publish(_) => panic!("a publish was to be proposed without its batch"),
+        QueueChange::Publish(_) | QueueChange::PublishRecords(_) => {
+            panic!("a publish was to be proposed without its batch")
+        }
         QueueChange::Summarize { group, summary } => Change::Summarize(summary_to_wire((*group, *summary))),
         QueueChange::Overflow { group, ranges, seek_count } => Change::Overflow(wire::OverflowMessages {
             group_id: group.get(),
@@ -30,6 +32,11 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
         QueueChange::Retire { if_ends_at } => {
             Change::Retire(wire::RetireAtEnd { next_offset: if_ends_at.map(Offset::get) })
         }
+        QueueChange::TrimBefore { offset } => Change::TrimBeforeOffset(offset.get()),
+        QueueChange::Compact { dead, cleaned_below } => Change::Compact(wire::Compact {
+            dead: dead.iter().copied().map(range_to_wire).collect(),
+            cleaned_below: cleaned_below.get(),
+        }),
     };
     wire::ChangeQueue { queue_id: queue.get(), change: Some(change) }
 }
@@ -52,6 +59,11 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
             postponed: routed.postponed_sequences.into_iter().map(Sequence::new).collect(),
         },
         Change::Retire(retire) => QueueChange::Retire { if_ends_at: retire.next_offset.map(Offset::new) },
+        Change::TrimBeforeOffset(offset) => QueueChange::TrimBefore { offset: Offset::new(offset) },
+        Change::Compact(compact) => QueueChange::Compact {
+            dead: compact.dead.into_iter().map(range_from_wire).collect(),
+            cleaned_below: Offset::new(compact.cleaned_below),
+        },
     };
     Ok(Command::Change { queue: QueueId::new(command.queue_id), change })
 }

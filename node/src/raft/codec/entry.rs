@@ -11,12 +11,15 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, catalog, change, level, range_from_wire, range_to_wire, required_range,
+    DecodeError, catalog, change, kafka, level, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
 };
-use crate::broker::{
-    BatchRun, BlockSpan, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta, Position,
-    PublishPart, QueueChange, Return, Routed, Unpark,
+use crate::{
+    broker::{
+        BatchRun, BlockSpan, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
+        Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed, Unpark,
+    },
+    offsets::OffsetRange,
 };
 
 /// The tags of `EntryBody`'s fields. An entry is written field by field, since its commands are encoded one by one.
@@ -97,22 +100,41 @@ impl Proposed {
     ) -> Self {
         let producer = producer
             .map(|(id, sequence)| wire::ProducerBatch { producer_id: id.get(), sequence: sequence.get() });
-        let messages = messages.iter().map(|message| {
-            let (id_hash_high, id_hash_low) = message.id.map_or((0, 0), IdHash::halves);
-            let MessageMeta { place, length, properties, delay_ms, .. } = *message;
-            let properties = properties_to_wire(properties);
-            wire::EachMessage { place, length, properties, delay_ms, id_hash_high, id_hash_low }
-        });
         let routed = routed.map(|routed| wire::Routed { follows: routed.follows.map_or(0, Sequence::get) });
         Self::of(WireCommand::PublishEach(wire::PublishEach {
             queue_id: queue.get(),
             producer,
             batch,
-            messages: messages.collect(),
+            messages: messages.iter().map(message_to_wire).collect(),
             routed,
             partitions,
             partial: false,
             body_lengths: Vec::new(),
+        }))
+    }
+
+    /// Makes a command that publishes `count` records of a Kafka producer. Without `messages`, `batch` is a record
+    /// batch and becomes one block. Otherwise it holds exactly `messages`, one for each record.
+    ///
+    /// # Panics
+    /// If there are messages for only some of the records.
+    #[must_use]
+    pub fn publish_records(
+        queue: QueueId,
+        producer: Option<RecordProducer>,
+        count: u32,
+        max_timestamp_ms: i64,
+        batch: Bytes,
+        messages: &[MessageMeta],
+    ) -> Self {
+        assert!(messages.is_empty() || messages.len() == count as usize, "a record has no message");
+        Self::of(WireCommand::PublishRecords(wire::PublishRecords {
+            queue_id: queue.get(),
+            producer: producer.map(kafka::producer_to_wire),
+            count,
+            max_timestamp_ms,
+            batch,
+            messages: messages.iter().map(message_to_wire).collect(),
         }))
     }
 
@@ -202,14 +224,7 @@ impl Proposed {
                 WireCommand::DeleteGroup(wire::DeleteGroup { queue_id: queue.get(), group_id: group.get() })
             }
             Command::Settle { queue, group, acks, returns, expired, seek_count } => {
-                WireCommand::Settle(wire::Settle {
-                    queue_id: queue.get(),
-                    group_id: group.get(),
-                    acks: acks.iter().copied().map(range_to_wire).collect(),
-                    returns: returns.iter().copied().map(return_to_wire).collect(),
-                    expired: expired.iter().copied().map(range_to_wire).collect(),
-                    seek_count: *seek_count,
-                })
+                WireCommand::Settle(settle_to_wire(*queue, *group, acks, returns, expired, *seek_count))
             }
             Command::DeadLettersMoved { queue, group, up_to } => {
                 let (queue_id, group_id, up_to_sequence) = (queue.get(), group.get(), up_to.get());
@@ -221,6 +236,9 @@ impl Proposed {
             Command::Unpark { queue, unpark } => WireCommand::Unpark(unpark_to_wire(*queue, *unpark)),
             Command::Change { queue, change } => {
                 WireCommand::ChangeQueue(change::command_to_wire(*queue, change))
+            }
+            Command::Coordinate { term, change } => {
+                WireCommand::Coordinate(kafka::command_to_wire(*term, change))
             }
         })
     }
@@ -363,13 +381,16 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
         }
         WireCommand::Unpark(command) => unpark_from_wire(command)?,
         WireCommand::ChangeQueue(command) => change::command_from_wire(command)?,
+        WireCommand::PublishRecords(command) => records_from_wire(&command, payload)?,
+        WireCommand::Coordinate(command) => kafka::command_from_wire(command)?,
         _ => return Err(DecodeError::MixedCommands),
     })
 }
 
 fn each_from_wire(command: wire::PublishEach, payload: &Bytes) -> Result<Command, DecodeError> {
     let (queue, producer) = (QueueId::new(command.queue_id), command.producer.map(producer_from_wire));
-    let (block, messages) = (span_in(payload, &command.batch)?, messages_from_wire(&command)?);
+    let block = span_in(payload, &command.batch)?;
+    let messages = messages_from_wire(&command.messages, &command.batch)?;
     let wire::PublishEach { routed, partitions, partial, body_lengths, .. } = command;
     let routed =
         routed.map(|routed| Routed { follows: (routed.follows != 0).then(|| Sequence::new(routed.follows)) });
@@ -381,6 +402,37 @@ fn each_from_wire(command: wire::PublishEach, payload: &Bytes) -> Result<Command
     }
     let publish = FittedPublish { producer, block, messages, routed, partitions, partial, body_lengths };
     Ok(Command::Change { queue, change: QueueChange::Publish(publish) })
+}
+
+fn records_from_wire(command: &wire::PublishRecords, payload: &Bytes) -> Result<Command, DecodeError> {
+    let wire::PublishRecords { queue_id, producer, count, max_timestamp_ms, ref batch, ref messages } =
+        *command;
+    let messages = match messages.len() {
+        0 => Vec::new(),
+        each if each == count as usize => messages_from_wire(messages, batch)?,
+        _ => return Err(DecodeError::BatchRuns),
+    };
+    let (producer, block) = (producer.map(kafka::producer_from_wire).transpose()?, span_in(payload, batch)?);
+    let records = RecordsPublish { producer, count, max_timestamp_ms, block, messages };
+    Ok(Command::Change { queue: QueueId::new(queue_id), change: QueueChange::PublishRecords(records) })
+}
+
+fn settle_to_wire(
+    queue: QueueId,
+    group: GroupId,
+    acks: &[OffsetRange],
+    returns: &[Return],
+    expired: &[OffsetRange],
+    seek_count: u32,
+) -> wire::Settle {
+    wire::Settle {
+        queue_id: queue.get(),
+        group_id: group.get(),
+        acks: acks.iter().copied().map(range_to_wire).collect(),
+        returns: returns.iter().copied().map(return_to_wire).collect(),
+        expired: expired.iter().copied().map(range_to_wire).collect(),
+        seek_count,
+    }
 }
 
 fn settle_from_wire(command: wire::Settle) -> Result<Command, DecodeError> {
@@ -498,9 +550,16 @@ fn runs_from_wire(publish: &wire::Publish) -> Result<Vec<BatchRun>, DecodeError>
     if runs.is_empty() || is_whole { Ok(runs) } else { Err(DecodeError::BatchRuns) }
 }
 
+fn message_to_wire(message: &MessageMeta) -> wire::EachMessage {
+    let (id_hash_high, id_hash_low) = message.id.map_or((0, 0), IdHash::halves);
+    let MessageMeta { place, length, properties, delay_ms, .. } = *message;
+    let properties = properties_to_wire(properties);
+    wire::EachMessage { place, length, properties, delay_ms, id_hash_high, id_hash_low }
+}
+
 /// Decodes the messages of a batch. Their places must rise, and together they must make up the whole batch.
-fn messages_from_wire(publish: &wire::PublishEach) -> Result<Vec<MessageMeta>, DecodeError> {
-    let messages = publish.messages.iter().map(|message| {
+fn messages_from_wire(messages: &[wire::EachMessage], batch: &[u8]) -> Result<Vec<MessageMeta>, DecodeError> {
+    let messages = messages.iter().map(|message| {
         let wire::EachMessage { place, length, properties, delay_ms, id_hash_high, id_hash_low } = *message;
         let properties = properties_from_wire(properties)?;
         let has_id = (id_hash_high, id_hash_low) != (0, 0);
@@ -510,7 +569,7 @@ fn messages_from_wire(publish: &wire::PublishEach) -> Result<Vec<MessageMeta>, D
     let messages = messages.collect::<Result<Vec<_>, DecodeError>>()?;
     let length: u64 = messages.iter().map(|message| u64::from(message.length)).sum();
     let rises = messages.is_sorted_by(|before, after| before.place < after.place);
-    if rises && length == publish.batch.len() as u64 { Ok(messages) } else { Err(DecodeError::BatchRuns) }
+    if rises && length == batch.len() as u64 { Ok(messages) } else { Err(DecodeError::BatchRuns) }
 }
 
 fn return_to_wire(back: Return) -> wire::Return {

@@ -7,7 +7,10 @@ use skein_proto::{
     features::FeatureLevel,
     limits::PARTITIONS_MAX,
     names, partitions,
-    storage::{CatalogAccess, Settings, catalog_access::Command as AccessCommand, command::Command},
+    storage::{
+        CatalogAccess, ChangeQueue, Settings, catalog_access::Command as AccessCommand, change_queue::Change,
+        command::Command,
+    },
 };
 
 /// Returns the lowest level at which every replica applies this command in the same way.
@@ -16,6 +19,13 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
         Command::Unpark(_) => FeatureLevel::SECOND,
+        Command::PublishRecords(_)
+        | Command::Coordinate(_)
+        | Command::CatalogAllocateProducerIds(_)
+        | Command::ChangeQueue(ChangeQueue {
+            change: Some(Change::TrimBeforeOffset(_) | Change::Compact(_)),
+            ..
+        }) => FeatureLevel::FIFTH,
         Command::ChangeQueue(_) => FeatureLevel::FOURTH,
         Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::FOURTH,
         Command::CatalogAccess(access) => needed_by_access(access),
@@ -23,7 +33,11 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
             let settings = create.queue.as_ref().and_then(|queue| queue.settings.as_ref());
             needed_by_settings(settings).max(FeatureLevel::THIRD)
         }
-        Command::CatalogTopology(_) | Command::CatalogDeclareQueue(_) => FeatureLevel::FOURTH,
+        Command::CatalogDeclareQueue(declare) => {
+            let settings = declare.queue.as_ref().and_then(|queue| queue.settings.as_ref());
+            needed_by_settings(settings).max(FeatureLevel::FOURTH)
+        }
+        Command::CatalogTopology(_) => FeatureLevel::FOURTH,
         // The name is that of one partition, if the queue has any.
         Command::OpenQueue(open) => {
             needed_by_names([&open.name]).max(needed_by_settings(open.settings.as_ref()))
@@ -92,6 +106,9 @@ fn needed_by_queue(name: &str, settings: Option<&Settings>) -> FeatureLevel {
 
 fn needed_by_settings(settings: Option<&Settings>) -> FeatureLevel {
     let Some(settings) = settings else { return FeatureLevel::FIRST };
+    if settings.compaction.is_some() || settings.murmur2 || !settings.kafka_config.is_empty() {
+        return FeatureLevel::FIFTH;
+    }
     if settings.dead_letter_route.is_some()
         || settings.priority_max.is_some()
         || settings.limits_spare_leased

@@ -10,14 +10,14 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, access, change, id_from_wire, nodes, range_from_wire, range_to_wire, required_range,
+    DecodeError, access, change, id_from_wire, kafka, nodes, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
     topology,
 };
 use crate::broker::{
     AccessKey, Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord,
-    DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, LogTime,
-    PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
+    DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey,
+    LogTime, PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
     RoutedBatch, ShardRecord, TopologyKey,
 };
 
@@ -43,6 +43,10 @@ mod kind {
     pub(super) const DECLARED_BINDING: u8 = 12;
     pub(super) const POLICY: u8 = 13;
     pub(super) const READY: u8 = 14;
+    pub(super) const KAFKA_QUEUE: u8 = 15;
+    pub(super) const COORDINATOR: u8 = 16;
+    pub(super) const COORDINATED_GROUP: u8 = 17;
+    pub(super) const PRODUCER_IDS: u8 = 18;
 }
 
 /// The byte after the queue id in the keys of a queue: which part it is.
@@ -118,8 +122,22 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.push(kind);
             bytes.extend(id.to_be_bytes());
         }
+        RecordKey::Kafka(key) => encode_kafka_key(key, &mut bytes),
     }
     bytes
+}
+
+fn encode_kafka_key(key: KafkaKey, bytes: &mut Vec<u8>) {
+    let (kind, ids) = match key {
+        KafkaKey::Queue { queue, producer } => (kind::KAFKA_QUEUE, [Some(queue.get()), producer]),
+        KafkaKey::Coordinator => (kind::COORDINATOR, [None; 2]),
+        KafkaKey::Group { number, queue } => {
+            (kind::COORDINATED_GROUP, [Some(number), queue.map(QueueId::get)])
+        }
+        KafkaKey::ProducerIds => (kind::PRODUCER_IDS, [None; 2]),
+    };
+    bytes.push(kind);
+    bytes.extend(ids.into_iter().flatten().flat_map(u64::to_be_bytes));
 }
 
 /// Returns the prefix of the keys of all parts of a queue.
@@ -153,6 +171,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
         }),
         Record::Access(record) => [vec![VERSION], access::encode_record(record)].concat(),
         Record::Topology(record) => [vec![VERSION], topology::encode_record(record)].concat(),
+        Record::Kafka(record) => [vec![VERSION], kafka::encode_record(record)].concat(),
         Record::CatalogTopic(record) => encode_value(&topic_to_wire(record)),
         Record::CatalogNode(record) => encode_value(&nodes::record_to_wire(record)),
         Record::CatalogQueue(record) => encode_value(&wire::CatalogQueueRecord {
@@ -211,6 +230,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
         }
         RecordKey::Access(key) => Record::Access(access::decode_record(key, value)?),
         RecordKey::Topology(key) => Record::Topology(topology::decode_record(key, value)?),
+        RecordKey::Kafka(key) => Record::Kafka(kafka::decode_record(key, value)?),
         RecordKey::CatalogTopic { .. } => Record::CatalogTopic(topic_from_wire(Message::decode(value)?)),
         RecordKey::CatalogNode { .. } => {
             Record::CatalogNode(nodes::record_from_wire(Message::decode(value)?)?)
@@ -250,6 +270,19 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::DECLARED_BINDING => Ok(RecordKey::Topology(TopologyKey::Binding(id()?))),
         kind::POLICY => Ok(RecordKey::Topology(TopologyKey::Policy(id()?))),
         kind::READY => Ok(RecordKey::Ready { queue: QueueId::new(id()?) }),
+        kind::COORDINATOR if rest.is_empty() => Ok(RecordKey::Kafka(KafkaKey::Coordinator)),
+        kind::PRODUCER_IDS if rest.is_empty() => Ok(RecordKey::Kafka(KafkaKey::ProducerIds)),
+        kind::KAFKA_QUEUE | kind::COORDINATED_GROUP => {
+            let (id, part) = match rest.as_chunks::<8>() {
+                (&[id], []) => (u64::from_be_bytes(id), None),
+                (&[id, part], []) => (u64::from_be_bytes(id), Some(u64::from_be_bytes(part))),
+                _ => return Err(length()),
+            };
+            Ok(RecordKey::Kafka(match kind {
+                kind::KAFKA_QUEUE => KafkaKey::Queue { queue: QueueId::new(id), producer: part },
+                _ => KafkaKey::Group { number: id, queue: part.map(QueueId::new) },
+            }))
+        }
         kind::QUEUE => {
             let (&queue, rest) = rest.split_first_chunk().ok_or_else(length)?;
             let (&part, rest) = rest.split_first().ok_or_else(length)?;
@@ -270,7 +303,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
             };
             Ok(RecordKey::Queue { queue: QueueId::new(u64::from_be_bytes(queue)), part })
         }
-        kind::SHARD | kind::CATALOG | kind::ACCESS => Err(length()),
+        kind::SHARD | kind::CATALOG | kind::ACCESS | kind::COORDINATOR | kind::PRODUCER_IDS => Err(length()),
         unknown => Err(DecodeError::Unknown { field: "key kind", value: unknown.into() }),
     }
 }

@@ -8,7 +8,8 @@ use skein_proto::{
 
 use super::DecodeError;
 use crate::broker::{
-    Backoff, ConnectionId, DeadLetterRoute, Overflow, Properties, QueueDeclaration, Retention, Settings,
+    Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, Properties, QueueDeclaration, Retention,
+    Settings,
 };
 
 pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
@@ -53,6 +54,11 @@ pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
         has_no_messages: settings.limits_spare_leased && settings.max_messages == Some(0),
         has_no_bytes: settings.limits_spare_leased && settings.max_bytes == Some(0),
         declaration: settings.declaration.as_ref().map(declaration_to_wire),
+        compaction: settings
+            .compaction
+            .map(|Compaction { tombstone_ms, min_lag_ms }| wire::Compaction { tombstone_ms, min_lag_ms }),
+        murmur2: settings.murmur2,
+        kafka_config: settings.kafka_config.clone(),
     }
 }
 
@@ -141,6 +147,11 @@ pub(super) fn settings_from_wire(settings: Option<wire::Settings>) -> Result<Set
             .transpose()?,
         limits_spare_leased: wire.limits_spare_leased,
         declaration: wire.declaration.as_ref().map(declaration_from_wire),
+        compaction: wire
+            .compaction
+            .map(|wire::Compaction { tombstone_ms, min_lag_ms }| Compaction { tombstone_ms, min_lag_ms }),
+        murmur2: wire.murmur2,
+        kafka_config: wire.kafka_config,
         dead_letter_queue: (!wire.dead_letter_queue.is_empty()).then_some(wire.dead_letter_queue),
     })
 }

@@ -3,6 +3,7 @@
 mod access;
 mod catalog;
 mod change;
+mod kafka;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};

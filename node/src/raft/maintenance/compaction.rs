@@ -366,6 +366,35 @@ mod tests {
         assert_eq!(node.log.read_kept(SHARD, 2, 0).unwrap(), [stored()]);
     }
 
+    /// What compaction by key leaves of a segment.
+    #[tokio::test]
+    async fn many_tiny_parts_take_no_more_space_than_is_counted_for_them() {
+        const PART_BYTES: u32 = 20;
+        let (node, shard) = (Alone::start(None).await, ShardId::new(99));
+        fill_segment(&node.log, shard);
+        let segment = node.log.survey().remove(0);
+        let share = segment.shards.iter().find(|share| share.shard == shard).unwrap();
+        let live = |entries: std::ops::Range<u64>| -> Vec<Part> {
+            let positions = || (100..BATCH_BYTES as u32 - PART_BYTES).step_by(10 * PART_BYTES as usize);
+            let parts_of =
+                |index| positions().map(move |position| Part { index, position, length: PART_BYTES });
+            entries.flat_map(parts_of).collect()
+        };
+        let parts = live(share.entries[0].clone());
+        let counted = parts.len() as u64 * (u64::from(PART_BYTES) + PART_OVERHEAD_BYTES);
+        let purged = SegmentSurvey { has_raft_entries: false, shards: Vec::new(), ..segment };
+        assert_eq!(verdict(&purged, counted, NEEDED_PART), Verdict::Rewrite);
+
+        let before = node.log.stats().bytes_written;
+        let mut asked = |asked: ShardId, entries| if asked == shard { live(entries) } else { Vec::new() };
+        node.log.rewrite(purged.id, &mut asked, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
+        assert!(node.log.stats().bytes_written - before <= counted);
+        assert_eq!(node.log.retire(&[purged.id]).unwrap(), [purged.id]);
+        for part in parts.into_iter().step_by(97) {
+            assert_eq!(node.log.read_part(shard, part).unwrap().len(), PART_BYTES as usize);
+        }
+    }
+
     #[tokio::test]
     async fn on_a_low_disk_dead_segments_go_first_and_then_the_emptiest() {
         let node = Alone::start(None).await;

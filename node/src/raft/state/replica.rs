@@ -4,7 +4,7 @@ use std::{
     collections::{BTreeMap, VecDeque},
     ops::Range,
     sync::{
-        Mutex, MutexGuard,
+        Arc, Mutex, MutexGuard,
         atomic::{AtomicBool, AtomicU32, Ordering},
     },
 };
@@ -13,8 +13,9 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
 };
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 
+use super::appends::{AppendWaiters, AppendWatch};
 use crate::{
     broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard},
     log::{Entry, EntryId},
@@ -30,7 +31,6 @@ const DIGESTS_MAX: usize = 8;
 
 /// The replicated state of a shard.
 #[derive(Debug)]
-#[expect(clippy::large_enum_variant, reason = "there is one for each replica")]
 pub(crate) enum Machine {
     /// Shard 0.
     Catalog(Catalog),
@@ -72,6 +72,7 @@ pub struct Replica {
     shard: ShardId,
     state: Mutex<State>,
     applied_index: watch::Sender<u64>,
+    appends: AppendWaiters,
     /// Changes under the state's lock. Read without the lock, because every append reads it.
     is_hollow: AtomicBool,
     /// The same goes for the catalog's feature level, which every proposal reads.
@@ -184,6 +185,7 @@ impl Replica {
             shard,
             state: Mutex::new(state),
             applied_index,
+            appends: AppendWaiters::default(),
             is_hollow,
             feature_level,
             is_wrong: watch::Sender::new(false),
@@ -315,6 +317,15 @@ impl Replica {
         self.applied_index.subscribe()
     }
 
+    /// Notifies `woken` whenever one of these queues has grown, and now and then for another, while the watch lives.
+    pub(crate) fn watch_appends(
+        &self,
+        queues: impl Iterator<Item = QueueId>,
+        woken: &Arc<Notify>,
+    ) -> AppendWatch<'_> {
+        self.appends.watch(queues, woken)
+    }
+
     /// Waits until the entry at `index` is applied.
     pub async fn wait_applied(&self, index: u64) {
         // Cannot fail: the sender lives as long as `self`.
@@ -418,6 +429,9 @@ impl Replica {
         }
         state.bytes_since_checkpoint += entry.payload.len() as u64;
         self.advance(state, EntryId { term: entry.term, index });
+        if let (Commands::Shard(commands), Outcomes::Shard(outcomes)) = (&decoded.commands, &outcomes) {
+            self.appends.wake(commands, outcomes);
+        }
         Ok(outcomes)
     }
 

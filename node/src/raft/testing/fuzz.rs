@@ -9,7 +9,9 @@ use bytes::Bytes;
 use skein_proto::ids::{Offset, ShardId};
 
 use crate::{
-    broker::{Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, Shard},
+    broker::{
+        Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, RecordsPublish, Shard,
+    },
     log::{self, Entry},
     raft::{
         adapter::state_machine::snapshot_meta,
@@ -86,6 +88,12 @@ fn propose(command: &Command, payload: &Bytes) -> Proposed {
             Proposed::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
                 .fitted(*partial, body_lengths.clone())
         }
+        Command::Change { queue, change: QueueChange::PublishRecords(records) } => {
+            let RecordsPublish { producer, count, max_timestamp_ms, block, messages } = records;
+            let start = block.position as usize;
+            let batch = payload.slice(start..start + block.length as usize);
+            Proposed::publish_records(*queue, *producer, *count, *max_timestamp_ms, batch, messages)
+        }
         _ => Proposed::shard(command),
     }
 }
@@ -100,6 +108,9 @@ fn without_places(mut entry: DecodedEntry) -> DecodedEntry {
             }
             if let Command::Change { change: QueueChange::Publish(publish), .. } = command {
                 publish.block.position = 0;
+            }
+            if let Command::Change { change: QueueChange::PublishRecords(records), .. } = command {
+                records.block.position = 0;
             }
             if let Command::PublishTogether { parts, .. } = command {
                 parts.iter_mut().for_each(|part| part.block.position = 0);

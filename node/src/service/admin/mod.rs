@@ -12,9 +12,9 @@ mod local_view;
 mod nodes;
 pub(super) mod policies;
 mod queues;
-mod retry;
+pub(super) mod retry;
 mod security;
-mod settings;
+pub(super) mod settings;
 mod topics;
 
 pub(super) use self::{

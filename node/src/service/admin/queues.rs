@@ -19,7 +19,7 @@ use crate::{
     broker::{CatalogCommand, CatalogOutcome, Command, Outcome, Settings},
     service::{
         Error, ErrorKind, NodeHandles, Origin, Principal, RequestContext,
-        connections::require_fourth_level,
+        connections::require_level,
         errors,
         partition::{self, Expansion},
         resolver::{self, Destination, QueueRef, Resolver},
@@ -73,8 +73,8 @@ impl QueueAdmin {
         request: CreateQueueRequest,
     ) -> Result<CreateQueueResponse, Error> {
         // An older leader would ignore these settings, and create the queue without them.
-        if let Some(setting) = request.settings.as_ref().and_then(settings::first_of_fourth_level) {
-            context.until_deadline(require_fourth_level(&self.handles, setting)).await?;
+        if let Some((setting, level)) = request.settings.as_ref().and_then(settings::newest_given) {
+            context.until_deadline(require_level(&self.handles, level, setting)).await?;
         }
         self.router.on_catalog(context, request, |request| self.create_queue(context, request)).await
     }
@@ -85,6 +85,11 @@ impl QueueAdmin {
         context: &RequestContext,
         request: UpdateQueueRequest,
     ) -> Result<UpdateQueueResponse, Error> {
+        let given = request.settings.as_ref();
+        let newest = given.and_then(|given| settings::updated_of_fifth_level(given, &request.update_fields));
+        if let Some(setting) = newest {
+            context.until_deadline(require_level(&self.handles, FeatureLevel::FIFTH, setting)).await?;
+        }
         self.router.on_catalog(context, request, |request| self.update_queue(context, request)).await
     }
 
@@ -151,11 +156,15 @@ impl QueueAdmin {
         let given = request.settings.unwrap_or_default();
         let names_parking = given.park_ms != 0 || given.drop_exhausted;
         let mut settings = settings::check(&request.name, given)?;
-        if let Some(existing) = known_parts(&self.resolver, &request.name).first().filter(|_| !names_parking)
-        {
-            // Clients that know nothing of parking declare their queues at each start, whatever an operator has set.
-            settings.park_ms = existing.settings.park_ms;
-            settings.drop_exhausted = existing.settings.drop_exhausted;
+        if let Some(existing) = known_parts(&self.resolver, &request.name).first() {
+            // Clients that know nothing of these declare their queues at each start, whatever an operator has set.
+            if !names_parking {
+                settings.park_ms = existing.settings.park_ms;
+                settings.drop_exhausted = existing.settings.drop_exhausted;
+            }
+            if settings.kafka_config.is_empty() {
+                settings.kafka_config.clone_from(&existing.settings.kafka_config);
+            }
         }
         let colocated_with = request.colocated_with;
         if !colocated_with.is_empty() && settings.partitions > 0 {

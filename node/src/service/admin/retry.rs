@@ -22,7 +22,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Repeats `attempt` while it fails as unavailable, also after an unknown outcome. A call that another node has
 /// forwarded is attempted once: that node retries.
-pub(super) async fn across_leaders<T, F: Future<Output = Result<T, Error>>>(
+pub(in crate::service) async fn across_leaders<T, F: Future<Output = Result<T, Error>>>(
     handles: &NodeHandles,
     context: &RequestContext,
     mut attempt: impl FnMut() -> F,

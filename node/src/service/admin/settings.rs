@@ -1,21 +1,27 @@
 //! Checks and merges the queue settings that clients write, and returns settings to them.
 
+use std::collections::BTreeMap;
+
 use bytes::Bytes;
 use skein_proto::{
+    features::FeatureLevel,
     limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX},
     names,
     node::{
-        DeadLetterRoute as Route, Overflow as OverflowChoice, QueueSettings, Retention as RetentionChoice,
+        Compaction as CompactionTimes, DeadLetterRoute as Route, Overflow as OverflowChoice, Partitioner,
+        QueueSettings, Retention as RetentionChoice,
     },
     partitions,
 };
 
 use crate::{
-    broker::{Backoff, DeadLetterRoute, Overflow, Retention, Settings},
+    broker::{Backoff, Compaction, DeadLetterRoute, Overflow, Retention, Settings},
     service::{
         Error,
         consume::{DURATION_MS_MAX, check_duration},
-        errors, resolver,
+        errors,
+        kafka::check_kafka_config,
+        resolver,
     },
 };
 
@@ -33,6 +39,12 @@ const DEDUP_WINDOW_MS_MAX: u64 = 60 * 60 * 1_000;
 
 /// The largest factor by which a redelivery delay grows.
 const MULTIPLIER_MAX: u32 = 100;
+
+/// The longest time that Kafka's configurations can name.
+const KAFKA_MS_MAX: u64 = i64::MAX.unsigned_abs();
+
+/// In `update_fields`, this and a name stand for one entry of `kafka_config`.
+const KAFKA_CONFIG_ENTRY: &str = "kafka_config.";
 
 /// Calls a macro with each setting's field, so that none is forgotten.
 macro_rules! with_each_setting {
@@ -60,13 +72,16 @@ macro_rules! with_each_setting {
             drop_exhausted,
             dead_letter_route,
             priority_max,
-            limits_spare_leased
+            limits_spare_leased,
+            compaction,
+            partitioner,
+            kafka_config
         )
     };
 }
 
 /// Checks the settings of a queue, and fills in the defaults of those that are not given.
-pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
+pub(in crate::service) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
     let default = Settings::default();
     let retention = retention(&given)?;
     let settings = Settings {
@@ -74,7 +89,7 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error
         lease_ms: check_lease(given.lease_ms, default.lease_ms)?,
         redelivery: check_redelivery(&given, default.redelivery)?,
         retention,
-        max_age_ms: check_span("max_age_ms", given.max_age_ms)?,
+        max_age_ms: check_max_age(&given)?,
         max_messages: some(given.max_messages),
         max_bytes: some(given.max_bytes),
         overflow: overflow(&given, retention)?,
@@ -90,6 +105,9 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error
         dead_letter_route: check_dead_letter_route(&given)?,
         priority_max: given.priority_max.map(check_priority_max).transpose()?,
         limits_spare_leased: given.limits_spare_leased,
+        compaction: check_compaction(&given, retention)?,
+        murmur2: is_murmur2(&given)?,
+        kafka_config: kafka_config(&given)?,
         dead_letter_queue: check_dead_letter_queue(queue, given.dead_letter_queue)?,
         declaration: None,
     };
@@ -109,24 +127,38 @@ pub(super) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error
     Ok(settings)
 }
 
-/// Names a setting that needs feature level 4, if one is given.
-pub(super) fn first_of_fourth_level(given: &QueueSettings) -> Option<&'static str> {
+/// Names the given setting that needs the highest feature level, if one needs level 4 or more.
+pub(super) fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
     let settings = [
-        ("dead_letter_route", given.dead_letter_route.is_some()),
-        ("priority_max", given.priority_max.is_some()),
-        ("limits_spare_leased", given.limits_spare_leased),
+        ("compaction", FeatureLevel::FIFTH, given.compaction.is_some()),
+        ("partitioner", FeatureLevel::FIFTH, given.partitioner != 0),
+        ("kafka_config", FeatureLevel::FIFTH, !given.kafka_config.is_empty()),
+        ("dead_letter_route", FeatureLevel::FOURTH, given.dead_letter_route.is_some()),
+        ("priority_max", FeatureLevel::FOURTH, given.priority_max.is_some()),
+        ("limits_spare_leased", FeatureLevel::FOURTH, given.limits_spare_leased),
     ];
-    settings.into_iter().find_map(|(name, is_given)| is_given.then_some(name))
+    settings.into_iter().find_map(|(name, level, is_given)| is_given.then_some((name, level)))
+}
+
+/// Names a setting that needs feature level 5, if an update gives it a value.
+pub(super) fn updated_of_fifth_level(given: &QueueSettings, fields: &[String]) -> Option<&'static str> {
+    let (name, level) = newest_given(&merge(QueueSettings::default(), given, fields).ok()?)?;
+    (level == FeatureLevel::FIFTH).then_some(name)
 }
 
 /// Returns a queue's settings, with the named ones taken over from `given`.
-pub(super) fn update(
+pub(in crate::service) fn update(
     queue: &str,
     current: &Settings,
     given: &QueueSettings,
     fields: &[String],
 ) -> Result<Settings, Error> {
     let mut merged = merge(to_wire(current), given, fields)?;
+    if merged.partitioner != i32::from(partitioner(current)) {
+        let message =
+            "partitioner cannot be changed, since keys would move to other partitions; create another queue";
+        return Err(errors::invalid_setting(message));
+    }
     if current.declaration.is_none() {
         return check(queue, merged);
     }
@@ -170,6 +202,13 @@ fn merge(into: QueueSettings, from: &QueueSettings, fields: &[String]) -> Result
     }
     let mut merged = into;
     for field in fields {
+        if let Some(name) = field.strip_prefix(KAFKA_CONFIG_ENTRY) {
+            match from.kafka_config.get(name) {
+                Some(value) => merged.kafka_config.insert(name.to_owned(), value.clone()),
+                None => merged.kafka_config.remove(name),
+            };
+            continue;
+        }
         macro_rules! take {
             ($($name:ident),*) => {
                 match field.as_str() {
@@ -248,7 +287,61 @@ pub(super) fn to_wire(settings: &Settings) -> QueueSettings {
         }),
         priority_max: settings.priority_max.map(u32::from),
         limits_spare_leased: settings.limits_spare_leased,
+        compaction: settings.compaction.as_ref().map(|compaction| CompactionTimes {
+            tombstone_ms: Some(compaction.tombstone_ms),
+            min_lag_ms: compaction.min_lag_ms,
+        }),
+        partitioner: partitioner(settings).into(),
+        kafka_config: settings.kafka_config.clone(),
     }
+}
+
+const fn partitioner(settings: &Settings) -> Partitioner {
+    if settings.murmur2 { Partitioner::Murmur2 } else { Partitioner::Unspecified }
+}
+
+fn check_max_age(given: &QueueSettings) -> Result<Option<u64>, Error> {
+    // Kafka has no limit, and Kafka Streams asks for ages of many years.
+    if given.kafka_config.contains_key("retention.ms") && given.max_age_ms <= KAFKA_MS_MAX {
+        return Ok(some(given.max_age_ms));
+    }
+    check_span("max_age_ms", given.max_age_ms)
+}
+
+fn check_compaction(given: &QueueSettings, retention: Retention) -> Result<Option<Compaction>, Error> {
+    let Some(CompactionTimes { tombstone_ms, min_lag_ms }) = given.compaction else { return Ok(None) };
+    let tombstone_ms = tombstone_ms.unwrap_or(limits::TOMBSTONE_MS_DEFAULT);
+    let message = if retention != Retention::Limits {
+        "compaction is only for retention \"limits\", which keeps messages that are acked; set that"
+            .to_owned()
+    } else if given.limits_spare_leased {
+        "compaction and limits_spare_leased do not go together: compaction drops leased messages too; take one of them \
+         away"
+            .to_owned()
+    } else if tombstone_ms.max(min_lag_ms) > KAFKA_MS_MAX {
+        format!("compaction has a time of {} ms; {KAFKA_MS_MAX} is the most", tombstone_ms.max(min_lag_ms))
+    } else {
+        return Ok(Some(Compaction { tombstone_ms, min_lag_ms }));
+    };
+    Err(errors::invalid_setting(message))
+}
+
+fn is_murmur2(given: &QueueSettings) -> Result<bool, Error> {
+    match Partitioner::try_from(given.partitioner) {
+        Ok(Partitioner::Unspecified) => Ok(false),
+        Ok(Partitioner::Murmur2) if given.partitions > 0 => Ok(true),
+        Ok(Partitioner::Murmur2) => Err(errors::invalid_setting(
+            "partitioner is only for a queue with partitions; give it at least 1",
+        )),
+        Err(_) => Err(errors::invalid_setting(
+            "partitioner is neither PARTITIONER_UNSPECIFIED nor PARTITIONER_MURMUR2",
+        )),
+    }
+}
+
+fn kafka_config(given: &QueueSettings) -> Result<BTreeMap<String, String>, Error> {
+    check_kafka_config(&given.kafka_config)
+        .map_err(|why| errors::invalid_setting(format!("kafka_config: {why}")))
 }
 
 fn check_lease(lease_ms: u32, default_ms: u32) -> Result<u32, Error> {
@@ -433,6 +526,39 @@ mod tests {
         error.message().to_owned()
     }
 
+    fn compacted(min_lag_ms: u64) -> QueueSettings {
+        QueueSettings {
+            retention: RetentionChoice::Limits.into(),
+            partitions: 1,
+            partitioner: Partitioner::Murmur2.into(),
+            compaction: Some(CompactionTimes { tombstone_ms: None, min_lag_ms }),
+            ..QueueSettings::default()
+        }
+    }
+
+    fn entries(entries: &[(&str, &str)]) -> BTreeMap<String, String> {
+        entries.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+    }
+
+    #[test]
+    fn entries_of_the_kafka_configuration_change_singly_and_the_partitioner_never() {
+        let kafka_config = entries(&[("flush.ms", "1"), ("segment.ms", "2")]);
+        let current = check("orders", QueueSettings { kafka_config, ..compacted(5) }).unwrap();
+        assert_eq!(current.compaction, Some(Compaction { tombstone_ms: 86_400_000, min_lag_ms: 5 }));
+        assert_eq!(check("orders", to_wire(&current)).as_ref(), Ok(&current));
+
+        let given =
+            QueueSettings { kafka_config: entries(&[("preallocate", "true")]), ..QueueSettings::default() };
+        let fields = ["kafka_config.preallocate".to_owned(), "kafka_config.flush.ms".to_owned()];
+        let updated = update("orders", &current, &given, &fields).unwrap();
+        assert_eq!(updated.kafka_config, entries(&[("preallocate", "true"), ("segment.ms", "2")]));
+        assert_eq!(updated_of_fifth_level(&given, &fields), Some("kafka_config"));
+        assert_eq!(updated_of_fifth_level(&given, &["lease_ms".to_owned()]), None);
+
+        let refused = update("orders", &current, &given, &["partitioner".to_owned()]).unwrap_err();
+        assert!(refused.message().starts_with("partitioner cannot be changed"));
+    }
+
     #[test]
     fn settings_come_back_as_they_were_given() {
         let given = QueueSettings {
@@ -459,6 +585,7 @@ mod tests {
             dead_letter_route: None,
             priority_max: Some(255),
             limits_spare_leased: true,
+            ..QueueSettings::default()
         };
         let settings = check("orders", given.clone()).unwrap();
         assert_eq!(to_wire(&settings), given);
@@ -510,6 +637,12 @@ mod tests {
             ("priority_max", QueueSettings { priority_max: Some(256), ..default() }),
             ("dead_letter_route", QueueSettings { dead_letter_queue: "dead".into(), ..routed(0) }),
             ("dead_letter_route", routed(256)),
+            ("compaction", QueueSettings { retention: 0, ..compacted(0) }),
+            ("compaction", QueueSettings { limits_spare_leased: true, ..compacted(0) }),
+            ("compaction", compacted(u64::MAX)),
+            ("partitioner", QueueSettings { partitions: 0, ..compacted(0) }),
+            ("partitioner", QueueSettings { partitioner: 2, ..compacted(0) }),
+            ("kafka_config", QueueSettings { kafka_config: entries(&[("colour", "red")]), ..default() }),
         ] {
             let message = refusal(given);
             assert!(message.starts_with(field), "{message}");

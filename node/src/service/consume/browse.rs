@@ -195,7 +195,7 @@ impl Reading {
             // The rest of the range may have been consumed, purged or deleted meanwhile.
             let Some(last) = blocks.last() else { break };
             from = last.first.plus(last.slice.take.into());
-            let reservation = self.node.budget.reserve(bytes).await?;
+            let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
             let mut packer = Packer::new();
             let read = self.read_blocks(blocks, &mut packer).await;
             let charge = reservation.hand_over(packer.bytes(), &self.context);
@@ -203,7 +203,7 @@ impl Reading {
                 self.responder.send(Charged { response: BrowseResponse { batches }, charge: charge.clone() });
             }
             self.reader.pause();
-            read?;
+            from = read?.unwrap_or(from);
         }
         Ok(())
     }
@@ -234,28 +234,33 @@ impl Reading {
         (blocks, bytes)
     }
 
+    /// Returns the offset to go on at, if the response has no room for all of the blocks.
     async fn read_blocks(
         &mut self,
         blocks: Vec<Located>,
         packer: &mut Packer<BrowsedBatch>,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Offset>, Error> {
         for Located { first, slice, parked_at_ms } in blocks {
             if self.left == 0 {
                 break;
             }
-            let batch = match self.reader.bodies.read(self.queue.id, &slice).await {
-                Ok(batch) => batch,
+            let piece = match self.reader.read(self.queue.id, &slice).await {
+                Ok(piece) if piece.count == 0 => return Ok(Some(first)),
+                Ok(piece) => piece,
                 Err(BodyError::Gone { .. }) => continue,
                 Err(error) => return Err(errors::from_body(&error)),
             };
-            let matched = self.matches(first, slice.take, batch);
+            let matched = self.matches(first, piece.count, piece.batch);
             for Matched { first, count, batch } in matched.into_iter().flat_map(response_size::pieces) {
                 self.left -= u64::from(count);
                 let (first_offset, published_at_ms) = (first.get(), slice.published_at_ms);
                 packer.push(BrowsedBatch { first_offset, count, published_at_ms, batch, parked_at_ms });
             }
+            if piece.count < slice.take {
+                return Ok(Some(first.plus(piece.count.into())));
+            }
         }
-        Ok(())
+        Ok(None)
     }
 
     /// Returns the parts of a batch that match, with at most `left` messages in all.

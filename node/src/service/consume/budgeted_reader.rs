@@ -1,9 +1,14 @@
-//! Keeps the read-ahead of a stream within the node's budget for deliveries.
+//! Keeps what a stream reads, and its read-ahead, within the node's budget for deliveries.
+//!
+//! The size of a Kafka batch tells little about that of its messages. So these are read only as far as room was
+//! reserved for them, and a reader that meets some reserves such room for its next response.
+
+use skein_proto::ids::QueueId;
 
 use crate::{
     broker::BlockSlice,
-    service::{DeliveryBudget, admission::Reservation},
-    shard::BodyReader,
+    service::{DeliveryBudget, Error, admission::Reservation},
+    shard::{BodyError, BodyReader, Piece},
 };
 
 /// Reads the bodies of one stream.
@@ -11,11 +16,38 @@ pub(super) struct BudgetedReader {
     pub bodies: BodyReader,
     budget: DeliveryBudget,
     read_ahead: Option<Reservation>,
+    /// How many bytes of converted messages the current response still has room for.
+    room_bytes: usize,
+    /// Set if a Kafka batch was met since the last reservation: the size of its first message that was not read.
+    next_bytes: Option<usize>,
 }
 
 impl BudgetedReader {
     pub(super) const fn new(bodies: BodyReader, budget: DeliveryBudget) -> Self {
-        Self { bodies, budget, read_ahead: None }
+        Self { bodies, budget, read_ahead: None, room_bytes: 0, next_bytes: None }
+    }
+
+    /// Reserves the memory for a response: its `estimated_bytes` or, after a Kafka batch, as many as fill it.
+    pub(super) async fn reserve(
+        &mut self,
+        estimated_bytes: usize,
+        full_bytes: usize,
+    ) -> Result<Reservation, Error> {
+        self.room_bytes = self.next_bytes.take().map_or(0, |next_bytes| next_bytes.max(full_bytes));
+        self.budget.reserve(estimated_bytes.max(self.room_bytes)).await
+    }
+
+    /// Reads a slice. If the piece has fewer messages, the next reservation has room for at least one more.
+    pub(super) async fn read(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Piece, BodyError> {
+        let piece = self.bodies.read_within(queue, slice, self.room_bytes).await?;
+        self.room_bytes = self.room_bytes.saturating_sub(piece.batch.len());
+        self.next_bytes = piece.next_bytes.or(self.next_bytes);
+        Ok(piece)
+    }
+
+    /// Whether the last read has left messages for lack of room.
+    pub(super) fn is_short(&self) -> bool {
+        self.next_bytes.is_some_and(|next_bytes| next_bytes > 0)
     }
 
     /// Called before the stream waits, which may be for long. Drops the read-ahead unless the budget can spare it.

@@ -11,7 +11,9 @@ use crate::{
     planted::{Bug, is_planted},
     raft::Replica,
     service::{
-        Error, errors,
+        Error,
+        admission::Reservation,
+        errors,
         filter::{self, Filter},
         response_size::Matched,
     },
@@ -54,6 +56,20 @@ impl FilteredReader {
         self.reader.pause();
     }
 
+    /// See [`BudgetedReader::reserve`].
+    pub(super) async fn reserve(
+        &mut self,
+        estimated_bytes: usize,
+        full_bytes: usize,
+    ) -> Result<Reservation, Error> {
+        self.reader.reserve(estimated_bytes, full_bytes).await
+    }
+
+    /// See [`BudgetedReader::is_short`].
+    pub(super) fn is_short(&self) -> bool {
+        self.reader.is_short()
+    }
+
     /// Whether the group was moved since the consumer came.
     pub(super) fn was_moved(&self) -> bool {
         self.seek_count_now() != self.seek_count
@@ -71,21 +87,30 @@ impl FilteredReader {
         self.delivery.poll_later(consumer).await.await.map_err(errors::from_settle)
     }
 
-    /// Returns the messages of a delivery that the group wants. Messages that were purged after they were handed out
-    /// are left out; their lease ends by itself.
-    pub(super) async fn read(&mut self, item: &OutboxItem) -> Result<Vec<Matched>, Error> {
+    /// Returns the messages of a delivery that the group wants, and the rest of it that has to wait for the next
+    /// reservation. Messages that were purged after they were handed out are left out; their lease ends by itself.
+    pub(super) async fn read(
+        &mut self,
+        item: &OutboxItem,
+    ) -> Result<(Vec<Matched>, Option<OutboxItem>), Error> {
         let (queue, slice) = (self.key.queue, &item.slice);
-        let read = match self.reader.bodies.read(queue, slice).await {
-            Ok(batch) => Ok(vec![(item.delivery.first, item.delivery.count, batch)]),
+        let mut rest = None;
+        let read = match self.reader.read(queue, slice).await {
+            Ok(piece) if piece.count == 0 => return Ok((Vec::new(), Some(item.clone()))),
+            Ok(piece) => {
+                rest = item.after(piece.count);
+                Ok(vec![(item.delivery.first, piece.count, piece.batch)])
+            }
             Err(BodyError::Gone { .. }) => self.reader.bodies.read_left(queue, slice).await,
             Err(error) => Err(error),
         };
         let parts = read.map_err(|error| errors::from_body(&error))?;
         let parts = parts.into_iter().map(|(first, count, batch)| Matched { first, count, batch });
-        Ok(match self.filter(item.filter.as_ref()).is_some() {
+        let matched = match self.filter(item.filter.as_ref()).is_some() {
             true => parts.flat_map(|part| self.matches_of(item.delivery.consumer, &part)).collect(),
             false => parts.collect(),
-        })
+        };
+        Ok((matched, rest))
     }
 
     /// Returns the messages that the group's filter wants, and notes the others to be acked.

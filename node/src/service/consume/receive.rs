@@ -111,7 +111,7 @@ impl Subscriptions {
         &self,
         context: &RequestContext,
         reader: FilteredReader,
-        answer: Answer,
+        mut answer: Answer,
         items: Vec<OutboxItem>,
     ) -> Result<(Charged<ReceiveResponse>, bool), Error> {
         let bytes: usize = items.iter().map(|item| budgeted_reader::estimate(&item.slice)).sum();
@@ -124,10 +124,23 @@ impl Subscriptions {
             .filter(|item| item.delivery.count == 1)
             .map(|item| budgeted_reader::estimate(&item.slice));
         let bytes_max = alone.fold(limits::RESPONSE_BYTES_MAX, usize::max);
+        let full_bytes = usize::try_from(answer.bytes_max.min(ENOUGH_BYTES)).unwrap_or(usize::MAX);
         let mut waiting = Unsent(Some((reader, items)));
-        let reservation = self.budget.reserve(bytes.min(bytes_max)).await?;
-        let (mut reader, items) = waiting.0.take().expect("only its drop takes them otherwise");
-        let Answer { messages, encoded_bytes, left, unreadable, .. } = answer.fill(&mut reader, items).await;
+        let mut is_first = true;
+        let (mut reader, reservation) = loop {
+            let (reader, _) = waiting.0.as_mut().expect("only its drop takes them otherwise");
+            let reservation = reader.reserve(bytes.min(bytes_max), full_bytes).await?;
+            let (mut reader, items) = waiting.0.take().expect("they were just there");
+            answer = answer.fill(&mut reader, items).await;
+            // The first turn may only find out that the messages are in a Kafka batch, and need more memory.
+            let goes_on = is_first && reader.is_short() && answer.messages.is_empty();
+            if !goes_on {
+                break (reader, reservation);
+            }
+            reader.pause();
+            (is_first, waiting.0) = (false, Some((reader, std::mem::take(&mut answer.left))));
+        };
+        let Answer { messages, encoded_bytes, left, unreadable, .. } = answer;
         let has_unmatched = reader.ack_unmatched().await;
         reader.leave_unsent(&left).await;
         if let Some(unreadable) = unreadable.filter(|_| messages.is_empty()) {
@@ -202,8 +215,8 @@ impl Answer {
                 self.left.push(item);
                 continue;
             }
-            let matched = match reader.read(&item).await {
-                Ok(matched) => matched,
+            let (matched, rest) = match reader.read(&item).await {
+                Ok(read) => read,
                 Err(unreadable) => {
                     self.unreadable = Some(unreadable);
                     self.left.extend(items);
@@ -217,6 +230,11 @@ impl Answer {
                 item.delivery.first = unsent;
                 item.delivery.count -= sent_count;
                 self.left.push(item);
+                self.left.extend(items);
+                break;
+            }
+            if let Some(rest) = rest {
+                self.left.push(rest);
                 self.left.extend(items);
                 break;
             }

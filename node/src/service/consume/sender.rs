@@ -203,7 +203,10 @@ impl Sender {
             if self.items.is_empty() {
                 return Ok(());
             }
-            self.deliver(response, responder).await.inspect_err(|_| response.polled = None)?;
+            // The first turn may only find out how much memory the message needs.
+            while response.polled.is_some() && !self.items.is_empty() {
+                self.deliver(response, responder).await.inspect_err(|_| response.polled = None)?;
+            }
             if response.polled.is_none() {
                 return Ok(());
             }
@@ -221,7 +224,7 @@ impl Sender {
             return Ok(());
         }
         let (count, bytes) = self.next_items();
-        let reservation = self.subscriptions.budget.reserve(bytes).await?;
+        let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
         let mut packer = Packer::new();
         let read = self.read(count, &mut packer).await;
         let charge = reservation.hand_over(packer.bytes(), &self.context);
@@ -260,8 +263,8 @@ impl Sender {
                 // The client is so slow that the messages are being delivered again already.
                 continue;
             }
-            let matched = match self.reader.read(&item).await {
-                Ok(matched) => matched,
+            let (matched, rest) = match self.reader.read(&item).await {
+                Ok(read) => read,
                 Err(unreadable) => {
                     self.items.extend(waiting);
                     self.reader.put_aside(item, &mut self.items).await;
@@ -278,6 +281,11 @@ impl Sender {
                     batch,
                     maybe_redelivered: self.subscription.maybe_redelivered(&item),
                 });
+            }
+            if let Some(rest) = rest {
+                self.items_bytes += estimate(&rest);
+                self.items.push(rest);
+                break;
             }
             if packer.bytes() >= STREAMED_BYTES {
                 break;

@@ -71,6 +71,10 @@ calls! {
     "Declarations/RemoveBinding": RemoveBindingRequest => RemoveBindingResponse;
     "Declarations/SetPolicy": SetPolicyRequest => SetPolicyResponse;
     "Declarations/DeletePolicy": DeletePolicyRequest => DeletePolicyResponse;
+    "KafkaGroups/GetKafkaGroup": GetKafkaGroupRequest => GetKafkaGroupResponse;
+    "KafkaGroups/DeleteKafkaGroup": DeleteKafkaGroupRequest => DeleteKafkaGroupResponse;
+    "KafkaGroups/ShardKafkaGroups": ShardKafkaGroupsRequest => ListKafkaGroupsResponse;
+    "KafkaGroups/QueueEnds": QueueEndsRequest => QueueEndsResponse;
     "Access/GetSecurity": GetSecurityRequest => GetSecurityResponse;
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
     "Cluster/AddNode": AddNodeRequest => AddNodeResponse;

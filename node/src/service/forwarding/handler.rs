@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use super::{BROWSE, CONSUME, Call, PUBLISH};
 use crate::{
     peer::forward::{
-        CallHeader, CallReceiver, CallSender, ChangeQueuesRequest, ForwardHandler, IncomingCall,
-        ProposeAccessRequest, UseQueueRequest,
+        AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
+        ForwardHandler, IncomingCall, ProposeAccessRequest, UseQueueRequest,
     },
     service::{
         Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
@@ -96,6 +96,19 @@ impl<'a> Forwarded<'a> {
                 self.unary(service.declarations.change_queues(context, decode(first)?))
             }
             UseQueueRequest::METHOD => self.unary(service.declarations.use_queue(context, decode(first)?)),
+            node::GetKafkaGroupRequest::METHOD => {
+                self.unary(service.view_kafka_group(context, decode(first)?))
+            }
+            node::DeleteKafkaGroupRequest::METHOD => {
+                self.unary(service.remove_kafka_group(context, decode(first)?))
+            }
+            node::ShardKafkaGroupsRequest::METHOD => {
+                self.unary(service.kafka_groups_of_shard(context, decode(first)?))
+            }
+            node::QueueEndsRequest::METHOD => self.unary(service.queue_ends(context, decode(first)?)),
+            AllocateProducerIdsRequest::METHOD => {
+                self.unary(service.allocate_producer_ids(context, decode(first)?))
+            }
             method => return self.start_unary(method, first),
         })
     }

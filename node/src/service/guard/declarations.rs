@@ -19,6 +19,9 @@ pub(super) struct Route<'a> {
     pub key: &'a [u8],
 }
 
+/// A request with one need, whose name is not qualified.
+pub(super) struct Only(pub Need);
+
 /// Defines rules with a description for the audit log, which leaves out arguments: they may be large.
 macro_rules! rules {
     ($($request:ty: |$this:pat_param| $uses:expr $(, |$changed:ident| $change:expr)?;)*) => {$(
@@ -38,6 +41,7 @@ macro_rules! rules {
 
 rules! {
     Enter: |_| vec![Use::Other(Need::Namespace)];
+    Only: |only| vec![Use::Other(only.0.clone())];
     Route<'_>: |to| vec![Use::Other(route(to.topic, Some(to.key)))];
 
     node::DeclareQueueRequest: |declare| declared_queue(declare), |declare| {

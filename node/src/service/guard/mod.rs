@@ -17,24 +17,27 @@ use skein_proto::{limits, names, node::Reason, partitions};
 use self::{
     access_view::AccessView,
     audit::Audit,
-    declarations::Route,
+    declarations::{Only, Route},
     local_names::localize_error,
     open_calls::{OpenCall, OpenCalls},
-    permissions::{Need, subject},
+    permissions::subject,
     rules::Use,
 };
 pub(super) use self::{
     declarations::Enter,
     local_names::Localize,
-    permissions::Rights,
-    rules::{Rule, Scrape},
+    permissions::{Action, Need, Rights},
+    rules::{DeleteOffsets, Rule, Scrape},
 };
 use super::{
     Error, ErrorKind, NodeHandles, Principal, RequestContext, errors,
     quota::{Holder, Quotas},
 };
 use crate::{
-    auth::{Authenticator, Credentials, Login, LoginError},
+    auth::{
+        Authenticator, Credentials, Login, LoginError,
+        scram::{Challenge, Mechanism},
+    },
     broker::{Access, Catalog, Role},
     clock::Clock,
     config::AuthConfig,
@@ -114,7 +117,10 @@ impl Guard {
         let mut access = self.view.current();
         context.has_credentials = credentials.is_some();
         // A proxy may add credentials of its own to the calls of a cluster that has never asked for any.
-        let Some(credentials) = credentials.filter(|_| self.view.is_in_use(&access)) else {
+        // SCRAM cannot be waved through: the client verifies the node too.
+        let counts =
+            |given: &Result<_, _>| self.view.is_in_use(&access) || matches!(given, Ok(Credentials::Scram(_)));
+        let Some(credentials) = credentials.filter(counts) else {
             if self.view.requires_authentication(&access) {
                 return Err(self.login_failed(&context, None, credentials_missing()));
             }
@@ -167,6 +173,12 @@ impl Guard {
         Ok(context)
     }
 
+    /// Begins a SCRAM exchange, with a password that may have been set through another node a moment ago.
+    pub(super) async fn challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
+        let access = Box::pin(self.view.catch_up()).await.unwrap_or_else(|_| self.view.current());
+        self.authenticator.challenge(user, mechanism, &access)
+    }
+
     /// Lets the login of a connection, and all its open calls, rest on a new password or token of the same user.
     pub(super) async fn renew(&self, context: &RequestContext, secret: String) -> Result<(), Error> {
         let Some(login) = &context.login else { return Ok(()) };
@@ -201,6 +213,33 @@ impl Guard {
         key: &[u8],
     ) -> Result<Arc<Access>, Error> {
         Ok(self.authorize(context, "Publish", &mut Route { topic, key }).await?.access)
+    }
+
+    /// Allows one need of a call that names several things, each of which is allowed or refused by itself.
+    pub(super) async fn require(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        need: Need,
+    ) -> Result<(), Error> {
+        self.authorize(context, call, &mut Only(need)).await.map(drop)
+    }
+
+    /// Makes a change of a queue that [`Self::require`] has allowed, and audits it where clients have names.
+    pub(super) async fn audited<A>(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        change: String,
+        making: impl Future<Output = Result<A, Error>>,
+    ) -> Result<A, Error> {
+        let mut record =
+            self.view.is_in_use(&self.view.current()).then(|| self.audit.begin(context, call, change));
+        let answer = making.await;
+        if let Some(record) = &mut record {
+            record.failure = answer.as_ref().err().cloned();
+        }
+        answer
     }
 
     /// Serves a unary call if it is allowed. `serve` gets the request with qualified names.
@@ -345,6 +384,7 @@ impl Guard {
                 Use::Queue(actions, name) => ("queue", actions, name),
                 Use::Topic(actions, name) => ("topic", actions, name),
                 Use::Policy(name) => ("policy", &[][..], name),
+                Use::KafkaGroup(actions, name) => ("group", actions, name),
                 Use::Other(need) => {
                     needs.push(need);
                     continue;
@@ -354,7 +394,8 @@ impl Guard {
                 return Err(errors::invalid_name(kind, name));
             }
             *name = names::qualify(&context.namespace, name);
-            let whole = if has_patterns { self.subject_of(name).await? } else { name };
+            // A group is no partition, whatever its name.
+            let whole = if has_patterns && kind != "group" { self.subject_of(name).await? } else { name };
             needs.extend(actions.iter().map(|action| Need::On(*action, names::local(whole).to_owned())));
         }
         Ok(needs)

@@ -73,7 +73,7 @@ impl<'a> Rights<'a> {
         self.has(Role::Monitor) || matches!(self, Self::Of(user) if user.permissions.contains_key(namespace))
     }
 
-    pub(super) const fn has(self, role: Role) -> bool {
+    pub(in crate::service) const fn has(self, role: Role) -> bool {
         match self {
             Self::All => true,
             Self::Of(user) => user.role as u8 >= role as u8,
@@ -128,7 +128,7 @@ impl<'a> Rights<'a> {
         }
     }
 
-    fn may(self, action: Action, namespace: &str, name: &str) -> bool {
+    pub(in crate::service) fn may(self, action: Action, namespace: &str, name: &str) -> bool {
         if self.has(if action == Action::Describe { Role::Monitor } else { Role::Admin }) {
             return true;
         }

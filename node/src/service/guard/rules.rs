@@ -19,6 +19,7 @@ pub(in crate::service) enum Use<'a> {
     Queue(&'static [Action], &'a mut String),
     Topic(&'static [Action], &'a mut String),
     Policy(&'a mut String),
+    KafkaGroup(&'static [Action], &'a mut String),
     Other(Need),
 }
 
@@ -94,6 +95,10 @@ rules! {
         [Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue)]
     };
 
+    ListKafkaGroupsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Need::Namespace)));
+    GetKafkaGroupRequest |get| [Use::KafkaGroup(&[Describe], &mut get.name)];
+    DeleteKafkaGroupRequest changes |delete| [Use::KafkaGroup(&[Configure], &mut delete.name)];
+
     CreateTopicRequest changes |create| with_alternate(&mut create.name, &mut create.alternate_queue);
     UpdateTopicRequest changes |update| with_alternate(&mut update.name, &mut update.alternate_queue);
     DeleteTopicRequest changes |delete| [Use::Topic(&[Configure], &mut delete.name)];
@@ -122,6 +127,23 @@ rules! {
     UpdateNamespaceRequest changes |_update| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
+}
+
+/// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.
+pub(in crate::service) struct DeleteOffsets {
+    pub group: String,
+    /// Their names, quoted.
+    pub topics: String,
+}
+
+impl Rule for DeleteOffsets {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![Use::KafkaGroup(&[Configure], &mut self.group)]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("group: {:?}, topics: {}", self.group, self.topics))
+    }
 }
 
 /// The request for a node's metrics, which name queues of all namespaces.

@@ -10,9 +10,9 @@ use skein_proto::{
     node::{Confirm, Reason, SendRequest, SendResponse},
 };
 
-use super::queue_writer::{QueueWriter, Rules};
+use super::queue_writer::{QueueWriter, Rules, require_keys};
 use crate::{
-    batch::{self, Checked},
+    batch::{self, Checked, MessageLimits},
     broker::{BatchRun, Outcome, PublishedBatch},
     raft::{CommandOutcome, ProposeError, Proposed},
     service::{
@@ -138,7 +138,12 @@ fn part(
         );
         return Err(errors::invalid_setting(message));
     }
+    // Each run becomes a block.
+    let limits = MessageLimits { one_by_one: rules.compacts, ..rules.limits };
     let Checked { count, runs } =
-        batch::check_with(&batch, &rules.limits, rules.allowances).map_err(errors::from_batch)?;
+        batch::check_with(&batch, &limits, rules.allowances).map_err(errors::from_batch)?;
+    if rules.compacts {
+        require_keys(&batch, &queue.name)?;
+    }
     Ok((queue.id, count, batch, runs))
 }

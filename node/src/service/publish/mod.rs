@@ -91,6 +91,11 @@ impl Publishing {
         }))
     }
 
+    /// Returns the node's router, whose links to other nodes all calls share.
+    pub(super) fn router(&self) -> &Router {
+        &self.0.router
+    }
+
     /// Returns why the shared producers make their publishers wait, if they do.
     pub(super) fn pressure(&self) -> Option<&'static str> {
         self.0.shared.pressure()

@@ -2,7 +2,7 @@
 
 use skein_proto::{
     node::{Reason, SendRequest, SendResponse},
-    partitions,
+    partitions::{self, KeyHash},
 };
 
 use crate::{
@@ -49,13 +49,13 @@ impl PartitionSender<'_> {
     ) -> Result<SendResponse, Error> {
         let mut refused = errors::partitions_changed(&request.queue);
         for _ in 0..EXPANSIONS_MAX {
-            let mut counts = self.partition_counts(&request.queue).await?;
+            let (mut counts, hash) = self.partition_counts(&request.queue).await?;
             if request.producer_id == 0 {
                 // The batch asks for no deduplication, so no older partition needs to be asked whether it has it.
                 counts = counts.split_off(counts.len().saturating_sub(1));
             }
             for partitions in counts {
-                let partition = partition_of(request, partitions, any)?;
+                let partition = partition_of(request, hash, partitions, any)?;
                 let queue = partitions::name(&request.queue, partition);
                 let of_partition = SendRequest { queue, partitions, ..request.clone() };
                 match send(of_partition).await {
@@ -71,24 +71,24 @@ impl PartitionSender<'_> {
     }
 
     /// Returns each number of partitions that a queue has had, from the first to the current one, according to its
-    /// first partition.
-    async fn partition_counts(&self, queue: &str) -> Result<Vec<u32>, Error> {
+    /// first partition, and its hash.
+    async fn partition_counts(&self, queue: &str) -> Result<(Vec<u32>, KeyHash), Error> {
         let gone = || errors::queue_not_found(queue);
         let now = self.resolver.known_partitions(queue).ok_or_else(gone)?;
         let first = self.resolver.known_queue(&partitions::name(queue, 0)).ok_or_else(gone)?;
         let look = self.expansion.progress(&first, now, "").await.filter(|look| look.partitions >= now);
         let look = look.ok_or_else(|| errors::partition_count_pending(queue))?;
-        Ok(look.counts_before.into_iter().chain([now]).collect())
+        Ok((look.counts_before.into_iter().chain([now]).collect(), first.key_hash()))
     }
 }
 
 /// Returns the one partition that all messages of a batch belong to; `any` chooses it if they have neither key nor id.
-fn partition_of(request: &SendRequest, partitions: u32, any: u64) -> Result<u32, Error> {
+fn partition_of(request: &SendRequest, hash: KeyHash, partitions: u32, any: u64) -> Result<u32, Error> {
     let keys = batch::encoded_messages(&request.batch).filter_map(|(_, message)| {
         let fields = Fields::of(message);
         partitions::partition_key(fields.key(), fields.message_id())
     });
-    let partition = partitions::common_partition(keys, partitions).map_err(|partitions::MixedPartitions| {
+    let partition = hash.common_partition(keys, partitions).map_err(|partitions::MixedPartitions| {
         let message = "the messages belong to several partitions, and are published all or none; send those with the \
                        same key together";
         Error::new(ErrorKind::InvalidArgument, Reason::Partitioned, message)

@@ -53,6 +53,8 @@ pub(in crate::service) enum Source {
 pub(in crate::service) struct Rules {
     pub limits: MessageLimits,
     pub allowances: Allowances,
+    /// Whether messages need a key, and each becomes a block of its own.
+    pub compacts: bool,
     rejects_when_full: bool,
     counts_body_bytes: bool,
 }
@@ -136,6 +138,7 @@ impl QueueWriter {
                     one_by_one,
                 },
                 allowances: Allowances::new(settings.priority_max, level),
+                compacts: settings.compaction.is_some(),
                 rejects_when_full: settings.rejects_when_full(),
                 counts_body_bytes: settings.counts_body_bytes(),
             }
@@ -160,15 +163,19 @@ impl QueueWriter {
         let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
         let bytes = batch.len() + routed_count * size_of::<MessageMeta>();
         let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
-        let Rules { limits: mut message_limits, allowances, rejects_when_full, counts_body_bytes } =
+        let Rules { limits: mut message_limits, allowances, compacts, rejects_when_full, counts_body_bytes } =
             self.rules(&permit, group, queue, message_bytes_max, ignores_ids);
         let allowances = Allowances { is_dead_letter: source == Source::DeadLetters, ..allowances };
         let dedups = message_limits.one_by_one;
         let is_partial = source == Source::PartialPublisher && rejects_when_full;
-        message_limits.one_by_one |= routed.is_some() || is_partial || counts_body_bytes;
+        message_limits.one_by_one |= routed.is_some() || is_partial || counts_body_bytes || compacts;
         let one_by_one = message_limits.one_by_one;
         let Checked { count, runs } =
             batch::check_with(&batch, &message_limits, allowances).map_err(errors::from_batch)?;
+        // A dead letter has nobody to be refused to. Without a key it is stored, and compaction leaves it alone.
+        if compacts && source != Source::DeadLetters {
+            require_keys(&batch, &queue.name)?;
+        }
         self.watermark.admit(group)?;
         let producer = (producer != 0).then(|| (ProducerId::new(producer), Sequence::new(sequence)));
         let take_trace = |batch: &Bytes| TRACES.take(queue.shard, (queue.id, &queue.name), batch.len());
@@ -215,6 +222,19 @@ pub(in crate::service) fn confirm(
         CommandOutcome::Shard(outcome) => Err(errors::from_outcome(&outcome, queue)),
         CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
     }
+}
+
+/// Refuses a checked batch for a queue with compaction, if a message has no key.
+pub(super) fn require_keys(batch: &[u8], queue: &str) -> Result<(), Error> {
+    let lacks_key = |(_, message)| Fields::of(message).compaction_key().is_none();
+    batch::encoded_messages(batch).position(lacks_key).map_or(Ok(()), |position| Err(no_key(position, queue)))
+}
+
+pub(super) fn no_key(position: usize, queue: &str) -> Error {
+    let message = format!(
+        "message {position} of the batch has no key, and queue {queue:?} is compacted by key; give each message a key"
+    );
+    Error::new(ErrorKind::InvalidArgument, Reason::InvalidProperty, message)
 }
 
 /// Returns each message of a batch with its place in the batch that was published, and with its id if ids count.

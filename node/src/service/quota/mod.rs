@@ -118,6 +118,11 @@ impl Quotas {
         self.rates.pass_costs(user_of(context), &context.namespace, || [1, bytes], OWN_WAIT_MAX).await;
     }
 
+    /// Like [`Self::pace`], for so many messages of this size together.
+    pub(super) async fn pace_messages(&self, context: &RequestContext, count: usize, bytes: usize) {
+        self.rates.pass_costs(user_of(context), &context.namespace, || [count, bytes], OWN_WAIT_MAX).await;
+    }
+
     /// Like [`Self::pace`], but refuses instead of waiting long.
     pub(super) async fn pace_briefly(
         &self,

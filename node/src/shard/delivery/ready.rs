@@ -215,8 +215,13 @@ impl Deliverer {
 /// Returns how many messages of a group could be delivered now.
 pub(super) fn ready_count(dispatcher: &Dispatcher, shard: &Shard, key: GroupKey) -> u64 {
     let counts = dispatcher.counts(key);
-    // The dispatcher comes across the offsets of duplicates, which have no message, only when it delivers.
-    let queue = shard.queue(key.queue).filter(|queue| queue.settings().dedup_window_ms.is_some());
+    // The dispatcher comes across the holes that duplicates and compaction leave only when it delivers.
+    let queue = shard.queue(key.queue);
+    let queue = queue.filter(|queue| {
+        queue.settings().dedup_window_ms.is_some()
+            || queue.cleaned_below() > Offset::ZERO
+            || queue.settings().compaction.is_some()
+    });
     let open = queue.and_then(|queue| {
         let group = queue.group(key.group)?;
         Some(group.backlog_count(queue.next_offset()) - group.dead_letter_count())

@@ -3,7 +3,7 @@
 use amq_protocol::protocol::{AMQPClass, basic};
 use prost::Message as _;
 use skein_proto::{
-    broker::{Message, MessageBatch},
+    broker::{KafkaHeader, KafkaRecord, Message, MessageBatch},
     dead_letter::{DEATHS_MAX, HEADER_QUEUE},
     limits::{LARGE_BODY_BYTES_MAX, LARGE_MESSAGE_BYTES_MAX},
 };
@@ -97,6 +97,30 @@ fn typed_headers_are_text_to_native_consumers_and_keep_their_types_for_routing()
     assert_eq!(Headers::of(&message.encode_to_vec()).get("i"), Some(Field::Integer(-3)));
     let native = Message { amqp_properties: Bytes::new(), ..message };
     assert_eq!(Headers::of(&native.encode_to_vec()).get("i"), Some(Field::Text(b"-3")));
+}
+
+#[test]
+fn a_kafka_record_goes_out_with_its_time_and_tombstones_pass_both_ways() {
+    let odd = KafkaHeader { name: Bytes::from_static(b"\xff"), value: None };
+    let record = |timestamp_ms| Message {
+        key: Bytes::from_static(b"\xfe"),
+        headers: [("n".repeat(300), "1".into()), ("huge".to_owned(), vec![0; 1 << 20].into())].into(),
+        tombstone: true,
+        kafka: Some(KafkaRecord { timestamp_ms, has_empty_key: false, headers: vec![odd.clone()] }),
+        ..Message::default()
+    };
+    let (deliver, properties) = delivered(&record(7_999), 0);
+    assert_eq!((deliver.routing_key.as_str(), *properties.timestamp()), ("queue", Some(7)));
+    let headers = properties.headers().clone().unwrap();
+    assert!(headers.inner().keys().map(ShortString::as_str).eq(["skein-key", "skein-tombstone"]));
+    assert_eq!(*delivered(&record(-1), 0).1.timestamp(), None);
+
+    let is_tombstone = |properties: &BasicProperties, body: &'static str| {
+        stored(&Published { body: body.into(), ..published(properties) }, false).tombstone
+    };
+    let flagged = |flag| with_headers([("skein-tombstone", AMQPValue::Boolean(flag))]);
+    assert!(is_tombstone(&properties, "") && is_tombstone(&flagged(true), ""));
+    assert!(!is_tombstone(&properties, "body") && !is_tombstone(&flagged(false), ""));
 }
 
 #[test]

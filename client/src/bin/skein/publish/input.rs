@@ -88,7 +88,13 @@ fn from_json(line: &[u8], template: &Message) -> anyhow::Result<(Message, Proven
                 let properties = value.as_str().and_then(|text| text.parse().ok());
                 properties.map(|properties| provenance.amqp_properties = Some(properties))
             }
-            "offset" | "published_at_ms" | "partition" | "attempt" | "topic" | "deaths" => Some(()),
+            "tombstone" => value.as_bool().map(|is_tombstone| provenance.is_tombstone = is_tombstone),
+            "kafka_record" => value
+                .as_str()
+                .and_then(|text| text.parse().ok())
+                .map(|record| provenance.kafka = Some(record)),
+            "offset" | "published_at_ms" | "kafka_timestamp_ms" | "partition" | "attempt" | "topic"
+            | "deaths" => Some(()),
             _ => bail!("it has an unknown field {name:?}"),
         };
         read.with_context(|| format!("its {name:?} is {value}, which is not possible"))?;
@@ -159,6 +165,7 @@ mod tests {
         let message = message.deliver_at(SystemTime::UNIX_EPOCH + Duration::from_millis(7));
         let mut provenance = Provenance::default();
         provenance.amqp_properties = Some("AAAAAAAAAAEAAA==".parse().unwrap());
+        (provenance.is_tombstone, provenance.kafka) = (true, Some("AAAAAAAAAAEIBw==".parse().unwrap()));
         let mut seen = Seen {
             offset: Offset::new(7),
             published_at: SystemTime::now(),
@@ -168,6 +175,7 @@ mod tests {
         };
         seen.provenance.topic = "events".to_owned();
         let printed = message_value(&message, &seen).to_string();
+        assert!(printed.contains(r#""kafka_timestamp_ms":7"#), "{printed}");
         assert_eq!(from_json(printed.as_bytes(), &Message::default()).unwrap().1, provenance);
         let template = Message::new("").key("other").headers([("a", "2")]);
         assert_eq!(all(&printed, Format::Json, &template).await.unwrap(), [message]);

@@ -1,10 +1,17 @@
-//! The settings of a queue that need feature level 4, as arguments, and how they and its declaration are shown.
+//! The settings of a queue that need feature level 4 or 5, as arguments, and how they and its declaration are shown.
 
-use clap::Args;
+use std::time::Duration;
+
+use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use skein_client::{CreateOptions, DeadLetterRoute, Queue, QueueDeclaration, QueueUpdate};
+use skein_client::{
+    Compaction, CreateOptions, DeadLetterRoute, KeyHash, Queue, QueueDeclaration, QueueUpdate,
+};
 
-use crate::{arguments, output::bytes_value};
+use crate::{
+    args, arguments,
+    output::{bytes_value, span},
+};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
 pub(crate) struct ExtraArgs {
@@ -24,19 +31,64 @@ pub(crate) struct ExtraArgs {
     /// Exempt messages that consumers of the group default hold from --max-messages and --max-bytes.
     #[arg(long)]
     limits_spare_leased: bool,
+    /// Keep only the newest message of each key; requires --retention limits.
+    #[arg(long)]
+    compaction: bool,
+    /// With --compaction: how long a tombstone stays [default: 1d]
+    #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
+    tombstone_retention: Option<Duration>,
+    /// With --compaction: how long every message stays at least [default: 0s]
+    #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
+    compaction_lag: Option<Duration>,
+    /// Configuration for Kafka clients, such as max.message.bytes=2000000; may be repeated. Where a setting says the
+    /// same, that one counts.
+    #[arg(long, value_name = "NAME=VALUE", value_parser = args::header)]
+    kafka_config: Vec<(String, String)>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
+pub(crate) enum PartitionerArg {
+    /// Keys keep their order when partitions are added.
+    #[default]
+    Jump,
+    /// As in Kafka's Java client.
+    Murmur2,
+}
+
+impl From<PartitionerArg> for KeyHash {
+    fn from(arg: PartitionerArg) -> Self {
+        match arg {
+            PartitionerArg::Jump => Self::Jump,
+            PartitionerArg::Murmur2 => Self::Murmur2,
+        }
+    }
 }
 
 impl ExtraArgs {
     pub(super) fn add_to_options(&self, options: CreateOptions) -> CreateOptions {
         let options = self.route().into_iter().fold(options, CreateOptions::dead_letter_route);
         let options = self.priority_max.into_iter().fold(options, CreateOptions::priority_max);
+        let options = self.compaction().into_iter().fold(options, CreateOptions::compaction);
+        let options = self
+            .kafka_config
+            .iter()
+            .fold(options, |options, (name, value)| options.kafka_config(name, value));
         if self.limits_spare_leased { options.limits_spare_leased() } else { options }
     }
 
     pub(super) fn add_to_update(&self, update: QueueUpdate) -> QueueUpdate {
         let update = self.route().map(Some).into_iter().fold(update, QueueUpdate::dead_letter_route);
         let update = self.priority_max.map(Some).into_iter().fold(update, QueueUpdate::priority_max);
+        let update = self.compaction().map(Some).into_iter().fold(update, QueueUpdate::compaction);
+        let entries = self.kafka_config.iter().cloned();
+        let update = entries.fold(update, |update, (name, value)| update.kafka_config(name, Some(value)));
         if self.limits_spare_leased { update.limits_spare_leased(true) } else { update }
+    }
+
+    fn compaction(&self) -> Option<Compaction> {
+        let compaction =
+            self.tombstone_retention.into_iter().fold(Compaction::new(), Compaction::tombstone_retention);
+        self.compaction.then_some(compaction.min_lag(self.compaction_lag.unwrap_or_default()))
     }
 
     fn route(&self) -> Option<DeadLetterRoute> {
@@ -64,10 +116,18 @@ pub(super) fn extra_text(queue: &Queue) -> Vec<Vec<String>> {
         ];
         arguments::declaration_text(&flags, &declaration.arguments)
     });
+    let compaction = queue.compaction.map(|times| {
+        format!("tombstones stay {}, lag {}", span(times.tombstone_retention), span(times.min_lag))
+    });
+    let kafka_config: Vec<_> =
+        queue.kafka_config.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let rows = [
         ("dead-letter route", route),
         ("priority max", queue.priority_max.map(|priority| priority.to_string())),
         ("limits spare leased", queue.limits_spare_leased.then(|| "yes".to_owned())),
+        ("compaction", compaction),
+        ("partitioner", (queue.partitioner != KeyHash::Jump).then(|| partitioner_name(queue).to_owned())),
+        ("kafka config", (!kafka_config.is_empty()).then(|| kafka_config.join(" "))),
         ("declared", declared),
     ];
     rows.into_iter().filter_map(|(name, value)| Some(vec![name.to_owned(), value?])).collect()
@@ -87,4 +147,15 @@ pub(super) fn add_extra(value: &mut Value, queue: &Queue) {
     value["priority_max"] = json!(queue.priority_max);
     value["limits_spare_leased"] = json!(queue.limits_spare_leased);
     value["declaration"] = json!(declaration);
+    let ms = |time: Duration| u64::try_from(time.as_millis()).unwrap_or(u64::MAX);
+    let compaction = queue.compaction.map(
+        |times| json!({ "tombstone_ms": ms(times.tombstone_retention), "min_lag_ms": ms(times.min_lag) }),
+    );
+    value["compaction"] = json!(compaction);
+    value["partitioner"] = json!(partitioner_name(queue));
+    value["kafka_config"] = json!(queue.kafka_config);
+}
+
+fn partitioner_name(queue: &Queue) -> &'static str {
+    if queue.partitioner == KeyHash::Murmur2 { "murmur2" } else { "jump" }
 }

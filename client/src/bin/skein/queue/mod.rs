@@ -14,11 +14,12 @@ use skein_proto::partitions;
 
 pub(crate) use self::view::{group_table, group_value, parked_note};
 use self::{
+    extra::PartitionerArg,
     parked::ParkedArgs,
     redrive::RedriveArgs,
     settings::{Cleared, SettingsArgs},
 };
-use crate::{arguments::ArgumentArgs, output::Output};
+use crate::{arguments::ArgumentArgs, kafka_group, output::Output};
 
 const CREATE_EXAMPLES: &str = "\
 Examples:
@@ -46,6 +47,9 @@ pub(crate) enum QueueCommand {
         /// Place it in the same shard as this queue, so that one call can publish to both atomically.
         #[arg(long, value_name = "QUEUE")]
         colocated_with: Option<String>,
+        /// With --partitions: the hash that chooses the partition of a key. Cannot be changed.
+        #[arg(long, value_enum, default_value_t)]
+        partitioner: PartitionerArg,
     },
     /// Declare a queue as an AMQP client does: its settings follow from its arguments, and from policies.
     #[command(after_help = DECLARE_EXAMPLES)]
@@ -98,10 +102,10 @@ pub(crate) struct DeclareArgs {
 
 pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output) -> anyhow::Result<()> {
     match command {
-        QueueCommand::Create { name, settings, colocated_with } => {
+        QueueCommand::Create { name, settings, colocated_with, partitioner } => {
             let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
             let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
-            let options = settings.extra.add_to_options(options);
+            let options = settings.extra.add_to_options(options).partitioner(partitioner.into());
             let created = client.create_queue_with(&name, settings.into_settings(), options).await?;
             output.result(&json!({ "queue": name, "created": created }), || match created {
                 true => format!("created {name}"),
@@ -135,7 +139,12 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
             if queue.is_partitioned() {
                 value["each_partition"] = partitions.iter().map(view::queue_value).collect();
             }
-            output.result(&value, || view::queue_text(&queue, &partitions))?;
+            let of_kafka = kafka_group::of_queue(client, &name).await;
+            let of_kafka = of_kafka.as_deref();
+            value["kafka_groups"] =
+                json!(of_kafka.map(|groups| groups.iter().map(kafka_group::group_value).collect::<Vec<_>>()));
+            output
+                .result(&value, || view::queue_text(&queue, &partitions) + &kafka_group::beside(of_kafka))?;
         }
         QueueCommand::Delete { name } => {
             client.delete_queue(&name).await?;

@@ -85,6 +85,8 @@ pub(crate) enum Cleared {
     DeadLetterRoute,
     PriorityMax,
     LimitsSpareLeased,
+    Compaction,
+    KafkaConfig,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -145,6 +147,8 @@ impl SettingsArgs {
             Cleared::DeadLetterRoute => update.dead_letter_route(None),
             Cleared::PriorityMax => update.priority_max(None),
             Cleared::LimitsSpareLeased => update.limits_spare_leased(false),
+            Cleared::Compaction => update.compaction(None),
+            Cleared::KafkaConfig => update.no_kafka_config(),
         });
         let update = self.extra.add_to_update(update);
         let update = with(update, self.parking, QueueUpdate::parking);
@@ -176,6 +180,8 @@ pub(crate) fn setting(text: &str) -> Result<Cleared, String> {
         ("dead-letter-route", Cleared::DeadLetterRoute),
         ("priority-max", Cleared::PriorityMax),
         ("limits-spare-leased", Cleared::LimitsSpareLeased),
+        ("compaction", Cleared::Compaction),
+        ("kafka-config", Cleared::KafkaConfig),
     ];
     let settings = Setting::ALL.map(|setting| (setting.name().replace('_', "-"), Cleared::Setting(setting)));
     let all: Vec<_> =
@@ -422,6 +428,18 @@ mod tests {
         let expected = QueueUpdate::new().dead_letter_route(Some(route)).priority_max(Some(0));
         assert_eq!(update, expected.limits_spare_leased(false));
         assert!(Settings::try_parse_from(["skein", "--dead-letter-key=dead"]).is_err());
+    }
+
+    #[test]
+    fn the_settings_of_level_5_are_set_and_cleared() {
+        let given = ["skein", "--compaction", "--compaction-lag=1s", "--kafka-config", "flush.ms=1"];
+        let update = Settings::parse_from(given).args.into_update(&[setting("kafka-config").unwrap()]);
+        let compaction = skein_client::Compaction::new().min_lag(Duration::from_secs(1));
+        let expected = QueueUpdate::new().compaction(Some(compaction)).no_kafka_config();
+        assert_eq!(update, expected.kafka_config("flush.ms", Some("1".to_owned())));
+        let cleared = SettingsArgs::default().into_update(&[setting("compaction").unwrap()]);
+        assert_eq!(cleared, QueueUpdate::new().compaction(None));
+        assert!(Settings::try_parse_from(["skein", "--compaction-lag=1s"]).is_err());
     }
 
     #[test]

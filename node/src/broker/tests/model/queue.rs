@@ -110,6 +110,7 @@ impl ModelQueue {
             | Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
             | Command::Change { .. }
+            | Command::Coordinate { .. }
             | Command::PublishTogether { .. } => unreachable!("done by the model"),
             Command::PurgeQueue { .. } => {
                 let messages = self.message_count();

@@ -15,7 +15,7 @@ use crate::{
     service::{
         Error, RequestContext, Service, errors,
         failover::Failover,
-        publish::{UNROUTED, internal_topic, replies::ReplyAddress},
+        publish::{UNROUTED, internal_topic, queue_writer, replies::ReplyAddress},
         quota::Quotas,
     },
 };
@@ -120,7 +120,9 @@ impl Routes {
         targets.clear();
         let topic = self.topics.get(self.selected).ok_or_else(|| errors::invalid_name("topic", ""))?;
         if topic.local_name().is_empty() {
-            return Ok(topic.route_by_names(keys, targets));
+            let doubt = topic.route_by_names(keys, targets);
+            self.require_key(keys, targets)?;
+            return Ok(doubt);
         }
         match topic.by_key.get(keys.key).filter(|_| keys.extra.is_empty()) {
             Some(known) => targets.extend_from_slice(known),
@@ -219,10 +221,28 @@ impl Routes {
             return Err(errors::topic_not_found(topic.local_name()));
         }
         targets.extend(queues.into_iter().map(Target::Queue));
+        // Before the route is remembered, so that those which are need no check.
+        self.require_key(keys, targets)?;
         if is_by_key {
             self.remember(keys.key.into(), targets.as_slice().into());
         }
         Ok(())
+    }
+
+    /// Refuses a message without a key for a queue with compaction. That would refuse the whole batch, which other
+    /// clients' messages share.
+    fn require_key(&self, keys: Keys<'_>, targets: &[Target]) -> Result<(), Error> {
+        if !keys.key.is_empty() || targets.is_empty() {
+            return Ok(());
+        }
+        let refusal = self.with_catalog(|catalog| {
+            targets.iter().find_map(|target| {
+                let (Target::Queue(queue) | Target::Partition(queue)) = target else { return None };
+                catalog.queue(catalog.queue_name(*queue)?)?.settings.compaction.as_ref()?;
+                Some(queue_writer::no_key(0, names::local(catalog.target_name(*queue)?)))
+            })
+        });
+        refusal.map_or(Ok(()), Err)
     }
 
     /// The guard may need the catalog's leader.

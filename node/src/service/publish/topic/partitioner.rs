@@ -2,7 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use skein_proto::{node::RoutedBatch, partitions};
+use skein_proto::{
+    node::RoutedBatch,
+    partitions::{self, KeyHash},
+};
 
 use super::fan_out::FanOut;
 
@@ -10,6 +13,7 @@ use super::fan_out::FanOut;
 #[derive(Debug)]
 pub(super) struct Partitioner {
     partitions: u32,
+    hash: KeyHash,
     /// The places of the messages that the partitions have already, by the sequence of the batch. If there were fewer
     /// partitions then, one may have a message that would go to another one now.
     stored: BTreeMap<u64, BTreeSet<u32>>,
@@ -28,8 +32,8 @@ pub(super) struct Shares {
 
 impl Partitioner {
     /// Creates a partitioner for this many partitions.
-    pub(super) const fn over(partitions: u32) -> Self {
-        Self { partitions, stored: BTreeMap::new(), turn: 0 }
+    pub(super) const fn over(partitions: u32, hash: KeyHash) -> Self {
+        Self { partitions, hash, stored: BTreeMap::new(), turn: 0 }
     }
 
     /// Returns the number of partitions.
@@ -55,7 +59,7 @@ impl Partitioner {
             }
             let fields = batch.fields(place);
             let partition = match partitions::partition_key(fields.key(), fields.message_id()) {
-                Some(key) => partitions::of_key(key, self.partitions),
+                Some(key) => self.hash.partition(key, self.partitions),
                 None => self.anywhere(sequence, place),
             };
             shares.places.entry(partition).or_default().push(place);
@@ -91,7 +95,7 @@ mod tests {
     #[test]
     fn keys_go_where_they_belong_and_others_take_turns() {
         let batch = fan_out(&["customer-1", "", "customer-1", "", ""]);
-        let mut spread = Partitioner::over(3);
+        let mut spread = Partitioner::over(3, KeyHash::Jump);
         let Shares { places, stored } = spread.share(9, &[0, 1, 2, 3, 4], &batch);
         assert_eq!((places[&1].as_slice(), stored), ([0, 1, 2, 4].as_slice(), 0));
         assert_eq!(places[&0], [3]);
@@ -105,7 +109,7 @@ mod tests {
     #[test]
     fn what_a_partition_has_goes_to_no_other() {
         let batch = fan_out(&["customer-1", "customer-2", "customer-3"]);
-        let mut spread = Partitioner::over(8);
+        let mut spread = Partitioner::over(8, KeyHash::Jump);
         let all = spread.share(4, &[0, 1, 2], &batch);
         spread.note_stored(&[RoutedBatch { sequence: 4, places: vec![1] }]);
         let rest = spread.share(4, &[0, 1, 2], &batch);

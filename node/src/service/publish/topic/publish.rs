@@ -28,7 +28,7 @@ use crate::{
         Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
         partition::EXPANSIONS_MAX,
         publish::{
-            queue_writer::QueueWriter,
+            queue_writer::{self, QueueWriter},
             session::{self, Confirms},
         },
         resolver::Resolver,
@@ -190,6 +190,7 @@ impl TopicSession {
         if self.mandatory && unrouted > 0 {
             return Err(self.not_routed(unrouted));
         }
+        self.require_keys(&fan_out)?;
         let mut confirmed = Vec::with_capacity(fan_out.places.len());
         for (&queue, places) in &fan_out.places {
             // `None` if the queue was deleted a moment ago, with its bindings.
@@ -293,6 +294,24 @@ impl TopicSession {
                 catalog.with_catalog(|catalog| tables.route(catalog, &self.topic, message, queues));
             }
         }))
+    }
+
+    /// Refuses a batch that a queue with compaction would refuse, before any other queue has stored its share.
+    fn require_keys(&self, fan_out: &FanOut) -> Result<(), Error> {
+        let catalog = self.handles.groups.catalog().replica();
+        for (&queue, places) in &fan_out.places {
+            let compacted = catalog.with_catalog(|catalog| {
+                catalog.queue(catalog.queue_name(queue)?)?.settings.compaction.as_ref()?;
+                catalog.target_name(queue).map(str::to_owned)
+            });
+            if let Some(name) = compacted
+                && let Some(place) =
+                    places.iter().find(|place| fan_out.fields(**place).compaction_key().is_none())
+            {
+                return Err(queue_writer::no_key(*place as usize, &name));
+            }
+        }
+        Ok(())
     }
 
     fn not_routed(&self, unrouted: u32) -> Error {

@@ -162,7 +162,9 @@ fn known(groups: &RaftGroups, queue: QueueId) -> Option<(Vec<QueueRef>, Option<P
             None => Some((vec![queue(name)?], None)),
             Some(count) => {
                 let all = (0..count).map(|partition| queue(&partitions::name(name, partition)));
-                Some((all.collect::<Option<_>>()?, Some(Partitioner::over(count))))
+                let all: Vec<_> = all.collect::<Option<_>>()?;
+                let hash = all.first()?.key_hash();
+                Some((all, Some(Partitioner::over(count, hash))))
             }
         }
     })

@@ -1,0 +1,184 @@
+//! `skein kafka-group`: list, show and delete the consumer groups of Kafka clients.
+
+use std::time::Duration;
+
+use anyhow::ensure;
+use clap::Subcommand;
+use serde_json::{Value, json};
+use skein_client::{Client, KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset, Offset};
+
+use crate::output::{Output, age, table, unix_ms};
+
+/// How long a command about a queue waits for its Kafka groups. Listing them needs the leader of every shard.
+const BESIDE_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// What such a command says after that.
+pub(crate) const NOT_KNOWN: &str = "Kafka groups are not known at the moment; see skein kafka-group list";
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum KafkaGroupCommand {
+    /// List Kafka consumer groups with their lag.
+    List {
+        /// Only groups that read this queue, with their lag in it.
+        #[arg(long)]
+        queue: Option<String>,
+    },
+    /// Show the members of a Kafka consumer group, and its offset and lag in each partition.
+    Show { group: String },
+    /// Delete a Kafka consumer group that has no members, with its committed offsets.
+    Delete { group: String },
+}
+
+pub(crate) async fn run(client: &Client, command: KafkaGroupCommand, output: &Output) -> anyhow::Result<()> {
+    match command {
+        KafkaGroupCommand::List { queue } => {
+            let groups = client.list_kafka_groups(queue.as_deref()).await?;
+            output.list(&groups, group_value, || group_table(&groups))?;
+        }
+        KafkaGroupCommand::Show { group } => {
+            let details = client.get_kafka_group(&group).await?;
+            output.result(&details_value(&details), || details_text(&details))?;
+        }
+        KafkaGroupCommand::Delete { group } => {
+            let existed = client.delete_kafka_group(&group).await?;
+            ensure!(existed, "there is no Kafka group {group:?}; see `skein kafka-group list`");
+            let value = json!({ "kafka_group": group, "deleted": true });
+            output.result(&value, || format!("deleted Kafka group {group}"))?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the Kafka groups that read a queue; `None` if the cluster cannot tell at once.
+pub(crate) async fn of_queue(client: &Client, queue: &str) -> Option<Vec<KafkaGroup>> {
+    tokio::time::timeout(BESIDE_WAIT_MAX, client.list_kafka_groups(Some(queue))).await.ok()?.ok()
+}
+
+/// Formats what [`of_queue`] returned, behind an empty line; nothing if there are no groups.
+pub(crate) fn beside(groups: Option<&[KafkaGroup]>) -> String {
+    match groups {
+        Some([]) => String::new(),
+        Some(groups) => format!("\n\n{}", group_table(groups)),
+        None => format!("\n\n{NOT_KNOWN}"),
+    }
+}
+
+pub(crate) fn group_value(group: &KafkaGroup) -> Value {
+    json!({
+        "kafka_group": group.name,
+        "state": group.state,
+        "protocol": group.protocol,
+        "protocol_type": group.protocol_type,
+        "member_count": group.member_count,
+        "lag": group.lag,
+        "coordinator_node_id": group.coordinator.get(),
+    })
+}
+
+fn details_value(details: &KafkaGroupDetails) -> Value {
+    let member =
+        |KafkaMember { member_id, instance_id, client_id, client_host, assignments, .. }: &KafkaMember| {
+            json!({
+                "member_id": member_id,
+                "instance_id": instance_id,
+                "client_id": client_id,
+                "client_host": client_host,
+                "assignments": assignments,
+            })
+        };
+    let offset = |offset: &KafkaOffset| {
+        json!({
+            "queue": offset.queue,
+            "partition": offset.partition,
+            "committed_offset": offset.committed.map(Offset::get),
+            "committed_at_ms": offset.committed_at.map(unix_ms),
+            "end_offset": offset.end.map(Offset::get),
+            "lag": offset.lag,
+        })
+    };
+    let mut value = group_value(&details.group);
+    value["members"] = details.members.iter().map(member).collect();
+    value["offsets"] = details.offsets.iter().map(offset).collect();
+    value["truncated"] = details.is_truncated.into();
+    value
+}
+
+fn details_text(details: &KafkaGroupDetails) -> String {
+    let mut parts = vec![group_table(std::slice::from_ref(&details.group))];
+    if !details.offsets.is_empty() {
+        let heading = ["QUEUE", "PARTITION", "OFFSET", "END", "LAG", "COMMITTED"];
+        parts.push(titled(&heading, details.offsets.iter().map(offset_row)));
+    }
+    if !details.members.is_empty() {
+        let heading = ["MEMBER", "INSTANCE", "CLIENT", "HOST", "PARTITIONS"];
+        parts.push(titled(&heading, details.members.iter().map(member_row)));
+    }
+    if details.is_truncated {
+        parts.push("the group has more members or offsets than fit into one answer".to_owned());
+    }
+    parts.join("\n\n")
+}
+
+fn group_table(groups: &[KafkaGroup]) -> String {
+    let row = |group: &KafkaGroup| {
+        vec![
+            group.name.clone(),
+            group.lag.to_string(),
+            group.member_count.to_string(),
+            group.state.clone(),
+            group.protocol.clone(),
+            group.coordinator.to_string(),
+        ]
+    };
+    titled(&["KAFKA GROUP", "LAG", "MEMBERS", "STATE", "PROTOCOL", "COORDINATOR"], groups.iter().map(row))
+}
+
+fn offset_row(offset: &KafkaOffset) -> Vec<String> {
+    vec![
+        offset.queue.clone(),
+        offset.partition.to_string(),
+        or_dash(offset.committed),
+        or_dash(offset.end),
+        or_dash(offset.lag),
+        or_dash(offset.committed_at.map(|at| format!("{} ago", age(at)))),
+    ]
+}
+
+fn member_row(member: &KafkaMember) -> Vec<String> {
+    let assigned = member.assignments.iter().map(|(queue, partitions)| {
+        format!("{queue}:{}", partitions.iter().map(u32::to_string).collect::<Vec<_>>().join(","))
+    });
+    vec![
+        member.member_id.clone(),
+        or_dash(member.instance_id.as_ref()),
+        member.client_id.clone(),
+        member.client_host.clone(),
+        assigned.collect::<Vec<_>>().join(" "),
+    ]
+}
+
+fn titled(heading: &[&str], rows: impl Iterator<Item = Vec<String>>) -> String {
+    let heading = heading.iter().map(|title| (*title).to_owned()).collect();
+    table(&std::iter::once(heading).chain(rows).collect::<Vec<_>>())
+}
+
+fn or_dash(value: Option<impl ToString>) -> String {
+    value.map_or_else(|| "-".to_owned(), |value| value.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_proto::broker;
+
+    use super::*;
+
+    #[test]
+    fn a_partition_without_a_commit_has_no_lag_and_a_queue_without_groups_no_table() {
+        let wire =
+            broker::KafkaOffset { queue: "orders".to_owned(), end_offset: Some(7), ..Default::default() };
+        assert_eq!(offset_row(&wire.into()), ["orders", "0", "-", "7", "-", "-"]);
+        assert_eq!(beside(Some(&[])), "");
+        let group = broker::KafkaGroup { name: "mail".to_owned(), lag: 5, ..Default::default() };
+        assert!(beside(Some(&[group.into()])).lines().last().unwrap().starts_with("mail         5"));
+    }
+}

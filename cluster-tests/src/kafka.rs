@@ -1,0 +1,165 @@
+//! Speaks Kafka's protocol to nodes, one request at a time, with a codec that we did not write.
+
+mod records;
+mod routing;
+
+use std::net::SocketAddr;
+
+use anyhow::{Context as _, Result, ensure};
+use bytes::{BufMut as _, Bytes, BytesMut};
+pub use kafka_protocol::{ResponseError, messages, protocol::StrBytes, records::Record};
+use kafka_protocol::{
+    messages::{RequestHeader, ResponseHeader, SaslAuthenticateRequest, SaslHandshakeRequest, TopicName},
+    protocol::{Decodable as _, Encodable as _, HeaderVersion as _, Request},
+};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+pub use self::{
+    records::{Sequenced, batch, record, records_in},
+    routing::{coordinator, create_topic, leader},
+};
+use crate::{cluster::Cluster, tls::Connector};
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// A connection to one node.
+pub struct Connection {
+    stream: Box<dyn Stream>,
+    sent: i32,
+    received: i32,
+}
+
+/// Returns a text as requests have it.
+#[must_use]
+pub fn text(text: &str) -> StrBytes {
+    StrBytes::from_string(text.to_owned())
+}
+
+/// Returns the name of a topic as requests have it.
+#[must_use]
+pub fn topic(name: &str) -> TopicName {
+    TopicName(text(name))
+}
+
+/// Connects to a node, with TLS if the cluster is secure, and does not log in.
+///
+/// # Errors
+/// When the node takes no connection.
+pub async fn connect(cluster: &Cluster, node_id: u64) -> Result<Connection> {
+    let tls = cluster.security().map(|security| security.connector(None)).transpose()?;
+    Connection::open(cluster.kafka_address(node_id)?, tls.as_ref()).await
+}
+
+impl Connection {
+    /// Connects to an address.
+    ///
+    /// # Errors
+    /// When nothing takes the connection.
+    pub async fn open(address: SocketAddr, tls: Option<&Connector>) -> Result<Self> {
+        let stream: Box<dyn Stream> = match tls {
+            Some(tls) => Box::new(tls.connect(&address.ip().to_string(), address.port()).await?),
+            None => {
+                let stream = TcpStream::connect(address).await?;
+                stream.set_nodelay(true)?;
+                Box::new(stream)
+            }
+        };
+        Ok(Self { stream, sent: 0, received: 0 })
+    }
+
+    /// Logs in by SASL PLAIN.
+    ///
+    /// # Errors
+    /// When the node refuses, with its message.
+    pub async fn log_in(&mut self, user: &str, password: &str) -> Result<()> {
+        self.call(1, &SaslHandshakeRequest::default().with_mechanism(text("PLAIN"))).await?;
+        self.authenticate(format!("\0{user}\0{password}")).await.map(drop)
+    }
+
+    /// Makes one step of a SASL exchange.
+    ///
+    /// # Errors
+    /// When the node refuses, with its message.
+    pub async fn authenticate(&mut self, message: String) -> Result<Bytes> {
+        let answer =
+            self.call(2, &SaslAuthenticateRequest::default().with_auth_bytes(message.into())).await?;
+        ensure!(answer.error_code == 0, "{}", answer.error_message.unwrap_or_default().as_str());
+        Ok(answer.auth_bytes)
+    }
+
+    /// Sends a request, and reads its response.
+    ///
+    /// # Errors
+    /// When the connection ends, or the response is malformed.
+    pub async fn call<R: Request>(&mut self, version: i16, request: &R) -> Result<R::Response> {
+        self.send(version, request).await?;
+        self.receive::<R>(version).await
+    }
+
+    /// Sends a request. Its response, if it has one, is left for [`Self::receive`].
+    ///
+    /// # Errors
+    /// When the connection ends, or the request has fields that the version lacks.
+    pub async fn send<R: Request>(&mut self, version: i16, request: &R) -> Result<()> {
+        self.sent += 1;
+        let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
+        let header = header.with_correlation_id(self.sent).with_client_id(Some(text("cluster-tests")));
+        let mut frame = BytesMut::new();
+        header.encode(&mut frame, R::header_version(version))?;
+        request.encode(&mut frame, version)?;
+        self.send_frame(&frame).await
+    }
+
+    /// Reads the next response, which must be to a later request than the last one was.
+    ///
+    /// # Errors
+    /// When the connection ends, or the response is malformed.
+    pub async fn receive<R: Request>(&mut self, version: i16) -> Result<R::Response> {
+        let mut frame = self.receive_frame().await?;
+        let header = ResponseHeader::decode(&mut frame, R::Response::header_version(version))?;
+        ensure!(
+            (self.received + 1..=self.sent).contains(&header.correlation_id),
+            "a response is out of order"
+        );
+        self.received = header.correlation_id;
+        let response = R::Response::decode(&mut frame, version)?;
+        ensure!(frame.is_empty(), "{} bytes follow the response", frame.len());
+        Ok(response)
+    }
+
+    /// Sends any bytes behind their length.
+    ///
+    /// # Errors
+    /// When the connection ends.
+    pub async fn send_frame(&mut self, frame: &[u8]) -> Result<()> {
+        let mut framed = Vec::with_capacity(4 + frame.len());
+        framed.put_i32(frame.len().try_into()?);
+        framed.extend_from_slice(frame);
+        self.send_bytes(&framed).await
+    }
+
+    /// Sends any bytes.
+    ///
+    /// # Errors
+    /// When the connection ends.
+    pub async fn send_bytes(&mut self, bytes: &[u8]) -> Result<()> {
+        self.stream.write_all(bytes).await?;
+        Ok(self.stream.flush().await?)
+    }
+
+    /// Reads the next frame, without its length.
+    ///
+    /// # Errors
+    /// When the connection ends.
+    pub async fn receive_frame(&mut self) -> Result<Bytes> {
+        let length = self.stream.read_u32().await.context("the node has closed the connection")?;
+        let mut frame = vec![0; length as usize];
+        self.stream.read_exact(&mut frame).await?;
+        Ok(frame.into())
+    }
+}

@@ -1,0 +1,421 @@
+//! A group of the KIP-848 protocol: the coordinator assigns, and each member moves to its target by itself.
+//!
+//! Whatever changes a member's epoch or partitions is stored before the member hears of it. A partition is assigned
+//! only when nobody holds it, so it has one owner at most under every coordinator.
+
+mod assignors;
+mod member;
+mod storage;
+mod subscriptions;
+mod view;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skein_kafka::{
+    ResponseError, Uuid,
+    messages::{
+        ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, LeaveGroupRequest,
+        consumer_group_heartbeat_response::{Assignment, TopicPartitions},
+    },
+};
+
+use self::{
+    assignors::{Assignor, Candidate},
+    member::{AWAY_EPOCH, LEAVE_EPOCH, Member},
+    subscriptions::Subscriptions,
+};
+use crate::{
+    Caller, Committer, Response,
+    context::{Context, next_epoch, text},
+    refusal,
+    stored::Profile,
+    timers::Timers,
+};
+
+/// Up to this size, every member follows every group epoch, as in Kafka. In a larger group a member's epoch rises only
+/// when its partitions change, or one join would store the whole group once for each member.
+const FOLLOWING_MEMBERS_MAX: usize = 64;
+
+/// The first version of OffsetCommit that carries a member epoch.
+const COMMIT_EPOCH_VERSION: i16 = 9;
+
+/// The weight of a partition that a member holds of a topic that the group no longer has, with that topic's id.
+const LEFTOVER_BYTES: usize = 32;
+
+/// A topic's id and a partition's index.
+type Partition = (Uuid, u32);
+type Partitions = BTreeSet<Partition>;
+
+/// An error with its message.
+type Refusal = (ResponseError, String);
+
+#[derive(Debug, Default)]
+pub(crate) struct ConsumerGroup {
+    /// Also the epoch of the members' targets, which are computed at once.
+    epoch: i32,
+    members: BTreeMap<String, Member>,
+    /// Member ids by instance id.
+    instances: BTreeMap<String, String>,
+    subscriptions: Subscriptions,
+    /// The partitions that a member has been assigned and has not revoked.
+    held: Partitions,
+    timers: Timers<Timer>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Timer {
+    Session(String),
+    Revocation(String),
+}
+
+impl ConsumerGroup {
+    pub(crate) fn has_members(&self) -> bool {
+        !self.members.is_empty()
+    }
+
+    pub(crate) fn next_deadline(&self) -> Option<u64> {
+        self.timers.next()
+    }
+
+    pub(crate) fn weight(&self) -> usize {
+        self.weight_with(&self.subscriptions)
+    }
+
+    fn weight_with(&self, subscriptions: &Subscriptions) -> usize {
+        let ids: BTreeSet<Uuid> = subscriptions.topics.values().map(|topic| topic.id).collect();
+        let leftovers = self.held.iter().filter(|(topic, _)| !ids.contains(topic)).count();
+        let members = self.members.iter().map(|(id, member)| member::weight(id, &member.profile));
+        members.sum::<usize>() + subscriptions.weight() + leftovers * LEFTOVER_BYTES
+    }
+
+    pub(crate) fn heartbeat(
+        &mut self,
+        context: &mut Context<'_>,
+        caller: &Caller<'_>,
+        request: &ConsumerGroupHeartbeatRequest,
+    ) -> Response {
+        let result =
+            member::check_request(request, caller.version).and_then(|()| match request.member_epoch {
+                LEAVE_EPOCH | AWAY_EPOCH => self.depart(context, request),
+                _ => self.stay(context, caller, request),
+            });
+        match result {
+            Ok(response) => Response::ConsumerGroupHeartbeat(response),
+            Err((error, message)) => refusal::consumer_heartbeat(error, &message),
+        }
+    }
+
+    fn stay(
+        &mut self,
+        context: &mut Context<'_>,
+        caller: &Caller<'_>,
+        request: &ConsumerGroupHeartbeatRequest,
+    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+        let (is_joining, owned) = (request.member_epoch == 0, member::owned(request));
+        let id = match request.member_id.as_str() {
+            "" => context.new_member_id(caller.client_id),
+            id => id.to_owned(),
+        };
+        let instance = request.instance_id.as_deref();
+        let place = if is_joining {
+            self.place_of_joiner(context, &id, instance)?
+        } else {
+            self.member(&id, instance)?.check_epoch(request.member_epoch, owned.as_ref())?;
+            Some(id.clone())
+        };
+        self.update(context, caller, request, &id, place.as_deref())?;
+        let has_changed = self.reconcile(context, &id, request.member_epoch, owned.as_ref());
+        self.renew_session(context, &id);
+
+        let member = self.member(&id, None)?;
+        // After any failure a client sends all fields, and may have missed an assignment.
+        let is_full = request.rebalance_timeout_ms >= 0 && owned.is_some();
+        let is_behind =
+            request.member_epoch != member.epoch || owned.is_some_and(|owned| owned != member.assigned);
+        let assignment = (has_changed || is_full || is_behind).then(|| {
+            let topics = by_topic(&member.assigned).into_iter();
+            let topics =
+                topics.map(|(id, list)| TopicPartitions::default().with_topic_id(id).with_partitions(list));
+            Assignment::default().with_topic_partitions(topics.collect())
+        });
+        let interval_ms = if self.is_settled(member) {
+            context.settings.consumer_heartbeat_interval_ms
+        } else {
+            context.settings.reconciling_heartbeat_interval_ms
+        };
+        Ok(ConsumerGroupHeartbeatResponse::default()
+            .with_member_id(Some(text(&id)))
+            .with_member_epoch(member.epoch)
+            .with_heartbeat_interval_ms(i32::try_from(interval_ms).unwrap_or(i32::MAX))
+            .with_assignment(assignment))
+    }
+
+    /// Returns the member whose place a joiner takes: itself, or an earlier incarnation of a static member.
+    fn place_of_joiner(
+        &self,
+        context: &Context<'_>,
+        id: &str,
+        instance: Option<&str>,
+    ) -> Result<Option<String>, Refusal> {
+        if let Some(member) = self.members.get(id) {
+            if member.profile.instance_id.as_deref() != instance {
+                return Err((
+                    ResponseError::FencedInstanceId,
+                    "the member id has another instance id".into(),
+                ));
+            }
+            return Ok(Some(id.to_owned()));
+        }
+        match instance.and_then(|instance| self.instances.get(instance)) {
+            Some(holder) if self.member(holder, None)?.epoch == AWAY_EPOCH => Ok(Some(holder.clone())),
+            Some(_) => Err((
+                ResponseError::UnreleasedInstanceId,
+                "another member has this instance id; stop it, or wait until its session ends".into(),
+            )),
+            None if self.members.len() >= context.settings.members_max => Err((
+                ResponseError::GroupMaxSizeReached,
+                format!("the group has reached its limit of {} members", context.settings.members_max),
+            )),
+            None => Ok(None),
+        }
+    }
+
+    /// Takes in what is new about the member and about the topics, or refuses and changes nothing.
+    fn update(
+        &mut self,
+        context: &mut Context<'_>,
+        caller: &Caller<'_>,
+        request: &ConsumerGroupHeartbeatRequest,
+        id: &str,
+        place: Option<&str>,
+    ) -> Result<(), Refusal> {
+        let earlier = place.and_then(|place| self.members.get(place)).map(|member| &member.profile);
+        let said = member::profile(context, caller, request, earlier);
+        let Some(profile) = said.as_ref().or(earlier) else { return Ok(()) };
+        let is_same = place == Some(id) && earlier == Some(profile);
+        if is_same && !self.subscriptions.is_stale(caller.topics.version(), profile) {
+            return Ok(());
+        }
+        let others = self.members.iter().filter(|(other, _)| Some(other.as_str()) != place);
+        let others = others.map(|(_, member)| &member.profile);
+        let subscriptions = self.subscriptions.look_up(caller.topics, profile, others)?;
+        let freed = place.zip(earlier).map_or(0, |(place, earlier)| member::weight(place, earlier));
+        if self.weight_with(&subscriptions) - freed + member::weight(id, profile) > context.bytes_max {
+            let message =
+                "the group has too many members and partitions, or the coordinator has no room for it";
+            return Err((ResponseError::GroupMaxSizeReached, message.into()));
+        }
+        let needs_targets = !subscriptions.has_same_topics(&self.subscriptions)
+            || earlier.is_none_or(|earlier| !member::asks_the_same(earlier, profile));
+        let profile = profile.clone();
+        self.subscriptions = subscriptions;
+        if !is_same {
+            self.seat(id, place, profile);
+            context.must_store = true;
+        }
+        if needs_targets {
+            self.start_epoch(context);
+        }
+        Ok(())
+    }
+
+    fn seat(&mut self, id: &str, place: Option<&str>, profile: Profile) {
+        let mut member = place.and_then(|place| self.members.remove(place)).unwrap_or_default();
+        if let Some(place) = place.filter(|place| *place != id) {
+            self.timers.cancel(&Timer::Session(place.to_owned()));
+        }
+        if let Some(instance) = &profile.instance_id {
+            self.instances.insert(instance.clone(), id.to_owned());
+        }
+        member.profile = profile;
+        self.members.insert(id.to_owned(), member);
+    }
+
+    /// Moves a member towards its target: it revokes first, and then gets what others have let go. Returns whether its
+    /// assignment has changed.
+    fn reconcile(
+        &mut self,
+        context: &mut Context<'_>,
+        id: &str,
+        known_epoch: i32,
+        owned: Option<&Partitions>,
+    ) -> bool {
+        let must_follow = self.members.len() <= FOLLOWING_MEMBERS_MAX;
+        let Some(member) = self.members.get_mut(id) else { return false };
+        let has_let_go = |partitions: &Partitions| owned.is_some_and(|owned| owned.is_disjoint(partitions));
+        let mut has_revoked = false;
+        if !member.revoking.is_empty() {
+            if !has_let_go(&member.revoking) {
+                return false;
+            }
+            member.release_revoked(&mut self.held);
+            self.timers.cancel(&Timer::Revocation(id.to_owned()));
+            has_revoked = true;
+        }
+        let has_shrunk = member.revoke_surplus();
+        if has_shrunk && !has_let_go(&member.revoking) {
+            self.timers
+                .set(Timer::Revocation(id.to_owned()), context.after(member.profile.rebalance_timeout_ms));
+            context.must_store = true;
+            return true;
+        }
+        member.release_revoked(&mut self.held);
+        let free: Vec<Partition> =
+            member.target.iter().filter(|wanted| !self.held.contains(wanted)).copied().collect();
+        self.held.extend(&free);
+        member.assigned.extend(&free);
+        let has_changed = has_shrunk || !free.is_empty();
+        if member.epoch != self.epoch && (must_follow || has_changed || has_revoked || member.epoch <= 0) {
+            (member.previous_epoch, member.epoch) = (known_epoch, self.epoch);
+            context.must_store = true;
+        }
+        context.must_store |= has_changed || has_revoked;
+        has_changed
+    }
+
+    fn depart(
+        &mut self,
+        context: &mut Context<'_>,
+        request: &ConsumerGroupHeartbeatRequest,
+    ) -> Result<ConsumerGroupHeartbeatResponse, Refusal> {
+        let id = request.member_id.as_str();
+        self.member(id, request.instance_id.as_deref())?;
+        match self.members.get_mut(id).filter(|_| request.member_epoch == AWAY_EPOCH) {
+            Some(member) => {
+                member.epoch = AWAY_EPOCH;
+                member.release_surplus(&mut self.held);
+                self.timers.cancel(&Timer::Revocation(id.to_owned()));
+                self.renew_session(context, id);
+                context.must_store = true;
+            }
+            None => {
+                self.remove(id);
+                self.start_epoch(context);
+            }
+        }
+        let response = ConsumerGroupHeartbeatResponse::default().with_member_epoch(request.member_epoch);
+        Ok(response.with_member_id(Some(text(id))))
+    }
+
+    /// Removes members for an administrator.
+    pub(crate) fn leave(
+        &mut self,
+        context: &mut Context<'_>,
+        version: i16,
+        request: &LeaveGroupRequest,
+    ) -> Response {
+        let before = self.members.len();
+        let response = refusal::leave_each(request, version, |id, instance| {
+            let by_instance =
+                instance.filter(|_| id.is_empty()).and_then(|instance| self.instances.get(instance));
+            let id = by_instance.map_or(id, String::as_str).to_owned();
+            self.member(&id, instance).map_err(|(error, _)| error)?;
+            self.remove(&id);
+            Ok(())
+        });
+        if self.members.len() < before {
+            self.start_epoch(context);
+        }
+        response
+    }
+
+    pub(crate) fn tick(&mut self, context: &mut Context<'_>) {
+        let before = self.members.len();
+        while let Some(Timer::Session(id) | Timer::Revocation(id)) = self.timers.pop_due(context.now_ms) {
+            self.remove(&id);
+        }
+        if self.members.len() < before {
+            self.start_epoch(context);
+        }
+    }
+
+    pub(crate) fn check_commit(&self, committer: &Committer<'_>) -> Result<(), ResponseError> {
+        if committer.generation_or_epoch < 0 && !self.has_members() {
+            return Ok(());
+        }
+        if committer.version < COMMIT_EPOCH_VERSION && self.members.contains_key(committer.member_id) {
+            return Err(ResponseError::UnsupportedVersion);
+        }
+        self.check_current(committer.member_id, committer.generation_or_epoch)
+    }
+
+    pub(crate) fn check_fetch(&self, id: &str, epoch: i32) -> Result<(), ResponseError> {
+        if id.is_empty() && epoch < 0 { Ok(()) } else { self.check_current(id, epoch) }
+    }
+
+    fn check_current(&self, id: &str, epoch: i32) -> Result<(), ResponseError> {
+        let member = self.members.get(id).ok_or(ResponseError::UnknownMemberId)?;
+        if member.epoch == epoch { Ok(()) } else { Err(ResponseError::StaleMemberEpoch) }
+    }
+
+    /// Computes new targets.
+    fn start_epoch(&mut self, context: &mut Context<'_>) {
+        self.epoch = next_epoch(self.epoch);
+        context.must_store = true;
+        self.subscriptions.retain_used(self.members.values().map(|member| &member.profile));
+        let candidates = self.members.iter().map(|(id, member)| Candidate {
+            id,
+            profile: &member.profile,
+            previous: &member.target,
+        });
+        let targets = self.assignor().assign(&candidates.collect::<Vec<_>>(), &self.subscriptions);
+        for (member, target) in self.members.values_mut().zip(targets) {
+            member.target = target;
+            if member.epoch == AWAY_EPOCH {
+                member.release_surplus(&mut self.held);
+            }
+        }
+    }
+
+    fn assignor(&self) -> Assignor {
+        Assignor::elect(self.members.values().filter_map(|member| member.profile.assignor.as_deref()))
+    }
+
+    fn is_settled(&self, member: &Member) -> bool {
+        let may_lag = member.epoch == AWAY_EPOCH || self.members.len() > FOLLOWING_MEMBERS_MAX;
+        (may_lag || member.epoch == self.epoch)
+            && member.revoking.is_empty()
+            && member.assigned == member.target
+    }
+
+    fn member(&self, id: &str, instance: Option<&str>) -> Result<&Member, Refusal> {
+        let unknown = || (ResponseError::UnknownMemberId, "the group has no such member; join again".into());
+        if let Some(instance) = instance
+            && self.instances.get(instance).ok_or_else(unknown)? != id
+        {
+            return Err((
+                ResponseError::FencedInstanceId,
+                "another member has taken this instance id".into(),
+            ));
+        }
+        self.members.get(id).ok_or_else(unknown)
+    }
+
+    fn remove(&mut self, id: &str) {
+        let Some(member) = self.members.remove(id) else { return };
+        for partition in member.assigned.iter().chain(&member.revoking) {
+            self.held.remove(partition);
+        }
+        if let Some(instance) = &member.profile.instance_id {
+            self.instances.remove(instance);
+        }
+        self.timers.cancel(&Timer::Session(id.to_owned()));
+        self.timers.cancel(&Timer::Revocation(id.to_owned()));
+    }
+
+    fn renew_session(&mut self, context: &Context<'_>, id: &str) {
+        self.timers
+            .set(Timer::Session(id.to_owned()), context.after(context.settings.consumer_session_timeout_ms));
+    }
+}
+
+fn by_topic(partitions: &Partitions) -> Vec<(Uuid, Vec<i32>)> {
+    let mut topics: Vec<(Uuid, Vec<i32>)> = Vec::new();
+    for (topic, index) in partitions {
+        match topics.last_mut() {
+            Some((last, list)) if last == topic => list.push(index.cast_signed()),
+            _ => topics.push((*topic, vec![index.cast_signed()])),
+        }
+    }
+    topics
+}

@@ -1,0 +1,30 @@
+//! Metrics of Kafka's consumer groups. Only a group's coordinator reports it, so that each appears once.
+
+use skein_proto::{names, node::KafkaGroup};
+
+use super::scrape::{Kind, Scrape};
+use crate::service::Service;
+
+/// Adds the metrics of groups, those with the greatest lag first.
+pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, groups_max: usize) {
+    let groups = Box::pin(service.kafka_groups_by_lag(groups_max)).await;
+    let mut by_group = |name, help, value: fn(&KafkaGroup) -> u64| {
+        scrape.family(
+            name,
+            Kind::Gauge,
+            help,
+            groups.iter().map(|group| (labels(&group.name), value(group))),
+        );
+    };
+    let help = "Offsets between what the Kafka group has committed and the ends of its partitions.";
+    by_group("skein_kafka_group_lag_messages", help, |group| group.lag);
+    by_group("skein_kafka_group_members", "Members of the Kafka group.", |group| group.members.into());
+    let help = "Rebalances of the Kafka groups that this node has coordinated.";
+    scrape.single("skein_kafka_rebalances_total", Kind::Counter, help, service.kafka_rebalances_total());
+}
+
+/// As for queues, only a group outside the default namespace has `queue_namespace`.
+fn labels(qualified: &str) -> Vec<(&'static str, String)> {
+    let namespace = names::namespace(qualified).map(|namespace| ("queue_namespace", namespace.to_owned()));
+    namespace.into_iter().chain([("group", names::local(qualified).to_owned())]).collect()
+}

@@ -1,0 +1,205 @@
+//! Serves the requests of a client that has logged in, and answers them in order.
+
+use std::{
+    convert::Infallible,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use futures::future::{self, BoxFuture};
+use skein_kafka::{
+    ELEMENTS_MAX, Header, Request, Response,
+    messages::{ApiKey, ProduceResponse},
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    sync::{Semaphore, SemaphorePermit, mpsc, watch},
+    time,
+};
+
+use super::{
+    call::Call,
+    closing::Closing,
+    dispatch::{self, Decoded},
+    frames::{Frame, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
+    produce,
+};
+use crate::{
+    config::KafkaConfig,
+    service::{Charge, RequestContext, Service},
+};
+
+/// The most requests that wait for their answer, before backpressure sets in. An idempotent producer sends five.
+const IN_FLIGHT_MAX: usize = 64;
+
+/// How long the requests of a client that has gone are still served, such as its last commit.
+const LINGER: Duration = Duration::from_secs(1);
+
+/// The state that the reading and the answering half of a connection share.
+pub(super) struct Connection<'a> {
+    service: &'a Arc<Service>,
+    context: &'a RequestContext,
+    config: &'a KafkaConfig,
+    /// In bytes, for the requests that wait to be served.
+    backlog: Semaphore,
+    /// For the topics and partitions of unanswered Produce requests: each costs far more memory than it takes to name.
+    elements: Semaphore,
+    /// How many requests wait that are no Fetch. A Fetch does not hurry another: the two would spin.
+    urgent_count: AtomicUsize,
+    hurry: watch::Sender<bool>,
+}
+
+/// A request that waits for its turn to be answered.
+enum Waiting<'a> {
+    /// A Produce whose batches are proposed.
+    Proposed {
+        header: Header,
+        wants_answer: bool,
+        outcome: BoxFuture<'static, ProduceResponse>,
+        _elements: SemaphorePermit<'a>,
+    },
+    Unserved {
+        frame: Frame<'a>,
+        _backlog: SemaphorePermit<'a>,
+    },
+}
+
+type Answer = (Header, Response, Vec<Charge>);
+
+impl<'a> Connection<'a> {
+    pub(super) fn new(
+        service: &'a Arc<Service>,
+        context: &'a RequestContext,
+        config: &'a KafkaConfig,
+    ) -> Self {
+        let (backlog, hurry) = (Semaphore::new(SMALL_BYTES_MAX), watch::Sender::new(false));
+        let elements = Semaphore::new(ELEMENTS_MAX);
+        Self { service, context, config, backlog, elements, urgent_count: AtomicUsize::new(0), hurry }
+    }
+
+    pub(super) async fn run(
+        &'a self,
+        reader: Reader<'a, impl AsyncRead + Unpin>,
+        writer: Writer<'a, impl AsyncWrite + Unpin>,
+    ) -> Closing {
+        let (queue, waiting) = mpsc::channel(IN_FLIGHT_MAX);
+        let mut answering = pin!(self.answer(waiting, writer));
+        let closing = tokio::select! {
+            biased;
+            Err(closing) = self.read(reader, queue) => closing,
+            Err(closing) = &mut answering => return closing,
+        };
+        self.count_urgent(true);
+        // However that ends, the connection is over.
+        let _ = time::timeout(LINGER, answering).await;
+        closing
+    }
+
+    async fn read(
+        &'a self,
+        mut reader: Reader<'a, impl AsyncRead + Unpin>,
+        queue: mpsc::Sender<Waiting<'a>>,
+    ) -> Result<Infallible, Closing> {
+        loop {
+            let place = queue.reserve().await.map_err(|_| Closing::Ended)?;
+            let frame = reader.next(true).await?;
+            if !frame.is(ApiKey::Fetch) {
+                self.count_urgent(true);
+            }
+            place.send(if frame.is(ApiKey::Produce) {
+                self.propose(frame).await?
+            } else {
+                self.hold(frame).await?
+            });
+        }
+    }
+
+    async fn propose(&'a self, Frame { bytes, memory: _memory }: Frame<'_>) -> Result<Waiting<'a>, Closing> {
+        let (header, Request::Produce(request)) = skein_kafka::decode_request(bytes)? else {
+            unreachable!("the frame has the key of Produce");
+        };
+        let wants_answer = request.acks != 0;
+        let count: usize = request.topic_data.iter().map(|topic| 1 + topic.partition_data.len()).sum();
+        let count = u32::try_from(count.min(ELEMENTS_MAX)).expect("a small number");
+        let _elements = self.elements.acquire_many(count).await.map_err(|_| Closing::Ended)?;
+        let outcome = produce::produce(&self.call(&header), request).await;
+        Ok(Waiting::Proposed { header, wants_answer, outcome, _elements })
+    }
+
+    async fn hold(&'a self, frame: Frame<'a>) -> Result<Waiting<'a>, Closing> {
+        let bytes = u32::try_from(frame.bytes.len().min(SMALL_BYTES_MAX)).expect("a small number");
+        let _backlog = self.backlog.acquire_many(bytes).await.map_err(|_| Closing::Ended)?;
+        Ok(Waiting::Unserved { frame, _backlog })
+    }
+
+    /// Answers that are ready together take one write.
+    async fn answer(
+        &self,
+        mut waiting: mpsc::Receiver<Waiting<'_>>,
+        mut writer: Writer<'_, impl AsyncWrite + Unpin>,
+    ) -> Result<Infallible, Closing> {
+        loop {
+            if waiting.is_empty() {
+                writer.flush().await?;
+            }
+            let next = time::timeout(IDLE_MAX, waiting.recv()).await.ok().flatten().ok_or(Closing::Ended)?;
+            let mut serving = pin!(self.serve(next));
+            let served = match future::poll_immediate(&mut serving).await {
+                Some(served) => served,
+                None => {
+                    writer.flush().await?;
+                    serving.await
+                }
+            };
+            match served {
+                Ok(Some((header, response, charges))) => writer.push(&header, response, charges).await?,
+                Ok(None) => {}
+                Err(closing) => return writer.flush().await.and(Err(closing)),
+            }
+        }
+    }
+
+    async fn serve(&self, request: Waiting<'_>) -> Result<Option<Answer>, Closing> {
+        if !matches!(&request, Waiting::Unserved { frame, .. } if frame.is(ApiKey::Fetch)) {
+            self.count_urgent(false);
+        }
+        match request {
+            Waiting::Proposed { header, wants_answer: true, outcome, .. } => {
+                Ok(Some((header, outcome.await.into(), Vec::new())))
+            }
+            // Closing is the only way to make such a producer look for the leader again.
+            Waiting::Proposed { outcome, .. } => {
+                let response = outcome.await;
+                let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
+                let failed = partitions.find(|partition| partition.error_code != 0);
+                failed.map_or(Ok(None), |partition| Err(Closing::Unacknowledged(partition.error_code)))
+            }
+            Waiting::Unserved { frame: Frame { bytes, memory: _memory }, _backlog: backlog } => {
+                drop(backlog);
+                let (header, request) = match dispatch::decode(bytes)? {
+                    Decoded::Request(header, request) => (header, request),
+                    Decoded::Answered(header, response) => return Ok(Some((header, response, Vec::new()))),
+                };
+                let (response, charges) = dispatch::serve(&self.call(&header), request).await;
+                Ok(Some((header, response, charges)))
+            }
+        }
+    }
+
+    /// Both halves run in one task, so nothing comes between the two steps.
+    fn count_urgent(&self, arrives: bool) {
+        let before = self.urgent_count.load(Relaxed);
+        let count = if arrives { before + 1 } else { before - 1 };
+        self.urgent_count.store(count, Relaxed);
+        self.hurry.send_if_modified(|is_hurried| std::mem::replace(is_hurried, count > 0) != (count > 0));
+    }
+
+    fn call(&self, header: &Header) -> Call<'_> {
+        let Self { service, context, config, hurry, .. } = self;
+        Call { service, context, config, version: header.version, client_id: header.client_id.clone(), hurry }
+    }
+}

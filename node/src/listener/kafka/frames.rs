@@ -1,0 +1,267 @@
+//! Reads and writes the frames of a connection, within the node's memory for large ones.
+
+use std::time::Duration;
+
+use bytes::{Buf as _, Bytes, BytesMut};
+use skein_kafka::{Header, Response, messages::ApiKey};
+use tokio::{
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
+    sync::{Semaphore, SemaphorePermit},
+    time::{self, Instant},
+};
+
+use super::closing::Closing;
+use crate::service::Charge;
+
+/// The largest Produce: Kafka's `socket.request.max.bytes`, up to which some clients fill a request.
+pub(super) const PRODUCE_BYTES_MAX: usize = 100 << 20;
+
+/// The largest other request: twice the state of the largest consumer group.
+pub(super) const REQUEST_BYTES_MAX: usize = 4 << 20;
+
+/// A frame up to this size is not charged to the node, and a connection keeps a buffer of this size.
+pub(super) const SMALL_BYTES_MAX: usize = 128 << 10;
+
+/// Kafka's `connections.max.idle.ms`. Clients close a minute earlier.
+pub(super) const IDLE_MAX: Duration = Duration::from_mins(10);
+
+/// The node's memory for larger requests, and again for larger responses without records.
+const NODE_BYTES_MAX: usize = 256 << 20;
+
+/// How long a large request waits for memory.
+const MEMORY_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// A client must send each [`SMALL_BYTES_MAX`] of a request in this time, and all with a second more per MiB.
+const STALL_MAX: Duration = Duration::from_secs(10);
+
+/// The length of a frame, and the key of its request.
+const PREFIX_BYTES: usize = 4 + 2;
+
+/// The least room for a read.
+const READ_BYTES_MIN: usize = 512;
+
+/// The memory of all large frames of a node, in bytes.
+pub(super) struct FrameMemory {
+    requests: Semaphore,
+    responses: Semaphore,
+}
+
+/// A request that is not decoded yet.
+pub(super) struct Frame<'a> {
+    /// Without the length. At least two.
+    pub(super) bytes: Bytes,
+    pub(super) memory: Option<SemaphorePermit<'a>>,
+}
+
+/// The requests of a connection.
+pub(super) struct Reader<'a, R> {
+    socket: R,
+    buffer: BytesMut,
+    memory: &'a FrameMemory,
+    /// A frame that was read and put back.
+    returned: Option<Frame<'a>>,
+}
+
+/// The responses of a connection.
+pub(super) struct Writer<'a, W> {
+    socket: W,
+    buffer: BytesMut,
+    memory: &'a FrameMemory,
+    /// What the buffered records cost the delivery budget.
+    charges: Vec<Charge>,
+}
+
+impl Default for FrameMemory {
+    fn default() -> Self {
+        Self { requests: Semaphore::new(NODE_BYTES_MAX), responses: Semaphore::new(NODE_BYTES_MAX) }
+    }
+}
+
+fn permits(bytes: usize) -> u32 {
+    u32::try_from(bytes).unwrap_or(u32::MAX)
+}
+
+impl Frame<'_> {
+    pub(super) fn is(&self, api: ApiKey) -> bool {
+        self.bytes.starts_with(&(api as i16).to_be_bytes())
+    }
+}
+
+impl<'a, R: AsyncRead + Unpin> Reader<'a, R> {
+    pub(super) fn new(socket: R, memory: &'a FrameMemory) -> Self {
+        Self { socket, buffer: BytesMut::new(), memory, returned: None }
+    }
+
+    /// Reads the next frame. Before a login, it must be small.
+    pub(super) async fn next(&mut self, is_logged_in: bool) -> Result<Frame<'a>, Closing> {
+        if let Some(frame) = self.returned.take() {
+            return Ok(frame);
+        }
+        while self.buffer.len() < PREFIX_BYTES {
+            self.buffer.reserve(READ_BYTES_MIN);
+            self.read().await?;
+        }
+        let is_produce = self.buffer[4..PREFIX_BYTES] == (ApiKey::Produce as i16).to_be_bytes();
+        let bytes_max = match (is_logged_in, is_produce) {
+            (false, _) => SMALL_BYTES_MAX,
+            (true, false) => REQUEST_BYTES_MAX,
+            (true, true) => PRODUCE_BYTES_MAX,
+        };
+        let claimed = self.buffer.get_i32();
+        let Some(length) = usize::try_from(claimed).ok().filter(|length| (2..=bytes_max).contains(length))
+        else {
+            let is_client_hello = claimed >> 16 == 0x1603;
+            return Err(if is_client_hello { Closing::SpeaksTls } else { Closing::FrameLength(claimed) });
+        };
+        if length > SMALL_BYTES_MAX {
+            return Box::pin(self.read_large(length)).await;
+        }
+        if self.buffer.len() < length {
+            // Producers send several requests at once, which then take one read.
+            self.buffer.reserve((8 * length).min(SMALL_BYTES_MAX) - self.buffer.len());
+            self.fill(length).await?;
+        }
+        let bytes = self.buffer.split_to(length).freeze();
+        // Parts of other requests may be kept for long, and must not keep the whole buffer.
+        Ok(Frame { bytes: if is_produce { bytes } else { Bytes::copy_from_slice(&bytes) }, memory: None })
+    }
+
+    /// Makes a frame the next one again.
+    pub(super) fn put_back(&mut self, frame: Frame<'a>) {
+        self.returned = Some(frame);
+    }
+
+    async fn read_large(&mut self, length: usize) -> Result<Frame<'a>, Closing> {
+        let memory = time::timeout(MEMORY_WAIT_MAX, self.memory.requests.acquire_many(permits(length))).await;
+        let memory = memory.ok().and_then(Result::ok).ok_or(Closing::OverBudget)?;
+        self.buffer.reserve(length.saturating_sub(self.buffer.len()));
+        let deadline = Instant::now() + STALL_MAX + Duration::from_secs(length as u64 >> 20);
+        while self.buffer.len() < length {
+            let filling = self.fill(length.min(self.buffer.len() + SMALL_BYTES_MAX));
+            time::timeout_at(deadline, filling).await.unwrap_or(Err(Closing::Stalled))?;
+        }
+        let bytes = self.buffer.split_to(length).freeze();
+        self.buffer = BytesMut::from(&self.buffer[..]);
+        Ok(Frame { bytes, memory: Some(memory) })
+    }
+
+    async fn fill(&mut self, length: usize) -> Result<(), Closing> {
+        let filling = async {
+            while self.buffer.len() < length {
+                self.read().await?;
+            }
+            Ok(())
+        };
+        time::timeout(STALL_MAX, filling).await.unwrap_or(Err(Closing::Stalled))
+    }
+
+    async fn read(&mut self) -> Result<(), Closing> {
+        match self.socket.read_buf(&mut self.buffer).await? {
+            0 => Err(Closing::Ended),
+            _ => Ok(()),
+        }
+    }
+}
+
+impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
+    pub(super) fn new(socket: W, memory: &'a FrameMemory) -> Self {
+        Self { socket, buffer: BytesMut::new(), memory, charges: Vec::new() }
+    }
+
+    /// Adds a response, and writes what has gathered if that is much.
+    pub(super) async fn push(
+        &mut self,
+        header: &Header,
+        response: Response,
+        charges: Vec<Charge>,
+    ) -> Result<(), Closing> {
+        skein_kafka::encode_response(header, response, &mut self.buffer)?;
+        let is_charged = !charges.is_empty();
+        self.charges.extend(charges);
+        if self.buffer.len() <= SMALL_BYTES_MAX {
+            return Ok(());
+        }
+        let uncharged = if is_charged { 0 } else { permits(self.buffer.len()) };
+        let _memory = self.memory.responses.try_acquire_many(uncharged).map_err(|_| Closing::OverBudget)?;
+        self.flush().await?;
+        self.buffer = BytesMut::new();
+        Ok(())
+    }
+
+    /// Adds bytes that are no response, as the first version of SASL wants them.
+    pub(super) fn push_raw(&mut self, bytes: &[u8]) {
+        self.buffer.extend_from_slice(&permits(bytes.len()).to_be_bytes());
+        self.buffer.extend_from_slice(bytes);
+    }
+
+    pub(super) async fn flush(&mut self) -> Result<(), Closing> {
+        if self.buffer.is_empty() {
+            return Ok(());
+        }
+        let mut rest = &self.buffer[..];
+        // A Java consumer reads only while its application polls. If memory is short, the delivery budget evicts it.
+        let limit = if self.charges.is_empty() { 6 * STALL_MAX } else { IDLE_MAX };
+        while !rest.is_empty() {
+            let written =
+                time::timeout(limit, self.socket.write(rest)).await.map_err(|_| Closing::Stalled)??;
+            rest = rest.get(written..).filter(|_| written > 0).ok_or(Closing::Ended)?;
+        }
+        time::timeout(limit, self.socket.flush()).await.map_err(|_| Closing::Stalled)??;
+        self.buffer.clear();
+        self.charges.clear();
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io;
+
+    use super::*;
+
+    fn framed(api: ApiKey, length: usize) -> Vec<u8> {
+        let mut frame = [&permits(length).to_be_bytes()[..], &(api as i16).to_be_bytes()].concat();
+        frame.resize(4 + length, 7);
+        frame
+    }
+
+    #[tokio::test]
+    async fn frames_of_any_size_come_whole_and_large_ones_hold_memory() {
+        let (memory, lengths) =
+            (FrameMemory::default(), [2, 600, SMALL_BYTES_MAX, 3 * SMALL_BYTES_MAX + 1, 9]);
+        let (mut client, socket) = io::duplex(1_000);
+        let sent = lengths.map(|length| framed(ApiKey::Produce, length));
+        let reading = async {
+            let mut reader = Reader::new(socket, &memory);
+            for sent in &sent {
+                let frame = reader.next(true).await.unwrap();
+                assert_eq!(frame.bytes, sent[4..]);
+                let held = if frame.bytes.len() > SMALL_BYTES_MAX { frame.bytes.len() } else { 0 };
+                assert_eq!(memory.requests.available_permits(), NODE_BYTES_MAX - held);
+            }
+        };
+        let all = sent.concat();
+        tokio::join!(reading, client.write_all(&all)).1.unwrap();
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn false_lengths_and_stalled_requests_end_the_connection() {
+        let memory = FrameMemory::default();
+        let refusal = async |bytes: &[u8], is_logged_in| {
+            let (mut client, socket) = io::duplex(100);
+            client.write_all(&bytes[..PREFIX_BYTES]).await.unwrap();
+            Reader::new(socket, &memory).next(is_logged_in).await.err().unwrap()
+        };
+        assert!(matches!(refusal(b"\xff\xff\xff\xff\0\0", true).await, Closing::FrameLength(-1)));
+        assert!(matches!(refusal(b"\x16\x03\x01\x02\0\x01", false).await, Closing::SpeaksTls));
+        let (produce, other) = (framed(ApiKey::Produce, 5 << 20), framed(ApiKey::Metadata, 5 << 20));
+        assert!(matches!(refusal(&produce, false).await, Closing::FrameLength(_)));
+        assert!(matches!(refusal(&other, true).await, Closing::FrameLength(_)));
+        assert!(matches!(refusal(&produce, true).await, Closing::Stalled));
+        let _all = memory
+            .requests
+            .try_acquire_many(permits(NODE_BYTES_MAX))
+            .expect("the stalled request has let go");
+        assert!(matches!(refusal(&produce, true).await, Closing::OverBudget));
+    }
+}

@@ -1,0 +1,19 @@
+//! The requests about consumer groups.
+
+mod administration;
+mod membership;
+mod offsets;
+
+use skein_kafka::ResponseError;
+
+pub(super) use self::{
+    administration::{consumer_group_describe, delete_groups, describe_groups, list_groups},
+    membership::{
+        consumer_group_heartbeat, find_coordinator, heartbeat, join_group, leave_group, sync_group,
+    },
+    offsets::{offset_commit, offset_delete, offset_fetch},
+};
+
+fn code_of<T>(result: &Result<T, ResponseError>) -> i16 {
+    result.as_ref().err().map_or(0, ResponseError::code)
+}

@@ -1,0 +1,100 @@
+//! FindCoordinator, and the requests with which members join a group, stay in it and leave it.
+
+use skein_coordinator::{Request, Response};
+use skein_kafka::{
+    ResponseError, StrBytes,
+    messages::{
+        BrokerId, ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse, FindCoordinatorRequest,
+        FindCoordinatorResponse, HeartbeatRequest, HeartbeatResponse, JoinGroupRequest, JoinGroupResponse,
+        LeaveGroupRequest, LeaveGroupResponse, SyncGroupRequest, SyncGroupResponse,
+        find_coordinator_response::Coordinator,
+    },
+};
+
+use crate::listener::kafka::call::Call;
+
+/// The first version of FindCoordinator that asks for several keys.
+const BATCHED_SINCE: i16 = 4;
+
+/// The types of keys.
+const GROUP: i8 = 0;
+const TRANSACTION: i8 = 1;
+const SHARE: i8 = 2;
+
+pub(in crate::listener::kafka) async fn find_coordinator(
+    call: &Call<'_>,
+    request: FindCoordinatorRequest,
+) -> FindCoordinatorResponse {
+    let is_batched = call.version >= BATCHED_SINCE;
+    let keys = if is_batched { request.coordinator_keys } else { vec![request.key] };
+    let mut coordinators = Vec::with_capacity(keys.len());
+    if request.key_type == GROUP {
+        let groups: Vec<&str> = keys.iter().map(StrBytes::as_str).collect();
+        for found in Box::pin(call.service.find_coordinators(call.context, &groups)).await {
+            coordinators.push(match found {
+                Ok(broker) => Coordinator::default()
+                    .with_node_id(BrokerId(broker.id))
+                    .with_host(StrBytes::from_string(broker.host))
+                    .with_port(broker.port.into())
+                    .with_error_message(None),
+                Err(error) => refused(error, None),
+            });
+        }
+    } else {
+        coordinators.resize(keys.len(), unsupported(request.key_type));
+    }
+    let response = FindCoordinatorResponse::default();
+    if is_batched {
+        let keyed = coordinators.into_iter().zip(keys).map(|(coordinator, key)| coordinator.with_key(key));
+        return response.with_coordinators(keyed.collect());
+    }
+    let only = coordinators.pop().unwrap_or_default();
+    response
+        .with_error_code(only.error_code)
+        .with_error_message(only.error_message)
+        .with_node_id(only.node_id)
+        .with_host(only.host)
+        .with_port(only.port)
+}
+
+/// Defines handlers that pass their request to the coordinator.
+macro_rules! coordinated {
+    ($($name:ident: $kind:ident($request:ty) -> $response:ty;)*) => {$(
+        pub(in crate::listener::kafka) async fn $name(call: &Call<'_>, request: $request) -> $response {
+            let client = (call.version, call.client_id.as_str());
+            match Box::pin(call.service.coordinate(call.context, client, Request::$kind(request))).await {
+                Response::$kind(response) => response,
+                _ => unreachable!("a response is of its request's kind"),
+            }
+        }
+    )*};
+}
+
+coordinated! {
+    join_group: JoinGroup(JoinGroupRequest) -> JoinGroupResponse;
+    sync_group: SyncGroup(SyncGroupRequest) -> SyncGroupResponse;
+    heartbeat: Heartbeat(HeartbeatRequest) -> HeartbeatResponse;
+    leave_group: LeaveGroup(LeaveGroupRequest) -> LeaveGroupResponse;
+    consumer_group_heartbeat: ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest) -> ConsumerGroupHeartbeatResponse;
+}
+
+/// librdkafka gives up only on an error of authorization, and Java's client drops the message of the transactional
+/// one. With this one, both fail at once and show the message.
+fn unsupported(key_type: i8) -> Coordinator {
+    let message = match key_type {
+        TRANSACTION => {
+            "Skein does not support transactions; remove transactional.id, and use an idempotent producer"
+        }
+        SHARE => "Skein does not support share groups; use a consumer group, or consume over AMQP or gRPC",
+        _ => return refused(ResponseError::InvalidRequest, Some("the type of the key is unknown")),
+    };
+    refused(ResponseError::ClusterAuthorizationFailed, Some(message))
+}
+
+fn refused(error: ResponseError, message: Option<&'static str>) -> Coordinator {
+    Coordinator::default()
+        .with_node_id(BrokerId(-1))
+        .with_port(-1)
+        .with_error_code(error.code())
+        .with_error_message(message.map(StrBytes::from_static_str))
+}

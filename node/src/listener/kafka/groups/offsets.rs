@@ -1,0 +1,208 @@
+//! OffsetCommit, OffsetFetch and OffsetDelete.
+
+use std::collections::BTreeSet;
+
+use skein_coordinator::Committer;
+use skein_kafka::{
+    ResponseError, StrBytes,
+    messages::{
+        OffsetCommitRequest, OffsetCommitResponse, OffsetDeleteRequest, OffsetDeleteResponse,
+        OffsetFetchRequest, OffsetFetchResponse, TopicName,
+        offset_commit_response::{OffsetCommitResponsePartition, OffsetCommitResponseTopic},
+        offset_delete_response::{OffsetDeleteResponsePartition, OffsetDeleteResponseTopic},
+        offset_fetch_response::{
+            OffsetFetchResponseGroup, OffsetFetchResponsePartition, OffsetFetchResponsePartitions,
+            OffsetFetchResponseTopic, OffsetFetchResponseTopics,
+        },
+    },
+};
+
+use super::code_of;
+use crate::{
+    listener::kafka::call::Call,
+    service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit},
+};
+
+/// The first version of OffsetFetch with an error for the whole group, and the first with several groups.
+const GROUP_ERROR_SINCE: i16 = 2;
+const BATCHED_SINCE: i16 = 8;
+
+pub(in crate::listener::kafka) async fn offset_commit(
+    call: &Call<'_>,
+    request: OffsetCommitRequest,
+) -> OffsetCommitResponse {
+    let committer = Committer {
+        version: call.version,
+        member_id: &request.member_id,
+        instance_id: request.group_instance_id.as_deref(),
+        generation_or_epoch: request.generation_id_or_member_epoch,
+    };
+    let mut offsets = Vec::new();
+    for topic in &request.topics {
+        offsets.extend(topic.partitions.iter().map(|partition| OffsetToCommit {
+            partition: (topic.name.as_str(), partition.partition_index),
+            offset: partition.committed_offset,
+            leader_epoch: partition.committed_leader_epoch,
+            metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
+        }));
+    }
+    let committed =
+        Box::pin(call.service.commit_offsets(call.context, &request.group_id, &committer, &offsets)).await;
+    let of_group = code_of(&committed);
+    let mut verdicts = committed.unwrap_or_default().into_iter();
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().map(|partition| {
+            OffsetCommitResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(verdicts.next().map_or(of_group, |verdict| code_of(&verdict)))
+        });
+        OffsetCommitResponseTopic::default()
+            .with_name(topic.name.clone())
+            .with_partitions(partitions.collect())
+    });
+    OffsetCommitResponse::default().with_topics(topics.collect())
+}
+
+pub(in crate::listener::kafka) async fn offset_fetch(
+    call: &Call<'_>,
+    request: OffsetFetchRequest,
+) -> OffsetFetchResponse {
+    let queries = queries_of(&request, call.version);
+    let answers = Box::pin(call.service.fetch_offsets(call.context, &queries)).await;
+    let mut groups: Vec<_> = queries
+        .iter()
+        .zip(answers)
+        .map(|(query, answer)| fetched_group(query, answer, call.version))
+        .collect();
+    if call.version >= BATCHED_SINCE {
+        return OffsetFetchResponse::default().with_groups(groups);
+    }
+    unbatched(groups.pop().unwrap_or_default())
+}
+
+pub(in crate::listener::kafka) async fn offset_delete(
+    call: &Call<'_>,
+    request: OffsetDeleteRequest,
+) -> OffsetDeleteResponse {
+    let mut partitions = Vec::new();
+    for topic in &request.topics {
+        partitions.extend(
+            topic.partitions.iter().map(|partition| (topic.name.as_str(), partition.partition_index)),
+        );
+    }
+    let mut verdicts = match call.service.delete_offsets(call.context, &request.group_id, &partitions).await {
+        Ok(verdicts) => verdicts.into_iter(),
+        Err(error) => return OffsetDeleteResponse::default().with_error_code(error.code()),
+    };
+    let topics = request.topics.iter().map(|topic| {
+        let partitions = topic.partitions.iter().zip(&mut verdicts).map(|(partition, verdict)| {
+            OffsetDeleteResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_error_code(code_of(&verdict))
+        });
+        OffsetDeleteResponseTopic::default()
+            .with_name(topic.name.clone())
+            .with_partitions(partitions.collect())
+    });
+    OffsetDeleteResponse::default().with_topics(topics.collect())
+}
+
+/// Asks for each group and partition once, so that a response is no larger than its request and what the node stores.
+fn queries_of(request: &OffsetFetchRequest, version: i16) -> Vec<GroupQuery<'_>> {
+    if version < BATCHED_SINCE {
+        let partitions = request.topics.as_ref().map(|topics| {
+            distinct(topics.iter().map(|topic| (topic.name.as_str(), topic.partition_indexes.as_slice())))
+        });
+        return vec![GroupQuery { group: &request.group_id, member_id: None, member_epoch: -1, partitions }];
+    }
+    let mut seen = BTreeSet::new();
+    let groups = request.groups.iter().filter(|group| seen.insert(group.group_id.as_str()));
+    let queries = groups.map(|group| GroupQuery {
+        group: &group.group_id,
+        member_id: group.member_id.as_deref(),
+        member_epoch: group.member_epoch,
+        partitions: group.topics.as_ref().map(|topics| {
+            distinct(topics.iter().map(|topic| (topic.name.as_str(), topic.partition_indexes.as_slice())))
+        }),
+    });
+    queries.collect()
+}
+
+fn distinct<'a>(topics: impl Iterator<Item = (&'a str, &'a [i32])>) -> Vec<(&'a str, i32)> {
+    let mut seen = BTreeSet::new();
+    let all =
+        topics.flat_map(|(topic, partitions)| partitions.iter().map(move |partition| (topic, *partition)));
+    all.filter(|partition| seen.insert(*partition)).collect()
+}
+
+fn fetched_group(
+    query: &GroupQuery<'_>,
+    answer: Result<Vec<FetchedOffset>, ResponseError>,
+    version: i16,
+) -> OffsetFetchResponseGroup {
+    let mut group = OffsetFetchResponseGroup::default().with_error_code(code_of(&answer));
+    group.group_id.0 = StrBytes::from_string(query.group.to_owned());
+    let mut add = |topic: &str, partition: OffsetFetchResponsePartitions| match group.topics.last_mut() {
+        Some(last) if last.name.as_str() == topic => last.partitions.push(partition),
+        _ => {
+            let name = TopicName(StrBytes::from_string(topic.to_owned()));
+            group
+                .topics
+                .push(OffsetFetchResponseTopics::default().with_name(name).with_partitions(vec![partition]));
+        }
+    };
+    match answer {
+        Ok(offsets) => {
+            for FetchedOffset { topic, partition, offset, leader_epoch, metadata, error } in offsets {
+                let fetched = OffsetFetchResponsePartitions::default()
+                    .with_partition_index(partition)
+                    .with_committed_offset(offset)
+                    .with_committed_leader_epoch(leader_epoch)
+                    .with_metadata(Some(StrBytes::from_string(metadata)))
+                    .with_error_code(error.map_or(0, |error| error.code()));
+                add(&topic, fetched);
+            }
+        }
+        Err(error) if version < GROUP_ERROR_SINCE => {
+            for &(topic, partition) in query.partitions.iter().flatten() {
+                let failed = OffsetFetchResponsePartitions::default().with_committed_offset(-1);
+                add(topic, failed.with_partition_index(partition).with_error_code(error.code()));
+            }
+        }
+        Err(_) => {}
+    }
+    group
+}
+
+fn unbatched(group: OffsetFetchResponseGroup) -> OffsetFetchResponse {
+    let topics = group.topics.into_iter().map(|topic| {
+        let partitions = topic.partitions.into_iter().map(|partition| {
+            OffsetFetchResponsePartition::default()
+                .with_partition_index(partition.partition_index)
+                .with_committed_offset(partition.committed_offset)
+                .with_committed_leader_epoch(partition.committed_leader_epoch)
+                .with_metadata(partition.metadata)
+                .with_error_code(partition.error_code)
+        });
+        OffsetFetchResponseTopic::default().with_name(topic.name).with_partitions(partitions.collect())
+    });
+    OffsetFetchResponse::default().with_error_code(group.error_code).with_topics(topics.collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_first_version_has_the_error_of_a_group_in_each_partition_once() {
+        let partitions = Some(distinct([("a", &[1, 0, 1][..]), ("b", &[0]), ("a", &[0])].into_iter()));
+        let query = GroupQuery { group: "g", member_id: None, member_epoch: -1, partitions };
+        let refused = |version| unbatched(fetched_group(&query, Err(ResponseError::NotCoordinator), version));
+        let code = ResponseError::NotCoordinator.code();
+        assert_eq!((refused(2).error_code, refused(2).topics.len()), (code, 0));
+        let partitions = refused(1).topics.into_iter().flat_map(|topic| topic.partitions);
+        let found: Vec<_> =
+            partitions.map(|of| (of.partition_index, of.committed_offset, of.error_code)).collect();
+        assert_eq!(found, [(1, -1, code), (0, -1, code), (0, -1, code)]);
+    }
+}

@@ -1,0 +1,216 @@
+//! The beginning of a connection. The client decides whether it logs in: by SASL, or else by its certificate, or not.
+
+use std::{future, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use skein_kafka::{
+    Header, Request, Response, ResponseError, StrBytes,
+    messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
+};
+use skein_proto::node::Reason;
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time,
+};
+
+use super::{
+    KafkaListener,
+    closing::Closing,
+    dispatch::{self, Decoded},
+    frames::{IDLE_MAX, Reader, Writer},
+    sasl::{self, Claim, Mechanism, ScramExchange},
+};
+use crate::{
+    auth::Credentials,
+    env::net::ConnectionInfo,
+    listener::stream::patiently,
+    service::{Error, ErrorKind, OpenConnection, Principal, RequestContext, Service},
+};
+
+/// How long a SASL exchange may take, with the client's hashing.
+const EXCHANGE_WAIT_MAX: Duration = Duration::from_secs(30);
+/// How long a client that is denied has to close first. kafka-python drops what it reads together with the end.
+const LINGER_MAX: Duration = Duration::from_millis(250);
+
+/// A connection that is admitted to its namespace.
+pub(super) struct LoggedIn {
+    pub(super) service: Arc<Service>,
+    pub(super) context: RequestContext,
+    pub(super) admitted: OpenConnection,
+}
+
+/// A connection that is not.
+pub(super) struct Login<'a, 'm, R, W> {
+    listener: &'a KafkaListener,
+    service: Arc<Service>,
+    info: &'a ConnectionInfo,
+    admit: &'a (dyn Fn() -> bool + Send + Sync),
+    reader: &'a mut Reader<'m, R>,
+    writer: &'a mut Writer<'m, W>,
+    /// The SaslAuthenticate that waits for its response. `None` in the first version of SASL, which has bare messages.
+    asked: Option<Header>,
+}
+
+/// Why a client is not admitted.
+enum Failure {
+    /// For a reason that will not pass, and that clients do not retry.
+    Denied(String),
+    Closing(Closing),
+}
+
+impl From<Closing> for Failure {
+    fn from(closing: Closing) -> Self {
+        Self::Closing(closing)
+    }
+}
+
+impl From<sasl::Malformed> for Failure {
+    fn from(malformed: sasl::Malformed) -> Self {
+        Self::Denied(malformed.to_string())
+    }
+}
+
+impl From<Error> for Failure {
+    fn from(error: Error) -> Self {
+        // A throttle is among these: another client at the same address may have caused it.
+        let may_pass = matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::ResourceExhausted);
+        match may_pass || error.reason() == Some(Reason::LoginThrottled) {
+            true => Closing::Refused(error.to_string()).into(),
+            false => Self::Denied(error.to_string()),
+        }
+    }
+}
+
+impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
+    pub(super) async fn run(
+        listener: &'a KafkaListener,
+        info: &'a ConnectionInfo,
+        admit: &'a (dyn Fn() -> bool + Send + Sync),
+        reader: &'a mut Reader<'m, R>,
+        writer: &'a mut Writer<'m, W>,
+    ) -> Result<LoggedIn, Closing> {
+        let service = patiently(|| future::ready(listener.slot.shared())).await;
+        let service = service.map_err(|error| Closing::Refused(error.to_string()))?;
+        let mut login = Self { listener, service, info, admit, reader, writer, asked: None };
+        match login.log_in().await {
+            Ok(logged_in) => Ok(logged_in),
+            Err(Failure::Closing(closing)) => Err(closing),
+            Err(Failure::Denied(why)) => {
+                if let Some(header) = login.asked.take() {
+                    let refusal = SaslAuthenticateResponse::default()
+                        .with_error_code(ResponseError::SaslAuthenticationFailed.code())
+                        .with_error_message(Some(StrBytes::from_string(why.clone())));
+                    login.respond(&header, refusal.into()).await?;
+                    let _ = time::timeout(LINGER_MAX, login.reader.next(false)).await;
+                }
+                Err(Closing::Refused(why))
+            }
+        }
+    }
+
+    async fn log_in(&mut self) -> Result<LoggedIn, Failure> {
+        // A client may keep a connection in reserve, and say no more than ApiVersions for minutes. If it needs no
+        // SASL, that must not run into the deadline for logins.
+        let certificate = self.info.client_certificate.clone().map(Credentials::Certificate);
+        let claim = certificate.map(|credentials| Claim { credentials, namespace: None });
+        let needs_sasl = claim.is_none() && self.listener.slot.requires_authentication();
+        let mut implicit = if needs_sasl { None } else { Some(self.enter(claim).await) };
+        loop {
+            let frame = time::timeout(IDLE_MAX, self.reader.next(matches!(implicit, Some(Ok(_))))).await;
+            let frame = frame.unwrap_or(Err(Closing::Ended))?;
+            if !frame.is(ApiKey::ApiVersions) && !frame.is(ApiKey::SaslHandshake) {
+                self.reader.put_back(frame);
+                let missing =
+                    "the cluster requires a login; set security.protocol to SASL_SSL, with a mechanism";
+                return implicit.take().unwrap_or_else(|| Err(Failure::Denied(missing.to_owned())));
+            }
+            match dispatch::decode(frame.bytes).map_err(Closing::from)? {
+                Decoded::Answered(header, response) => self.respond(&header, response).await?,
+                Decoded::Request(header, Request::SaslHandshake(request)) => {
+                    drop(implicit);
+                    let exchange =
+                        time::timeout(EXCHANGE_WAIT_MAX, self.exchange(&header, &request.mechanism));
+                    return exchange.await.unwrap_or(Err(Closing::Stalled.into()));
+                }
+                Decoded::Request(..) => unreachable!("the frame has the key of SaslHandshake"),
+            }
+        }
+    }
+
+    async fn exchange(&mut self, handshake: &Header, name: &str) -> Result<LoggedIn, Failure> {
+        let mechanism = Mechanism::named(name);
+        let error_code = mechanism.map_or(ResponseError::UnsupportedSaslMechanism.code(), |_| 0);
+        let offered = Mechanism::ALL.map(|(name, _)| StrBytes::from_static_str(name)).to_vec();
+        let response = SaslHandshakeResponse::default().with_error_code(error_code).with_mechanisms(offered);
+        self.respond(handshake, response.into()).await?;
+        let mechanism =
+            mechanism.ok_or_else(|| Failure::Denied("the SASL mechanism is unknown".to_owned()))?;
+        let is_bare = handshake.version == 0;
+        let first = self.receive(is_bare).await?;
+        let (claim, last_word) = match mechanism {
+            Mechanism::Plain => (sasl::plain(&first)?, String::new()),
+            Mechanism::OAuthBearer => (sasl::bearer(&first)?, String::new()),
+            Mechanism::Scram(hash) => {
+                let exchange = ScramExchange::begin(&first)?;
+                let challenge = self.service.scram_challenge(exchange.user(), hash).await;
+                let random = self.listener.env.random();
+                let exchange =
+                    exchange.challenge(challenge, &format!("{:016x}{:016x}", random.u64(), random.u64()));
+                self.send(exchange.server_first().to_owned()).await?;
+                exchange.finish(&self.receive(is_bare).await?)?
+            }
+        };
+        let logged_in = self.enter(Some(claim)).await?;
+        self.send(last_word).await?;
+        Ok(logged_in)
+    }
+
+    async fn enter(&mut self, claim: Option<Claim>) -> Result<LoggedIn, Failure> {
+        let mut stranger = RequestContext::client(Principal::Anonymous, Some(self.info.remote_addr));
+        stranger.evict = Some(self.info.closed.clone());
+        let (credentials, namespace) = claim.map(|claim| (claim.credentials, claim.namespace)).unzip();
+        if let Some(namespace) = namespace.flatten() {
+            stranger.namespace = namespace.into();
+        }
+        let service = Arc::clone(&self.service);
+        let context =
+            patiently(|| service.authenticate(stranger.clone(), credentials.clone().map(Ok))).await?;
+        let admitted = patiently(|| service.open_kafka_connection(&context)).await?;
+        self.info.authenticated.cancel();
+        if !(self.admit)() {
+            return Err(Closing::Refused(
+                "the node has as many connections as limits.connections_max".to_owned(),
+            )
+            .into());
+        }
+        Ok(LoggedIn { service, context, admitted })
+    }
+
+    /// Reads the client's next SASL message.
+    async fn receive(&mut self, is_bare: bool) -> Result<Bytes, Closing> {
+        let frame = self.reader.next(false).await?.bytes;
+        if is_bare {
+            return Ok(frame);
+        }
+        let (header, Request::SaslAuthenticate(request)) = skein_kafka::decode_request(frame)? else {
+            return Err(Closing::Refused("the client has broken off its SASL exchange".to_owned()));
+        };
+        self.asked = Some(header);
+        Ok(request.auth_bytes)
+    }
+
+    /// Answers that message.
+    async fn send(&mut self, message: String) -> Result<(), Closing> {
+        let Some(header) = self.asked.take() else {
+            self.writer.push_raw(message.as_bytes());
+            return self.writer.flush().await;
+        };
+        self.respond(&header, SaslAuthenticateResponse::default().with_auth_bytes(message.into()).into())
+            .await
+    }
+
+    async fn respond(&mut self, header: &Header, response: Response) -> Result<(), Closing> {
+        self.writer.push(header, response, Vec::new()).await?;
+        self.writer.flush().await
+    }
+}

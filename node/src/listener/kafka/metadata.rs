@@ -1,0 +1,197 @@
+//! Answers `Metadata` and `DescribeCluster`: the brokers, and who leads each partition.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use skein_kafka::{
+    ResponseError, StrBytes,
+    messages::{
+        BrokerId, DescribeClusterRequest, DescribeClusterResponse, MetadataRequest, MetadataResponse,
+        TopicName,
+        describe_cluster_response::DescribeClusterBroker,
+        metadata_request::MetadataRequestTopic,
+        metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
+    },
+};
+use skein_proto::ids::ShardId;
+use tokio::time::Instant;
+
+use super::{call::Call, topics::status_of};
+use crate::service::kafka::{ClusterView, TopicError, TopicKey, TopicView};
+
+/// After a lookup that takes longer, such as one that creates a topic, the leaders are determined again.
+const VIEW_AGE_MAX: Duration = Duration::from_millis(20);
+
+/// The endpoint type of brokers, as opposed to controllers.
+const BROKERS: i8 = 1;
+
+// Kafka's operations, as bits of a set.
+const READ: i32 = 1 << 3;
+const WRITE: i32 = 1 << 4;
+const CREATE: i32 = 1 << 5;
+const DELETE: i32 = 1 << 6;
+const ALTER: i32 = 1 << 7;
+const DESCRIBE: i32 = 1 << 8;
+const CLUSTER_ACTION: i32 = 1 << 9;
+const DESCRIBE_CONFIGS: i32 = 1 << 10;
+const ALTER_CONFIGS: i32 = 1 << 11;
+const IDEMPOTENT_WRITE: i32 = 1 << 12;
+
+pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> MetadataResponse {
+    let Call { service, context, config, .. } = *call;
+    // In version 0, an empty list stands for all topics.
+    let asked = request.topics.as_deref().filter(|topics| call.version > 0 || !topics.is_empty());
+    let keys = asked.map(distinct_keys);
+    let refreshing =
+        async { keys.as_ref().is_some_and(Vec::is_empty) || service.refresh_kafka_topics().await };
+    let (is_current, mut cluster) = tokio::join!(refreshing, Box::pin(service.settled_kafka_cluster()));
+    let viewed_at = Instant::now();
+    let found = match &keys {
+        Some(keys) => {
+            let creates = request.allow_auto_topic_creation && config.auto_create_topics;
+            let partitions = creates.then_some(config.default_partitions);
+            Box::pin(service.find_kafka_topics(context, keys, is_current, partitions)).await
+        }
+        // A caller that may not enter its namespace sees no topics.
+        None => Box::pin(service.list_kafka_topics(context)).await.into_iter().flatten().map(Ok).collect(),
+    };
+    if viewed_at.elapsed() > VIEW_AGE_MAX {
+        cluster = Box::pin(service.settled_kafka_cluster()).await;
+    }
+
+    let mut response = MetadataResponse::default();
+    let mut keys = keys.into_iter().flatten();
+    for topic in found {
+        response.topics.push(match (topic, keys.next()) {
+            (Ok(topic), _) => {
+                let operations =
+                    request.include_topic_authorized_operations.then(|| topic_operations(call, &topic));
+                described(topic, &cluster, operations)
+            }
+            (Err(error), key) => refused(&error, key, call.version),
+        });
+    }
+    let brokers = cluster.brokers.iter().map(|broker| {
+        MetadataResponseBroker::default()
+            .with_node_id(BrokerId(broker.id))
+            .with_host(StrBytes::from_string(broker.host.clone()))
+            .with_port(broker.port.into())
+    });
+    response.brokers = brokers.collect();
+    response.cluster_id = Some(StrBytes::from_string(cluster.cluster_id.clone()));
+    response.controller_id = controller(&cluster);
+    if request.include_cluster_authorized_operations {
+        response.cluster_authorized_operations = cluster_operations(call);
+    }
+    response
+}
+
+pub(super) async fn describe_cluster(
+    call: &Call<'_>,
+    request: DescribeClusterRequest,
+) -> DescribeClusterResponse {
+    let mut response = DescribeClusterResponse::default();
+    if request.endpoint_type != BROKERS {
+        let is_known = request.endpoint_type == BROKERS + 1;
+        let error = if is_known {
+            ResponseError::MismatchedEndpointType
+        } else {
+            ResponseError::UnsupportedEndpointType
+        };
+        let message = "this is the endpoint of a broker, and there are no controllers; use bootstrap.servers";
+        return response
+            .with_error_code(error.code())
+            .with_error_message(Some(StrBytes::from_static_str(message)));
+    }
+    let cluster = Box::pin(call.service.settled_kafka_cluster()).await;
+    let brokers = cluster.brokers.iter().map(|broker| {
+        DescribeClusterBroker::default()
+            .with_broker_id(BrokerId(broker.id))
+            .with_host(StrBytes::from_string(broker.host.clone()))
+            .with_port(broker.port.into())
+    });
+    response.brokers = brokers.collect();
+    response.cluster_id = StrBytes::from_string(cluster.cluster_id.clone());
+    response.controller_id = controller(&cluster);
+    if request.include_cluster_authorized_operations {
+        response.cluster_authorized_operations = cluster_operations(call);
+    }
+    response
+}
+
+/// Returns each topic once, so that a short request cannot ask for a huge answer.
+fn distinct_keys(topics: &[MetadataRequestTopic]) -> Vec<TopicKey<'_>> {
+    let keys = topics.iter().map(|topic| match topic.name.as_ref().map_or("", |name| name.as_str()) {
+        "" if !topic.topic_id.is_nil() => TopicKey::Id(topic.topic_id),
+        name => TopicKey::Name(name),
+    });
+    let mut seen = BTreeSet::new();
+    keys.filter(|key| seen.insert(*key)).collect()
+}
+
+fn described(topic: TopicView, cluster: &ClusterView, operations: Option<i32>) -> MetadataResponseTopic {
+    let mut described = MetadataResponseTopic::default();
+    described.partitions =
+        (0..).zip(topic.shards).map(|(index, shard)| partition(index, shard, cluster)).collect();
+    described.name = Some(TopicName(StrBytes::from_string(topic.name)));
+    described.topic_id = topic.id;
+    if let Some(operations) = operations {
+        described.topic_authorized_operations = operations;
+    }
+    described
+}
+
+fn partition(index: i32, shard: ShardId, cluster: &ClusterView) -> MetadataResponsePartition {
+    let replicas = cluster.replicas(shard).iter().copied();
+    let offline = replicas.clone().filter(|node| cluster.broker(*node).is_none());
+    let partition = MetadataResponsePartition::default()
+        .with_partition_index(index)
+        .with_replica_nodes(replicas.map(BrokerId).collect())
+        .with_isr_nodes(cluster.in_sync(shard).into_iter().map(BrokerId).collect())
+        .with_offline_replicas(offline.map(BrokerId).collect());
+    match cluster.leader(shard) {
+        Some(leader) => partition.with_leader_id(BrokerId(leader.broker)).with_leader_epoch(leader.epoch),
+        None => {
+            partition.with_leader_id(BrokerId(-1)).with_error_code(ResponseError::LeaderNotAvailable.code())
+        }
+    }
+}
+
+fn refused(error: &TopicError, key: Option<TopicKey<'_>>, version: i16) -> MetadataResponseTopic {
+    let code = match status_of(error).0 {
+        // The only error of a topic after which every client asks again.
+        ResponseError::RequestTimedOut => ResponseError::LeaderNotAvailable,
+        code => code,
+    };
+    let topic = MetadataResponseTopic::default().with_error_code(code.code());
+    match key {
+        Some(TopicKey::Name(name)) => {
+            topic.with_name(Some(TopicName(StrBytes::from_string(name.to_owned()))))
+        }
+        // Earlier versions have no null name.
+        Some(TopicKey::Id(id)) => topic.with_topic_id(id).with_name((version < 12).then(TopicName::default)),
+        None => topic,
+    }
+}
+
+/// Every node takes administrative requests. The catalog's leader need not forward them.
+fn controller(cluster: &ClusterView) -> BrokerId {
+    BrokerId(cluster.leader(ShardId::CATALOG).map_or(cluster.this, |leader| leader.broker))
+}
+
+fn topic_operations(call: &Call<'_>, topic: &TopicView) -> i32 {
+    let rights = call.service.kafka_topic_rights(call.context, &topic.name);
+    let granted = [
+        (rights.may_consume, READ),
+        (rights.may_publish, WRITE),
+        (rights.may_configure, CREATE | DELETE | ALTER | ALTER_CONFIGS),
+    ];
+    granted.into_iter().filter(|(may, _)| *may).fold(DESCRIBE | DESCRIBE_CONFIGS, |all, (_, more)| all | more)
+}
+
+fn cluster_operations(call: &Call<'_>) -> i32 {
+    let anybody = DESCRIBE | DESCRIBE_CONFIGS | IDEMPOTENT_WRITE;
+    match call.service.is_kafka_cluster_admin(call.context) {
+        true => anybody | CREATE | ALTER | ALTER_CONFIGS | CLUSTER_ACTION,
+        false => anybody,
+    }
+}

@@ -1,0 +1,116 @@
+//! Kafka's protocol.
+//!
+//! One task serves a connection. It proposes the batches of each Produce as soon as it has read them, serves all other
+//! requests one at a time, and answers in the order of the requests.
+
+mod call;
+mod closing;
+mod configs;
+mod connection;
+mod dispatch;
+mod fetch;
+mod frames;
+mod groups;
+mod login;
+mod metadata;
+mod offsets;
+mod partitions;
+mod produce;
+mod sasl;
+mod topics;
+
+use std::{sync::Arc, time::Duration};
+
+use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use tokio::io;
+
+use self::{
+    closing::Closing,
+    connection::Connection,
+    frames::{FrameMemory, Reader, Writer},
+    login::{LoggedIn, Login},
+};
+use super::stream::{Counted, CutOff, Incoming};
+use crate::{
+    config::KafkaConfig,
+    env::Env,
+    service::ServiceSlot,
+    telemetry::{LogLimit, Metrics},
+};
+
+/// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.
+const CUT_OFF_MAX: Duration = Duration::from_secs(2);
+
+/// Serves the Kafka connections of one node.
+pub(crate) struct KafkaListener {
+    env: Env,
+    config: KafkaConfig,
+    slot: ServiceSlot,
+    memory: FrameMemory,
+    cut_off: CutOff,
+    connections: Gauge,
+    errors: Counter,
+    warnings: LogLimit,
+}
+
+impl KafkaListener {
+    pub(crate) fn new(env: &Env, config: &KafkaConfig, slot: &ServiceSlot, metrics: &Metrics) -> Arc<Self> {
+        let (connections, errors) = (Gauge::default(), Counter::default());
+        metrics.register("skein_kafka_connections", "Open Kafka connections.", connections.clone());
+        let closed = "Kafka connections that the node has closed because of an error.";
+        metrics.register("skein_kafka_connection_errors_total", closed, errors.clone());
+        Arc::new(Self {
+            env: env.clone(),
+            config: config.clone(),
+            slot: slot.clone(),
+            memory: FrameMemory::default(),
+            cut_off: CutOff::default(),
+            connections,
+            errors,
+            warnings: LogLimit::default(),
+        })
+    }
+
+    /// Closes the connections whenever the node is cut off. Never returns.
+    pub(crate) async fn watch_quorum(self: Arc<Self>) {
+        self.cut_off.watch(&self.slot, CUT_OFF_MAX).await;
+    }
+
+    /// Serves a connection until it has ended. The protocol cannot tell a client why that is, so the log does.
+    pub(crate) async fn serve(self: Arc<Self>, incoming: Incoming) {
+        let (remote_addr, _counted) = (incoming.info.remote_addr, Counted::new(&self.connections));
+        let closing = tokio::select! {
+            biased;
+            () = self.cut_off.wait() => Closing::CutOff,
+            closing = self.converse(incoming) => closing,
+        };
+        if !matches!(closing, Closing::Ended) {
+            self.errors.inc();
+            if self.warnings.allows() {
+                tracing::info!(%remote_addr, why = closing.to_string(), "a Kafka connection is closed");
+            }
+        }
+    }
+
+    async fn converse(&self, incoming: Incoming) -> Closing {
+        let Incoming { socket, info, lacks_tls, admit } = incoming;
+        if lacks_tls {
+            return Closing::LacksTls;
+        }
+        let (read, write) = io::split(socket);
+        let (mut reader, mut writer) = (Reader::new(read, &self.memory), Writer::new(write, &self.memory));
+        // Boxed, so that an open connection does not keep the memory of its login.
+        let login = Box::pin(Login::run(self, &info, &*admit, &mut reader, &mut writer)).await;
+        let LoggedIn { service, context, mut admitted } = match login {
+            Ok(logged_in) => logged_in,
+            Err(closing) => return closing,
+        };
+        let connection = Connection::new(&service, &context, &self.config);
+        tokio::select! {
+            biased;
+            closing = connection.run(reader, writer) => closing,
+            revoked = admitted.revoked() => Closing::Refused(revoked.to_string()),
+            () = info.closed.cancelled() => Closing::Evicted,
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! What the responses about partitions share: their error codes, and the hints at new leaders (KIP-951).
+
+use std::time::Duration;
+
+use skein_kafka::{ResponseError, StrBytes, Uuid, messages::TopicName};
+
+use super::call::error_of;
+use crate::service::{
+    Service,
+    kafka::{ClusterView, Leader, PartitionError, RecordFault, TopicKey},
+};
+
+/// How long a request without a timeout may take: the default of Kafka's clients.
+const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
+
+/// The longest timeout, which bounds how long a request holds its connection.
+const TIMEOUT_MAX: Duration = Duration::from_secs(300);
+
+/// The leaders that a response names.
+pub(super) struct Hints {
+    /// `None` if the response needs none.
+    cluster: Option<ClusterView>,
+    named: Vec<i32>,
+}
+
+impl Hints {
+    /// Waits a moment for an election to end, if a partition has moved and the response has room for its leader.
+    pub(super) async fn new<T>(
+        service: &Service,
+        has_room: bool,
+        results: &[Result<T, PartitionError>],
+    ) -> Self {
+        let has_moved =
+            results.iter().any(|result| result.as_ref().is_err_and(|error| error.moved_shard().is_some()));
+        let cluster =
+            if has_room && has_moved { Some(Box::pin(service.settled_kafka_cluster()).await) } else { None };
+        Self { cluster, named: Vec::new() }
+    }
+
+    /// Returns the leader that the client should turn to after an error.
+    pub(super) fn leader_after(&mut self, error: &PartitionError) -> Option<Leader> {
+        let leader = self.cluster.as_ref()?.leader(error.moved_shard()?)?;
+        if !self.named.contains(&leader.broker) {
+            self.named.push(leader.broker);
+        }
+        Some(leader)
+    }
+
+    /// Returns the id, host and port of each leader that was named.
+    pub(super) fn endpoints(&self) -> impl Iterator<Item = (i32, StrBytes, i32)> {
+        let brokers = self.named.iter().filter_map(|id| self.cluster.as_ref()?.broker(*id));
+        brokers.map(|broker| (broker.id, StrBytes::from_string(broker.host.clone()), i32::from(broker.port)))
+    }
+}
+
+/// Returns how a request names a topic: newer versions give only its id.
+pub(super) fn topic_key(name: &TopicName, id: Uuid, is_by_id: bool) -> TopicKey<'_> {
+    if is_by_id { TopicKey::Id(id) } else { TopicKey::Name(name.as_str()) }
+}
+
+pub(super) fn timeout_of(timeout_ms: i32) -> Duration {
+    let timeout =
+        u64::try_from(timeout_ms).ok().filter(|timeout_ms| *timeout_ms > 0).map(Duration::from_millis);
+    timeout.unwrap_or(TIMEOUT_DEFAULT).min(TIMEOUT_MAX)
+}
+
+pub(super) fn code_of(error: &PartitionError) -> i16 {
+    let error = match error {
+        PartitionError::UnknownPartition => ResponseError::UnknownTopicOrPartition,
+        PartitionError::UnknownTopicId => ResponseError::UnknownTopicId,
+        PartitionError::NotLeader(_) => ResponseError::NotLeaderOrFollower,
+        PartitionError::FencedEpoch(_) => ResponseError::FencedLeaderEpoch,
+        PartitionError::UnknownEpoch => ResponseError::UnknownLeaderEpoch,
+        PartitionError::Repeated => ResponseError::InvalidRequest,
+        PartitionError::OutOfRange => ResponseError::OffsetOutOfRange,
+        PartitionError::UnknownQuery => ResponseError::UnsupportedVersion,
+        PartitionError::KeepsRecords => ResponseError::PolicyViolation,
+        PartitionError::BadBatch { code, .. } => *code,
+        PartitionError::TooLarge { .. } => ResponseError::MessageTooLarge,
+        PartitionError::BadRecords { fault: RecordFault::NullKey, .. } => ResponseError::InvalidRecord,
+        PartitionError::BadRecords { fault: RecordFault::Timestamp, .. } => ResponseError::InvalidTimestamp,
+        PartitionError::SequenceGap => ResponseError::OutOfOrderSequenceNumber,
+        PartitionError::SequenceTooOld => ResponseError::DuplicateSequenceNumber,
+        PartitionError::ProducerUnknown { .. } => ResponseError::UnknownProducerId,
+        PartitionError::ProducerFenced => ResponseError::InvalidProducerEpoch,
+        PartitionError::Failed(error) => error_of(error),
+    };
+    error.code()
+}
+
+/// Like [`code_of`], for a call that changes nothing. Java's consumer fails on a timeout in a Fetch, and retries this.
+pub(super) fn read_code_of(error: &PartitionError) -> i16 {
+    let code = code_of(error);
+    if code == ResponseError::RequestTimedOut.code() {
+        ResponseError::NotLeaderOrFollower.code()
+    } else {
+        code
+    }
+}

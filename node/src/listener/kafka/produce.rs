@@ -1,0 +1,170 @@
+//! Produce and InitProducerId.
+
+use std::sync::Arc;
+
+use futures::{
+    FutureExt as _,
+    future::{self, BoxFuture},
+};
+use skein_kafka::{
+    ResponseError, StrBytes,
+    messages::{
+        InitProducerIdRequest, InitProducerIdResponse, ProduceRequest, ProduceResponse, TransactionalId,
+        produce_response::{
+            BatchIndexAndErrorMessage, NodeEndpoint, PartitionProduceResponse, TopicProduceResponse,
+        },
+    },
+};
+
+use super::{
+    call::Call,
+    partitions::{Hints, code_of, timeout_of, topic_key},
+};
+use crate::service::{
+    ErrorKind,
+    kafka::{PartitionError, PartitionKey, StoredBatch},
+};
+
+/// The first versions with hints at leaders, and with topic ids.
+const HINTS_FROM: i16 = 10;
+const TOPIC_IDS_FROM: i16 = 13;
+
+/// The most faulty records that one response names.
+const RECORD_ERRORS_MAX: usize = 10_000;
+
+/// The only error about a transactional id that neither Java nor librdkafka retries.
+const NO_TRANSACTIONS: ResponseError = ResponseError::TransactionalIdAuthorizationFailed;
+
+/// Proposes the batches of a request, in their order. The returned future gives the response.
+pub(super) async fn produce(
+    call: &Call<'_>,
+    mut request: ProduceRequest,
+) -> BoxFuture<'static, ProduceResponse> {
+    let mut response = blank_response(&request);
+    if let Some((error, message)) = refusal(&request) {
+        for partition in partitions_of(&mut response) {
+            (partition.error_code, partition.error_message) =
+                (error.code(), Some(StrBytes::from_static_str(message)));
+        }
+        return future::ready(response).boxed();
+    }
+    let partitions = request.topic_data.iter_mut().flat_map(|topic| &mut topic.partition_data);
+    let batches = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
+    let keys = keys_of(&request, call.version);
+    let proposed =
+        call.service.kafka_produce(call.context, &keys, batches, timeout_of(request.timeout_ms)).await;
+    response.throttle_time_ms = i32::try_from(proposed.throttle.as_millis()).unwrap_or(i32::MAX);
+    let (service, has_hints) = (Arc::clone(call.service), call.version >= HINTS_FROM && request.acks != 0);
+    async move {
+        let outcomes = proposed.outcomes().await;
+        let hints = Hints::new(&service, has_hints, &outcomes).await;
+        fill(&mut response, outcomes, hints);
+        response
+    }
+    .boxed()
+}
+
+/// Gives a producer a new id, also one that has one: only a transactional id would keep it.
+pub(super) async fn init_producer_id(
+    call: &Call<'_>,
+    request: InitProducerIdRequest,
+) -> InitProducerIdResponse {
+    let refused = |error: ResponseError| {
+        InitProducerIdResponse::default().with_error_code(error.code()).with_producer_epoch(-1)
+    };
+    if is_transactional(request.transactional_id.as_ref()) {
+        return refused(NO_TRANSACTIONS);
+    }
+    match call.service.kafka_producer_id(call.context).await {
+        Ok(id) => InitProducerIdResponse::default().with_producer_id(id.cast_signed().into()),
+        Err(error) => refused(match error.kind() {
+            ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => {
+                ResponseError::ClusterAuthorizationFailed
+            }
+            _ => ResponseError::CoordinatorLoadInProgress,
+        }),
+    }
+}
+
+/// Returns why none of a request's batches is stored.
+fn refusal(request: &ProduceRequest) -> Option<(ResponseError, &'static str)> {
+    if is_transactional(request.transactional_id.as_ref()) {
+        return Some((NO_TRANSACTIONS, "Skein does not support transactions; remove transactional.id"));
+    }
+    (!(-1..=1).contains(&request.acks))
+        .then_some((ResponseError::InvalidRequiredAcks, "acks must be -1, 0 or 1"))
+}
+
+fn is_transactional(id: Option<&TransactionalId>) -> bool {
+    id.is_some_and(|id| !id.is_empty())
+}
+
+fn keys_of(request: &ProduceRequest, version: i16) -> Vec<PartitionKey<'_>> {
+    let mut keys = Vec::new();
+    for data in &request.topic_data {
+        let topic = topic_key(&data.name, data.topic_id, version >= TOPIC_IDS_FROM);
+        let indexes = data.partition_data.iter().map(|partition| partition.index);
+        keys.extend(indexes.map(|index| PartitionKey { topic, index, leader_epoch: -1 }));
+    }
+    keys
+}
+
+fn blank_response(request: &ProduceRequest) -> ProduceResponse {
+    let topics = request.topic_data.iter().map(|topic| {
+        let indexes = topic.partition_data.iter().map(|partition| partition.index);
+        let blank = |index| PartitionProduceResponse::default().with_index(index).with_base_offset(-1);
+        // A slice of the request would keep its batches in memory until the response is written.
+        let name = StrBytes::from_string(topic.name.as_str().to_owned());
+        TopicProduceResponse::default()
+            .with_name(name.into())
+            .with_topic_id(topic.topic_id)
+            .with_partition_responses(indexes.map(blank).collect())
+    });
+    ProduceResponse::default().with_responses(topics.collect())
+}
+
+fn partitions_of(response: &mut ProduceResponse) -> impl Iterator<Item = &mut PartitionProduceResponse> {
+    response.responses.iter_mut().flat_map(|topic| &mut topic.partition_responses)
+}
+
+fn fill(
+    response: &mut ProduceResponse,
+    outcomes: Vec<Result<StoredBatch, PartitionError>>,
+    mut hints: Hints,
+) {
+    let mut errors_left = RECORD_ERRORS_MAX;
+    for (partition, outcome) in partitions_of(response).zip(outcomes) {
+        let error = match outcome {
+            Ok(StoredBatch { offset, start, append_time_ms }) => {
+                (partition.base_offset, partition.log_start_offset) =
+                    (offset.cast_signed(), start.cast_signed());
+                partition.log_append_time_ms = append_time_ms.unwrap_or(-1);
+                continue;
+            }
+            Err(error) => error,
+        };
+        partition.error_code = code_of(&error);
+        partition.error_message = Some(StrBytes::from_string(error.to_string()));
+        if let Some(leader) = hints.leader_after(&error) {
+            partition.current_leader.leader_id = leader.broker.into();
+            partition.current_leader.leader_epoch = leader.epoch;
+        }
+        match error {
+            PartitionError::ProducerUnknown { start } => partition.log_start_offset = start.cast_signed(),
+            PartitionError::BadRecords { fault, places } => {
+                let named = places.into_iter().take(errors_left).map(|place| {
+                    BatchIndexAndErrorMessage::default()
+                        .with_batch_index(place.cast_signed())
+                        .with_batch_index_error_message(Some(StrBytes::from_static_str(fault.sentence())))
+                });
+                partition.record_errors = named.collect();
+                errors_left -= partition.record_errors.len();
+            }
+            _ => {}
+        }
+    }
+    let endpoint = |(id, host, port): (i32, StrBytes, i32)| {
+        NodeEndpoint::default().with_node_id(id.into()).with_host(host).with_port(port)
+    };
+    response.node_endpoints = hints.endpoints().map(endpoint).collect();
+}

@@ -1,0 +1,111 @@
+//! Wakes readers that wait for some queues of a shard to grow, and few of those that wait for others.
+
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use skein_proto::ids::QueueId;
+use tokio::sync::Notify;
+
+use crate::broker::{Command, Outcome};
+
+/// The readers that wait at one replica.
+#[derive(Default)]
+pub(super) struct AppendWaiters(Mutex<Vec<(QueueBits, Arc<Notify>)>>);
+
+/// A set of queues, with one bit for all whose ids hash alike. So an entry costs one instruction for each reader.
+type QueueBits = u128;
+
+/// Keeps a reader among those that are woken.
+pub(crate) struct AppendWatch<'a> {
+    waiters: &'a AppendWaiters,
+    waiter: (QueueBits, Arc<Notify>),
+}
+
+impl AppendWaiters {
+    pub(super) fn watch(
+        &self,
+        queues: impl Iterator<Item = QueueId>,
+        woken: &Arc<Notify>,
+    ) -> AppendWatch<'_> {
+        let waiter = (queues.fold(0, |bits, queue| bits | bit_of(queue)), Arc::clone(woken));
+        self.lock().push(waiter.clone());
+        AppendWatch { waiters: self, waiter }
+    }
+
+    /// Wakes the readers of the queues that these commands have appended to.
+    pub(super) fn wake(&self, commands: &[Command], outcomes: &[Outcome]) {
+        let grown = commands
+            .iter()
+            .zip(outcomes)
+            .fold(0, |bits, (command, outcome)| bits | grown_by(command, outcome));
+        if grown != 0 {
+            self.lock()
+                .iter()
+                .filter(|(bits, _)| bits & grown != 0)
+                .for_each(|(_, woken)| woken.notify_one());
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Vec<(QueueBits, Arc<Notify>)>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Drop for AppendWatch<'_> {
+    fn drop(&mut self) {
+        let mut waiters = self.waiters.lock();
+        let is_own = |(bits, woken): &(QueueBits, Arc<Notify>)| {
+            *bits == self.waiter.0 && Arc::ptr_eq(woken, &self.waiter.1)
+        };
+        // Readers of busy queues come and go at the end.
+        if let Some(place) = waiters.iter().rposition(is_own) {
+            waiters.swap_remove(place);
+        }
+    }
+}
+
+fn grown_by(command: &Command, outcome: &Outcome) -> QueueBits {
+    if !matches!(outcome, Outcome::Published { .. } | Outcome::PublishedTogether { .. }) {
+        return 0;
+    }
+    match command {
+        Command::Publish { queue, .. }
+        | Command::PublishEach { queue, .. }
+        | Command::Change { queue, .. } => bit_of(*queue),
+        Command::PublishTogether { parts, .. } => {
+            parts.iter().fold(0, |bits, part| bits | bit_of(part.queue))
+        }
+        _ => QueueBits::MAX,
+    }
+}
+
+/// The ids of a shard's queues are often a multiple of the number of shards apart.
+const fn bit_of(queue: QueueId) -> QueueBits {
+    1 << (queue.get().wrapping_mul(0x9e37_79b9_7f4a_7c15) >> 57)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use skein_proto::ids::Offset;
+
+    use super::*;
+    use crate::broker::BlockSpan;
+
+    #[test]
+    fn a_reader_is_woken_for_what_is_stored_in_its_queues_while_it_watches() {
+        let (waiters, woken) = (AppendWaiters::default(), Arc::new(Notify::new()));
+        let wakes = |queue, outcome: &Outcome| {
+            let (queue, block) = (QueueId::new(queue), BlockSpan { position: 0, length: 1 });
+            let publish =
+                Command::Publish { queue, producer: None, count: 1, block, runs: Vec::new(), partitions: 0 };
+            waiters.wake(&[publish], std::slice::from_ref(outcome));
+            woken.notified().now_or_never().is_some()
+        };
+        let stored = Outcome::Published { first_offset: Offset::ZERO, count: 1, duplicate: false };
+        let watch = waiters.watch([1, 9].map(QueueId::new).into_iter(), &woken);
+        assert!(wakes(1, &stored) && wakes(9, &stored));
+        assert!(!wakes(17, &stored) && !wakes(1, &Outcome::QueueFull));
+        drop(watch);
+        assert!(!wakes(1, &stored));
+    }
+}

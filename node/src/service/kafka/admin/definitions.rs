@@ -1,0 +1,255 @@
+//! The topic configurations of Kafka 4: their names, defaults and allowed values.
+
+use std::collections::BTreeMap;
+
+use self::Values::{Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas};
+
+pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
+pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
+pub(super) const MAX_COMPACTION_LAG_MS: &str = "max.compaction.lag.ms";
+pub(super) const MAX_MESSAGE_BYTES: &str = "max.message.bytes";
+pub(super) const MIN_COMPACTION_LAG_MS: &str = "min.compaction.lag.ms";
+pub(super) const RETENTION_BYTES: &str = "retention.bytes";
+pub(super) const RETENTION_MS: &str = "retention.ms";
+pub(super) const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
+pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
+pub(super) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+
+/// The longest value, in bytes: only lists of throttled replicas come near it. Names are known, so this bounds the map.
+const VALUE_BYTES_MAX: usize = 512;
+
+const NEVER: &str = "9223372036854775807";
+const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
+
+/// All of them, by name.
+pub(crate) const TOPIC_CONFIGS: &[ConfigDefinition] = &[
+    define(CLEANUP_POLICY, "delete", CleanupPolicies, "log.cleanup.policy"),
+    define("compression.gzip.level", "-1", GzipLevel, "compression.gzip.level"),
+    define("compression.lz4.level", "9", Int(1, 17), "compression.lz4.level"),
+    define("compression.type", "producer", OneOf(CODECS), "compression.type"),
+    define("compression.zstd.level", "3", Int(-131_072, 22), "compression.zstd.level"),
+    define(DELETE_RETENTION_MS, "86400000", Long(0), "log.cleaner.delete.retention.ms"),
+    define("file.delete.delay.ms", "60000", Long(0), "log.segment.delete.delay.ms"),
+    define("flush.messages", NEVER, Long(1), "log.flush.interval.messages"),
+    define("flush.ms", NEVER, Long(0), "log.flush.interval.ms"),
+    define("follower.replication.throttled.replicas", "", Replicas, ""),
+    define("index.interval.bytes", "4096", Int(0, i32::MAX), "log.index.interval.bytes"),
+    define("leader.replication.throttled.replicas", "", Replicas, ""),
+    define("local.retention.bytes", "-2", Long(-2), "log.local.retention.bytes"),
+    define("local.retention.ms", "-2", Long(-2), "log.local.retention.ms"),
+    define(MAX_COMPACTION_LAG_MS, NEVER, Long(1), "log.cleaner.max.compaction.lag.ms"),
+    define(MAX_MESSAGE_BYTES, "1048588", Int(0, i32::MAX), "message.max.bytes"),
+    define(TIMESTAMP_AFTER_MAX_MS, "3600000", Long(0), "log.message.timestamp.after.max.ms"),
+    define(TIMESTAMP_BEFORE_MAX_MS, NEVER, Long(0), "log.message.timestamp.before.max.ms"),
+    define(
+        TIMESTAMP_TYPE,
+        "CreateTime",
+        OneOf(&["CreateTime", "LogAppendTime"]),
+        "log.message.timestamp.type",
+    ),
+    define("min.cleanable.dirty.ratio", "0.5", Ratio, "log.cleaner.min.cleanable.ratio"),
+    define(MIN_COMPACTION_LAG_MS, "0", Long(0), "log.cleaner.min.compaction.lag.ms"),
+    define("min.insync.replicas", "1", Int(1, i32::MAX), "min.insync.replicas"),
+    define("preallocate", "false", Boolean, "log.preallocate"),
+    define("remote.copy.lag.bytes", "0", Long(-1), ""),
+    define("remote.copy.lag.ms", "0", Long(-1), ""),
+    define("remote.log.copy.disable", "false", Boolean, ""),
+    define("remote.log.delete.on.disable", "false", Boolean, ""),
+    define("remote.storage.enable", "false", Boolean, ""),
+    define(RETENTION_BYTES, "-1", Long(i64::MIN), "log.retention.bytes"),
+    define(RETENTION_MS, "604800000", Long(-1), "log.retention.ms"),
+    define("segment.bytes", "1073741824", Int(1 << 20, i32::MAX), "log.segment.bytes"),
+    define("segment.index.bytes", "10485760", Int(4, i32::MAX), "log.index.size.max.bytes"),
+    define("segment.jitter.ms", "0", Long(0), "log.roll.jitter.ms"),
+    define("segment.ms", "604800000", Long(1), "log.roll.ms"),
+    define("unclean.leader.election.enable", "false", Boolean, "unclean.leader.election.enable"),
+];
+
+/// One configuration of topics.
+#[derive(Debug)]
+pub(crate) struct ConfigDefinition {
+    pub name: &'static str,
+    pub default: &'static str,
+    /// The configuration of brokers that gives the default.
+    pub broker_name: Option<&'static str>,
+    values: Values,
+}
+
+/// The type of a value, with its number in Kafka's protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum ConfigType {
+    Boolean = 1,
+    String = 2,
+    Int = 3,
+    Long = 5,
+    Double = 6,
+    List = 7,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Values {
+    Boolean,
+    /// From, to.
+    Int(i32, i32),
+    /// At least.
+    Long(i64),
+    Ratio,
+    OneOf(&'static [&'static str]),
+    GzipLevel,
+    CleanupPolicies,
+    Replicas,
+}
+
+/// Checks a topic's configuration, and returns it with each value in its usual form. The error is a sentence.
+pub(in crate::service) fn check_kafka_config(
+    given: &BTreeMap<String, String>,
+) -> Result<BTreeMap<String, String>, String> {
+    given.iter().map(|(name, value)| Ok((name.clone(), ConfigDefinition::of(name)?.check(value)?))).collect()
+}
+
+/// Splits a list into its items.
+pub(super) fn items(list: &str) -> impl Iterator<Item = &str> {
+    list.split(',').map(str::trim).filter(|item| !item.is_empty())
+}
+
+const fn define(
+    name: &'static str,
+    default: &'static str,
+    values: Values,
+    broker_name: &'static str,
+) -> ConfigDefinition {
+    let broker_name = if broker_name.is_empty() { None } else { Some(broker_name) };
+    ConfigDefinition { name, default, broker_name, values }
+}
+
+impl ConfigDefinition {
+    pub(super) fn of(name: &str) -> Result<&'static Self, String> {
+        match TOPIC_CONFIGS.binary_search_by(|definition| definition.name.cmp(name)) {
+            Ok(place) => Ok(&TOPIC_CONFIGS[place]),
+            // Tools and their users search for Kafka's words.
+            Err(_) => Err(format!("Unknown topic config name: {}", name.escape_debug())),
+        }
+    }
+
+    pub(crate) const fn config_type(&self) -> ConfigType {
+        match self.values {
+            Boolean => ConfigType::Boolean,
+            Int(..) | GzipLevel => ConfigType::Int,
+            Long(_) => ConfigType::Long,
+            Ratio => ConfigType::Double,
+            OneOf(_) => ConfigType::String,
+            CleanupPolicies | Replicas => ConfigType::List,
+        }
+    }
+
+    /// Whether it changes what a node does. The others are only recorded.
+    pub(crate) fn has_effect(&self) -> bool {
+        let mapped =
+            [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];
+        let read = [MAX_MESSAGE_BYTES, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE];
+        mapped.contains(&self.name) || read.contains(&self.name)
+    }
+
+    /// Returns a value in its usual form.
+    pub(super) fn check(&self, value: &str) -> Result<String, String> {
+        let name = self.name;
+        if value.len() > VALUE_BYTES_MAX {
+            return Err(format!("{name} has {} bytes; {VALUE_BYTES_MAX} is the most", value.len()));
+        }
+        let refusal = || format!("{name} is {value:?}; give {}", self.values.in_words());
+        self.values.normalize(value.trim()).ok_or_else(refusal)
+    }
+}
+
+impl Values {
+    fn normalize(self, value: &str) -> Option<String> {
+        let number = |is_allowed: &dyn Fn(i64) -> bool| {
+            value.parse::<i64>().ok().filter(|number| is_allowed(*number)).map(|number| number.to_string())
+        };
+        match self {
+            Boolean => Some(value.to_ascii_lowercase()).filter(|value| value == "true" || value == "false"),
+            Int(from, to) => number(&|number| (i64::from(from)..=i64::from(to)).contains(&number)),
+            Long(least) => number(&|number| number >= least),
+            GzipLevel => number(&|level| level == -1 || (1..=9).contains(&level)),
+            Ratio => {
+                value.parse::<f64>().is_ok_and(|ratio| (0.0..=1.0).contains(&ratio)).then(|| value.to_owned())
+            }
+            OneOf(choices) => choices.contains(&value).then(|| value.to_owned()),
+            CleanupPolicies => list_of(value, |policy| policy == "compact" || policy == "delete"),
+            Replicas if value == "*" => Some(value.to_owned()),
+            Replicas => list_of(value, |replica| {
+                let is_number = |text: &str| text.parse::<u32>().is_ok();
+                replica
+                    .split_once(':')
+                    .is_some_and(|(partition, node)| is_number(partition) && is_number(node))
+            }),
+        }
+    }
+
+    fn in_words(self) -> String {
+        match self {
+            Boolean => "true or false".to_owned(),
+            Int(from, to) => format!("a number from {from} to {to}"),
+            Long(least) => format!("a number from {least} to {NEVER}"),
+            GzipLevel => "-1, or a number from 1 to 9".to_owned(),
+            Ratio => "a number from 0 to 1".to_owned(),
+            OneOf(choices) => format!("one of {}", choices.join(", ")),
+            CleanupPolicies => "compact, delete, or both with a comma between them".to_owned(),
+            Replicas => "*, or a list of partition:broker".to_owned(),
+        }
+    }
+}
+
+/// Returns a list without spaces and repetitions, if all its items are allowed.
+fn list_of(list: &str, is_allowed: fn(&str) -> bool) -> Option<String> {
+    let mut distinct = Vec::new();
+    for item in items(list) {
+        if !distinct.contains(&item) {
+            distinct.push(item);
+        }
+    }
+    distinct.iter().copied().all(is_allowed).then(|| distinct.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_is_found_and_allows_its_default() {
+        for definition in TOPIC_CONFIGS {
+            let found = ConfigDefinition::of(definition.name).unwrap();
+            assert_eq!(found.check(definition.default).as_deref(), Ok(definition.default));
+        }
+        assert_eq!(ConfigDefinition::of("colour").unwrap_err(), "Unknown topic config name: colour");
+    }
+
+    #[test]
+    fn values_get_their_usual_form_or_are_refused_by_name() {
+        let check = |name: &str, value: &str| ConfigDefinition::of(name).unwrap().check(value);
+        for (name, given, usual) in [
+            (CLEANUP_POLICY, " delete , compact,delete", "delete,compact"),
+            (RETENTION_MS, " +05", "5"),
+            (RETENTION_MS, NEVER, NEVER),
+            ("preallocate", "TRUE", "true"),
+            ("leader.replication.throttled.replicas", "0:1, 1:2", "0:1,1:2"),
+        ] {
+            assert_eq!(check(name, given).as_deref(), Ok(usual));
+        }
+        let long = "0:1,".repeat(VALUE_BYTES_MAX);
+        for (name, given) in [
+            (CLEANUP_POLICY, "shred"),
+            (RETENTION_MS, "-2"),
+            (RETENTION_MS, "9223372036854775808"),
+            (TIMESTAMP_TYPE, "createtime"),
+            ("segment.bytes", "1048575"),
+            ("segment.bytes", "2147483648"),
+            ("compression.gzip.level", "0"),
+            ("min.cleanable.dirty.ratio", "NaN"),
+            ("leader.replication.throttled.replicas", "0"),
+            ("leader.replication.throttled.replicas", long.as_str()),
+        ] {
+            assert!(check(name, given).unwrap_err().starts_with(name), "{name}: {given}");
+        }
+    }
+}

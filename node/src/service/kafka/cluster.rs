@@ -1,0 +1,204 @@
+//! Tells Kafka clients which nodes are alive and lead the shards.
+//!
+//! A client notices a death as early as the peers do. If it were told of the dead leader once more, it would back off
+//! for longer than the failover takes. So the answer waits for the election.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future;
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{NodeId, ShardId},
+};
+use tokio::{
+    sync::{Mutex, watch},
+    time::{self, Instant},
+};
+
+use crate::service::{
+    Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
+    router::LEADER_WAIT_MAX,
+};
+
+/// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
+const PROBE_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// How soon to probe again a leader that has not answered, if no other is elected.
+const PROBE_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// A node that Kafka clients can connect to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct Broker {
+    pub id: i32,
+    pub host: String,
+    pub port: u16,
+}
+
+/// The leader of a shard. Its epoch is its Raft term.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Leader {
+    pub broker: i32,
+    pub epoch: i32,
+}
+
+/// The cluster at one moment, as this node sees it.
+#[derive(Debug, Clone)]
+pub(crate) struct ClusterView {
+    pub cluster_id: String,
+    /// This node.
+    pub this: i32,
+    /// The live nodes that have a Kafka address, by id.
+    pub brokers: Vec<Broker>,
+    shards: BTreeMap<ShardId, (Option<Leader>, Vec<i32>)>,
+}
+
+/// Finds out which leaders are dead, with few probes for many callers.
+pub(in crate::service) struct LeaderProbes {
+    handles: Arc<NodeHandles>,
+    /// When the last round of probes began, and who refused it.
+    last_round: Mutex<Option<(Instant, BTreeSet<NodeId>)>>,
+    changes: watch::Sender<u64>,
+}
+
+impl Service {
+    /// Admits a Kafka connection to the namespace of its context.
+    pub(crate) async fn open_kafka_connection(
+        &self,
+        context: &RequestContext,
+    ) -> Result<OpenConnection, Error> {
+        require_level(&self.handles, FeatureLevel::FIFTH, "Kafka's protocol").await?;
+        self.open_connection(context).await
+    }
+
+    /// Returns the cluster as this node knows it now.
+    pub(crate) fn kafka_cluster(&self) -> ClusterView {
+        ClusterView::of(&self.handles, &BTreeSet::new())
+    }
+
+    /// Returns the cluster once every message shard has a leader that is alive, or after a second.
+    pub(crate) async fn settled_kafka_cluster(&self) -> ClusterView {
+        let dead = Box::pin(self.kafka.leaders.settle()).await;
+        ClusterView::of(&self.handles, &dead)
+    }
+
+    /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
+    pub(crate) fn leader_changes(&self) -> watch::Receiver<u64> {
+        self.kafka.leaders.changes.subscribe()
+    }
+
+    /// Feeds [`Self::leader_changes`] for as long as the node runs.
+    pub(in crate::service) async fn watch_leaders(&self) {
+        let (mut leaders, mut health) =
+            (self.handles.groups.leader_changes(), self.handles.sightings.clone());
+        loop {
+            tokio::select! {
+                Ok(()) = leaders.changed() => {}
+                Ok(()) = health.changed() => {}
+                else => return,
+            }
+            self.kafka.leaders.changes.send_modify(|count| *count += 1);
+        }
+    }
+}
+
+impl ClusterView {
+    fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
+        let brokers: Vec<_> = {
+            let health = handles.sightings.borrow();
+            let live = health
+                .versions
+                .iter()
+                .filter(|(node, _)| health.reachable.contains(node) && !dead.contains(node));
+            live.filter_map(|(node, report)| Broker::at(*node, report.kafka_address.as_deref()?)).collect()
+        };
+        let shards = handles.groups.iter().map(|group| {
+            let leadership = *group.leadership().borrow();
+            let epoch = i32::try_from(leadership.term).unwrap_or(i32::MAX);
+            let broker =
+                leadership.leader.map(broker_id).filter(|id| brokers.iter().any(|live| live.id == *id));
+            let replicas = group.known_replicas().voters.into_iter().map(broker_id).chain(broker);
+            let replicas = replicas.collect::<BTreeSet<_>>().into_iter().collect();
+            (group.shard(), (broker.map(|broker| Leader { broker, epoch }), replicas))
+        });
+        let shards = shards.collect();
+        Self { cluster_id: handles.cluster_id.clone(), this: broker_id(handles.node), brokers, shards }
+    }
+
+    /// Returns the leader of a shard, if it is among the brokers.
+    pub(crate) fn leader(&self, shard: ShardId) -> Option<Leader> {
+        self.shards.get(&shard)?.0
+    }
+
+    pub(crate) fn replicas(&self, shard: ShardId) -> &[i32] {
+        self.shards.get(&shard).map_or(&[], |(_, replicas)| replicas)
+    }
+
+    /// Returns the replicas that are alive.
+    pub(crate) fn in_sync(&self, shard: ShardId) -> Vec<i32> {
+        self.replicas(shard).iter().copied().filter(|id| self.broker(*id).is_some()).collect()
+    }
+
+    pub(crate) fn broker(&self, id: i32) -> Option<&Broker> {
+        self.brokers.iter().find(|broker| broker.id == id)
+    }
+}
+
+impl Broker {
+    fn at(node: NodeId, address: &str) -> Option<Self> {
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Self {
+            id: broker_id(node),
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: port.parse().ok()?,
+        })
+    }
+}
+
+fn broker_id(node: NodeId) -> i32 {
+    i32::try_from(node.get()).unwrap_or(i32::MAX)
+}
+
+impl LeaderProbes {
+    pub(in crate::service) fn new(handles: &Arc<NodeHandles>) -> Self {
+        Self { handles: Arc::clone(handles), last_round: Mutex::default(), changes: watch::Sender::new(0) }
+    }
+
+    /// Waits a while for every message shard to have a live leader. Returns the leaders that were found dead.
+    async fn settle(&self) -> BTreeSet<NodeId> {
+        let (deadline, mut changes) = (Instant::now() + LEADER_WAIT_MAX, self.changes.subscribe());
+        loop {
+            let dead = self.probe().await;
+            changes.mark_unchanged();
+            let is_alive =
+                |node| !dead.contains(&node) && self.handles.sightings.borrow().reachable.contains(&node);
+            if self.leaders().all(|leader| leader.is_some_and(is_alive)) || Instant::now() >= deadline {
+                return dead;
+            }
+            // Either way, it is time to look again.
+            let _ = time::timeout(PROBE_AGAIN_AFTER, changes.changed()).await;
+        }
+    }
+
+    /// Returns the leaders that refuse a call. All that ask during one round share the next.
+    async fn probe(&self) -> BTreeSet<NodeId> {
+        let asked_at = Instant::now();
+        let mut last = self.last_round.lock().await;
+        if let Some((_, dead)) = last.as_ref().filter(|(began_at, _)| *began_at > asked_at) {
+            return dead.clone();
+        }
+        let (began_at, NodeHandles { node: this, connections, .. }) = (Instant::now(), &*self.handles);
+        let others: BTreeSet<_> = self.leaders().flatten().filter(|node| node != this).collect();
+        let probe = async |node| connections.refuses_calls(node, PROBE_WAIT_MAX).await.then_some(node);
+        let dead = future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect();
+        last.insert((began_at, dead)).1.clone()
+    }
+
+    fn leaders(&self) -> impl Iterator<Item = Option<NodeId>> {
+        let shards = self.handles.groups.iter().filter(|group| group.shard() != ShardId::CATALOG);
+        shards.map(|group| group.leadership().borrow().leader)
+    }
+}

@@ -1,0 +1,113 @@
+//! Chooses the blocks that a Fetch returns, within its limits.
+
+use std::ops::Range;
+
+use skein_proto::ids::Offset;
+
+use crate::broker::{Block, BlockSlice};
+
+/// The most blocks of one response. They are located with their shard's state locked, in well under a millisecond.
+const BLOCKS_MAX: usize = 16_384;
+
+/// The size of a batch without records.
+const BATCH_HEAD_BYTES: usize = 61;
+
+/// What a Fetch wants of one partition.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct FetchFrom {
+    pub(crate) offset: i64,
+    pub(crate) bytes_max: usize,
+}
+
+/// The blocks of all partitions of a response.
+#[derive(Debug)]
+pub(super) struct Plan {
+    pub(super) blocks: Vec<BlockSlice>,
+    /// Their size as they are stored.
+    pub(super) bytes: usize,
+    /// Whether the limits of the whole response have left a block out.
+    pub(super) is_full: bool,
+    /// What partitions have not used of their own limits, because their next block is larger.
+    unused_bytes: usize,
+    bytes_max: usize,
+}
+
+/// What a response has of one partition.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) enum Share {
+    #[default]
+    Nothing,
+    /// These of the plan's blocks.
+    Blocks(Range<usize>),
+    /// Offsets up to the end that have no messages. A client gets past them only through a batch that covers them.
+    Hole(Range<u64>),
+}
+
+impl Plan {
+    pub(super) const fn new(bytes_max: usize) -> Self {
+        Self { blocks: Vec::new(), bytes: 0, is_full: false, unused_bytes: 0, bytes_max }
+    }
+
+    pub(super) fn clear(&mut self) {
+        self.blocks.clear();
+        (self.bytes, self.is_full, self.unused_bytes) = (0, false, 0);
+    }
+
+    /// Whether a Fetch need not wait for more. A partition that has more than its limit counts with that, as in Kafka:
+    /// whole blocks hardly ever add up to it.
+    pub(super) const fn reaches(&self, bytes_min: usize) -> bool {
+        self.is_full || self.bytes.saturating_add(self.unused_bytes) >= bytes_min
+    }
+
+    /// Adds those `blocks` of a partition that fit. They are all that have messages in `wanted`. The first block of a
+    /// response always fits, or its consumer would be stuck.
+    pub(super) fn add(
+        &mut self,
+        blocks: impl Iterator<Item = Block>,
+        wanted: Range<u64>,
+        bytes_max: usize,
+    ) -> Share {
+        // Finding a block may mean reading its page from disk, with the shard's state locked.
+        if self.is_full {
+            return Share::Nothing;
+        }
+        let (first, before_bytes) = (self.blocks.len(), self.bytes);
+        let mut is_hole = true;
+        for block in blocks {
+            is_hole = false;
+            let bytes = self.bytes + block.span.length as usize;
+            let is_over = bytes > self.bytes_max || self.blocks.len() == BLOCKS_MAX;
+            self.is_full |= is_over;
+            if self.bytes > 0 && (is_over || bytes - before_bytes > bytes_max) {
+                let unused_bytes = bytes_max.saturating_sub(self.bytes - before_bytes);
+                self.unused_bytes = self.unused_bytes.saturating_add(unused_bytes);
+                break;
+            }
+            self.blocks.push(slice_from(&block, Offset::new(wanted.start)));
+            self.bytes = bytes;
+        }
+        if is_hole
+            && !wanted.is_empty()
+            && (self.bytes == 0 || self.bytes + BATCH_HEAD_BYTES <= self.bytes_max)
+        {
+            self.bytes += BATCH_HEAD_BYTES;
+            return Share::Hole(wanted);
+        }
+        if self.blocks.len() == first { Share::Nothing } else { Share::Blocks(first..self.blocks.len()) }
+    }
+}
+
+/// Returns the messages of a block from an offset on, which must lie before its end.
+pub(super) fn slice_from(block: &Block, from: Offset) -> BlockSlice {
+    let skip = u32::try_from(from.max(block.first).since(block.first)).expect("an offset inside a block");
+    BlockSlice {
+        index: block.index,
+        position: block.span.position,
+        length: block.span.length,
+        block_first: block.first,
+        block_count: block.count,
+        published_at_ms: block.published_at_ms,
+        skip,
+        take: block.count - skip,
+    }
+}

@@ -1,0 +1,200 @@
+//! Admits and proposes the batches of a Produce request, in their order, and waits for their outcomes.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use skein_kafka::records::RECORDS_MAX;
+use tokio::{
+    sync::oneshot,
+    time::{self, Instant},
+};
+
+use super::{
+    PartitionError, PartitionKey,
+    intake::Intake,
+    partitions::{Led, refuse_repeated},
+};
+use crate::{
+    broker::{Outcome, Queue},
+    raft::{CommandOutcome, ProposeError, RaftGroup},
+    service::{RequestContext, Service, errors, guard::Action, quota::Quotas, router::LEADER_WAIT_MAX},
+    telemetry::TRACES,
+};
+
+/// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.
+const THROTTLE_REPORTED_MAX: Duration = Duration::from_secs(1);
+
+/// The pause of a new partition that waits for the older ones to learn of it.
+const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(10);
+
+/// Where the head of a batch has its number of records.
+const COUNT_POSITION: usize = 57;
+
+/// The batches of one request, on their way to a quorum.
+pub(crate) struct ProposedBatches {
+    /// How long a quota has delayed them.
+    pub(crate) throttle: Duration,
+    batches: Vec<Result<InFlight, PartitionError>>,
+    deadline: Instant,
+}
+
+/// Where a batch is in its partition.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct StoredBatch {
+    pub(crate) offset: u64,
+    /// The first offset of the partition.
+    pub(crate) start: u64,
+    /// Set if its records got the broker's time.
+    pub(crate) append_time_ms: Option<i64>,
+}
+
+struct InFlight {
+    outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
+    group: Arc<RaftGroup>,
+    term: u64,
+    queue: String,
+    start: u64,
+    append_time_ms: Option<i64>,
+}
+
+impl Service {
+    /// Proposes a batch for each key. Batches that are proposed after this returns are stored after these.
+    pub(crate) async fn kafka_produce(
+        &self,
+        context: &RequestContext,
+        keys: &[PartitionKey<'_>],
+        batches: Vec<Bytes>,
+        timeout: Duration,
+    ) -> ProposedBatches {
+        let mut found = self.find_partitions(context, ("Produce", Action::Publish), keys).await;
+        refuse_repeated(&mut found);
+        let mut throttle = Duration::ZERO;
+        if Quotas::limits_rate(context, &self.guard.access()) {
+            let (mut count, mut bytes) = (0, 0);
+            for (_, batch) in found.iter().zip(&batches).filter(|(found, _)| found.is_ok()) {
+                (count, bytes) = (count + claimed_count(batch), bytes + batch.len());
+            }
+            throttle = Box::pin(self.pace_records(context, count, bytes)).await;
+        }
+        let (mut proposed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + timeout);
+        for (found, batch) in found.into_iter().zip(batches) {
+            proposed.push(match found {
+                Ok(led) => time::timeout_at(deadline, self.propose_records(led, batch))
+                    .await
+                    .unwrap_or_else(|_| Err(errors::deadline_passed().into())),
+                Err(error) => Err(error),
+            });
+        }
+        ProposedBatches { throttle, batches: proposed, deadline }
+    }
+
+    /// Waits until the caller's quotas allow the records, and returns the throttle time to report.
+    async fn pace_records(&self, context: &RequestContext, count: usize, bytes: usize) -> Duration {
+        let began = Instant::now();
+        self.quotas.pace_messages(context, count, bytes).await;
+        began.elapsed().min(THROTTLE_REPORTED_MAX)
+    }
+
+    async fn propose_records(&self, led: Led<'_>, batch: Bytes) -> Result<InFlight, PartitionError> {
+        let (records, group) = (&self.kafka.records, led.server.group());
+        self.quotas.admit_bytes(&led.queue)?;
+        let (intake, start) = match self.intake_of(&led, false)? {
+            Some(ready) => ready,
+            None => Box::pin(self.open_for_records(&led)).await?,
+        };
+        let append_time_ms = intake.append_time_ms;
+        let (accepted, slot) = if intake.is_heavy(&batch) {
+            let (accepted, slot) = records.inflating(move || intake.accept(batch)).await;
+            (accepted?, Some(slot))
+        } else {
+            (intake.accept(batch)?, None)
+        };
+        let permit =
+            self.handles.admission.admit(accepted.cost_bytes).await.map_err(errors::from_over_budget)?;
+        drop(slot);
+        records.watermark.admit(group)?;
+        let Led { queue, term, .. } = led;
+        let trace = TRACES.take(queue.shard, (queue.id, &queue.name), accepted.batch.len());
+        let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
+        Ok(InFlight { outcome, group: Arc::clone(group), term, queue: queue.name, start, append_time_ms })
+    }
+
+    /// Returns the rules for a batch, and the start of the partition. `None` if the queue has to be opened first.
+    fn intake_of(&self, led: &Led<'_>, is_opened: bool) -> Result<Option<(Intake, u64)>, PartitionError> {
+        let (known, now_ms) = (&led.queue, self.handles.clock.wall_ms());
+        let intake = |queue: &Queue| {
+            // A partition that was added later passes the expansion barrier before its first message.
+            let has_passed = known.partitions_before == 0 || queue.next_offset().get() > 0;
+            let is_catalog_behind = queue.settings_revision() > known.settings_revision;
+            let settings = if is_catalog_behind { queue.settings() } else { &*known.settings };
+            let is_ready = is_opened || (has_passed && !queue.is_retired());
+            is_ready.then(|| (Intake::new(settings, now_ms), queue.log_start_offset().get()))
+        };
+        Ok(led.read(intake)?.flatten())
+    }
+
+    async fn open_for_records(&self, led: &Led<'_>) -> Result<(Intake, u64), PartitionError> {
+        let deadline = Instant::now() + LEADER_WAIT_MAX;
+        while let Err(error) = self.kafka.records.expansion.ensure_open(&led.queue).await {
+            if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {
+                return Err(PartitionError::in_shard(led.queue.shard, error));
+            }
+            time::sleep(OPEN_AGAIN_AFTER).await;
+        }
+        self.intake_of(led, true)?.ok_or(PartitionError::UnknownPartition)
+    }
+}
+
+impl ProposedBatches {
+    /// Waits until each batch is on a quorum's disks or refused, or the request's time is over.
+    pub(crate) async fn outcomes(self) -> Vec<Result<StoredBatch, PartitionError>> {
+        let mut outcomes = Vec::with_capacity(self.batches.len());
+        for batch in self.batches {
+            outcomes.push(match batch {
+                Ok(in_flight) => in_flight.stored(self.deadline).await,
+                Err(error) => Err(error),
+            });
+        }
+        outcomes
+    }
+}
+
+impl InFlight {
+    async fn stored(self, deadline: Instant) -> Result<StoredBatch, PartitionError> {
+        let Self { outcome, group, term, queue, start, append_time_ms } = self;
+        let outcome = time::timeout_at(deadline, outcome).await.map_err(|_| errors::deadline_passed())?;
+        let outcome = match outcome.unwrap_or(Err(ProposeError::OutcomeUnknown)) {
+            Ok(CommandOutcome::Shard(outcome)) => outcome,
+            Ok(CommandOutcome::Catalog(outcome)) => unreachable!("a message shard answered {outcome:?}"),
+            Err(error) => {
+                if let ProposeError::NotLeader { .. } = error {
+                    Box::pin(await_successor(&group, term, deadline)).await;
+                }
+                return Err(PartitionError::in_shard(group.shard(), errors::from_propose(error)));
+            }
+        };
+        match outcome {
+            Outcome::Published { first_offset, .. } => {
+                Ok(StoredBatch { offset: first_offset.get(), start, append_time_ms })
+            }
+            Outcome::SequenceGap { .. } => Err(PartitionError::SequenceGap),
+            Outcome::SequenceTooOld => Err(PartitionError::SequenceTooOld),
+            Outcome::ProducerForgotten => Err(PartitionError::ProducerUnknown { start }),
+            Outcome::ProducerFenced => Err(PartitionError::ProducerFenced),
+            refused => Err(errors::from_outcome(&refused, &queue).into()),
+        }
+    }
+}
+
+/// Waits a while for the leader of a later term. A client that is told of it retries without its backoff.
+async fn await_successor(group: &RaftGroup, term: u64, deadline: Instant) {
+    let (mut leadership, deadline) = (group.leadership(), deadline.min(Instant::now() + LEADER_WAIT_MAX));
+    let _ =
+        time::timeout_at(deadline, leadership.wait_for(|now| now.term > term && now.leader.is_some())).await;
+}
+
+/// Returns how many records a batch says that it has. It is refused later if that is wrong.
+fn claimed_count(batch: &[u8]) -> usize {
+    let count = batch.get(COUNT_POSITION..).and_then(<[u8]>::first_chunk).copied().map(u32::from_be_bytes);
+    count.filter(|count| *count <= RECORDS_MAX).unwrap_or_default() as usize
+}

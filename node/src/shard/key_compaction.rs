@@ -1,0 +1,305 @@
+//! The cleaner: drops the messages of queues with compaction that newer ones with the same key have replaced.
+//!
+//! A queue is clean below its `cleaned_below`: no block there is made up of messages that later ones there replace. A
+//! [`pass`] extends the clean part, and the [`schedule`] decides when. A pass that is cut off has only dropped dead
+//! messages, and the next leader repeats it.
+
+mod pass;
+mod schedule;
+#[cfg(test)]
+mod tests;
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use sha2::{Digest as _, Sha256};
+use skein_proto::{
+    ids::{Offset, QueueId},
+    names,
+};
+use tokio::{
+    sync::Semaphore,
+    time::{self, Instant},
+};
+
+use self::{
+    pass::{Limits, Pass, Record},
+    schedule::{QueueView, Schedule, cost_of, time_for},
+};
+use super::bodies::{Bodies, BodyError, BodyReader};
+use crate::{
+    batch::{self, Fields},
+    broker::{BlockSlice, Command, Outcome, Queue, QueueChange},
+    clock::{Clock, millis},
+    offsets::OffsetRange,
+    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
+    random::Random,
+    tasks,
+};
+
+/// The most passes on a node at once, so that one long pass does not hold up all shards.
+pub(super) const CONCURRENT_PASSES_MAX: usize = 2;
+
+/// A key takes about 45 bytes, so a pass has some 60 MiB at most. A command is a few KiB, and is applied in about a
+/// millisecond.
+const LIMITS: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 18, ranges: 512, blocks: 16_384 };
+
+/// The least time between two looks at a shard's queues, and what each queue adds to it: a look locks the shard.
+const LOOK_EVERY: Duration = Duration::from_millis(500);
+const LOOK_PAUSE_PER_QUEUE: Duration = Duration::from_micros(100);
+
+/// The most blocks that are located at a time, with the shard's state locked.
+const STEP_BLOCKS_MAX: usize = 512;
+
+/// No further block is read in a step that has this many bytes.
+const STEP_BYTES: usize = 512 << 10;
+
+/// Compacts the queues of one shard.
+pub(super) struct Cleaner {
+    pub(super) group: Arc<RaftGroup>,
+    pub(super) bodies: Bodies,
+    pub(super) clock: Clock,
+    pub(super) random: Random,
+    pub(super) slots: Arc<Semaphore>,
+}
+
+/// Why a pass has ended early.
+#[derive(Debug, thiserror::Error)]
+enum PassError {
+    /// A command is ignored while a queue has no compaction, so what the pass has found may still be there.
+    #[error("the queue was changed or deleted")]
+    Changed,
+    #[error(transparent)]
+    Body(#[from] BodyError),
+    #[error(transparent)]
+    Propose(#[from] ProposeError),
+}
+
+/// Reads a queue for one pass.
+struct Scan<'a> {
+    cleaner: &'a Cleaner,
+    queue: QueueId,
+    settings_revision: u64,
+    reader: BodyReader,
+    /// Drawn for each pass, so that nobody can make keys collide.
+    salt: [u64; 2],
+}
+
+/// A block that was read.
+struct ReadBlock {
+    slice: BlockSlice,
+    /// `None` if no replica can read it.
+    batch: Option<Bytes>,
+}
+
+impl Cleaner {
+    /// Runs until aborted. Sleeps while nothing is applied and nothing is due.
+    pub(super) async fn run(self) {
+        let mut applied = self.group.replica().applied_index();
+        let mut schedules = BTreeMap::new();
+        loop {
+            applied.mark_unchanged();
+            let (views, queue_count) = self.look();
+            schedules.retain(|queue, _| views.contains_key(queue));
+            let mut next_ms = None;
+            for (&queue, view) in &views {
+                let now_ms = self.now_ms();
+                let schedule = schedules.entry(queue).or_insert_with(|| Schedule::new(view));
+                let Some(due_ms) = schedule.due_at_ms(view, now_ms) else { continue };
+                if due_ms <= now_ms {
+                    Box::pin(self.clean(queue, schedule)).await;
+                }
+                next_ms = Some(due_ms.min(next_ms.unwrap_or(due_ms)));
+            }
+            time::sleep(LOOK_EVERY + LOOK_PAUSE_PER_QUEUE * queue_count).await;
+            let wait = next_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(self.now_ms())));
+            tokio::select! {
+                changed = applied.changed() => if changed.is_err() {
+                    return;
+                },
+                () = time::sleep(wait.unwrap_or_default()), if wait.is_some() => {}
+            }
+        }
+    }
+
+    /// Returns the queues with compaction, and how many queues there are in all.
+    fn look(&self) -> (BTreeMap<QueueId, QueueView>, u32) {
+        let wall_ms = self.clock.wall_ms();
+        self.group.replica().with_messages(|shard| {
+            let (mut views, mut count) = (BTreeMap::new(), 0_u32);
+            for queue in shard.queues() {
+                count = count.saturating_add(1);
+                views.extend(view_of(queue, wall_ms).map(|view| (queue.id(), view)));
+            }
+            (views, count)
+        })
+    }
+
+    async fn clean(&self, queue: QueueId, schedule: &mut Schedule) {
+        let _slot = self.slots.acquire().await;
+        let found = self.group.replica().with_messages(|shard| {
+            let queue = shard.queue(queue)?;
+            Some((view_of(queue, self.clock.wall_ms())?, queue.settings_revision(), queue.name().to_owned()))
+        });
+        let Some((view, settings_revision, name)) = found else { return };
+        let pass = Pass::new(LIMITS, view.cleaned_below, schedule.tombstones_due_below(&view, self.now_ms()));
+        let (reader, salt) = (self.bodies.reader(), [self.random.u64(), self.random.u64()]);
+        let mut scan = Scan { cleaner: self, queue, settings_revision, reader, salt };
+        match scan.run(pass, &view).await {
+            Ok(pass) => schedule.passed(pass.summary()),
+            Err(PassError::Body(error)) => {
+                let (namespace, queue) = (names::namespace(&name), names::local(&name));
+                tracing::warn!(namespace, queue, %error, "a queue cannot be compacted for now");
+                schedule.failed(self.now_ms());
+            }
+            Err(PassError::Changed | PassError::Propose(_)) => schedule.interrupted(),
+        }
+    }
+
+    fn now_ms(&self) -> u64 {
+        millis(self.clock.monotonic())
+    }
+}
+
+/// Returns `None` for a queue that is not compacted.
+fn view_of(queue: &Queue, wall_ms: u64) -> Option<QueueView> {
+    let compaction = queue.settings().compaction.as_ref().filter(|_| !queue.is_retired())?;
+    let (cleaned_below, next) = (queue.cleaned_below(), queue.next_offset());
+    let uncleaned_from = cleaned_below.max(queue.first_offset());
+    let (mut old_below, mut next_old_in_ms) = (next, None);
+    if compaction.min_lag_ms > 0 && uncleaned_from < next {
+        old_below = queue.published_from(wall_ms.saturating_sub(compaction.min_lag_ms) + 1);
+        let young = queue.locate(old_below.max(queue.first_offset()), 1);
+        next_old_in_ms = young
+            .map(|young| young.published_at_ms.saturating_add(compaction.min_lag_ms).saturating_sub(wall_ms));
+    }
+    Some(QueueView {
+        cleaned_below,
+        old: OffsetRange::between(uncleaned_from, old_below.max(uncleaned_from)),
+        next,
+        next_old_in_ms,
+        message_count: queue.message_count(),
+        bytes: queue.kept_bytes(),
+        tombstone_ms: compaction.tombstone_ms,
+    })
+}
+
+impl Scan<'_> {
+    async fn run(&mut self, mut pass: Pass, view: &QueueView) -> Result<Pass, PassError> {
+        let mut range = view.old;
+        while !range.is_empty() && pass.has_room() {
+            pass = self.step(pass, &mut range, Pass::map).await?;
+        }
+        if pass.has_room() {
+            pass.extend_to(view.old.end());
+        }
+        range = OffsetRange::between(Offset::ZERO, pass.end());
+        while !range.is_empty() {
+            pass = self.step(pass, &mut range, Pass::sweep).await?;
+            while let Some(dead) = pass.take_full() {
+                self.propose(dead, view.cleaned_below).await?;
+            }
+        }
+        let dead = pass.take_rest();
+        if !dead.is_empty() || pass.end() > view.cleaned_below {
+            self.propose(dead, pass.end()).await?;
+        }
+        Ok(pass)
+    }
+
+    /// Shows the first blocks of a range to the pass, takes them off the range, and pauses.
+    async fn step(
+        &mut self,
+        mut pass: Pass,
+        range: &mut OffsetRange,
+        show: fn(&mut Pass, &pass::Block),
+    ) -> Result<Pass, PassError> {
+        let began = Instant::now();
+        let (blocks, salt) = (self.read(range).await?, self.salt);
+        let shown = tasks::spawn_blocking(move || {
+            let mut cost = 0;
+            for block in &blocks {
+                show(&mut pass, &block.hashed(salt));
+                cost += cost_of(block.batch.as_ref().map_or(0, Bytes::len) as u64, block.slice.take.into());
+            }
+            (pass, cost)
+        });
+        // Fails when the node stops.
+        let (pass, cost) = shown.await.map_err(|_| PassError::Changed)?;
+        // Blocks that lie far apart cost more than their size tells, so the pause also lasts as long as the work.
+        let took = began.elapsed();
+        time::sleep(time_for(cost).saturating_sub(took).max(took)).await;
+        Ok(pass)
+    }
+
+    async fn read(&mut self, range: &mut OffsetRange) -> Result<Vec<ReadBlock>, PassError> {
+        let slices = self.with_queue(|queue| locate(queue, *range))?;
+        if slices.is_empty() {
+            *range = OffsetRange::new(range.end(), 0);
+        }
+        let (mut blocks, mut bytes) = (Vec::with_capacity(slices.len()), 0);
+        for slice in slices {
+            let batch = match self.reader.read(self.queue, &slice).await {
+                Ok(batch) => Some(batch),
+                // The next step finds what is left of it.
+                Err(BodyError::Gone { .. }) => break,
+                Err(_) if self.reader.is_lost(slice.index) => None,
+                Err(error) => return Err(error.into()),
+            };
+            bytes += batch.as_ref().map_or(0, Bytes::len);
+            *range = OffsetRange::between(end_of(&slice).min(range.end()), range.end());
+            blocks.push(ReadBlock { slice, batch });
+            if bytes >= STEP_BYTES {
+                break;
+            }
+        }
+        Ok(blocks)
+    }
+
+    async fn propose(&mut self, dead: Vec<OffsetRange>, cleaned_below: Offset) -> Result<(), PassError> {
+        self.with_queue(|_| ())?;
+        let change = QueueChange::Compact { dead, cleaned_below };
+        let proposed = Proposed::shard(&Command::Change { queue: self.queue, change });
+        match self.cleaner.group.propose(proposed).await? {
+            CommandOutcome::Shard(Outcome::Trimmed) => self.with_queue(|_| ()),
+            _ => Err(PassError::Changed),
+        }
+    }
+
+    fn with_queue<T>(&self, read: impl FnOnce(&Queue) -> T) -> Result<T, PassError> {
+        self.cleaner.group.replica().with_messages(|shard| {
+            let queue =
+                shard.queue(self.queue).filter(|queue| queue.settings_revision() == self.settings_revision);
+            queue.map(read).ok_or(PassError::Changed)
+        })
+    }
+}
+
+/// Returns the first blocks that begin in a range.
+fn locate(queue: &Queue, range: OffsetRange) -> Vec<BlockSlice> {
+    let at = |from| queue.locate(queue.next_kept(from).filter(|first| *first < range.end())?, u32::MAX);
+    std::iter::successors(at(range.first), |slice| at(end_of(slice))).take(STEP_BLOCKS_MAX).collect()
+}
+
+fn end_of(slice: &BlockSlice) -> Offset {
+    slice.block_first.plus(slice.block_count.into())
+}
+
+impl ReadBlock {
+    fn hashed(&self, salt: [u64; 2]) -> pass::Block {
+        let salted = Sha256::new().chain_update(salt[0].to_le_bytes()).chain_update(salt[1].to_le_bytes());
+        let hash = |key: &[u8]| {
+            let hash = salted.clone().chain_update(key).finalize();
+            u128::from_le_bytes(*hash.first_chunk().expect("a SHA-256 has 32 bytes"))
+        };
+        let record = |(_, message)| {
+            let fields = Fields::of(message);
+            Record { key: fields.compaction_key().map(hash), is_tombstone: fields.is_tombstone() }
+        };
+        pass::Block {
+            range: OffsetRange::new(self.slice.block_first, self.slice.block_count.into()),
+            bytes: self.slice.length.into(),
+            records: self.batch.as_ref().map(|batch| batch::encoded_messages(batch).map(record).collect()),
+        }
+    }
+}

@@ -1,0 +1,130 @@
+//! The APIs that are served, with their versions.
+
+use std::ops::RangeInclusive;
+
+use bytes::{Bytes, BytesMut};
+use kafka_protocol::protocol::{Decodable as _, Encodable};
+
+use crate::{
+    ResponseError,
+    messages::{self, ApiKey, ApiVersionsResponse, api_versions_response::ApiVersion},
+    shape::{Field, requests},
+};
+
+/// An API that is served.
+pub(crate) struct Api {
+    pub(crate) key: ApiKey,
+    pub(crate) versions: RangeInclusive<i16>,
+    pub(crate) shape: &'static [Field],
+    /// Decodes a body. Only for one whose shape has been checked.
+    pub(crate) decode: fn(&mut Bytes, i16) -> Result<Request, String>,
+}
+
+/// Returns the answer to ApiVersions.
+#[must_use]
+pub fn api_versions(error: Option<ResponseError>) -> ApiVersionsResponse {
+    let advertised = APIS.iter().map(|api| {
+        // Older versions of librdkafka compress only if Produce 0 is advertised. They never send it.
+        let min_version = if api.key == ApiKey::Produce { 0 } else { *api.versions.start() };
+        ApiVersion::default()
+            .with_api_key(api.key as i16)
+            .with_min_version(min_version)
+            .with_max_version(*api.versions.end())
+    });
+    ApiVersionsResponse::default()
+        .with_error_code(error.map_or(0, |error| error.code()))
+        .with_api_keys(advertised.collect())
+}
+
+pub(crate) fn find(key: i16) -> Option<&'static Api> {
+    APIS.iter().find(|api| api.key as i16 == key)
+}
+
+fn encode_body(body: &impl Encodable, version: i16, out: &mut BytesMut) -> Result<(), String> {
+    out.reserve(body.compute_size(version).map_err(|error| error.to_string())?);
+    body.encode(out, version).map_err(|error| error.to_string())
+}
+
+macro_rules! apis {
+    ($($key:ident $versions:expr, $shape:ident, $request:ident, $response:ident;)*) => {
+        pub(crate) static APIS: &[Api] = &[$(Api {
+            key: ApiKey::$key,
+            versions: $versions,
+            shape: requests::$shape,
+            decode: |body, version| {
+                messages::$request::decode(body, version).map(Request::$key).map_err(|error| error.to_string())
+            },
+        }),*];
+
+        /// The body of a request. Its strings and bytes share the memory of the frame: copy what is kept for long.
+        #[derive(Debug, Clone, PartialEq)]
+        pub enum Request {
+            $(#[doc = concat!("A request of ", stringify!($key), ".")] $key(messages::$request),)*
+        }
+
+        /// The body of a response.
+        #[derive(Debug, Clone, PartialEq)]
+        pub enum Response {
+            $(#[doc = concat!("A response of ", stringify!($key), ".")] $key(messages::$response),)*
+        }
+
+        impl Response {
+            /// Returns the API that it belongs to.
+            #[must_use]
+            pub fn api(&self) -> ApiKey {
+                match self {
+                    $(Self::$key(_) => ApiKey::$key,)*
+                }
+            }
+
+            pub(crate) fn encode(&self, version: i16, out: &mut BytesMut) -> Result<(), String> {
+                match self {
+                    $(Self::$key(body) => encode_body(body, version, out),)*
+                }
+            }
+        }
+
+        $(impl From<messages::$response> for Response {
+            fn from(body: messages::$response) -> Self {
+                Self::$key(body)
+            }
+        })*
+    };
+}
+
+apis! {
+    Produce 3..=11, PRODUCE, ProduceRequest, ProduceResponse;
+    Fetch 4..=16, FETCH, FetchRequest, FetchResponse;
+    ListOffsets 1..=8, LIST_OFFSETS, ListOffsetsRequest, ListOffsetsResponse;
+    Metadata 0..=13, METADATA, MetadataRequest, MetadataResponse;
+    OffsetCommit 2..=9, OFFSET_COMMIT, OffsetCommitRequest, OffsetCommitResponse;
+    OffsetFetch 1..=9, OFFSET_FETCH, OffsetFetchRequest, OffsetFetchResponse;
+    FindCoordinator 0..=6, FIND_COORDINATOR, FindCoordinatorRequest, FindCoordinatorResponse;
+    JoinGroup 0..=9, JOIN_GROUP, JoinGroupRequest, JoinGroupResponse;
+    Heartbeat 0..=4, HEARTBEAT, HeartbeatRequest, HeartbeatResponse;
+    LeaveGroup 0..=5, LEAVE_GROUP, LeaveGroupRequest, LeaveGroupResponse;
+    SyncGroup 0..=5, SYNC_GROUP, SyncGroupRequest, SyncGroupResponse;
+    DescribeGroups 0..=5, DESCRIBE_GROUPS, DescribeGroupsRequest, DescribeGroupsResponse;
+    ListGroups 0..=5, LIST_GROUPS, ListGroupsRequest, ListGroupsResponse;
+    SaslHandshake 0..=1, SASL_HANDSHAKE, SaslHandshakeRequest, SaslHandshakeResponse;
+    ApiVersions 0..=4, API_VERSIONS, ApiVersionsRequest, ApiVersionsResponse;
+    CreateTopics 2..=7, CREATE_TOPICS, CreateTopicsRequest, CreateTopicsResponse;
+    DeleteTopics 1..=6, DELETE_TOPICS, DeleteTopicsRequest, DeleteTopicsResponse;
+    DeleteRecords 0..=2, DELETE_RECORDS, DeleteRecordsRequest, DeleteRecordsResponse;
+    InitProducerId 0..=5, INIT_PRODUCER_ID, InitProducerIdRequest, InitProducerIdResponse;
+    OffsetForLeaderEpoch 2..=4, OFFSET_FOR_LEADER_EPOCH, OffsetForLeaderEpochRequest,
+        OffsetForLeaderEpochResponse;
+    DescribeConfigs 1..=4, DESCRIBE_CONFIGS, DescribeConfigsRequest, DescribeConfigsResponse;
+    AlterConfigs 0..=2, ALTER_CONFIGS, AlterConfigsRequest, AlterConfigsResponse;
+    SaslAuthenticate 0..=2, SASL_AUTHENTICATE, SaslAuthenticateRequest, SaslAuthenticateResponse;
+    CreatePartitions 0..=3, CREATE_PARTITIONS, CreatePartitionsRequest, CreatePartitionsResponse;
+    DeleteGroups 0..=2, DELETE_GROUPS, DeleteGroupsRequest, DeleteGroupsResponse;
+    IncrementalAlterConfigs 0..=1, INCREMENTAL_ALTER_CONFIGS, IncrementalAlterConfigsRequest,
+        IncrementalAlterConfigsResponse;
+    OffsetDelete 0..=0, OFFSET_DELETE, OffsetDeleteRequest, OffsetDeleteResponse;
+    DescribeCluster 0..=1, DESCRIBE_CLUSTER, DescribeClusterRequest, DescribeClusterResponse;
+    ConsumerGroupHeartbeat 0..=1, CONSUMER_GROUP_HEARTBEAT, ConsumerGroupHeartbeatRequest,
+        ConsumerGroupHeartbeatResponse;
+    ConsumerGroupDescribe 0..=1, CONSUMER_GROUP_DESCRIBE, ConsumerGroupDescribeRequest,
+        ConsumerGroupDescribeResponse;
+}

@@ -1,0 +1,22 @@
+//! Kafka's wire protocol without I/O: requests, responses, and record batches with their mapping to Skein's messages.
+//!
+//! The types of requests and responses are those of `kafka-protocol`. That crate allocates by the counts that a request
+//! claims, so [`decode_request`] checks them first.
+
+mod apis;
+mod decode;
+mod encode;
+pub mod records;
+mod shape;
+#[cfg(test)]
+mod tests;
+
+pub use kafka_protocol::{ResponseError, messages, protocol::StrBytes};
+pub use uuid::Uuid;
+
+pub use self::{
+    apis::{Request, Response, api_versions},
+    decode::{DecodeError, Header, Malformed, decode_request},
+    encode::{EncodeError, encode_response},
+    shape::ELEMENTS_MAX,
+};
