@@ -1,52 +1,15 @@
 """Runs a Celery and a Spring AMQP application through node 1, while the other nodes lead all shards and are killed."""
 
-import json
 import subprocess
 import sys
-import threading
 from collections import Counter
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
-from types import TracebackType
-from typing import Self
 
-from brokers import Skein, wait_until
+from harness import KILLS, Killer, Skein, wait_until
 
 HERE = Path(__file__).parent
 URL = f"amqp://guest:guest@127.0.0.1:{Skein.ports[0]}/"
-KILLS = 4
-
-
-class Killer:
-    """Moves every leader to node 2 or 3, kills that node, and starts it again: `KILLS` times."""
-
-    def __init__(self, cluster: Skein, command_line: Path) -> None:
-        self.cluster = cluster
-        self.command_line = command_line
-        self.kills = 0
-        self.thread = threading.Thread(target=self.run)
-
-    def __enter__(self) -> Self:
-        self.thread.start()
-        return self
-
-    def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
-        self.thread.join()
-
-    def skein(self, *arguments: str) -> bytes:
-        command = [str(self.command_line), "--servers", "127.0.0.1:7101", *arguments]
-        return subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout
-
-    def run(self) -> None:
-        for kill in range(KILLS):
-            victim = 2 + kill % 2
-            self.skein("cluster", "rolling-check", "--wait", "60s")
-            for shard in json.loads(self.skein("cluster", "status", "--json"))["shards"]:
-                self.skein("cluster", "transfer", str(shard["shard_id"]), str(victim))
-            self.cluster.kill(f"node-{victim}")
-            self.cluster.start(victim)
-            self.cluster.wait_ready(victim)
-            self.kills += 1
 
 
 def celery(cluster: Skein, command_line: Path) -> bool:

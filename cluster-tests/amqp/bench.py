@@ -4,10 +4,10 @@ import json
 import os
 import resource
 import subprocess
-import time
 from pathlib import Path
 
-from brokers import RabbitMq, Skein
+from harness import Skein, disk_mb_per_s, resident_kib
+from rabbitmq import RabbitMq
 
 LOADS = {
     "3 queues, 512 in flight each": ["--name", "pipelined", "--queues", "3", "--window", "512"],
@@ -17,18 +17,13 @@ LOADS = {
 IDLE_CONNECTIONS = 10_000
 
 
-def resident_kib(broker: Skein | RabbitMq) -> int:
-    pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in broker.process_ids())
-    return pages * resource.getpagesize() // 1024
-
-
 def idle_kib(broker: Skein | RabbitMq, load: list[str]) -> float:
     """Returns what an idle connection with one channel adds to the resident memory of the nodes."""
-    before = resident_kib(broker)
+    before = resident_kib(broker.process_ids())
     with subprocess.Popen([*load, f"--idle={IDLE_CONNECTIONS}"], stdin=subprocess.PIPE, stdout=subprocess.PIPE) as idle:
         if not (idle.stdout and idle.stdout.readline()):
             raise RuntimeError("the connections could not be opened")
-        return (resident_kib(broker) - before) / IDLE_CONNECTIONS
+        return (resident_kib(broker.process_ids()) - before) / IDLE_CONNECTIONS
 
 
 def measure(broker: Skein | RabbitMq, program: Path, seconds: int) -> dict[str, float]:
@@ -45,15 +40,6 @@ def measure(broker: Skein | RabbitMq, program: Path, seconds: int) -> dict[str, 
                 figures[f"{name}: messages/s"] = min(report["confirmed_per_s"], report["consumed_per_s"])
     print(f"{broker.name}: {figures}", flush=True)
     return figures
-
-
-def disk_mb_per_s(directory: Path) -> float:
-    block, count, begun = bytes(1 << 20), 256, time.monotonic()
-    with open(directory / "disk", "wb", buffering=0) as file:
-        for _ in range(count):
-            file.write(block)
-            os.fdatasync(file)
-    return count * len(block) / 1e6 / (time.monotonic() - begun)
 
 
 def run(skein: Skein, rabbitmq: RabbitMq, program: Path, seconds: int) -> bool:

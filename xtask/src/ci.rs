@@ -80,9 +80,7 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
             "library",
             "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
         )?,
-        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?
-            .with("RUSTDOCFLAGS", "-D warnings"),
-        xtask("python", "amqp-lint")?,
+        xtask("python", "python-lint")?,
     ];
     run(root, steps)
 }
@@ -102,6 +100,8 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
     };
     let steps = vec![
         cargo("library", "clippy --locked -p skein-client --lib --no-default-features -- -D warnings"),
+        lint("doc", "doc --locked --workspace --no-deps --document-private-items")?
+            .with("RUSTDOCFLAGS", "-D warnings"),
         xtask("test", "test")?
             .with("SKEIN_SEED", &seed)
             .with("PROPTEST_RNG_SEED", &seed)
@@ -119,6 +119,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         xtask("upgrade", "upgrade")?,
         xtask("suites", "amqp suites")?,
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
+        xtask("librdkafka", "kafka librdkafka")?,
     ];
     run(root, steps)
 }

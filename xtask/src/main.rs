@@ -9,9 +9,9 @@ use std::{env, path::Path, process::ExitCode};
 
 use anyhow::{Context, Result};
 
-mod amqp;
 mod ci;
 mod floors;
+mod outside;
 mod planted;
 mod repository;
 mod suite;
@@ -26,8 +26,9 @@ usage: cargo xtask <command>
            --record to write what they took into xtask/schedule.txt
   ci       everything that must pass before a merge, in order, with timings
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
-  lints    clippy, rustdoc, and ruff and mypy for cluster-tests/amqp
+  lints    clippy, and ruff and mypy for the Python in cluster-tests
   amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
+  kafka    the same for Kafka's protocol; see kafka --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
   planted  plants every bug, or those that are named, and sees whether a test notices
@@ -58,9 +59,9 @@ fn run() -> Result<ExitCode> {
         ["test", ref arguments @ ..] => suite::run(root, arguments),
         ["ci"] => ci::ci(root),
         ["lints"] => ci::lints(root),
-        ["amqp", ref arguments @ ..] => amqp::run(root, arguments),
-        ["amqp-job", ref arguments @ ..] => amqp::job(root, arguments),
-        ["amqp-lint"] => amqp::lint(root),
+        [protocol @ ("amqp" | "kafka"), ref arguments @ ..] => outside::run(root, protocol, arguments),
+        ["outside-job", protocol, ref arguments @ ..] => outside::job(root, protocol, arguments),
+        ["python-lint"] => outside::lint(root),
         ["soak"] => ci::soak(root, None),
         ["soak", "--seed", seed] => ci::soak(root, Some(seed)),
         ["planted", ref bugs @ ..] => planted::run(root, bugs),

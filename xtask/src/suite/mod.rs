@@ -18,7 +18,7 @@ use self::{
     job::{Finished, Outcome, Running},
     schedule::{Need, Schedule},
 };
-use crate::{amqp, planted};
+use crate::{outside, planted};
 
 mod build;
 mod job;
@@ -33,8 +33,10 @@ pub(crate) const LIMIT_VARIABLE: &str = "SKEIN_TEST_LIMIT_S";
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// The jobs of `--quick`: the unit tests, and a few seconds of cluster tests through each layer of the node.
-const QUICK: [&str; 14] = [
+const QUICK: [&str; 16] = [
     "proto/",
+    "kafka/skein_kafka",
+    "coordinator/",
     "node/",
     "client/",
     "xtask/",
@@ -62,7 +64,7 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let mut schedule = Schedule::read(root)?;
     let build = Build::all(root)?;
     let mut jobs = build.jobs()?;
-    jobs.extend(amqp::jobs()?);
+    jobs.extend(outside::jobs()?);
     let names: Vec<_> = jobs.iter().map(|job| job.name.as_str()).collect();
     let stale = schedule.stale(&names);
     ensure!(stale.is_empty(), "xtask/schedule.txt lists tests that do not exist: {}", stale.join(", "));

@@ -12,10 +12,8 @@ import applications
 import bench
 import differential
 import suites
-from brokers import Certificates, RabbitMq, Skein, peer_program
-
-# Set for the second run of this program, which has a network of its own.
-ISOLATED = "SKEIN_AMQP_ISOLATED"
+from harness import ISOLATED, Certificates, Skein, isolate, peer_program
+from rabbitmq import RabbitMq
 
 RABBITMQ_PORTS = (5682, 5683, 5684)
 
@@ -63,17 +61,6 @@ def install(options: argparse.Namespace) -> None:
         peer_program(options.tools, "rabbitmq-server")
     if options.command == "spring":
         applications.build_spring(options.tools)
-
-
-def isolate() -> None:
-    """Starts again with only loopback: fixed ports are free there, and nothing else can be reached. Whatever is left
-    of the processes ends with the first one."""
-    as_root = [] if os.getuid() == 0 else ["--map-root-user"]
-    namespaces = ["unshare", *as_root, "--net", "--pid", "--mount-proc", "--kill-child"]
-    script = 'ip link set lo up && "$@"'
-    os.execvpe(
-        "unshare", [*namespaces, "sh", "-c", script, "sh", sys.executable, *sys.argv], os.environ | {ISOLATED: "1"}
-    )
 
 
 def run_suites(options: argparse.Namespace, scratch: Path) -> bool:

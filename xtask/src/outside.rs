@@ -1,4 +1,5 @@
-//! Runs `cluster-tests/amqp`, which checks the AMQP listener with outside clients, in a Python environment of its own.
+//! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, in a Python
+//! environment of their own.
 
 use std::{
     env,
@@ -15,20 +16,27 @@ use crate::{
     upgrade::{exit_code, succeed, target_dir},
 };
 
-const DIR: &str = "cluster-tests/amqp";
+const DIR: &str = "cluster-tests";
+
+/// The folder with what the checks of both protocols share.
+const HARNESS: &str = "harness";
+
+/// Succeeds where librdkafka can be built.
+const NATIVE_PROBE: &str =
+    "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
 const JOBS: [(&str, &str); 6] = [
-    ("aiormq", "suites --part aiormq"),
-    ("aio-pika", "suites --part aio-pika"),
-    ("kombu", "suites --part kombu"),
-    ("differential", "differential --seeds 4"),
-    ("celery", "celery"),
-    ("spring", "spring"),
+    ("amqp/aiormq", "amqp suites --part aiormq"),
+    ("amqp/kombu", "amqp suites --part kombu"),
+    ("amqp/celery", "amqp celery"),
+    ("amqp/spring", "amqp spring"),
+    ("kafka/librdkafka", "kafka librdkafka --part"),
+    ("kafka/applications", "kafka applications"),
 ];
 
-/// Builds the programs, and runs a check or the benchmark.
-pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+/// Builds the programs, and runs a check or the benchmark of a protocol.
+pub(crate) fn run(root: &Path, protocol: &str, arguments: &[&str]) -> Result<ExitCode> {
     let is_bench = arguments.first() == Some(&"bench");
     let mut build = suite::cargo();
     // With an example, dependencies get the features that they have for tests, and are not compiled again.
@@ -36,25 +44,25 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     build.args(if is_bench { &["--release", "--bin", "amqp-load"][..] } else { &[] });
     succeed(build.current_dir(root))?;
     let programs = target_dir()?.join(if is_bench { "release" } else { "debug" });
-    exit_code(&mut runner(root, &programs.join("skein-node"), &programs, arguments)?)
+    exit_code(&mut runner(root, protocol, &programs.join("skein-node"), &programs, arguments)?)
 }
 
 /// Returns the parts that run with the other tests. Each is a run of [`job`].
 pub(crate) fn jobs() -> Result<Vec<Job>> {
     let job = |(name, arguments): (&str, &str)| {
         let mut command = Command::new(env::current_exe()?);
-        command.arg("amqp-job").args(arguments.split(' '));
-        Ok(Job::new(format!("amqp/{name}"), command))
+        command.arg("outside-job").args(arguments.split(' '));
+        Ok(Job::new(name.to_owned(), command))
     };
     JOBS.into_iter().map(job).collect()
 }
 
 /// Runs a check with the programs that were built for the tests, unless this machine cannot.
-pub(crate) fn job(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<ExitCode> {
     if is_skipped(arguments.first().copied().unwrap_or_default())? {
         return Ok(ExitCode::SUCCESS);
     }
-    exit_code(&mut runner(root, &suite::planted_node()?, &target_dir()?.join("debug"), arguments)?)
+    exit_code(&mut runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments)?)
 }
 
 /// Runs ruff and mypy.
@@ -63,10 +71,10 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let (python, cache) = (environment(root)?, tools_dir()?.join("cache"));
-    for check in ["ruff format --check", "ruff check", "mypy"] {
+    for check in ["ruff format --check --config", "ruff check --config", "mypy --config-file"] {
         let mut command = Command::new(&python);
-        command.arg("-m").args(check.split(' ')).arg("--cache-dir").arg(&cache).arg(".");
-        succeed(command.current_dir(root.join(DIR)))?;
+        command.arg("-m").args(check.split(' ')).arg("pyproject.toml").arg("--cache-dir").arg(&cache);
+        succeed(command.args([".", "../amqp", "../kafka"]).current_dir(root.join(DIR).join(HARNESS)))?;
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -75,11 +83,13 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
 fn is_skipped(command: &str) -> Result<bool> {
     let python = ["python3", "-c", "import ensurepip, sys; sys.exit(sys.version_info < (3, 11))"];
     let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
-    let needs: [(&str, &[&str], bool); 4] = [
+    let needs: [(&str, &[&str], bool); 6] = [
         ("Python 3.11 with venv", &python, true),
         ("a network namespace", &network, command != "lint"),
         ("micromamba", &["micromamba", "--version"], command == "differential"),
-        ("Maven", &["mvn", "--version"], command == "spring"),
+        ("Maven", &["mvn", "--version"], ["spring", "applications", "librdkafka"].contains(&command)),
+        ("kcat", &["kcat", "-V"], command == "applications"),
+        ("make and g++, with zlib, zstd and OpenSSL", &["sh", "-c", NATIVE_PROBE], command == "librdkafka"),
     ];
     let works = |probe: &[&str]| {
         Command::new(probe[0]).args(&probe[1..]).output().is_ok_and(|ran| ran.status.success())
@@ -89,20 +99,27 @@ fn is_skipped(command: &str) -> Result<bool> {
         return Ok(false);
     };
     ensure!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {missing} is missing");
-    println!("amqp {command} is skipped: it needs {missing}");
+    println!("{command} is skipped: it needs {missing}");
     Ok(true)
 }
 
-fn runner(root: &Path, node: &Path, programs: &Path, arguments: &[&str]) -> Result<Command> {
+fn runner(root: &Path, protocol: &str, node: &Path, programs: &Path, arguments: &[&str]) -> Result<Command> {
     let mut command = Command::new(environment(root)?);
-    command.arg(root.join(DIR).join("run.py")).arg("--node").arg(node).arg("--programs").arg(programs);
+    command.env("PYTHONPATH", root.join(DIR).join(HARNESS)).env("PYTHONDONTWRITEBYTECODE", "1");
+    command
+        .arg(root.join(DIR).join(protocol).join(format!("{protocol}_main.py")))
+        .arg("--node")
+        .arg(node)
+        .arg("--programs")
+        .arg(programs);
     command.arg("--tools").arg(tools_dir()?).args(arguments);
     Ok(command)
 }
 
 /// Returns the Python of an environment that has the requirements. Jobs that start together install them once.
 fn environment(root: &Path) -> Result<PathBuf> {
-    let (dir, requirements) = (tools_dir()?.join("venv"), root.join(DIR).join("requirements.txt"));
+    let (dir, requirements) =
+        (tools_dir()?.join("venv"), root.join(DIR).join(HARNESS).join("requirements.txt"));
     fs::create_dir_all(&dir)?;
     let lock = File::create(dir.join("lock"))?;
     lock.lock()?;
@@ -122,5 +139,5 @@ fn environment(root: &Path) -> Result<PathBuf> {
 
 /// Returns where what is fetched is kept.
 fn tools_dir() -> Result<PathBuf> {
-    Ok(target_dir()?.join("amqp"))
+    Ok(target_dir()?.join("outside"))
 }

@@ -1,11 +1,13 @@
-"""Starts and stops clusters of Skein and of RabbitMQ. The ports are fixed: this network has only loopback."""
+"""Starts, kills and measures nodes for the checks with outside clients. Ports are fixed: the network is our own."""
 
 import json
 import os
-import shutil
+import resource
 import signal
 import socket
 import subprocess
+import sys
+import threading
 import time
 import urllib.request
 from collections.abc import Callable, Sequence
@@ -14,6 +16,35 @@ from types import TracebackType
 from typing import Self
 
 START_LIMIT_S = 120.0
+KILLS = 4
+
+# Set for the second run of this program, which has a network of its own.
+ISOLATED = "SKEIN_AMQP_ISOLATED"
+
+
+def isolate() -> None:
+    """Starts again with only loopback: fixed ports are free there, and nothing else can be reached. Whatever is left
+    of the processes ends with the first one."""
+    as_root = [] if os.getuid() == 0 else ["--map-root-user"]
+    namespaces = ["unshare", *as_root, "--net", "--pid", "--mount-proc", "--kill-child"]
+    script = 'ip link set lo up && "$@"'
+    os.execvpe(
+        "unshare", [*namespaces, "sh", "-c", script, "sh", sys.executable, *sys.argv], os.environ | {ISOLATED: "1"}
+    )
+
+
+def disk_mb_per_s(directory: Path) -> float:
+    block, count, begun = bytes(1 << 20), 256, time.monotonic()
+    with open(directory / "disk", "wb", buffering=0) as file:
+        for _ in range(count):
+            file.write(block)
+            os.fdatasync(file)
+    return count * len(block) / 1e6 / (time.monotonic() - begun)
+
+
+def resident_kib(process_ids: Sequence[int]) -> int:
+    pages = sum(int(Path(f"/proc/{pid}/statm").read_text().split()[1]) for pid in process_ids)
+    return pages * resource.getpagesize() // 1024
 
 
 def wait_until(what: str, is_so: Callable[[], bool], limit_s: float = START_LIMIT_S) -> None:
@@ -92,11 +123,15 @@ class Skein(Processes):
     name = "skein"
     ports = (5672, 5673, 5674)
     tls_port = 5672
+    kafka_ports = (9092, 9093, 9094)
 
-    def __init__(self, program: Path, directory: Path, certificates: Certificates | None = None) -> None:
+    def __init__(
+        self, program: Path, directory: Path, certificates: Certificates | None = None, sections: str = ""
+    ) -> None:
         super().__init__(directory)
         self.program = program
         self.certificates = certificates
+        self.sections = sections
 
     def __enter__(self) -> Self:
         for node in (1, 2, 3):
@@ -115,8 +150,10 @@ data_dir = {json.dumps(str(self.directory / f"data-{node}"))}
 grpc = "127.0.0.1:{7100 + node}"
 http = "127.0.0.1:{7200 + node}"
 amqp = "127.0.0.1:{self.ports[node - 1]}"
+kafka = "127.0.0.1:{self.kafka_ports[node - 1]}"
 [cluster]
 members = [{members}]
+{self.sections}
 """
         if self.certificates:
             files = {
@@ -147,53 +184,35 @@ members = [{members}]
         return [process.pid for process in self.running.values()]
 
 
-class RabbitMq(Processes):
-    """One node or three, with default settings."""
+class Killer:
+    """Moves every leader to node 2 or 3, kills that node, and starts it again: `KILLS` times."""
 
-    name = "rabbitmq"
-    tls_port = 5671
-
-    def __init__(
-        self, tools: Path, directory: Path, ports: Sequence[int], certificates: Certificates | None = None
-    ) -> None:
-        super().__init__(directory)
-        self.program = Path(peer_program(tools, "rabbitmq-server"))
-        self.ports = tuple(ports)
-        self.certificates = certificates
+    def __init__(self, cluster: Skein, command_line: Path, before_each: Callable[[], None] = lambda: None) -> None:
+        self.before_each = before_each
+        self.cluster = cluster
+        self.command_line = command_line
+        self.kills = 0
+        self.thread = threading.Thread(target=self.run)
 
     def __enter__(self) -> Self:
-        path = f"{self.program.parent}:{os.environ['PATH']}"
-        # Erlang would start one that outlives us.
-        self.spawn("epmd", [shutil.which("epmd", path=path) or "epmd"])
-        for port in self.ports:
-            self.start(port, path)
-            # The first node writes the cookie that all share. It listens only once it has found the others.
-            wait_until("RabbitMQ to start", (self.directory / f"{port}.pid").exists)
-        wait_until("RabbitMQ to listen", lambda: all(map(is_listening, self.ports)))
+        self.thread.start()
         return self
 
-    def start(self, port: int, path: str) -> None:
-        lines = [f"listeners.tcp.1 = 127.0.0.1:{port}", "cluster_formation.peer_discovery_backend = classic_config"]
-        lines += [f"cluster_formation.classic_config.nodes.{other} = r{other}@localhost" for other in self.ports]
-        if self.certificates:
-            files = {"cacertfile": "ca.crt", "certfile": "node-1/node.crt", "keyfile": "node-1/node.key"}
-            lines += [f"ssl_options.{key} = {self.certificates.directory / file}" for key, file in files.items()]
-            lines += [f"listeners.ssl.1 = 127.0.0.1:{self.tls_port}", "ssl_options.verify = verify_peer"]
-            lines += ["ssl_options.fail_if_no_peer_cert = false"]
-        config = self.directory / f"{port}.conf"
-        config.write_text("\n".join(lines) + "\n")
-        variables = {
-            "PATH": path,
-            "HOME": str(self.directory),
-            "RABBITMQ_NODENAME": f"r{port}@localhost",
-            "RABBITMQ_DIST_PORT": str(20000 + port),
-            "RABBITMQ_CONFIG_FILE": str(config),
-            "RABBITMQ_ENABLED_PLUGINS_FILE": str(self.directory / "plugins"),
-            "RABBITMQ_MNESIA_BASE": str(self.directory / "data"),
-            "RABBITMQ_LOG_BASE": str(self.directory / "logs"),
-            "RABBITMQ_PID_FILE": str(self.directory / f"{port}.pid"),
-        }
-        self.spawn(f"r{port}", [self.program], variables)
+    def __exit__(self, *_: type[BaseException] | BaseException | TracebackType | None) -> None:
+        self.thread.join()
 
-    def process_ids(self) -> list[int]:
-        return [int((self.directory / f"{port}.pid").read_text()) for port in self.ports]
+    def skein(self, *arguments: str) -> bytes:
+        command = [str(self.command_line), "--servers", "127.0.0.1:7101", *arguments]
+        return subprocess.run(command, check=True, stdout=subprocess.PIPE).stdout
+
+    def run(self) -> None:
+        for kill in range(KILLS):
+            self.before_each()
+            victim = 2 + kill % 2
+            self.skein("cluster", "rolling-check", "--wait", "60s")
+            for shard in json.loads(self.skein("cluster", "status", "--json"))["shards"]:
+                self.skein("cluster", "transfer", str(shard["shard_id"]), str(victim))
+            self.cluster.kill(f"node-{victim}")
+            self.cluster.start(victim)
+            self.cluster.wait_ready(victim)
+            self.kills += 1

@@ -1,0 +1,72 @@
+"""Checks the Kafka listener with clients that we did not write, and against Kafka. `cargo xtask kafka` runs this."""
+
+import argparse
+import os
+import shutil
+import sys
+import tempfile
+from pathlib import Path
+
+import kafka_applications
+import kafka_bench
+import librdkafka
+from apache import Java, Kafka
+from harness import ISOLATED, Skein, isolate
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="cargo xtask kafka", description=__doc__)
+    for hidden in ("--node", "--programs", "--tools"):
+        parser.add_argument(hidden, type=Path, required=True, help=argparse.SUPPRESS)
+    commands = parser.add_subparsers(dest="command", required=True)
+    suite = commands.add_parser("librdkafka", help="librdkafka's broker tests; needs make and g++")
+    suite.add_argument("numbers", nargs="*", help="such as 0081; default: all")
+    suite.add_argument("--part", action="store_true", help="only the part that CI runs")
+    suite.add_argument("--kafka", action="store_true", help="against Kafka; later runs are compared with this one")
+    suite.add_argument("--protocol", choices=("classic", "consumer"), default="classic", help="of consumer groups")
+    suite.add_argument("--jobs", type=int, default=10, help="how many tests run at once")
+    commands.add_parser("applications", help="the Java client and tools, kcat, Streams and Connect, under kills")
+    measured = commands.add_parser("bench", help="Skein's release build beside Kafka, with Kafka's own tools")
+    measured.add_argument("--seconds", type=int, default=10, help="for each load, after its warm-up")
+    measured.add_argument("--warm-up", type=int, default=20, help="seconds for each client; Kafka's brokers get 90")
+    measured.add_argument("--only-skein", action="store_true", help="leave Kafka out")
+    return parser.parse_args()
+
+
+def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
+    if options.command == "applications":
+        with Skein(options.node, scratch / "skein") as skein:
+            return kafka_applications.run(skein, options.programs / "skein", java)
+    if options.command == "bench":
+        kafka = None if options.only_skein else Kafka(java, scratch / "kafka")
+        return kafka_bench.run(Skein(options.node, scratch / "skein"), kafka, java, options.warm_up, options.seconds)
+    # The suite expects topics with four partitions.
+    broker: Skein | Kafka
+    if options.kafka:
+        broker = Kafka(java, scratch / "kafka", partitions=4)
+    else:
+        broker = Skein(options.node, scratch / "skein", sections="[kafka]\ndefault_partitions = 4")
+    suite = librdkafka.Suite(options.tools, java, options.protocol)
+    numbers = options.numbers or (librdkafka.PART if options.part else suite.numbers())
+    with broker:
+        found = suite.run(numbers, broker, options.jobs)
+    return suite.judge(broker.name, found, is_whole=not (options.numbers or options.part))
+
+
+def main() -> None:
+    options = parse()
+    java = Java(options.tools)
+    if ISOLATED not in os.environ:
+        java.build()
+        if options.command == "librdkafka":
+            librdkafka.build(options.tools)
+        isolate()
+    scratch = Path(tempfile.mkdtemp(prefix="skein-kafka-"))
+    print(f"logs are in {scratch}, which stays after a failure", flush=True)
+    if not run_command(options, java, scratch):
+        sys.exit(1)
+    shutil.rmtree(scratch)
+
+
+if __name__ == "__main__":
+    main()
