@@ -111,7 +111,7 @@ class Suite:
             both = [found[name] == "passed" for name in theirs if name in found]
             print(f"  of the {len(both)} that pass on Kafka, {sum(both)} pass")
         lines = (HERE / "expected-failures.txt").read_text().splitlines()
-        expected = {line for line in lines if not line.startswith("#")}
+        expected = {line.removesuffix(f" {self.protocol}") for line in lines if not line.startswith("#")}
         failed = sorted(name for name, outcome in found.items() if outcome == "failed")
         for name in failed:
             print(f"  {'expected' if name in expected else 'FAILED'}: {name}")
