@@ -25,11 +25,17 @@ class Producer:
     def __init__(self, client: Client, queue: str) -> None:
         self._client = client
         self._queue = queue
+        self._is_partitioned = False
+        self._start_over()
+
+    def _start_over(self) -> None:
         self._producer_id = 1 + secrets.randbelow(2**64 - 1)  # 0 would say: store whatever comes.
         self._sequence = 0
 
     def batch(self, messages: Iterable[message.Message]) -> broker.SendRequest:
         """The next batch. It is to be confirmed before the one after it is sent."""
+        if self._is_partitioned:
+            self._start_over()
         self._sequence += 1
         return broker.SendRequest(
             queue=self._queue,
@@ -43,6 +49,12 @@ class Producer:
         try:
             return self._client.call(lambda node: node.broker.Send, batch).confirm
         except CallFailed as failure:
+            if failure.reason == "PARTITIONED" and batch.sequence > 1:
+                # Batches go to different partitions, so each needs a producer_id of its own.
+                self._is_partitioned = True
+                batch.CopyFrom(self.batch(batch.batch.messages))
+                return self.send(batch)
+            self._start_over()  # The next sequence would leave a gap.
             stored = "may be stored or not" if failure.outcome_is_unknown else "is not stored"
             print(f"batch {batch.sequence} {stored}", file=sys.stderr)
             raise

@@ -1,0 +1,32 @@
+"""The client of Skein, a replicated message queue. This is the blocking API; `skein.aio` has the same for asyncio."""
+
+from . import aio, filters
+from ._blocking import Client, Consumer, Delivery, Pending, Producer, Requester, connect
+from ._errors import LeaseLost, OutcomeUnknown, Refused, RequestTimeout, SkeinError
+from ._message import Message, Stored
+from .broker.v1.queues_pb2 import Filter, Group, Queue, QueueSettings
+from .broker.v1.topics_pb2 import Topic
+
+__all__ = [
+    "Client",
+    "Consumer",
+    "Delivery",
+    "Filter",
+    "Group",
+    "LeaseLost",
+    "Message",
+    "OutcomeUnknown",
+    "Pending",
+    "Producer",
+    "Queue",
+    "QueueSettings",
+    "Refused",
+    "RequestTimeout",
+    "Requester",
+    "SkeinError",
+    "Stored",
+    "Topic",
+    "aio",
+    "connect",
+    "filters",
+]

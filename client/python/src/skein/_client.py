@@ -1,0 +1,117 @@
+"""Connects to a cluster, and opens producers, consumers and requesters."""
+
+from collections.abc import Callable, Sequence
+from contextlib import AsyncExitStack
+from typing import Self
+
+from ._admin import Admin
+from ._config import Config, Options, Pem
+from ._consumer import Consumer, ConsumerSettings
+from ._lookup import Lookup
+from ._message import Duration, Sendable, Stored, seconds, to_wire
+from ._outcome import Opening
+from ._producer import Producer, ProducerSettings
+from ._request import SERVER_GROUP, Handler, Requester, serve
+from ._resource import Resources
+from ._router import Router
+
+
+def connect(
+    servers: str | Sequence[str] | None = None,
+    *,
+    namespace: str | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    token: str | Callable[[], str] | None = None,
+    tls: bool | None = None,
+    ca: Pem | None = None,
+    cert: Pem | None = None,
+    key: Pem | None = None,
+    tls_server_name: str | None = None,
+    only_given_servers: bool | None = None,
+    timeout: Duration = 10.0,
+) -> Opening["Client"]:
+    """Connects to the cluster of `servers`, given as host:port; one that answers is enough.
+
+    Without `servers`, what is not given comes from SKEIN_SERVERS and the other variables of the command line.
+    A function as `token` is asked before each call, and must not block. `timeout` bounds a call with its retries.
+    """
+    options = Options(
+        servers, only_given_servers, tls, ca, cert, key, tls_server_name, user, password, token, namespace
+    )
+    config = Config(options.with_environment(), seconds(timeout, "timeout"))
+    return Opening(lambda: Client._open(config))
+
+
+class Client(Admin):
+    """A connection to a cluster, for one event loop. Closing it closes its producers, consumers and requesters."""
+
+    def __init__(self, router: Router) -> None:
+        super().__init__(Lookup(router))
+        self._resources: Resources = {}
+
+    @classmethod
+    async def _open(cls, config: Config) -> Self:
+        router = Router(config)
+        try:
+            await router.connect()
+        except BaseException:
+            await router.close()
+            raise
+        return cls(router)
+
+    async def send(self, queue: str, *messages: Sendable, mandatory: bool = False) -> Stored:
+        """Publishes messages as one batch, all or none, and returns where the first is stored."""
+        return await self._lookup.send(queue, [to_wire(message) for message in messages], mandatory)
+
+    def producer(
+        self,
+        queue: str,
+        *,
+        mandatory: bool = False,
+        window_messages: int = 16_384,
+        window_bytes: int = 8 << 20,
+        timeout: Duration = 60.0,
+    ) -> Opening[Producer]:
+        """Opens a producer for a queue or a topic.
+
+        The window bounds what is unconfirmed for each partition. Messages fail once nothing was confirmed for
+        `timeout`. With `mandatory`, a topic refuses messages that no queue wants.
+        """
+        settings = ProducerSettings(mandatory, window_messages, window_bytes, seconds(timeout, "timeout"))
+        return Opening(lambda: Producer._open(self._lookup, self._resources, queue, settings))
+
+    def consumer(
+        self,
+        queue: str,
+        group: str = "default",
+        *,
+        credit_messages: int = 100,
+        credit_bytes: int = 8 << 20,
+        auto_extend: bool = False,
+        priority: int = 0,
+        exclusive: bool = False,
+        name: str | None = None,
+    ) -> Opening[Consumer]:
+        """Opens a consumer. A group that does not exist is created, and starts at the oldest message.
+
+        The credit bounds what is delivered and not settled. `auto_extend` keeps the leases of messages alive until
+        they are settled, for work that takes longer than the queue's lease.
+        """
+        settings = ConsumerSettings(credit_messages, credit_bytes, priority, auto_extend, exclusive, name)
+        return Opening(lambda: Consumer._open(self._lookup, self._resources, queue, group, settings))
+
+    def requester(self) -> Opening[Requester]:
+        """Opens a requester, with a private reply queue that is deleted when it is closed."""
+        return Opening(lambda: Requester._open(self._lookup, self._resources))
+
+    async def serve(self, queue: str, handler: Handler, *, concurrency: int = 64) -> None:
+        """Answers requests until the client is closed. If the handler raises, the request is delivered again."""
+        async with self.consumer(queue, SERVER_GROUP, credit_messages=concurrency, auto_extend=True) as requests:
+            await serve(self._lookup, requests, handler, concurrency)
+
+    async def _close(self) -> None:
+        async with AsyncExitStack() as stack:
+            stack.push_async_callback(self._router.close)
+            for resource in list(self._resources):
+                stack.push_async_exit(resource)

@@ -1,0 +1,146 @@
+"""Keeps the stream of a consumer of one queue or partition open, and extends its leases."""
+
+import asyncio
+from collections.abc import Callable
+
+from ._errors import Cause, SkeinError, closed
+from ._inbox import Inbox, Settlement
+from ._lookup import Lookup
+from ._outcome import Signal, stop
+from ._router import backoff
+from ._stream import Stream
+from .broker.v1 import broker_pb2
+
+# How long a consumer that ends waits for the answers to its acks.
+_CLOSE_TIMEOUT = 5.0
+# How often leases are extended before they would run out. Two extensions may come too late.
+_EXTENSIONS_PER_LEASE = 3
+
+
+class ConsumeStream(Stream[broker_pb2.ConsumeRequest, broker_pb2.ConsumeResponse]):
+    # Moving a consumer costs redelivery, so it waits for an election first: five pauses add up to 75-150 ms.
+    forward_from = 5
+
+    def __init__(
+        self,
+        lookup: Lookup,
+        subscribe: broker_pb2.Subscribe,
+        shard: int,
+        partition: int | None,
+        auto_extend: bool,
+        on_news: Callable[["ConsumeStream"], None],
+    ) -> None:
+        """`shard` is 0 if it has to be looked up. `on_news` is called after each response, and after a failure."""
+        super().__init__(lookup.router, subscribe.queue, shard, broker_pb2.ConsumeResponse)
+        self.partition = partition
+        self.inbox = Inbox()
+        # The number of partitions of the queue, as last reported.
+        self.partitions = 0
+        self.has_subscribed = False
+        # Why the consumer cannot go on.
+        self.failure: Cause | None = None
+        self._lookup = lookup
+        self._subscribe = subscribe
+        self._auto_extend = auto_extend
+        self._on_news = on_news
+        self._lease_ms = 0
+        self._lease_changed = Signal()
+        self._is_closed = False
+        self._has_left = False
+        self._task = asyncio.create_task(self._run())
+        self._extender = asyncio.create_task(self._extend_leases())
+
+    def settle(self, settlement: Settlement) -> None:
+        self.inbox.settle(settlement)
+        self.sendable.notify()
+
+    async def close(self) -> None:
+        """Sends the settlements that wait, and returns all other messages."""
+        self._is_closed = True
+        self._extender.cancel()
+        self.sendable.notify()
+        try:
+            if self.is_open or not self.inbox.is_idle():
+                await asyncio.wait([self._task], timeout=_CLOSE_TIMEOUT)
+        finally:
+            self.inbox.lose(closed("consumer"))
+            await stop(self._task, self._extender)
+
+    def first_request(self) -> broker_pb2.ConsumeRequest:
+        self._has_left = False
+        request = broker_pb2.ConsumeRequest(subscribe=self._subscribe)
+        if (resume := self.inbox.to_resume()) is not None:
+            request.subscribe.resume.CopyFrom(resume)
+        return request
+
+    def next_request(self) -> broker_pb2.ConsumeRequest | None:
+        if self._has_left:
+            return None
+        if (settle := self.inbox.next_to_send()) is not None:
+            return broker_pb2.ConsumeRequest(settle=settle)
+        if self._is_closed and self.inbox.is_idle():
+            self._has_left = True
+            return broker_pb2.ConsumeRequest(leave=self.inbox.leave())
+        return None
+
+    def is_over(self) -> bool:
+        return self._has_left
+
+    def may_move(self) -> bool:
+        return self.inbox.holds_nothing()
+
+    def on_response(self, response: broker_pb2.ConsumeResponse) -> Cause | None:
+        self.attempt = 0
+        self.partitions = max(self.partitions, response.partitions)
+        if response.HasField("subscribed"):
+            self.shard, self.has_subscribed = response.subscribed.shard_id, True
+        lease_ms = response.lease_ms or response.subscribed.lease_ms
+        if lease_ms not in (0, self._lease_ms):
+            self._lease_ms = lease_ms
+            self._lease_changed.notify()
+        self.inbox.receive(response)
+        self._on_news(self)
+        return None
+
+    async def _run(self) -> None:
+        cause = await self._find_shard()
+        while cause is None:
+            ended = await self.run_once()
+            self.is_open = False
+            if ended.reason == "GROUP_MOVED":
+                self.inbox.lose(ended)
+            elif not ended.is_retryable:
+                cause = ended
+                break
+            self.inbox.suspend()
+            if self._is_closed and self.inbox.is_idle():
+                return
+            await self.pause(ended)
+        self.inbox.lose(cause)
+        self.failure = cause
+        self._extender.cancel()
+        self._on_news(self)
+
+    async def _find_shard(self) -> Cause | None:
+        """A partition that was just added may not be known to the node that is asked."""
+        deadline, attempt = asyncio.get_running_loop().time() + self.router.config.timeout, 0
+        while not self.shard:
+            try:
+                self.shard = (await self._lookup.queue(self.name)).shard_id
+            except SkeinError as error:
+                may_come = error.reason == "QUEUE_NOT_FOUND" and asyncio.get_running_loop().time() < deadline
+                if not (error.is_retryable or may_come):
+                    return error.cause
+                await asyncio.sleep(backoff(attempt))
+                attempt += 1
+        return None
+
+    async def _extend_leases(self) -> None:
+        while not self._lease_ms:
+            await self._lease_changed.wait()
+        while True:
+            # A change ends the wait: messages that came just before it may have the new lease already.
+            await self._lease_changed.wait(self._lease_ms / 1_000 / _EXTENSIONS_PER_LEASE)
+            if self.is_open:
+                self.inbox.extend_leases(self._auto_extend)
+                self.sendable.notify()
