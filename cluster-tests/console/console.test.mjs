@@ -1,0 +1,360 @@
+// Uses the console in Chromium against a cluster of three nodes. The tests share both, and run in order.
+
+import assert from "node:assert/strict";
+import { readFileSync } from "node:fs";
+import { after, afterEach, before, test } from "node:test";
+
+import { Tab, launch } from "./browser.mjs";
+import { Cluster, eventually } from "./nodes.mjs";
+
+const MARKUP = '<img src=x onerror=alert(1)>"&amp;';
+const PASSWORD = "pässword of geese";
+
+const cluster = new Cluster();
+const api = cluster.api.bind(cluster);
+let browser, tab, page;
+
+before(async () => {
+  [browser] = await Promise.all([launch(), cluster.start()]);
+  tab = await new Tab().start(browser, cluster.nodes[0].origin);
+  page = tab.page;
+});
+afterEach(() => assert.deepEqual(tab.offences.splice(0), []));
+after(() => Promise.all([browser?.close(), cluster.stop()]));
+
+const publish = (queue, ...batch) => api("POST", `/queues/${encodeURIComponent(queue)}/messages`, { batch });
+const stored = async (queue) => (await api("GET", `/queues/${encodeURIComponent(queue)}/messages`)).messages;
+
+/** Takes messages and returns them, which uses up one attempt of each. */
+async function fail(queue, messages_max) {
+  const { messages } = await api("POST", `/queues/${queue}/groups/workers/receive`, { messages_max, wait_ms: 5000 });
+  assert.equal(messages.length, messages_max);
+  const nacks = messages.map(({ lease_token }) => ({ lease_token }));
+  assert.deepEqual((await api("POST", `/queues/${queue}/groups/workers/settle`, { nacks })).failures, []);
+}
+
+test("a queue is created, published to, browsed and changed", async () => {
+  await tab.open("/", "Overview");
+  await page.keyboard.press("Tab");
+  assert.equal(await page.locator(":focus").innerText(), "Skip to the page");
+  await tab.press("Queues");
+  await tab.press("Create queue");
+  await page.keyboard.type("orders");
+  await tab.fill({ Lease: "soon" });
+  await page.keyboard.press("Enter");
+  await tab.sees('Lease: "soon" is not a duration');
+  await tab.screenshot("create-queue");
+  await tab.submit({ Lease: "1m30s" });
+  await tab.titled("orders");
+
+  await tab.press("Publish");
+  await tab.submit({ Body: '{"geese":12345678901234567890}', Key: "eu.1", Headers: "region=eu" });
+  await tab.sees("Published at offset 0");
+  await publish("orders", ...Array.from({ length: 60 }, (_, at) => ({ body: `order ${at + 1}`, key: "us.1" })));
+  await tab.press("Messages");
+  await tab.press("Next");
+  await tab.sees("order 60");
+  await tab.fill({ Filter: "header.region = eu" });
+  await page.keyboard.press("Enter");
+  await tab.sees("geese");
+  assert.equal(await tab.main.locator("tbody tr").count(), 1);
+  await tab.press("Inspect");
+  assert.equal(await tab.dialog.locator("pre").innerText(), '{\n  "geese": 12345678901234567890\n}');
+  await tab.screenshot("message");
+  await page.keyboard.press("Escape");
+  assert.equal(await page.locator(":focus").innerText(), "Inspect");
+  await tab.open("/queues/orders?tab=messages&filter=nonsense", "orders");
+  await tab.main.locator(".notice.bad").waitFor();
+  await tab.fill({ Filter: "", From: "newest" });
+  await page.keyboard.press("Enter");
+  await tab.sees("order 60");
+  await tab.screenshot("messages");
+
+  await tab.press("Settings");
+  await tab.press("Edit settings");
+  await api("PATCH", "/queues/orders", { settings: { max_deliveries: 7 } });
+  await tab.submit({ "Message TTL": "1d" });
+  const { settings } = (await api("GET", "/queues/orders")).queue;
+  assert.deepEqual([settings.lease_ms, settings.max_deliveries, settings.message_ttl_ms], [90_000, 7, 86_400_000]);
+  await tab.screenshot("settings");
+});
+
+test("a stuck group says why", async () => {
+  await tab.open("/queues/orders", "orders");
+  await tab.press("Create group");
+  await tab.submit({ Name: "billing", "Start at": "1" });
+  await publish("orders", { body: "later", delay_ms: 3_600_000 });
+  await tab.press("billing");
+  await tab.sees("No consumer: 60 messages wait");
+  await tab.sees("Scheduled: 1 message waits");
+  await tab.screenshot("group");
+  await tab.press("Seek");
+  await tab.submit({ "Continue from": "51" });
+  await tab.sees("No consumer: 10 messages wait");
+  await tab.press("Groups");
+  await tab.titled("Consumer groups");
+  assert.deepEqual((await tab.cells("billing")).slice(0, 4), ["billing", "orders", "–", "11"]);
+
+  await api("POST", "/queues", { name: "keyed", settings: { order_by_key: true, redelivery_delay_ms: 3_600_000 } });
+  await publish("keyed", { body: "returned", key: "a" }, { body: "behind it", key: "a" });
+  await fail("keyed", 1);
+  // The first fills the pipe, and the last is beyond the command's credit of 1,000.
+  await publish("keyed", { body: "x".repeat(900_000) }, ...Array(1000).fill({ body: "small" }));
+  const consumer = cluster.blocked("consume", "keyed", "--group", "workers", "--follow");
+  const held = async () => (await api("GET", "/queues/keyed/groups/workers")).group.leased_messages;
+  await eventually(async () => assert.equal(await held(), 1000));
+  await tab.open("/queues/keyed/workers", "workers");
+  for (const reason of ["No credit", "Held key", "Backoff"]) await tab.sees(`${reason}: 1 message waits`);
+  assert.equal(await tab.main.locator(".heading .badge").innerText(), "no credit");
+  await tab.row("127.0.0.1").waitFor();
+  await tab.press("Connections");
+  await tab.row("gRPC").waitFor();
+  await tab.screenshot("connections");
+  consumer.kill("SIGKILL");
+});
+
+test("a Kafka group shows its lag", async () => {
+  await api("POST", "/queues", { name: "clicks", settings: { partitions: 2, retention: "RETENTION_LIMITS" } });
+  await publish("clicks/0", { body: "a" }, { body: "b" }, { body: "c" });
+  await eventually(() => cluster.commitKafkaOffset("analytics", "clicks", 1));
+  await tab.open("/kafka", "Consumer groups");
+  await tab.press("analytics");
+  await tab.titled("analytics");
+  assert.deepEqual((await tab.cells("clicks")).slice(0, 5), ["clicks", "0", "1", "3", "2"]);
+  await tab.screenshot("kafka-group");
+  await tab.press("clicks");
+  await tab.row("analytics").waitFor();
+  await tab.screenshot("queue");
+  await tab.press("Partitions");
+  await tab.row("clicks/1").waitFor();
+  await tab.press("Messages");
+  await tab.press("Inspect");
+  await tab.sees("Message 0 of clicks/0");
+});
+
+test("dead and parked messages are redriven", async () => {
+  await api("POST", "/queues", { name: "mail.dead" });
+  await api("POST", "/queues", { name: "mail", settings: { max_deliveries: 1, dead_letter_queue: "mail.dead" } });
+  await api("POST", "/queues", { name: "jobs", settings: { max_deliveries: 1 } });
+  for (const queue of ["mail", "jobs"]) {
+    await publish(queue, { body: "first" }, { body: "second" }, { body: "third" });
+    await fail(queue, 3);
+  }
+  await eventually(async () => assert.equal((await stored("mail.dead")).length, 3));
+  await tab.open("/queues/mail.dead?tab=messages", "mail.dead");
+  await tab.screenshot("dead-letters");
+  await tab.press("Inspect", tab.row("second"));
+  await tab.sees("A dead letter from mail: max_deliveries");
+  await tab.press("Redrive");
+  await tab.submit();
+  assert.deepEqual((await stored("mail")).map(({ body }) => body), ["second"]);
+  await tab.press("Redrive dead letters");
+  await tab.submit();
+  assert.deepEqual((await stored("mail")).map(({ body }) => body), ["second", "first", "third"]);
+
+  await tab.open("/queues/jobs?tab=parked", "jobs");
+  await tab.press("Inspect", tab.row("first"));
+  await tab.press("Discard");
+  await tab.submit();
+  await tab.sees("Parked (2)");
+  await tab.press("Redrive all");
+  await tab.submit();
+  await tab.sees("Parked (0)");
+  assert.equal((await api("GET", "/queues/jobs/groups/workers")).group.unacked_messages, 2);
+});
+
+test("a topic's bindings are drawn and changed", async () => {
+  await tab.open("/topics", "Topics");
+  await tab.press("Create topic");
+  await tab.submit({ Name: "events", "Alternate queue": "jobs" });
+  await tab.press("Bind a queue");
+  await tab.submit({ Queue: "orders", Filter: "key ~ orders.*" });
+  await api("POST", "/declarations/bindings", { binding: { source: "events", destination: "mail", key: "mail.#" } });
+  await tab.press("Publish");
+  await tab.submit({ Body: "hello", Key: "orders.new" });
+  await tab.sees("Published to 1 queue");
+  await tab.sees("mail.#");
+  assert.deepEqual(await page.locator(".bindings li a").allInnerTexts(), ["orders", "mail", "jobs"]);
+  await tab.screenshot("topic");
+  for (const queue of ["orders", "mail"]) {
+    const binding = page.locator(".bindings li", { hasText: queue });
+    await tab.press("Unbind", binding);
+    await tab.submit();
+    await binding.waitFor({ state: "detached" });
+    await page.locator("main:focus").waitFor();
+  }
+
+  await tab.press("Policies");
+  await tab.press("Set policy");
+  await tab.submit({ Name: "short", Pattern: "^tmp", Definition: '{"max-length": 5}' });
+  assert.deepEqual((await tab.cells("short")).slice(0, 4), ["short", "^tmp", "all", '{"max-length":5}']);
+});
+
+test("names and bodies stay text, and deleting asks first", async () => {
+  const names = [`${MARKUP} a/b?c#d%2F`, ".."];
+  for (const name of names) await api("POST", "/declarations/queues", { name, declaration: { durable: true } });
+  const headers = { [MARKUP]: MARKUP };
+  await publish(names[0], { body: `${MARKUP}\u202e\u001b`, key: MARKUP, headers }, { body: { hex: "ff00" } });
+  await tab.open("/queues", "Queues");
+  await tab.screenshot("queues");
+  await tab.fill({ "Name contains": "onerror" });
+  await tab.row("orders").waitFor({ state: "detached" });
+  assert.equal(await page.locator(":focus").inputValue(), "onerror");
+  await tab.press(names[0]);
+  await tab.titled(names[0]);
+  await tab.press("Messages");
+  await tab.press("Inspect");
+  assert.equal(await tab.dialog.locator("pre").innerText(), `${MARKUP}\\u{202e}\\u{1b}`);
+  assert.equal(await page.locator("main img, dialog img").count(), 0);
+  await page.keyboard.press("Escape");
+  await tab.press("Inspect", tab.row("0xff00"));
+  const [download] = await Promise.all([page.waitForEvent("download"), tab.press("Download the body")]);
+  assert.deepEqual([...readFileSync(await download.path())], [0xff, 0]);
+  await page.keyboard.press("Escape");
+
+  await tab.press("Purge");
+  await page.keyboard.press("Enter");
+  await tab.dialog.waitFor({ state: "detached" });
+  assert.equal((await stored(names[0])).length, 2);
+  await tab.press("Purge");
+  await tab.submit();
+  await tab.sees("Deleted 2 messages");
+
+  await tab.open("/queues/..", "..");
+  await tab.press("Delete");
+  await tab.submit();
+  await tab.titled("Queues");
+  await tab.open("/queues/..", "Not found");
+});
+
+test("a long list comes in pages, with one row for all partitions of a queue", async () => {
+  const names = Array.from({ length: 55 }, (_, at) => `many.${String(at).padStart(2, "0")}`);
+  const settings = (name) => ({ partitions: name === "many.49" ? 3 : 0 });
+  await Promise.all(names.map((name) => api("POST", "/queues", { name, settings: settings(name) })));
+  await Promise.all(["many.49/0", "many.49/2"].map((partition) => publish(partition, { body: "a" })));
+  await tab.open("/queues?q=many", "Queues");
+  await eventually(async () => assert.equal((await tab.cells("3 partitions"))[2], "2"));
+  assert.equal(await tab.main.locator("tbody tr").count(), 50);
+  await tab.press("Next");
+  await tab.sees("many.54");
+  assert.deepEqual(await tab.main.locator("tbody a").allInnerTexts(), names.slice(50));
+  await tab.press("Previous");
+  await tab.sees("many.00");
+});
+
+test("the map shows a failover, and the console outlives its node", async () => {
+  await tab.open("/cluster", "Cluster");
+  const { topology } = await api("GET", "/cluster");
+  const shard = topology.shards.find((shard) => shard.shard_id > 0 && shard.leader_node_id !== 3).shard_id;
+  await tab.press(`Make node 3 the leader of shard ${shard}`);
+  await tab.submit();
+  await page.getByLabel(`Node 3 leads shard ${shard} `).waitFor();
+
+  await cluster.kill(3);
+  await tab.sees("Node 3 became unreachable");
+  await page.getByLabel(new RegExp(`^Node [12] leads shard ${shard} `)).waitFor();
+  await tab.sees(/The lead of shards? [\d, ]+ moved from node 3 to node [12]/);
+  await tab.screenshot("failover");
+  cluster.revive(3);
+  await tab.sees("Node 3 is back");
+
+  await tab.open("/", "Overview");
+  await tab.row("jobs").waitFor();
+  await tab.screenshot("overview");
+  await cluster.kill(1);
+  await tab.sees("Node 1 does not answer");
+  const other = await page.getByRole("link", { name: "node 2" }).evaluate((link) => link.href);
+  assert.equal(other, `${cluster.nodes[1].origin}/#/`);
+  await tab.screenshot("offline");
+  cluster.revive(1);
+  await page.getByText("does not answer").waitFor({ state: "detached" });
+  await tab.sees("Healthy");
+});
+
+test("an administrator manages users, and logs in and out", async () => {
+  await cluster.skein("namespace", "create", "shop");
+  await tab.open("/namespaces", "Namespaces");
+  await tab.press("Set quota", tab.row("shop"));
+  await tab.submit({ "Stored size": "1GiB" });
+  await tab.sees("Stored size: 1 GiB");
+  for (const [name, role] of [["root", "ROLE_ADMIN"], ["ann", "ROLE_NONE"]]) {
+    await tab.press("Users");
+    await tab.press("Create user");
+    await tab.submit({ Name: name, Password: PASSWORD, Role: { option: role } });
+    await tab.titled(name);
+  }
+  await tab.press("Add permission");
+  await tab.dialog.getByLabel("Namespace").selectOption("shop");
+  await tab.submit({ Consume: "cart*" });
+  await tab.row("cart*").waitFor();
+  await tab.screenshot("user");
+  for (const name of ["carts", "salaries"]) await api("POST", "/queues?namespace=shop", { name });
+  cluster.authorization = `Bearer ${(await api("POST", "/users/root/tokens", { name: "test" })).secret}`;
+  await tab.press("Users");
+  await tab.press("Require login");
+  await tab.submit();
+
+  await tab.titled("Log in");
+  await tab.screenshot("login");
+  await tab.fill({ User: "root", Password: "wrong" });
+  await page.keyboard.press("Enter");
+  await page.locator(".notice.bad").waitFor();
+  await tab.fill({ Password: PASSWORD });
+  await page.keyboard.press("Enter");
+  await tab.titled("Users");
+  await page.reload();
+  await tab.titled("Users");
+  assert.ok(!(await page.evaluate(() => JSON.stringify([sessionStorage, localStorage]))).includes(PASSWORD));
+  const tokens = async () => (await api("GET", "/users/root")).user.tokens.filter(({ name }) => name !== "test");
+  assert.ok((await tokens())[0].expires_at_ms > Date.now());
+
+  await tab.press("Queues");
+  await tab.fill({ Namespace: { option: "shop" } });
+  await tab.row("salaries").waitFor();
+  await tab.press("Log out");
+  await tab.titled("Log in");
+  assert.deepEqual(await tokens(), []);
+});
+
+test("a user with few permissions gets what it may use", async () => {
+  const { secret } = await api("POST", "/users/ann/tokens", { name: "laptop" });
+  await tab.open("/", "Log in");
+  await page.getByText("Use a token instead").press("Enter");
+  await tab.fill({ "API token or JWT": secret });
+  await page.keyboard.press("Enter");
+  await tab.titled("Overview");
+  assert.equal(await page.evaluate(() => sessionStorage.length), 0);
+  const sections = await page.getByRole("navigation", { name: "Main" }).getByRole("link").allInnerTexts();
+  assert.deepEqual(sections, ["Overview", "Queues", "Topics", "Groups", "Cluster", "Policies"]);
+  for (const section of sections) {
+    await tab.press(section);
+    await tab.titled(section === "Groups" ? "Consumer groups" : section);
+    assert.deepEqual(await tab.main.locator(".notice.bad, button").allInnerTexts(), []);
+  }
+  await tab.press("Queues");
+  await tab.titled("Queues");
+  assert.deepEqual(await tab.main.locator("tbody a").allInnerTexts(), ["carts"]);
+  await tab.open("/queues/salaries", "Not allowed");
+
+  await tab.press("ann");
+  await tab.press("Create token");
+  await tab.submit({ Name: "script", "Current password": PASSWORD });
+  assert.match(await tab.dialog.locator("pre").innerText(), /^skein_/);
+  await page.keyboard.press("Escape");
+  await tab.press("Revoke", tab.row("laptop"));
+  await tab.submit();
+  await tab.sees("Your session has ended");
+});
+
+test("the theme follows the system until one is chosen", async () => {
+  await tab.fill({ User: "ann", Password: PASSWORD });
+  await page.keyboard.press("Enter");
+  const background = () => page.evaluate(() => getComputedStyle(document.body).backgroundColor);
+  const light = await background();
+  await page.emulateMedia({ colorScheme: "dark" });
+  assert.notEqual(await background(), light);
+  await tab.press("Theme: system");
+  await page.reload();
+  await tab.sees("Theme: light");
+  assert.equal(await background(), light);
+});

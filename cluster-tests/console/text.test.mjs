@@ -1,0 +1,60 @@
+// Checks what the console reads and computes without a browser.
+
+import assert from "node:assert/strict";
+import { test } from "node:test";
+
+import * as format from "../../node/console/src/format.js";
+import { GAP_MS, counter } from "../../node/console/src/history.js";
+import { path } from "../../node/console/src/http.js";
+import { parsePosition } from "../../node/console/src/position.js";
+import { permits, session } from "../../node/console/src/session.js";
+
+test("durations and sizes are read back as they were written", () => {
+  for (const value of [1, 999, 1000, 1024, 1536, 90_061_001, 2 ** 30 + 1, 366 * 86_400_000]) {
+    assert.equal(format.parseDuration(format.duration(value)), value);
+    assert.equal(format.parseSize(format.exactSize(value)), value);
+    assert.equal(format.parseCount(format.count(value)), value);
+  }
+  assert.deepEqual(["90", "1.5h", "1h 30m"].map(format.parseDuration), [90_000, 5_400_000, 5_400_000]);
+  assert.deepEqual(["10kB", "10KiB", "2 g"].map(format.parseSize), [10_000, 10_240, 2e9]);
+});
+
+test("what is not a number is refused, and never becomes 0", () => {
+  for (const parse of [format.parseCount, format.parseDuration, format.parseSize, parsePosition]) {
+    for (const text of ["", "-1", "1,5", "1e3", "soon", "9".repeat(20)]) assert.throws(() => parse(text), text);
+  }
+  assert.throws(() => format.parseDuration("0.1ms"), /too small/);
+  assert.throws(() => parsePosition("2026-02-30"), /no position/);
+  assert.deepEqual(parsePosition("2026-11-26 14:30Z"), { time_ms: Date.UTC(2026, 10, 26, 14, 30) });
+  assert.deepEqual(parsePosition("2026-11-26"), { time_ms: new Date(2026, 10, 26).getTime() });
+});
+
+test("indenting JSON changes no value", () => {
+  assert.equal(
+    format.indentJson('{"id":12345678901234567890,"a":[1.0,{}],"s":"x, \\"y\\": {"}'),
+    '{\n  "id": 12345678901234567890,\n  "a": [\n    1.0,\n    {}\n  ],\n  "s": "x, \\"y\\": {"\n}');
+  assert.equal(format.indentJson("{not json}"), undefined);
+});
+
+test("a total that starts again, or a gap, makes no spike in its rate", () => {
+  const readings = [[0, 1000], [2000, 1200], [4000, 10], [6000, 210], [6001 + GAP_MS, 9e6], [8001 + GAP_MS, 9e6 + 200]];
+  const rates = readings.map(([atMs, total]) => counter(["test"], total, atMs)).at(-1);
+  assert.deepEqual(rates.map(({ value }) => value), [100, 100, 100]);
+});
+
+test("no name leads to another route", () => {
+  for (const name of [".", "..", "../..", "a/b", "a?b", "a#b", "%2e%2e", "a\\b"]) {
+    const { pathname } = new URL(path`/queues/q/groups/${name}`, "http://localhost");
+    assert.deepEqual(pathname.split("/").map((part) => decodeURIComponent(part).trimEnd()).slice(3), ["groups", name]);
+  }
+  assert.throws(() => path`/queues/q/groups/${""}`);
+});
+
+test("patterns match whole names, as on nodes", () => {
+  const may = (pattern, name) => {
+    session.user = { role: "ROLE_NONE", permissions: [{ namespace: "shop", consume: [pattern] }] };
+    return permits("consume", "shop", name);
+  };
+  assert.ok(may("*", "a") && may("a*b*c", "abc") && may("orders", "orders/3") && may("*.dead", "a.dead"));
+  assert.ok(!may("orders", "orders.dead") && !may("ab*ba", "aba") && !may("a.c", "abc"));
+});

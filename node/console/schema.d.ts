@@ -1,0 +1,153 @@
+// The parts of the HTTP API's JSON that the console reads. proto/schema explains the fields.
+
+type Bytes = string | { hex: string };
+type Counts<Names extends string> = Record<Names, number>;
+
+interface ClusterNode extends Counts<"node_id" | "feature_level"> {
+  grpc_address: string;
+  http_address: string;
+  reachable: boolean;
+  low_on_disk: boolean;
+  drained: boolean;
+  standing: string;
+  version: string;
+}
+
+interface Shard extends Counts<"shard_id" | "leader_node_id" | "term"> {
+  replica_node_ids: number[];
+  learner_node_ids: number[];
+  behind_node_ids: number[];
+  activity: string;
+}
+
+interface Topology extends Counts<"answering_node_id" | "shard_replicas" | "feature_level"> {
+  cluster_id: string;
+  nodes: ClusterNode[];
+  shards: Shard[];
+  feature_level_waits_for: string;
+}
+
+interface Security {
+  authentication_required: boolean;
+  warnings: { node_id: number; text: string }[];
+}
+
+interface Overview
+  extends Counts<"queues" | "groups" | "consumers" | "messages" | "bytes" | "unacked_messages" | "parked_messages"> {
+  rates: Counts<"published" | "delivered" | "acked" | "dropped"> | null;
+  deepest_queues: ({ name: string } & Counts<"backlog_messages" | "messages" | "bytes" | "consumers">)[];
+  missing_shard_ids: number[];
+}
+
+interface Connection extends Counts<"node_id" | "connection_id" | "connected_at_ms"> {
+  protocol: string;
+  address: string;
+  user: string;
+  namespace: string;
+  client_name: string;
+  tls: boolean;
+}
+
+interface QueueSettings extends Record<string, unknown> {
+  partitions: number;
+  dead_letter_queue: string;
+  retention: string;
+}
+
+interface Queue extends Counts<"queue_id" | "shard_id" | "leader_node_id"> {
+  name: string;
+  settings: QueueSettings;
+  counts: (Counts<"messages" | "bytes" | "published_total"> & { groups: Group[] }) | null;
+  declaration: { durable: boolean; exclusive: boolean; auto_delete: boolean; arguments: object | null } | null;
+}
+
+interface Group
+  extends Counts<"unacked_messages" | "leased_messages" | "ready_messages" | "delayed_messages" | "parked_messages">,
+    Counts<"consumers" | "oldest_unacked_at_ms" | "dead_lettered_total" | "dropped_total">,
+    Counts<"delivered_total" | "acked_total"> {
+  name: string;
+  filter: string | null;
+}
+
+interface Consumer extends Counts<"leased_messages" | "leased_bytes" | "credit_messages" | "priority"> {
+  name: string;
+  standby: boolean;
+}
+
+interface Wait extends Counts<"messages" | "next_due_at_ms"> {
+  reason: string;
+}
+
+interface Message extends Counts<"offset" | "published_at_ms"> {
+  body: Bytes;
+  key?: Bytes;
+  headers?: Record<string, Bytes>;
+  partition?: number;
+  parked_at_ms?: number;
+  deaths?: { queue: string; reason: string; count: number }[];
+  [property: string]: unknown;
+}
+
+interface Topic {
+  name: string;
+  alternate_queue: string;
+  bindings: { queue: string; filter: string | null }[];
+  declaration: { routing: string } | null;
+}
+
+interface DeclaredBinding {
+  source: string;
+  destination: string;
+  to_topic: boolean;
+  key: Bytes;
+  arguments: object | null;
+}
+
+interface Policy {
+  name: string;
+  pattern: string;
+  apply_to: string;
+  priority: number;
+  definition: object | null;
+}
+
+interface KafkaGroup extends Counts<"members" | "lag" | "coordinator_node_id"> {
+  name: string;
+  state: string;
+  protocol: string;
+}
+
+interface KafkaGroupDetails {
+  group: KafkaGroup;
+  members: {
+    member_id: string;
+    client_id: string;
+    client_host: string;
+    assignments: { queue: string; partitions: number[] }[];
+  }[];
+  offsets: ({ queue: string } & Counts<"partition" | "committed_at_ms"> &
+    Record<"committed_offset" | "end_offset" | "lag", number | null>)[];
+  truncated: boolean;
+}
+
+type Quota = Record<string, number>;
+
+interface Permission extends Record<"configure" | "publish" | "consume", string[]> {
+  namespace: string;
+  regex: boolean;
+}
+
+interface User {
+  name: string;
+  role: string;
+  has_password: boolean;
+  permissions: Permission[];
+  tokens: ({ name: string } & Counts<"created_at_ms" | "expires_at_ms">)[];
+  quota: Quota | null;
+}
+
+interface Namespace {
+  name: string;
+  quota: Quota | null;
+  queues: number;
+}

@@ -1,0 +1,61 @@
+// The routes that the console reads, with their types, and the call that changes things.
+
+import { call, path } from "./http.js";
+import { namespace } from "./router.js";
+
+/** @import { Query } from "./http.js" */
+
+/** @type {<T>(route: string, query?: Query) => Promise<T>} */
+const read = (route, query) => call("GET", route, { query: { namespace: namespace(), ...query } });
+
+/**
+ * Changes something in the current namespace.
+ * @type {<T>(method: "POST" | "PUT" | "PATCH" | "DELETE", route: string, body?: object, query?: Query) => Promise<T>}
+ */
+export const change = (method, route, body, query) =>
+  call(method, route, { body, query: { namespace: namespace(), ...query } });
+
+/** @type {() => Promise<Overview>} */
+export const getOverview = () => read("/overview");
+
+/** @type {(query: Query) => Promise<{ queues: Queue[], more: boolean }>} */
+export const listQueues = (query) => read("/queues", query);
+
+/** @type {(name: string) => Promise<{ queue: Queue }>} */
+export const getQueue = (name) => read(path`/queues/${name}`);
+
+/** @type {(queue: string, group: string) => Promise<{ group: Group, consumers: Consumer[], waits: Wait[] }>} */
+export const getGroup = (queue, group) => read(path`/queues/${queue}/groups/${group}`);
+
+/** @type {(queue: string, query: Query) => Promise<{ messages: Message[], more: boolean, cursor: string }>} */
+export const browse = (queue, query) => read(path`/queues/${queue}/messages`, query);
+
+/** @type {(query: Query) => Promise<{ topics: Topic[], more: boolean }>} */
+export const listTopics = (query) => read("/topics", query);
+
+/** @type {(name: string) => Promise<{ topic: Topic }>} */
+export const getTopic = (name) => read(path`/topics/${name}`);
+
+/** @type {(query: Query) => Promise<{ bindings: DeclaredBinding[], more: boolean }>} */
+export const listBindings = (query) => read("/declarations/bindings", query);
+
+/** @type {() => Promise<{ policies: Policy[] }>} */
+export const listPolicies = () => read("/policies");
+
+/** @type {(query: Query) => Promise<{ groups: KafkaGroup[], more: boolean }>} */
+export const listKafkaGroups = (query) => read("/kafka-groups", query);
+
+/** @type {(name: string) => Promise<KafkaGroupDetails>} */
+export const getKafkaGroup = (name) => read(path`/kafka-groups/${name}`);
+
+/** @type {(query: Query) => Promise<{ connections: Connection[], more: boolean, missing_node_ids: number[] }>} */
+export const listConnections = (query) => call("GET", "/connections", { query });
+
+/** @type {() => Promise<Security>} */
+export const getSecurity = () => call("GET", "/security");
+
+/** @type {(query: Query) => Promise<{ users: User[], more: boolean }>} */
+export const listUsers = (query) => call("GET", "/users", { query });
+
+/** @type {(name: string) => Promise<{ user: User }>} */
+export const getUser = (name) => call("GET", path`/users/${name}`);

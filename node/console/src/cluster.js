@@ -1,0 +1,129 @@
+// The cluster's page: its map, its nodes, and what can be done with them.
+
+import { change, getSecurity } from "./api.js";
+import { ask, confirm, show } from "./dialog.js";
+import { h } from "./dom.js";
+import { select } from "./fields.js";
+import { plural } from "./format.js";
+import { ApiError, attempt, path } from "./http.js";
+import { clusterMap, eventLog, nodeBadges } from "./map.js";
+import { isAdmin, isMonitor } from "./session.js";
+import { cluster, health, members } from "./topology.js";
+import { badge, button, card, code, heading, muted, notice, row, stats, table } from "./widgets.js";
+
+/** @import { Child } from "./dom.js" */
+
+/** The join token of a secure cluster says where that cluster is, so the new node needs no configuration. */
+const SELF_CONTAINED_TOKEN_PREFIX = "skein1_";
+
+/** @type {import("./page.js").View} */
+export async function clusterView(page) {
+  const security = isMonitor() ? await page.once(() => attempt(getSecurity())) : undefined;
+  const warnings = security instanceof ApiError ? [] : (security?.warnings ?? []);
+  return () => {
+    const { topology } = cluster;
+    if (!topology) return [heading("Cluster"), clusterMap()];
+    const nodes = members(topology);
+    const [state, tone] = health();
+    const busy = topology.shards.filter((shard) => shard.activity);
+    return [
+      heading("Cluster", {
+        about: [code(topology.cluster_id), `as node ${topology.answering_node_id} sees it`],
+        actions: isAdmin() && [
+          nodes.every((node) => node.feature_level > topology.feature_level) && button("Raise feature level", raise),
+          button("Set replicas", () => setReplicas(topology)),
+          button("Add node", () => addNode(nodes), "primary"),
+        ],
+      }),
+      stats([
+        ["Nodes", `${nodes.filter((node) => node.reachable).length} of ${nodes.length}`, state, tone],
+        ["Shards", topology.shards.length - 1, "and the catalog"],
+        ["Replicas", Math.min(topology.shard_replicas, nodes.length), "of each shard"],
+        ["Feature level", topology.feature_level || 1, topology.feature_level_waits_for],
+      ]),
+      clusterMap(true),
+      busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
+      nodeTable(topology),
+      eventLog(Infinity),
+      warnings.length > 0 && card("Security warnings", false, table(warnings, (w) => w.node_id + w.text, "", [
+        ["Node", (warning) => warning.node_id],
+        ["Warning", (warning) => warning.text],
+      ])),
+    ];
+  };
+}
+
+/** @type {(topology: Topology) => Child} */
+const nodeTable = (topology) =>
+  card("Nodes", false, table(topology.nodes, (node) => node.node_id, "", [
+    ["Node", (node) => h("strong", {}, `Node ${node.node_id}`)],
+    ["State", (node) => row(node.reachable && badge("up", "good"), nodeBadges(node))],
+    ["Clients", (node) => code(node.grpc_address)],
+    ["HTTP", (node) => code(node.http_address)],
+    ["Version", (node) => node.version || muted("–")],
+    ["_Actions", (node) => isAdmin() && row(
+      node.standing === "NODE_STANDING_MEMBER" && button(node.drained ? "Undrain" : "Drain", () => drain(node)),
+      node.standing === "NODE_STANDING_LEAVING"
+        ? button("Keep", () => keep(node.node_id))
+        : button("Remove", () => remove(topology, node), "danger"))],
+  ]));
+
+/** @type {(node: ClusterNode) => void} */
+function drain({ node_id: id, drained }) {
+  const verb = drained ? "Undrain" : "Drain";
+  const effect = drained ? "It may lead shards again." : "It keeps its replicas, and passes the lead to other nodes.";
+  ask(`${verb} node ${id}`, verb, h("p", {}, effect), () => change("PATCH", path`/nodes/${id}`, { drained: !drained }));
+}
+
+/** @type {(topology: Topology, node: ClusterNode) => void} */
+function remove({ nodes, shard_replicas: replicas, answering_node_id: answering }, { node_id: id, standing }) {
+  const others = nodes.filter((node) => node.node_id !== id && node.standing === "NODE_STANDING_MEMBER").length;
+  const consequence = standing === "NODE_STANDING_INVITED" ? "It has not joined yet. Its join token stops working." : [
+    others < replicas
+      ? `No node can take over its replicas, which leaves each shard with ${plural(others, "replica")}. `
+      : "Its replicas move to other nodes. ",
+    others < Math.min(replicas, 3) && "One more node's failure would then stop the cluster. ",
+    "Once it has left, it cannot rejoin with its id or its data.",
+    id === answering && " It serves this page: continue on another node.",
+  ];
+  confirm(`Remove node ${id}?`, "Remove", consequence, () => change("DELETE", path`/nodes/${id}`));
+}
+
+/** @type {(id: number) => void} */
+const keep = (id) =>
+  ask(`Keep node ${id}`, "Keep", h("p", {}, "Its removal is cancelled, and it gets its replicas back."),
+    () => change("DELETE", path`/nodes/${id}`, undefined, { undo: true }));
+
+const raise = () =>
+  confirm("Raise the feature level?", "Raise", "Nodes cannot return to an older release afterwards.",
+    () => change("POST", "/cluster/feature-level/raise"));
+
+/** @type {(topology: Topology) => void} */
+function setReplicas({ shard_replicas: replicas }) {
+  const hint = "With 1, a node's death stops its shards, and the loss of its disk loses their messages.";
+  ask("Set replicas", "Save",
+    select("Replicas of each shard", "replicas", [["1"], ["3"], ["5"], ["7"]], String(replicas), { hint }),
+    (entered) => change("PATCH", "/cluster", { replicas: Number(entered.text("replicas")) }));
+}
+
+/** @type {(nodes: ClusterNode[]) => void} */
+function addNode(nodes) {
+  const choices = [["0", "No node"], ...nodes.map(({ node_id: id }) => [String(id), `Node ${id}`])];
+  const hint = "A node that is replaced leaves the cluster as the new one takes over its replicas.";
+  const content = [
+    h("p", {}, "You get a command with a join token, which starts the new node."),
+    select("Replaces", "replaces", choices, "0", { hint }),
+  ];
+  ask("Add node", "Invite", content, async (entered) => {
+    /** @type {{ node_id: number, join_token: string }} */
+    const invited = await change("POST", "/nodes", { replaces_node_id: Number(entered.text("replaces")) });
+    const needsConfig = !invited.join_token.startsWith(SELF_CONTAINED_TOKEN_PREFIX);
+    const option = needsConfig ? "--config FILE" : "--data-dir DIR";
+    show(`Node ${invited.node_id} is invited`, [
+      h("p", {}, "Start it with an empty data directory. The token is shown only now."),
+      h("pre", {}, `skein-node run ${option} --join-token ${invited.join_token}`),
+      needsConfig && h("p", {}, "Its configuration has no ", code("node_id"), ", lists running nodes in ",
+        code("cluster.members"), ", and gives its own addresses in ", code("[advertise]"), "."),
+    ]);
+  });
+}

@@ -1,0 +1,86 @@
+// Shows one message. Whatever it holds is shown as text, and never rendered or run.
+
+import { closeDialogs, show } from "./dialog.js";
+import { h } from "./dom.js";
+import { count, dateTime, indentJson, size } from "./format.js";
+import { redriveOne, unpark } from "./redrive.js";
+import { may } from "./router.js";
+import { button, code, facts, muted, notice, row } from "./widgets.js";
+
+/** @import { Child } from "./dom.js" */
+
+const PREVIEW_CHARS = 200;
+/** Browsers take seconds to lay out megabytes of text. The download has the whole body. */
+const BODY_CHARS_MAX = 100_000;
+/** Fields that have a place of their own in the dialog. */
+const SHOWN_APART = new Set(["body", "headers", "offset", "partition"]);
+
+/** @type {(bytes: Bytes) => HTMLElement} */
+export const preview = (bytes) => h("code", { class: "clip" }, brief(bytes));
+
+/** @type {(bytes: Bytes) => string} */
+export const brief = (bytes) => asText(bytes).slice(0, PREVIEW_CHARS);
+
+/** @type {(bytes: Bytes) => string} */
+export const asText = (bytes) => (typeof bytes === "string" ? bytes : `0x${bytes.hex}`);
+
+/**
+ * Where and why a dead letter died.
+ * @type {(message: Message) => { queue: Bytes, reason: Bytes } | undefined}
+ */
+export function deathOf({ headers, deaths }) {
+  const queue = headers?.["skein-dead-letter-queue"];
+  return queue ? { queue, reason: headers["skein-dead-letter-reason"] ?? "unknown" } : deaths?.[0];
+}
+
+/** @type {(queue: string, message: Message, parked: { group: string } | false) => void} */
+export function showMessage(queue, message, parked) {
+  const { offset, partition, body } = message;
+  // An offset means something only in one partition.
+  const source = partition === undefined || queue.endsWith(`/${partition}`) ? queue : `${queue}/${partition}`;
+  const death = deathOf(message);
+  const headers = Object.entries(message.headers ?? {});
+  const properties = Object.entries(message).filter(([name]) => !SHOWN_APART.has(name));
+  const bytes = typeof body === "string" ? new TextEncoder().encode(body) : fromHex(body.hex);
+  const text = typeof body === "string" ? body : body.hex.slice(0, BODY_CHARS_MAX).replace(/../g, "$& ");
+  const isCut = text.length > BODY_CHARS_MAX;
+  /** @type {(next: () => void) => () => void} */
+  const instead = (next) => () => [closeDialogs(), next()];
+  show(`Message ${offset} of ${source}`, [
+    death && notice("warn", `A dead letter from ${brief(death.queue)}: ${brief(death.reason)}`),
+    facts(properties.map(([name, value]) => property(name, value))),
+    headers.length > 0 && [h("h3", {}, "Headers"), facts(headers.map(([name, value]) => [name, field(value)]))],
+    h("h3", {}, "Body ", muted(`${size(bytes.length)}${typeof body === "string" ? "" : ", in hexadecimal"}`)),
+    h("pre", { tabindex: 0 }, isCut ? text.slice(0, BODY_CHARS_MAX) : (indentJson(text) ?? text)),
+    isCut && muted(`Only the first ${count(BODY_CHARS_MAX)} characters are shown.`),
+    row(
+      button("Download the body", () => download(bytes, `message-${offset}.bin`)),
+      parked && may("publish", queue) && button("Redrive", instead(() => unpark(source, { ...parked, offset }))),
+      parked && button("Discard", instead(() => unpark(source, { ...parked, offset, discard: true })), "danger"),
+      !parked && death && may("publish") && button("Redrive", instead(() => redriveOne(source, offset)))),
+  ]);
+}
+
+/** @type {(name: string, value: unknown) => [Child, Child]} */
+function property(name, value) {
+  const isTime = /_(at|timestamp)_ms$/.test(name) && typeof value === "number";
+  const label = (isTime ? name.replace(/_ms$/, "") : name).replaceAll("_", " ");
+  const isBytes = typeof value === "string" || (value instanceof Object && "hex" in value);
+  const text = isTime ? dateTime(value) : isBytes ? /** @type {Bytes} */ (value) : JSON.stringify(value);
+  return [label.charAt(0).toUpperCase() + label.slice(1), field(text)];
+}
+
+/** @type {(bytes: Bytes) => HTMLElement} */
+const field = (bytes) => code(asText(bytes).slice(0, BODY_CHARS_MAX));
+
+/** @type {(hex: string) => Uint8Array<ArrayBuffer>} */
+const fromHex = (hex) =>
+  Uint8Array.from({ length: hex.length / 2 }, (_, at) => parseInt(hex.slice(2 * at, 2 * at + 2), 16));
+
+/** @type {(bytes: Uint8Array<ArrayBuffer>, name: string) => void} */
+function download(bytes, name) {
+  // With this type, no browser opens it as a page of the console's origin.
+  const href = URL.createObjectURL(new Blob([bytes], { type: "application/octet-stream" }));
+  h("a", { href, download: name }).click();
+  URL.revokeObjectURL(href);
+}

@@ -1,0 +1,97 @@
+// Browses and filters a queue's messages, or its parked ones. Nothing is consumed by that.
+
+import { browse } from "./api.js";
+import { explain } from "./dialog.js";
+import { h } from "./dom.js";
+import { Entered, input, select } from "./fields.js";
+import { dateTime, plural } from "./format.js";
+import { ApiError, attempt } from "./http.js";
+import { brief, deathOf, preview, showMessage } from "./message.js";
+import { PAGE_SIZE, pager } from "./paging.js";
+import { hasPartitions } from "./partitions.js";
+import { POSITION_HINT, parsePosition } from "./position.js";
+import { redriveAll, unpark } from "./redrive.js";
+import { go, here, may, parameter } from "./router.js";
+import { badge, button, code, muted, notice, padded, panel, row, table } from "./widgets.js";
+
+/** @import { Child } from "./dom.js" */
+/** @import { Page } from "./page.js" */
+
+/** @type {(page: Page, queue: Queue, isParked: boolean) => Promise<Child>} */
+export async function messagesTab(page, queue, isParked) {
+  const group = parameter("group");
+  const found = await page.once(() => attempt(read(queue, isParked)));
+  if (found instanceof ApiError) return panel(toolbar(page, queue, isParked), padded(notice("bad", explain(found))));
+
+  const { messages, more, cursor } = found;
+  const hasDead = messages.some(deathOf);
+  const none = parameter("filter") ? "No message matches." : `There are no ${isParked ? "parked " : ""}messages here.`;
+  /** @type {(message: Message) => string} */
+  const place = ({ partition, offset }) => (partition === undefined ? String(offset) : `${partition} / ${offset}`);
+  const actions = isParked
+    ? messages.length > 0 && [
+      may("publish", queue.name) && button("Redrive all", () => unpark(queue.name, { group })),
+      button("Discard all", () => unpark(queue.name, { group, discard: true }), "danger"),
+    ]
+    : hasDead && may("publish") && button("Redrive dead letters", () => redriveAll(queue.name));
+  return panel(
+    toolbar(page, queue, isParked),
+    actions && padded(row(actions)),
+    table(messages, place, none, [
+      [hasPartitions(queue) ? "Partition / offset" : "Offset", (message) => code(place(message))],
+      [isParked ? "Parked" : "Published", (message) =>
+        h("time", {}, dateTime(message.parked_at_ms ?? message.published_at_ms))],
+      ["Key", ({ key }) => (key ? preview(key) : muted("–"))],
+      ["Body", (message) => (message.tombstone ? badge("tombstone") : preview(message.body))],
+      [hasDead ? "Dead because" : "_Dead because", (message) => {
+        const death = deathOf(message);
+        return death && badge(brief(death.reason), "warn");
+      }],
+      ["_Actions", (message) => row(button("Inspect", () => showMessage(queue.name, message, isParked && { group })))],
+    ]),
+    pager(plural(messages.length, "message"), more && cursor));
+}
+
+/** @type {(queue: Queue, isParked: boolean) => ReturnType<typeof browse>} */
+async function read(queue, isParked) {
+  const { name, settings } = queue;
+  const [cursor, from] = [parameter("after"), parameter("from")];
+  const query = { messages_max: PAGE_SIZE, filter: parameter("filter"), parked: isParked };
+  const shared = { ...query, parked_group: isParked && parameter("group") };
+  if (cursor) return browse(name, { ...shared, cursor });
+  if (from === "newest") {
+    const partitions = hasPartitions(queue) ? settings.partitions : 1;
+    return browse(name, { ...shared, last: Math.max(1, Math.floor(PAGE_SIZE / partitions)) });
+  }
+  let position;
+  try {
+    position = parsePosition(from || "oldest");
+  } catch (error) {
+    throw new ApiError(400, "", explain(error));
+  }
+  const { start, offset, time_ms } = position;
+  return browse(name, { ...shared, "position.start": start, from_offset: offset, from_time_ms: time_ms });
+}
+
+/** @type {(page: Page, queue: Queue, isParked: boolean) => Child} */
+function toolbar(page, { counts }, isParked) {
+  /** @type {(event: Event) => void} */
+  const onsubmit = (event) => {
+    event.preventDefault();
+    const { text, exact } = new Entered(event);
+    const address = here({ filter: text("filter"), from: text("from"), group: exact("group"), after: "" });
+    if (address === here({})) page.reload();
+    else go(address);
+  };
+  const groups = [["", "Any group"], ...(counts?.groups ?? []).map(({ name }) => [name])];
+  const example = "key ~ orders.* and header.region = eu";
+  return h("form", { class: "toolbar", role: "search", onsubmit },
+    input("Filter", "filter", { value: parameter("filter"), placeholder: example, wide: true }),
+    isParked
+      ? select("Group", "group", groups, parameter("group"))
+      : input("From", "from", {
+        value: parameter("from"), placeholder: "oldest", list: "starts", title: `newest, ${POSITION_HINT}`,
+      }),
+    h("datalist", { id: "starts" }, ["oldest", "newest", "10m", "1h", "1d"].map((value) => h("option", { value }))),
+    h("button", { class: "button" }, "Browse"));
+}

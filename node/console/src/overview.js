@@ -1,0 +1,80 @@
+// The first page: totals and rates of the namespace, the cluster's map, and the longest backlogs.
+
+import { getOverview } from "./api.js";
+import { chart } from "./chart.js";
+import { explain } from "./dialog.js";
+import { count, plural, rate, size } from "./format.js";
+import { gauge } from "./history.js";
+import { ApiError, attempt } from "./http.js";
+import { clusterMap, eventLog } from "./map.js";
+import { href, namespace } from "./router.js";
+import { session } from "./session.js";
+import { health, named } from "./topology.js";
+import { amount, badge, card, columns, heading, link, notice, stats, table } from "./widgets.js";
+
+/** @import { Child } from "./dom.js" */
+
+/** @type {import("./page.js").View} */
+export async function overviewView() {
+  const title = () => heading("Overview", { actions: badge(...health()) });
+  if (session.namespaces.length === 0) {
+    const text = "You have no permission in any namespace yet. An administrator can give you one.";
+    return () => [title(), notice("accent", text), clusterMap()];
+  }
+  const space = namespace();
+  const overview = await attempt(getOverview());
+  if (overview instanceof ApiError) {
+    return () => [title(), notice("warn", explain(overview)), clusterMap(), eventLog(8)];
+  }
+
+  const missing = overview.missing_shard_ids;
+  /** @type {(name: string, value: number | undefined) => import("./chart.js").Series} */
+  const series = (name, value) => [name, gauge([space, name], value)];
+  const rates = [
+    series("Published", overview.rates?.published),
+    series("Delivered", overview.rates?.delivered),
+    series("Acked", overview.rates?.acked),
+    series("Dropped", overview.rates?.dropped),
+  ];
+  // A sum without some shards would look like a drop.
+  const depths = [
+    series("Stored", missing.length === 0 ? overview.messages : undefined),
+    series("Unacked", missing.length === 0 ? overview.unacked_messages : undefined),
+    series("Parked", missing.length === 0 ? overview.parked_messages : undefined),
+  ];
+  return () => [
+    title(),
+    totals(overview),
+    columns(chart("Messages per second", rates), chart("Depth", depths)),
+    clusterMap(),
+    missing.length > 0 &&
+      notice("warn", `No leader answers for ${named("shard", missing)}. The rates and backlogs lack those queues.`),
+    columns(backlogs(overview), eventLog(8)),
+  ];
+}
+
+/** @type {(overview: Overview) => Child} */
+function totals(overview) {
+  /** @type {Parameters<typeof stats>[0]} */
+  const items = [
+    ["Queues", count(overview.queues), plural(overview.groups, "consumer group")],
+    ["Published", rate(overview.rates?.published), `${rate(overview.rates?.acked)} acked`],
+    ["Stored", count(overview.messages), size(overview.bytes)],
+    ["Unacked", count(overview.unacked_messages), plural(overview.consumers, "consumer")],
+    ["Parked", count(overview.parked_messages), "out of attempts", overview.parked_messages > 0 && "warn"],
+  ];
+  const missing = overview.missing_shard_ids.length;
+  return stats(missing > 0 ? items.map(([label]) => [label, "–", `${plural(missing, "shard")} missing`]) : items);
+}
+
+/** @type {(overview: Overview) => Child} */
+function backlogs({ deepest_queues: deepest, queues, missing_shard_ids: missing }) {
+  const none = missing.length > 0 ? "Not known." : queues > 0 ? "No message is waiting." : "There are no queues yet.";
+  return card("Longest backlogs", link(href(["queues"]), "All queues"),
+    table(deepest, ({ name }) => name, none, [
+      ["Queue", ({ name }) => link(href(["queues", name]), name)],
+      ["#Backlog", (queue) => count(queue.backlog_messages)],
+      ["#Size", (queue) => size(queue.bytes)],
+      ["#Consumers", (queue) => (queue.consumers > 0 ? amount(queue.consumers) : badge("none", "warn"))],
+    ]));
+}
