@@ -15,6 +15,8 @@ x-environment: &environment
   SKEIN_LISTEN_KAFKA: "0.0.0.0:9092"
   # A container does not see that a client comes from this machine. Where a login is required, this has no effect.
   SKEIN_AMQP_GUEST: "${SKEIN_AMQP_GUEST:-anywhere}"
+  # true serves the console and the HTTP API without a login too.
+  SKEIN_HTTP_API: "${SKEIN_HTTP_API:-}"
 
 x-node: &node
   image: ${SKEIN_IMAGE:-skein}

@@ -9,7 +9,7 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 14] = [
+const FILES: [&str; 17] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -18,12 +18,15 @@ const FILES: [&str; 14] = [
     "skein/broker/v1/kafka.proto",
     "skein/broker/v1/cluster.proto",
     "skein/broker/v1/access.proto",
+    "skein/broker/v1/http.proto",
+    "skein/broker/v1/backup.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",
+    "skein/storage/v1/restore.proto",
 ];
 
 /// Message types that a node carries without looking inside. An embedded message and a `bytes` field are the same
@@ -31,7 +34,7 @@ const FILES: [&str; 14] = [
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 15] = [
+const WITH_SECRETS: [&str; 19] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
     ".skein.broker.v1.ImportedHash",
@@ -40,7 +43,11 @@ const WITH_SECRETS: [&str; 15] = [
     ".skein.broker.v1.EnrollNodeResponse",
     ".skein.broker.v1.AddNodeResponse",
     ".skein.broker.v1.JoinNodeRequest",
+    ".skein.broker.v1.ReadShardResponse",
+    ".skein.broker.v1.RestorePieceRequest",
     ".skein.peer.v1.ProposeAccessRequest",
+    ".skein.peer.v1.ProposeRestoreRequest",
+    ".skein.storage.v1.KeyedRecord",
     ".skein.storage.v1.ScramVerifier",
     ".skein.storage.v1.SaltedHash",
     ".skein.storage.v1.ApiToken",

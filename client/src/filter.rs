@@ -27,7 +27,8 @@ pub use self::parse::ParseFilterError;
 ///
 /// `=` compares a value, `^=` compares its beginning, `exists` checks that a header is there, and `~` matches the words
 /// of the key, separated by dots, against a pattern: `*` stands for one word, `#` for any number of words. Values with
-/// blanks or parentheses need quotes. `not` binds tighter than `and`, and `and` tighter than `or`.
+/// blanks or parentheses need quotes. `not` binds tighter than `and`, and `and` tighter than `or`. `!=` and `!~` are
+/// short for `not` with `=` and `~`. Keywords may be in capitals, and operators need no blanks around them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Filter {
     /// The header exists, whatever its value.

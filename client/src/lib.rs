@@ -35,22 +35,27 @@
 //! (`default-features = false`) the library compiles without the dependencies that only the command line needs.
 
 mod access;
+mod backup;
 mod browse;
 mod builder;
 mod cause;
 mod client;
+mod client_connections;
 mod config;
 mod consumer;
 mod credentials;
 mod declarations;
 mod error;
 mod filter;
+#[doc(hidden)]
+pub mod gateway;
 mod kafka_groups;
 mod long_poll;
 mod message;
 mod nodes;
 mod options;
 mod outcome;
+mod overview;
 mod parking;
 mod position;
 mod producer;
@@ -67,6 +72,7 @@ mod tls;
 mod topics;
 mod topology;
 mod unary;
+mod waits;
 mod wire_time;
 
 pub use bytes::Bytes;
@@ -82,9 +88,11 @@ pub use crate::{
     access::{
         Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
     },
+    backup::{BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, Restored},
     browse::{BrowseOptions, Browsed},
     builder::ClientBuilder,
     client::Client,
+    client_connections::{ClientConnection, ClientConnections},
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},
     credentials::{RenewableToken, Secret},
     declarations::{
@@ -100,6 +108,7 @@ pub use crate::{
     message::{AmqpProperties, Death, KafkaRecord, Message, Provenance},
     nodes::JoinTicket,
     options::ConnectOptions,
+    overview::{Overview, TrafficRates},
     parking::{Parked, Parking},
     position::Position,
     producer::{Confirm, Producer, ProducerBuilder, TrySendError},
@@ -112,6 +121,7 @@ pub use crate::{
     topics::{Binding, Topic, TopicPublishResult},
     topology::{MemberState, Node, Shard, Topology},
     unary::{LeaseToken, NotSettled, Received, Settlement},
+    waits::{GroupWait, WaitReason},
 };
 
 /// The former name of [`JoinTicket`].

@@ -18,6 +18,7 @@ use crate::{
     position::Position,
     settings::{Compaction, DeadLetterRoute, ExtraSettings, QueueSettings, QueueUpdate},
     topology,
+    waits::GroupWait,
     wire_time::wall_time,
 };
 
@@ -111,6 +112,8 @@ pub struct Group {
     /// The consumers that are connected. Only [`Client::get_group`] tells them. For a partitioned queue, those with the
     /// same name are added up.
     pub consumers: Vec<GroupConsumer>,
+    /// Why its messages are not being delivered. Only [`Client::get_group`] tells that, and older nodes do not.
+    pub waits: Vec<GroupWait>,
 }
 
 /// A consumer that is connected to a group.
@@ -123,6 +126,14 @@ pub struct GroupConsumer {
     pub leased_count: u64,
     /// Its priority.
     pub priority: i32,
+    /// Messages that it may hold. 0 from older nodes, like the next two.
+    pub credit_count: u64,
+    /// Bytes that it may hold.
+    pub credit_bytes: u64,
+    /// Bytes that it holds now.
+    pub leased_bytes: u64,
+    /// Whether it gets no messages because another consumer is the single active one.
+    pub is_standby: bool,
 }
 
 /// What [`Client::create_queue_with`] takes besides the settings.
@@ -348,7 +359,8 @@ impl Client {
         let mut queues: Vec<Queue> = Vec::new();
         loop {
             let after = queues.last().map(|queue| queue.name.clone()).unwrap_or_default();
-            let request = broker::ListQueuesRequest { prefix: prefix.to_owned(), after, page_size: 0 };
+            let request =
+                broker::ListQueuesRequest { prefix: prefix.to_owned(), after, ..Default::default() };
             let page = self
                 .call(Repeat::Reads, None, |channel| {
                     let request = request.clone();
@@ -510,7 +522,8 @@ impl Client {
             })
             .await?;
         let consumers = answer.consumers.into_iter().map(GroupConsumer::from).collect();
-        let mut group = Group { consumers, ..answer.group.unwrap_or_default().into() };
+        let waits = answer.waits.into_iter().map(GroupWait::from).collect();
+        let mut group = Group { consumers, waits, ..answer.group.unwrap_or_default().into() };
         self.estimate_ready(&mut group);
         Ok(group)
     }
@@ -608,13 +621,21 @@ impl From<broker::Group> for Group {
             filter: wire.filter.and_then(Filter::from_wire),
             is_filter_omitted: wire.filter_omitted,
             consumers: Vec::new(),
+            waits: Vec::new(),
         }
     }
 }
 
 impl From<broker::GroupConsumer> for GroupConsumer {
     fn from(wire: broker::GroupConsumer) -> Self {
-        let broker::GroupConsumer { name, leased_messages, priority } = wire;
-        Self { name, leased_count: leased_messages, priority }
+        Self {
+            name: wire.name,
+            leased_count: wire.leased_messages,
+            priority: wire.priority,
+            credit_count: wire.credit_messages,
+            credit_bytes: wire.credit_bytes,
+            leased_bytes: wire.leased_bytes,
+            is_standby: wire.standby,
+        }
     }
 }

@@ -19,6 +19,10 @@ use crate::{
 /// The consumer group in which dead letters are taken to be moved.
 pub const REDRIVE_GROUP: &str = "skein-redrive";
 
+/// This many messages with consecutive offsets form a part, and at most one part is moved at a time. Each part has a
+/// producer of its own: a queue remembers 10,000 producers.
+pub(crate) const PART_MESSAGES: u64 = 256;
+
 /// Distinguishes the producers that move parts of a dead-letter queue from all others.
 const PART_PRODUCER_SALT: u64 = 0x7265_6472_7061_7274;
 
@@ -119,12 +123,12 @@ impl RedriveOptions {
         self
     }
 
-    const fn names_target(&self) -> bool {
+    pub(crate) const fn names_target(&self) -> bool {
         self.to.is_some()
     }
 
     /// Returns the queue that a message of this dead-letter queue should be moved to; `None` if it should stay.
-    fn target<'a>(
+    pub(crate) fn target<'a>(
         &'a self,
         message: &'a Message,
         provenance: &'a Provenance,
@@ -215,13 +219,13 @@ impl Client {
     }
 }
 
-fn is_dead_letter(message: &Message) -> bool {
+pub(crate) fn is_dead_letter(message: &Message) -> bool {
     message.headers.iter().any(|(name, _)| name.starts_with(HEADER_PREFIX))
 }
 
 /// Returns the message as it was before it was given up. If it was given up in a dead-letter queue and goes back there,
 /// it becomes the dead letter that it was at first. Anywhere else it is no dead letter.
-fn revived(message: &Message, goes_back: bool) -> Message {
+pub(crate) fn revived(message: &Message, goes_back: bool) -> Message {
     let mut message = message.clone();
     let first = message.headers.extract_if(.., |name, _| name.starts_with(FIRST_PREFIX));
     let first: Vec<_> = first.collect();
@@ -232,12 +236,12 @@ fn revived(message: &Message, goes_back: bool) -> Message {
 
 /// Returns the producer of a moved dead letter: always the same one, so that the message is stored once however often
 /// it is sent.
-fn producer_id(dead_letter_queue: QueueId, offset: Offset) -> ProducerId {
+pub(crate) fn producer_id(dead_letter_queue: QueueId, offset: Offset) -> ProducerId {
     ProducerId::mixed([PRODUCER_SALT, dead_letter_queue.get(), offset.get()])
 }
 
 /// Returns the producer of a part of a dead-letter queue: always the same one, so that each message is stored once.
-fn part_producer_id(dead_letter_queue: QueueId, part: u64) -> ProducerId {
+pub(crate) fn part_producer_id(dead_letter_queue: QueueId, part: u64) -> ProducerId {
     ProducerId::mixed([PART_PRODUCER_SALT, dead_letter_queue.get(), part])
 }
 

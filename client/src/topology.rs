@@ -34,6 +34,8 @@ pub struct Node {
     pub grpc_address: String,
     /// `host:port` of metrics and health.
     pub http_address: String,
+    /// `host:port` at which other nodes reach it; `None` before it has joined, and if an older node answered.
+    pub peer_address: Option<String>,
     /// Whether the node that answered is connected to this node, or is this node.
     pub reachable: bool,
     /// Whether its disk is nearly full. It then takes no publishes for the shards it leads.
@@ -145,7 +147,8 @@ impl Topology {
         };
         // During an upgrade, some nodes tell versions and others do not.
         let nodes = |topology: &Self| -> Vec<_> {
-            let unversioned = |node: &Node| Node { version: None, feature_level: None, ..node.clone() };
+            let unversioned =
+                |node: &Node| Node { version: None, feature_level: None, peer_address: None, ..node.clone() };
             topology.nodes.iter().map(unversioned).collect()
         };
         nodes(self) == nodes(other) && leaders(self) == leaders(other)
@@ -195,6 +198,7 @@ impl From<broker::Node> for Node {
             feature_level: Some(wire.feature_level).filter(|level| *level != 0),
             grpc_address: wire.grpc_address,
             http_address: wire.http_address,
+            peer_address: Some(wire.peer_address).filter(|address| !address.is_empty()),
         }
     }
 }
@@ -243,6 +247,7 @@ pub(crate) mod samples {
             id: NodeId::new(id),
             grpc_address: format!("node-{id}:7101"),
             http_address: String::new(),
+            peer_address: None,
             reachable: true,
             low_on_disk: false,
             standing: MemberState::Member,

@@ -21,7 +21,7 @@ def parse() -> argparse.Namespace:
     commands = parser.add_subparsers(dest="command", required=True)
     suite = commands.add_parser("librdkafka", help="librdkafka's broker tests; needs make and g++")
     suite.add_argument("numbers", nargs="*", help="such as 0081; default: all")
-    suite.add_argument("--part", action="store_true", help="only the part that CI runs")
+    suite.add_argument("--part", action="store_true", help="only a part, in about two minutes")
     suite.add_argument("--kafka", action="store_true", help="against Kafka; later runs are compared with this one")
     suite.add_argument("--protocol", choices=("classic", "consumer"), default="classic", help="of consumer groups")
     suite.add_argument("--jobs", type=int, default=10, help="how many tests run at once")

@@ -1,14 +1,14 @@
-//! Sends single GET requests to a node.
+//! Sends single HTTP requests to a node.
 
 use std::{net::SocketAddr, time::Duration};
 
 use anyhow::{Context as _, Result, ensure};
 use bytes::Bytes;
-use http_body_util::{BodyExt as _, Empty, Limited};
+use http_body_util::{BodyExt as _, Full, Limited};
 use hyper_util::{client::legacy::Client, rt::TokioExecutor};
 use tokio::time;
 use tonic::{
-    codegen::http::{HeaderValue, Request, header::AUTHORIZATION},
+    codegen::http::{HeaderValue, Request, header::AUTHORIZATION, request},
     metadata::{Ascii, MetadataValue},
 };
 
@@ -57,11 +57,18 @@ impl Caller {
     /// # Errors
     /// When there is no answer.
     pub async fn get(&self, address: SocketAddr, path: &str) -> Result<(u16, String)> {
-        let mut request = Request::get(format!("http://{address}{path}"));
+        self.send(Request::get(format!("http://{address}{path}")), Bytes::new()).await
+    }
+
+    /// Like [`Self::get`], for any request. Its URI has the scheme `http`, with TLS or without.
+    ///
+    /// # Errors
+    /// When there is no answer.
+    pub async fn send(&self, mut request: request::Builder, body: Bytes) -> Result<(u16, String)> {
         if let Some(authorization) = &self.authorization {
             request = request.header(AUTHORIZATION, authorization.as_encoded_bytes());
         }
-        let request = request.body(Empty::<Bytes>::new())?;
+        let request = request.body(Full::new(body))?;
         let get = async {
             let mut client = Client::builder(TokioExecutor::new());
             client.pool_max_idle_per_host(0);

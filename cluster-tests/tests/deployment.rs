@@ -6,6 +6,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     process::Command,
+    time::Duration,
 };
 
 use serde::Deserialize;
@@ -13,8 +14,15 @@ use serde_yaml_ng::Value;
 use skein_client::{Position, QueueSettings};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
+    kafka::{
+        self,
+        messages::{
+            GroupId, OffsetCommitRequest,
+            offset_commit_request::{OffsetCommitRequestPartition, OffsetCommitRequestTopic},
+        },
+    },
     process::node_binary,
-    scenario,
+    scenario, wait,
 };
 use tempfile::TempDir;
 
@@ -119,6 +127,23 @@ fn alerts() -> Vec<Value> {
     sequence(&document("prometheus/alerts.yaml")["groups"][0]["rules"]).to_vec()
 }
 
+async fn metrics_with_a_kafka_group() -> anyhow::Result<String> {
+    let cluster = Cluster::start(1).await?;
+    kafka::create_topic(&cluster, "events", 1, &[]).await?;
+    let offsets = OffsetCommitRequestTopic::default().with_name(kafka::topic("events"));
+    let offsets = offsets.with_partitions(vec![OffsetCommitRequestPartition::default()]);
+    let commit = OffsetCommitRequest::default().with_group_id(GroupId(kafka::text("audit")));
+    let commit = commit.with_generation_id_or_member_epoch(-1).with_topics(vec![offsets]);
+    // A coordinator refuses commits while it loads.
+    wait::until("the group's metrics", Duration::from_secs(20), async || {
+        kafka::coordinator(&cluster, "audit").await?.1.call(8, &commit).await?;
+        let metrics = cluster.metrics(1).await?;
+        anyhow::ensure!(metrics.contains(r#"group="audit""#), "there are none");
+        Ok(metrics)
+    })
+    .await
+}
+
 #[tokio::test]
 async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
     let cluster = Cluster::start_with(&Setup::secure()).await.unwrap();
@@ -127,7 +152,7 @@ async fn the_dashboard_and_the_alerts_name_figures_that_a_node_gives() {
     let settings = QueueSettings { max_messages: Some(1), max_bytes: Some(1), ..QueueSettings::default() };
     client.create_queue("orders", settings).await.unwrap();
     client.create_group("orders", "mail", Position::First).await.unwrap();
-    let mut metrics = String::new();
+    let mut metrics = metrics_with_a_kafka_group().await.unwrap();
     for node_id in cluster.node_ids() {
         metrics += &cluster.metrics(node_id).await.unwrap();
     }

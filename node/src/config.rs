@@ -2,6 +2,7 @@
 
 mod amqp;
 mod file;
+mod http;
 mod kafka;
 mod node_config;
 mod raft;
@@ -18,6 +19,7 @@ use skein_proto::ids::NodeId;
 use self::file::{Contradiction, File};
 pub use self::{
     amqp::{AmqpConfig, Guest},
+    http::HttpConfig,
     kafka::KafkaConfig,
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     security::{AuthConfig, JwtConfig},
@@ -29,6 +31,9 @@ use crate::{
     peer::Members,
     raft::{Scrubbing, Timers},
 };
+
+/// The longest line or message that an error repeats whole.
+const QUOTED_BYTES_MAX: usize = 1_000;
 
 /// Why a configuration is refused. The message names the file and line and says what to write instead.
 #[derive(Debug, thiserror::Error)]
@@ -154,13 +159,33 @@ fn parse_with<T>(
     text: &str,
     check: impl FnOnce(File) -> Result<T, Contradiction>,
 ) -> Result<T, ConfigError> {
-    let file: File = toml::from_str(text)
-        .map_err(|source| ConfigError::Malformed { path: path.to_owned(), source: Box::new(source) })?;
-    check(file).map_err(|Contradiction { at, message }| ConfigError::Contradiction {
-        path: path.to_owned(),
-        line: 1 + text[..at.start].matches('\n').count(),
-        message,
-    })
+    let refuse = |at: usize, message: &str| {
+        let line = 1 + text.bytes().take(at).filter(|byte| *byte == b'\n').count();
+        ConfigError::Contradiction { path: path.to_owned(), line, message: shortened(message) }
+    };
+    let file: File = toml::from_str(text).map_err(|source| {
+        // The library's error quotes the whole line.
+        match text.lines().any(|line| line.len() > QUOTED_BYTES_MAX)
+            || source.message().len() > QUOTED_BYTES_MAX
+        {
+            true => refuse(source.span().map_or(0, |at| at.start), source.message()),
+            false => ConfigError::Malformed { path: path.to_owned(), source: Box::new(source) },
+        }
+    })?;
+    check(file).map_err(|Contradiction { at, message }| refuse(at.start, &message))
+}
+
+/// Leaves out the middle of a message that quotes a long value.
+fn shortened(message: &str) -> String {
+    if message.len() <= QUOTED_BYTES_MAX {
+        return message.to_owned();
+    }
+    let (head, tail) = (QUOTED_BYTES_MAX / 4, message.len() - QUOTED_BYTES_MAX / 4);
+    format!(
+        "{}…{}",
+        &message[..message.floor_char_boundary(head)],
+        &message[message.ceil_char_boundary(tail)..]
+    )
 }
 
 #[cfg(test)]
@@ -183,6 +208,19 @@ members = [
 
     fn parse(text: &str) -> Result<Config, String> {
         parse_as(None, text)
+    }
+
+    #[test]
+    fn an_error_is_short_however_long_the_file_is() {
+        let long = "é".repeat(100_000);
+        for text in
+            [long.clone(), format!("\"{long}\" = 1\n{GOOD}"), GOOD.replacen("127.0.0.1:7101", &long, 1)]
+        {
+            let said = parse(&text).unwrap_err();
+            assert!(said.starts_with("node.toml:") && said.len() < 700, "{}", said.len());
+        }
+        let endless = Config::load(Path::new("/dev/zero"), None).unwrap_err();
+        assert!(format!("{:#}", anyhow::Error::from(endless)).ends_with("it has more than 1 MiB"));
     }
 
     fn parse_as(given: Option<u64>, text: &str) -> Result<Config, String> {

@@ -239,21 +239,10 @@ impl DataDir {
     }
 
     fn read_identity(&self) -> Result<Option<NodeIdentity>, DataDirError> {
-        let file = self.dir.join(IDENTITY_FILE);
-        let Some(text) = self.read(&file, "read node.json in it")? else { return Ok(None) };
-        let unreadable = |source| DataDirError::Unreadable { file: file.clone(), source };
-        let IdentityFile { format, feature_level, owner, checksum } =
-            serde_json::from_str(&text).map_err(unreadable)?;
-        let (dir, level) = (self.dir.clone(), FeatureLevel::new(feature_level.unwrap_or_default()));
-        if !(FORMAT_AT_FIRST_LEVEL..=FORMAT).contains(&format) {
-            return Err(DataDirError::Newer { dir, found: format });
-        }
-        if level > FeatureLevel::NEWEST {
-            return Err(DataDirError::TooOld { dir, level });
-        }
-        if checksum.is_some_and(|checksum| checksum_of(&text).ok() != Some(checksum)) {
-            return Err(unreadable(serde::de::Error::custom("it is damaged: its checksum is wrong")));
-        }
+        let Some(text) = self.read(&self.dir.join(IDENTITY_FILE), "read node.json in it")? else {
+            return Ok(None);
+        };
+        let (owner, level) = NodeIdentity::parse(&self.dir, &text)?;
         self.feature_level.store(level.get(), Ordering::Relaxed);
         Ok(Some(owner))
     }
@@ -350,6 +339,34 @@ impl DataDir {
 }
 
 impl NodeIdentity {
+    /// Reads whose a directory is, without locking or changing it. `None` for a fresh one.
+    pub(crate) fn read(disk: &dyn Disk, dir: &Path) -> Result<Option<Self>, DataDirError> {
+        match disk::read_text_from(disk, &dir.join(IDENTITY_FILE)) {
+            Ok(text) => Ok(Some(Self::parse(dir, &text)?.0)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(source) => {
+                Err(DataDirError::Io { dir: dir.to_owned(), doing: "read node.json in it", source })
+            }
+        }
+    }
+
+    fn parse(dir: &Path, text: &str) -> Result<(Self, FeatureLevel), DataDirError> {
+        let unreadable = |source| DataDirError::Unreadable { file: dir.join(IDENTITY_FILE), source };
+        let IdentityFile { format, feature_level, owner, checksum } =
+            serde_json::from_str(text).map_err(unreadable)?;
+        let level = FeatureLevel::new(feature_level.unwrap_or_default());
+        if !(FORMAT_AT_FIRST_LEVEL..=FORMAT).contains(&format) {
+            return Err(DataDirError::Newer { dir: dir.to_owned(), found: format });
+        }
+        if level > FeatureLevel::NEWEST {
+            return Err(DataDirError::TooOld { dir: dir.to_owned(), level });
+        }
+        if checksum.is_some_and(|checksum| checksum_of(text).ok() != Some(checksum)) {
+            return Err(unreadable(serde::de::Error::custom("it is damaged: its checksum is wrong")));
+        }
+        Ok((owner, level))
+    }
+
     /// Returns the record of a node whose cluster is being formed by `founders`.
     #[must_use]
     pub fn new(node: NodeId, cluster_id: String, shards: u32, founders: BTreeSet<u64>) -> Self {

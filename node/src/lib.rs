@@ -36,6 +36,7 @@ pub mod peer;
 pub mod pki;
 #[doc(hidden)]
 pub mod planted;
+mod platform;
 pub mod program;
 pub mod raft;
 pub mod random;

@@ -30,6 +30,11 @@ enum Command {
     /// Show what a stopped node has on disk, and check all of it. Never writes there. Ends with an error when something
     /// is damaged.
     Dump(program::DumpOptions),
+    /// Write a backup from what one stopped node has on disk, and say what it may lack. Never writes there. For a
+    /// cluster that runs, use `skein backup`.
+    Backup(program::BackupOptions),
+    /// Print the messages that a stopped node has of a queue, for `skein publish --format json`. Never writes there.
+    Export(program::ExportOptions),
     /// Make a user an administrator with a new password, through the data directory of a node that runs on this
     /// machine. Needs no login.
     ResetPassword(program::ResetPasswordOptions),
@@ -46,6 +51,8 @@ fn main() -> ExitCode {
         Command::Dev(options) => program::dev(&options),
         Command::Demo(options) => program::demo(&options),
         Command::Dump(options) => program::dump(&options),
+        Command::Backup(options) => program::backup(&options),
+        Command::Export(options) => program::export(&options),
         Command::ResetPassword(options) => program::reset_password(&options),
     };
     match result {

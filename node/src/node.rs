@@ -9,6 +9,7 @@ mod connection;
 mod connection_limit;
 mod controllers;
 mod handshake_queue;
+mod http_api;
 mod initial_groups;
 mod level;
 mod listeners;
@@ -249,7 +250,7 @@ impl Node {
         let serving =
             Serving { authenticator, slot: late.service.clone(), health, is_founding, owner: &owner };
         let start = |metrics| serving.start(&node_config, &handles, &log, &background, metrics);
-        listeners.serve_late(late_ports, &env, &node_config, &late.service, start);
+        listeners.serve_late(late_ports, &env, &node_config, &late.service, &identity_watch, start);
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());
         Ok(Self {
             drain,

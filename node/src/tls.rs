@@ -155,6 +155,11 @@ impl NodeTls {
         reload::Reloader::new(self).run().await;
     }
 
+    /// Whether the node's certificate has this host name.
+    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+        self.current().is_valid_for(host)
+    }
+
     /// Returns how to call a node of this cluster, or any of them. `None` if this node calls peers in plain text.
     pub(crate) fn peer_config(&self, target: Option<NodeId>) -> Option<Arc<ClientConfig>> {
         (self.config().mode != TlsMode::Allow).then(|| self.current().peer_config(target, self.0.env.clock()))

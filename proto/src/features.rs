@@ -20,8 +20,10 @@ impl FeatureLevel {
     pub const FOURTH: Self = Self(4);
     /// Has Kafka's record batches, producers and consumer groups, and compaction by key.
     pub const FIFTH: Self = Self(5);
+    /// Restores backups.
+    pub const SIXTH: Self = Self(6);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::FIFTH;
+    pub const NEWEST: Self = Self::SIXTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

@@ -3,6 +3,7 @@
 //! [`broker`] is the API as clients use it. [`node`] is the same schema as a node reads it: a batch of messages is one
 //! `bytes` field there, so that it travels from publisher to log to consumer without being taken apart.
 
+pub mod archive;
 pub mod arguments;
 pub mod dead_letter;
 pub mod features;

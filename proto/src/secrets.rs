@@ -17,6 +17,7 @@ macro_rules! redact {
 }
 
 redact!(CreateUserRequest, SetPasswordRequest, CreateTokenResponse, EnrollNodeRequest, EnrollNodeResponse);
-redact!(AddNodeResponse, JoinNodeRequest, ImportedHash);
-redact!(@ peer ProposeAccessRequest);
+redact!(AddNodeResponse, JoinNodeRequest, ImportedHash, ReadShardResponse, RestorePieceRequest);
+redact!(@ peer ProposeAccessRequest, ProposeRestoreRequest);
+redact!(@ storage KeyedRecord);
 redact!(@ storage ScramVerifier, SaltedHash, ApiToken, CatalogInviteNode, CatalogJoinNode, CatalogNodeRecord);

@@ -73,6 +73,9 @@ pub(crate) fn ci(root: &Path) -> Result<ExitCode> {
 /// Runs the linters.
 pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
     let steps = vec![
+        // These come first, so that their tools are installed when the tests need them.
+        xtask("python", "python-lint")?,
+        xtask("console", "console-lint")?,
         lint("clippy", CLIPPY)?,
         // The client library without the dependencies of the command line. Selecting the package instead of its example
         // would give its dependencies other features, and check them all again.
@@ -80,7 +83,7 @@ pub(crate) fn lints(root: &Path) -> Result<ExitCode> {
             "library",
             "clippy --locked --workspace --no-default-features --example publish -- -D warnings",
         )?,
-        xtask("python", "python-lint")?,
+        xtask("package", "package")?,
     ];
     run(root, steps)
 }
@@ -117,6 +120,7 @@ pub(crate) fn soak(root: &Path, seed: Option<&str>) -> Result<ExitCode> {
         chaos("chaos-3", "--nodes 3")?,
         chaos("chaos-5", "--nodes 5 --secure")?,
         xtask("upgrade", "upgrade")?,
+        xtask("install", "install")?,
         xtask("suites", "amqp suites")?,
         xtask("rabbitmq", &format!("amqp differential --seed {seed}"))?,
         xtask("librdkafka", "kafka librdkafka")?,

@@ -10,7 +10,9 @@ use std::{env, path::Path, process::ExitCode};
 use anyhow::{Context, Result};
 
 mod ci;
+mod console;
 mod floors;
+mod install;
 mod outside;
 mod planted;
 mod repository;
@@ -24,13 +26,16 @@ usage: cargo xtask <command>
   check    an ordinary change: format, tidy, clippy, the quick tests, and those whose names contain a given word
   test     every test, or those whose names contain a given word; --quick for those of check,
            --record to write what they took into xtask/schedule.txt
+  compile  builds the tests without running them
   ci       everything that must pass before a merge, in order, with timings
   soak     the long forms of the tests, all planted bugs and chaos, with a fresh seed or that of --seed N
-  lints    clippy, and ruff and mypy for the Python in cluster-tests
+  lints    clippy; ruff and mypy for Python; eslint and tsc for the console; package
   amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
   kafka    the same for Kafka's protocol; see kafka --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
+  package  packages the published crates, and checks what is in them
+  install  installs the programs from those packages and from the last commit, and runs the demo with each
   planted  plants every bug, or those that are named, and sees whether a test notices
   upgrade  rolls a loaded cluster from the first release to this tree, back, and up again;
            with --old DIR, takes that release's skein-node and skein from there instead of building them
@@ -57,11 +62,16 @@ fn run() -> Result<ExitCode> {
         ["floors"] => report(&floors::check(root)?),
         ["check", ref filters @ ..] => ci::check(root, filters),
         ["test", ref arguments @ ..] => suite::run(root, arguments),
+        ["compile"] => Err(suite::compile(root)).context("cannot run cargo"),
         ["ci"] => ci::ci(root),
         ["lints"] => ci::lints(root),
         [protocol @ ("amqp" | "kafka"), ref arguments @ ..] => outside::run(root, protocol, arguments),
         ["outside-job", protocol, ref arguments @ ..] => outside::job(root, protocol, arguments),
         ["python-lint"] => outside::lint(root),
+        ["console-job"] => console::test(root),
+        ["console-lint"] => console::lint(root),
+        ["package"] => install::package(root),
+        ["install"] => install::install(root),
         ["soak"] => ci::soak(root, None),
         ["soak", "--seed", seed] => ci::soak(root, Some(seed)),
         ["planted", ref bugs @ ..] => planted::run(root, bugs),

@@ -1,5 +1,5 @@
-//! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, in a Python
-//! environment of their own.
+//! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, and the tests
+//! of `client/python`, in a Python environment of their own.
 
 use std::{
     env,
@@ -18,6 +18,11 @@ use crate::{
 
 const DIR: &str = "cluster-tests";
 
+const CLIENT_DIR: &str = "client/python";
+
+/// What a check needs, and a command that succeeds where that is installed.
+pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
+
 /// The folder with what the checks of both protocols share.
 const HARNESS: &str = "harness";
 
@@ -27,11 +32,11 @@ const NATIVE_PROBE: &str =
 
 /// The jobs of `cargo xtask test`, and their arguments.
 const JOBS: [(&str, &str); 6] = [
+    ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
     ("amqp/kombu", "amqp suites --part kombu"),
     ("amqp/celery", "amqp celery"),
     ("amqp/spring", "amqp spring"),
-    ("kafka/librdkafka", "kafka librdkafka --part"),
     ("kafka/applications", "kafka applications"),
 ];
 
@@ -62,7 +67,17 @@ pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
     if is_skipped(arguments.first().copied().unwrap_or_default())? {
         return Ok(ExitCode::SUCCESS);
     }
+    if protocol == "python" {
+        let mut pytest = Command::new(environment(root)?);
+        pytest.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
+        return exit_code(pytest.envs(programs()?).current_dir(root.join(CLIENT_DIR)));
+    }
     exit_code(&mut runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments)?)
+}
+
+/// Returns the variables that name the programs which were built for the tests.
+pub(crate) fn programs() -> Result<[(&'static str, PathBuf); 2]> {
+    Ok([("SKEIN_NODE_BIN", suite::planted_node()?), ("SKEIN_BIN", target_dir()?.join("debug/skein"))])
 }
 
 /// Runs ruff and mypy.
@@ -71,10 +86,16 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     let (python, cache) = (environment(root)?, tools_dir()?.join("cache"));
-    for check in ["ruff format --check --config", "ruff check --config", "mypy --config-file"] {
-        let mut command = Command::new(&python);
-        command.arg("-m").args(check.split(' ')).arg("pyproject.toml").arg("--cache-dir").arg(&cache);
-        succeed(command.args([".", "../amqp", "../kafka"]).current_dir(root.join(DIR).join(HARNESS)))?;
+    // Writes the stubs, which mypy reads.
+    succeed(Command::new(&python).arg("hatch_build.py").current_dir(root.join(CLIENT_DIR)))?;
+    let projects =
+        [(root.join(DIR).join(HARNESS), &[".", "../amqp", "../kafka"][..]), (root.join(CLIENT_DIR), &[])];
+    for (dir, paths) in projects {
+        for check in ["ruff format --check --config", "ruff check --config", "mypy --config-file"] {
+            let mut command = Command::new(&python);
+            command.arg("-m").args(check.split(' ')).arg("pyproject.toml").arg("--cache-dir").arg(&cache);
+            succeed(command.args(paths).current_dir(&dir))?;
+        }
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -85,17 +106,22 @@ fn is_skipped(command: &str) -> Result<bool> {
     let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
     let needs: [(&str, &[&str], bool); 6] = [
         ("Python 3.11 with venv", &python, true),
-        ("a network namespace", &network, command != "lint"),
+        ("a network namespace", &network, !["lint", "client"].contains(&command)),
         ("micromamba", &["micromamba", "--version"], command == "differential"),
         ("Maven", &["mvn", "--version"], ["spring", "applications", "librdkafka"].contains(&command)),
         ("kcat", &["kcat", "-V"], command == "applications"),
         ("make and g++, with zlib, zstd and OpenSSL", &["sh", "-c", NATIVE_PROBE], command == "librdkafka"),
     ];
+    let needs = needs.into_iter().filter(|(.., is_needed)| *is_needed).map(|(name, probe, _)| (name, probe));
+    lacks(command, &needs.collect::<Vec<_>>())
+}
+
+/// Whether `command` is skipped because one of these is missing, which it then says.
+pub(crate) fn lacks(command: &str, prerequisites: &[Prerequisite<'_>]) -> Result<bool> {
     let works = |probe: &[&str]| {
         Command::new(probe[0]).args(&probe[1..]).output().is_ok_and(|ran| ran.status.success())
     };
-    let Some((missing, ..)) = needs.into_iter().find(|(_, probe, is_needed)| *is_needed && !works(probe))
-    else {
+    let Some((missing, _)) = prerequisites.iter().find(|(_, probe)| !works(probe)) else {
         return Ok(false);
     };
     ensure!(env::var_os(NO_SKIP_VARIABLE).is_none(), "{NO_SKIP_VARIABLE} is set, but {missing} is missing");

@@ -1,6 +1,6 @@
 //! Parses filters from text.
 
-use std::{iter::Peekable, str::FromStr, vec};
+use std::{collections::VecDeque, str::FromStr};
 
 use skein_proto::patterns;
 
@@ -31,9 +31,9 @@ impl FromStr for Filter {
     type Err = ParseFilterError;
 
     fn from_str(text: &str) -> Result<Self, ParseFilterError> {
-        let mut parser = Parser { tokens: tokens(text)?.into_iter().peekable(), depth: 0 };
+        let mut parser = Parser { tokens: tokens(text)?.into(), depth: 0 };
         let filter = parser.any()?;
-        match parser.tokens.next() {
+        match parser.tokens.pop_front() {
             None => Ok(filter),
             Some(token) => Err(error(format!("{} stands where the filter should end", token.text()))),
         }
@@ -54,10 +54,14 @@ pub(super) fn quoted(value: &[u8]) -> String {
 /// Words that mean something where a value could stand.
 const KEYWORDS: [&str; 10] = ["and", "or", "not", "exists", "all", "none", "key", "=", "^=", "~"];
 
-/// Whether a word looks like a whole test, such as `key=a`.
-fn has_operator_inside(word: &str) -> bool {
-    let names_something = word.starts_with("key") || word.starts_with("header.");
-    names_something && word.contains(['=', '~'])
+/// The operators that need no blanks around them. None comes after one that it begins with.
+const OPERATORS: [&str; 6] = ["==", "!=", "^=", "!~", "=", "~"];
+
+/// Splits a word such as `key=a` where its operator begins.
+fn split_at_operator(word: &str) -> (&str, &str) {
+    let Some(at) = word.find(['=', '~']) else { return (word, "") };
+    let subject = &word[..at];
+    word.split_at(subject.strip_suffix(['!', '^']).unwrap_or(subject).len())
 }
 
 fn tokens(text: &str) -> Result<Vec<Token>, ParseFilterError> {
@@ -95,7 +99,7 @@ fn quoted_text(quote: char, rest: &mut impl Iterator<Item = char>) -> Result<Str
 }
 
 struct Parser {
-    tokens: Peekable<vec::IntoIter<Token>>,
+    tokens: VecDeque<Token>,
     depth: usize,
 }
 
@@ -122,27 +126,15 @@ impl Parser {
         if self.depth > DEPTH_MAX {
             return Err(error("the filter is too deep".to_owned()));
         }
-        let filter = match self.tokens.next() {
+        let filter = match self.tokens.pop_front() {
             Some(Token::Open) => {
                 let filter = self.any()?;
-                match self.tokens.next() {
+                match self.tokens.pop_front() {
                     Some(Token::Close) => filter,
                     _ => return Err(error("a parenthesis is not closed".to_owned())),
                 }
             }
-            Some(Token::Word(word)) => match word.as_str() {
-                "not" => self.one()?.negate(),
-                "all" => Filter::All(Vec::new()),
-                "none" => Filter::Any(Vec::new()),
-                "key" => self.key()?,
-                word if has_operator_inside(word) => {
-                    return Err(error(format!("{word:?} needs blanks around its operator, as in key = a")));
-                }
-                word => match word.strip_prefix("header.") {
-                    Some(name) => self.header(name)?,
-                    None => return Err(error(format!("{word:?} stands where a test should begin"))),
-                },
-            },
+            Some(Token::Word(word)) => self.test(&word)?,
             Some(token) => return Err(error(format!("{} stands where a test should begin", token.text()))),
             None => return Err(error("the filter ends where a test should begin".to_owned())),
         };
@@ -150,18 +142,40 @@ impl Parser {
         Ok(filter)
     }
 
+    /// Reads the test that begins with this word.
+    fn test(&mut self, word: &str) -> Result<Filter, ParseFilterError> {
+        let (subject, rest) = split_at_operator(word);
+        if !rest.is_empty() {
+            // Otherwise `header.n>=5` would be about a header named "n>", and match nothing.
+            if subject.ends_with(['<', '>', '*', '$', '|', ':']) {
+                return Err(error(format!("{word:?} has an operator that filters do not have")));
+            }
+            self.tokens.push_front(Token::Word(rest.to_owned()));
+        }
+        match subject.to_ascii_lowercase().as_str() {
+            "not" => Ok(self.one()?.negate()),
+            "all" => Ok(Filter::All(Vec::new())),
+            "none" => Ok(Filter::Any(Vec::new())),
+            "key" => self.key(),
+            lower if lower.starts_with("header.") => self.header(&subject["header.".len()..]),
+            _ => Err(error(format!("{word:?} stands where a test should begin"))),
+        }
+    }
+
     fn key(&mut self) -> Result<Filter, ParseFilterError> {
         match self.operator("key")?.as_str() {
-            "=" => Ok(Filter::key_equals(self.value()?)),
+            "=" | "==" => Ok(Filter::key_equals(self.value()?)),
+            "!=" => Ok(Filter::key_equals(self.value()?).negate()),
             "^=" => Ok(Filter::key_prefix(self.value()?)),
             "~" => Ok(Filter::key_matches(self.pattern()?)),
-            other => Err(error(format!("{other:?} follows key, where = or ^= or ~ should"))),
+            "!~" => Ok(Filter::key_matches(self.pattern()?).negate()),
+            other => Err(error(format!("{other:?} follows key, where =, !=, ^=, ~ or !~ should"))),
         }
     }
 
     fn header(&mut self, name: &str) -> Result<Filter, ParseFilterError> {
         // A name with blanks in it is in quotes.
-        let name = match self.tokens.next_if(|token| name.is_empty() && matches!(token, Token::Quoted(_))) {
+        let name = match self.next_if(|token| name.is_empty() && matches!(token, Token::Quoted(_))) {
             Some(quoted) => quoted.into_text(),
             None => name.to_owned(),
         };
@@ -169,25 +183,41 @@ impl Parser {
             return Err(error("header. is followed by no name".to_owned()));
         }
         match self.operator(&name)?.as_str() {
-            "exists" => Ok(Filter::header_exists(name)),
-            "=" => Ok(Filter::header_equals(name, self.value()?)),
+            word if word.eq_ignore_ascii_case("exists") => Ok(Filter::header_exists(name)),
+            "=" | "==" => Ok(Filter::header_equals(name, self.value()?)),
+            "!=" => Ok(Filter::header_equals(name, self.value()?).negate()),
             "^=" => Ok(Filter::header_prefix(name, self.value()?)),
-            other => Err(error(format!("{other:?} follows header.{name}, where = or ^= or exists should"))),
+            other => Err(error(format!("{other:?} follows header.{name}, where =, !=, ^= or exists should"))),
         }
     }
 
+    /// Reads an operator. A value that is attached to it becomes the next token.
     fn operator(&mut self, after: &str) -> Result<String, ParseFilterError> {
-        match self.tokens.next() {
-            Some(Token::Word(word)) => Ok(word),
-            Some(token) => Err(error(format!("{} follows {after}, where an operator should", token.text()))),
-            None => Err(error(format!("nothing follows {after}"))),
+        let word = match self.tokens.pop_front() {
+            Some(Token::Word(word)) => word,
+            Some(token) => {
+                return Err(error(format!("{} follows {after}, where an operator should", token.text())));
+            }
+            None => return Err(error(format!("nothing follows {after}"))),
+        };
+        let split = OPERATORS.into_iter().find_map(|operator| Some((operator, word.strip_prefix(operator)?)));
+        let Some((operator, value)) = split else { return Ok(word) };
+        // Such as `=~a`, or `=a,header.b=c`.
+        if value.starts_with(['<', '>']) || value.contains(['=', '~']) {
+            return Err(error(format!(
+                "{word:?} is ambiguous; put blanks around the operator, or the value in quotes"
+            )));
         }
+        if !value.is_empty() {
+            self.tokens.push_front(Token::Word(value.to_owned()));
+        }
+        Ok(operator.to_owned())
     }
 
     /// In quotes, the wildcards of other brokers are left for the node to judge: a binding that has one must be named
     /// to be removed.
     fn pattern(&mut self) -> Result<String, ParseFilterError> {
-        if let Some(Token::Word(word)) = self.tokens.peek()
+        if let Some(Token::Word(word)) = self.tokens.front()
             && let Some(sentence) = patterns::foreign_wildcard(word)
         {
             return Err(error(sentence));
@@ -196,14 +226,19 @@ impl Parser {
     }
 
     fn value(&mut self) -> Result<String, ParseFilterError> {
-        match self.tokens.next() {
+        match self.tokens.pop_front() {
             Some(token @ (Token::Word(_) | Token::Quoted(_))) => Ok(token.into_text()),
             _ => Err(error("a value is missing".to_owned())),
         }
     }
 
     fn take(&mut self, keyword: &str) -> bool {
-        self.tokens.next_if(|token| matches!(token, Token::Word(word) if word == keyword)).is_some()
+        self.next_if(|token| matches!(token, Token::Word(word) if word.eq_ignore_ascii_case(keyword)))
+            .is_some()
+    }
+
+    fn next_if(&mut self, is_wanted: impl FnOnce(&Token) -> bool) -> Option<Token> {
+        if self.tokens.front().is_some_and(is_wanted) { self.tokens.pop_front() } else { None }
     }
 }
 
@@ -239,7 +274,7 @@ mod tests {
     use super::*;
 
     fn any_filter() -> impl Strategy<Value = Filter> {
-        let text = || "[a-c '\"()\\\\.=~>+]{1,6}|and|not|exists|=";
+        let text = || "[a-c '\"()\\\\.=~>+!^]{1,6}|and|AND|not|exists|=|!=";
         let leaf = prop_oneof![
             text().prop_map(Filter::header_exists),
             (text(), text()).prop_map(|(name, value)| Filter::header_equals(name, value)),
@@ -284,14 +319,34 @@ mod tests {
     }
 
     #[test]
+    fn the_spellings_of_other_languages_mean_the_same() {
+        for (text, same) in [
+            ("header.r=eu", "header.r = eu"),
+            ("header.R= Eu AND key =a", "header.R = Eu and key = a"),
+            ("header.'a b'==c OR header.d='e=f'", "header.'a b' = c or header.d = 'e=f'"),
+            ("key!=a", "not key = a"),
+            ("header.r != eu", "not header.r = eu"),
+            ("(key^=a) And NOT header.t EXISTS", "key ^= a and not header.t exists"),
+            ("key~a.* or key !~ b.#", "key ~ a.* or not key ~ b.#"),
+            ("key = AND and key = a=b", "key = AND and key = 'a=b'"),
+        ] {
+            assert_eq!(text.parse::<Filter>().unwrap().to_string(), same);
+        }
+    }
+
+    #[test]
     fn what_is_wrong_is_said() {
         for (text, what) in [
             ("", "ends where a test should begin"),
-            ("key=red", "\"key=red\" needs blanks around its operator"),
-            ("header.colour^=r", "needs blanks around its operator"),
+            ("header.n>=5", "an operator that filters do not have"),
+            ("key=~red", "is ambiguous"),
+            ("key=a,header.b=c", "is ambiguous"),
+            ("key=", "a value is missing"),
+            ("=a", "stands where a test should begin"),
+            ("key~orders.>", "write `#` for any number of words"),
             ("colour = red", "\"colour\" stands where a test should begin"),
             ("key", "nothing follows key"),
-            ("key is a", "\"is\" follows key, where = or ^= or ~ should"),
+            ("key is a", "\"is\" follows key, where =, !=, ^=, ~ or !~ should"),
             ("key =", "a value is missing"),
             ("header. = 3", "header. is followed by no name"),
             ("header.a ~ b", "\"~\" follows header.a"),

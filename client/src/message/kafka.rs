@@ -39,7 +39,7 @@ impl KafkaRecord {
     }
 
     /// Returns the record, unless it contradicts the message: Kafka consumers would not see its changes.
-    pub(super) fn wire_for(&self, message: &Message) -> Option<broker::KafkaRecord> {
+    pub(crate) fn wire_for(&self, message: &Message) -> Option<broker::KafkaRecord> {
         (self.fingerprint == fingerprint(message)).then(|| self.to_wire())
     }
 

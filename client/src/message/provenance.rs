@@ -68,7 +68,7 @@ impl Provenance {
     }
 
     /// Splits a message on the wire in two.
-    pub(super) fn split(mut wire: broker::Message) -> (Message, Self) {
+    pub(crate) fn split(mut wire: broker::Message) -> (Message, Self) {
         let topic = mem::take(&mut wire.topic);
         let deaths = mem::take(&mut wire.deaths).into_iter().map(Death::from_wire).collect();
         let extra_keys = mem::take(&mut wire.extra_keys);
@@ -98,7 +98,7 @@ impl Provenance {
     }
 
     /// Returns the AMQP properties, unless they contradict the message: AMQP consumers would not see its changes.
-    pub(super) fn properties_for(&self, message: &Message) -> Option<&Bytes> {
+    pub(crate) fn properties_for(&self, message: &Message) -> Option<&Bytes> {
         let properties = self.amqp_properties.as_ref()?;
         (properties.fingerprint == fingerprint(message)).then_some(&properties.encoded)
     }
@@ -115,6 +115,12 @@ impl Provenance {
             ..broker::Message::default()
         };
         wire.encode_to_vec()
+    }
+}
+
+impl From<broker::Message> for Provenance {
+    fn from(wire: broker::Message) -> Self {
+        Self::split(wire).1
     }
 }
 

@@ -93,6 +93,8 @@ pub(super) struct Batcher {
     stream_waker: Option<Waker>,
     /// Whether the node has accepted the current or last stream.
     is_stream_open: bool,
+    /// Whether the queue's leader, or the topic's node, has answered on the current stream.
+    is_stream_served: bool,
     /// When the timeout of all messages started again, unless it is strict.
     progress_at: Option<Instant>,
     /// Why the cluster has ended this producer.
@@ -106,6 +108,8 @@ pub(super) struct Batcher {
     has_limits: bool,
     /// How many confirmed messages no queue of the topic got.
     unrouted_count: u64,
+    /// How many confirmed messages the dedup window has discarded.
+    discarded_count: u64,
 }
 
 #[derive(Debug)]
@@ -151,6 +155,7 @@ impl Batcher {
             stream: 0,
             stream_waker: None,
             is_stream_open: false,
+            is_stream_served: false,
             progress_at: None,
             denial: None,
             last_failure: None,
@@ -159,6 +164,7 @@ impl Batcher {
             is_topic: false,
             has_limits: false,
             unrouted_count: 0,
+            discarded_count: 0,
         }
     }
 
@@ -232,7 +238,7 @@ impl Batcher {
     /// it with.
     pub(super) fn begin_stream(&mut self) -> (u64, ProducerId) {
         self.end_stream();
-        self.is_stream_open = false;
+        (self.is_stream_open, self.is_stream_served) = (false, false);
         let in_flight_count = std::mem::take(&mut self.in_flight_count);
         self.batches.iter_mut().take(in_flight_count).for_each(|batch| batch.was_sent = true);
         (self.stream, self.producer_id)
@@ -251,6 +257,12 @@ impl Batcher {
     /// Returns the waker of the task that sends on the last stream, if it waits for something to send.
     pub(super) fn take_sender(&mut self) -> Option<Waker> {
         self.stream_waker.take()
+    }
+
+    /// Whether the next batch must wait until the stream is served. Once it has left, nobody can say that it is not
+    /// stored. One that was sent before has nothing to lose by going at once, which shortens a failover.
+    pub(super) fn awaits_opening(&self) -> bool {
+        !self.is_stream_served && !self.batches.get(self.in_flight_count).is_some_and(|batch| batch.was_sent)
     }
 
     /// Returns the next batch to send, if it is time to send one.
@@ -279,7 +291,7 @@ impl Batcher {
 
     /// Lowers the limits to those of the node. The size of a message may also rise.
     pub(super) fn opened(&mut self, opened: &node::PublishOpened) {
-        self.last_failure = None;
+        (self.last_failure, self.is_stream_served) = (None, true);
         let at_most = |limit: &mut usize, told: u64| {
             if told != 0 {
                 *limit = (*limit).min(usize::try_from(told).unwrap_or(usize::MAX));
@@ -316,6 +328,7 @@ impl Batcher {
             return Err(UnexpectedConfirm { confirmed, expected: self.first_sequence });
         }
         self.unrouted_count += u64::from(confirm.unrouted_messages);
+        self.discarded_count += u64::from(confirm.discarded_messages);
         self.take_first(Ok(Placed::At(Offset::new(confirm.first_offset))), settled);
         Ok(())
     }
@@ -338,6 +351,10 @@ impl Batcher {
 
     pub(super) const fn unrouted_count(&self) -> u64 {
         self.unrouted_count
+    }
+
+    pub(super) const fn discarded_count(&self) -> u64 {
+        self.discarded_count
     }
 
     /// Handles the end of a stream for a reason that will not go away. Fails the batches that it certainly or possibly

@@ -222,8 +222,9 @@ impl ProducerBuilder {
 /// everything unconfirmed again; the cluster stores each message once.
 ///
 /// A message that is not confirmed within the delivery timeout fails: with [`ConfirmError::NotAccepted`] if it never
-/// left this machine, otherwise with [`ConfirmError::OutcomeUnknown`], together with everything else that was sent and
-/// not yet confirmed. Messages after that are deduplicated on their own, and may overtake those that were given up.
+/// left this machine, as while its shard has no leader. Otherwise it fails with [`ConfirmError::OutcomeUnknown`],
+/// together with everything else that was sent and not yet confirmed. Messages after that are deduplicated on their
+/// own, and may overtake those that were given up.
 ///
 /// When the queue is gone, or takes no more because it is full ([`Reason::QueueFull`]),
 /// everything that waits fails at once: nothing overtakes what was refused, and the publisher learns of it soon. A
@@ -339,6 +340,16 @@ impl Producer {
         match &self.target {
             Target::One(stream) => stream.unrouted_count(),
             Target::Partitions(_) => 0,
+        }
+    }
+
+    /// Returns how many confirmed messages were not stored, because the queue's dedup window knew their ids; 0 for a
+    /// topic. Messages whose confirm was lost with a connection are not counted, and older nodes report none.
+    #[must_use]
+    pub fn discarded_count(&self) -> u64 {
+        match &self.target {
+            Target::One(stream) => stream.batcher().discarded_count(),
+            Target::Partitions(partitioner) => partitioner.discarded_count(),
         }
     }
 

@@ -162,6 +162,10 @@ impl Partitioner {
         future::join_all(streams.iter().map(|stream| stream.ended())).await;
     }
 
+    pub(super) fn discarded_count(&self) -> u64 {
+        self.streams().iter().map(|stream| stream.batcher().discarded_count()).sum()
+    }
+
     /// Publishes the remaining messages in the background, and then ends.
     pub(super) fn finish_later(self: &Arc<Self>) {
         self.begin_close();

@@ -39,6 +39,8 @@ const EXPIRY_CHECKS: u32 = 20;
 const EXPIRY_CHECK_INTERVAL_MAX: Duration = Duration::from_millis(250);
 const EXPIRY_CHECK_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
+const NO_LEADER: &str = "the shard has no leader now";
+
 /// The task behind one producer.
 pub(super) struct Session {
     client: Client,
@@ -245,6 +247,11 @@ impl Session {
             let settled = self.shared.lock().refuse(&cause);
             publish(&self.shared, settled);
         }
+        // A node waits about as long for a leader as this client waits for the node, so it may never get to say why.
+        let is_leaderless =
+            cause.reason == Reason::Unspecified && self.client.router().leader(self.shard).is_none();
+        let cause =
+            if is_leaderless { Cause::new(Code::Unavailable, Reason::NoLeader, NO_LEADER) } else { cause };
         self.shared.lock().note_failure(cause);
         let deadline = Instant::now() + self.backoff.next_delay(rand::random());
         loop {
@@ -294,7 +301,7 @@ fn publish(shared: &Shared, settled: Settled) {
 }
 
 fn no_leader() -> Cause {
-    Cause::from_status(&Status::new(Code::Unavailable, "the shard has no leader now"))
+    Cause::from_status(&Status::new(Code::Unavailable, NO_LEADER))
 }
 
 fn stream_ended() -> Cause {
@@ -338,7 +345,8 @@ impl Stream for Requests {
         if !batcher.is_current(self.stream) || batcher.is_finished() {
             return Poll::Ready(None);
         }
-        match batcher.next_to_send() {
+        let next = if batcher.awaits_opening() { None } else { batcher.next_to_send() };
+        match next {
             Some((sequence, batch)) => {
                 request(Request::Batch(node::PublishBatch { sequence: sequence.get(), batch, routed: None }))
             }

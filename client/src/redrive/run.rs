@@ -14,7 +14,8 @@ use skein_proto::{
 use tokio::time::{self, Instant};
 
 use super::{
-    REDRIVE_GROUP, RedriveOptions, RedriveProgress, is_dead_letter, part_producer_id, producer_id, revived,
+    PART_MESSAGES, REDRIVE_GROUP, RedriveOptions, RedriveProgress, is_dead_letter, part_producer_id,
+    producer_id, revived,
 };
 use crate::{
     client::Client,
@@ -36,10 +37,6 @@ const IDLE: Duration = Duration::from_millis(300);
 /// How long no message arrives, although some are left, before it is assumed that the held messages use up the credit.
 /// Longer than a new leader holds messages back (2 s).
 const STALLED: Duration = Duration::from_secs(5);
-
-/// This many messages with consecutive offsets form a part, and at most one part is moved at a time. Each part has a
-/// producer of its own: a queue remembers 10,000 producers.
-const PART_MESSAGES: u64 = 256;
 
 /// The most bytes of bodies that are moved at once. A larger message is moved alone.
 const ROUND_BYTES_MAX: usize = 1 << 20;

@@ -266,6 +266,7 @@ async fn a_measurement_ends_with_its_figures() {
     let pid = std::process::id().to_string();
     let args =
         ["bench", "--seconds", "1", "--producers", "2", "--consumers", "2", "--size", "100", "--pids", &pid];
+    let args = [&args[..], &["--warmup", "100ms"]].concat();
     let figures = skein_json(&cluster, &args).await.pop().unwrap();
     assert_eq!((&figures["lost"], &figures["duplicated"]), (&json!(0), &json!(0)), "{figures}");
     for positive in [

@@ -326,6 +326,20 @@ impl cluster_server::Cluster for Node {
         Ok(Response::new(broker::RemoveNodeResponse {}))
     }
 
+    async fn get_overview(
+        &self,
+        _: Request<broker::GetOverviewRequest>,
+    ) -> Result<Response<broker::GetOverviewResponse>, Status> {
+        Err(Status::unimplemented("its nodes are those of the first release"))
+    }
+
+    async fn list_connections(
+        &self,
+        _: Request<broker::ListConnectionsRequest>,
+    ) -> Result<Response<broker::ListConnectionsResponse>, Status> {
+        Err(Status::unimplemented("its nodes are those of the first release"))
+    }
+
     async fn set_replicas(
         &self,
         _: Request<broker::SetReplicasRequest>,

@@ -172,7 +172,7 @@ impl queues_server::Queues for Node {
             queue.groups.get(&group).map(|found| describe_group(&group, found, messages))
         })?;
         let group = described.ok_or_else(group_not_found)?;
-        Ok(Response::new(broker::GetGroupResponse { group: Some(group), consumers: Vec::new() }))
+        Ok(Response::new(broker::GetGroupResponse { group: Some(group), ..Default::default() }))
     }
 }
 
@@ -245,6 +245,7 @@ fn describe(name: &str, queue: &Queue) -> broker::Queue {
             next_offset: messages,
             messages: queue.messages().count() as u64,
             bytes: 0,
+            published_total: messages,
             groups: queue.groups.iter().map(|(name, group)| describe_group(name, group, messages)).collect(),
         }),
         declaration: None,

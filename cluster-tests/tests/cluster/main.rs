@@ -2,9 +2,11 @@
 //!
 //! Every test has a cluster of its own. `docs/testing.md` says how they are scheduled, and how to repeat one.
 
+mod administering;
 mod amqp_connections;
 mod amqp_consuming;
 mod amqp_publishing;
+mod backup;
 mod bad_input;
 mod callers;
 mod catch_up;
@@ -23,7 +25,9 @@ mod forwarding;
 mod founding;
 mod full_disk;
 mod growing;
+mod http_api;
 mod init;
+mod insight;
 mod isolation;
 mod kafka_admin;
 mod kafka_bridge;
@@ -45,6 +49,7 @@ mod node_failover;
 mod parking;
 mod partitions;
 mod permissions;
+mod pipes;
 mod placement;
 mod ports;
 mod power_loss;
@@ -64,6 +69,7 @@ mod shop;
 mod space;
 mod spilling;
 mod stalled;
+mod starting;
 mod stock_clients;
 mod succession;
 mod sweep;
@@ -72,5 +78,6 @@ mod tls;
 mod together;
 mod topic_partitions;
 mod topics;
+mod traces;
 mod turns;
 mod watching;

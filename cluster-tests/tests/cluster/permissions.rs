@@ -196,6 +196,8 @@ fn cluster_rows() -> Vec<Row> {
     rows! {
         "Cluster/GetCluster" GetClusterRequest {} => USERS;
         "Cluster/WatchCluster" WatchClusterRequest {} => USERS;
+        "Cluster/GetOverview" GetOverviewRequest {} => IN_NAMESPACE;
+        "Cluster/ListConnections" ListConnectionsRequest {} => "monitor admin";
         "Cluster/TransferLeader" TransferLeaderRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
         "Cluster/AddNode" AddNodeRequest { replaces_node_id: 99_u64 } => ADMIN, NodeNotFound;
         "Cluster/RemoveNode" RemoveNodeRequest { node_id: 99_u64 } => ADMIN, NodeNotFound;
@@ -207,6 +209,12 @@ fn cluster_rows() -> Vec<Row> {
             grpc_address: "127.0.0.1:1", http_address: "127.0.0.1:1", client_address: "127.0.0.1:1"
         } => EVERYBODY, TokenInvalid;
         "Enrollment/EnrollNode" EnrollNodeRequest { join_token: "wrong" } => EVERYBODY, TokenInvalid;
+        "Backups/PrepareBackup" PrepareBackupRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
+        "Backups/ReadShard" ReadShardRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
+        "Backups/BeginRestore" BeginRestoreRequest { backup_id: "b" } => ADMIN, ClusterNotEmpty;
+        "Backups/RestorePiece" RestorePieceRequest {} => ADMIN, BackupInvalid;
+        "Backups/FinishRestore" FinishRestoreRequest {} => ADMIN, BackupInvalid;
+        "Backups/AbortRestore" AbortRestoreRequest {} => ADMIN;
         "Access/WhoAmI" WhoAmIRequest {} => USERS;
         "Access/GetSecurity" GetSecurityRequest {} => "monitor admin";
         "Access/RequireAuthentication" RequireAuthenticationRequest { required: true } => ADMIN;

@@ -124,7 +124,7 @@ async fn the_command_line_manages_and_uses_a_secure_cluster() {
         );
         admin.line("cluster require-auth").await?;
         admin.fails("cluster require-auth --undo", Some(Reason::InvalidSetting), "auth.required").await?;
-        admin.line("bench --seconds 1 --rate 10 --producers 1 --consumers 1").await?;
+        admin.line("bench --warmup 0 --seconds 1 --rate 10 --producers 1 --consumers 1").await?;
         admin.line("top --count 1 --interval 100ms").await?;
         ensure!(!admin.line("--help").await?.contains(security(cluster)?.admin_password()));
         each_cause_is_named(&bare, &anonymous, cluster).await

@@ -303,7 +303,7 @@ async fn without_a_majority_everybody_is_told_so_and_may_still_look() {
         let seen = client.get_queue(QUEUE).await?;
         ensure!(seen.leader.is_none() && seen.message_count == 3, "{seen:?}");
         let (node, goose) = (NodeId::new(kept), vec![Message::new("goose")]);
-        let asked = async {
+        let asked = Box::pin(async {
             tokio::join!(
                 async { client.send(QUEUE, goose).await.err() },
                 async { client.receive(QUEUE, GROUP, 1, Duration::ZERO).await.err() },
@@ -313,8 +313,13 @@ async fn without_a_majority_everybody_is_told_so_and_may_still_look() {
                 async { client.drain_node(node).await.err() },
                 async { client.add_node(None).await.err() },
             )
-        };
-        let refused = Box::pin(asked).await;
+        });
+        // With the timeout of the command line.
+        let hasty = Client::builder().servers([scenario.cluster.grpc_address(kept)?.to_string()]);
+        let hasty = Box::pin(hasty.request_timeout(Duration::from_secs(5)).connect()).await?;
+        let listed = Box::pin(hasty.list_bindings(None));
+        let (refused, bindings) = tokio::join!(asked, listed);
+        ensure!(bindings?.is_empty());
         for refused in <[_; 7]>::from(refused) {
             let is_told =
                 matches!(&refused, Some(Error::NotAccepted(cause)) if cause.reason == Reason::NoLeader);

@@ -1,8 +1,10 @@
 //! The state of shard 0: which queues there are, which shard carries each, and the cluster's nodes and users.
 
 mod checkpoint;
+mod definitions;
 mod partitioned;
 mod recent;
+mod restoration;
 mod topics;
 mod topology;
 mod usage;
@@ -18,11 +20,11 @@ use skein_proto::{
     names, partitions,
 };
 
-use self::{recent::RecentChanges, usage::Usage};
+use self::{recent::RecentChanges, restoration::Restoration, usage::Usage};
 use super::{
     Access, AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode,
-    ConnectionId, Destination, EntryMeta, NodeCommand, NodeOutcome, Settings, Topic, access::AccessStore,
-    nodes::Nodes, settings::CommonSettings, topics::Topics, topology::Topology,
+    ConnectionId, Destination, EntryMeta, NodeCommand, NodeOutcome, RestoreOutcome, Settings, Topic,
+    access::AccessStore, nodes::Nodes, settings::CommonSettings, topics::Topics, topology::Topology,
 };
 
 /// The names, ids, places and settings of all queues; the topics; the nodes; the users and namespaces.
@@ -41,6 +43,7 @@ pub struct Catalog {
     nodes: Nodes,
     access: AccessStore,
     usage: Usage,
+    restoration: Restoration,
     next_queue: QueueId,
     revision: u64,
     replicated_index: u64,
@@ -94,6 +97,7 @@ impl Catalog {
             nodes: Nodes::new(),
             access: AccessStore::new(),
             usage: Usage::default(),
+            restoration: Restoration::default(),
             next_queue: QueueId::new(1),
             revision: 0,
             replicated_index: 0,
@@ -114,6 +118,10 @@ impl Catalog {
         commands
             .iter()
             .map(|command| match command {
+                _ if self.restoration.forbids(command) => CatalogOutcome::Restore(RestoreOutcome::InProgress),
+                CatalogCommand::Restore { backup, step } => {
+                    CatalogOutcome::Restore(self.apply_restore(backup, step))
+                }
                 CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with } => {
                     self.create_queue(name, settings, *shard_count, colocated_with.as_deref(), None)
                 }

@@ -6,8 +6,8 @@ use skein_proto::{
 };
 
 use super::{
-    AccessCommand, BatchRun, Coordination, IdHash, NodeCommand, Properties, QueueChange, Settings,
-    TopologyCommand,
+    AccessCommand, BackupPiece, BatchRun, Coordination, IdHash, NodeCommand, Properties, QueueChange,
+    RestoreStep, Settings, TopologyCommand,
 };
 use crate::offsets::OffsetRange;
 
@@ -190,6 +190,13 @@ pub enum Command {
         /// What happens.
         change: Coordination,
     },
+    /// Stores a piece of a backup in queues that [`Command::OpenQueue`] opens later. Needs the sixth feature level.
+    Restore {
+        /// As in [`RestoreHead`](super::RestoreHead); 0 if the piece has only Kafka's offsets, which need no order.
+        attempt: u64,
+        /// Its queues have the ids of this cluster, and its blocks lie in the entry that carries this command.
+        piece: BackupPiece,
+    },
 }
 
 /// Parked messages whose parking ends.
@@ -370,5 +377,12 @@ pub enum CatalogCommand {
     AllocateProducerIds {
         /// How many.
         count: u32,
+    },
+    /// Takes a step in restoring a backup. Needs the sixth feature level.
+    Restore {
+        /// The id of the backup.
+        backup: String,
+        /// What happens.
+        step: RestoreStep,
     },
 }

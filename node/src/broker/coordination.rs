@@ -147,6 +147,37 @@ impl CoordinatedGroups {
         Outcome::Coordinated
     }
 
+    /// Takes offsets of a backup. Those that the group has stay, so that a repeated piece changes nothing.
+    pub(super) fn adopt(
+        &mut self,
+        name: &str,
+        offsets: &[(QueueId, CommittedOffset)],
+        now_ms: u64,
+    ) -> Outcome {
+        if self.term.is_none() {
+            self.term = Some(0);
+            self.changed.insert(KafkaKey::Coordinator);
+        }
+        let is_known =
+            |queue: &QueueId| self.get(name).is_some_and(|group| group.offsets.contains_key(queue));
+        let missing: Vec<_> = offsets.iter().filter(|(queue, _)| !is_known(queue)).cloned().collect();
+        self.commit(name, &missing, now_ms)
+    }
+
+    /// Lowers the offsets that lie past these ends of their queues.
+    pub(super) fn clamp(&mut self, ends: &BTreeMap<QueueId, i64>) {
+        for (&number, group) in &mut self.groups {
+            for (&queue, committed) in &mut group.offsets {
+                if let Some(&end) = ends.get(&queue)
+                    && end < committed.offset
+                {
+                    committed.offset = end;
+                    self.changed.insert(KafkaKey::Group { number, queue: Some(queue) });
+                }
+            }
+        }
+    }
+
     /// Returns all records, in key order.
     pub(super) fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
         let groups = self.groups.iter().flat_map(|(&number, group)| {

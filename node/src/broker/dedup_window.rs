@@ -72,6 +72,15 @@ impl DedupWindow {
         self.order.push_back((passed_ms, id));
     }
 
+    /// Remembers an id of a backup, no earlier than those before it. Returns false if it is known.
+    pub(super) fn adopt(&mut self, id: IdHash, passed_ms: u64) -> bool {
+        let is_new = !self.known.contains(&id);
+        if is_new {
+            self.insert(id, self.order.back().map_or(passed_ms, |&(newest_ms, _)| newest_ms.max(passed_ms)));
+        }
+        is_new
+    }
+
     /// Whether some have been remembered for twice as long as they need to be.
     pub(super) fn is_long_due(&self, window_ms: u64, passed_ms: u64) -> bool {
         self.order

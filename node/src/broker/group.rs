@@ -1,6 +1,7 @@
 //! A consumer group: which messages are acked, which came back how often, and which are dead: no longer delivered, but
 //! dead-lettered, parked or dropped.
 
+mod adoption;
 mod dead_letters;
 mod parked;
 

@@ -93,6 +93,19 @@ impl KafkaProducers {
         self.by_id.insert(id, record);
     }
 
+    /// Remembers a producer of a backup. Returns false if it is known, or exceeds a limit.
+    pub(super) fn adopt(&mut self, id: u64, record: KafkaProducerRecord) -> bool {
+        let fits = self.by_id.len() < QUEUE_PRODUCERS_MAX
+            && !self.by_id.contains_key(&id)
+            && record.recent.len() <= RECENT_BATCHES_MAX
+            && record.next_sequence <= SEQUENCE_MASK;
+        if fits {
+            self.restore(id, record);
+            self.changed.insert(id);
+        }
+        fits
+    }
+
     pub(super) fn records(&self) -> impl Iterator<Item = (u64, KafkaProducerRecord)> {
         self.by_id.iter().map(|(&id, record)| (id, record.clone()))
     }

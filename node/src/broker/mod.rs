@@ -4,6 +4,7 @@
 //! replica. Message bodies are never here; a queue refers to the place in the log where a batch lies.
 
 mod access;
+mod backup;
 mod blocks;
 mod catalog;
 mod change;
@@ -27,6 +28,7 @@ mod producers;
 mod properties;
 mod queue;
 mod record;
+mod restore;
 mod settings;
 mod shard;
 mod spill;
@@ -35,11 +37,14 @@ mod tests;
 mod time_index;
 mod topics;
 mod topology;
+mod traffic;
 
 pub use access::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
     Permission, Quota, Role, ScramVerifier, SecretBytes, User,
 };
+pub(crate) use backup::Exporter;
+pub use backup::{BackupItem, BackupTotals};
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use change::{ConsumerSummary, FittedPublish, QueueChange, RecordsPublish};
@@ -71,6 +76,11 @@ pub use record::{
     ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,
     ShardRecord,
 };
+pub(crate) use restore::restored_shard;
+pub use restore::{
+    BackupPiece, RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep,
+    RestoreSurvey, Section, StagedQueue,
+};
 pub use settings::{
     Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings,
 };
@@ -82,6 +92,7 @@ pub use topology::{
     DeclaredBinding, Destination, IMPLICIT_TOPICS, NamedBinding, Policy, Routing, TopicBindings,
     TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome, TopologyRecord,
 };
+pub(crate) use traffic::{GroupTraffic, Traffic};
 
 /// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
 pub use group::DeadLetterReason as GiveUpReason;

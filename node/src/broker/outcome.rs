@@ -2,7 +2,7 @@
 
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence, ShardId};
 
-use super::{AccessOutcome, NodeOutcome, PublishedBatch, Settings, TopologyOutcome};
+use super::{AccessOutcome, NodeOutcome, PublishedBatch, RestoreOutcome, Settings, TopologyOutcome};
 
 /// What became of a [`Command`](super::Command).
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -30,6 +30,15 @@ pub enum Outcome {
         count: u32,
         /// Whether it had been appended before, and was not again.
         duplicate: bool,
+    },
+    /// The batch is in the queue, except for messages whose ids the dedup window knows. Their offsets stay empty.
+    Deduplicated {
+        /// The offset of its first message.
+        first_offset: Offset,
+        /// How many messages it has, with those that were discarded.
+        count: u32,
+        /// How many were discarded; at least one.
+        discarded: u32,
     },
     /// A batch before this one is missing; nothing was appended.
     SequenceGap {
@@ -109,6 +118,8 @@ pub enum Outcome {
     Coordinated,
     /// A coordinator of a later term has taken over; nothing happened.
     CoordinatorFenced,
+    /// The outcome of a piece of a backup.
+    Restore(RestoreOutcome),
 }
 
 /// What became of a [`CatalogCommand`](super::CatalogCommand).
@@ -218,4 +229,6 @@ pub enum CatalogOutcome {
         /// The lowest of them.
         first: u64,
     },
+    /// The outcome of a step of a restore, or the refusal of another command during one.
+    Restore(RestoreOutcome),
 }

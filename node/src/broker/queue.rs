@@ -1,5 +1,6 @@
 //! A queue: its messages, its consumer groups and its producers.
 
+mod adoption;
 mod append;
 mod checkpoint;
 mod deletion;

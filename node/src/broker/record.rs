@@ -7,8 +7,8 @@ use skein_proto::{
 
 use super::{
     AccessKey, AccessRecord, Binding, Block, ClusterNode, ConsumerSummary, DeadLetterRun, DropCounts, Growth,
-    IdHash, KafkaKey, KafkaStateRecord, LogTime, PublishedBatch, Returned, Settings, TopologyKey,
-    TopologyRecord,
+    IdHash, KafkaKey, KafkaStateRecord, LogTime, PublishedBatch, RestoreKey, RestoreRecord, Returned,
+    Settings, TopologyKey, TopologyRecord,
 };
 use crate::offsets::OffsetRange;
 
@@ -52,6 +52,8 @@ pub enum RecordKey {
     },
     /// A [`KafkaStateRecord`].
     Kafka(KafkaKey),
+    /// A [`RestoreRecord`].
+    Restore(RestoreKey),
 }
 
 /// The parts that a queue is cut into.
@@ -100,6 +102,8 @@ pub enum Record {
     Topology(TopologyRecord),
     /// Under [`RecordKey::Kafka`].
     Kafka(KafkaStateRecord),
+    /// Under [`RecordKey::Restore`].
+    Restore(RestoreRecord),
 }
 
 /// What concerns a whole shard.

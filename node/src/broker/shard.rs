@@ -4,6 +4,7 @@ mod change;
 mod checkpoint;
 mod parking;
 mod queue_expiry;
+mod staging;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,6 +17,7 @@ use skein_proto::{
     names::DEFAULT_GROUP,
 };
 
+use self::staging::Staging;
 use super::{
     BlockSlice, Command, CoordinatedGroup, DropCounts, EntryMeta, Event, Live, LivePart, LogTime, Losses,
     Outcome, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
@@ -25,6 +27,7 @@ use super::{
     live::LiveTally,
     queue::{Batch, Each, Settlement},
     settings::CommonSettings,
+    traffic::ShardTraffic,
 };
 
 /// The queues, groups and producers that result from the entries of one log.
@@ -45,8 +48,11 @@ pub struct Shard {
     raised_to: Option<FeatureLevel>,
     drops: DropCounts,
     losses: Losses,
+    traffic: ShardTraffic,
     common_settings: CommonSettings,
     coordinated: CoordinatedGroups,
+    /// Says which of `queues` are being restored. Only what concerns storage sees those.
+    staging: Staging,
     observer: Option<Observed>,
     /// Queues that changed since the last checkpoint.
     changed_queues: BTreeSet<QueueId>,
@@ -80,11 +86,16 @@ impl Shard {
     /// Returns the queue with this id.
     #[must_use]
     pub fn queue(&self, id: QueueId) -> Option<&Queue> {
-        self.queues.get(&id).map(Box::as_ref)
+        self.queues.get(&id).filter(|_| !self.staging.has(id)).map(Box::as_ref)
     }
 
     /// Returns all queues, by id.
     pub fn queues(&self) -> impl Iterator<Item = &Queue> {
+        self.stored_queues().filter(|queue| !self.staging.has(queue.id()))
+    }
+
+    /// Returns all queues by id, including those that are being restored and are not open yet.
+    pub(crate) fn stored_queues(&self) -> impl Iterator<Item = &Queue> {
         self.queues.values().map(Box::as_ref)
     }
 
@@ -121,7 +132,8 @@ impl Shard {
     /// Returns the parts of these entries that some group may still need, by rising index and position.
     #[must_use]
     pub fn live_parts(&self, entries: Range<u64>) -> Vec<LivePart> {
-        let mut parts: Vec<_> = self.queues().flat_map(|queue| queue.live_parts(entries.clone())).collect();
+        let mut parts: Vec<_> =
+            self.stored_queues().flat_map(|queue| queue.live_parts(entries.clone())).collect();
         parts.sort_unstable();
         parts
     }
@@ -141,7 +153,7 @@ impl Shard {
     #[must_use]
     pub fn next_live_index(&self, from: u64) -> Option<u64> {
         let next_of = |queue: &Queue| queue.live_parts(from..u64::MAX).next();
-        self.queues().filter_map(next_of).map(|part| part.index).min()
+        self.stored_queues().filter_map(next_of).map(|part| part.index).min()
     }
 
     /// Returns the highest index that is known to be on the disks of all replicas.
@@ -154,6 +166,15 @@ impl Shard {
     #[must_use]
     pub const fn time_ms(&self) -> u64 {
         self.time.highest_ms
+    }
+
+    /// Returns what its queues have carried while this node served them.
+    pub(crate) const fn traffic(&self) -> &ShardTraffic {
+        &self.traffic
+    }
+
+    pub(crate) const fn traffic_mut(&mut self) -> &mut ShardTraffic {
+        &mut self.traffic
     }
 
     /// Starts or stops collecting events. Events that were collected before are dropped.
@@ -222,6 +243,7 @@ impl Shard {
             Command::Coordinate { term, change } => {
                 self.coordinated.apply(*term, change, self.time.highest_ms)
             }
+            Command::Restore { attempt, piece } => Outcome::Restore(self.stage(index, *attempt, piece)),
         }
     }
 
@@ -236,6 +258,7 @@ impl Shard {
         if self.closed_queues.contains(id) || self.queue(id).is_some_and(Queue::is_retired) {
             return self.refusal(id);
         }
+        let is_restored = self.unstage(id, settings);
         let at = (index, self.time);
         let settings = self.common_settings.share(settings);
         let needs_group = settings.declaration.is_some() && self.queue(id).is_none();
@@ -252,6 +275,9 @@ impl Shard {
         }
         self.note_aging(id);
         self.note(Event::QueueOpened { queue: id });
+        if is_restored {
+            self.note_groups(id);
+        }
         if needs_group {
             self.create_group(id, DEFAULT_GROUP, Position::First, &[]);
         }
@@ -265,6 +291,8 @@ impl Shard {
             return Outcome::QueueNotFound;
         };
         self.gone.extend(queue.saved_keys());
+        self.staging.remove(id);
+        self.traffic.forget_queue(id, queue.groups().map(super::Group::id));
         self.changed_queues.remove(&id);
         self.aging_queues.remove(&id);
         self.parking_queues.remove(&id);
@@ -345,10 +373,15 @@ impl Shard {
             return self.refusal(id);
         };
         let before = queue.next_offset();
+        // Only duplicates take offsets without being stored.
+        let kept_before = queue.settings().dedup_window_ms.map(|_| queue.message_count());
         let outcome = take(queue);
         let next_offset = queue.next_offset();
+        let stored =
+            kept_before.map_or(next_offset.since(before), |kept| queue.message_count().saturating_sub(kept));
         if next_offset != before || matches!(outcome, Outcome::Published { duplicate: false, .. }) {
             let taken = queue.enforce_limits(batch.time.highest_ms);
+            self.traffic.count_published(id, stored);
             self.note_dropped(id, taken);
             if let Some(observer) = &mut self.observer {
                 observer.appended.insert(id, next_offset);
@@ -385,6 +418,7 @@ impl Shard {
         };
         let outcome = queue.delete_group(group);
         if outcome == Outcome::GroupDeleted {
+            self.traffic.forget_group(id, group);
             self.note(Event::GroupDeleted { queue: id, group });
         }
         outcome
@@ -409,6 +443,8 @@ impl Shard {
         let Some(taken_back) = queue.settle(group, settlement, time_ms) else {
             return Outcome::GroupNotFound;
         };
+        let acked = settlement.acks.iter().fold(0, |sum: u64, range| sum.saturating_add(range.count));
+        self.traffic.count_acked(id, group, acked);
         self.note_taken_back(id, group, taken_back);
         Outcome::Settled
     }
@@ -456,15 +492,15 @@ impl Shard {
 
     /// Returns a queue to be changed, and notes that for the next checkpoint; `None` if it is retired or not there.
     fn change_queue(&mut self, id: QueueId) -> Option<&mut Queue> {
-        let queue = self.queues.get_mut(&id).filter(|queue| !queue.is_retired())?;
+        let queue = self.queues.get_mut(&id).filter(|queue| !queue.is_retired() && !self.staging.has(id))?;
         self.changed_queues.insert(id);
         Some(queue)
     }
 
     /// Like [`Shard::change_queue`], and also returns a retired queue for as long as it has dead letters to move.
     fn change_dead_letters(&mut self, id: QueueId) -> Option<&mut Queue> {
-        let queue =
-            self.queues.get_mut(&id).filter(|queue| !queue.is_retired() || queue.has_dead_letters())?;
+        let queue = self.queues.get_mut(&id).filter(|_| !self.staging.has(id));
+        let queue = queue.filter(|queue| !queue.is_retired() || queue.has_dead_letters())?;
         self.changed_queues.insert(id);
         Some(queue)
     }

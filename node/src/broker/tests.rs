@@ -11,6 +11,7 @@ mod limits;
 mod model;
 mod parking;
 mod ready;
+mod restore;
 mod scenarios;
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};

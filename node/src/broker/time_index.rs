@@ -3,7 +3,7 @@
 use skein_proto::ids::Offset;
 
 /// The most spans of a queue: a record of some 6 KiB, which is written with each checkpoint of the queue.
-const SPANS_MAX: usize = 256;
+pub(super) const SPANS_MAX: usize = 256;
 
 /// A span grows until reading it costs this much. Full indexes join spans, which are then larger.
 const SPAN_COST_BYTES: u64 = 256 << 10;

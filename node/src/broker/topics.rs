@@ -104,6 +104,13 @@ impl Topics {
         id
     }
 
+    /// Creates a topic of a backup, whose name no other has.
+    pub(super) fn adopt(&mut self, record: CatalogTopicRecord) -> TopicId {
+        let id = self.create(&record.name, None, record.revision);
+        self.restore(id, record);
+        id
+    }
+
     pub(super) fn delete(&mut self, id: TopicId) {
         if let Some(topic) = self.by_id.remove(&id) {
             self.by_name.remove(&topic.name);

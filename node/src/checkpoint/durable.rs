@@ -6,10 +6,14 @@
 //! both copies. Source: sled 0.34, `pagecache/iobuf.rs` and `pagecache/blob_io.rs`.
 //!
 //! We [override](sync_file_range) `sync_file_range` to return `ENOSYS`, which makes sled fall back to fsync.
+//!
+//! Other systems have no such function, and sled fsyncs there anyway. Large values are then fsynced before each flush,
+//! but not when sled writes a full buffer by itself. A power cut can thus damage the store, which is then rebuilt from
+//! the other replicas.
 
 use std::{
     collections::BTreeMap,
-    ffi::{OsString, c_int, c_uint},
+    ffi::OsString,
     fs::{self, File},
     io,
     os::unix::fs::DirBuilderExt as _,
@@ -17,11 +21,10 @@ use std::{
     sync::{Arc, Mutex, PoisonError, Weak},
 };
 
-use errno::{Errno, set_errno};
-use rustix::fs::{Advice, fadvise};
 use skein_proto::ids::ShardId;
 
 use super::CheckpointError;
+use crate::platform::USES_LINUX_CALLS;
 
 /// sled stores larger values as separate files. The limit is a quarter of sled's segments of 512 KiB, less some room
 /// for sled's own headers.
@@ -35,6 +38,8 @@ static LARGE_VALUES: Mutex<Vec<Weak<LargeValues>>> = Mutex::new(Vec::new());
 pub(super) struct Store {
     pub(super) db: sled::Db,
     large_values: Arc<LargeValues>,
+    /// Whether [`sync_file_range`] fsyncs the large values.
+    is_hooked: bool,
 }
 
 /// The files with a store's large values.
@@ -47,19 +52,26 @@ struct LargeValues {
 impl Store {
     /// Opens the store, and creates it if there is none.
     pub(super) fn open(dir: &Path, config: sled::Config) -> sled::Result<Self> {
+        Self::open_with(dir, config, USES_LINUX_CALLS)
+    }
+
+    fn open_with(dir: &Path, config: sled::Config, is_hooked: bool) -> sled::Result<Self> {
         remove_unfinished(dir)?;
         forget_unwritten(dir)?;
         let large_values = Arc::new(LargeValues { store_dir: dir.to_owned(), synced: Mutex::default() });
         let mut all = LARGE_VALUES.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|values| values.strong_count() > 0);
-        all.push(Arc::downgrade(&large_values));
+        all.extend(is_hooked.then(|| Arc::downgrade(&large_values)));
         // sled may write, and so fsync, while it opens the store.
         drop(all);
-        Ok(Self { db: config.path(dir).open()?, large_values })
+        Ok(Self { db: config.path(dir).open()?, large_values, is_hooked })
     }
 
     /// Waits until everything written so far is on disk.
     pub(super) fn flush(&self) -> sled::Result<()> {
+        if !self.is_hooked {
+            self.large_values.sync()?;
+        }
         self.db.flush().map(drop)
     }
 
@@ -110,10 +122,16 @@ fn unless_gone<T>(result: io::Result<T>) -> io::Result<Option<T>> {
 
 /// Takes the place of the C library's function in this process, where nobody but sled calls it. Syncs the large values
 /// that sled's next data may refer to, and makes sled fsync its file itself.
+#[cfg(target_os = "linux")]
 #[expect(unsafe_code, reason = "no other function here has this name, and it has the C library's signature")]
 #[cfg_attr(not(test), expect(unused_variables, reason = "only a test asks which file it is"))]
 #[unsafe(no_mangle)]
-extern "C" fn sync_file_range(file: c_int, _offset: i64, _length: i64, _flags: c_uint) -> c_int {
+extern "C" fn sync_file_range(
+    file: libc::c_int,
+    _offset: i64,
+    _length: i64,
+    _flags: libc::c_uint,
+) -> libc::c_int {
     #[cfg(test)]
     super::testing::power_loss::before_sync(file);
     let open: Vec<_> = {
@@ -124,7 +142,7 @@ extern "C" fn sync_file_range(file: c_int, _offset: i64, _length: i64, _flags: c
     drop(open);
     let unknown_call = rustix::io::Errno::NOSYS.raw_os_error();
     let failure = |error: io::Error| error.raw_os_error().unwrap_or(rustix::io::Errno::IO.raw_os_error());
-    set_errno(Errno(synced.map_or_else(failure, |()| unknown_call)));
+    errno::set_errno(errno::Errno(synced.map_or_else(failure, |()| unknown_call)));
     -1
 }
 
@@ -158,7 +176,10 @@ fn forget_unwritten(dir: &Path) -> io::Result<()> {
         let file = File::open(entry.path())?;
         // Only what is written can be forgotten.
         file.sync_all()?;
-        fadvise(&file, 0, None, Advice::DontNeed)?;
+        #[cfg(target_os = "linux")]
+        if USES_LINUX_CALLS {
+            rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
+        }
     }
     Ok(())
 }
@@ -174,8 +195,18 @@ mod tests {
 
     #[test]
     fn large_values_are_found_and_synced_once() {
+        syncs_large_values_once(USES_LINUX_CALLS);
+    }
+
+    #[test]
+    fn the_portable_path_syncs_large_values_too() {
+        syncs_large_values_once(false);
+    }
+
+    fn syncs_large_values_once(is_hooked: bool) {
         let dir = tempfile::tempdir().unwrap();
-        let store = open(dir.path());
+        let store =
+            Store::open_with(dir.path(), sled::Config::new().flush_every_ms(None), is_hooked).unwrap();
         let synced = || store.large_values.synced.lock().unwrap().len();
         store.db.insert(b"small", vec![1; VALUE_BYTES_MAX]).unwrap();
         store.flush().unwrap();

@@ -16,6 +16,7 @@ use toml::Spanned;
 use super::{
     Config, Limits, LogConfig, NodeConfig, ServiceLimits,
     amqp::AmqpFile,
+    http::HttpFile,
     kafka::KafkaFile,
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
@@ -50,6 +51,7 @@ pub(super) struct File {
     auth: Option<Spanned<AuthFile>>,
     amqp: Option<Spanned<AmqpFile>>,
     kafka: Option<Spanned<KafkaFile>>,
+    http: Option<Spanned<HttpFile>>,
 }
 
 #[derive(Deserialize)]
@@ -219,7 +221,9 @@ impl File {
         let (tls, auth) = (self.tls.take(), self.auth.take());
         let (listen_amqp, amqp) = (self.listen.amqp.take(), self.amqp.take());
         let (listen_kafka, kafka) = (self.listen.kafka.take(), self.kafka.take());
+        let http = self.http.take();
         let mut config = NodeConfig::from(self.check_base(given)?);
+        config.http = http.map(|http| http.into_inner().check()).transpose()?.unwrap_or_default();
         let paths = Paths { dir, node: config.base.node.or(given) };
         config.tls = tls.map(|tls| tls.get_ref().check(&paths)).transpose()?;
         config.auth = auth.map(|auth| auth.get_ref().check(&paths)).transpose()?.unwrap_or_default();
@@ -266,6 +270,9 @@ impl File {
         }
         if let Some(kafka) = &self.kafka {
             return refuse(kafka, message("[kafka]"));
+        }
+        if let Some(http) = &self.http {
+            return refuse(http, message("[http]"));
         }
         if *self.limits.connections_max.get_ref() > 0 {
             return refuse(&self.limits.connections_max, message("limits.connections_max"));

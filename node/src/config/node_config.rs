@@ -4,7 +4,7 @@ use std::{net::SocketAddr, path::Path};
 
 use skein_proto::ids::NodeId;
 
-use super::{AmqpConfig, AuthConfig, Config, ConfigError, KafkaConfig, TlsConfig};
+use super::{AmqpConfig, AuthConfig, Config, ConfigError, HttpConfig, KafkaConfig, TlsConfig};
 
 /// A [`Config`], and the settings that it has no field for. Callers may build a `Config` field by field, so new
 /// settings go here.
@@ -24,6 +24,8 @@ pub struct NodeConfig {
     pub amqp: AmqpConfig,
     /// Whether and how the node speaks Kafka's protocol.
     pub kafka: KafkaConfig,
+    /// Whether and for whom the node serves its HTTP API and console.
+    pub http: HttpConfig,
     listen_peer: Option<SocketAddr>,
 }
 
@@ -59,6 +61,7 @@ impl From<Config> for NodeConfig {
             auth,
             amqp: AmqpConfig::default(),
             kafka: KafkaConfig::default(),
+            http: HttpConfig::default(),
             listen_peer: None,
         }
     }

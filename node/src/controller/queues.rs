@@ -132,7 +132,8 @@ async fn reconcile_shard(
     // closing a closed one do no harm.
     let actual: Vec<_> = group.replica().with_messages(|shard| match &changed {
         Some(changed) => changed.iter().filter_map(|queue| shard.queue(*queue)).map(Actual::of).collect(),
-        None => shard.queues().map(Actual::of).collect(),
+        // A queue that a restore has staged has the oldest settings: it is opened if it is wanted, or else closed.
+        None => shard.stored_queues().map(Actual::of).collect(),
     });
     let shard = group.shard();
     let Difference { commands, retired } = catalog.replica().with_catalog(|catalog| match &changed {

@@ -2,6 +2,8 @@
 
 #[cfg(any(test, feature = "fuzzing"))]
 pub mod faulty;
+#[cfg(target_os = "linux")]
+mod linux;
 mod mode;
 mod real;
 mod text;

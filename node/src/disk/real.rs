@@ -10,12 +10,15 @@ use std::{
 };
 
 use rustix::{
-    fs::{FallocateFlags, FlockOperation, OFlags, fallocate, flock, statvfs},
+    fs::{FlockOperation, flock, statvfs},
     io::Errno,
 };
 
 use super::{Access, DirLock, Disk, DiskFile, FreeSpace};
-use crate::planted::{Bug, is_planted};
+use crate::{
+    planted::{Bug, is_planted},
+    platform::USES_LINUX_CALLS,
+};
 
 /// The name of the file whose lock stands for the lock of its directory.
 const LOCK_FILE_NAME: &str = "lock";
@@ -60,11 +63,11 @@ impl Disk for RealDisk {
     }
 
     fn create(&self, path: &Path, bytes: u64) -> io::Result<()> {
-        create_with_mode(path, bytes, 0o666)
+        create_with_mode(path, bytes, 0o666, USES_LINUX_CALLS)
     }
 
     fn create_private(&self, path: &Path, bytes: u64) -> io::Result<()> {
-        create_with_mode(path, bytes, 0o600)
+        create_with_mode(path, bytes, 0o600, USES_LINUX_CALLS)
     }
 
     fn create_private_dir(&self, dir: &Path) -> io::Result<()> {
@@ -76,13 +79,13 @@ impl Disk for RealDisk {
     fn open(&self, path: &Path, access: Access) -> io::Result<Arc<dyn DiskFile>> {
         match access {
             Access::Read => Ok(Arc::new(RealFile { file: File::open(path)?, durable: false })),
-            Access::Write { direct: true } if !is_planted(Bug::NeverSynced) => match open_direct(path) {
-                // A file system without O_DIRECT answers with this error.
-                Err(error) if error.raw_os_error() == Some(Errno::INVAL.raw_os_error()) => {
-                    open_buffered(path)
+            #[cfg(target_os = "linux")]
+            Access::Write { direct: true } if USES_LINUX_CALLS && !is_planted(Bug::NeverSynced) => {
+                match super::linux::open_direct(path)? {
+                    Some(file) => Ok(Arc::new(RealFile { file, durable: true })),
+                    None => open_buffered(path),
                 }
-                opened => opened,
-            },
+            }
             Access::Write { .. } => open_buffered(path),
         }
     }
@@ -112,21 +115,16 @@ impl Disk for RealDisk {
     }
 }
 
-fn create_with_mode(path: &Path, bytes: u64, mode: u32) -> io::Result<()> {
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux reserves blocks"))]
+fn create_with_mode(path: &Path, bytes: u64, mode: u32, reserves: bool) -> io::Result<()> {
     let file = OpenOptions::new().create_new(true).write(true).mode(mode).open(path)?;
-    match fallocate(&file, FallocateFlags::empty(), 0, bytes) {
-        Ok(()) => {}
-        // Without reservation, a full disk shows later as a failed write, which is handled as well.
-        Err(Errno::OPNOTSUPP | Errno::NOSYS) => file.set_len(bytes)?,
-        Err(errno) => return Err(errno.into()),
+    #[cfg(target_os = "linux")]
+    if reserves && super::linux::reserve(&file, bytes)? {
+        return file.sync_all();
     }
+    // Without reservation, a full disk shows later as a failed write, which is handled as well.
+    file.set_len(bytes)?;
     file.sync_all()
-}
-
-fn open_direct(path: &Path) -> io::Result<Arc<dyn DiskFile>> {
-    let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
-    let file = OpenOptions::new().write(true).custom_flags(flags).open(path)?;
-    Ok(Arc::new(RealFile { file, durable: true }))
 }
 
 fn open_buffered(path: &Path) -> io::Result<Arc<dyn DiskFile>> {
@@ -174,6 +172,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn the_portable_path_makes_a_file_of_zeros_whose_writes_need_an_fsync() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("file");
+        create_with_mode(&path, 8_192, 0o600, false).unwrap();
+        let file = open_buffered(&path).unwrap();
+        file.write_at(b"goose", 4_096).unwrap();
+        assert!(!file.writes_are_durable());
+        file.sync_data().unwrap();
+        assert_eq!(fs::read(&path).unwrap(), [&[0; 4_096][..], b"goose", &[0; 4_091]].concat());
+    }
+
+    #[test]
+    #[cfg(all(target_os = "linux", not(feature = "portable")))]
     fn a_file_takes_room_that_was_free() {
         let dir = tempfile::tempdir().unwrap();
         let before = RealDisk.free_space(dir.path()).unwrap();

@@ -1,16 +1,34 @@
 //! Small text files, such as a node's identity, which are read and replaced as a whole.
 
-use std::{fs, io, path::Path};
+use std::{
+    fs,
+    io::{self, Read as _},
+    path::Path,
+};
 
 use super::{Access, Disk, WRITE_ALIGNMENT_BYTES};
+
+/// Far more than a configuration has, and more than a bundle of all public CAs.
+const TEXT_BYTES_MAX: u64 = 1 << 20;
 
 /// Reads a text file of the real file system, such as the configuration before a node is started.
 ///
 /// # Errors
-/// Whatever the file system reports, and text that is not UTF-8.
+/// Whatever the file system reports, text that is not UTF-8, and more than 1 MiB of it.
 #[allow(clippy::disallowed_methods, reason = "this module is where files are touched")]
 pub fn read_text(path: &Path) -> io::Result<String> {
-    fs::read_to_string(path)
+    let mut bytes = Vec::new();
+    fs::File::open(path)?.take(TEXT_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    if bytes.len() as u64 > TEXT_BYTES_MAX {
+        return Err(io::Error::new(io::ErrorKind::FileTooLarge, "it has more than 1 MiB"));
+    }
+    let why = if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
+        "it is UTF-16"
+    } else {
+        "it is not UTF-8"
+    };
+    String::from_utf8(bytes)
+        .map_err(|_| io::Error::new(io::ErrorKind::InvalidData, format!("{why}; save it as UTF-8")))
 }
 
 /// Reads a text file of a disk.

@@ -7,6 +7,7 @@ mod ready;
 mod resume;
 mod settle;
 mod stats;
+mod waits;
 
 use std::{
     cmp::Reverse,

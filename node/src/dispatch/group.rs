@@ -257,6 +257,16 @@ impl Group {
         self.delayed.len()
     }
 
+    /// Returns the size and the delay of each run of delayed messages, lowest offsets first.
+    pub(super) fn delayed_runs(&self) -> impl Iterator<Item = (u64, Ready)> {
+        self.delayed.iter().map(|(range, ready)| (range.count, *ready))
+    }
+
+    /// Returns how many of the ready messages wait for an earlier one with their key.
+    pub(super) fn behind_key_count(&self) -> u64 {
+        self.keys.len() - self.keys.open_count()
+    }
+
     /// Notes that the first messages of the next work, `range`, were delivered.
     pub(super) fn lease(&mut self, range: OffsetRange) {
         if range.first == self.fresh_from {

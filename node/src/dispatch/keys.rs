@@ -93,6 +93,11 @@ impl KeyQueues {
         self.waiting_count + self.backlog.len()
     }
 
+    /// Returns how many messages could be delivered now.
+    pub(super) fn open_count(&self) -> u64 {
+        self.open.len() as u64
+    }
+
     /// Returns how many entries are in memory.
     #[cfg(test)]
     pub(super) fn entry_count(&self) -> usize {

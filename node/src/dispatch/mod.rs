@@ -16,10 +16,12 @@ mod suspects;
 #[cfg(test)]
 mod tests;
 mod timers;
+mod waits;
 
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
 pub use dispatcher::{Dispatcher, Resumption};
+pub(crate) use waits::{ConsumerLoad, Delayed, Obstacle, Waits};
 
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 

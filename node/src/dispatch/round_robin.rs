@@ -63,6 +63,11 @@ impl RoundRobin {
         self.blocked_count > 0
     }
 
+    /// Whether the isolation of suspects keeps any consumer from taking messages.
+    pub(super) fn has_isolated(&self) -> bool {
+        self.levels.values().any(|level| !level.isolated.is_empty())
+    }
+
     /// Returns the consumers that are not blocked, in the order of their turns.
     pub(super) fn ready(&self) -> impl Iterator<Item = ConsumerId> {
         self.levels.values().flat_map(|level| level.ready.values()).copied()

@@ -10,6 +10,7 @@ mod returns;
 mod scale;
 mod scenarios;
 mod timers;
+mod waits;
 mod workers;
 
 use proptest::{collection::vec, prelude::*};

@@ -21,7 +21,7 @@ use axum::{
     http::StatusCode,
     middleware,
     routing::{any, get},
-    serve::{Listener, ListenerExt as _},
+    serve::Listener,
 };
 
 use self::management::{GuestRule, Management};
@@ -93,18 +93,8 @@ pub async fn serve<L: Listener<Addr: std::fmt::Debug>>(
     axum::serve(listener, router(state)).with_graceful_shutdown(stop).await
 }
 
-/// Like [`serve`], and tells callers apart by their addresses.
-pub(crate) async fn serve_with_addresses<L: Listener<Addr = SocketAddr>>(
-    listener: L,
-    state: HttpState,
-    stop: impl Future<Output = ()> + Send + 'static,
-) -> std::io::Result<()> {
-    let service = router(state).into_make_service_with_connect_info::<SocketAddr>();
-    // axum gives the addresses only of its own kinds of listener.
-    axum::serve(listener.tap_io(|_| ()), service).with_graceful_shutdown(stop).await
-}
-
-fn router(state: HttpState) -> Router {
+/// Returns the routes. They tell callers apart by their addresses if requests have a `ConnectInfo<SocketAddr>`.
+pub(crate) fn router(state: HttpState) -> Router {
     Router::new()
         .route("/metrics", get(metrics::metrics))
         .route_layer(middleware::from_fn_with_state(state.clone(), login::require_monitor))

@@ -4,7 +4,7 @@
 use skein_proto::names::{self, DEFAULT_NAMESPACE};
 
 use super::scrape::{Kind, Scrape};
-use crate::service::{GroupStats, NodeHandles, QueueStats, UNROUTED};
+use crate::service::{GroupStats, NodeHandles, QueueStats, QueueTraffic, Traffic, UNROUTED};
 
 /// How many queues are reported by default: thousands would be too much for most scrapers.
 pub(super) const QUEUES_DEFAULT: usize = 20;
@@ -32,6 +32,7 @@ pub(super) async fn add_queues(scrape: &mut Scrape, api: &NodeHandles, queues_ma
 
     add_groups(scrape, &queues);
     add_drops(scrape, api, &queues);
+    add_traffic(scrape, api, &queues);
 }
 
 fn add_groups(scrape: &mut Scrape, queues: &[QueueStats]) {
@@ -105,6 +106,44 @@ fn add_drops(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
     scrape.family("skein_shard_dropped_total", Kind::Counter, help, by_shard);
     let help = "Messages that were published to a topic through this node, and that no queue wanted.";
     scrape.single("skein_topic_unrouted_total", Kind::Counter, help, UNROUTED.total());
+}
+
+/// Each node counts only what happens while it leads, so sums of rates over all nodes count a message once.
+fn add_traffic(scrape: &mut Scrape, api: &NodeHandles, queues: &[QueueStats]) {
+    let shards = api.traffic_by_shard();
+    let mut by_shard = |name, help, value: fn(&Traffic) -> u64| {
+        let samples =
+            shards.iter().map(|(shard, traffic)| (vec![("shard", shard.to_string())], value(traffic)));
+        scrape.family(name, Kind::Counter, help, samples);
+    };
+    let help = "Messages stored in the shard while this node led it.";
+    by_shard("skein_messages_published_total", help, |traffic| traffic.published);
+    let help = "Deliveries from the shard while this node led it, redeliveries included.";
+    by_shard("skein_messages_delivered_total", help, |traffic| traffic.delivered);
+    let help = "Messages acked in the shard while this node led it.";
+    by_shard("skein_messages_acked_total", help, |traffic| traffic.acked);
+    let help = "Messages dropped in the shard while this node led it.";
+    by_shard("skein_messages_dropped_total", help, |traffic| traffic.dropped);
+
+    let queues: Vec<(&str, QueueTraffic)> =
+        queues.iter().filter_map(|queue| Some((queue.name.as_str(), api.traffic_of(&queue.name)?))).collect();
+    let published = queues.iter().map(|(queue, traffic)| (labels(queue, None), traffic.published));
+    let help = "Messages stored in the queue while this node led it.";
+    scrape.family("skein_queue_published_total", Kind::Counter, help, published);
+    let groups = || {
+        queues.iter().flat_map(|(queue, traffic)| {
+            traffic
+                .groups
+                .iter()
+                .map(move |(group, traffic)| (labels(queue, Some(("group", group))), traffic))
+        })
+    };
+    let delivered = groups().map(|(labels, traffic)| (labels, traffic.delivered));
+    let help = "Deliveries to the group while this node led its queue, redeliveries included.";
+    scrape.family("skein_group_delivered_total", Kind::Counter, help, delivered);
+    let acked = groups().map(|(labels, traffic)| (labels, traffic.acked));
+    let help = "Messages that the group acked while this node led its queue.";
+    scrape.family("skein_group_acked_total", Kind::Counter, help, acked);
 }
 
 /// Returns a metric of each group, with its labels.

@@ -3,6 +3,7 @@
 
 pub(crate) mod amqp;
 pub mod grpc;
+pub(crate) mod http;
 pub(crate) mod kafka;
 mod stream;
 

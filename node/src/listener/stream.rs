@@ -26,6 +26,7 @@ pub(crate) struct Incoming {
     pub(crate) info: ConnectionInfo,
     /// Whether it speaks plain text to a node that requires TLS.
     pub(crate) lacks_tls: bool,
+    pub(crate) is_tls: bool,
     /// Takes one of the node's slots for connections, after the login. False if none is free.
     pub(crate) admit: Box<dyn Fn() -> bool + Send + Sync>,
 }

@@ -57,6 +57,10 @@ pub(super) struct Examined {
 }
 
 impl Examined {
+    pub(super) fn into_recovered(self) -> Recovered {
+        self.recovered
+    }
+
     /// Returns the index, and the damaged entries.
     pub(super) fn into_index(self) -> (Option<Index>, Vec<(ShardId, u64)>) {
         (Some(self.recovered.index), self.recovered.damaged)

@@ -46,7 +46,7 @@ const BURST: usize = 64;
 pub(super) struct PendingLimits {
     pub(super) silent: usize,
     pub(super) handshakes: usize,
-    /// Those that speak the protocol. On the HTTP listener, that is all that they ever are.
+    /// Those that speak the protocol. On the HTTP listener, that is all but the clients of the API.
     pub(super) speaking: usize,
 }
 
@@ -62,8 +62,9 @@ pub(super) enum Serves {
         slots: Slots,
         requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
     },
-    /// Probes need no login, so no connection is safe from eviction: idle ones would otherwise keep probes out.
-    Http,
+    /// Probes need no login, so only a connection that has logged in to the API is safe from eviction, in one of these
+    /// slots: idle ones would otherwise keep probes out.
+    Http(Slots),
 }
 
 /// Accepts connections, and returns them once they have begun to speak.
@@ -102,7 +103,7 @@ impl Acceptor {
             Serves::Stream { protocol, .. } => {
                 (protocol, "AMQP connections without a login or beyond the limit")
             }
-            Serves::Http => (Protocol::Http1, "HTTP connections"),
+            Serves::Http(_) => (Protocol::Http1, "HTTP connections"),
         };
         let (sender, ready) = mpsc::unbounded_channel();
         let entrance = Arc::new(Entrance {
@@ -189,12 +190,14 @@ impl Entrance {
         deadline: Instant,
     ) -> Option<(Admission, Instant)> {
         let pending = || self.speaking.enter(remote_addr.ip(), closed);
-        let (Serves::Grpc { slots, requires_authentication }
-        | Serves::Stream { slots, requires_authentication, .. }) = &self.serves
-        else {
-            let admission = Slots::new([]).pending(pending().await, false);
-            admission.admitted().cancel();
-            return Some((admission, deadline));
+        let (slots, requires_authentication) = match &self.serves {
+            Serves::Grpc { slots, requires_authentication }
+            | Serves::Stream { slots, requires_authentication, .. } => (slots, requires_authentication),
+            Serves::Http(slots) => {
+                let admission = slots.pending(pending().await, false);
+                admission.admitted().cancel();
+                return Some((admission, deadline));
+            }
         };
         if *encryption == Encryption::Missing || requires_authentication() {
             return Some((slots.pending(pending().await, true), deadline));

@@ -19,6 +19,7 @@ use super::{
 };
 use crate::{
     env::net::{Coalescing, ConnectionInfo, Socket},
+    listener::grpc::Listing,
     tls::Caller,
 };
 
@@ -44,6 +45,8 @@ pub(super) struct Accepted {
     pub(super) info: ConnectionInfo,
     pub(super) encryption: Encryption,
     pub(super) admission: Arc<Admission>,
+    /// Used only on gRPC ports.
+    pub(super) listing: Listing,
 }
 
 struct ReadBudget {
@@ -82,7 +85,8 @@ impl Connection {
             Some(ReadBudget { bytes_left: PENDING_BYTES_MAX.saturating_sub(received.len()), lifted });
         let authenticated = CancellationToken::new();
         let info = ConnectionInfo { remote_addr, closed, client_certificate, authenticated };
-        let accepted = Accepted { info, encryption, admission: Arc::new(admission) };
+        let listing = Listing::new(matches!(encryption, Encryption::Tls(_)));
+        let accepted = Accepted { info, encryption, admission: Arc::new(admission), listing };
         Self { socket, received, accepted, read_closed, write_closed, budget }
     }
 }

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, getrlimit};
+use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::server::Connected as _;
 
@@ -11,6 +12,7 @@ use super::{
     acceptor::{Acceptor, PendingLimits, Serves},
     connection::{Accepted, Connection},
     connection_limit::{ConnectionLimit, Slots},
+    http_api,
     opening::Encryption,
     services::Services,
 };
@@ -21,7 +23,13 @@ use crate::{
         net::{Listener, ListenerRole},
     },
     http::{self, HttpState},
-    listener::{Incoming, amqp::AmqpListener, kafka::KafkaListener},
+    listener::{
+        Incoming,
+        amqp::AmqpListener,
+        http::{HttpApi, HttpConnection},
+        kafka::KafkaListener,
+    },
+    peer::Identity,
     service::ServiceSlot,
     tasks::{self, TaskGroup},
     telemetry::Metrics,
@@ -48,8 +56,8 @@ const PEER_CONNECTIONS_MIN: usize = 18;
 /// Enough also for probes, for nodes that join, and for connections of restarted peers that have yet to time out.
 const PEER_CONNECTIONS_MAX: usize = 64;
 
-/// The most connections to the HTTP listener. Probes and monitoring need few, and get through however many clients
-/// there are.
+/// The most connections to the HTTP listener, beside those of the API, which count as clients. Probes and monitoring
+/// need few, and get through however many clients there are.
 const HTTP_CONNECTIONS_MAX: usize = 128;
 
 /// Silent connections may take this part of a listener's share of the files. Each costs about 2 KiB.
@@ -118,11 +126,12 @@ async fn listen(
 }
 
 fn incoming(connection: Connection) -> Incoming {
-    let Accepted { info, encryption, admission } = connection.connect_info();
+    let Accepted { info, encryption, admission, .. } = connection.connect_info();
     Incoming {
         socket: Box::new(connection),
         info: info.clone(),
         lacks_tls: encryption == Encryption::Missing,
+        is_tls: matches!(encryption, Encryption::Tls(_)),
         admit: Box::new(move || admission.admit_client(&info)),
     }
 }
@@ -199,13 +208,15 @@ impl Listeners {
         env: &Env,
         config: &NodeConfig,
         slot: &ServiceSlot,
+        identity: &watch::Receiver<Identity>,
         start: impl FnOnce(Metrics) -> HttpState,
     ) {
         let metrics = Metrics::default();
         let amqp = AmqpListener::new(env, &config.amqp, slot, self.amqp_stopping.clone());
         amqp.register_metrics(&metrics);
         let kafka = KafkaListener::new(env, &config.kafka, slot, &metrics);
-        self.serve_http(ports.http, start(metrics));
+        let api = http_api::build(config, slot, identity, self.tls.clone());
+        self.serve_http(ports.http, api, start(metrics));
         if let Some(port) = ports.amqp {
             self.serve_amqp(port, amqp, slot.clone());
         }
@@ -257,12 +268,16 @@ impl Listeners {
         let _ = tokio::time::timeout(AMQP_CLOSE_WAIT_MAX, self.amqp_connections.wait()).await;
     }
 
-    fn serve_http(&self, listener: Box<dyn Listener>, state: HttpState) {
+    fn serve_http(&self, listener: Box<dyn Listener>, api: HttpApi, state: HttpState) {
         let limits =
             PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
-        let (acceptor, closed) = (self.acceptor(listener, Serves::Http, limits), self.closed());
+        let serves = Serves::Http(Slots::new([self.clients.clone()]));
+        let (acceptor, closed) = (self.acceptor(listener, serves, limits), self.closed());
+        let service = api.router(http::router(state)).into_make_service_with_connect_info::<HttpConnection>();
         self.tasks.spawn_graceful(async move {
-            if let Err(error) = http::serve_with_addresses(acceptor, state, closed.cancelled_owned()).await {
+            if let Err(error) =
+                axum::serve(acceptor, service).with_graceful_shutdown(closed.cancelled_owned()).await
+            {
                 tracing::error!(%error, "the HTTP listener failed");
             }
         });

@@ -164,6 +164,11 @@ impl LocalCluster {
         self.nodes.iter().map(|node| node.grpc.clone()).collect()
     }
 
+    /// Returns the URL of the console that this HTTP address serves.
+    pub(super) fn console_at(&self, address: &str) -> String {
+        format!("{}://{address}/", if self.login.is_some() { "https" } else { "http" })
+    }
+
     /// Whether the command line finds the cluster without being told where it is.
     pub(super) fn is_well_known(&self) -> bool {
         self.nodes.iter().all(LocalNode::is_well_known)
@@ -368,6 +373,8 @@ impl LocalNode {
             .arg("run")
             .arg("--config")
             .arg(&self.config)
+            // Not in the configuration, which earlier releases would then refuse.
+            .env("SKEIN_HTTP_API", std::env::var_os("SKEIN_HTTP_API").unwrap_or_else(|| "true".into()))
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)

@@ -1,6 +1,7 @@
 //! `skein-node demo`: kills the leader of a cluster under load again and again, and reports what was lost.
 
 mod ledger;
+mod relay;
 mod screen;
 
 use std::{sync::Arc, time::Duration};
@@ -13,10 +14,11 @@ use tokio::{sync::watch, task::JoinHandle};
 
 use self::{
     ledger::{Ledger, Totals},
+    relay::Relay,
     screen::Screen,
 };
 use super::cluster::{LocalCluster, Ports};
-use crate::{clock::Clock, tasks};
+use crate::{clock::Clock, env::Env, tasks};
 
 const QUEUE: &str = "demo";
 const GROUP: &str = "demo";
@@ -96,6 +98,7 @@ async fn run(options: &DemoOptions) -> anyhow::Result<()> {
     let client = cluster.wait_ready().await?;
     client.create_queue(QUEUE, QueueSettings::default()).await?;
     let shard = client.get_queue(QUEUE).await?.shard;
+    let _relay = offer_console(&cluster, &screen).await?;
 
     let clock = Clock::real();
     let ledger = Arc::new(Ledger::new(clock.clone()));
@@ -134,6 +137,16 @@ async fn run(options: &DemoOptions) -> anyhow::Result<()> {
         bail!("half of the kills cost {} ms or more, and {pause_max:?} was allowed", verdict.gap_ms_p50);
     }
     Ok(())
+}
+
+async fn offer_console(cluster: &LocalCluster, screen: &Screen) -> anyhow::Result<Relay> {
+    let nodes = cluster.nodes().iter().map(|node| node.http.clone()).collect();
+    let relay = Relay::start(Env::real(), nodes).await.context("no free port on loopback for the console")?;
+    screen.say(&format!("Watch it in the console: {}", cluster.console_at(&relay.address.to_string())));
+    if cluster.login().is_some() {
+        screen.say(&format!("The CA and the login are in {}", cluster.dir().join("cluster.json").display()));
+    }
+    Ok(relay)
 }
 
 /// Returns how many kills fit before the end, each with time to recover from it.

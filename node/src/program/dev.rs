@@ -107,7 +107,17 @@ fn tell(cluster: &LocalCluster) {
         println!("  export SKEIN_CA={} SKEIN_USER={}", shell_word(&login.ca), login.user);
         println!("  export SKEIN_PASSWORD=\"$(cat {password})\"");
     }
-    println!("  skein queue create orders\n  skein publish orders 'two geese'\n  skein consume orders");
+    println!("  skein queue create orders\n  skein publish orders 'two geese'");
+    println!("  skein consume orders --group mail");
+    if let Some(node) = cluster.nodes().first() {
+        let console = cluster.console_at(&node.http);
+        println!(
+            "\nThe console, which every node serves, and the HTTP API:\n  {console}\n  {console}api/v1/queues"
+        );
+        if cluster.login().is_some() {
+            println!("  # with the CA, user and password above");
+        }
+    }
     if let Some(address) = cluster.nodes().first().and_then(|node| node.amqp()) {
         println!("\nRabbitMQ's clients connect to:");
         match cluster.login() {

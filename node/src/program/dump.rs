@@ -2,8 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs, io,
-    os::unix::fs::DirBuilderExt as _,
+    io,
     path::{Path, PathBuf},
     slice,
     sync::Arc,
@@ -12,10 +11,10 @@ use std::{
 use anyhow::{Context as _, anyhow, bail};
 use skein_proto::ids::ShardId;
 
+use super::stopped::{self, CheckpointCopy};
 use crate::{
-    checkpoint::Checkpoints,
     disk::{Disk, RealDisk},
-    log::{self, Inspection, RecordReport, SegmentReport, ShardReport},
+    log::{self, Inspection, RecordReport, SegmentReport, ShardReport, ShardShare},
     raft::SavedStates,
 };
 
@@ -51,10 +50,7 @@ pub fn dump(options: &DumpOptions) -> anyhow::Result<()> {
     let disk: Arc<dyn Disk> = Arc::new(RealDisk);
     let dir = &options.dir;
     let log_dir = dir.join("log");
-    let names = disk.list(&log_dir).with_context(|| {
-        format!("{} has no log that can be read; name the data_dir of a node", dir.display())
-    })?;
-    let _locked = lock(disk.as_ref(), dir, &names)?;
+    let _locked = stopped::lock(dir)?;
     let mut out = io::stdout().lock();
     let (inspection, stored_bytes) = show_records(options, disk, &log_dir, &mut out)?;
     let states = saved_states(dir, &inspection);
@@ -107,11 +103,15 @@ struct Report<'a> {
 }
 
 impl Report<'_> {
-    /// Returns how many bytes of a segment's messages are still needed. Raft's entries count whole.
+    /// Returns how many bytes of a segment's messages are still needed, as of the checkpoints. Unknown while a shard
+    /// with entries in it has none.
     fn live_bytes(&self, segment: &SegmentReport) -> Option<u64> {
         let states = self.states.ok()?;
-        let live = segment.shards.iter().map(|share| states.live_bytes(share.shard, &share.entries));
-        Some(live.sum())
+        let with_messages = segment.shards.iter().filter(|share| share.shard != ShardId::CATALOG);
+        let live = |share: &ShardShare| {
+            states.applied_index(share.shard).map(|_| states.live_bytes(share.shard, &share.entries))
+        };
+        with_messages.map(live).sum()
     }
 
     /// Returns how many bytes of a shard's messages are still needed, in all segments, as of the shard's checkpoint.
@@ -125,58 +125,15 @@ impl Report<'_> {
     }
 }
 
-/// Locks the log, which a running node has locked. Without a lock file, no node ever ran here.
-fn lock(disk: &dyn Disk, dir: &Path, names: &[String]) -> anyhow::Result<Option<crate::disk::DirLock>> {
-    if !names.iter().any(|name| name == "lock") {
-        return Ok(None);
-    }
-    match disk.lock_dir(&dir.join("log")).context("the log's directory cannot be locked")? {
-        Some(lock) => Ok(Some(lock)),
-        None => bail!("{} is in use by a running node; stop it first", dir.display()),
-    }
-}
-
-/// Reads the checkpoints from a copy, since the store writes when it is opened.
 fn saved_states(dir: &Path, inspection: &Inspection) -> anyhow::Result<SavedStates> {
-    let copy = std::env::temp_dir().join(format!("skein-dump-{:016x}", crate::random::Random::real().u64()));
-    let store = dir.join("checkpoint");
-    // A node that finds no store begins with an empty one.
-    let copied = store.try_exists().and_then(|exists| if exists { copy_dir(&store, &copy) } else { Ok(()) });
-    // sled panics on damage, which is reported like any other.
-    let report = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |panic| {
-        if !Checkpoints::is_panic_caught() {
-            report(panic);
-        }
-    }));
-    let loaded = copied
-        .context("the checkpoints cannot be copied")
-        .and_then(|()| Ok(SavedStates::load(&copy, shards(inspection).into_iter())?));
-    // Leftovers of the copy do no harm.
-    let _ = fs::remove_dir_all(&copy);
-    loaded
+    let copy = CheckpointCopy::of(dir)?;
+    Ok(SavedStates::load(copy.path(), shards(inspection).into_iter())?)
 }
 
 fn shards(inspection: &Inspection) -> BTreeSet<ShardId> {
     let in_segments = inspection.segments.iter().flat_map(|segment| &segment.shards);
     let known = inspection.shards.iter().flatten().map(|report| report.shard);
     in_segments.map(|share| share.shard).chain(known).collect()
-}
-
-#[expect(clippy::disallowed_methods, reason = "copies a stopped node's files, as a person would")]
-fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
-    // The catalog has password verifiers and join tokens, and the copy is in a directory that all users share.
-    fs::DirBuilder::new().mode(0o700).create(to)?;
-    for entry in fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
 }
 
 /// Returns an error if something is damaged: it is printed last, and decides the exit code.

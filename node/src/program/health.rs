@@ -1,35 +1,25 @@
 //! `skein-node health`: asks a running node how it is, where there is no other HTTP client, as in a container.
 
 use std::{
-    io,
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     path::{Path, PathBuf},
     sync::Arc,
-    task::{Context, Poll},
     time::Duration,
 };
 
 use anyhow::{Context as _, bail, ensure};
 use axum::http::{StatusCode, Uri};
 use bytes::Bytes;
-use futures::{FutureExt as _, future::BoxFuture};
-use http_body_util::{BodyExt as _, Empty, Limited};
-use hyper_util::{
-    client::legacy::{
-        Client, Error as ClientError,
-        connect::{Connected, Connection},
-    },
-    rt::{TokioExecutor, TokioIo},
-};
+use http_body_util::{BodyExt as _, Limited};
+use hyper_util::client::legacy::Error as ClientError;
 use rustls::ClientConfig;
 use skein_proto::ids::NodeId;
-use tonic::codegen::Service;
 
+use super::http_client::Connector;
 use crate::{
     clock::Clock,
     config::NodeConfig,
     disk,
-    env::net::{Network as _, Socket, Tcp},
     tls::{self, pem},
 };
 
@@ -68,10 +58,6 @@ struct Target {
     ca: Option<PathBuf>,
     is_on_this_machine: bool,
 }
-
-/// Connects in plain text, or with this TLS.
-#[derive(Clone)]
-struct Connector(Option<Arc<ClientConfig>>);
 
 fn parse_url(text: &str) -> Result<Uri, String> {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
@@ -171,38 +157,10 @@ fn fetch(url: &Uri, connector: Connector) -> anyhow::Result<(StatusCode, Bytes)>
 }
 
 async fn get(url: &Uri, connector: Connector) -> anyhow::Result<(StatusCode, Bytes)> {
-    let client = Client::builder(TokioExecutor::new()).build::<_, Empty<Bytes>>(connector);
-    let answer = client.get(url.clone()).await?;
+    let answer = connector.into_client().get(url.clone()).await?;
     let status = answer.status();
     let body = Limited::new(answer.into_body(), ANSWER_BYTES_MAX).collect().await;
     Ok((status, body.map_err(anyhow::Error::from_boxed)?.to_bytes()))
-}
-
-impl Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Socket>>;
-    type Error = io::Error;
-    type Future = BoxFuture<'static, io::Result<Self::Response>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, url: Uri) -> Self::Future {
-        let config = self.0.clone();
-        async move {
-            let address = url.authority().ok_or(io::ErrorKind::InvalidInput)?;
-            let socket = Tcp.connect(address.as_str(), ANSWER_TIMEOUT).await?;
-            let Some(config) = config else { return Ok(TokioIo::new(socket)) };
-            tls::connect(config, address.host(), socket).await.map(TokioIo::new)
-        }
-        .boxed()
-    }
-}
-
-impl Connection for Box<dyn Socket> {
-    fn connected(&self) -> Connected {
-        Connected::new()
-    }
 }
 
 #[cfg(test)]

@@ -55,7 +55,7 @@ pub struct InitOptions {
     /// The port for clients.
     #[arg(long, default_value = "7101")]
     port: NonZero<u16>,
-    /// The port for health checks and metrics.
+    /// The port for the console, the HTTP API, health checks and metrics.
     #[arg(long, value_name = "PORT", default_value = "7201")]
     http_port: NonZero<u16>,
     /// The port for other nodes.
@@ -135,6 +135,12 @@ pub fn init(options: &InitOptions) -> anyhow::Result<()> {
         );
     } else if let Some(address) = &plan.nodes[0].kafka {
         println!("Kafka's clients connect to {address}, with security.protocol=SASL_SSL.");
+    }
+    if !options.existing {
+        println!(
+            "The console and the HTTP API are at https://{}/, and on every other node.",
+            plan.nodes[0].http
+        );
     }
     Ok(())
 }

@@ -1,27 +1,30 @@
 //! `skein-node run`: runs one node until it is told to stop or fails.
 
 mod client_ports;
+mod collector;
 mod runtime;
+mod trace_export;
 
 use std::{
     net::{SocketAddr, ToSocketAddrs as _},
-    path::PathBuf,
+    path::{Path, PathBuf},
     process::ExitCode,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
-use self::{client_ports::ClientPort, runtime::NodeRuntime};
-use super::{teardown::DeferredTeardown, unconfigured::UnconfiguredOptions};
+use self::{client_ports::ClientPort, runtime::NodeRuntime, trace_export::TraceExport};
+use super::unconfigured::UnconfiguredOptions;
 use crate::{
     checkpoint::Checkpoints,
     config::{Guest, NodeConfig},
     env::Env,
     node::{Node, NodeFailure, StartError},
     tasks,
+    tls::NodeTls,
 };
 
 /// The number of open files that the log of a large disk may need, with segments of the usual size.
@@ -78,6 +81,13 @@ pub struct RunOptions {
     /// Overrides kafka.advertise: the address that Kafka clients are told for this node, unless it is empty.
     #[arg(long, value_name = "HOST:PORT", env = "SKEIN_KAFKA_ADVERTISE")]
     kafka_advertise: Option<String>,
+    /// Overrides http.api: whether the node serves the HTTP API and the console. An empty value overrides nothing.
+    #[arg(long, value_name = "BOOL", env = "SKEIN_HTTP_API")]
+    #[arg(value_parser = ["true", "false", ""], hide_possible_values = true)]
+    http_api: Option<String>,
+    /// Check the configuration with these options, and the TLS files that it names. Start and write nothing.
+    #[arg(long, requires = "config")]
+    check: bool,
     #[command(flatten)]
     unconfigured: UnconfiguredOptions,
 }
@@ -94,16 +104,42 @@ fn node_id(text: &str) -> Result<NodeId, String> {
 /// When the configuration or the data directory is refused, and when the node fails while it runs.
 pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     let config = configure(options)?;
+    refuse_tilde(&config.base.data_dir)?;
+    if options.check {
+        return report_checked(&config);
+    }
     abort_on_panic();
     raise_file_limit();
-    let teardown = config.base.defer_teardown.then(DeferredTeardown::start);
-    if let Some(Err(error)) = &teardown {
-        tracing::warn!(%error, "runtime.defer_teardown does not work here; peers will notice a crash a little later");
-    }
+    #[cfg(target_os = "linux")]
+    let _teardown = super::teardown::start_if(config.base.defer_teardown);
+    // These variables are often set for all programs of a site, so a wrong one does not keep a node from starting.
+    let _traces = TraceExport::start(&config.base.advertised.grpc)
+        .inspect_err(|error| tracing::warn!("traces are not exported: {error:#}"));
     let runtime = NodeRuntime::start(config.base.threads).context("the async runtime does not start")?;
     // The token is empty where one file sets the environment of several nodes.
     let join_token = options.join_token.as_deref().filter(|token| !token.is_empty());
     runtime.run(run_node(config, join_token))
+}
+
+/// Only a shell expands `~`. A node that has made a directory of that name keeps it.
+fn refuse_tilde(data_dir: &Path) -> anyhow::Result<()> {
+    ensure!(
+        !data_dir.starts_with("~") || data_dir.exists(),
+        "data_dir is {data_dir:?}, and ~ is not expanded in it; write the whole path"
+    );
+    Ok(())
+}
+
+#[expect(clippy::print_stdout, reason = "this is what the program is asked to show")]
+fn report_checked(config: &NodeConfig) -> anyhow::Result<()> {
+    match (&config.tls, config.base.node) {
+        (Some(files), Some(node)) => drop(NodeTls::load(&Env::real(), files, node)?),
+        // A node that joins may get its certificate only then.
+        (Some(files), None) if files.cert.exists() => drop(NodeTls::load_for_any_node(&Env::real(), files)?),
+        _ => {}
+    }
+    println!("the configuration is valid");
+    Ok(())
 }
 
 /// Reads the configuration, and applies the flags that override it.
@@ -118,6 +154,7 @@ fn configure(options: &RunOptions) -> anyhow::Result<NodeConfig> {
     }
     options.client_ports.iter().for_each(|port| port.apply(&mut config.base, options.node_id));
     let mut config = with_peer_port(config, options)?;
+    config.http.api = options.http_api.as_deref().and_then(|given| given.parse().ok()).or(config.http.api);
     config.amqp.guest = options.amqp_guest.unwrap_or(config.amqp.guest);
     if let Some(given) = options.listen_amqp.as_deref().filter(|given| !given.is_empty()) {
         let address = resolve(given).with_context(|| {

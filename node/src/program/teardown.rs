@@ -14,6 +14,8 @@ use std::{
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 
+use crate::platform::USES_LINUX_CALLS;
+
 /// What `ps` and `top` call the second process.
 const NAME: &CStr = c"skein-teardown";
 
@@ -32,10 +34,18 @@ pub(super) struct DeferredTeardown {
     _alive: PipeWriter,
 }
 
+/// Defers the teardown if that is wanted and possible.
+pub(super) fn start_if(is_wanted: bool) -> Option<DeferredTeardown> {
+    let warn = |error: &io::Error| {
+        tracing::warn!(%error, "runtime.defer_teardown does not work here; peers will notice a crash a little later");
+    };
+    (is_wanted && USES_LINUX_CALLS).then(DeferredTeardown::start)?.inspect_err(warn).ok()
+}
+
 impl DeferredTeardown {
     /// Starts the process. Call it before any socket or file is opened and any signal is handled: the process would
     /// keep the former open, and run the handlers of the latter.
-    pub(super) fn start() -> io::Result<Self> {
+    fn start() -> io::Result<Self> {
         let (reader, writer) = io::pipe()?;
         let pipe: *mut [RawFd; 2] = Box::leak(Box::new([reader.as_raw_fd(), writer.as_raw_fd()]));
         let stack_top = vec![0_u128; STACK_WORDS].leak().as_mut_ptr_range().end;

@@ -1,6 +1,7 @@
 //! Entries and checkpoint records as bytes. The only user of the generated storage types.
 
 mod access;
+mod backup;
 mod catalog;
 mod change;
 pub(super) mod digest;
@@ -10,18 +11,26 @@ mod level;
 pub(super) mod metadata;
 mod nodes;
 mod record;
+mod restore;
 mod settings;
 #[cfg(test)]
 mod tests;
 mod topology;
 
+use bytes::Bytes;
 use skein_proto::{features::FeatureLevel, ids::Offset, storage as wire};
 
 pub use access::{decode_access_command, encode_access_command};
+pub use backup::PieceEncoder;
 pub use entry::{Commands, DecodedEntry, EntryHead, Proposed, decode_entry, encode_entry};
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 
-use crate::{broker::IdHash, offsets::OffsetRange};
+pub(crate) use restore::decode_piece;
+
+use crate::{
+    broker::{BlockSpan, IdHash},
+    offsets::OffsetRange,
+};
 
 /// Why bytes cannot be decoded as an entry or a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -80,4 +89,17 @@ fn range_from_wire(range: wire::OffsetRange) -> OffsetRange {
 
 fn required_range(range: Option<wire::OffsetRange>) -> Result<OffsetRange, DecodeError> {
     range.map(range_from_wire).ok_or(DecodeError::Missing("range"))
+}
+
+/// Returns where `batch` lies in `payload`, of which it is a slice.
+fn span_in(payload: &Bytes, batch: &Bytes) -> Result<BlockSpan, DecodeError> {
+    // An empty slice may point anywhere.
+    if batch.is_empty() {
+        return Ok(BlockSpan { position: 0, length: 0 });
+    }
+    let position = (batch.as_ptr() as usize).checked_sub(payload.as_ptr() as usize);
+    let position = position.filter(|position| position + batch.len() <= payload.len());
+    let position = position.expect("decoding bytes out of `Bytes` slices them");
+    let as_u32 = |bytes: usize| u32::try_from(bytes).map_err(|_| DecodeError::TooLarge);
+    Ok(BlockSpan { position: as_u32(position)?, length: as_u32(batch.len())? })
 }

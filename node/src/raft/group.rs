@@ -20,6 +20,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{
     adapter::{handle::RaftHandle, self_vote::SelfVote},
+    backup::Freezer,
     codec::Proposed,
     election::{
         eligibility::Eligibility,
@@ -93,6 +94,7 @@ pub struct RaftGroup {
     pub(super) transfer: Arc<LeadershipTransfer>,
     membership: MembershipChanges,
     removal: ReplicaRemoval,
+    freezer: Arc<Freezer>,
 }
 
 /// Starting and stopping.
@@ -193,6 +195,7 @@ impl RaftGroup {
                 receiver: Arc::clone(&receiver),
                 is_being_removed,
             },
+            freezer: Arc::new(Freezer::new(handle())),
             progress,
             receiver,
             hints,
@@ -260,6 +263,11 @@ impl RaftGroup {
     /// When the group has failed.
     pub async fn checkpoint(&self) -> Result<bool, GroupFailure> {
         self.handle.checkpoint().await
+    }
+
+    /// Freezes the shard's state for backups.
+    pub(crate) fn freezer(&self) -> &Arc<Freezer> {
+        &self.freezer
     }
 
     /// The number of snapshots that this replica has installed since the node started.

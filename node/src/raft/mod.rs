@@ -13,6 +13,7 @@
 //! | [`registry`] | opens, holds and closes all groups of the node |
 //! | [`maintenance`] | checkpoints, compaction, scrubbing, repair, comparing and rebuilding replicas |
 //! | [`group`] | wires one shard's parts, and is their public face |
+//! | [`backup`] | freezes a shard's state for a backup |
 //! | [`membership`] | adds and removes replicas |
 //! | [`election`] | who leads, who may lead, leadership transfer, recovery from a lost write |
 //! | [`replication`] | proposing, sending and taking entries, followers' progress, purging |
@@ -26,6 +27,7 @@
 //! openraft's types do not leave this module, and nothing here knows protobuf services or sockets.
 
 mod adapter;
+mod backup;
 pub mod codec;
 mod election;
 mod error;
@@ -45,6 +47,7 @@ mod transport;
 mod types;
 pub mod wire;
 
+pub(crate) use backup::FreezeError;
 pub use codec::Proposed;
 pub use election::{leader_hints::LeaderAnnouncement, transfer::TransferError};
 pub use error::{GroupError, GroupFailure};
@@ -70,6 +73,11 @@ pub use state::{
     offline::{SavedStates, SavedStatesError},
     pages::PageMemory,
     replica::Replica,
+};
+pub(crate) use state::{
+    frozen::{FrozenError, FrozenState},
+    section::{Remedy, Section},
+    stopped::{Replayed, StoppedNode},
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use testing::fuzz;

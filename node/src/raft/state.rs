@@ -2,8 +2,11 @@
 
 mod appends;
 pub(super) mod damage;
+pub(super) mod frozen;
 pub(super) mod load;
 pub(super) mod offline;
 pub(super) mod pages;
 pub(super) mod replica;
+pub(super) mod section;
+pub(super) mod stopped;
 pub(super) mod store;

@@ -80,6 +80,8 @@ unary_calls! {
     list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
 
     get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
+    get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
+    list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
     add_node(AddNodeRequest) -> AddNodeResponse = nodes.add;
     join_node(JoinNodeRequest) -> JoinNodeResponse = nodes.join;

@@ -4,11 +4,15 @@ use futures::{
     FutureExt as _,
     future::{self, BoxFuture},
 };
-use skein_proto::{features::FeatureLevel, ids::ShardId, node::Reason};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::ShardId,
+    node::{ClientProtocol, Reason},
+};
 
 use super::{
-    Error, ErrorKind, NodeHandles, RequestContext, Service, guard::Enter, resolver::Resolver,
-    shards::LocalShards,
+    Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::Enter,
+    resolver::Resolver, shards::LocalShards,
 };
 use crate::auth::{
     Credentials,
@@ -62,6 +66,16 @@ impl Service {
         let call = self.guard.open(context, "Connect", &mut Enter).await?;
         let revoked = call.answer(future::pending::<Result<Error, Error>>());
         Ok(OpenConnection(revoked.map(|ended| ended.unwrap_or_else(|cause| cause)).fuse().boxed()))
+    }
+
+    /// Shows a connection of any protocol in the list of connections, until the result is dropped.
+    pub(crate) fn add_to_list(
+        &self,
+        context: &RequestContext,
+        protocol: ClientProtocol,
+        tls: bool,
+    ) -> ListedConnection {
+        self.clients.add(context, protocol, tls)
     }
 
     /// Deletes the queues that are exclusive to a connection.

@@ -8,6 +8,7 @@
 
 mod admin;
 mod admission;
+mod backup;
 mod calls;
 mod connections;
 mod consume;
@@ -29,6 +30,7 @@ mod quota;
 pub(crate) mod regex;
 mod resolver;
 mod response_size;
+mod restore;
 mod router;
 mod shards;
 mod slot;
@@ -38,11 +40,13 @@ mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
+pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
 use self::{
     admin::{
-        AccessAdmin, ClusterAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, PolicyAdmin, QueueAdmin,
-        QueueDeclarations, SecurityAdmin, TopicAdmin,
+        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, OverviewAdmin,
+        PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
+    backup::BackupReads,
     consume::Consuming,
     guard::Guard,
     partition::Expansion,
@@ -62,6 +66,7 @@ pub use self::{
     stats::{GroupStats, QueueStats},
     stream::{Requests, Responses},
 };
+pub(crate) use crate::broker::Traffic;
 pub use crate::config::ServiceLimits;
 use crate::{auth::Authenticator, config::AuthConfig, telemetry::Metrics};
 
@@ -77,10 +82,13 @@ pub struct Service {
     groups: GroupAdmin,
     topics: TopicAdmin,
     cluster: ClusterAdmin,
+    overview: OverviewAdmin,
+    clients: ConnectionAdmin,
     nodes: NodeAdmin,
     enrollment: EnrollmentAdmin,
     access: AccessAdmin,
     security: SecurityAdmin,
+    backups: BackupReads,
     kafka: kafka::Kafka,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
@@ -118,10 +126,13 @@ impl Service {
             groups,
             topics: TopicAdmin::new(&handles, &router),
             cluster: ClusterAdmin::new(&handles, &router, &streams),
+            overview: OverviewAdmin::new(&handles, &router),
+            clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
             enrollment: EnrollmentAdmin::new(&handles, auth),
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
             security: SecurityAdmin::new(&handles, &router, auth),
+            backups: BackupReads::new(&handles, &router, &streams),
             kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
             quotas,

@@ -8,7 +8,7 @@ use skein_proto::{
 };
 
 use super::{NodeHandles, admin::LocalView, resolver::Resolver};
-use crate::broker::{self, DropCounts};
+use crate::broker::{self, DropCounts, GroupTraffic, Traffic};
 
 /// Stats of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,15 +58,25 @@ pub struct GroupStats {
     pub dropped_total: u64,
 }
 
+/// What a queue and its groups have carried while this node led them.
+#[derive(Debug, Default)]
+pub(crate) struct QueueTraffic {
+    pub(crate) published: u64,
+    /// With their names.
+    pub(crate) groups: Vec<(String, GroupTraffic)>,
+}
+
 impl NodeHandles {
-    /// Returns up to `count_max` queues whose shards this node leads, those with the longest backlog first. As many
-    /// again follow that have parked messages, since these are no backlog.
+    /// Returns up to `count_max` queues whose shards this node leads, those with the longest backlog first, and
+    /// of those the ones with the most traffic. As many again follow that have parked messages, which are no
+    /// backlog.
     pub async fn busiest_queues(&self, count_max: usize) -> Vec<QueueStats> {
         let mut backlogs = Vec::new();
         for group in self.groups.iter().skip(1).filter(|group| group.is_leader()) {
             group.replica().with_messages(|shard| {
                 let summary = |queue: &broker::Queue| {
-                    (backlog(queue), queue.name().to_owned(), queue.has_parked(), queue.drops())
+                    let rank = (backlog(queue), shard.traffic().of_queue(queue.id()).published);
+                    (rank, queue.name().to_owned(), queue.has_parked(), queue.drops())
                 };
                 backlogs.extend(shard.queues().map(summary));
             });
@@ -84,6 +94,25 @@ impl NodeHandles {
             }
         }
         queues
+    }
+
+    /// Returns what each shard has carried while this node led it, whether it does now or not.
+    pub(crate) fn traffic_by_shard(&self) -> Vec<(ShardId, Traffic)> {
+        let shards = self.groups.iter().skip(1);
+        shards
+            .map(|group| (group.shard(), group.replica().with_messages(|shard| shard.traffic().total())))
+            .collect()
+    }
+
+    /// Returns the traffic of a queue, given by its qualified name; `None` if it is gone.
+    pub(crate) fn traffic_of(&self, name: &str) -> Option<QueueTraffic> {
+        let queue = Resolver::new(self).known_queue(name)?;
+        self.groups.get(queue.shard)?.replica().with_messages(|shard| {
+            let (groups, traffic) = (shard.queue(queue.id)?.groups(), shard.traffic());
+            let groups =
+                groups.map(|group| (group.name().to_owned(), traffic.of_group(queue.id, group.id())));
+            Some(QueueTraffic { published: traffic.of_queue(queue.id).published, groups: groups.collect() })
+        })
     }
 
     /// Returns what each shard that this node leads has dropped.
@@ -141,7 +170,7 @@ impl GroupStats {
 }
 
 /// Returns how many messages the slowest group has not acked; without groups, how many are kept.
-fn backlog(queue: &broker::Queue) -> u64 {
+pub(super) fn backlog(queue: &broker::Queue) -> u64 {
     let unacked = queue.groups().map(|group| group.backlog_count(queue.next_offset()));
     unacked.max().unwrap_or_else(|| queue.message_count())
 }

@@ -293,6 +293,7 @@ async fn move_round(
         within(wait_max, client.publish(to_queue.to_owned(), letters)).await?;
     }
     let moved = Command::DeadLettersMoved { queue: key.queue, group: key.group, up_to };
+    group.freezer().allow_removal().await;
     within(STEP_WAIT_MAX, group.propose(Proposed::shard(&moved))).await?;
     Ok(Verdict { up_to: Some(up_to), is_progress: true, ..Verdict::default() })
 }
@@ -331,6 +332,7 @@ async fn route_round(
             (std::mem::take(&mut verdict.dropped), std::mem::take(&mut verdict.postponed));
         let change = QueueChange::DeadLettersRouted { group: key.group, up_to, unroutable, postponed };
         let routed = Proposed::shard(&Command::Change { queue: key.queue, change });
+        group.freezer().allow_removal().await;
         within(STEP_WAIT_MAX, group.propose(routed)).await?;
     }
     Ok(verdict)

@@ -47,7 +47,7 @@ use super::{
     filter_scan::FilterScan,
     group_updates::GroupMembers,
     handle::{
-        DeliveryHandle, GroupConsumer, GroupCounts, JoinError, JoinMode, Request, Resumed, SettleError,
+        DeliveryHandle, GroupCounts, Inspection, JoinError, JoinMode, Request, Resumed, SettleError,
         Subscribe, SubscribeError, Subscribed, Unsettled,
     },
     internal_client::InternalClient,
@@ -409,14 +409,8 @@ impl Deliverer {
             Request::Scanned { scanned, unwanted, reply } => {
                 self.on_scanned(&scanned, &unwanted, reply).await;
             }
-            Request::Consumers { key, reply } => {
-                let counted = self.members.consumers(key).filter(|(id, _)| self.dispatcher.is_attached(*id));
-                let of_group = counted.filter_map(|(id, name)| {
-                    let (leased_messages, priority) = self.dispatcher.consumer(id)?;
-                    Some(GroupConsumer { name: name.to_owned(), leased_messages, priority })
-                });
-                let _ = reply.send(of_group.take(GROUP_CONSUMERS_LISTED_MAX).collect());
-            }
+            Request::Inspect { key, reply } => _ = reply.send(self.inspect(key)),
+            Request::ConsumerCounts { reply } => _ = reply.send(self.dispatcher.consumer_counts().collect()),
             Request::Counts { key, reply } => {
                 let counts = self.dispatcher.counts(key);
                 let _ = reply.send(GroupCounts {
@@ -426,6 +420,17 @@ impl Deliverer {
                     has_begun: self.dispatcher.has_begun(key),
                 });
             }
+        }
+    }
+
+    fn inspect(&self, key: GroupKey) -> Inspection {
+        let ready = self.group.replica().with_messages(|shard| ready_count(&self.dispatcher, shard, key));
+        let members = self.members.consumers(key);
+        let consumers =
+            members.filter_map(|(id, name)| Some((name.to_owned(), self.dispatcher.load_of(id)?)));
+        Inspection {
+            consumers: consumers.take(GROUP_CONSUMERS_LISTED_MAX).collect(),
+            waits: self.dispatcher.waits(key, ready, self.now()),
         }
     }
 
@@ -638,7 +643,11 @@ impl Deliverer {
     }
 
     /// Puts deliveries into their consumers' outboxes.
-    fn hand_over(&self, shard: &Shard, deliveries: &[Delivery]) {
+    fn hand_over(&self, shard: &mut Shard, deliveries: &[Delivery]) {
+        for of_group in deliveries.chunk_by(|one, next| one.key == next.key) {
+            let (key, count) = (of_group[0].key, of_group.iter().map(|each| u64::from(each.count)).sum());
+            shard.traffic_mut().count_delivered(key.queue, key.group, count);
+        }
         let handed_out_at = Instant::now();
         let mut last: Option<OutboxItem> = None;
         let parts = deliveries.iter().flat_map(|delivery| {

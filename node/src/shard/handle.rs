@@ -11,8 +11,8 @@ use super::{
 };
 use crate::{
     dispatch::{
-        AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerOptions, Credit, GroupKey, GroupRun,
-        Refusal,
+        AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerLoad, ConsumerOptions, Credit, GroupKey,
+        GroupRun, Refusal, Waits,
     },
     offsets::{OffsetRange, OffsetSet},
 };
@@ -195,6 +195,14 @@ pub struct GroupConsumer {
     pub priority: i32,
 }
 
+/// The consumers of a group and why its messages wait, at one moment.
+#[derive(Debug, Default)]
+pub(crate) struct Inspection {
+    /// The oldest consumers, with their names.
+    pub(crate) consumers: Vec<(String, ConsumerLoad)>,
+    pub(crate) waits: Waits,
+}
+
 /// What a new consumer gets.
 pub(super) struct Subscribed {
     pub(super) consumer: ConsumerId,
@@ -262,9 +270,13 @@ pub(super) enum Request {
         key: GroupKey,
         reply: oneshot::Sender<GroupCounts>,
     },
-    Consumers {
+    Inspect {
         key: GroupKey,
-        reply: oneshot::Sender<Vec<GroupConsumer>>,
+        reply: oneshot::Sender<Inspection>,
+    },
+    /// Answered with the queue and the number of consumers of each group that has any.
+    ConsumerCounts {
+        reply: oneshot::Sender<Vec<(QueueId, u64)>>,
     },
     /// Answered once there are messages to scan.
     NextFilterScan {
@@ -458,9 +470,27 @@ impl DeliveryHandle {
     /// Returns the consumers that are connected to a group: the oldest, up to
     /// [`GROUP_CONSUMERS_LISTED_MAX`](skein_proto::limits::GROUP_CONSUMERS_LISTED_MAX).
     pub async fn consumers(&self, key: GroupKey) -> Vec<GroupConsumer> {
+        let consumers = self.inspect(key).await.consumers.into_iter();
+        let brief = |(name, load): (String, ConsumerLoad)| GroupConsumer {
+            name,
+            leased_messages: load.held_messages,
+            priority: load.priority,
+        };
+        consumers.map(brief).collect()
+    }
+
+    /// Returns the same consumers as [`DeliveryHandle::consumers`], and why the group's messages wait.
+    pub(crate) async fn inspect(&self, key: GroupKey) -> Inspection {
         let (reply, answer) = oneshot::channel();
-        self.send(Request::Consumers { key, reply }).await;
+        self.send(Request::Inspect { key, reply }).await;
         answer.await.unwrap_or_default()
+    }
+
+    /// Returns the queue and the number of consumers of each group that has any; `None` if this node no longer leads.
+    pub(crate) async fn consumer_counts(&self) -> Option<Vec<(QueueId, u64)>> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::ConsumerCounts { reply }).await;
+        answer.await.ok()
     }
 
     /// Waits for messages to scan. Returns `None` when this node stops leading.

@@ -33,6 +33,7 @@ mod tracked_group;
 pub(crate) use bodies::Piece;
 pub use bodies::{Bodies, BodyError, BodyReader};
 pub use group_updates::{GroupUpdate, GroupUpdates};
+pub(crate) use handle::Inspection;
 pub use handle::{
     DeliveryHandle, GroupConsumer, GroupCounts, JoinError, JoinMode, Resumed, SettleError, SettleItem,
     SettleKind, SubscribeError, Subscription, Unsettled,

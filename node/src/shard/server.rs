@@ -130,6 +130,7 @@ impl ShardServer {
         let (dead_letters, pending) = mpsc::unbounded_channel();
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
+        self.group.replica().with_messages(|shard| shard.traffic_mut().start_counting());
         let (group, env) = (Arc::clone(&self.group), self.env.clone());
         let (handle, mut task) =
             delivery::start(group, env, held.term, Arc::clone(client), dead_letters, unused, deposed);
@@ -152,6 +153,7 @@ impl ShardServer {
             _ = &mut task => false,
         };
         self.delivery.send_replace(None);
+        self.group.replica().with_messages(|shard| shard.traffic_mut().stop_counting());
         mover.abort();
         expiry.abort();
         scanner.abort();

@@ -1,8 +1,11 @@
-//! What the node reports about itself: log lines and traces on stderr, and its registry of metrics.
+//! What the node reports about itself: log lines, traces for stderr and for OTLP, and its registry of metrics.
 
 mod histogram;
 mod log_limit;
+mod message_spans;
 mod metrics;
+mod otlp;
+mod traceparent;
 mod traces;
 
 use std::{env, io::IsTerminal as _};
@@ -11,7 +14,10 @@ use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::format::FmtSpan};
 
 pub use histogram::{Counted, Histogram};
 pub(crate) use log_limit::LogLimit;
+pub(crate) use message_spans::PARENTS_PER_BATCH_MAX;
 pub use metrics::Metrics;
+pub(crate) use otlp::OtlpRequests;
+pub(crate) use traceparent::TraceParent;
 pub use traces::{TraceId, Traces};
 
 /// The batches that are traced. There is one for the process, as there is one subscriber for spans.

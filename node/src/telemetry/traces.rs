@@ -10,12 +10,13 @@
 //! | `wait` | applied; handed out to a consumer |
 //! | `hold` | handed out; acked |
 //!
-//! If several groups consume the queue, the first one that gets the batch counts.
+//! If several groups consume the queue, the first one that gets the batch counts. Where traces are exported, the same
+//! events also drive [`MessageSpans`].
 
 use std::{
     ops::Range,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Mutex, MutexGuard, OnceLock, PoisonError,
         atomic::{AtomicU64, AtomicUsize, Ordering},
     },
 };
@@ -23,6 +24,8 @@ use std::{
 use bytes::Bytes;
 use skein_proto::ids::{Offset, QueueId, ShardId};
 use tracing::{Span, field::Empty, info_span};
+
+use super::{TraceParent, message_spans::MessageSpans};
 
 /// The most batches that are traced at a time. Beyond that, the oldest are dropped, such as those that are never
 /// consumed.
@@ -40,6 +43,7 @@ pub struct Traces {
     taken: AtomicU64,
     followed_count: AtomicUsize,
     followed: Mutex<Vec<Followed>>,
+    exported: OnceLock<MessageSpans>,
 }
 
 #[derive(Debug)]
@@ -74,6 +78,7 @@ impl Traces {
             taken: AtomicU64::new(0),
             followed_count: AtomicUsize::new(0),
             followed: Mutex::new(Vec::new()),
+            exported: OnceLock::new(),
         }
     }
 
@@ -81,15 +86,43 @@ impl Traces {
         self.one_in.store(one_in, Ordering::Relaxed);
     }
 
+    /// Only the first call has an effect.
+    pub(super) fn export_with(&self, spans: MessageSpans) {
+        self.exported.get_or_init(|| spans);
+    }
+
+    /// Whether the traces of publishers are continued.
+    pub(crate) fn are_exported(&self) -> bool {
+        self.exported.get().is_some()
+    }
+
     /// Notes that a batch was taken. Returns its trace id if it is traced.
     pub fn take(&self, shard: ShardId, (queue, name): (QueueId, &str), bytes: usize) -> Option<TraceId> {
+        self.take_with_parents(shard, (queue, name), bytes, Vec::new())
+    }
+
+    /// Like [`take`](Self::take), and continues the traces of the messages at these positions.
+    pub(crate) fn take_with_parents(
+        &self,
+        shard: ShardId,
+        (queue, name): (QueueId, &str),
+        bytes: usize,
+        parents: Vec<(u32, TraceParent)>,
+    ) -> Option<TraceId> {
         let one_in = self.one_in.load(Ordering::Relaxed);
-        if one_in == 0 {
+        if one_in == 0 && parents.is_empty() {
             return None;
         }
         let number = self.taken.fetch_add(1, Ordering::Relaxed);
-        if !number.is_multiple_of(one_in) {
+        let is_sampled = one_in != 0 && number.is_multiple_of(one_in);
+        if !is_sampled && parents.is_empty() {
             return None;
+        }
+        if let Some(exported) = self.exported.get() {
+            exported.take(number, shard, (queue, name), parents);
+        }
+        if !is_sampled {
+            return Some(TraceId(number));
         }
         let whole =
             info_span!("message", trace = number, %shard, queue = name, bytes, offset = Empty, count = Empty);
@@ -106,6 +139,9 @@ impl Traces {
 
     /// Notes that a batch is proposed, in an entry with this body.
     pub fn propose(&self, id: TraceId, body: &Bytes) {
+        if let Some(exported) = self.exported.get() {
+            exported.propose(id.0);
+        }
         let body = body.as_ptr() as usize;
         self.advance(
             |followed| followed.id == id,
@@ -127,6 +163,9 @@ impl Traces {
 
     /// Notes that a batch is applied, with its first message at this offset.
     pub fn store(&self, id: TraceId, first: Offset, count: u32) {
+        if let Some(exported) = self.exported.get() {
+            exported.finish(id.0, &(first..Offset::new(first.get() + u64::from(count))));
+        }
         self.advance(
             |followed| followed.id == id,
             |Followed { whole, .. }| {
@@ -142,6 +181,9 @@ impl Traces {
 
     /// Notes that messages were handed out to a consumer.
     pub fn deliver(&self, queue: QueueId, range: Range<Offset>) {
+        if let Some(exported) = self.exported.get() {
+            exported.deliver(queue, &range);
+        }
         self.advance(
             |followed| followed.lies_in(queue, &range),
             |Followed { id, whole, at, .. }| match *at {
@@ -156,6 +198,9 @@ impl Traces {
 
     /// Notes that messages were acked.
     pub fn ack(&self, queue: QueueId, range: Range<Offset>) {
+        if let Some(exported) = self.exported.get() {
+            exported.ack(queue, &range);
+        }
         if self.any().is_some() {
             self.change(|followed| followed.retain(|followed| !followed.lies_in(queue, &range)));
         }
@@ -163,6 +208,9 @@ impl Traces {
 
     /// Stops tracing a batch that was refused, or whose fate is unknown.
     pub fn give_up(&self, id: TraceId) {
+        if let Some(exported) = self.exported.get() {
+            exported.finish(id.0, &(Offset::new(0)..Offset::new(0)));
+        }
         self.change(|followed| followed.retain(|followed| followed.id != id));
     }
 

@@ -4,9 +4,9 @@ use std::{path::Path, sync::Arc};
 
 use rustls::{
     ClientConfig, RootCertStore, ServerConfig,
-    client::Resumption,
-    pki_types::CertificateDer,
-    server::{NoServerSessionStorage, WebPkiClientVerifier, danger::ClientCertVerifier},
+    client::{Resumption, verify_server_name},
+    pki_types::{CertificateDer, ServerName},
+    server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
 use skein_proto::ids::NodeId;
@@ -102,6 +102,12 @@ impl Credentials {
         config.alpn_protocols = vec![b"h2".to_vec()];
         config.resumption = Resumption::disabled();
         Arc::new(config)
+    }
+
+    pub(super) fn is_valid_for(&self, host: &str) -> bool {
+        let own = self.key.cert.first().and_then(|leaf| ParsedCertificate::try_from(leaf).ok());
+        own.zip(ServerName::try_from(host).ok())
+            .is_some_and(|(own, host)| verify_server_name(&own, &host).is_ok())
     }
 
     /// Returns who has completed a handshake with this chain, which proves that it has the key.

@@ -153,6 +153,19 @@ pub fn with_append_time(batch: &[u8], time_ms: i64) -> Bytes {
     Head { attributes: head.attributes | head::APPEND_TIME, max_timestamp_ms: time_ms, ..head }.join(records)
 }
 
+/// Checks a stored batch again, which may have been given the time of its append, and counts its records.
+///
+/// # Errors
+/// See [`BatchError`].
+pub fn count_stored(batch: Bytes) -> Result<u32, BatchError> {
+    let (head, records) = Head::split(&batch)?;
+    let as_sent = match head.has(head::APPEND_TIME) && head::matches_crc(&batch) {
+        true => Head { attributes: head.attributes & !head::APPEND_TIME, ..head }.join(records),
+        false => batch,
+    };
+    Ok(check(as_sent)?.count)
+}
+
 /// Appends a checked batch for a consumer, with its offset and without a leader epoch. The CRC covers neither.
 pub fn write_stored(out: &mut BytesMut, batch: &[u8], base_offset: u64) {
     let start = out.len();

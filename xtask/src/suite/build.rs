@@ -2,6 +2,7 @@
 
 use std::{
     env, fs,
+    os::unix::process::CommandExt as _,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -45,6 +46,11 @@ pub(crate) fn cargo() -> Command {
         cargo.env_remove(name);
     }
     cargo
+}
+
+/// Becomes the cargo that compiles the tests. Returns only if that fails to start.
+pub(crate) fn compile(root: &Path) -> std::io::Error {
+    cargo().args(["test", "--no-run"]).args(SELECTION).current_dir(root).exec()
 }
 
 /// Returns where the node lies in which bugs can be planted.

@@ -11,14 +11,14 @@ use std::{
 use anyhow::{Context as _, Result, ensure};
 
 pub(crate) use self::{
-    build::{Build, cargo, planted_node},
+    build::{Build, cargo, compile, planted_node},
     job::Job,
 };
 use self::{
     job::{Finished, Outcome, Running},
     schedule::{Need, Schedule},
 };
-use crate::{outside, planted};
+use crate::{console, outside, planted};
 
 mod build;
 mod job;
@@ -65,6 +65,7 @@ pub(crate) fn run(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
     let build = Build::all(root)?;
     let mut jobs = build.jobs()?;
     jobs.extend(outside::jobs()?);
+    jobs.push(console::job()?);
     let names: Vec<_> = jobs.iter().map(|job| job.name.as_str()).collect();
     let stale = schedule.stale(&names);
     ensure!(stale.is_empty(), "xtask/schedule.txt lists tests that do not exist: {}", stale.join(", "));

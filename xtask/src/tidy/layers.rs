@@ -16,15 +16,29 @@ struct Layer {
 }
 
 /// The modules that everything except the deterministic core may use.
-const AMBIENT: [&str; 6] = ["clock", "env", "planted", "random", "tasks", "telemetry"];
+const AMBIENT: [&str; 7] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry"];
 
 /// All modules, from the top down. Dependencies point down only.
-const LAYERS: [Layer; 35] = [
+const LAYERS: [Layer; 36] = [
     layer("main", &["program"]),
     // One file for each subcommand.
     layer(
         "program",
-        &["node", "config", "raft", "log", "checkpoint", "disk", "auth", "tls", "pki", "datadir", "joining"],
+        &[
+            "node",
+            "config",
+            "raft",
+            "log",
+            "checkpoint",
+            "disk",
+            "auth",
+            "tls",
+            "pki",
+            "datadir",
+            "joining",
+            "broker",
+            "batch",
+        ],
     ),
     layer("lib", &[]),
     // Gives fuzz targets access to the decoders, and tests the inputs that the fuzzer found.
@@ -105,6 +119,7 @@ const LAYERS: [Layer; 35] = [
     Layer { module: "offsets", below: &[], ambient: false },
     Layer { module: "clock", below: &[], ambient: false },
     Layer { module: "planted", below: &[], ambient: false },
+    Layer { module: "platform", below: &[], ambient: false },
     Layer { module: "random", below: &[], ambient: false },
     Layer { module: "tasks", below: &[], ambient: false },
 ];
@@ -148,11 +163,11 @@ const DOORS: [Door; 7] = [
             "formation.rs",
             "joining",
             "env/net/tcp.rs",
-            "program/health.rs",
+            "program/http_client.rs",
         ],
     },
-    // Only `dev` and `demo` drive nodes through the client.
-    Door { path: "skein_client", open_to: &["program/"] },
+    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms and its redrive rules.
+    Door { path: "skein_client", open_to: &["program/", "listener/http/"] },
 ];
 
 impl Door {

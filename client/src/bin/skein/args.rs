@@ -4,7 +4,9 @@ use std::time::{Duration, SystemTime};
 
 use bytesize::ByteSize;
 use humantime::DurationError;
-use prost_types::Timestamp;
+
+use crate::times;
+pub(crate) use crate::times::time;
 
 /// Reads `250ms`, `30s`, `1.5h`, `1h30m` or `7d`; a bare number is seconds.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
@@ -85,7 +87,10 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     })?;
     // `1M` is 1,000,000 bytes to bytesize and Kubernetes, and 1,048,576 to Docker and the JVM.
     if unit.len() == 1 && !unit.eq_ignore_ascii_case("b") {
-        return Err(format!("{unit:?} is not a unit of size; {HINT}"));
+        let (number, unit) = (text.trim_end_matches(unit), unit.to_uppercase());
+        return Err(format!(
+            "write {number}{unit}B for powers of 1000, or {number}{unit}iB for powers of 1024"
+        ));
     }
     // bytesize saturates.
     if bytes == u64::MAX && text.trim_end_matches(['b', 'B']).parse() != Ok(bytes) {
@@ -94,24 +99,9 @@ pub(crate) fn size(text: &str) -> Result<u64, String> {
     Ok(bytes)
 }
 
-/// Reads a time in the format of RFC 3339, such as `2026-11-26T12:00:00Z`.
-pub(crate) fn time(text: &str) -> Result<SystemTime, String> {
-    let timestamp = text.parse::<Timestamp>().ok();
-    let time = timestamp.and_then(|timestamp| SystemTime::try_from(timestamp).ok());
-    time.ok_or_else(|| "use a time such as 2026-11-26T12:00:00Z".to_owned())
-}
-
 /// Reads a time, or how long ago it was, such as `10m`.
 pub(crate) fn when(text: &str) -> Result<SystemTime, String> {
-    let ago = duration(text).ok().and_then(|ago| SystemTime::now().checked_sub(ago));
-    if ago.is_some_and(|ago| ago < SystemTime::UNIX_EPOCH) {
-        return Err(
-            "that is before 1970; use a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago"
-                .to_owned(),
-        );
-    }
-    let time = ago.map_or_else(|| time(text), Ok);
-    time.map_err(|_| "use a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes ago".to_owned())
+    times::time_or_ago(text, duration(text).ok())
 }
 
 /// Reads `name=value`.
@@ -210,22 +200,7 @@ mod tests {
         for text in ["", "MB", "1k", "1M", "1XB", "-1", "1.5", "99999999TiB", "18446744073709551616"] {
             assert!(size(text).is_err(), "{text}");
         }
-    }
-
-    #[test]
-    fn times_are_points_or_spans_ago() {
-        let noon = SystemTime::UNIX_EPOCH + Duration::from_secs(1_795_694_400);
-        for text in ["2026-11-26T12:00:00Z", "2026-11-26T13:00:00+01:00", "2026-11-26 12:00:00"] {
-            assert_eq!(when(text), Ok(noon), "{text}");
-            assert_eq!(time(text), Ok(noon), "{text}");
-        }
-        let ago = when("10m").unwrap().elapsed().unwrap();
-        assert!((600..660).contains(&ago.as_secs()), "{ago:?}");
-        assert!(time("10m").is_err());
-        // The last one may be meant as milliseconds since 1970.
-        for text in ["", "noon", "2026-11-26T25:00:00Z", "10x", "1795694400000"] {
-            assert!(when(text).is_err(), "{text}");
-        }
+        assert_eq!(size("1g").unwrap_err(), "write 1GB for powers of 1000, or 1GiB for powers of 1024");
     }
 
     #[test]

@@ -8,6 +8,7 @@ use skein_client::{BrowseOptions, Client, Filter, Offset, Position};
 
 use crate::{
     args,
+    bodies::BodyArgs,
     interrupt::interrupted,
     output::{Output, Seen},
 };
@@ -16,6 +17,7 @@ const EXAMPLES: &str = "\
 Examples:
   skein browse orders --from 100 --count 10 --json
   skein browse orders --from-time 10m --follow    the last ten minutes, then new messages
+  skein browse pictures --count 1 --raw > a.png   a body, byte for byte
   skein browse orders --parked                    messages that exhausted their attempts
   skein browse orders --filter 'key ~ orders.*.failed and header.region = eu'";
 
@@ -28,8 +30,8 @@ pub(crate) struct BrowseArgs {
     /// Start at this offset; for a partitioned queue, name one partition, such as orders/0 [default: oldest message]
     #[arg(long, value_name = "OFFSET")]
     from: Option<u64>,
-    /// Start at the first message published since then: a time such as 2026-11-26T12:00:00Z, or 10m for ten minutes
-    /// ago.
+    /// Start at the first message published since then: a time such as 2026-11-26T12:00:00Z (UTC if it has no zone),
+    /// Unix time, or 10m for ten minutes ago.
     #[arg(long, value_name = "WHEN", value_parser = args::when, conflicts_with = "from")]
     from_time: Option<SystemTime>,
     /// Read only messages that match; skein group create --help explains filters.
@@ -47,9 +49,12 @@ pub(crate) struct BrowseArgs {
     /// With --parked: only those of this consumer group [default: any group]
     #[arg(long, requires = "parked")]
     group: Option<String>,
+    #[command(flatten)]
+    bodies: BodyArgs,
 }
 
 pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> anyhow::Result<()> {
+    args.bodies.check(output)?;
     let mut messages = client.browse_with(&args.queue, options(&args)).await?;
     loop {
         let next = tokio::select! {
@@ -64,7 +69,7 @@ pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> a
             partition: browsed.partition,
             provenance: browsed.provenance,
         };
-        output.message(&browsed.message, &seen)?;
+        args.bodies.print(&browsed.message, &seen, output)?;
     }
 }
 

@@ -1,18 +1,30 @@
 //! Decides how to reach the cluster: flags beat environment variables, and those beat the context.
 
-use std::{env, net::IpAddr, path::PathBuf, time::Duration};
+use std::{
+    env,
+    io::{self, IsTerminal as _},
+    net::IpAddr,
+    path::PathBuf,
+    time::Duration,
+};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, ensure};
 use clap::{Args, builder::FalseyValueParser};
-use skein_client::{ClientBuilder, ConnectError, ConnectOptions};
+use skein_client::{Client, ClientBuilder, ConnectError, ConnectOptions};
 
-use crate::{context::Contexts, output::Output, secrets};
+use crate::{args, context::Contexts, output::Output, secrets};
 
 /// Where the nodes of `skein-node dev` listen.
 const SERVERS_DEFAULT: [&str; 3] = ["127.0.0.1:7101", "127.0.0.1:7102", "127.0.0.1:7103"];
 
 /// Shorter than the library's default, because a user is waiting.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long connecting takes before a note says so. Above the second that a silent server is given beside a live one.
+const SILENCE_MAX: Duration = Duration::from_millis(1_200);
+
+/// A year is as good as for ever, and far from where a deadline would overflow.
+const TIMEOUT_MAX: Duration = Duration::from_secs(365 * 86_400);
 
 /// The heading for these options, which are listed below each command's own.
 const HEADING: &str = "Connection options";
@@ -58,6 +70,11 @@ pub(crate) struct ConnectArgs {
     /// The key of the client certificate, if it is in a file of its own [env: SKEIN_KEY]
     #[arg(long, global = true, help_heading = HEADING, value_name = "FILE")]
     cert_key: Option<PathBuf>,
+    /// Give up when the cluster has not answered, confirmed or changed within this time [default: 5s for a call, 60s
+    /// for a confirm, 10m for a change of the cluster]
+    #[arg(long, global = true, help_heading = HEADING, value_name = "DURATION", env = "SKEIN_TIMEOUT")]
+    #[arg(value_parser = timeout)]
+    pub(crate) timeout: Option<Duration>,
 }
 
 impl ConnectArgs {
@@ -128,8 +145,26 @@ impl ConnectArgs {
 }
 
 /// Reads the files that the settings name. Every client of a command comes from a clone of the result.
-pub(crate) fn builder(options: &ConnectOptions) -> Result<ClientBuilder, ConnectError> {
-    Ok(options.builder()?.request_timeout(REQUEST_TIMEOUT))
+pub(crate) fn builder(options: &ConnectOptions, timeout: Option<Duration>) -> anyhow::Result<ClientBuilder> {
+    let timeout = timeout.unwrap_or(REQUEST_TIMEOUT);
+    ensure!(!timeout.is_zero(), "--timeout must be greater than 0");
+    Ok(options.builder()?.request_timeout(timeout))
+}
+
+/// Connects, and tells a person why that takes long. A cluster that is just starting is waited for.
+pub(crate) async fn connect(builder: &ClientBuilder, output: &Output) -> Result<Client, ConnectError> {
+    let mut connected = Box::pin(builder.clone().connect());
+    if let Ok(connected) = tokio::time::timeout(SILENCE_MAX, &mut connected).await {
+        return connected;
+    }
+    if io::stderr().is_terminal() {
+        output.note("no server has answered yet; still trying, until --timeout");
+    }
+    connected.await
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    Ok(args::duration(text)?.min(TIMEOUT_MAX))
 }
 
 /// Asks on the terminal, if a user has nothing to log in with.

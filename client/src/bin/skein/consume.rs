@@ -2,18 +2,19 @@
 
 mod held;
 
-use std::time::Duration;
+use std::{io, time::Duration};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
-use futures::future::OptionFuture;
-use skein_client::{Client, Consumer, Delivery, Group, Reason, Received, Settlement};
+use skein_client::{Client, Consumer, Delivery, Group, Message, Reason, Received, Retention, Settlement};
 use tokio::time;
 
 use self::held::Held;
 use crate::{
+    bodies::BodyArgs,
     interrupt::interrupted,
     output::{Output, Seen, progress_bar},
+    text::shell_word,
 };
 
 /// How long no message arrives before the group is asked whether anything is left.
@@ -25,6 +26,9 @@ const IDLE_WHILE_HOLDING_MAX: u32 = 3;
 
 /// The most messages that are held unacked.
 const CREDIT_MESSAGES: u32 = 1_000;
+
+/// The most other groups that the note about a new one names.
+const GROUPS_NAMED_MAX: usize = 3;
 
 const EXAMPLES: &str = "\
 Examples:
@@ -57,6 +61,8 @@ pub(crate) struct ConsumeArgs {
     /// Wait for more messages when none are left.
     #[arg(long, short)]
     follow: bool,
+    #[command(flatten)]
+    bodies: BodyArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, clap::ValueEnum)]
@@ -77,27 +83,87 @@ pub(crate) async fn run(client: &Client, args: ConsumeArgs, output: &Output) -> 
             "messages are held until the end, so limit them with --count; to only look at them, use skein browse"
         );
     }
-    match args.count {
+    args.bodies.check(output)?;
+    note_new_group(client, &args, output).await;
+    let mut printer = Printer { args: &args, output, count: 0 };
+    let taken = match args.count {
         Some(count) => {
-            let progress = progress_bar(Some(count));
-            let held = (args.settle == Settle::Nack).then(|| Held::new(client, &args.queue, &args.group));
-            let taken = take_so_many(client, &args, count, held.as_ref(), output, &progress).await;
+            let (progress, held) = (progress_bar(Some(count)), Held::new(client, &args.queue, &args.group));
+            let taken = take_so_many(client, &mut printer, count, &held, &progress).await;
             progress.finish_and_clear();
             // Return them even if printing failed.
-            let returned = OptionFuture::from(held.map(Held::give_back)).await;
-            taken?;
-            returned.unwrap_or(Ok(())).context("the messages come back only when their leases end")
+            let returned = held.give_back().await;
+            taken.and(returned.context("the messages come back only when their leases end"))
         }
-        None => take_all(client, &args, output).await,
+        None => take_all(client, &mut printer).await,
+    };
+    if let Some(error) = taken.as_ref().err().and_then(|error| error.downcast_ref::<io::Error>()) {
+        printer.note_failure(error);
+    }
+    taken
+}
+
+/// Prints messages, and counts them.
+struct Printer<'a> {
+    args: &'a ConsumeArgs,
+    output: &'a Output,
+    count: u64,
+}
+
+impl Printer<'_> {
+    fn print(&mut self, message: &Message, seen: &Seen) -> io::Result<()> {
+        self.args.bodies.print(message, seen, self.output)?;
+        self.count += 1;
+        Ok(())
+    }
+
+    /// Says what is gone: a program that has stopped reading may not have read all that was written.
+    fn note_failure(&self, error: &io::Error) {
+        let settled = match self.args.settle {
+            Settle::Ack => "acked",
+            Settle::Reject => "rejected",
+            Settle::Nack => return,
+        };
+        let count = self.count;
+        let messages = if count == 1 { "1 message was".to_owned() } else { format!("{count} messages were") };
+        if error.kind() == io::ErrorKind::BrokenPipe {
+            self.output.note(&format!(
+                "the next program has stopped reading; {messages} written to it and {settled}, whether it read them \
+                 or not; --count takes only as many as are wanted"
+            ));
+        } else if count > 0 {
+            self.output.note(&format!("{messages} written and {settled}; the others stay in the queue"));
+        }
     }
 }
 
+/// Warns of a group that is about to be created beside others, since it keeps messages until it is deleted.
+async fn note_new_group(client: &Client, ConsumeArgs { queue, group, .. }: &ConsumeArgs, output: &Output) {
+    // Consuming reports the errors that matter.
+    let Ok(found) = client.get_queue(queue).await else { return };
+    let is_first_or_known = found.groups.is_empty() || found.groups.iter().any(|other| other.name == *group);
+    if is_first_or_known || found.settings.retention != Retention::UntilAcked {
+        return;
+    }
+    let names: Vec<_> =
+        found.groups.iter().take(GROUPS_NAMED_MAX).map(|other| format!("{:?}", other.name)).collect();
+    let more = if found.groups.len() > names.len() { " and others" } else { "" };
+    output.note(&format!(
+        "creating the group {group:?} beside {}{more}; messages are now kept until it has acked them too; undo that \
+         with: skein group delete {} {}",
+        names.join(", "),
+        shell_word(queue),
+        shell_word(group),
+    ));
+}
+
 /// Takes messages until there are none, or the user interrupts.
-async fn take_all(client: &Client, args: &ConsumeArgs, output: &Output) -> anyhow::Result<()> {
+async fn take_all(client: &Client, printer: &mut Printer<'_>) -> anyhow::Result<()> {
+    let args = printer.args;
     let consumer = client.consumer(&args.queue, &args.group);
     let consumer = if args.exclusive { consumer.exclusive() } else { consumer };
     let mut consumer = consumer.credit_messages(CREDIT_MESSAGES).priority(args.priority).build().await?;
-    let printed = print_all(client, &mut consumer, args, output).await;
+    let printed = print_all(client, &mut consumer, printer).await;
     // Close even if printing failed, so that messages that were not looked at go back as if they had never come.
     consumer.close().await;
     printed
@@ -106,15 +172,15 @@ async fn take_all(client: &Client, args: &ConsumeArgs, output: &Output) -> anyho
 async fn print_all(
     client: &Client,
     consumer: &mut Consumer,
-    args: &ConsumeArgs,
-    output: &Output,
+    printer: &mut Printer<'_>,
 ) -> anyhow::Result<()> {
+    let args = printer.args;
     let mut last_settled = None;
     while let Some(delivery) = next(client, consumer, args).await? {
         let Delivery { offset, published_at, attempt, partition, .. } = delivery;
         let provenance = delivery.provenance.clone();
         let seen = Seen { offset, published_at, attempt: Some(attempt), partition, provenance };
-        output.message(&delivery.message, &seen)?;
+        printer.print(&delivery.message, &seen)?;
         last_settled = Some(match args.settle {
             Settle::Ack => delivery.ack(),
             Settle::Nack => delivery.nack(),
@@ -128,25 +194,25 @@ async fn print_all(
 }
 
 /// Takes at most `count` messages, with single calls: a stream would have more messages on their way when it ends,
-/// which would have to be given back. With `held`, they are kept there instead of being settled.
+/// which would have to be given back.
 async fn take_so_many(
     client: &Client,
-    args: &ConsumeArgs,
+    printer: &mut Printer<'_>,
     count: u64,
-    held: Option<&Held>,
-    output: &Output,
+    held: &Held,
     progress: &indicatif::ProgressBar,
 ) -> anyhow::Result<()> {
+    let args = printer.args;
     let ConsumeArgs { queue, group, follow, .. } = args;
-    let (mut left, mut idle_count) = (count, 0);
-    while left > 0 {
-        let messages_max = u32::try_from(left).unwrap_or(u32::MAX).min(CREDIT_MESSAGES);
-        let mut received = tokio::select! {
+    let mut idle_count = 0;
+    while printer.count < count {
+        let messages_max = u32::try_from(count - printer.count).unwrap_or(u32::MAX).min(CREDIT_MESSAGES);
+        let received = tokio::select! {
             received = client.receive(queue, group, messages_max, IDLE) => received?,
             _ = interrupted() => return Ok(()),
         };
         if received.is_empty() {
-            idle_count += u32::from(!follow && held.is_some_and(|held| !held.is_empty()));
+            idle_count += u32::from(!follow && !held.is_empty());
             let is_blocked = idle_count >= IDLE_WHILE_HOLDING_MAX;
             if is_blocked || !follow && is_drained(client, args, Group::is_drained).await? {
                 return Ok(());
@@ -154,30 +220,47 @@ async fn take_so_many(
             continue;
         }
         idle_count = 0;
-        if let Some(held) = held {
-            received = held.hold(received).await?;
-        }
-        let mut settlement = Settlement::new();
-        for Received { message, provenance, offset, partition, attempt, published_at, lease_token, .. } in
-            received
-        {
-            let seen = Seen { offset, published_at, attempt: Some(attempt), partition, provenance };
-            progress.suspend(|| output.message(&message, &seen))?;
-            progress.inc(1);
-            settlement = match args.settle {
-                Settle::Ack => settlement.ack(lease_token),
-                Settle::Nack => settlement,
-                Settle::Reject => settlement.reject(lease_token),
-            };
-            left -= 1;
-        }
-        if held.is_none()
-            && let Some(failure) = client.settle(queue, group, settlement).await?.first()
-        {
-            bail!("a message was not settled, and comes again: {}", failure.message);
-        }
+        let received = held.hold(received).await?;
+        let mut printed_count = 0;
+        let printed = received.iter().try_for_each(
+            |Received { message, provenance, offset, partition, attempt, published_at, .. }| {
+                let (offset, partition, published_at) = (*offset, *partition, *published_at);
+                let seen = Seen {
+                    offset,
+                    published_at,
+                    attempt: Some(*attempt),
+                    partition,
+                    provenance: provenance.clone(),
+                };
+                progress.suspend(|| printer.print(message, &seen))?;
+                progress.inc(1);
+                printed_count += 1;
+                io::Result::Ok(())
+            },
+        );
+        let (done, unprinted) = received.split_at(printed_count);
+        let settled = settle(held, done, args.settle).await;
+        held.release(unprinted).await;
+        settled?;
+        printed?;
     }
     Ok(())
+}
+
+async fn settle(held: &Held, messages: &[Received], how: Settle) -> anyhow::Result<()> {
+    let failures = match how {
+        Settle::Ack => held.finish(messages, Settlement::ack).await?,
+        Settle::Reject => held.finish(messages, Settlement::reject).await?,
+        // They are returned at the end.
+        Settle::Nack => return Ok(()),
+    };
+    match &failures[..] {
+        [] => Ok(()),
+        [one] => bail!("a printed message was not settled, and comes again: {}", one.message),
+        [first, ..] => {
+            bail!("{} printed messages were not settled, and come again: {}", failures.len(), first.message)
+        }
+    }
 }
 
 /// Returns the next message; `None` if the queue is drained or the user has interrupted.

@@ -11,6 +11,7 @@ use crate::{
     args, kafka_group,
     output::{Output, table},
     queue::{group_table, group_value, parked_note},
+    waits::{wait_sentence, wait_value},
 };
 
 const CREATE_EXAMPLES: &str = "\
@@ -35,7 +36,9 @@ pub(crate) enum GroupCommand {
     /// Create a consumer group; one that exists is left unchanged.
     #[command(after_help = CREATE_EXAMPLES)]
     Create {
+        /// The queue.
         queue: String,
+        /// The consumer group.
         group: String,
         /// Where to start reading [default: first]
         #[arg(long, value_enum, conflicts_with_all = ["offset", "time"])]
@@ -50,7 +53,9 @@ pub(crate) enum GroupCommand {
     /// Change the filter of a consumer group.
     #[command(after_help = UPDATE_EXAMPLES)]
     Update {
+        /// The queue.
         queue: String,
+        /// The consumer group.
         group: String,
         /// Deliver only messages that match from now on; skein group create --help explains filters.
         #[arg(long, required_unless_present = "no_filter")]
@@ -62,7 +67,9 @@ pub(crate) enum GroupCommand {
     /// Move a consumer group to another position; its consumers lose the messages that they hold.
     #[command(after_help = SEEK_EXAMPLES)]
     Seek {
+        /// The queue.
         queue: String,
+        /// The consumer group.
         group: String,
         /// Where to continue reading.
         #[arg(
@@ -76,11 +83,24 @@ pub(crate) enum GroupCommand {
         place: PlaceArgs,
     },
     /// List the consumer groups of a queue, and the Kafka consumer groups that read it.
-    List { queue: String },
-    /// Show the progress of a consumer group.
-    Show { queue: String, group: String },
+    List {
+        /// The queue.
+        queue: String,
+    },
+    /// Show the progress of a consumer group, its consumers, and why its messages wait.
+    Show {
+        /// The queue.
+        queue: String,
+        /// The consumer group.
+        group: String,
+    },
     /// Delete a consumer group.
-    Delete { queue: String, group: String },
+    Delete {
+        /// The queue.
+        queue: String,
+        /// The consumer group.
+        group: String,
+    },
 }
 
 #[derive(Debug, Clone, Copy, ValueEnum)]
@@ -158,17 +178,7 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
             })?;
         }
         GroupCommand::List { queue } => list(client, &queue, output).await?,
-        GroupCommand::Show { queue, group } => {
-            let group = client.get_group(&queue, &group).await?;
-            let mut value = group_value(&group);
-            value["consumers"] = group.consumers.iter().map(consumer_value).collect();
-            output.result(&value, || {
-                let consumers = consumer_table(&group.consumers);
-                group_table(std::slice::from_ref(&group))
-                    + &consumers
-                    + &parked_note(&queue, std::slice::from_ref(&group))
-            })?;
-        }
+        GroupCommand::Show { queue, group } => show(client, &queue, &group, output).await?,
         GroupCommand::Delete { queue, group } => {
             client.delete_group(&queue, &group).await?;
             let value = json!({ "queue": queue, "group": group, "deleted": true });
@@ -179,7 +189,8 @@ pub(crate) async fn run(client: &Client, command: GroupCommand, output: &Output)
 }
 
 async fn list(client: &Client, queue: &str, output: &Output) -> anyhow::Result<()> {
-    let groups = client.get_queue(queue).await?.groups;
+    let described = client.get_queue(queue).await?;
+    let (is_partitioned, groups) = (described.is_partitioned(), described.groups);
     let of_kafka = kafka_group::of_queue(client, queue).await;
     let of_kafka = of_kafka.as_deref();
     if of_kafka.is_none() && output.is_json() {
@@ -187,25 +198,59 @@ async fn list(client: &Client, queue: &str, output: &Output) -> anyhow::Result<(
     }
     let kafka_values = of_kafka.unwrap_or_default().iter().map(kafka_group::group_value);
     let values: Vec<_> = groups.iter().map(group_value).chain(kafka_values).collect();
-    Ok(output.list(&values, Value::clone, || group_table(&groups) + &kafka_group::beside(of_kafka))?)
+    Ok(output.list(&values, Value::clone, || {
+        group_table(&groups, is_partitioned) + &kafka_group::beside(of_kafka)
+    })?)
+}
+
+async fn show(client: &Client, queue: &str, group: &str, output: &Output) -> anyhow::Result<()> {
+    let group = client.get_group(queue, group).await?;
+    let is_partitioned = client.get_queue(queue).await.is_ok_and(|queue| queue.is_partitioned());
+    let mut value = group_value(&group);
+    value["consumers"] = group.consumers.iter().map(consumer_value).collect();
+    value["delivery_waits"] = group.waits.iter().map(wait_value).collect();
+    let sentences: Vec<_> = group.waits.iter().map(wait_sentence).collect();
+    let is_terminal = output.terminal_size().is_some();
+    output.result(&value, || {
+        let groups = std::slice::from_ref(&group);
+        let mut text = group_table(groups, is_partitioned) + &consumer_table(&group.consumers, is_terminal);
+        if is_terminal && !sentences.is_empty() {
+            text = format!("{text}\n\n{}", sentences.join("\n"));
+        }
+        text + &parked_note(queue, groups)
+    })?;
+    // Scripts read the tables.
+    if !is_terminal && !output.is_json() {
+        sentences.iter().for_each(|sentence| output.note(sentence));
+    }
+    Ok(())
 }
 
 fn consumer_value(consumer: &GroupConsumer) -> Value {
     json!({
         "consumer": consumer.name,
         "leased_count": consumer.leased_count,
+        "leased_bytes": consumer.leased_bytes,
+        "credit_count": consumer.credit_count,
+        "credit_bytes": consumer.credit_bytes,
         "priority": consumer.priority,
+        "standby": consumer.is_standby,
     })
 }
 
 /// Formats a table with one row for each consumer, behind an empty line; nothing if there are none.
-fn consumer_table(consumers: &[GroupConsumer]) -> String {
+fn consumer_table(consumers: &[GroupConsumer], with_credit: bool) -> String {
     if consumers.is_empty() {
         return String::new();
     }
-    let heading = ["CONSUMER", "LEASED", "PRIORITY"].map(str::to_owned).to_vec();
-    let rows = consumers.iter().map(|GroupConsumer { name, leased_count, priority, .. }| {
-        vec![name.clone(), leased_count.to_string(), priority.to_string()]
-    });
-    format!("\n\n{}", table(&[heading].into_iter().chain(rows).collect::<Vec<_>>()))
+    let heading = ["CONSUMER", "LEASED", "PRIORITY", "CREDIT"].map(str::to_owned);
+    let rows = consumers.iter().map(
+        |GroupConsumer { name, leased_count, priority, credit_count, is_standby, .. }| {
+            let credit = format!("{credit_count}{}", if *is_standby { " (standby)" } else { "" });
+            [name.clone(), leased_count.to_string(), priority.to_string(), credit]
+        },
+    );
+    let columns = if with_credit { 4 } else { 3 };
+    let rows: Vec<_> = [heading].into_iter().chain(rows).map(|row| row[..columns].to_vec()).collect();
+    format!("\n\n{}", table(&rows))
 }

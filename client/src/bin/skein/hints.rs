@@ -2,11 +2,34 @@
 
 use skein_client::{ConfirmError, ConnectError, ConsumeError, Error, Reason, RedriveError, SendError};
 
+/// A refusal of the cluster, in words that fit the command better than the node's.
+#[derive(Debug, thiserror::Error)]
+#[error("{sentence} ({})", reason.as_str_name())]
+pub(crate) struct Reworded {
+    sentence: String,
+    reason: Reason,
+}
+
+impl Reworded {
+    pub(crate) const fn new(sentence: String, reason: Reason) -> Self {
+        Self { sentence, reason }
+    }
+}
+
 /// Returns what went wrong, and what to do about it.
 pub(crate) fn explain(error: &anyhow::Error) -> String {
-    match reason(error).and_then(|reason| hint(reason, &format!("{error:#}"))) {
-        Some(hint) => format!("{error:#}; {hint}"),
-        None => format!("{error:#}"),
+    let sentence = format!("{error:#}");
+    // How tonic reports an answer that is HTTP, but not gRPC.
+    let is_http =
+        error.downcast_ref::<ConnectError>().is_some() && sentence.contains("grpc-status header missing");
+    let of_port =
+        is_http.then_some("that may be a node's HTTP port; give its port for clients, 7101 by default");
+    let of_silence = sentence.ends_with("did not answer in time (DeadlineExceeded)").then_some(
+        "`skein cluster status` shows whether all shards have leaders, and --timeout waits longer",
+    );
+    match of_port.or_else(|| hint(reason(error)?, &sentence)).or(of_silence) {
+        Some(hint) => format!("{sentence}; {hint}"),
+        None => sentence,
     }
 }
 
@@ -19,7 +42,8 @@ pub(crate) fn reason(error: &anyhow::Error) -> Option<Reason> {
         let consume = || cause.downcast_ref::<ConsumeError>().map(ConsumeError::reason);
         let redrive = || cause.downcast_ref::<RedriveError>().map(RedriveError::reason);
         let connect = cause.downcast_ref::<ConnectError>().map(ConnectError::reason);
-        call.or_else(confirm).or_else(send).or_else(consume).or_else(redrive).or(connect)
+        let reworded = cause.downcast_ref::<Reworded>().map(|reworded| reworded.reason);
+        call.or(reworded).or_else(confirm).or_else(send).or_else(consume).or_else(redrive).or(connect)
     })
 }
 
@@ -82,6 +106,12 @@ mod tests {
     fn errors_without_reason_stay_as_they_are() {
         let error = anyhow::anyhow!("the file is gone").context("cannot publish");
         assert_eq!(explain(&error), "cannot publish: the file is gone");
+    }
+
+    #[test]
+    fn a_call_without_an_answer_points_to_the_status_of_the_cluster() {
+        let error = anyhow::anyhow!("mq1:7101 did not answer in time (DeadlineExceeded)");
+        assert!(explain(&error).contains("; `skein cluster status` shows"));
     }
 
     #[test]

@@ -24,9 +24,15 @@ pub(crate) enum KafkaGroupCommand {
         queue: Option<String>,
     },
     /// Show the members of a Kafka consumer group, and its offset and lag in each partition.
-    Show { group: String },
+    Show {
+        /// The Kafka consumer group.
+        group: String,
+    },
     /// Delete a Kafka consumer group that has no members, with its committed offsets.
-    Delete { group: String },
+    Delete {
+        /// The Kafka consumer group.
+        group: String,
+    },
 }
 
 pub(crate) async fn run(client: &Client, command: KafkaGroupCommand, output: &Output) -> anyhow::Result<()> {

@@ -2,12 +2,18 @@
 
 mod args;
 mod arguments;
+mod backup;
 mod bench;
+mod bodies;
 mod browse;
 mod cluster;
+mod completions;
 mod connect;
+mod connections;
 mod consume;
 mod context;
+mod definitions;
+mod destructive;
 mod group;
 mod hints;
 mod import;
@@ -18,17 +24,22 @@ mod output;
 mod permission;
 mod policy;
 mod publish;
+mod question;
 mod queue;
 mod quota;
+mod request;
+mod restore;
 mod secrets;
 mod text;
+mod times;
 mod top;
 mod topic;
 mod user;
+mod waits;
 
 use std::{any::TypeId, io, path::PathBuf, process::ExitCode};
 
-use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, builder::FalseyValueParser};
 use skein_proto::names::DEFAULT_NAMESPACE;
 
 use self::{connect::ConnectArgs, output::Output, permission::Scope};
@@ -47,6 +58,11 @@ struct Cli {
     #[arg(long, global = true, help_heading = GLOBAL_OPTIONS)]
     json: bool,
 
+    /// Do not ask before deleting something. Only a terminal is ever asked.
+    #[arg(long, short, global = true, help_heading = GLOBAL_OPTIONS, env = "SKEIN_YES")]
+    #[arg(value_parser = FalseyValueParser::new())]
+    yes: bool,
+
     #[command(subcommand)]
     command: Command,
 }
@@ -60,7 +76,8 @@ Examples:
   skein --servers mq1:7101 --ca ca.pem --user ann --namespace shop queue list
   skein context add prod --from cluster.json
 
-Durations are written as 500ms, 30s, 10m, 1h30m or 7d; a number without a unit means seconds.";
+Durations are written as 500ms, 30s, 10m, 1h30m or 7d; a number without a unit means seconds.
+Times are written as 2026-11-26T12:00:00Z, or as Unix time; a time without a zone is UTC.";
 
 #[derive(Debug, Subcommand)]
 enum Command {
@@ -80,7 +97,10 @@ enum Command {
     #[command(subcommand)]
     Policy(policy::PolicyCommand),
     /// Publish messages to a queue or a topic.
+    #[command(visible_alias = "pub")]
     Publish(publish::PublishArgs),
+    /// Send a request to a queue, and print the answer.
+    Request(request::RequestArgs),
     /// Take messages from a queue, print them and ack them.
     Consume(consume::ConsumeArgs),
     /// Read messages without consuming them.
@@ -90,6 +110,8 @@ enum Command {
     Cluster(cluster::ClusterCommand),
     /// Show the busiest queues, and which consumer groups keep up.
     Top(top::TopArgs),
+    /// List the gRPC, AMQP and Kafka clients that are connected to the cluster.
+    Connections,
     /// Benchmark a cluster: publish and consume for a while, then report throughput, latency and lost messages.
     Bench(bench::BenchArgs),
     /// Manage users, their passwords, API tokens and quotas.
@@ -101,21 +123,34 @@ enum Command {
     /// Manage namespaces, which hold queues and topics, and their quotas.
     #[command(subcommand)]
     Namespace(namespace::NamespaceCommand),
+    /// Export queues, topics, users and all other definitions to a file, and apply such a file.
+    #[command(subcommand)]
+    Definitions(definitions::DefinitionsCommand),
+    /// Write a backup of the whole cluster while it runs, or verify one.
+    Backup(backup::BackupArgs),
+    /// Load a backup into a new cluster.
+    Restore(restore::RestoreArgs),
     /// Take over the definitions of another broker.
     #[command(subcommand)]
     Import(import::ImportCommand),
     /// Save connections with their credentials, and switch between them.
     #[command(subcommand)]
     Context(context::ContextCommand),
+    /// Print a script that completes commands and options in a shell.
+    Completions(completions::CompletionsArgs),
 }
 
 fn main() -> ExitCode {
-    let arguments = with_negative_values(Cli::command()).get_matches();
+    let arguments = command().get_matches();
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
-    let output = Output::new(cli.json);
-    let ran = tokio::runtime::Runtime::new()
-        .map_err(anyhow::Error::from)
-        .and_then(|runtime| runtime.block_on(run(cli, &output)));
+    let output = Output::new(cli.json).assuming_yes(cli.yes);
+    times::zone_notes(&arguments).iter().for_each(|note| output.note(note));
+    let ran = tokio::runtime::Runtime::new().map_err(anyhow::Error::from).and_then(|runtime| {
+        let ran = runtime.block_on(run(cli, &output));
+        // Dropping it would wait for a read of stdin, which may never end.
+        runtime.shutdown_background();
+        ran
+    });
     match ran {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) if is_broken_pipe(&error) => ExitCode::SUCCESS,
@@ -123,6 +158,20 @@ fn main() -> ExitCode {
             output.failure(&hints::explain(&error), hints::reason(&error));
             ExitCode::FAILURE
         }
+    }
+}
+
+fn command() -> clap::Command {
+    with_negative_values(Cli::command()).mut_subcommands(|noun| noun.mut_subcommands(with_aliases))
+}
+
+/// Adds what other tools call the same verb.
+fn with_aliases(verb: clap::Command) -> clap::Command {
+    match verb.get_name() {
+        "list" => verb.visible_alias("ls"),
+        "show" => verb.visible_alias("info").alias("describe"),
+        "delete" => verb.visible_alias("rm"),
+        _ => verb,
     }
 }
 
@@ -142,30 +191,57 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
     if let Command::Context(command) = cli.command {
         return context::run(command, &cli.connect, output);
     }
+    if let Command::Completions(args) = &cli.command {
+        return Ok(completions::run(args, command())?);
+    }
+    if let Command::Backup(args) = &cli.command
+        && args.verify
+    {
+        return backup::verify(args, output);
+    }
     let mut options = cli.connect.options(output)?;
+    let timeout = cli.connect.timeout;
     if let Command::Import(command) = cli.command {
-        return Box::pin(import::run(command, options, cli.connect.namespace_name.is_some(), output)).await;
+        return Box::pin(import::run(command, options, &cli.connect, output)).await;
+    }
+    if let Command::Definitions(command) = cli.command {
+        return Box::pin(definitions::run(command, options, &cli.connect, output)).await;
     }
     let namespace = options.namespace.clone().unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     // These are about the whole cluster, and must work before the namespace exists.
     if matches!(
         cli.command,
-        Command::Cluster(_) | Command::User(_) | Command::Permission(_) | Command::Namespace(_)
+        Command::Cluster(_)
+            | Command::Connections
+            | Command::User(_)
+            | Command::Permission(_)
+            | Command::Namespace(_)
+            | Command::Backup(_)
+            | Command::Restore(_)
     ) {
         options.namespace = None;
     }
-    let builder = connect::builder(&options)?;
-    let client = builder.clone().connect().await?;
+    // Where a command waits for the cluster to change, the timeout is for that, and each call has the usual one.
+    let waits = matches!(&cli.command, Command::Cluster(command) if command.waits());
+    let builder = connect::builder(&options, timeout.filter(|_| !waits))?;
+    let client = connect::connect(&builder, output).await?;
+    if output.asks()
+        && let Some(question) = Box::pin(destructive::question(&client, &cli.command)).await
+    {
+        output.confirm(&question)?;
+    }
     match cli.command {
         Command::Queue(command) => queue::run(&client, command, output).await,
         Command::Group(command) => group::run(&client, command, output).await,
         Command::KafkaGroup(command) => kafka_group::run(&client, command, output).await,
         Command::Topic(command) => topic::run(&client, command, output).await,
         Command::Policy(command) => policy::run(&client, command, output).await,
-        Command::Publish(args) => publish::run(&client, args, output).await,
+        Command::Publish(args) => publish::run(&client, args, timeout, output).await,
+        Command::Request(args) => request::run(&client, args, timeout, output).await,
         Command::Consume(args) => consume::run(&client, args, output).await,
         Command::Browse(args) => browse::run(&client, args, output).await,
-        Command::Cluster(command) => cluster::run(&client, command, output).await,
+        Command::Cluster(command) => cluster::run(&client, command, timeout, output).await,
+        Command::Connections => connections::run(&client, output).await,
         Command::Top(args) => top::run(&client, args, output).await,
         Command::Bench(args) => bench::run(&client, &builder, args, output).await,
         Command::User(command) => user::run(&client, command, output).await,
@@ -173,8 +249,12 @@ async fn run(cli: Cli, output: &Output) -> anyhow::Result<()> {
             let scope = Scope { namespace: &namespace, is_flag: cli.connect.namespace_name.is_some() };
             permission::run(&client, command, scope, output).await
         }
+        Command::Backup(args) => backup::run(&client, &args, output).await,
+        Command::Restore(args) => restore::run(&client, args, output).await,
         Command::Namespace(command) => namespace::run(&client, command, output).await,
-        Command::Context(_) | Command::Import(_) => unreachable!("it needs no client from here, and has run"),
+        Command::Context(_) | Command::Completions(_) | Command::Import(_) | Command::Definitions(_) => {
+            unreachable!("it needs no client from here, and has run")
+        }
     }
 }
 
@@ -201,6 +281,39 @@ mod tests {
         let cli = Cli::command();
         cli.get_subcommands().for_each(|command| check(command, &cli.get_arguments().collect::<Vec<_>>()));
         cli.debug_assert();
+    }
+
+    #[test]
+    fn every_command_and_argument_has_help() {
+        fn lacking(command: &clap::Command, path: &str) -> Vec<String> {
+            let path = format!("{path} {}", command.get_name());
+            let bare = command.get_arguments().filter(|argument| argument.get_help().is_none());
+            let own = bare.map(|argument| format!("{path} {}", argument.get_id()));
+            let below = command.get_subcommands().flat_map(|command| lacking(command, &path));
+            own.chain(command.get_about().is_none().then(|| path.clone())).chain(below).collect()
+        }
+        assert_eq!(lacking(&command(), ""), [""; 0]);
+    }
+
+    #[test]
+    fn what_users_of_other_tools_type_is_understood() {
+        command().debug_assert();
+        for line in [
+            "context ls",
+            "context rm dev",
+            "queue ls",
+            "queue rm q -y",
+            "queue info q",
+            "group ls q",
+            "topic describe t",
+            "queue create q --lease 1m30s --redelivery-delay 1.5s --lower-priority-percent 0",
+            "queue redrive q --reason max_deliveries",
+            "--timeout 1s cluster wait",
+            "cluster drain 2 --timeout 0",
+        ] {
+            let matches = command().try_get_matches_from(["skein"].into_iter().chain(line.split(' ')));
+            assert!(matches.and_then(|matches| Cli::from_arg_matches(&matches)).is_ok(), "{line}");
+        }
     }
 
     #[test]

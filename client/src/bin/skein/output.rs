@@ -10,17 +10,43 @@ use indicatif::{HumanDuration, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use serde_json::{Value, json};
 use skein_client::{Death, Message, Offset, Provenance, Reason};
 
-use crate::text::{visible, visible_lines, width};
+use crate::{
+    question,
+    text::{visible, visible_lines, width},
+};
 
 /// Writes results to stdout and everything else to stderr.
 #[derive(Debug)]
 pub(crate) struct Output {
     json: bool,
+    is_terminal: bool,
+    assumes_yes: bool,
 }
 
 impl Output {
     pub(crate) fn new(json: bool) -> Self {
-        Self { json }
+        Self { json, is_terminal: io::stdout().is_terminal(), assumes_yes: false }
+    }
+
+    pub(crate) fn assuming_yes(self, assumes_yes: bool) -> Self {
+        Self { assumes_yes, ..self }
+    }
+
+    /// Returns the columns and rows of the terminal, if the results go to one.
+    pub(crate) fn terminal_size(&self) -> Option<(usize, usize)> {
+        let size = || console::Term::stdout().size();
+        self.is_terminal.then(size).map(|(rows, columns)| (columns.into(), rows.into()))
+    }
+
+    /// Whether [`Self::confirm`] would ask. A script that redirects anything, or reads JSON, is never asked.
+    pub(crate) fn asks(&self) -> bool {
+        let is_attended = self.is_terminal && io::stdin().is_terminal() && io::stderr().is_terminal();
+        is_attended && !self.assumes_yes && !self.json
+    }
+
+    /// Asks a person whether to go on, and fails unless the answer is yes.
+    pub(crate) fn confirm(&self, question: &str) -> anyhow::Result<()> {
+        if self.asks() { question::ask(question, io::stdin().lock(), io::stderr()) } else { Ok(()) }
     }
 
     pub(crate) fn is_json(&self) -> bool {
@@ -47,6 +73,9 @@ impl Output {
 
     /// Writes one line to stdout.
     pub(crate) fn line(&self, line: &str) -> io::Result<()> {
+        if self.json && self.is_terminal {
+            return writeln!(io::stdout().lock(), "{}", visible_json(line));
+        }
         writeln!(io::stdout().lock(), "{line}")
     }
 
@@ -55,10 +84,13 @@ impl Output {
         if self.json { writeln!(io::stderr().lock(), "{line}") } else { self.line(line) }
     }
 
-    /// Writes a message that was taken or read.
+    /// Writes a message that was taken or read. Its body is escaped for a terminal, and unchanged otherwise.
     pub(crate) fn message(&self, message: &Message, seen: &Seen) -> io::Result<()> {
         if self.json {
             return self.line(&message_value(message, seen).to_string());
+        }
+        if self.is_terminal {
+            return self.line(&visible_body(&message.body));
         }
         let mut stdout = io::stdout().lock();
         stdout.write_all(&message.body)?;
@@ -73,18 +105,42 @@ impl Output {
     /// Writes to stderr why there is no result, as one JSON value when a program reads the results.
     pub(crate) fn failure(&self, sentence: &str, reason: Option<Reason>) {
         if !self.json {
-            return self.error(sentence);
+            // One line, so that a name in it cannot pass for another message.
+            return self.error(&visible(sentence));
         }
         let reason =
             reason.filter(|reason| *reason != Reason::Unspecified).map(|reason| reason.as_str_name());
         let value = json!({ "error": sentence, "reason": reason });
-        let _ = writeln!(io::stderr().lock(), "{value}");
+        let _ = writeln!(io::stderr().lock(), "{}", visible_json(&value.to_string()));
     }
 
     /// Writes what went wrong to stderr. If that fails, nothing can be done.
     pub(crate) fn error(&self, sentence: &str) {
         let _ = writeln!(io::stderr().lock(), "skein: {}", visible_lines(sentence));
     }
+}
+
+/// Escapes what a terminal would obey, and bytes that are not UTF-8. Lines and tabs stay.
+fn visible_body(body: &[u8]) -> String {
+    let chunk = |chunk: std::str::Utf8Chunk<'_>| {
+        let cells: Vec<_> = chunk.valid().split('\t').map(visible_lines).collect();
+        format!("{}{}", cells.join("\t"), chunk.invalid().escape_ascii())
+    };
+    body.utf8_chunks().map(chunk).collect()
+}
+
+/// Escapes the control characters that JSON allows in strings, and that a terminal would obey. The value is the same.
+pub(crate) fn visible_json(json: &str) -> String {
+    let mut shown = String::with_capacity(json.len());
+    for c in json.chars() {
+        match c {
+            '\u{7f}'..='\u{9f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' => {
+                shown += &format!("\\u{:04x}", u32::from(c));
+            }
+            c => shown.push(c),
+        }
+    }
+    shown
 }
 
 /// Where and how a message was seen.
@@ -98,15 +154,22 @@ pub(crate) struct Seen {
 
 /// Creates a progress bar on stderr, hidden if that is not a terminal. Without a length it only counts.
 pub(crate) fn progress_bar(length: Option<u64>) -> ProgressBar {
+    progress_of("messages", length)
+}
+
+/// Like [`progress_bar`], for other things than messages.
+pub(crate) fn progress_of(things: &str, length: Option<u64>) -> ProgressBar {
     if !io::stderr().is_terminal() {
         return ProgressBar::with_draw_target(length, ProgressDrawTarget::hidden());
     }
     let template = match length {
-        Some(_) => "{bar:40} {human_pos}/{human_len} messages, {per_sec}, {eta} left",
-        None => "{spinner} {human_pos} messages, {per_sec}",
+        Some(_) => "{bar:40} {human_pos}/{human_len} {prefix}, {per_sec:0}, {eta} left",
+        None => "{spinner} {human_pos} {prefix}, {per_sec:0}",
     };
     let style = ProgressStyle::with_template(template).expect("the template is one");
-    ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(5)).with_style(style)
+    ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(5))
+        .with_style(style)
+        .with_prefix(things.to_owned())
 }
 
 /// Creates a progress bar over shards, with what is being done about one of them. It is on stderr, and hidden if that
@@ -136,6 +199,28 @@ pub(crate) fn table(rows: &[Vec<String>]) -> String {
         cells.collect::<Vec<_>>().join("  ").trim_end().to_owned()
     };
     rows.iter().map(line).collect::<Vec<_>>().join("\n")
+}
+
+/// Formats a table with many columns. A terminal that is too narrow gets it in parts, each with the first column.
+pub(crate) fn wide_table(rows: &[Vec<String>]) -> String {
+    let size = io::stdout().is_terminal().then(|| console::Term::stdout().size());
+    table_within(rows, size.map_or(usize::MAX, |(_, columns)| columns.into()))
+}
+
+fn table_within(rows: &[Vec<String>], width_max: usize) -> String {
+    let part = |from: usize, to: usize| {
+        let cells =
+            |row: &Vec<String>| row.iter().take(1).chain(row.iter().take(to).skip(from)).cloned().collect();
+        table(&rows.iter().map(cells).collect::<Vec<_>>())
+    };
+    let (columns, mut parts, mut from) = (rows.first().map_or(0, Vec::len), Vec::new(), 1);
+    while from < columns {
+        let fits = |to: &usize| part(from, *to).lines().all(|line| width(line) <= width_max);
+        let to = (from + 1..=columns).rev().find(fits).unwrap_or(from + 1);
+        parts.push(part(from, to));
+        from = to;
+    }
+    parts.join("\n\n")
 }
 
 /// Returns the milliseconds since the Unix epoch.
@@ -248,6 +333,23 @@ mod tests {
         assert_eq!(table(&rows), "NAME  COUNT\na     1");
         let rows = [["注文", "1"], ["a\u{202e}", "2"], ["ü", "3"]].map(|row| row.map(str::to_owned).to_vec());
         assert_eq!(table(&rows), "注文       1\na\\u{202e}  2\nü          3");
+    }
+
+    #[test]
+    fn a_narrow_terminal_gets_a_table_in_parts() {
+        let rows = [["G", "ONE", "TWO", "FILTER"], ["a", "1", "2", "key = long"]];
+        let rows = rows.map(|row| row.map(str::to_owned).to_vec());
+        assert_eq!(table_within(&rows, usize::MAX), table(&rows));
+        assert_eq!(table_within(&rows, 11), "G  ONE  TWO\na  1    2\n\nG  FILTER\na  key = long");
+    }
+
+    #[test]
+    fn a_terminal_gets_no_control_characters() {
+        assert_eq!(visible_body(b"a\tb\n\x1b]0;t\x07\xff\xc3\xbc"), "a\tb\n\\u{1b}]0;t\\u{7}\\xffü");
+        let value = json!("\u{1b}\u{9b}\u{202e}ü");
+        let shown = visible_json(&value.to_string());
+        assert_eq!(shown, r#""\u001b\u009b\u202eü""#);
+        assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), value);
     }
 
     #[test]

@@ -24,6 +24,7 @@ pub(crate) enum PolicyCommand {
     /// Create or replace a policy, and apply it.
     #[command(after_help = SET_EXAMPLES)]
     Set {
+        /// The policy.
         name: String,
         /// A regular expression, which may match any part of a name.
         pattern: String,
@@ -40,7 +41,10 @@ pub(crate) enum PolicyCommand {
     /// List policies.
     List,
     /// Delete a policy, and take back what it has set.
-    Delete { name: String },
+    Delete {
+        /// The policy.
+        name: String,
+    },
 }
 
 pub(crate) async fn run(client: &Client, command: PolicyCommand, output: &Output) -> anyhow::Result<()> {

@@ -1,9 +1,13 @@
 //! `skein publish`: publishes messages from the command line, a file or stdin.
 
 mod input;
+mod json;
+mod publisher;
+mod report;
 mod tally;
 
 use std::{
+    io::IsTerminal as _,
     path::PathBuf,
     time::{Duration, SystemTime},
 };
@@ -11,34 +15,27 @@ use std::{
 use anyhow::{Context, bail, ensure};
 use clap::{Args, ValueEnum, error::ErrorKind};
 use serde_json::json;
-use skein_client::{
-    Client, ConfirmError, Message, Offset, Producer, Provenance, Reason, TopicPublishResult, limits,
-};
-use tokio::{
-    fs::File,
-    io::{self, AsyncRead},
-    time,
-};
+use skein_client::{Client, ConfirmError, Message, Producer, Reason, TopicPublishResult, limits};
+use tokio::time;
 
+pub(crate) use self::input::read_whole;
 use self::{
     input::{Format, Input},
-    tally::Tally,
+    publisher::Publisher,
+    report::Published,
 };
 use crate::{
     args,
-    output::{Output, progress_bar},
+    interrupt::{self, interrupted},
+    output::Output,
 };
-
-/// How far ahead of its pace a publisher must be to pause. Coarser than a timer's resolution, finer than a user
-/// notices.
-const PACE_INTERVAL: Duration = Duration::from_millis(10);
 
 /// How long confirms may take before the user is told what is missing. Longer than a change of leaders takes.
 const CONFIRMED_WITHIN: Duration = Duration::from_secs(3);
 
 const EXAMPLES: &str = "\
 Examples:
-  skein publish orders 'two geese' --key customer-7 --header source=shop
+  skein publish orders 'two geese' --key customer-7 -H source=shop
   skein publish orders --file orders.txt                  each line is a message
   skein publish orders --file picture.png --format whole
   skein browse orders --json | skein publish copy --format json
@@ -55,7 +52,7 @@ pub(crate) struct PublishArgs {
     queue: String,
     /// The message body. Without it, or if it is -, messages are read from --file or stdin.
     message: Option<String>,
-    /// Read messages from this file.
+    /// Read messages from this file, or from stdin if it is -.
     #[arg(long, conflicts_with = "message")]
     file: Option<PathBuf>,
     /// How --file or stdin is divided into messages.
@@ -76,6 +73,10 @@ pub(crate) struct PublishArgs {
     /// Header of the messages; may be repeated.
     #[arg(long = "header", value_name = "NAME=VALUE", value_parser = args::header)]
     headers: Vec<(String, String)>,
+    /// Like --header, and also takes 'NAME: VALUE' as curl does.
+    // An option of its own, since the name in --header may contain a colon.
+    #[arg(short = 'H', value_name = "NAME=VALUE", value_parser = header)]
+    curl_headers: Vec<(String, String)>,
     /// Id of the messages, for the application and for deduplication.
     #[arg(long, value_name = "ID", default_value = "", hide_default_value = true)]
     message_id: String,
@@ -94,7 +95,7 @@ pub(crate) struct PublishArgs {
     /// Deliver the messages only after this time, such as 10m.
     #[arg(long, value_name = "TIME", value_parser = args::duration)]
     delay: Option<Duration>,
-    /// Deliver the messages no earlier than this, such as 2026-11-26T12:00:00Z.
+    /// Deliver the messages no earlier than this, such as 2026-11-26T12:00:00Z; a time without a zone is UTC.
     #[arg(long, value_name = "WHEN", value_parser = args::time)]
     at: Option<SystemTime>,
     /// Priority from 0 to 9, or to 255 in a queue with --priority-max; messages with a higher one are delivered first.
@@ -114,8 +115,14 @@ enum To {
     Topic,
 }
 
-pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output) -> anyhow::Result<()> {
-    args::check_no_header_twice(&args.headers)?;
+/// `timeout` is how long to wait for a confirm.
+pub(crate) async fn run(
+    client: &Client,
+    mut args: PublishArgs,
+    timeout: Option<Duration>,
+    output: &Output,
+) -> anyhow::Result<()> {
+    args::check_no_header_twice(&[&args.headers[..], &args.curl_headers].concat())?;
     args.message.take_if(|message| message == "-");
     if args.tombstone {
         ensure!(!args.key.is_empty(), "a tombstone deletes a key; give one with --key");
@@ -134,26 +141,16 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     {
         return publish_one(client, &args, body, output).await;
     }
-    // What comes after a message that failed must not be stored: whoever goes on from there would publish it twice.
-    let producer = client.producer(&args.queue).until_failure();
-    let producer = match args.to {
-        Some(To::Queue) => producer.to_queue(),
-        Some(To::Topic) => producer.to_topic(),
-        None => producer,
-    };
-    let producer = if args.mandatory { producer.mandatory() } else { producer }.build().await?;
-    let mut publisher = Publisher::new(&producer, &args);
-    let sent = match (&args.message, &args.file) {
-        (Some(body), _) => publisher.repeat(body, args.tombstone, args.count.unwrap_or(1)).await,
-        (None, Some(path)) => {
-            let file = File::open(path).await.with_context(|| format!("cannot read {}", path.display()))?;
-            publisher.read(Input::new(file, args.format), args.count).await
-        }
-        (None, None) => publisher.read(Input::new(io::stdin(), args.format), args.count).await,
+    let producer = producer(client, &args, timeout).await?;
+    let mut publisher = Publisher::new(&producer, template(&args), &args);
+    let sent = tokio::select! {
+        biased;
+        () = interrupted() => None,
+        sent = send_all(&mut publisher, &args, output) => Some(sent),
     };
     let mut tally = publisher.finish();
     let closed = flush(&producer, output).await;
-    let unrouted_count = producer.unrouted_count();
+    let (unrouted_count, discarded_count) = (producer.unrouted_count(), producer.discarded_count());
     let kind = if producer.is_topic() { Kind::Topic } else { kind };
     // Every message is confirmed or has failed, so nothing is left to fail.
     let _ = producer.close().await;
@@ -162,18 +159,60 @@ pub(crate) async fn run(client: &Client, mut args: PublishArgs, output: &Output)
     if let Some(error) = tally.take_error(unit) {
         return Err(error);
     }
-    let sent_count = tally.confirmed;
-    sent.with_context(|| match tally.sent {
-        0 => "nothing was published".to_owned(),
-        1 => "only one message is published".to_owned(),
-        _ => format!("only the first {sent_count} messages are published"),
-    })?;
-    closed.context("not everything was published")?;
-    let (Some(first), Some(last)) = (tally.first, tally.last) else {
-        bail!("there was nothing to publish; give a message, --file, or lines on stdin");
+    let Some(sent) = sent else {
+        let (so_far, next) = (tally.so_far(), tally.last_line + 1);
+        output.failure(&format!("interrupted: {so_far}; go on from {unit} {next}"), None);
+        interrupt::exit();
     };
-    let published = Published { count: sent_count, unrouted_count, first, last };
-    published.report(&args.queue, kind, output)
+    sent.with_context(|| tally.so_far())?;
+    closed.context("not everything was published")?;
+    let offsets = tally.first.zip(tally.last);
+    Published { count: tally.confirmed, unrouted_count, discarded_count, offsets }.report(
+        &args.queue,
+        kind,
+        output,
+    )
+}
+
+/// Reads `NAME=VALUE`, or `NAME: VALUE` as curl's `-H` takes it.
+pub(crate) fn header(text: &str) -> Result<(String, String), String> {
+    match text.split_once(": ") {
+        Some((name, value)) if !name.is_empty() && !name.contains('=') => {
+            Ok((name.to_owned(), value.to_owned()))
+        }
+        _ => args::header(text),
+    }
+}
+
+async fn producer(
+    client: &Client,
+    args: &PublishArgs,
+    timeout: Option<Duration>,
+) -> anyhow::Result<Producer> {
+    // What comes after a message that failed must not be stored: whoever goes on from there would publish it twice.
+    let producer = client.producer(&args.queue).until_failure();
+    let producer = match args.to {
+        Some(To::Queue) => producer.to_queue(),
+        Some(To::Topic) => producer.to_topic(),
+        None => producer,
+    };
+    let producer = match timeout {
+        Some(timeout) => producer.stall_timeout(timeout),
+        None => producer,
+    };
+    Ok(if args.mandatory { producer.mandatory() } else { producer }.build().await?)
+}
+
+async fn send_all(publisher: &mut Publisher<'_>, args: &PublishArgs, output: &Output) -> anyhow::Result<()> {
+    if let Some(body) = &args.message {
+        return publisher.repeat(body, args.tombstone, args.count.unwrap_or(1)).await;
+    }
+    let file = args.file.as_deref().filter(|path| path.as_os_str() != "-");
+    if file.is_none() && std::io::stdin().is_terminal() {
+        let what = if args.format == Format::Whole { "the message" } else { "a message from each line" };
+        output.note(&format!("reading {what} on stdin; Ctrl-D ends it"));
+    }
+    publisher.read(Input::open(file, args.format).await?, args.count, output).await
 }
 
 /// Exits as for any invalid argument if the priority is too high for the destination.
@@ -195,52 +234,6 @@ async fn check_priority(client: &Client, PublishArgs { queue, priority, .. }: &P
     }
 }
 
-/// What was published.
-struct Published {
-    count: u64,
-    unrouted_count: u64,
-    first: Offset,
-    last: Offset,
-}
-
-impl Published {
-    fn report(&self, name: &str, kind: Kind, output: &Output) -> anyhow::Result<()> {
-        let Self { count, unrouted_count, first, last } = self;
-        match kind {
-            Kind::Topic => {
-                let value = json!({ "topic": name, "published": count, "unrouted": unrouted_count });
-                output.result(&value, || {
-                    let published = format!("published {count} messages to topic {name}");
-                    match unrouted_count {
-                        0 => published,
-                        1 => format!("{published}; no queue wants one of them, so it is dropped"),
-                        _ => format!(
-                            "{published}; no queue wants {unrouted_count} of them, so they are dropped"
-                        ),
-                    }
-                })?;
-            }
-            Kind::Partitioned { partitions } => {
-                let value = json!({ "queue": name, "published": count, "partitions": partitions });
-                output.result(&value, || match count {
-                    1 => format!("published to one of {partitions} partitions"),
-                    _ => format!("published {count} messages to {partitions} partitions"),
-                })?;
-            }
-            Kind::Queue => {
-                let value = json!({
-                    "queue": name, "published": count, "first_offset": first.get(), "last_offset": last.get()
-                });
-                output.result(&value, || match count {
-                    1 => format!("published at offset {first}"),
-                    _ => format!("published {count} messages at offsets {first} to {last}"),
-                })?;
-            }
-        }
-        Ok(())
-    }
-}
-
 /// Waits for all confirms, and tells the user what is missing if that takes long.
 async fn flush(producer: &Producer, output: &Output) -> Result<(), ConfirmError> {
     let mut flushed = std::pin::pin!(producer.flush());
@@ -251,6 +244,10 @@ async fn flush(producer: &Producer, output: &Output) -> Result<(), ConfirmError>
         "still waiting for confirms; skein cluster status shows whether all shards have leaders, and skein \
  user whoami and skein namespace list whether a quota limits the rate",
     );
+    tokio::select! {
+        flushed = &mut flushed => return flushed,
+        () = interrupted() => output.note("Ctrl-C again ends the wait; the outcome of the rest is then unknown"),
+    }
     flushed.await
 }
 
@@ -265,7 +262,9 @@ fn template(args: &PublishArgs) -> Message {
         content_type: args.content_type.clone(),
         reply_to: args.reply_to.clone(),
         correlation_id: args.correlation_id.clone(),
-        ..Message::new("").key(args.key.clone()).headers(args.headers.iter().cloned())
+        ..Message::new("")
+            .key(args.key.clone())
+            .headers(args.headers.iter().chain(&args.curl_headers).cloned())
     }
 }
 
@@ -317,71 +316,15 @@ async fn kind_of(client: &Client, destination: &str, to: Option<To>) -> anyhow::
     }
 }
 
-struct Publisher<'a> {
-    producer: &'a Producer,
-    template: Message,
-    rate: Option<u32>,
-    started: time::Instant,
-    progress: indicatif::ProgressBar,
-    tally: Tally,
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-impl<'a> Publisher<'a> {
-    fn new(producer: &'a Producer, args: &PublishArgs) -> Self {
-        let template = template(args);
-        let takes_long = args.file.is_some() || args.count.is_some();
-        let progress = if takes_long { progress_bar(args.count) } else { indicatif::ProgressBar::hidden() };
-        let started = time::Instant::now();
-        Self { producer, template, rate: args.rate, started, progress, tally: Tally::default() }
-    }
-
-    async fn repeat(&mut self, body: &str, is_tombstone: bool, count: u64) -> anyhow::Result<()> {
-        let provenance = if is_tombstone { Provenance::tombstone() } else { Provenance::default() };
-        for _ in 0..count {
-            if self.tally.has_failed() {
-                break;
-            }
-            let message = Message { body: body.to_owned().into(), ..self.template.clone() };
-            self.send(message, &provenance).await?;
+    #[test]
+    fn headers_are_also_read_as_curl_takes_them() {
+        for (text, value) in [("a=b", "b"), ("a: b", "b"), ("a: b=c", "b=c"), ("a=b: c", "b: c")] {
+            assert_eq!(header(text), Ok(("a".to_owned(), value.to_owned())));
         }
-        Ok(())
-    }
-
-    async fn read<R: AsyncRead + Unpin>(
-        &mut self,
-        mut input: Input<R>,
-        count: Option<u64>,
-    ) -> anyhow::Result<()> {
-        while count.is_none_or(|count| self.tally.sent < count) && !self.tally.has_failed() {
-            let line = input.lines + 1;
-            let taken = match input.next(&self.template).await {
-                Ok(Some((message, provenance))) => self.send(message, &provenance).await,
-                Ok(None) => break,
-                Err(error) => Err(error),
-            };
-            taken.with_context(|| format!("line {line} cannot be published"))?;
-        }
-        Ok(())
-    }
-
-    async fn send(&mut self, message: Message, provenance: &Provenance) -> anyhow::Result<()> {
-        self.keep_pace().await;
-        let confirm = self.producer.republish(message, provenance).await?;
-        self.tally.add(confirm);
-        self.progress.inc(1);
-        Ok(())
-    }
-
-    async fn keep_pace(&self) {
-        let Some(rate) = self.rate else { return };
-        let due = self.started + Duration::from_secs(1).mul_f64(self.tally.sent as f64 / f64::from(rate));
-        if due > time::Instant::now() + PACE_INTERVAL {
-            time::sleep_until(due).await;
-        }
-    }
-
-    fn finish(self) -> Tally {
-        self.progress.finish_and_clear();
-        self.tally
+        assert!(header(": b").is_err() && header("a").is_err());
     }
 }

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 
 use bytesize::ByteSize;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use skein_client::Quota;
 
 use crate::args;
@@ -63,6 +63,18 @@ pub(crate) fn value(quota: &Quota) -> Value {
         "publish_messages_per_s": quota.publish_messages_per_s,
         "publish_bytes_per_s": quota.publish_bytes_per_s,
     })
+}
+
+/// Returns the limits that are set, by the names of their options.
+pub(crate) fn options(quota: &Quota) -> Map<String, Value> {
+    let limits = [
+        ("max-connections", quota.connections),
+        ("max-queues", quota.queues),
+        ("max-stored-bytes", quota.stored_bytes),
+        ("max-publish-rate", quota.publish_messages_per_s),
+        ("max-publish-byte-rate", quota.publish_bytes_per_s),
+    ];
+    limits.into_iter().filter_map(|(name, limit)| Some((name.to_owned(), limit?.get().into()))).collect()
 }
 
 pub(crate) fn text(quota: &Quota) -> String {

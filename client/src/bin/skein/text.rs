@@ -2,7 +2,7 @@
 
 use std::ops::RangeInclusive;
 
-use unicode_width::UnicodeWidthStr;
+use unicode_width::{UnicodeWidthChar, UnicodeWidthStr};
 
 /// Characters that count as printable, and show nothing: fillers, joiners and variation selectors.
 const BLANK: [RangeInclusive<char>; 9] = [
@@ -34,6 +34,27 @@ pub(crate) fn visible_lines(text: &str) -> String {
 /// Returns the number of columns that visible text takes in a terminal.
 pub(crate) fn width(text: &str) -> usize {
     UnicodeWidthStr::width(text)
+}
+
+/// Shortens visible text to so many columns. The middle is left out, since names often differ only at their ends.
+pub(crate) fn shortened(text: &str, columns: usize) -> String {
+    if width(text) <= columns {
+        return text.to_owned();
+    }
+    let Some(room) = columns.checked_sub(1) else { return String::new() };
+    let start = fitting(text.chars(), room.div_ceil(2));
+    let end = fitting(text.chars().rev(), room - width(&start).min(room));
+    format!("{start}…{}", end.chars().rev().collect::<String>())
+}
+
+/// Returns the first characters, as many as fit into so many columns.
+pub(crate) fn fitting(characters: impl Iterator<Item = char>, columns: usize) -> String {
+    let mut used = 0;
+    let fits = |c: &char| {
+        used += UnicodeWidthChar::width(*c).unwrap_or(0);
+        used <= columns
+    };
+    characters.take_while(fits).collect()
 }
 
 /// Quotes text so that a shell reads it as one word.
@@ -88,6 +109,15 @@ mod tests {
     #[test]
     fn wide_characters_take_two_columns_and_combining_marks_none() {
         assert_eq!(["ab", "ü", "u\u{308}", "注文", "🦢", "a'\\"].map(width), [2, 1, 1, 4, 2, 3]);
+    }
+
+    #[test]
+    fn long_names_lose_their_middle() {
+        assert_eq!(
+            [9, 6, 1, 0].map(|columns| shortened("orders-17", columns)),
+            ["orders-17", "ord…17", "…", ""]
+        );
+        assert_eq!(shortened("注文注文注文", 6), "注…文");
     }
 
     #[test]

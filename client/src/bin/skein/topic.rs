@@ -12,6 +12,7 @@ use skein_client::{Client, DeclaredBinding, Filter, Reason, Routing, Topic, Topi
 
 use crate::{
     arguments::{self, ArgumentArgs},
+    hints::Reworded,
     output::{Output, bytes_value, table},
 };
 
@@ -27,6 +28,7 @@ Examples:
 pub(crate) enum TopicCommand {
     /// Create a topic; one that exists is left unchanged.
     Create {
+        /// The topic.
         topic: String,
         /// Queue for messages that match no binding; without one they are dropped.
         #[arg(long, value_name = "QUEUE")]
@@ -36,6 +38,7 @@ pub(crate) enum TopicCommand {
     Declare(DeclareArgs),
     /// Change the queue for messages that match no binding.
     Update {
+        /// The topic.
         topic: String,
         /// Queue for messages that match no binding.
         #[arg(long, value_name = "QUEUE", required_unless_present = "no_alternate")]
@@ -47,19 +50,27 @@ pub(crate) enum TopicCommand {
     /// List topics.
     List,
     /// Show a topic and its bindings.
-    Show { topic: String },
+    Show {
+        /// The topic.
+        topic: String,
+    },
     /// Bind a queue to a topic, to get its messages.
     #[command(after_help = BIND_EXAMPLES)]
     Bind(BindArgs),
     /// Remove a binding, given the options that it was made with.
     Unbind(BindArgs),
     /// Delete a topic but not its queues.
-    Delete { topic: String },
+    Delete {
+        /// The topic.
+        topic: String,
+    },
 }
 
 #[derive(Debug, Args)]
 pub(crate) struct BindArgs {
+    /// The topic.
     topic: String,
+    /// The queue that gets its messages; with --to-topic, a topic.
     queue: String,
     /// Only messages that match: `key` or `header.NAME` with = or ^= (starts with), key ~ PATTERN, header.NAME exists,
     /// combined with and, or, not and parentheses [default: all messages]
@@ -77,6 +88,7 @@ pub(crate) struct BindArgs {
 
 #[derive(Debug, Args)]
 pub(crate) struct DeclareArgs {
+    /// The topic.
     topic: String,
     /// How messages are matched with declared bindings.
     #[arg(long = "type", value_name = "TYPE", default_value = "topic")]
@@ -162,7 +174,14 @@ pub(crate) async fn run(client: &Client, command: TopicCommand, output: &Output)
             })?;
         }
         TopicCommand::Delete { topic } => {
-            client.delete_topic(&topic).await?;
+            match client.delete_topic(&topic).await {
+                // The node advises to create it.
+                Err(error) if error.reason() == Reason::TopicNotFound => {
+                    let sentence = format!("there is no topic {topic:?}; nothing was deleted");
+                    return Err(Reworded::new(sentence, error.reason()).into());
+                }
+                deleted => deleted?,
+            }
             output.result(&json!({ "topic": topic, "deleted": true }), || format!("deleted {topic}"))?;
         }
     }

@@ -65,6 +65,30 @@ fn a_denial_ends_the_producer_and_leaves_unknown_what_an_open_stream_carried() {
 }
 
 #[test]
+fn only_what_was_sent_before_goes_ahead_of_the_leaders_answer() {
+    let (mut batcher, now) = (batcher(1), Instant::now());
+    batcher.begin_stream();
+    drop(push(&mut batcher, now));
+    batcher.accepted();
+    assert!(batcher.awaits_opening(), "a node that forwards may accept the stream");
+    batcher.opened(&node::PublishOpened::default());
+    assert!(!batcher.awaits_opening());
+    assert_eq!(sequences(&mut batcher), [1]);
+
+    let unsent = push(&mut batcher, now);
+    batcher.begin_stream();
+    assert!(!batcher.awaits_opening() && batcher.next_to_send().is_some());
+    assert!(batcher.awaits_opening());
+    batcher.note_failure(cause(Reason::NoLeader));
+    batcher.expire(now + TIMEOUT).0.publish();
+    let failed = unsent.try_get().unwrap().unwrap_err();
+    assert!(
+        matches!(&failed, ConfirmError::NotAccepted(cause) if cause.reason == Reason::NoLeader),
+        "{failed}"
+    );
+}
+
+#[test]
 fn progress_restarts_the_timeout_unless_it_is_strict() {
     for is_strict in [false, true] {
         let (mut batcher, now) = (batcher(1), Instant::now());

@@ -1,5 +1,7 @@
 //! Applies changes to the users and namespaces, and notes them for the next checkpoint.
 
+mod merge;
+
 use std::{collections::BTreeMap, sync::Arc};
 
 use skein_proto::{
@@ -235,10 +237,14 @@ impl AccessStore {
         if self.access.namespaces.len() >= NAMESPACES_MAX {
             return Err(AccessOutcome::TooManyNamespaces);
         }
+        self.add_namespace(name, quota);
+        Ok(AccessOutcome::Changed)
+    }
+
+    fn add_namespace(&mut self, name: &str, quota: Quota) {
         let id = self.next_namespace;
         self.next_namespace = NamespaceId::new(id.get().saturating_add(1));
         self.put_namespace(Namespace { id, name: name.to_owned(), quota });
-        Ok(AccessOutcome::Changed)
     }
 
     fn update_namespace(&mut self, name: &str, quota: Quota) -> Applied {

@@ -33,6 +33,7 @@ impl Catalog {
         let mut records: Vec<_> =
             head.into_iter().chain(queues).chain(topics).chain(nodes).chain(access).chain(topology).collect();
         records.extend(self.producer_ids());
+        records.extend(self.restoration.records());
         records.sort_unstable_by_key(|(key, _)| *key);
         records
     }
@@ -64,10 +65,11 @@ impl Catalog {
             .chain(access)
             .chain(topology)
             .chain(ids)
+            .chain(self.restoration.take_changes())
             .collect()
     }
 
-    /// Restores the state from its records, which may come in any order.
+    /// Restores the state from its records, which may come in any order, except for staged definitions.
     ///
     /// # Errors
     /// When they are not the records of a catalog.
@@ -123,6 +125,9 @@ impl Catalog {
                 }
                 (RecordKey::Kafka(_), Record::Kafka(KafkaStateRecord::ProducerIds { allocated_count })) => {
                     catalog.producer_id_count = allocated_count;
+                }
+                (RecordKey::Restore(part), Record::Restore(record)) => {
+                    catalog.restoration.load(part, record)?;
                 }
                 _ => return Err(RestoreError::Misplaced(key)),
             }

@@ -103,6 +103,14 @@ impl DeadLetters {
         self.next = Sequence::new(self.next.get() + range.count);
     }
 
+    /// Whether the sequences of a run come after those of all others, and before the next one.
+    pub(super) fn may_follow(&self, run: DeadLetterRun) -> bool {
+        let last = self.by_sequence.last_key_value();
+        let free_from = last.map_or(Sequence::FIRST.get(), |(first, (range, _))| first.get() + range.count);
+        let first = run.first_sequence.get();
+        first >= free_from && first.saturating_add(run.range.count) <= self.next.get()
+    }
+
     pub(super) fn put(&mut self, run: DeadLetterRun) {
         if !run.range.is_empty() {
             self.by_sequence.insert(run.first_sequence, (run.range, run.given_up));

@@ -205,7 +205,10 @@ impl Queue {
             return Outcome::Published { first_offset, count, duplicate: count == 0 };
         }
         self.append_messages(&batch, each, &new, Gaps::Keep);
-        Outcome::Published { first_offset, count: batch.count, duplicate: count == 0 }
+        match batch.count.saturating_sub(count) {
+            0 => Outcome::Published { first_offset, count: batch.count, duplicate: false },
+            discarded => Outcome::Deduplicated { first_offset, count: batch.count, discarded },
+        }
     }
 
     /// Returns the places of a batch that its producer has not stored here yet, or else the outcome of the batch.

@@ -161,7 +161,7 @@ impl Queue {
             .map_err(|what| RestoreError::Contradiction { key: self.key(QueuePart::Head), what })
     }
 
-    fn check_blocks(&self, message_count: u64) -> Result<(), &'static str> {
+    pub(in crate::broker) fn check_blocks(&self, message_count: u64) -> Result<(), &'static str> {
         if self.blocks.back().is_some_and(|back| back.end > self.next_offset) {
             return Err("the queue has blocks after its end");
         }

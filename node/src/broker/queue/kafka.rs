@@ -5,8 +5,11 @@ use skein_proto::ids::Offset;
 use super::{Batch, Each, Queue};
 use crate::{
     broker::{
-        KafkaKey, KafkaQueueRecord, KafkaStateRecord, Outcome, PublishedBatch, Record, RecordKey,
-        RecordsPublish, RestoreError, TimeSpan, kafka_producers::KafkaProducers, time_index::TimeIndex,
+        KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord, LogTime, Outcome, PublishedBatch,
+        Record, RecordKey, RecordsPublish, RestoreError, TimeSpan,
+        kafka_producers::KafkaProducers,
+        restore::require,
+        time_index::{SPANS_MAX, TimeIndex},
     },
     offsets::OffsetRange,
 };
@@ -100,7 +103,13 @@ impl Queue {
             self.publish(None, 0, batch)
         } else {
             let each = Each { producer: None, routed: None, messages, partitions: 0, body_lengths: &[] };
-            self.publish_each(each, batch)
+            match self.publish_each(each, batch) {
+                // Kafka's protocol cannot tell a producer that.
+                Outcome::Deduplicated { first_offset, count, discarded } => {
+                    Outcome::Published { first_offset, count, duplicate: discarded == count }
+                }
+                outcome => outcome,
+            }
         };
         if let (Some(producer), &Outcome::Published { first_offset: first, .. }) = (producer, &outcome) {
             self.change_kafka().producers.record(producer, PublishedBatch { first, count }, elapsed_ms);
@@ -192,6 +201,38 @@ impl Queue {
             _ => return Err(RestoreError::Misplaced(key)),
         }
         Ok(())
+    }
+
+    /// Takes a record of a backup. The publish times of its blocks were set back by up to `set_back_ms`.
+    pub(in crate::broker) fn adopt_kafka(
+        &mut self,
+        producer: Option<u64>,
+        record: &KafkaStateRecord,
+        set_back_ms: u64,
+        time: LogTime,
+    ) -> Result<(), &'static str> {
+        match (producer, record) {
+            (None, KafkaStateRecord::Queue(record)) if self.kafka.is_none() => {
+                require(record.times.len() <= SPANS_MAX, "its time index is too long")?;
+                let mut record = record.clone();
+                for span in &mut record.times {
+                    span.lead_ms = span.lead_ms.saturating_add_unsigned(set_back_ms);
+                }
+                let restored = self.restore_kafka(None, KafkaStateRecord::Queue(record));
+                restored.map_err(|_| "its time index or its log start lies outside it")?;
+                self.change_kafka();
+                Ok(())
+            }
+            (Some(id), KafkaStateRecord::Producer(record)) if self.kafka.is_some() => {
+                let is_inside = record.recent.iter().all(|batch| batch.first <= self.next_offset);
+                let record = KafkaProducerRecord { used_at_ms: time.elapsed_ms, ..record.clone() };
+                require(
+                    is_inside && self.change_kafka().producers.adopt(id, record),
+                    "a producer is impossible",
+                )
+            }
+            _ => Err("its Kafka records are not in order"),
+        }
     }
 
     fn time_spans(&self) -> &[TimeSpan] {

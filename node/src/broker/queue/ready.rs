@@ -11,6 +11,7 @@ use super::Queue;
 use crate::{
     broker::{
         ConsumerSummary, DeadLetterReason, DropCounts, Group, Loss, ReadyRecord, Retention, group::TakenBack,
+        restore::require,
     },
     offsets::{OffsetRange, OffsetRuns},
 };
@@ -137,6 +138,14 @@ impl Queue {
             _ => (next, bytes),
         };
         ready.overheads.insert(OffsetRange::between(first, next.plus(1)), bytes);
+    }
+
+    /// Takes the overheads of a backup.
+    pub(in crate::broker) fn adopt_overheads(&mut self, record: &ReadyRecord) -> Result<(), &'static str> {
+        let are_inside = record.overheads.iter().all(|(range, _)| range.end() <= self.next_offset);
+        require(are_inside && record.overheads.len() <= OVERHEAD_RUNS_MAX, "its overheads are impossible")?;
+        self.change_ready().overheads = record.overheads.iter().copied().collect();
+        Ok(())
     }
 
     /// Replaces the summary of a group's consumers. Returns false if there is no such group.

@@ -20,7 +20,7 @@ use crate::{
 const SETTLED_RANGES_MAX: usize = 4_096;
 
 /// The most messages in a block: the records of a Kafka batch. Other batches have fewer.
-const BLOCK_MESSAGES_MAX: usize = 1 << 18;
+pub(super) const BLOCK_MESSAGES_MAX: usize = 1 << 18;
 
 impl Queue {
     /// Whether there is room for another batch. There always is if the oldest messages are dropped to make room.

@@ -83,7 +83,9 @@ impl Shard {
     }
 
     fn retire_at(&mut self, id: QueueId, end: Option<Offset>) -> Outcome {
-        let Some(queue) = self.queues.get_mut(&id) else { return Outcome::QueueNotFound };
+        let Some(queue) = self.queues.get_mut(&id).filter(|_| !self.staging.has(id)) else {
+            return Outcome::QueueNotFound;
+        };
         if !queue.retire_at(end) {
             return Outcome::StillUsed;
         }

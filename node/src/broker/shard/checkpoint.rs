@@ -10,10 +10,11 @@ use super::{
 impl Shard {
     /// Returns the whole state, in key order, for a snapshot.
     pub fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
-        let queues =
-            self.queues().flat_map(Queue::records).chain(self.queues().filter_map(Queue::ready_record));
-        let kafka = self.queues().flat_map(Queue::kafka_records).chain(self.coordinated.records());
-        [(RecordKey::Shard, self.head())].into_iter().chain(queues).chain(kafka)
+        let queues = self.stored_queues().flat_map(Queue::records);
+        let ready = self.stored_queues().filter_map(Queue::ready_record);
+        let kafka = self.stored_queues().flat_map(Queue::kafka_records).chain(self.coordinated.records());
+        let head = [(RecordKey::Shard, self.head())].into_iter();
+        head.chain(queues).chain(ready).chain(kafka).chain(self.staging.records())
     }
 
     /// Takes the records that changed since the last call, or since the state was restored, in key order; `None` for
@@ -30,6 +31,7 @@ impl Shard {
             }
         }
         changes.extend(self.coordinated.take_changes());
+        changes.extend(self.staging.take_changes());
         changes.into_iter().collect()
     }
 
@@ -106,11 +108,14 @@ impl Shard {
                     queue.restore_kafka(producer, record)?;
                 }
                 (RecordKey::Kafka(part), Record::Kafka(record)) => shard.coordinated.restore(part, record)?,
+                (RecordKey::Restore(part), Record::Restore(record)) => shard.load_staging(part, &record)?,
                 _ => return Err(RestoreError::Misplaced(key)),
             }
         }
         for (queue, message_count) in shard.queues.values_mut().zip(message_counts.into_values()) {
-            queue.finish_restore(message_count)?;
+            if !shard.staging.is_partial(queue.id()) {
+                queue.finish_restore(message_count)?;
+            }
         }
         shard.parking_queues = shard.queues().filter(|queue| queue.has_parked()).map(Queue::id).collect();
         if let Some(spill) = spill {

@@ -73,6 +73,7 @@ impl Shard {
             self.parking_queues.insert(id);
         }
         self.drops += loss.dropped;
+        self.traffic.count_dropped(id, loss.dropped.0.into_iter().fold(0, u64::saturating_add));
         self.losses.add((id, group), loss);
     }
 }

@@ -8,7 +8,7 @@ use super::{Event, Outcome, Shard};
 impl Shard {
     /// Retires a queue, which then accepts no more changes, unless it was used since the entry at `used_index`.
     pub(super) fn retire_queue(&mut self, id: QueueId, used_index: u64) -> Outcome {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.get_mut(&id).filter(|_| !self.staging.has(id)) else {
             return Outcome::QueueNotFound;
         };
         if !queue.retire(used_index) {
@@ -21,16 +21,13 @@ impl Shard {
 
     /// Makes a retired queue continue as it was.
     pub(super) fn revive_queue(&mut self, id: QueueId) -> Outcome {
-        let Some(queue) = self.queues.get_mut(&id) else {
+        let Some(queue) = self.queues.get_mut(&id).filter(|_| !self.staging.has(id)) else {
             return Outcome::QueueNotFound;
         };
         queue.revive();
-        let groups: Vec<_> = queue.groups().map(|group| group.id()).collect();
         self.changed_queues.insert(id);
         self.note(Event::QueueOpened { queue: id });
-        for group in groups {
-            self.note(Event::GroupCreated { queue: id, group });
-        }
+        self.note_groups(id);
         Outcome::Revived
     }
 }

@@ -313,7 +313,7 @@ fn debug_output_has_no_secret() {
 }
 
 /// Draws from so few names that commands meet each other.
-fn any_command() -> impl Strategy<Value = CatalogCommand> {
+pub(super) fn any_command() -> impl Strategy<Value = CatalogCommand> {
     (0..22_u8, 0..2_usize, 0..3_usize, 0..2_usize, 0..4_u32).prop_map(|(what, who, place, which, number)| {
         let (who, place) = (["ann", "bob"][who], [DEFAULT_NAMESPACE, "shop", "shop 2"][place]);
         let (local, quota) = (["x", "y"][which], u64::from(number));

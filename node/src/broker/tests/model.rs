@@ -74,6 +74,7 @@ impl Model {
             Command::RaiseFeatureLevel { .. }
             | Command::Unpark { .. }
             | Command::Change { .. }
+            | Command::Restore { .. }
             | Command::Coordinate { .. } => {
                 unreachable!("it models the first level")
             }

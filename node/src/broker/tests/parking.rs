@@ -212,7 +212,7 @@ fn a_forgotten_producer_is_told_from_one_that_skips_a_batch() {
 }
 
 /// Returns [`steps`] in which the level is raised early, queues mostly park, and parking ends now and then.
-fn parking_steps() -> impl Strategy<Value = Vec<Step>> {
+pub(super) fn parking_steps() -> impl Strategy<Value = Vec<Step>> {
     let unpark = (queue_id(), prop::option::of(group_id()), range(), 0..9_u64, any::<bool>()).prop_map(
         |(queue, group, within, count_max, discard)| Command::Unpark {
             queue,

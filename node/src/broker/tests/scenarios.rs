@@ -430,3 +430,33 @@ fn a_new_partition_waits_for_what_older_ones_have_but_not_for_what_is_scheduled(
     shard.apply(meta(4, 0), &[settle(&[], &[back(range_of(0, 1), 2)])]);
     assert!(is_done(&shard, 500), "it is given up, although it waits to be moved");
 }
+
+#[test]
+fn traffic_is_counted_only_while_the_node_serves_and_without_what_was_not_stored() {
+    let mut shard = shard_with_queue(None);
+    let counts = |shard: &Shard| {
+        let (total, of_queue) = (shard.traffic().total(), shard.traffic().of_queue(QUEUE));
+        ((total.published, total.acked, total.dropped), of_queue == total)
+    };
+    apply_one(&mut shard, 3, 0, publish_many(5));
+    assert_eq!(counts(&shard), ((0, 0, 0), true), "a follower counts nothing");
+
+    shard.traffic_mut().start_counting();
+    let rejected = Return { rejected: true, ..back(range_of(2, 1), 1) };
+    for command in [publish(7, 1), publish(7, 1), publish_many(3), settle(&[range_of(0, 2)], &[rejected])] {
+        apply_one(&mut shard, 4, 0, command);
+    }
+    assert_eq!(counts(&shard), ((4, 2, 1), true));
+
+    shard.traffic_mut().stop_counting();
+    apply_one(&mut shard, 5, 0, publish_many(100));
+    shard.traffic_mut().start_counting();
+    apply_one(&mut shard, 6, 0, settle(&[range_of(3, 1)], &[]));
+    assert_eq!(counts(&shard), ((4, 3, 1), true), "what another leader has counted makes no jump");
+    let of_group = shard.traffic().of_group(QUEUE, GROUP);
+    assert_eq!((of_group.acked, of_group.acked_in_term), (3, 1));
+
+    apply_one(&mut shard, 7, 0, Command::CloseQueue { queue: QUEUE });
+    assert_eq!(counts(&shard), ((4, 3, 1), false));
+    assert_eq!(shard.traffic().of_group(QUEUE, GROUP).acked, 0);
+}

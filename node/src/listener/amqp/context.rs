@@ -6,12 +6,12 @@ use std::{
 };
 
 use bytes::Bytes;
-use skein_proto::names;
+use skein_proto::{names, node::ClientProtocol};
 
 use super::output::Output;
 use crate::{
     env::Env,
-    service::{RequestContext, Service},
+    service::{ListedConnection, RequestContext, Service},
 };
 
 /// One channel. Clones share everything.
@@ -54,6 +54,14 @@ pub(super) struct Capabilities {
 }
 
 impl ChannelContext {
+    /// Shows its connection in the list of connections, until the result is dropped.
+    pub(super) fn add_to_list(&self, is_tls: bool) -> ListedConnection {
+        let listed = self.service.add_to_list(&self.request, ClientProtocol::Amqp, is_tls);
+        let Client { name, product, .. } = &*self.client;
+        listed.set_client_name(if name.is_empty() { product } else { name });
+        listed
+    }
+
     /// Returns the context of channel 0, which stands for the connection.
     pub(super) fn new(
         service: Arc<Service>,

@@ -86,7 +86,7 @@ impl From<Exception> for Failure {
 
 /// Makes the handshake. `None` if the client has gone, or was refused.
 pub(super) async fn open(shared: &Shared, incoming: Incoming) -> Option<Opened> {
-    let Incoming { socket, info, lacks_tls, admit } = incoming;
+    let Incoming { socket, info, lacks_tls, admit, .. } = incoming;
     let mut handshake = Handshake { shared, wire: Wire::new(socket), info, frame_max: FIRST_FRAME_BYTES_MAX };
     match time::timeout(HANDSHAKE_WAIT_MAX, handshake.run(lacks_tls, &*admit)).await {
         Ok(Ok((context, tuned, admitted))) => {

@@ -59,8 +59,10 @@ impl AmqpListener {
 
     /// Serves a connection until it has ended, and all that was read from it is done.
     pub(crate) async fn serve(self, incoming: Incoming) {
+        let is_tls = incoming.is_tls;
         // Each part is boxed, so that an open connection does not keep the memory of its handshake.
         let opened = Box::pin(handshake::open(&self.0, incoming)).await;
+        let _listed = opened.as_ref().map(|opened| opened.context.add_to_list(is_tls));
         let Some(mut connection) = opened.map(|opened| Box::new(Connection::new(self.0, opened))) else {
             return;
         };

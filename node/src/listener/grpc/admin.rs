@@ -62,6 +62,8 @@ macro_rules! unary_calls {
     };
 }
 
+pub(super) use unary_calls;
+
 unary_calls! {
     Queues for QueuesService {
         create_queue(CreateQueueRequest) -> CreateQueueResponse;
@@ -124,6 +126,8 @@ unary_calls! {
         set_replicas(SetReplicasRequest) -> SetReplicasResponse;
         raise_feature_level(RaiseFeatureLevelRequest) -> RaiseFeatureLevelResponse;
         transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse;
+        get_overview(GetOverviewRequest) -> GetOverviewResponse;
+        list_connections(ListConnectionsRequest) -> ListConnectionsResponse;
     }
 
     type WatchClusterStream = BoxStream<'static, Result<node::WatchClusterResponse, Status>>;

@@ -24,7 +24,7 @@ use tonic::{
 use crate::service::{Charged, Responses};
 
 /// A gRPC message follows a flag for compression and its length.
-const PREFIX_BYTES: usize = 5;
+pub(super) const PREFIX_BYTES: usize = 5;
 
 /// Lets the handlers of a gRPC service replace the bodies of their responses.
 #[derive(Clone)]

@@ -8,20 +8,20 @@ use std::{
 
 use futures::{FutureExt as _, future::BoxFuture};
 use tonic::{
-    Status,
+    Extensions, Status,
     body::Body,
     codegen::{
         Service,
-        http::{Request, Response, header::AUTHORIZATION, request::Parts},
+        http::{HeaderMap, Request, Response, header::AUTHORIZATION, request::Parts},
     },
     server::NamedService,
 };
 
-use super::request::describe_caller;
+use super::{Listing, request::describe_caller};
 use crate::{
     auth::Credentials,
     env::net::ConnectionInfo,
-    service::{Error, ServiceSlot},
+    service::{Error, RequestContext, ServiceSlot},
 };
 
 /// A node that joins has no login, and proves its right with the token in its request.
@@ -56,7 +56,9 @@ where
         let Self { slot, mut inner } = self.clone();
         async move {
             let (mut head, body) = request.into_parts();
+            // Only a call from within this process can have a context already.
             if head.uri.path() != JOIN_NODE
+                && head.extensions.get::<RequestContext>().is_none()
                 && let Err(refused) = log_in(&slot, &mut head).await
             {
                 return Ok(Status::from(refused).into_http());
@@ -68,16 +70,27 @@ where
 }
 
 async fn log_in(slot: &ServiceSlot, head: &mut Parts) -> Result<(), Error> {
-    let connection = head.extensions.get::<ConnectionInfo>();
-    let certificate = || Some(Ok(Credentials::Certificate(connection?.client_certificate.clone()?)));
-    let header = head.headers.get(AUTHORIZATION);
-    let credentials =
-        header.map(|value| Credentials::from_authorization(value.as_bytes())).or_else(certificate);
-    let context = describe_caller(&head.headers, &head.extensions)?;
-    let context = slot.service()?.authenticate(context, credentials).await?;
-    if let Some(connection) = connection {
-        connection.authenticated.cancel();
+    let context = authenticate(slot, &head.headers, &head.extensions).await?;
+    if let Some(listing) = head.extensions.remove::<Listing>() {
+        listing.note_call(slot.service()?, &context, &head.headers);
     }
     head.extensions.insert(context);
     Ok(())
+}
+
+pub(super) async fn authenticate(
+    slot: &ServiceSlot,
+    headers: &HeaderMap,
+    extensions: &Extensions,
+) -> Result<RequestContext, Error> {
+    let connection = extensions.get::<ConnectionInfo>();
+    let certificate = || Some(Ok(Credentials::Certificate(connection?.client_certificate.clone()?)));
+    let header = headers.get(AUTHORIZATION);
+    let credentials =
+        header.map(|value| Credentials::from_authorization(value.as_bytes())).or_else(certificate);
+    let context = slot.service()?.authenticate(describe_caller(headers, extensions)?, credentials).await?;
+    if let Some(connection) = connection {
+        connection.authenticated.cancel();
+    }
+    Ok(context)
 }

@@ -1,8 +1,11 @@
 //! Skein's own protocol: the gRPC package `skein.broker.v1`.
 
 mod admin;
+mod backups;
 mod broker;
 mod delivery_body;
+mod in_process;
+mod listing;
 mod login;
 mod request;
 mod status;
@@ -11,9 +14,10 @@ use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     node::{
-        Reason, access_server::AccessServer, broker_server::BrokerServer, cluster_server::ClusterServer,
-        declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
-        kafka_groups_server::KafkaGroupsServer, queues_server::QueuesServer, topics_server::TopicsServer,
+        Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
+        cluster_server::ClusterServer, declarations_server::DeclarationsServer,
+        enrollment_server::EnrollmentServer, kafka_groups_server::KafkaGroupsServer,
+        queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -22,8 +26,11 @@ use tonic::{
     service::{Interceptor, Routes, interceptor::InterceptedService},
 };
 
+pub(crate) use self::in_process::InProcess;
+pub(crate) use self::listing::Listing;
 use self::{
     admin::{AccessService, DeclarationsService, EnrollmentService, KafkaGroupsService},
+    backups::BackupsService,
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
 };
@@ -45,6 +52,8 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
     let broker = BrokerServer::new(BrokerService(slot.clone()))
         .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX)
         .max_encoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+    let backups = BackupsServer::new(BackupsService(slot.clone()))
+        .max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
     let same_cluster = SameCluster(identity);
     macro_rules! checked {
         ($inner:expr) => {
@@ -58,6 +67,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
+        .add_service(checked!(backups))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }
 

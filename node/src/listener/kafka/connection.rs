@@ -4,7 +4,7 @@ use std::{
     convert::Infallible,
     pin::pin,
     sync::{
-        Arc,
+        Arc, Once,
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     time::Duration,
@@ -15,6 +15,7 @@ use skein_kafka::{
     ELEMENTS_MAX, Header, Request, Response,
     messages::{ApiKey, ProduceResponse},
 };
+use skein_proto::node::ClientProtocol;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     sync::{Semaphore, SemaphorePermit, mpsc, watch},
@@ -30,7 +31,7 @@ use super::{
 };
 use crate::{
     config::KafkaConfig,
-    service::{Charge, RequestContext, Service},
+    service::{Charge, ListedConnection, RequestContext, Service},
 };
 
 /// The most requests that wait for their answer, before backpressure sets in. An idempotent producer sends five.
@@ -51,6 +52,9 @@ pub(super) struct Connection<'a> {
     /// How many requests wait that are no Fetch. A Fetch does not hurry another: the two would spin.
     urgent_count: AtomicUsize,
     hurry: watch::Sender<bool>,
+    listed: ListedConnection,
+    /// The list shows the client id of the first request.
+    named: Once,
 }
 
 /// A request that waits for its turn to be answered.
@@ -75,10 +79,22 @@ impl<'a> Connection<'a> {
         service: &'a Arc<Service>,
         context: &'a RequestContext,
         config: &'a KafkaConfig,
+        is_tls: bool,
     ) -> Self {
         let (backlog, hurry) = (Semaphore::new(SMALL_BYTES_MAX), watch::Sender::new(false));
         let elements = Semaphore::new(ELEMENTS_MAX);
-        Self { service, context, config, backlog, elements, urgent_count: AtomicUsize::new(0), hurry }
+        let (listed, named) = (service.add_to_list(context, ClientProtocol::Kafka, is_tls), Once::new());
+        Self {
+            service,
+            context,
+            config,
+            backlog,
+            elements,
+            urgent_count: AtomicUsize::new(0),
+            hurry,
+            listed,
+            named,
+        }
     }
 
     pub(super) async fn run(
@@ -199,6 +215,7 @@ impl<'a> Connection<'a> {
     }
 
     fn call(&self, header: &Header) -> Call<'_> {
+        self.named.call_once(|| self.listed.set_client_name(&header.client_id));
         let Self { service, context, config, hurry, .. } = self;
         Call { service, context, config, version: header.version, client_id: header.client_id.clone(), hurry }
     }

@@ -93,7 +93,7 @@ impl KafkaListener {
     }
 
     async fn converse(&self, incoming: Incoming) -> Closing {
-        let Incoming { socket, info, lacks_tls, admit } = incoming;
+        let Incoming { socket, info, lacks_tls, is_tls, admit } = incoming;
         if lacks_tls {
             return Closing::LacksTls;
         }
@@ -105,7 +105,7 @@ impl KafkaListener {
             Ok(logged_in) => logged_in,
             Err(closing) => return closing,
         };
-        let connection = Connection::new(&service, &context, &self.config);
+        let connection = Connection::new(&service, &context, &self.config, is_tls);
         tokio::select! {
             biased;
             closing = connection.run(reader, writer) => closing,

@@ -183,7 +183,7 @@ async fn little_is_read_before_a_login_and_a_client_that_sends_more_is_not_left_
 #[tokio::test(start_paused = true)]
 async fn idle_and_slow_http_clients_keep_no_probe_out() {
     const REQUEST: &[u8] = b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n";
-    let mut port = Port::new(Serves::Http, None).await;
+    let mut port = Port::new(Serves::Http(Slots::new([])), None).await;
     let mut slow = port.send(&REQUEST[..REQUEST.len() - 1]).await;
     let mut all = Vec::new();
     for _ in 0..=POOL {

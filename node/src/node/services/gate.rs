@@ -143,6 +143,7 @@ impl Service<Request<Body>> for Gate {
         extensions
             .insert(TcpConnectInfo { local_addr: None, remote_addr: Some(connection.info.remote_addr) });
         extensions.insert(connection.info);
+        extensions.insert(connection.listing);
         extensions.insert(self.role);
         let answer = self.routes.call(request);
         match pending {

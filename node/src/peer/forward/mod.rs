@@ -21,8 +21,8 @@ pub use self::{
 use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
 pub use skein_proto::peer::{
     AllocateProducerIdsRequest, AllocateProducerIdsResponse, ChangeQueuesRequest, ChangeQueuesResponse,
-    NewQueue, ProposeAccessRequest, ProposeAccessResponse, QueueToDelete, QueueUse, UseQueueRequest,
-    UseQueueResponse,
+    NewQueue, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
+    ProposeRestoreResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
 };
 
 /// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.

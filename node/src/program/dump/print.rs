@@ -46,6 +46,7 @@ pub(super) fn text(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
         for shard in shards {
             writeln!(out, "{}", shard_line(report, shard))?;
         }
+        unsaved(out, report, shards)?;
     }
     if let Err(error) = report.states {
         let so = "and so nothing is said of what is live";
@@ -55,6 +56,34 @@ pub(super) fn text(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
         for fault in &segment.faults {
             writeln!(out, "\nsegment {}, {fault}", segment.id)?;
         }
+    }
+    Ok(())
+}
+
+/// Says what the checkpoints do not cover. The log has it all the same.
+fn unsaved(out: &mut dyn Write, report: &Report<'_>, shards: &[ShardReport]) -> io::Result<()> {
+    let Ok(states) = report.states else { return Ok(()) };
+    let (mut without, mut behind) = (Vec::new(), Vec::new());
+    for ShardReport { shard, state, .. } in shards {
+        match (states.applied_index(*shard), state.last) {
+            (None, Some(_)) => without.push(shard.to_string()),
+            (Some(saved), Some(last)) if saved < last.index => behind.push(shard.to_string()),
+            _ => {}
+        }
+    }
+    if !without.is_empty() {
+        let shards = without.join(", ");
+        writeln!(
+            out,
+            "\nthere is no checkpoint yet of shards {shards}, so what is live is unknown; the log has it all"
+        )?;
+    }
+    if !behind.is_empty() {
+        writeln!(
+            out,
+            "\nLIVE does not count the entries after SAVED TO, which shards {} have",
+            behind.join(", ")
+        )?;
     }
     Ok(())
 }
@@ -74,7 +103,10 @@ fn segment_line(report: &Report<'_>, segment: &SegmentReport) -> String {
 }
 
 fn mib(bytes: u64) -> String {
-    format!("{}.{} MiB", bytes / MIB, bytes % MIB * 10 / MIB)
+    match (bytes / MIB, bytes % MIB * 10 / MIB) {
+        (0, 0) if bytes > 0 => "<0.1 MiB".to_owned(),
+        (whole, tenths) => format!("{whole}.{tenths} MiB"),
+    }
 }
 
 /// Formats how much of `bytes` is live, as far as that is known.

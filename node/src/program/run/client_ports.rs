@@ -52,7 +52,7 @@ mod tests {
     fn told(file: &str, node: u64, ports: &str) -> (String, Vec<String>) {
         let (path, own) =
             (Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file), NodeId::new(node));
-        let mut config = Config::load(&path, Some(own)).unwrap();
+        let mut config = crate::config::NodeConfig::load(&path, Some(own)).unwrap().base;
         for port in ports.split(',') {
             port.parse::<ClientPort>().unwrap().apply(&mut config, Some(own));
         }

@@ -88,7 +88,9 @@ impl RaftHandle {
 
     /// Confirms leadership with a quorum, and waits until the read index is applied. False if this node does not lead.
     pub(crate) async fn confirm_leadership(&self) -> bool {
-        self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
+        // openraft logs an error for each call after it has stopped.
+        let is_running = self.raft.metrics().borrow_watched().running_state.is_ok();
+        is_running && self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
     }
 
     /// Raft's read index. `None` if this node does not lead.

@@ -6,7 +6,7 @@ use skein_proto::{
 };
 
 use super::{
-    DecodeError, access, nodes,
+    DecodeError, access, nodes, restore,
     settings::{settings_from_wire, settings_to_wire},
     topology,
 };
@@ -61,6 +61,9 @@ pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
         CatalogCommand::Topology(command) => topology::command_to_wire(command),
         CatalogCommand::AllocateProducerIds { count } => {
             WireCommand::CatalogAllocateProducerIds(wire::CatalogAllocateProducerIds { count: *count })
+        }
+        CatalogCommand::Restore { backup, step } => {
+            WireCommand::CatalogRestore(restore::step_to_wire(backup, step))
         }
         CatalogCommand::Node(command) => nodes::command_to_wire(command),
         CatalogCommand::Access(command) => WireCommand::CatalogAccess(access::command_to_wire(command)),
@@ -130,6 +133,7 @@ pub(super) fn command_from_wire(command: &WireCommand) -> Result<Option<CatalogC
         WireCommand::CatalogAllocateProducerIds(command) => {
             CatalogCommand::AllocateProducerIds { count: command.count }
         }
+        WireCommand::CatalogRestore(command) => restore::step_from_wire(command)?,
         command => return Ok(nodes::command_from_wire(command)?.map(CatalogCommand::Node)),
     }))
 }

@@ -6,17 +6,18 @@ use bytes::{Bytes, BytesMut};
 use prost::{Message as _, encoding};
 use skein_proto::{
     features::FeatureLevel,
-    ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
+    ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
     storage::{self as wire, command::Command as WireCommand},
 };
 
 use super::{
-    DecodeError, catalog, change, kafka, level, range_from_wire, range_to_wire, required_range,
+    DecodeError, catalog, change, kafka, level, range_from_wire, range_to_wire, required_range, restore,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
+    span_in,
 };
 use crate::{
     broker::{
-        BatchRun, BlockSpan, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
+        BackupPiece, BatchRun, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
         Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed, Unpark,
     },
     offsets::OffsetRange,
@@ -173,17 +174,43 @@ impl Proposed {
         Self::of(WireCommand::PublishTogether(wire::PublishTogether { parts: parts.collect() }))
     }
 
+    /// Makes a command that stores a piece of a backup, whose blocks lie in `payload`.
+    pub(crate) fn restore(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> Self {
+        Self::of(WireCommand::Restore(restore::command_to_wire(attempt, piece, payload)))
+    }
+
+    /// Encodes the command for another node.
+    pub(crate) fn to_bytes(&self) -> Bytes {
+        self.0.encode_to_vec().into()
+    }
+
+    /// Reads a step of a restore from [`Proposed::to_bytes`], and makes sure that this shard's replicas can decode it.
+    pub(crate) fn restore_from_bytes(shard: ShardId, bytes: &Bytes) -> Result<Self, DecodeError> {
+        let command = wire::Command::decode(bytes.clone())?;
+        match (&command.command, shard) {
+            (Some(WireCommand::CatalogRestore(step)), ShardId::CATALOG) => {
+                drop(restore::step_from_wire(step)?);
+            }
+            (Some(WireCommand::Restore(piece)), _) if shard != ShardId::CATALOG => {
+                drop(restore::command_from_wire(piece, bytes)?);
+            }
+            _ => return Err(DecodeError::MixedCommands),
+        }
+        Ok(Self(command))
+    }
+
     /// Makes any other command for a message shard.
     ///
     /// # Panics
-    /// If the command is a publish, which is not complete without its batch: use [`Proposed::publish`] or
-    /// [`Proposed::publish_each`].
+    /// If the command is a publish or a piece of a backup, which is not complete without its batch: use
+    /// [`Proposed::publish`] or [`Proposed::publish_each`].
     #[must_use]
     pub fn shard(command: &Command) -> Self {
         Self::of(match command {
-            Command::Publish { .. } | Command::PublishEach { .. } | Command::PublishTogether { .. } => {
-                panic!("a publish was to be proposed without its batch")
-            }
+            Command::Publish { .. }
+            | Command::PublishEach { .. }
+            | Command::PublishTogether { .. }
+            | Command::Restore { .. } => panic!("a publish was to be proposed without its batch"),
             Command::OpenQueue { queue, name, settings, revision } => {
                 WireCommand::OpenQueue(wire::OpenQueue {
                     queue_id: queue.get(),
@@ -383,6 +410,7 @@ fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Comm
         WireCommand::ChangeQueue(command) => change::command_from_wire(command)?,
         WireCommand::PublishRecords(command) => records_from_wire(&command, payload)?,
         WireCommand::Coordinate(command) => kafka::command_from_wire(command)?,
+        WireCommand::Restore(command) => restore::command_from_wire(&command, payload)?,
         _ => return Err(DecodeError::MixedCommands),
     })
 }
@@ -480,19 +508,6 @@ fn together_from_wire(command: &wire::PublishTogether, payload: &Bytes) -> Resul
 
 fn producer_from_wire(batch: wire::ProducerBatch) -> (ProducerId, Sequence) {
     (ProducerId::new(batch.producer_id), Sequence::new(batch.sequence))
-}
-
-/// Returns where `batch` lies in `payload`, of which it is a slice.
-fn span_in(payload: &Bytes, batch: &Bytes) -> Result<BlockSpan, DecodeError> {
-    // An empty slice may point anywhere.
-    if batch.is_empty() {
-        return Ok(BlockSpan { position: 0, length: 0 });
-    }
-    let position = (batch.as_ptr() as usize).checked_sub(payload.as_ptr() as usize);
-    let position = position.filter(|position| position + batch.len() <= payload.len());
-    let position = position.expect("decoding bytes out of `Bytes` slices them");
-    let as_u32 = |bytes: usize| u32::try_from(bytes).map_err(|_| DecodeError::TooLarge);
-    Ok(BlockSpan { position: as_u32(position)?, length: as_u32(batch.len())? })
 }
 
 /// A position in a queue, as `CreateGroup` and `SeekGroup` encode it.

@@ -18,6 +18,7 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
+        Command::Restore(_) | Command::CatalogRestore(_) => FeatureLevel::SIXTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
         | Command::Coordinate(_)

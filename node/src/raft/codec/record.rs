@@ -1,5 +1,7 @@
 //! Encodes checkpoint records: keys whose bytes sort as the keys do, and values that begin with a version.
 
+mod restore;
+
 use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
@@ -9,6 +11,7 @@ use skein_proto::{
     storage as wire,
 };
 
+pub(super) use self::restore::{keyed_from_wire, keyed_to_wire};
 use super::{
     DecodeError, access, change, id_from_wire, kafka, nodes, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
@@ -47,6 +50,7 @@ mod kind {
     pub(super) const COORDINATOR: u8 = 16;
     pub(super) const COORDINATED_GROUP: u8 = 17;
     pub(super) const PRODUCER_IDS: u8 = 18;
+    pub(super) const RESTORE: u8 = 19;
 }
 
 /// The byte after the queue id in the keys of a queue: which part it is.
@@ -123,6 +127,7 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.extend(id.to_be_bytes());
         }
         RecordKey::Kafka(key) => encode_kafka_key(key, &mut bytes),
+        RecordKey::Restore(key) => restore::encode_key_of(key, &mut bytes),
     }
     bytes
 }
@@ -172,6 +177,7 @@ pub fn encode_record(record: &Record) -> Vec<u8> {
         Record::Access(record) => [vec![VERSION], access::encode_record(record)].concat(),
         Record::Topology(record) => [vec![VERSION], topology::encode_record(record)].concat(),
         Record::Kafka(record) => [vec![VERSION], kafka::encode_record(record)].concat(),
+        Record::Restore(record) => [vec![VERSION], restore::encode(record)].concat(),
         Record::CatalogTopic(record) => encode_value(&topic_to_wire(record)),
         Record::CatalogNode(record) => encode_value(&nodes::record_to_wire(record)),
         Record::CatalogQueue(record) => encode_value(&wire::CatalogQueueRecord {
@@ -231,6 +237,7 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
         RecordKey::Access(key) => Record::Access(access::decode_record(key, value)?),
         RecordKey::Topology(key) => Record::Topology(topology::decode_record(key, value)?),
         RecordKey::Kafka(key) => Record::Kafka(kafka::decode_record(key, value)?),
+        RecordKey::Restore(key) => Record::Restore(restore::decode(key, value)?),
         RecordKey::CatalogTopic { .. } => Record::CatalogTopic(topic_from_wire(Message::decode(value)?)),
         RecordKey::CatalogNode { .. } => {
             Record::CatalogNode(nodes::record_from_wire(Message::decode(value)?)?)
@@ -270,6 +277,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::DECLARED_BINDING => Ok(RecordKey::Topology(TopologyKey::Binding(id()?))),
         kind::POLICY => Ok(RecordKey::Topology(TopologyKey::Policy(id()?))),
         kind::READY => Ok(RecordKey::Ready { queue: QueueId::new(id()?) }),
+        kind::RESTORE => Ok(RecordKey::Restore(restore::decode_part(rest)?)),
         kind::COORDINATOR if rest.is_empty() => Ok(RecordKey::Kafka(KafkaKey::Coordinator)),
         kind::PRODUCER_IDS if rest.is_empty() => Ok(RecordKey::Kafka(KafkaKey::ProducerIds)),
         kind::KAFKA_QUEUE | kind::COORDINATED_GROUP => {

@@ -4,6 +4,7 @@ mod access;
 mod catalog;
 mod change;
 mod kafka;
+mod restore;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};

@@ -292,6 +292,11 @@ fn follow(trace: TraceId, outcome: &Result<CommandOutcome, ProposeError>) {
         Ok(CommandOutcome::Shard(Outcome::Published { first_offset, count, duplicate: false })) => {
             TRACES.store(trace, *first_offset, *count);
         }
+        Ok(CommandOutcome::Shard(Outcome::Deduplicated { first_offset, count, discarded }))
+            if discarded < count =>
+        {
+            TRACES.store(trace, *first_offset, *count);
+        }
         _ => TRACES.give_up(trace),
     }
 }

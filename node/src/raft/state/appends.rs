@@ -64,7 +64,10 @@ impl Drop for AppendWatch<'_> {
 }
 
 fn grown_by(command: &Command, outcome: &Outcome) -> QueueBits {
-    if !matches!(outcome, Outcome::Published { .. } | Outcome::PublishedTogether { .. }) {
+    if !matches!(
+        outcome,
+        Outcome::Published { .. } | Outcome::Deduplicated { .. } | Outcome::PublishedTogether { .. }
+    ) {
         return 0;
     }
     match command {

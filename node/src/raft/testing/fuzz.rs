@@ -10,7 +10,8 @@ use skein_proto::ids::{Offset, ShardId};
 
 use crate::{
     broker::{
-        Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, RecordsPublish, Shard,
+        BackupItem, Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey,
+        RecordsPublish, Shard,
     },
     log::{self, Entry},
     raft::{
@@ -94,6 +95,7 @@ fn propose(command: &Command, payload: &Bytes) -> Proposed {
             let batch = payload.slice(start..start + block.length as usize);
             Proposed::publish_records(*queue, *producer, *count, *max_timestamp_ms, batch, messages)
         }
+        Command::Restore { attempt, piece } => Proposed::restore(*attempt, piece, payload),
         _ => Proposed::shard(command),
     }
 }
@@ -105,6 +107,13 @@ fn without_places(mut entry: DecodedEntry) -> DecodedEntry {
         for command in commands {
             if let Command::Publish { block, .. } | Command::PublishEach { block, .. } = command {
                 block.position = 0;
+            }
+            if let Command::Restore { piece, .. } = command {
+                for item in &mut piece.items {
+                    if let BackupItem::Block(_, block) = item {
+                        block.span.position = 0;
+                    }
+                }
             }
             if let Command::Change { change: QueueChange::Publish(publish), .. } = command {
                 publish.block.position = 0;

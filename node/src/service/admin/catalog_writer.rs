@@ -9,7 +9,7 @@ use tokio::time;
 use crate::{
     broker::{CatalogCommand, CatalogOutcome},
     raft::{CommandOutcome, Proposed},
-    service::{Error, NodeHandles, errors, resolver::QueueRef, shards::LocalShards},
+    service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards},
 };
 
 /// How long a change waits for the other nodes to apply it.
@@ -20,26 +20,27 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Proposes to the catalog. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct CatalogWriter {
+pub(in crate::service) struct CatalogWriter {
     handles: Arc<NodeHandles>,
     shards: LocalShards,
 }
 
 impl CatalogWriter {
-    pub(super) fn new(handles: &Arc<NodeHandles>) -> Self {
+    pub(in crate::service) fn new(handles: &Arc<NodeHandles>) -> Self {
         Self { handles: Arc::clone(handles), shards: LocalShards::new(handles) }
     }
 
     pub(super) async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
         let outcome = self.handles.groups.catalog().propose(Proposed::catalog(command)).await;
         match outcome.map_err(errors::from_propose)? {
+            CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(restore::in_progress()),
             CommandOutcome::Catalog(outcome) => Ok(outcome),
             CommandOutcome::Shard(outcome) => unreachable!("the catalog answered {outcome:?}"),
         }
     }
 
     /// Waits for a while until every reachable node has applied what this one has.
-    pub(super) async fn propagate(&self) {
+    pub(in crate::service) async fn propagate(&self) {
         let NodeHandles { node: this, groups, sightings, transport, .. } = &*self.handles;
         let index = *groups.catalog().replica().applied_index().borrow();
         let reachable: Vec<NodeId> = sightings.borrow().reachable.iter().copied().collect();
@@ -51,7 +52,7 @@ impl CatalogWriter {
 
     /// Waits until a queue is open with its settings where its shard is. The shard's leader opens it as soon as its own
     /// catalog tells it to.
-    pub(super) async fn wait_open(&self, queue: &QueueRef) {
+    pub(in crate::service) async fn wait_open(&self, queue: &QueueRef) {
         loop {
             if let Some(group) = self.shards.replica_of(queue.shard) {
                 return group.replica().wait_open(queue.id, queue.settings_revision).await;

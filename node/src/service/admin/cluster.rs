@@ -136,6 +136,7 @@ impl ClusterAdmin {
                     node_id: id.get(),
                     grpc_address: member.clients.clone(),
                     http_address: member.http.clone(),
+                    peer_address: member.grpc.clone(),
                     reachable: self.handles.sightings.borrow().reachable.contains(id),
                     low_on_disk: DiskWatermark::new(&self.handles).is_low(*id),
                     standing: NodeStanding::Member.into(),

@@ -6,17 +6,16 @@ use skein_proto::{
     ids::Offset,
     node::{
         CreateGroupRequest, CreateGroupResponse, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest,
-        GetGroupResponse, Group as GroupInfo, GroupConsumer as ConsumerInfo, Position, Reason,
-        SeekGroupRequest, SeekGroupResponse, UnparkRequest, UnparkResponse, UpdateGroupRequest,
-        UpdateGroupResponse, position::Position as Choice,
+        GetGroupResponse, Group as GroupInfo, Position, Reason, SeekGroupRequest, SeekGroupResponse,
+        UnparkRequest, UnparkResponse, UpdateGroupRequest, UpdateGroupResponse, position::Position as Choice,
     },
 };
 
-use super::LocalView;
+use super::{LocalView, group_waits};
 use crate::{
     broker::{Command, Outcome, Unpark},
     clock::Clock,
-    dispatch::GroupKey,
+    dispatch::{GroupKey, Obstacle},
     offsets::OffsetRange,
     service::{
         Error, NodeHandles, RequestContext, errors, filter,
@@ -26,7 +25,7 @@ use crate::{
         router::Router,
         shards::LocalShards,
     },
-    shard::GroupConsumer,
+    shard::Inspection,
 };
 
 /// How long moving, changing or deleting a group waits for its dead letters to be moved. Shorter than clients wait for
@@ -326,13 +325,16 @@ impl GroupAdmin {
         self.expansion.ensure_open(queue).await?;
         let key = GroupKey { queue: queue.id, group: self.shards.find_group(queue, &request.group)? };
         let group = self.describe_group(queue, &request.group).await?;
-        let consumers = self.shards.delivery(queue.shard).await?.consumers(key).await.into_iter();
-        let consumers = consumers.map(|GroupConsumer { name, leased_messages, priority }| ConsumerInfo {
-            name,
-            leased_messages,
-            priority,
-        });
-        Ok(GetGroupResponse { group: Some(group), consumers: consumers.collect() })
+        let Inspection { consumers, waits } = self.shards.delivery(queue.shard).await?.inspect(key).await;
+        let lacks_consumer = matches!(waits.ready, Some((Obstacle::NoConsumer, _)));
+        // Its consumers join only once it is done with the older partitions.
+        let is_behind =
+            lacks_consumer && Box::pin(self.expansion.is_behind_older(queue, &request.group)).await;
+        Ok(GetGroupResponse {
+            waits: group_waits::describe_waits(&waits, is_behind, group.dead_letters_waiting),
+            group: Some(group),
+            consumers: consumers.into_iter().map(group_waits::describe_consumer).collect(),
+        })
     }
 
     /// Proposes a command that a group refuses while it has dead letters to move, and retries it for a moment if so.

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use skein_proto::{
     features::FeatureLevel,
-    ids::NodeId,
+    ids::{GroupId, NodeId},
+    names,
     node::{
         Group as GroupInfo, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo, QueueCounts,
         QueueDeclaration,
@@ -52,10 +53,17 @@ impl LocalView {
                     group.leased_messages = leased_messages;
                     group.delayed_messages = delayed_messages;
                     group.consumers = consumers;
+                    group.acked_total = self.acked_in_term(queue, id);
                 }
             }
         }
         described
+    }
+
+    fn acked_in_term(&self, queue: &QueueRef, group: GroupId) -> u64 {
+        self.shards.replica_of(queue.shard).map_or(0, |here| {
+            here.replica().with_messages(|shard| shard.traffic().of_group(queue.id, group).acked_in_term)
+        })
     }
 
     /// Describes a queue as this node knows it: without counts if it has no replica of the shard.
@@ -91,7 +99,9 @@ impl LocalView {
             let rights = Rights::of(principal, catalog.access());
             catalog
                 .queues_after(&request.after)
-                .filter(|(name, _)| name.starts_with(&request.prefix) && rights.may_list(catalog, name))
+                .filter(|(name, _)| name.starts_with(&request.prefix))
+                .filter(|(name, _)| names::local(name).contains(&request.contains))
+                .filter(|(name, _)| rights.may_list(catalog, name))
                 .take(asked as usize + 1)
                 .map(|(name, queue)| QueueRef::new(name, queue))
                 .collect()
@@ -111,6 +121,7 @@ fn counts(queue: &Queue) -> QueueCounts {
         next_offset: queue.next_offset().get(),
         messages: queue.message_count(),
         bytes: queue.kept_bytes(),
+        published_total: queue.next_offset().get(),
         groups: queue.groups().map(|group| describe_group(queue, group)).collect(),
     }
 }
@@ -138,5 +149,6 @@ fn describe_group(queue: &Queue, group: &Group) -> GroupInfo {
         consumers: 0,
         ready_messages: 0,
         delivered_total: 0,
+        acked_total: 0,
     }
 }

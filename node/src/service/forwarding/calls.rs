@@ -3,11 +3,12 @@
 use prost::Message;
 use skein_proto::node;
 
-use crate::peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
+use crate::peer::forward::{NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse};
 
 pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
 pub(in crate::service) const CONSUME: &str = "Broker/Consume";
 pub(in crate::service) const BROWSE: &str = "Broker/Browse";
+pub(in crate::service) const READ_SHARD: &str = "Backups/ReadShard";
 
 /// The request of a unary call.
 pub(in crate::service) trait Call: Message + Default {
@@ -75,8 +76,10 @@ calls! {
     "KafkaGroups/DeleteKafkaGroup": DeleteKafkaGroupRequest => DeleteKafkaGroupResponse;
     "KafkaGroups/ShardKafkaGroups": ShardKafkaGroupsRequest => ListKafkaGroupsResponse;
     "KafkaGroups/QueueEnds": QueueEndsRequest => QueueEndsResponse;
+    "Backups/PrepareBackup": PrepareBackupRequest => PrepareBackupResponse;
     "Access/GetSecurity": GetSecurityRequest => GetSecurityResponse;
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
+    "Cluster/ListConnections": ListConnectionsRequest => ListConnectionsResponse;
     "Cluster/AddNode": AddNodeRequest => AddNodeResponse;
     "Cluster/JoinNode": JoinNodeRequest => JoinNodeResponse;
     "Cluster/RemoveNode": RemoveNodeRequest => RemoveNodeResponse;
@@ -102,4 +105,10 @@ calls! {
 impl Call for ProposeAccessRequest {
     const METHOD: &'static str = "Access/Propose";
     type Response = ProposeAccessResponse;
+}
+
+/// Only nodes make this call.
+impl Call for NodeOverviewRequest {
+    const METHOD: &'static str = "Cluster/NodeOverview";
+    type Response = node::GetOverviewResponse;
 }

@@ -8,11 +8,12 @@ use skein_proto::node::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{BROWSE, CONSUME, Call, PUBLISH};
+use super::{BROWSE, CONSUME, Call, PUBLISH, READ_SHARD};
 use crate::{
     peer::forward::{
         AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
-        ForwardHandler, IncomingCall, ProposeAccessRequest, UseQueueRequest,
+        ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
+        UseQueueRequest,
     },
     service::{
         Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
@@ -87,11 +88,17 @@ impl<'a> Forwarded<'a> {
                 self.stream(service.consuming.consume(context, subscribe, decoded(rest)))
             }
             BROWSE => self.stream(service.consuming.browse(context, decode(first)?)),
+            READ_SHARD => {
+                let opened = service.backups.read(context, decode(first)?);
+                self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
+            }
             node::ReceiveRequest::METHOD => self.answer(service.consuming.receive(context, decode(first)?)),
             node::SendRequest::METHOD if header.dead_letter => {
                 self.unary(service.publishing.send_dead_letters(context, decode(first)?))
             }
             ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
+            NodeOverviewRequest::METHOD => self.unary(service.overview.of_node(context, decode(first)?)),
+            ProposeRestoreRequest::METHOD => self.unary(service.propose_restore(context, decode(first)?)),
             ChangeQueuesRequest::METHOD => {
                 self.unary(service.declarations.change_queues(context, decode(first)?))
             }
@@ -151,12 +158,14 @@ impl<'a> Forwarded<'a> {
             SetPolicyRequest => policies.set,
             DeletePolicyRequest => policies.delete,
             GetClusterRequest => cluster.get,
+            ListConnectionsRequest => clients.list,
             TransferLeaderRequest => cluster.transfer_leader,
             AddNodeRequest => nodes.add,
             JoinNodeRequest => nodes.join,
             RemoveNodeRequest => nodes.remove,
             DrainNodeRequest => nodes.drain,
             SetReplicasRequest => nodes.set_replicas,
+            PrepareBackupRequest => backups.prepare,
             GetSecurityRequest => security.get,
             ShardUsageRequest => quotas.shard_usage,
             RaiseFeatureLevelRequest => nodes.raise_feature_level,

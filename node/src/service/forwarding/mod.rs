@@ -5,6 +5,6 @@ mod handler;
 mod remote;
 
 pub(super) use self::{
-    calls::{BROWSE, CONSUME, Call, PUBLISH, QueueCall},
+    calls::{BROWSE, CONSUME, Call, PUBLISH, QueueCall, READ_SHARD},
     remote::Remote,
 };

@@ -107,12 +107,20 @@ rules! {
     BindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
     UnbindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
 
+    GetOverviewRequest |_get| [Use::Other(Need::Namespace)];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
     RemoveNodeRequest changes |_remove| [ADMIN];
     DrainNodeRequest changes |_drain| [ADMIN];
     SetReplicasRequest changes |_set| [ADMIN];
     RaiseFeatureLevelRequest changes |_raise| [ADMIN];
+
+    PrepareBackupRequest changes |_prepare| [ADMIN];
+    ReadShardRequest |_read| [ADMIN];
+    BeginRestoreRequest changes |_begin| [ADMIN];
+    RestorePieceRequest |_piece| [ADMIN];
+    FinishRestoreRequest changes |_finish| [ADMIN];
+    AbortRestoreRequest changes |_abort| [ADMIN];
 
     WhoAmIRequest |_who| [];
     RequireAuthenticationRequest changes |_require| [ADMIN];
@@ -166,6 +174,7 @@ diagnostics! {
     node::GetClusterRequest => None;
     node::WatchClusterRequest => None;
     node::GetSecurityRequest => Monitor;
+    node::ListConnectionsRequest => Monitor;
     Scrape => Monitor;
 }
 

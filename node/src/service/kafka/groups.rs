@@ -35,6 +35,13 @@ impl Service {
         std::future::pending::<()>().await;
     }
 
+    /// Tells a shard's coordinator, if it is running, of the groups that a restore has stored behind its back.
+    pub(in crate::service) fn adopt_kafka_groups(&self, shard: ShardId) {
+        for term in self.kafka.groups.running().iter().filter(|term| term.raft.shard() == shard) {
+            term.adopt_stored();
+        }
+    }
+
     /// Returns the coordinator of each group. It is for the coordinator to refuse an invalid name: some clients repeat
     /// this question for ever, whatever the error.
     pub(crate) async fn find_coordinators(
@@ -111,7 +118,7 @@ impl Service {
 }
 
 /// Stored groups are found by this, so it never changes.
-fn shard_of(qualified: &str, shard_count: u32) -> ShardId {
+pub(in crate::service) fn shard_of(qualified: &str, shard_count: u32) -> ShardId {
     ShardId::new(1 + crc32c::crc32c(qualified.as_bytes()) % shard_count)
 }
 

@@ -8,6 +8,7 @@ mod topics;
 
 use std::sync::Arc;
 
+pub(super) use self::groups::shard_of as coordinator_shard;
 use self::topics::{ClusterTag, Topics};
 pub(crate) use self::{
     admin::*,

@@ -192,6 +192,13 @@ impl Expansion {
         }
     }
 
+    /// Whether [`Self::wait_for_older_partitions`] would make a consumer wait now.
+    pub(in crate::service) async fn is_behind_older(&self, queue: &QueueRef, group: &str) -> bool {
+        queue.partitions_before > 0
+            && !self.has_begun(queue, group).await
+            && !self.are_older_partitions_done(queue, group).await
+    }
+
     /// Whether a group has had consumers in this partition since this node leads it and the group was last moved.
     async fn has_begun(&self, queue: &QueueRef, group: &str) -> bool {
         let delivery = self.shards.current_delivery(queue.shard);

@@ -6,7 +6,8 @@ use skein_proto::{
     limits::GROUP_CONSUMERS_LISTED_MAX,
     node::{
         CreateGroupResponse, GetGroupResponse, GetQueueResponse, Group as GroupInfo, GroupConsumer,
-        PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse, UpdateGroupResponse,
+        GroupWait, PurgeQueueResponse, Queue as QueueInfo, QueueCounts, SeekGroupResponse,
+        UpdateGroupResponse,
     },
 };
 
@@ -56,18 +57,27 @@ impl Merge for GetGroupResponse {
     const IS_CHANGE: bool = false;
 
     fn merge(_: &str, answers: Vec<Self>) -> Self {
-        let (groups, consumers): (Vec<_>, Vec<_>) =
-            answers.into_iter().map(|answer| (answer.group, answer.consumers)).unzip();
+        let mut groups = Vec::new();
         let mut by_name: BTreeMap<String, GroupConsumer> = BTreeMap::new();
-        for consumer in consumers.into_iter().flatten() {
-            let sum = by_name
-                .entry(consumer.name.clone())
-                .or_insert_with(|| GroupConsumer { leased_messages: 0, ..consumer.clone() });
-            sum.leased_messages += consumer.leased_messages;
+        let mut by_reason: BTreeMap<i32, GroupWait> = BTreeMap::new();
+        for Self { group, consumers, waits } in answers {
+            groups.extend(group);
+            for consumer in consumers {
+                match by_name.get_mut(&consumer.name) {
+                    Some(sum) => add_consumer(sum, &consumer),
+                    None => _ = by_name.insert(consumer.name.clone(), consumer),
+                }
+            }
+            for wait in waits {
+                let sum = by_reason.entry(wait.reason).or_insert(GroupWait { messages: 0, ..wait });
+                sum.messages += wait.messages;
+                sum.next_due_at_ms = sum.next_due_at_ms.min(wait.next_due_at_ms);
+            }
         }
         Self {
-            group: groups.into_iter().flatten().reduce(added),
+            group: groups.into_iter().reduce(added),
             consumers: by_name.into_values().take(GROUP_CONSUMERS_LISTED_MAX).collect(),
+            waits: by_reason.into_values().collect(),
         }
     }
 }
@@ -90,9 +100,11 @@ pub(in crate::service) fn describe(
     for partition in partitions {
         settings = settings.or(partition.settings);
         are_known &= partition.counts.is_some();
-        let QueueCounts { messages, bytes, groups: of_partition, .. } = partition.counts.unwrap_or_default();
+        let QueueCounts { messages, bytes, groups: of_partition, published_total, .. } =
+            partition.counts.unwrap_or_default();
         counts.messages += messages;
         counts.bytes += bytes;
+        counts.published_total += published_total;
         for group in of_partition {
             let sum = match groups.remove(&group.name) {
                 Some(sum) => added(sum, group),
@@ -111,6 +123,15 @@ pub(in crate::service) fn describe(
     };
     response_size::queue(&mut whole);
     Some(whole)
+}
+
+/// Adds what a consumer holds and may hold in another partition. It stands by only if it does in all.
+fn add_consumer(sum: &mut GroupConsumer, more: &GroupConsumer) {
+    sum.leased_messages += more.leased_messages;
+    sum.leased_bytes += more.leased_bytes;
+    sum.credit_messages += more.credit_messages;
+    sum.credit_bytes = sum.credit_bytes.saturating_add(more.credit_bytes);
+    sum.standby &= more.standby;
 }
 
 /// Adds up a group's stats from two partitions. They have no common floor.
@@ -137,6 +158,7 @@ fn added(one: GroupInfo, other: GroupInfo) -> GroupInfo {
         filter: one.filter.or(other.filter),
         delayed_messages: one.delayed_messages + other.delayed_messages,
         delivered_total: one.delivered_total + other.delivered_total,
+        acked_total: one.acked_total + other.acked_total,
         ready_messages: one.ready_messages + other.ready_messages,
     }
 }

@@ -9,6 +9,7 @@ mod resuming;
 mod session;
 mod shared;
 mod topic;
+mod trace_parents;
 
 use std::sync::Arc;
 
@@ -21,7 +22,6 @@ use skein_proto::{
     },
 };
 
-pub(super) use self::topic::entry_shard;
 use self::{
     destination::{Found, Wanted, internal_topic},
     partitioned::PartitionSender,
@@ -36,6 +36,7 @@ pub use self::{
     shared::{Finished, Publisher, Refusal},
     topic::{RoutingTables, UNROUTED},
 };
+pub(super) use self::{topic::entry_shard, trace_parents::trace_parents};
 use super::{
     Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, Service, StreamLimit,
     WriteBacklog, errors,

@@ -11,6 +11,7 @@ use skein_proto::{
 };
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
+use super::trace_parents;
 use crate::{
     batch::{self, Allowances, Checked, Fields, MessageLimits},
     broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
@@ -178,7 +179,9 @@ impl QueueWriter {
         }
         self.watermark.admit(group)?;
         let producer = (producer != 0).then(|| (ProducerId::new(producer), Sequence::new(sequence)));
-        let take_trace = |batch: &Bytes| TRACES.take(queue.shard, (queue.id, &queue.name), batch.len());
+        let take_trace = |batch: &Bytes| {
+            TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), batch.len(), trace_parents(batch))
+        };
         if !one_by_one {
             let trace = take_trace(&batch);
             let publish = Proposed::publish(queue.id, producer, count, batch, &runs, partitions);
@@ -219,6 +222,14 @@ pub(in crate::service) fn confirm(
         CommandOutcome::Shard(Outcome::Published { first_offset, count, duplicate }) => {
             Ok(Confirm { sequence, first_offset: first_offset.get(), count, duplicate, ..Confirm::default() })
         }
+        CommandOutcome::Shard(Outcome::Deduplicated { first_offset, count, discarded }) => Ok(Confirm {
+            sequence,
+            first_offset: first_offset.get(),
+            count,
+            duplicate: discarded == count,
+            discarded_messages: discarded,
+            ..Confirm::default()
+        }),
         CommandOutcome::Shard(outcome) => Err(errors::from_outcome(&outcome, queue)),
         CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
     }

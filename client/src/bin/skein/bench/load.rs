@@ -2,21 +2,21 @@
 //! little as possible here.
 
 use std::{
-    collections::VecDeque,
+    collections::{BTreeMap, VecDeque},
     sync::{
         Arc,
-        atomic::{AtomicU64, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::{Duration, Instant},
 };
 
 use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use skein_client::{Confirm, Consumer, DeliveryBatch, Producer};
+use skein_client::{Confirm, ConfirmError, Consumer, DeliveryBatch, Producer};
 use tokio::sync::watch;
 
 use super::{
     body::{BodyMaker, Stamp},
-    report::Latency,
+    latency::SharedLatency,
     shape::Shape,
     tally::SequenceSet,
 };
@@ -25,6 +25,10 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Counters {
     began: Instant,
+    /// Whether the warm-up is over. Latencies and gaps that end before that are not recorded.
+    is_measuring: AtomicBool,
+    pub(super) confirm: SharedLatency,
+    pub(super) end_to_end: SharedLatency,
     sent_count: AtomicU64,
     confirmed_count: AtomicU64,
     received_count: AtomicU64,
@@ -49,21 +53,36 @@ pub(super) struct Published {
     pub(super) shape: Shape,
     /// The confirmed messages that groups want.
     pub(super) confirmed: SequenceSet,
-    pub(super) latency: Latency,
+    /// How many messages were not confirmed, and why the first was not.
+    pub(super) failed_count: u64,
+    pub(super) failure: Option<ConfirmError>,
 }
 
 /// What one consumer received, by producer.
 #[derive(Debug, Default)]
 pub(super) struct Consumed {
-    pub(super) received: Vec<SequenceSet>,
+    pub(super) received: BTreeMap<u32, SequenceSet>,
     pub(super) duplicated_count: u64,
-    pub(super) latency: Latency,
+}
+
+impl Counts {
+    pub(super) const fn since(self, earlier: Self) -> Self {
+        Self {
+            sent_count: self.sent_count - earlier.sent_count,
+            confirmed_count: self.confirmed_count - earlier.confirmed_count,
+            received_count: self.received_count - earlier.received_count,
+            acked_count: self.acked_count - earlier.acked_count,
+        }
+    }
 }
 
 impl Counters {
     pub(super) fn new() -> Self {
         Self {
             began: Instant::now(),
+            is_measuring: AtomicBool::new(false),
+            confirm: SharedLatency::new(),
+            end_to_end: SharedLatency::new(),
             sent_count: AtomicU64::new(0),
             confirmed_count: AtomicU64::new(0),
             received_count: AtomicU64::new(0),
@@ -71,6 +90,12 @@ impl Counters {
             last_confirm_ns: AtomicU64::new(0),
             gap_ns_max: AtomicU64::new(0),
         }
+    }
+
+    /// Ends the warm-up, and returns its counts.
+    pub(super) fn begin_measuring(&self) -> Counts {
+        self.is_measuring.store(true, Ordering::Relaxed);
+        self.snapshot()
     }
 
     pub(super) fn snapshot(&self) -> Counts {
@@ -87,15 +112,20 @@ impl Counters {
         Duration::from_nanos(self.gap_ns_max.load(Ordering::Relaxed))
     }
 
-    fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).expect("a measurement ends within 500 years")
+    fn is_measuring(&self) -> bool {
+        self.is_measuring.load(Ordering::Relaxed)
+    }
+
+    fn ns_at(&self, time: Instant) -> u64 {
+        u64::try_from(time.duration_since(self.began).as_nanos())
+            .expect("a measurement ends within 500 years")
     }
 
     fn on_confirmed(&self, count: u64, now_ns: u64) {
         self.confirmed_count.fetch_add(count, Ordering::Relaxed);
         let last_ns = self.last_confirm_ns.fetch_max(now_ns, Ordering::Relaxed);
         // The first confirm ends no gap: connecting is not what is measured.
-        if last_ns > 0 {
+        if last_ns > 0 && self.is_measuring() {
             self.gap_ns_max.fetch_max(now_ns.saturating_sub(last_ns), Ordering::Relaxed);
         }
     }
@@ -107,6 +137,7 @@ pub(super) struct Orders {
     pub(super) index: u32,
     pub(super) body_bytes: usize,
     pub(super) window: usize,
+    pub(super) first_due: Instant,
     /// The time from one message to the next; `None` if each is due at once.
     pub(super) interval: Option<Duration>,
     pub(super) shape: Shape,
@@ -117,29 +148,28 @@ pub(super) async fn publish(
     producer: Producer,
     orders: Orders,
     counters: Arc<Counters>,
-    publishing: watch::Receiver<bool>,
+    mut publishing: watch::Receiver<bool>,
 ) -> anyhow::Result<Published> {
-    let Orders { index, body_bytes, window, interval, shape } = orders;
+    let Orders { index, body_bytes, window, first_due: mut due, interval, shape } = orders;
     let mut bodies = BodyMaker::new(body_bytes);
     let mut published = Published { producer: index, shape, ..Published::default() };
     let mut waiting: VecDeque<(Confirm, Stamp)> = VecDeque::new();
     let mut sequence = 0;
-    let mut due = Instant::now();
-    while *publishing.borrow() {
-        // Wait for room before taking the time: a message counts as sent from the moment it may go.
+    'publishing: while *publishing.borrow() {
         while waiting.len() >= window {
             wait_for_first(&mut waiting, &mut published, &counters).await;
         }
-        if let Some(interval) = interval {
-            while due > Instant::now() {
-                tokio::select! {
-                    () = tokio::time::sleep_until(due.into()) => {}
-                    () = wait_for_first(&mut waiting, &mut published, &counters), if !waiting.is_empty() => {}
-                }
+        while interval.is_some() && due > Instant::now() {
+            tokio::select! {
+                () = tokio::time::sleep_until(due.into()) => {}
+                () = wait_for_first(&mut waiting, &mut published, &counters), if !waiting.is_empty() => {}
+                _ = publishing.changed() => break 'publishing,
             }
-            due += interval;
         }
-        let stamp = Stamp { producer: index, sequence, sent_ns: counters.now_ns() };
+        // At a given rate, a message that a full window holds up is late. Without one, it is due when it may go.
+        let sent_at = interval.map_or_else(Instant::now, |_| due);
+        due += interval.unwrap_or_default();
+        let stamp = Stamp { producer: index, sequence, sent_ns: counters.ns_at(sent_at) };
         let confirm = producer.send(shape.message(index, sequence, bodies.make(stamp))).await?;
         waiting.push_back((confirm, stamp));
         counters.sent_count.fetch_add(1, Ordering::Relaxed);
@@ -160,60 +190,58 @@ async fn wait_for_first(
     published: &mut Published,
     counters: &Counters,
 ) {
-    let Some((confirm, stamp)) = waiting.front_mut() else { return };
-    let outcome = confirm.await;
-    let now_ns = counters.now_ns();
-    if outcome.is_ok() {
-        published.on_confirmed(*stamp, now_ns);
-        counters.on_confirmed(1, now_ns);
-    }
-    waiting.pop_front();
+    let Some((confirm, _)) = waiting.front_mut() else { return };
+    // The outcome can be read again.
+    let _ = confirm.await;
     take_confirmed(waiting, published, counters);
 }
 
 /// Takes the confirms that have arrived, all at one time.
 fn take_confirmed(waiting: &mut VecDeque<(Confirm, Stamp)>, published: &mut Published, counters: &Counters) {
-    let mut now_ns = None;
+    if waiting.front().and_then(|(confirm, _)| confirm.try_get()).is_none() {
+        return;
+    }
+    let now_ns = counters.ns_at(Instant::now());
+    let mut latency = counters.is_measuring().then(|| counters.confirm.of(published.producer));
     let mut confirmed_count = 0;
     while let Some((outcome, stamp)) =
         waiting.front().and_then(|(confirm, stamp)| Some((confirm.try_get()?, *stamp)))
     {
         waiting.pop_front();
-        if outcome.is_ok() {
-            published.on_confirmed(stamp, *now_ns.get_or_insert_with(|| counters.now_ns()));
-            confirmed_count += 1;
+        if let Err(error) = outcome {
+            published.failed_count += 1;
+            published.failure.get_or_insert(error);
+            continue;
+        }
+        confirmed_count += 1;
+        if published.shape.wants(stamp.sequence) {
+            published.confirmed.insert(stamp.sequence);
+        }
+        if let Some(latency) = &mut latency {
+            latency.record_ns(now_ns.saturating_sub(stamp.sent_ns));
         }
     }
-    if let Some(now_ns) = now_ns {
+    if confirmed_count > 0 {
         counters.on_confirmed(confirmed_count, now_ns);
-    }
-}
-
-impl Published {
-    fn on_confirmed(&mut self, stamp: Stamp, now_ns: u64) {
-        if self.shape.wants(stamp.sequence) {
-            self.confirmed.insert(stamp.sequence);
-        }
-        self.latency.record_ns(now_ns.saturating_sub(stamp.sent_ns));
     }
 }
 
 /// Receives and acks until told to stop.
 pub(super) async fn consume(
     mut consumer: Consumer,
+    index: u32,
     producer_count: u32,
     counters: Arc<Counters>,
     mut consuming: watch::Receiver<bool>,
 ) -> anyhow::Result<Consumed> {
-    let received = vec![SequenceSet::default(); producer_count as usize];
-    let mut consumed = Consumed { received, ..Consumed::default() };
+    let mut consumed = Consumed::default();
     let mut acks = FuturesUnordered::new();
     loop {
         tokio::select! {
             batch = consumer.next_batch() => {
                 let Some(batch) = batch.transpose()? else { break };
                 let count = u64::from(batch.message_count());
-                consumed.on_batch(&batch, counters.now_ns())?;
+                consumed.on_batch(&batch, index, producer_count, &counters)?;
                 counters.received_count.fetch_add(count, Ordering::Relaxed);
                 acks.push(batch.ack().map(move |answer| answer.map_or(0, |()| count)));
             }
@@ -228,18 +256,42 @@ pub(super) async fn consume(
 }
 
 impl Consumed {
-    fn on_batch(&mut self, batch: &DeliveryBatch, now_ns: u64) -> anyhow::Result<()> {
+    fn on_batch(
+        &mut self,
+        batch: &DeliveryBatch,
+        index: u32,
+        producer_count: u32,
+        counters: &Counters,
+    ) -> anyhow::Result<()> {
+        let now_ns = counters.ns_at(Instant::now());
+        let mut latency = counters.is_measuring().then(|| counters.end_to_end.of(index));
         for message in batch.messages() {
-            let body = message?.body;
-            let stamp = Stamp::read(&body);
-            let stamp = stamp.filter(|stamp| (stamp.producer as usize) < self.received.len());
+            let stamp = Stamp::read(&message?.body).filter(|stamp| stamp.producer < producer_count);
             let stamp = stamp
                 .ok_or_else(|| anyhow::anyhow!("a message arrived that this measurement did not send"))?;
-            if !self.received[stamp.producer as usize].insert(stamp.sequence) {
+            if !self.received.entry(stamp.producer).or_default().insert(stamp.sequence) {
                 self.duplicated_count += 1;
             }
-            self.latency.record_ns(now_ns.saturating_sub(stamp.sent_ns));
+            if let Some(latency) = &mut latency {
+                latency.record_ns(now_ns.saturating_sub(stamp.sent_ns));
+            }
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_warm_up_counts_for_nothing() {
+        let counters = Counters::new();
+        counters.on_confirmed(5, 1);
+        counters.on_confirmed(5, 900);
+        let warmed_up = counters.begin_measuring();
+        counters.on_confirmed(3, 1_000);
+        assert_eq!(counters.snapshot().since(warmed_up).confirmed_count, 3);
+        assert_eq!(counters.gap_max(), Duration::from_nanos(100));
     }
 }

@@ -2,51 +2,27 @@
 
 use std::time::Duration;
 
-use hdrhistogram::Histogram;
 use serde_json::{Value, json};
+use skein_client::ConfirmError;
 
-use super::{load::Counts, processes::Usage, replay::Replayed, tally::Verdict};
+use super::{latency::Latency, load::Counts, processes::Usage, replay::Replayed, tally::Verdict};
+use crate::output::table;
 
-/// Latencies above this are recorded as this: an hour says enough.
-const LATENCY_NS_MAX: u64 = 3_600 * 1_000_000_000;
+/// A load that reaches less than this part of `--rate` was held up by more than the timer.
+const RATE_REACHED_MIN: f64 = 0.9;
 
-/// Latencies of many messages, to three significant digits.
-#[derive(Debug)]
-pub(super) struct Latency(Histogram<u64>);
-
-impl Default for Latency {
-    fn default() -> Self {
-        Self(Histogram::new_with_bounds(1, LATENCY_NS_MAX, 3).expect("the bounds are in order"))
-    }
-}
-
-impl Latency {
-    pub(super) fn record_ns(&mut self, latency_ns: u64) {
-        self.0.saturating_record(latency_ns);
-    }
-
-    fn to_json(&self) -> Value {
-        let ms = |ns: u64| rounded(ns as f64 / 1e6, 3);
-        json!({
-            "min": ms(self.0.min()),
-            "p50": ms(self.0.value_at_quantile(0.5)),
-            "p95": ms(self.0.value_at_quantile(0.95)),
-            "p99": ms(self.0.value_at_quantile(0.99)),
-            "p999": ms(self.0.value_at_quantile(0.999)),
-            "max": ms(self.0.max()),
-        })
-    }
-}
-
-impl FromIterator<Latency> for Latency {
-    fn from_iter<I: IntoIterator<Item = Latency>>(parts: I) -> Self {
-        let mut whole = Self::default();
-        for part in parts {
-            whole.0.add(part.0).expect("all have the same bounds");
-        }
-        whole
-    }
-}
+/// The JSON keys that the table shows beside rates and latencies, with their labels and units.
+const FIGURES: [(&str, &str, &str); 9] = [
+    ("gap_ms_max", "longest gap in confirms", " ms"),
+    ("failed", "not confirmed", ""),
+    ("lost", "lost", ""),
+    ("duplicated", "duplicated", ""),
+    ("broker_cpu_us_per_msg", "brokers' CPU", " µs a message"),
+    ("broker_rss_mib", "brokers' memory", " MiB"),
+    ("written_per_payload", "written to disk", " times the bodies"),
+    ("replayed_per_s", "replay", " messages/s"),
+    ("replayed_mb_per_s", "replay", " MB/s"),
+];
 
 /// All results of a measurement.
 #[derive(Debug)]
@@ -59,6 +35,9 @@ pub(super) struct Report {
     pub(super) gap_max: Duration,
     /// `None` if nothing was consumed.
     pub(super) verdict: Option<Verdict>,
+    /// How many messages were not confirmed, in the warm-up too, and why one of them was not.
+    pub(super) failed_count: u64,
+    pub(super) failure: Option<ConfirmError>,
     /// `None` if no processes were given.
     pub(super) usage: Option<Usage>,
     pub(super) body_bytes: usize,
@@ -73,14 +52,16 @@ impl Report {
 
     pub(super) fn to_json(&self) -> Value {
         let per_s = |count: u64| rounded(count as f64 / self.measured_for.as_secs_f64(), 0);
+        let latency = |latency: &Latency| Value::from_iter(latency.quantiles_ms());
         let mut value = json!({
             "sent_per_s": per_s(self.counts.sent_count),
             "confirmed_per_s": per_s(self.counts.confirmed_count),
             "received_per_s": per_s(self.counts.received_count),
             "acked_per_s": per_s(self.counts.acked_count),
-            "confirm_ms": self.confirm.to_json(),
-            "end_to_end_ms": self.end_to_end.to_json(),
+            "confirm_ms": latency(&self.confirm),
+            "end_to_end_ms": latency(&self.end_to_end),
             "gap_ms_max": rounded(self.gap_max.as_secs_f64() * 1e3, 3),
+            "failed": self.failed_count,
             "lost": self.verdict.as_ref().map(|verdict| verdict.lost_count),
             "duplicated": self.verdict.as_ref().map(|verdict| verdict.duplicated_count),
         });
@@ -99,6 +80,52 @@ impl Report {
             value["replayed_mb_per_s"] = json!(rounded(body_bytes as f64 / 1e6 / seconds, 1));
         }
         value
+    }
+
+    /// Formats the figures of [`Self::to_json`] as tables.
+    pub(super) fn to_text(&self) -> String {
+        let value = self.to_json();
+        let figure = |key: &str| value[key].as_f64().map(|figure| figure.to_string());
+        let row = |label: &str, rate: &str, latency: Option<&Latency>| {
+            let quantiles = latency.into_iter().flat_map(Latency::quantiles_ms).map(|(_, ms)| ms.to_string());
+            [label.to_owned(), figure(rate).unwrap_or_default()]
+                .into_iter()
+                .chain(quantiles)
+                .collect::<Vec<_>>()
+        };
+        let mut rates = vec![
+            ["", "MESSAGES/S", "MIN MS", "P50", "P95", "P99", "P99.9", "MAX"].map(str::to_owned).to_vec(),
+            row("sent", "sent_per_s", None),
+            row("confirmed", "confirmed_per_s", Some(&self.confirm)),
+        ];
+        if self.verdict.is_some() {
+            rates.extend([
+                row("received", "received_per_s", Some(&self.end_to_end)),
+                row("acked", "acked_per_s", None),
+            ]);
+        }
+        let others = FIGURES
+            .into_iter()
+            .filter_map(|(key, label, unit)| Some(vec![label.to_owned(), figure(key)? + unit]));
+        format!("\n{}\n\n{}", table(&rates), table(&others.collect::<Vec<_>>()))
+    }
+
+    /// Returns what makes the figures mean less than they seem to. `rate` is the one that was asked for.
+    pub(super) fn warnings(&self, rate: Option<u32>) -> impl Iterator<Item = String> {
+        let due_count = |rate: u32| f64::from(rate) * self.measured_for.as_secs_f64();
+        // A message at either end may fall outside.
+        let missed =
+            rate.filter(|rate| ((self.counts.sent_count + 2) as f64) < due_count(*rate) * RATE_REACHED_MIN);
+        let missed = missed.map(|rate| {
+            format!(
+                "the load stayed below --rate {rate}, so latencies grow with the length of the measurement"
+            )
+        });
+        let failed = self
+            .failure
+            .as_ref()
+            .map(|error| format!("{} messages were not confirmed: {error}", self.failed_count));
+        missed.into_iter().chain(failed)
     }
 }
 
@@ -126,6 +153,8 @@ mod tests {
             end_to_end: Latency::default(),
             gap_max: Duration::from_millis(7),
             verdict: Some(Verdict { lost_count: 1, duplicated_count: 2 }),
+            failed_count: 0,
+            failure: None,
             usage: Some(Usage {
                 cpu: Duration::from_millis(4),
                 rss_bytes_max: 3 << 20,
@@ -148,6 +177,24 @@ mod tests {
         assert_eq!((&value["lost"], &value["duplicated"]), (&json!(1), &json!(2)));
         let p50 = value["confirm_ms"]["p50"].as_f64().unwrap();
         assert!((0.499..=0.501).contains(&p50), "{p50}");
+    }
+
+    #[test]
+    fn the_table_has_the_same_figures_and_none_that_were_not_measured() {
+        let words = |report: Report| report.to_text().split_whitespace().collect::<Vec<_>>().join(" ");
+        let text = words(report());
+        for part in
+            ["confirmed 500 0.001 0.5 0.95", "received 450", "confirms 7 ms", "lost 1", "replay 200 MB/s"]
+        {
+            assert!(text.contains(part), "{part}: {text}");
+        }
+        let alone = words(Report { verdict: None, usage: None, ..report() });
+        assert!(["received", "lost", "CPU"].into_iter().all(|part| !alone.contains(part)), "{alone}");
+    }
+
+    #[test]
+    fn a_rate_that_was_not_reached_is_pointed_out() {
+        assert_eq!([None, Some(520), Some(600)].map(|rate| report().warnings(rate).count()), [0, 0, 1]);
     }
 
     #[test]

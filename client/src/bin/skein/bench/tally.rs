@@ -1,5 +1,7 @@
 //! Compares the messages that were confirmed with those that arrived.
 
+use std::collections::BTreeMap;
+
 use super::load::{Consumed, Published};
 
 /// A set of sequences that are mostly dense: one bit each.
@@ -67,15 +69,16 @@ impl Verdict {
 
     pub(super) fn of(published: &[Published], consumed: &[Consumed]) -> Self {
         let mut verdict = Self::default();
+        let mut received: BTreeMap<u32, SequenceSet> = BTreeMap::new();
         for consumed in consumed {
             verdict.duplicated_count += consumed.duplicated_count;
+            for (producer, sequences) in &consumed.received {
+                verdict.duplicated_count += received.entry(*producer).or_default().merge(sequences);
+            }
         }
         for published in published {
-            let mut received = SequenceSet::default();
-            for consumed in consumed {
-                verdict.duplicated_count += received.merge(&consumed.received[published.producer as usize]);
-            }
-            verdict.lost_count += published.confirmed.missing_from(&received);
+            verdict.lost_count +=
+                published.confirmed.missing_from(received.entry(published.producer).or_default());
         }
         verdict
     }
@@ -106,8 +109,8 @@ mod tests {
     fn what_is_missing_is_lost_and_what_came_twice_is_duplicated() {
         let published = [Published { producer: 0, confirmed: set(0..100), ..Published::default() }];
         let consumed = [
-            Consumed { received: vec![set(0..50)], duplicated_count: 2, ..Consumed::default() },
-            Consumed { received: vec![set(45..98)], ..Consumed::default() },
+            Consumed { received: [(0, set(0..50))].into(), duplicated_count: 2 },
+            Consumed { received: [(0, set(45..98))].into(), ..Consumed::default() },
         ];
         let verdict = Verdict::of(&published, &consumed);
         assert_eq!(verdict, Verdict { lost_count: 2, duplicated_count: 7 });

@@ -1,15 +1,21 @@
 //! `skein cluster`: shows the cluster, moves its leaders, and adds and removes nodes.
 
+mod health;
 mod nodes;
 mod status;
 
 use std::time::Duration;
 
+use anyhow::bail;
 use clap::Subcommand;
 use serde_json::json;
 use skein_client::{Client, Error, NodeId, Reason, ShardId};
 
+pub(crate) use self::health::tolerance;
 use crate::{args, output::Output};
+
+/// How long a change is waited for without `--timeout`: enough to copy some tens of gigabytes to a new replica.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 const ADD_EXAMPLES: &str = "\
 Examples:
@@ -63,7 +69,11 @@ Examples:
 pub(crate) enum ClusterCommand {
     /// Show nodes and their versions, shards and their leaders, what is being done about them, and security warnings.
     #[command(after_help = "Example:\n  skein cluster status --json")]
-    Status,
+    Status {
+        /// End with an error if a node is down or low on disk, or a shard has no leader.
+        #[arg(long)]
+        check: bool,
+    },
     /// Let a node join: give out the token that it is started with.
     #[command(after_help = ADD_EXAMPLES)]
     Add,
@@ -83,8 +93,6 @@ pub(crate) enum ClusterCommand {
         /// Let it stay after all, while it is leaving.
         #[arg(long)]
         undo: bool,
-        #[command(flatten)]
-        patience: Patience,
     },
     /// Move all leaders off a node, for example before maintenance.
     #[command(
@@ -97,14 +105,13 @@ pub(crate) enum ClusterCommand {
         /// Let it lead again.
         #[arg(long)]
         undo: bool,
-        #[command(flatten)]
-        patience: Patience,
     },
     /// Wait until every shard has the replicas that it is to have.
     #[command(after_help = "Example:\n  skein cluster wait --timeout 10m")]
     Wait {
-        #[command(flatten)]
-        patience: Patience,
+        /// Also wait until every node is up, and none is low on disk.
+        #[arg(long)]
+        healthy: bool,
     },
     /// Set the number of replicas per shard.
     #[command(after_help = REPLICAS_EXAMPLES)]
@@ -112,8 +119,6 @@ pub(crate) enum ClusterCommand {
         /// 1, 3, 5 or 7; capped by the number of nodes.
         #[arg(value_name = "COUNT")]
         count: u32,
-        #[command(flatten)]
-        patience: Patience,
     },
     /// Say whether a node may be taken down now, as in a rolling restart; ends with an error when none may.
     #[command(after_help = CHECK_EXAMPLES)]
@@ -147,30 +152,41 @@ pub(crate) enum ClusterCommand {
     },
 }
 
-/// How long something is waited for.
-#[derive(Debug, Clone, Copy, clap::Args)]
+impl ClusterCommand {
+    /// Whether it waits for the cluster to change.
+    pub(crate) fn waits(&self) -> bool {
+        matches!(self, Self::Remove { .. } | Self::Drain { .. } | Self::Wait { .. } | Self::Replicas { .. })
+    }
+}
+
+/// How long a change is waited for. The change itself continues afterwards.
+#[derive(Debug, Clone, Copy)]
 pub(crate) struct Patience {
-    /// Give up waiting after this long; the change itself continues.
-    #[arg(long, value_name = "DURATION", default_value = "10m", value_parser = args::duration)]
     timeout: Duration,
 }
 
-pub(crate) async fn run(client: &Client, command: ClusterCommand, output: &Output) -> anyhow::Result<()> {
+pub(crate) async fn run(
+    client: &Client,
+    command: ClusterCommand,
+    timeout: Option<Duration>,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let patience = Patience { timeout: timeout.unwrap_or(CHANGE_TIMEOUT) };
     match command {
-        ClusterCommand::Status => show_status(client, output).await?,
+        ClusterCommand::Status { check } => show_status(client, check, output).await?,
         ClusterCommand::RequireAuth { undo } => require_auth(client, !undo, output).await?,
         ClusterCommand::Add => nodes::invite(client, None, output).await?,
         ClusterCommand::Replace { node } => nodes::invite(client, Some(NodeId::new(node)), output).await?,
-        ClusterCommand::Remove { node, undo, patience } => {
+        ClusterCommand::Remove { node, undo } => {
             nodes::remove(client, NodeId::new(node), undo, patience, output).await?;
         }
-        ClusterCommand::Drain { node, undo, patience } => {
+        ClusterCommand::Drain { node, undo } => {
             nodes::drain(client, NodeId::new(node), undo, patience, output).await?;
         }
-        ClusterCommand::Wait { patience } => nodes::wait_settled(client, patience, output).await?,
-        ClusterCommand::Replicas { count, patience } => {
+        ClusterCommand::Wait { healthy } => nodes::wait_settled(client, healthy, patience, output).await?,
+        ClusterCommand::Replicas { count } => {
             client.set_replicas(count).await?;
-            nodes::wait_settled(client, patience, output).await?;
+            nodes::wait_replicas(client, patience, output).await?;
         }
         ClusterCommand::RollingCheck { wait } => nodes::rolling_check(client, wait, output).await?,
         ClusterCommand::RaiseLevel => {
@@ -198,7 +214,7 @@ pub(crate) async fn run(client: &Client, command: ClusterCommand, output: &Outpu
     Ok(())
 }
 
-async fn show_status(client: &Client, output: &Output) -> anyhow::Result<()> {
+async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::Result<()> {
     let (topology, security) = tokio::join!(client.topology_of_leaders(), client.security());
     let topology = topology?;
     // Old nodes do not have the call, and not every user may make it. The rest is worth showing all the same.
@@ -215,7 +231,16 @@ async fn show_status(client: &Client, output: &Output) -> anyhow::Result<()> {
         .iter()
         .map(|warning| json!({ "node_id": warning.node.get(), "text": warning.text }))
         .collect();
-    Ok(output.result(&value, || status::text(&topology) + &status::warnings_text(warnings))?)
+    let faults = health::faults(&topology);
+    value["healthy"] = faults.is_none().into();
+    // Scripts count columns.
+    let with_peers = output.terminal_size().is_some();
+    let shown =
+        output.result(&value, || status::text(&topology, with_peers) + &status::warnings_text(warnings));
+    if let Some(faults) = faults.filter(|_| check) {
+        bail!("the cluster is not healthy: {faults}");
+    }
+    Ok(shown?)
 }
 
 async fn require_auth(client: &Client, required: bool, output: &Output) -> anyhow::Result<()> {

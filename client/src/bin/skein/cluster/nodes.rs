@@ -11,7 +11,7 @@ use serde_json::json;
 use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology};
 use skein_proto::leaders::{Leaders, Move, ShardLeader, is_balanced, next_move};
 
-use super::{Patience, status::few_nodes_text};
+use super::{Patience, health, status::few_nodes_text};
 use crate::output::{self, Output};
 
 /// How often to check whether a change is complete.
@@ -136,19 +136,57 @@ fn is_leaving(topology: &Topology, node: NodeId) -> bool {
     topology.node(node).is_some_and(|node| node.standing == MemberState::Leaving)
 }
 
-pub(super) async fn wait_settled(client: &Client, patience: Patience, output: &Output) -> anyhow::Result<()> {
-    let topology = wait(client, "replicas are brought to where they belong", patience, |topology| {
+pub(super) async fn wait_settled(
+    client: &Client,
+    until_healthy: bool,
+    patience: Patience,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let topology = settled(client, until_healthy, patience).await?;
+    report_settled(&topology, "", output)
+}
+
+pub(super) async fn wait_replicas(
+    client: &Client,
+    patience: Patience,
+    output: &Output,
+) -> anyhow::Result<()> {
+    let topology = settled(client, false, patience).await?;
+    let replicas = members(&topology).count().min(topology.shard_replicas as usize);
+    report_settled(&topology, &format!("\n{}", health::tolerance(replicas)), output)
+}
+
+async fn settled(client: &Client, until_healthy: bool, patience: Patience) -> anyhow::Result<Topology> {
+    let what = if until_healthy {
+        "the cluster is not healthy"
+    } else {
+        "replicas are brought to where they belong"
+    };
+    wait(client, what, patience, |topology| {
         let unsettled = topology.shards.iter().filter(|shard| !shard.is_settled());
-        (unsettled.count(), topology.is_settled())
+        let is_well = !until_healthy || health::faults(topology).is_none();
+        (unsettled.count(), topology.is_settled() && is_well)
     })
-    .await?;
-    let members: Vec<_> = members(&topology).map(NodeId::get).collect();
-    let value = json!({ "settled": true, "node_ids": members, "shard_replicas": topology.shard_replicas });
+    .await
+}
+
+fn report_settled(topology: &Topology, remark: &str, output: &Output) -> anyhow::Result<()> {
+    let members: Vec<_> = members(topology).map(NodeId::get).collect();
+    let down: Vec<_> =
+        health::members(topology).filter(|node| !node.reachable).map(|node| node.id.get()).collect();
+    let value = json!({
+        "settled": true, "node_ids": members, "shard_replicas": topology.shard_replicas, "unreachable_node_ids": down
+    });
     output.result(&value, || {
         let members: Vec<_> = members.iter().map(u64::to_string).collect();
-        let few_nodes = few_nodes_text(&topology);
-        format!("every shard has its replicas on the nodes {}{few_nodes}", members.join(", "))
+        let few_nodes = few_nodes_text(topology);
+        format!("every shard has its replicas on the nodes {}{remark}{few_nodes}", members.join(", "))
     })?;
+    if let Some(faults) = health::faults(topology) {
+        output.note(&format!(
+            "but {faults}; see skein cluster status, or wait with skein cluster wait --healthy"
+        ));
+    }
     Ok(())
 }
 
@@ -159,9 +197,10 @@ pub(super) async fn rolling_check(
 ) -> anyhow::Result<()> {
     let deadline = Instant::now() + wait.unwrap_or_default();
     loop {
-        let Some(why) = client.topology_of_leaders().await?.shutdown_blocker() else { break };
+        let topology = client.topology_of_leaders().await?;
+        let Some(why) = topology.shutdown_blocker() else { break };
         if Instant::now() >= deadline {
-            bail!("no node may be taken down now: {why}");
+            bail!("no node may be taken down now: {why}{}", health::addresses_tried(&topology));
         }
         tokio::time::sleep(LOOK_EVERY).await;
     }
@@ -230,8 +269,7 @@ pub(super) fn leads(topology: &Topology, node: NodeId) -> Vec<ShardId> {
 }
 
 fn members(topology: &Topology) -> impl Iterator<Item = NodeId> {
-    let members = topology.nodes.iter().filter(|node| node.standing == MemberState::Member);
-    members.map(|node| node.id)
+    health::members(topology).map(|node| node.id)
 }
 
 /// Waits until `look` returns that everything is done. `look` also returns how many shards are left to do.
@@ -258,7 +296,8 @@ async fn wait(
                     format!("{leaderless}, and nothing goes on until more nodes are back")
                 }
                 (None, Some(activity)) => format!("it goes on by itself ({activity})"),
-                (None, None) => "it goes on by itself (skein cluster status tells more)".to_owned(),
+                (None, None) => health::faults(&topology)
+                    .unwrap_or_else(|| "it goes on by itself (skein cluster status tells more)".to_owned()),
             };
             let still = match left {
                 0 => "it is not over".to_owned(),

@@ -5,9 +5,9 @@ use skein_client::{MemberState, Node, NodeId, SecurityWarning, Shard, Topology};
 use skein_proto::leaders::next_move;
 
 use super::nodes::{leaders, leads, takers};
-use crate::output::table;
+use crate::output::{table, wide_table};
 
-pub(super) fn text(topology: &Topology) -> String {
+pub(super) fn text(topology: &Topology, with_peers: bool) -> String {
     let mut nodes = vec![
         ["NODE", "ADDRESS", "STATE", "REPLICAS", "LEADS", "VERSION", "LEVEL"].map(str::to_owned).to_vec(),
     ];
@@ -23,6 +23,15 @@ pub(super) fn text(topology: &Topology) -> String {
             node.version.clone().unwrap_or_else(|| "-".to_owned()),
             node.feature_level.map_or_else(|| "-".to_owned(), |level| level.to_string()),
         ]);
+    }
+    let differs = |node: &Node| node.peer_address.as_ref().is_some_and(|peer| *peer != node.grpc_address);
+    if with_peers && topology.nodes.iter().any(differs) {
+        let peers =
+            topology.nodes.iter().map(|node| node.peer_address.clone().unwrap_or_else(|| "-".to_owned()));
+        nodes
+            .iter_mut()
+            .zip(["PEER ADDRESS".to_owned()].into_iter().chain(peers))
+            .for_each(|(row, peer)| row.insert(2, peer));
     }
     let mut shards = vec![["SHARD", "LEADER", "TERM", "REPLICAS", "APPLIED"].map(str::to_owned).to_vec()];
     for shard in &topology.shards {
@@ -51,7 +60,7 @@ pub(super) fn text(topology: &Topology) -> String {
     let Topology { cluster_id, feature_level, .. } = topology;
     format!(
         "cluster {cluster_id}\nfeature level {feature_level}\n\n{}\n\n{}{remarks}",
-        table(&nodes),
+        wide_table(&nodes),
         table(&shards)
     )
 }
@@ -154,6 +163,7 @@ pub(super) fn value(topology: &Topology) -> Value {
             json!({
                 "node_id": node.id.get(),
                 "grpc_address": node.grpc_address,
+                "peer_address": node.peer_address,
                 "http_address": node.http_address,
                 "reachable": node.reachable,
                 "low_on_disk": node.low_on_disk,

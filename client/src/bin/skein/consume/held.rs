@@ -1,5 +1,5 @@
-//! Keeps messages leased until the command ends. If each were returned at once, the command would fetch it again and
-//! again, until its deliveries are used up.
+//! Keeps messages leased while printing waits for a reader, and those to be nacked until the command ends. If each were
+//! returned at once, the command would fetch it again and again, until its deliveries are used up.
 
 use std::{
     collections::BTreeMap,
@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use skein_client::{Client, Error, LeaseToken, Offset, Received, Settlement};
+use skein_client::{Client, Error, LeaseToken, NotSettled, Offset, Received, Settlement};
 use tokio::{task::JoinHandle, time};
 
 use super::CREDIT_MESSAGES;
@@ -18,7 +18,10 @@ const LEASE: Duration = Duration::from_secs(30);
 /// How often leases are extended. Two extensions may come too late.
 const EXTEND_EVERY: Duration = Duration::from_secs(10);
 
-/// The messages that are to be returned at the end; no more than `--count`.
+/// The shortest lease there is; 0 would stand for the queue's.
+const LEASE_MIN: Duration = Duration::from_millis(1);
+
+/// The messages that are received and not settled; no more than `--count`.
 pub(super) struct Held {
     leases: Arc<Leases>,
     /// A task of its own, since printing blocks while nobody reads.
@@ -54,10 +57,27 @@ impl Held {
         Ok(received)
     }
 
+    /// Acks or rejects messages. Returns those whose leases were lost.
+    pub(super) async fn finish(
+        &self,
+        messages: &[Received],
+        how: fn(Settlement, LeaseToken) -> Settlement,
+    ) -> Result<Vec<NotSettled>, Error> {
+        let tokens = self.leases.remove(messages);
+        self.leases.settle(&tokens, how).await
+    }
+
+    /// Ends the leases of messages that nobody has seen. A nack would spend an attempt of each, which may be its last;
+    /// an expiry spends only that of the first.
+    pub(super) async fn release(&self, messages: &[Received]) {
+        // If this fails, the leases end later.
+        let _ = self.finish(messages, |settlement, token| settlement.extend(token, LEASE_MIN)).await;
+    }
+
     /// Returns all messages to the queue. Those whose leases are lost are back already.
     pub(super) async fn give_back(self) -> Result<(), Error> {
         self.extender.abort();
-        self.leases.settle(&self.leases.all(), Settlement::nack).await
+        self.leases.settle(&self.leases.all(), Settlement::nack).await.map(drop)
     }
 }
 
@@ -74,12 +94,18 @@ impl Leases {
         &self,
         tokens: &[LeaseToken],
         how: fn(Settlement, LeaseToken) -> Settlement,
-    ) -> Result<(), Error> {
+    ) -> Result<Vec<NotSettled>, Error> {
+        let mut failures = Vec::new();
         for tokens in tokens.chunks(CREDIT_MESSAGES as usize) {
             let settlement = tokens.iter().cloned().fold(Settlement::new(), how);
-            self.client.settle(&self.queue, &self.group, settlement).await?;
+            failures.extend(self.client.settle(&self.queue, &self.group, settlement).await?);
         }
-        Ok(())
+        Ok(failures)
+    }
+
+    fn remove(&self, messages: &[Received]) -> Vec<LeaseToken> {
+        let mut tokens = self.tokens();
+        messages.iter().filter_map(|message| tokens.remove(&(message.partition, message.offset))).collect()
     }
 
     fn all(&self) -> Vec<LeaseToken> {

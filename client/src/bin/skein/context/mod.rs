@@ -53,6 +53,7 @@ pub(crate) enum ContextCommand {
         name: Option<String>,
     },
     /// Delete a context with its secrets.
+    #[command(visible_alias = "rm", alias = "delete")]
     Remove {
         /// The context.
         name: String,
@@ -114,6 +115,8 @@ pub(crate) fn run(command: ContextCommand, connect: &ConnectArgs, output: &Outpu
             output.result(&value(&contexts, &name, &options), || text(&name, &options))?;
         }
         ContextCommand::Remove { name } => {
+            Contexts::load()?.get(&name)?;
+            output.confirm(&format!("Remove context {name:?} with the credentials that it has saved?"))?;
             Contexts::change(|contexts| contexts.get(&name).map(|_| contexts.remove(&name)))?;
             output
                 .result(&json!({ "context": name, "removed": true }), || format!("removed context {name}"))?;

@@ -141,18 +141,23 @@ pub(super) struct Parameter {
     pub(super) component: String,
 }
 
-/// Reads a file, or stdin if the path is `-`.
 pub(super) fn read(path: &Path) -> anyhow::Result<Definitions> {
+    let (name, bytes) = read_bytes(path, FILE_BYTES_MAX)?;
+    parse(bytes).with_context(|| format!("nothing was imported from {name}"))
+}
+
+/// Reads a file, or stdin if the path is `-`. Also returns what errors call it.
+pub(crate) fn read_bytes(path: &Path, bytes_max: u64) -> anyhow::Result<(String, Vec<u8>)> {
     let is_stdin = path == Path::new("-");
     let name = if is_stdin { "stdin".to_owned() } else { path.display().to_string() };
     let mut bytes = Vec::new();
     let read = match is_stdin {
-        true => io::stdin().take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes),
-        false => File::open(path).and_then(|file| file.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)),
+        true => io::stdin().take(bytes_max + 1).read_to_end(&mut bytes),
+        false => File::open(path).and_then(|file| file.take(bytes_max + 1).read_to_end(&mut bytes)),
     };
     read.with_context(|| format!("cannot read {name}"))?;
-    ensure!(bytes.len() as u64 <= FILE_BYTES_MAX, "{name} is larger than {} MiB", FILE_BYTES_MAX >> 20);
-    parse(bytes).with_context(|| format!("nothing was imported from {name}"))
+    ensure!(bytes.len() as u64 <= bytes_max, "{name} is larger than {} MiB", bytes_max >> 20);
+    Ok((name, bytes))
 }
 
 pub(super) fn parse(bytes: Vec<u8>) -> anyhow::Result<Definitions> {
@@ -173,7 +178,7 @@ pub(super) fn parse(bytes: Vec<u8>) -> anyhow::Result<Definitions> {
 }
 
 /// Decodes UTF-8, or the UTF-16 that PowerShell writes. JSON begins with ASCII, so a zero byte tells the byte order.
-fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
+pub(crate) fn decode(bytes: Vec<u8>) -> anyhow::Result<String> {
     let unit: fn([u8; 2]) -> u16 = match bytes[..] {
         [0x1f, 0x8b, ..] => bail!("it is compressed; unpack it with gunzip"),
         [0xff, 0xfe, 0, 0, ..] | [0, 0, ..] => bail!("it is not text in UTF-8 or UTF-16"),

@@ -2,7 +2,7 @@
 
 mod file;
 mod plan;
-mod predict;
+pub(crate) mod predict;
 mod report;
 mod target;
 
@@ -13,8 +13,12 @@ use clap::Subcommand;
 use skein_client::ConnectOptions;
 use skein_proto::names::{DEFAULT_NAMESPACE, namespace_of_vhost};
 
+pub(crate) use self::file::{decode, read_bytes};
 use self::{plan::Plan, report::Report, target::Target};
-use crate::{connect, output::Output};
+use crate::{
+    connect::{self, ConnectArgs},
+    output::Output,
+};
 
 const EXAMPLES: &str = "\
 Examples:
@@ -39,11 +43,10 @@ pub(crate) enum ImportCommand {
     },
 }
 
-/// `is_flag` tells whether a flag names the namespace in `options`, and not just a variable or the context.
 pub(crate) async fn run(
     ImportCommand::Rabbitmq { file, dry_run }: ImportCommand,
     mut options: ConnectOptions,
-    is_flag: bool,
+    flags: &ConnectArgs,
     output: &Output,
 ) -> anyhow::Result<()> {
     let definitions = file::read(&file)?;
@@ -53,12 +56,12 @@ pub(crate) async fn run(
     let plan = Plan::new(definitions, &home);
     if let Some(other) = plan.namespaces.keys().find(|namespace| **namespace != home) {
         ensure!(
-            !is_flag,
+            flags.namespace_name.is_none(),
             "--namespace is for the export of one virtual host, and this file names its own, such as {other:?}"
         );
     }
     let mut report = Report::new(output, dry_run);
-    let target = Target::connect(connect::builder(&options)?, dry_run).await?;
+    let target = Target::connect(connect::builder(&options, flags.timeout)?, dry_run).await?;
     let imported = target.import(&plan, &mut report).await;
     report.finish(imported)
 }

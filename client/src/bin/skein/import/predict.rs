@@ -13,7 +13,7 @@ use skein_proto::arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS};
 use crate::{arguments::to_json, policy::APPLY_TO};
 
 /// The exchanges that every namespace has.
-pub(super) const IMPLICIT_EXCHANGES: [&str; 5] =
+pub(crate) const IMPLICIT_EXCHANGES: [&str; 5] =
     ["amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match"];
 
 /// The arguments that only one type of queue takes.
@@ -29,7 +29,7 @@ const QUORUM_ONLY: &[&str] = &[
 
 /// What a namespace holds, together with what the import would have added so far.
 #[derive(Default)]
-pub(super) struct Contents {
+pub(crate) struct Contents {
     /// Without a declaration if they were created natively.
     queues: BTreeMap<String, Option<QueueDeclaration>>,
     topics: BTreeMap<String, Option<TopicDeclaration>>,
@@ -51,7 +51,7 @@ impl Contents {
         Ok(contents)
     }
 
-    pub(super) fn declare_queue(&mut self, name: &str, wanted: &QueueDeclaration) -> Result<bool, String> {
+    pub(crate) fn declare_queue(&mut self, name: &str, wanted: &QueueDeclaration) -> Result<bool, String> {
         let given = &wanted.arguments;
         given
             .iter()
@@ -87,7 +87,7 @@ impl Contents {
         Ok(false)
     }
 
-    pub(super) fn declare_topic(&mut self, name: &str, wanted: &TopicDeclaration) -> Result<bool, String> {
+    pub(crate) fn declare_topic(&mut self, name: &str, wanted: &TopicDeclaration) -> Result<bool, String> {
         wanted
             .arguments
             .get(ALTERNATE_EXCHANGE)
@@ -134,7 +134,7 @@ impl Contents {
     }
 }
 
-pub(super) fn check_policy(policy: &Policy) -> Result<(), String> {
+pub(crate) fn check_policy(policy: &Policy) -> Result<(), String> {
     check_pattern(&policy.pattern)?;
     if !APPLY_TO.contains(&policy.apply_to.as_str()) {
         return Err(format!("apply-to is {:?}; use one of {}", policy.apply_to, APPLY_TO.join(", ")));
@@ -145,7 +145,7 @@ pub(super) fn check_policy(policy: &Policy) -> Result<(), String> {
     policy.definition.iter().try_for_each(|(key, value)| check_value(key, value))
 }
 
-pub(super) fn check_permission(
+pub(crate) fn check_permission(
     Permission { configure, publish, consume, .. }: &Permission,
 ) -> Result<(), String> {
     configure.iter().chain(publish).chain(consume).try_for_each(|pattern| check_pattern(pattern))

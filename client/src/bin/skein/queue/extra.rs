@@ -17,33 +17,33 @@ use crate::{
 pub(crate) struct ExtraArgs {
     /// Route messages that are given up through this topic; with '', to the queue that their key names.
     #[arg(long, value_name = "TOPIC", conflicts_with = "dead_letter_queue")]
-    dead_letter_route: Option<String>,
+    pub(super) dead_letter_route: Option<String>,
     /// With --dead-letter-route: the key that dead letters get [default: they keep theirs]
     #[arg(long, value_name = "KEY", requires = "dead_letter_route")]
-    dead_letter_key: Option<String>,
+    pub(super) dead_letter_key: Option<String>,
     /// With --dead-letter-route: keep dead letters that it leads nowhere, rather than drop them.
     #[arg(long, requires = "dead_letter_route")]
-    hold_unroutable: bool,
+    pub(super) hold_unroutable: bool,
     /// The highest priority to tell apart, up to 255; higher ones count as this, and 0 turns priorities off
     /// [default: 9, and higher ones are refused]
     #[arg(long, value_name = "PRIORITY")]
-    priority_max: Option<u8>,
+    pub(super) priority_max: Option<u8>,
     /// Exempt messages that consumers of the group default hold from --max-messages and --max-bytes.
     #[arg(long)]
-    limits_spare_leased: bool,
+    pub(super) limits_spare_leased: bool,
     /// Keep only the newest message of each key; requires --retention limits.
     #[arg(long)]
-    compaction: bool,
+    pub(super) compaction: bool,
     /// With --compaction: how long a tombstone stays [default: 1d]
     #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
-    tombstone_retention: Option<Duration>,
+    pub(super) tombstone_retention: Option<Duration>,
     /// With --compaction: how long every message stays at least [default: 0s]
     #[arg(long, value_name = "TIME", value_parser = args::duration, requires = "compaction")]
-    compaction_lag: Option<Duration>,
+    pub(super) compaction_lag: Option<Duration>,
     /// Configuration for Kafka clients, such as max.message.bytes=2000000; may be repeated. Where a setting says the
     /// same, that one counts.
     #[arg(long, value_name = "NAME=VALUE", value_parser = args::header)]
-    kafka_config: Vec<(String, String)>,
+    pub(super) kafka_config: Vec<(String, String)>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]

@@ -1,5 +1,6 @@
 //! `skein queue`: create, declare, update, list, show, delete, purge, redrive.
 
+mod create;
 mod extra;
 mod parked;
 mod redrive;
@@ -9,16 +10,15 @@ mod view;
 use anyhow::ensure;
 use clap::{Args, Subcommand};
 use serde_json::json;
-use skein_client::{Client, CreateOptions, QueueDeclaration};
+use skein_client::{Client, QueueDeclaration};
 use skein_proto::partitions;
 
-pub(crate) use self::view::{group_table, group_value, parked_note};
-use self::{
-    extra::PartitionerArg,
-    parked::ParkedArgs,
-    redrive::RedriveArgs,
-    settings::{Cleared, SettingsArgs},
+pub(crate) use self::{
+    create::{CreateArgs, create, update},
+    settings::{Cleared, limits, setting, written},
+    view::{group_table, group_value, parked_note},
 };
+use self::{parked::ParkedArgs, redrive::RedriveArgs, settings::SettingsArgs};
 use crate::{arguments::ArgumentArgs, kafka_group, output::Output};
 
 const CREATE_EXAMPLES: &str = "\
@@ -43,13 +43,7 @@ pub(crate) enum QueueCommand {
         /// Name of the queue: up to 255 bytes, without control characters.
         name: String,
         #[command(flatten)]
-        settings: SettingsArgs,
-        /// Place it in the same shard as this queue, so that one call can publish to both atomically.
-        #[arg(long, value_name = "QUEUE")]
-        colocated_with: Option<String>,
-        /// With --partitions: the hash that chooses the partition of a key. Cannot be changed.
-        #[arg(long, value_enum, default_value_t)]
-        partitioner: PartitionerArg,
+        args: CreateArgs,
     },
     /// Declare a queue as an AMQP client does: its settings follow from its arguments, and from policies.
     #[command(after_help = DECLARE_EXAMPLES)]
@@ -57,6 +51,7 @@ pub(crate) enum QueueCommand {
     /// Change the given settings of a queue.
     #[command(after_help = UPDATE_EXAMPLES)]
     Update {
+        /// The queue.
         name: String,
         #[command(flatten)]
         settings: SettingsArgs,
@@ -71,11 +66,18 @@ pub(crate) enum QueueCommand {
         prefix: String,
     },
     /// Show a queue, its settings and the progress of its consumer groups.
-    Show { name: String },
+    Show {
+        /// The queue.
+        name: String,
+    },
     /// Delete a queue with its consumer groups and messages.
-    Delete { name: String },
+    Delete {
+        /// The queue.
+        name: String,
+    },
     /// Delete all messages of a queue, or its parked ones.
     Purge {
+        /// The queue.
         name: String,
         #[command(flatten)]
         parked: ParkedArgs,
@@ -89,6 +91,7 @@ pub(crate) enum QueueCommand {
 
 #[derive(Debug, Args)]
 pub(crate) struct DeclareArgs {
+    /// The queue.
     name: String,
     /// Declare it as not durable, for clients that do so. It is replicated and on disk all the same.
     #[arg(long)]
@@ -102,11 +105,8 @@ pub(crate) struct DeclareArgs {
 
 pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output) -> anyhow::Result<()> {
     match command {
-        QueueCommand::Create { name, settings, colocated_with, partitioner } => {
-            let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
-            let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
-            let options = settings.extra.add_to_options(options).partitioner(partitioner.into());
-            let created = client.create_queue_with(&name, settings.into_settings(), options).await?;
+        QueueCommand::Create { name, args } => {
+            let created = create(client, &name, &args).await?;
             output.result(&json!({ "queue": name, "created": created }), || match created {
                 true => format!("created {name}"),
                 false => format!("{name} exists already, with the same settings"),
@@ -116,7 +116,7 @@ pub(crate) async fn run(client: &Client, command: QueueCommand, output: &Output)
         QueueCommand::Update { name, settings, clear } => {
             let names_one = settings != SettingsArgs::default() || !clear.is_empty();
             ensure!(names_one, "name a setting to change; `skein queue update --help` lists them");
-            let queue = client.update_queue(&name, settings.into_update(&clear)).await?;
+            let queue = update(client, &name, &settings, &clear).await?;
             output.result(&view::queue_value(&queue), || format!("updated {name}"))?;
         }
         QueueCommand::List { prefix } => {

@@ -11,7 +11,7 @@ use crate::output::Output;
 pub(crate) struct ParkedArgs {
     /// Take the queue's parked messages: those that exhausted their attempts.
     #[arg(long)]
-    pub(super) parked: bool,
+    pub(crate) parked: bool,
     /// With --parked: only those of this consumer group [default: all groups]
     #[arg(long, requires = "parked")]
     group: Option<String>,

@@ -46,6 +46,7 @@ pub(crate) struct RedriveArgs {
 #[derive(Debug, Clone, Copy, ValueEnum)]
 enum ReasonArg {
     /// Delivered too many times.
+    #[value(alias = "max_deliveries")]
     MaxDeliveries,
     /// Not consumed in time.
     Expired,

@@ -8,12 +8,12 @@ use super::{
     settings::{add_settings, parking_text, settings_text},
 };
 use crate::{
-    output::{age, table, unix_ms},
+    output::{age, table, unix_ms, wide_table},
     text::command_line,
 };
 
-/// Formats a table with one row for each group.
-pub(crate) fn group_table(groups: &[Group]) -> String {
+/// Formats a table with one row for each group. Over several partitions, a group has no one offset.
+pub(crate) fn group_table(groups: &[Group], is_partitioned: bool) -> String {
     let heading = [
         "GROUP",
         "UNACKED",
@@ -41,7 +41,7 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
             group.delayed_count.to_string(),
             group.returned_count.to_string(),
             group.consumer_count.to_string(),
-            group.acked_floor.to_string(),
+            if is_partitioned { "-".to_owned() } else { group.acked_floor.to_string() },
             group.parked_count.to_string(),
             match group.dead_letters_waiting_count {
                 0 => group.dead_lettered_count.to_string(),
@@ -57,7 +57,7 @@ pub(crate) fn group_table(groups: &[Group]) -> String {
     };
     let rows: Vec<_> =
         std::iter::once(heading.map(str::to_owned).to_vec()).chain(groups.iter().map(row)).collect();
-    table(&rows)
+    wide_table(&rows)
 }
 
 /// Says what can be done with parked messages, behind an empty line; nothing if there are none.
@@ -115,7 +115,10 @@ pub(crate) fn queue_text(queue: &Queue, partitions: &[Queue]) -> String {
         ("messages", counted(queue, &format!("{} ({} bytes)", queue.message_count, queue.message_bytes))),
     ];
     if partitions.is_empty() {
-        let offsets = format!("{} up to, not including, {}", queue.first_offset, queue.next_offset);
+        let offsets = match queue.message_count {
+            0 => format!("none; the next is {}", queue.next_offset),
+            _ => format!("{} up to, not including, {}", queue.first_offset, queue.next_offset),
+        };
         state.push(("offsets", counted(queue, &offsets)));
         let led_by = match queue.leader {
             Some(node) => format!("led by node {node}"),
@@ -132,7 +135,9 @@ pub(crate) fn queue_text(queue: &Queue, partitions: &[Queue]) -> String {
         parts.push(queue_table(partitions));
     }
     if !queue.groups.is_empty() {
-        parts.push(group_table(&queue.groups) + &parked_note(&queue.name, &queue.groups));
+        parts.push(
+            group_table(&queue.groups, queue.is_partitioned()) + &parked_note(&queue.name, &queue.groups),
+        );
     }
     parts.join("\n\n")
 }
@@ -191,5 +196,6 @@ mod tests {
         queue.has_counts = true;
         assert_eq!(second_line(&queue), ["orders", "0", "0", "0", "2", "none"]);
         assert_eq!(queue_value(&queue)["message_count"], 0);
+        assert!(queue_text(&queue, &[]).contains("none; the next is 0"));
     }
 }

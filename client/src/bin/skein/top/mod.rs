@@ -1,20 +1,29 @@
 //! `skein top`: shows which queues are busy now, and which groups keep up with them.
 
+mod fit;
 mod rates;
 mod view;
 
 use std::{
     io::{self, IsTerminal as _, Write as _},
+    thread,
     time::Duration,
 };
 
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
+use console::{Key, Term};
 use futures::future;
-use skein_client::{Client, Error, Queue};
-use tokio::time::{self, Instant};
+use skein_client::{Client, Error, Queue, Topology};
+use tokio::{
+    sync::oneshot,
+    time::{self, Instant},
+};
 
-use self::rates::{Busy, Sample};
+use self::{
+    fit::Screen,
+    rates::{Busy, Sample},
+};
 use crate::{args, output::Output};
 
 /// Clears a terminal and moves to its top.
@@ -26,12 +35,13 @@ const INTERVAL_MIN: Duration = Duration::from_millis(100);
 #[derive(Debug, Args)]
 #[command(after_help = "\
 Examples:
-  skein top                        until Ctrl-C
+  skein top                        until q or Ctrl-C
   skein top --by backlog           largest backlog first
   skein --json top --count 1       one JSON snapshot
 
 Columns: messages published and done (acked or given up) per second; messages that the group has not
-acked, how many of them consumers hold, the number of consumers, and the age of the oldest unacked one.")]
+acked, how many of them consumers hold, the number of consumers, and the age of the oldest unacked one.
+On a terminal, queues and columns that do not fit are left out.")]
 pub(crate) struct TopArgs {
     /// Time between updates.
     #[arg(long, value_name = "DURATION", default_value = "2s", value_parser = args::duration)]
@@ -42,7 +52,7 @@ pub(crate) struct TopArgs {
     /// How to sort the queues.
     #[arg(long, value_enum, default_value_t = By::Rate)]
     by: By,
-    /// Exit after this many updates [default: run until Ctrl-C]
+    /// Exit after this many updates [default: run until q or Ctrl-C]
     #[arg(long, value_name = "N")]
     count: Option<u64>,
 }
@@ -59,23 +69,65 @@ pub(crate) enum By {
 pub(crate) async fn run(client: &Client, args: TopArgs, output: &Output) -> anyhow::Result<()> {
     anyhow::ensure!(args.interval >= INTERVAL_MIN, "--interval must be at least {INTERVAL_MIN:?}");
     let clears = !output.is_json() && args.count != Some(1) && io::stdout().is_terminal();
-    let mut before = sample(client).await.context("looking at the queues")?;
+    let before = sample(client).await.context("looking at the queues")?;
+    let watching = watch(client, &args, before, clears, output);
+    if !clears || args.count.is_some() || !io::stdin().is_terminal() {
+        return watching.await;
+    }
+    let mut quit = quit_key();
+    let watched = tokio::select! {
+        watched = watching => watched,
+        _ = &mut quit => return Ok(()),
+    };
+    // The terminal is in raw mode until the key has come.
+    if let Err(error) = &watched {
+        output.error(&format!("{error:#}; press q"));
+    }
+    let _ = quit.await;
+    watched
+}
+
+/// Resolves once the user has pressed q, or the terminal is gone. Ctrl-C ends the process as usual.
+fn quit_key() -> oneshot::Receiver<()> {
+    let (pressed, quit) = oneshot::channel();
+    thread::spawn(move || {
+        let terminal = Term::stdout();
+        while terminal.read_key().is_ok_and(|key| !matches!(key, Key::Char('q' | 'Q'))) {}
+        let _ = pressed.send(());
+    });
+    quit
+}
+
+async fn watch(
+    client: &Client,
+    args: &TopArgs,
+    mut before: Sample,
+    clears: bool,
+    output: &Output,
+) -> anyhow::Result<()> {
     let mut looks = 0;
     while args.count.is_none_or(|count| looks < count) {
         time::sleep_until(before.at + args.interval).await;
-        match look(client, &args, &before).await {
-            Ok((after, value, text)) => {
+        match Box::pin(look(client, args, &before)).await {
+            Ok(Look { sample, topology, busy, left_out }) => {
                 if clears {
                     write!(io::stdout().lock(), "{CLEAR}")?;
                 }
-                output.result(&value, || text)?;
+                // A single look may scroll. Otherwise the last line is for the cursor.
+                let screen = output.terminal_size().map(|(columns, rows)| Screen {
+                    columns,
+                    rows: if clears { rows.saturating_sub(1) } else { usize::MAX },
+                });
+                output.result(&view::value(&topology, &busy), || {
+                    view::text(&topology, &busy, left_out, screen)
+                })?;
                 looks += 1;
-                before = after;
+                before = sample;
             }
             // The user may be watching for just this: a cluster without a leader for a moment.
             Err(error) if error.is_retryable() && args.count.is_none() => {
                 output.error(&format!("{error}; looking again"));
-                before.at = Instant::now();
+                time::sleep(args.interval).await;
             }
             Err(error) => return Err(error.into()),
         }
@@ -83,21 +135,23 @@ pub(crate) async fn run(client: &Client, args: TopArgs, output: &Output) -> anyh
     Ok(())
 }
 
-async fn look(
-    client: &Client,
-    args: &TopArgs,
-    before: &Sample,
-) -> Result<(Sample, serde_json::Value, String), Error> {
-    let after = sample(client).await?;
-    let mut busy = rates::between(before, &after);
+/// What one update shows.
+struct Look {
+    sample: Sample,
+    topology: Topology,
+    busy: Vec<Busy>,
+    /// How many queues are not in `busy`.
+    left_out: usize,
+}
+
+async fn look(client: &Client, args: &TopArgs, before: &Sample) -> Result<Look, Error> {
+    let sample = sample(client).await?;
+    let mut busy = rates::between(before, &sample);
     rates::sort(&mut busy, args.by);
-    let shown = busy.len().min(args.queues);
-    let left_out = busy.len() - shown;
-    busy.truncate(shown);
+    let left_out = busy.len().saturating_sub(args.queues);
+    busy.truncate(args.queues);
     add_what_leaders_know(client, &mut busy).await;
-    let topology = client.topology_of_leaders().await?;
-    let (value, text) = (view::value(&topology, &busy), view::text(&topology, &busy, left_out));
-    Ok((after, value, text))
+    Ok(Look { sample, topology: client.topology_of_leaders().await?, busy, left_out })
 }
 
 async fn sample(client: &Client) -> Result<Sample, Error> {

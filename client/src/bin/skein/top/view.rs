@@ -1,25 +1,65 @@
 //! Formats what `skein top` has seen.
 
+use std::time::SystemTime;
+
 use serde_json::{Value, json};
 use skein_client::{MemberState, Topology};
 
-use super::rates::{Busy, BusyGroup};
-use crate::output::{age, table, unix_ms};
+use super::{
+    fit::{self, Screen},
+    rates::{Busy, BusyGroup},
+};
+use crate::{
+    output::{age, table, unix_ms},
+    text::fitting,
+};
 
-pub(super) fn text(topology: &Topology, queues: &[Busy], left_out: usize) -> String {
-    let heading =
-        ["QUEUE", "PUBLISHED/S", "KEPT", "GROUP", "DONE/S", "UNACKED", "HELD", "CONSUMERS", "OLDEST"];
-    let mut rows = vec![heading.map(str::to_owned).to_vec()];
+/// The lines that are no rows: the cluster, a blank one, the heading, and what is left out.
+const OTHER_LINES: usize = 4;
+
+/// `left_out` queues are not in `queues`. With a screen, those that do not fit are left out too.
+pub(super) fn text(topology: &Topology, queues: &[Busy], left_out: usize, screen: Option<Screen>) -> String {
+    let text = format!("{}\n\n{}", cluster(topology), queue_table(queues, left_out, screen));
+    let Some(Screen { columns, rows }) = screen else { return text };
+    text.lines().take(rows).map(|line| fitting(line.chars(), columns)).collect::<Vec<_>>().join("\n")
+}
+
+fn queue_table(queues: &[Busy], left_out: usize, screen: Option<Screen>) -> String {
+    let rows_max = screen.map_or(usize::MAX, |screen| screen.rows.saturating_sub(OTHER_LINES).max(1));
+    let age = if screen.is_some() { short_age } else { age };
+    let mut rows = vec![fit::HEADING.map(str::to_owned).to_vec()];
+    let (mut queues_left_out, mut groups_left_out) = (left_out, 0);
     for queue in queues {
+        let room = rows_max - (rows.len() - 1);
+        if room == 0 {
+            queues_left_out += 1;
+            continue;
+        }
+        groups_left_out += queue.groups.len().saturating_sub(room);
         let of_queue = vec![queue.name.clone(), rate(queue.published_per_s), queue.messages.to_string()];
         let nothing = vec![String::new(); of_queue.len()];
-        let groups: Vec<_> = queue.groups.iter().map(of_group).collect();
-        let first = groups.first().cloned().unwrap_or_else(|| vec!["-".to_owned()]);
-        rows.push([of_queue, first].concat());
-        rows.extend(groups.into_iter().skip(1).map(|group| [nothing.clone(), group].concat()));
+        let mut groups = queue.groups.iter().take(room).map(|group| of_group(group, age));
+        rows.push([of_queue, groups.next().unwrap_or_else(|| vec!["-".to_owned()])].concat());
+        rows.extend(groups.map(|group| [nothing.clone(), group].concat()));
     }
-    let more = if left_out > 0 { format!("\n... and {left_out} other queues") } else { String::new() };
-    format!("{}\n\n{}{more}", cluster(topology), table(&rows))
+    let more = match (groups_left_out, queues_left_out) {
+        (0, 0) => String::new(),
+        (0, queues) => format!("\n... and {queues} other queues"),
+        (groups, 0) => format!("\n... and {groups} other groups"),
+        (groups, queues) => format!("\n... and {groups} other groups, and {queues} other queues"),
+    };
+    if let Some(screen) = screen {
+        rows = fit::narrowed(&rows, screen.columns);
+    }
+    format!("{}{more}", table(&rows))
+}
+
+/// Returns how long ago a time was, in its largest unit.
+fn short_age(time: SystemTime) -> String {
+    let seconds = time.elapsed().unwrap_or_default().as_secs();
+    let larger = [(86_400, "d"), (3_600, "h"), (60, "m")].into_iter().find(|(length, _)| seconds >= *length);
+    let (length, unit) = larger.unwrap_or((1, "s"));
+    format!("{}{unit}", seconds / length)
 }
 
 /// Returns one line about the cluster and what is wrong with it.
@@ -42,7 +82,7 @@ fn cluster(topology: &Topology) -> String {
     line
 }
 
-fn of_group(group: &BusyGroup) -> Vec<String> {
+fn of_group(group: &BusyGroup, age: fn(SystemTime) -> String) -> Vec<String> {
     let unknown = || "-".to_owned();
     let known = group.known.as_ref();
     vec![
@@ -92,6 +132,33 @@ pub(super) fn value(topology: &Topology, queues: &[Busy]) -> Value {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::text::width;
+
+    #[test]
+    fn the_busiest_queues_stay_on_a_screen_of_any_size() {
+        let group =
+            |name: &str| BusyGroup { name: name.to_owned(), done_per_s: 1e6, unacked: 1 << 30, known: None };
+        let queue = |number: u32| Busy {
+            name: format!("{}-{number}", "注文".repeat(20)),
+            published_per_s: 2e6,
+            messages: 1 << 30,
+            bytes: 0,
+            groups: vec![group("mail"), group(&"audit\x1b".repeat(9)), group("bills")],
+        };
+        let queues: Vec<_> = (0..20).map(queue).collect();
+        for (columns, rows) in [(200, 50), (80, 23), (50, 10)] {
+            let text = queue_table(&queues, 5, Some(Screen { columns, rows }));
+            let lines: Vec<_> = text.lines().collect();
+            assert!(lines.len() + 2 == rows && lines.iter().all(|line| width(line) <= columns), "{text}");
+            assert!(
+                lines[0].contains("UNACKED") && lines[1].contains("-0 ") && lines[1].contains("2000000"),
+                "{text}"
+            );
+        }
+        let usual = queue_table(&queues, 5, Some(Screen { columns: 80, rows: 23 }));
+        assert!(usual.ends_with("... and 2 other groups, and 18 other queues"), "{usual}");
+        assert_eq!(queue_table(&queues, 0, None).lines().count(), 61);
+    }
 
     #[test]
     fn small_rates_have_a_decimal() {

@@ -111,6 +111,7 @@ impl ModelQueue {
             | Command::Unpark { .. }
             | Command::Change { .. }
             | Command::Coordinate { .. }
+            | Command::Restore { .. }
             | Command::PublishTogether { .. } => unreachable!("done by the model"),
             Command::PurgeQueue { .. } => {
                 let messages = self.message_count();

@@ -1,6 +1,6 @@
 //! Declares and removes topics and bindings. The calls are idempotent, and are retried across changes of leader.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use skein_proto::{
     ids::ShardId,
@@ -26,6 +26,10 @@ use crate::{
         guard::Rights,
     },
 };
+
+/// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
+/// command line waits for one node.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl TopicAdmin {
     /// Declares a topic, or checks that it exists.
@@ -105,7 +109,11 @@ impl TopicAdmin {
                 rights.may_list(catalog, name)
             }))
         };
-        self.read_current(context, list).await
+        match tokio::time::timeout(LEADER_WAIT_MAX, Box::pin(self.read_current(context, &list))).await {
+            Ok(current) => current,
+            // Without a quorum, operators still need to see what there was.
+            Err(_) => self.handles.groups.catalog().replica().with_catalog(list),
+        }
     }
 
     /// Reads the catalog once it has everything that was confirmed before the call.

@@ -239,8 +239,10 @@ fn check_partitions(wanted: i32, existing: u32) -> Result<u32, TopicError> {
     allowed.ok_or_else(|| {
         let has =
             if existing == 0 { String::new() } else { format!("the topic has {existing} partitions, and ") };
+        let asked =
+            if wanted == 1 { "1 partition is".to_owned() } else { format!("{wanted} partitions are") };
         let message =
-            format!("{has}{wanted} are asked for; give more than {existing}, and at most {PARTITIONS_MAX}");
+            format!("{has}{asked} asked for; give more than {existing}, and at most {PARTITIONS_MAX}");
         TopicError::refused(ResponseError::InvalidPartitions, message)
     })
 }

@@ -110,6 +110,22 @@ impl Term {
         })
     }
 
+    /// Takes on the stored groups that it does not know. They have offsets and no members.
+    pub(super) fn adopt_stored(&self) {
+        // Fails only if the term has ended. The next one reads all groups.
+        let _ = self.with(|groups| {
+            let stored: Vec<_> = self.raft.replica().with_messages(|shard| {
+                shard.coordinated_groups().map(|group| group.name().to_owned()).collect()
+            });
+            for name in stored {
+                if groups.coordinator.summary(&name).is_none() && !groups.pending.has(&name) {
+                    groups.restore(&name, &[], self.now_ms());
+                }
+            }
+            Ok(())
+        });
+    }
+
     /// Reads what the shard has replicated of a group.
     pub(super) fn stored<T>(&self, group: &str, read: impl FnOnce(&CoordinatedGroup) -> T) -> Option<T> {
         self.raft.replica().with_messages(|shard| shard.coordinated_group(group).map(read))

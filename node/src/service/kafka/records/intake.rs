@@ -11,7 +11,8 @@ use crate::{
     batch,
     broker::{MessageMeta, RecordProducer, Settings},
     raft::Proposed,
-    service::kafka::TopicConfig,
+    service::{kafka::TopicConfig, publish::trace_parents},
+    telemetry::{TRACES, TraceParent},
 };
 
 /// The most faulty records of a batch that a refusal names.
@@ -51,6 +52,8 @@ pub(super) struct Accepted {
     pub(super) messages: Vec<MessageMeta>,
     /// What it costs of the budget of bytes in flight.
     pub(super) cost_bytes: usize,
+    /// The traces to continue.
+    pub(super) parents: Vec<(u32, TraceParent)>,
 }
 
 impl Intake {
@@ -70,7 +73,8 @@ impl Intake {
 
     /// Whether [`Self::accept`] may take too long for the runtime's threads.
     pub(super) fn is_heavy(&self, batch: &[u8]) -> bool {
-        let inline_max = if self.converts { CONVERTED_INLINE_BYTES_MAX } else { CHECKED_INLINE_BYTES_MAX };
+        let converts = self.converts || TRACES.are_exported();
+        let inline_max = if converts { CONVERTED_INLINE_BYTES_MAX } else { CHECKED_INLINE_BYTES_MAX };
         batch.len() <= self.bytes_max && (batch.len() > inline_max || records::is_compressed(batch))
     }
 
@@ -96,13 +100,27 @@ impl Intake {
             let largest = batch::encoded_messages(&converted).map(|(_, message)| message.len()).max();
             check_size(largest.unwrap_or_default(), limits::LARGE_MESSAGE_BYTES_MAX)?;
         }
+        let parents = match self.converts || !TRACES.are_exported() {
+            true => trace_parents(&batch),
+            false => {
+                records::to_messages(&batch).map(|converted| trace_parents(&converted)).unwrap_or_default()
+            }
+        };
         let producer = checked.producer.map(|producer| RecordProducer {
             id: producer.id,
             epoch: producer.epoch,
             first_sequence: producer.first_sequence,
         });
         let cost_bytes = batch.len().max(checked.inflated_bytes) + size_of_val(messages.as_slice());
-        Ok(Accepted { producer, count: checked.count, max_timestamp_ms, batch, messages, cost_bytes })
+        Ok(Accepted {
+            producer,
+            count: checked.count,
+            max_timestamp_ms,
+            batch,
+            messages,
+            cost_bytes,
+            parents,
+        })
     }
 
     /// Looks at single records only if the summary of the batch says that one may be faulty.

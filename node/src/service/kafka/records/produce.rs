@@ -103,7 +103,7 @@ impl Service {
             None => Box::pin(self.open_for_records(&led)).await?,
         };
         let append_time_ms = intake.append_time_ms;
-        let (accepted, slot) = if intake.is_heavy(&batch) {
+        let (mut accepted, slot) = if intake.is_heavy(&batch) {
             let (accepted, slot) = records.inflating(move || intake.accept(batch)).await;
             (accepted?, Some(slot))
         } else {
@@ -114,7 +114,8 @@ impl Service {
         drop(slot);
         records.watermark.admit(group)?;
         let Led { queue, term, .. } = led;
-        let trace = TRACES.take(queue.shard, (queue.id, &queue.name), accepted.batch.len());
+        let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
+        let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
         let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
         Ok(InFlight { outcome, group: Arc::clone(group), term, queue: queue.name, start, append_time_ms })
     }

@@ -228,7 +228,7 @@ impl TopicSession {
                 duplicate,
                 routed_copies,
                 unrouted_messages: unrouted,
-                first_offset: 0,
+                ..Confirm::default()
             })
         };
         Ok(confirm.boxed())

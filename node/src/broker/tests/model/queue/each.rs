@@ -61,6 +61,10 @@ impl ModelQueue {
         if count > 0 || routed.is_none() {
             self.append_each(span, messages, &is_new, routed.is_none(), at);
         }
+        if routed.is_none() && count < messages.len() {
+            let discarded = (messages.len() - count) as u32;
+            return Outcome::Deduplicated { first_offset, count: messages.len() as u32, discarded };
+        }
         let told = if routed.is_some() { count } else { messages.len() };
         Outcome::Published { first_offset, count: told as u32, duplicate: count == 0 }
     }

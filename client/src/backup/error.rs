@@ -1,0 +1,40 @@
+//! Why a backup was not taken, read or restored.
+
+use std::io;
+
+use tokio::task;
+
+use crate::error::Error;
+
+/// Why a backup was not taken, read or restored.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum BackupError {
+    /// The cluster refused, or did not answer.
+    #[error(transparent)]
+    Cluster(#[from] Error),
+    /// The file could not be written or read.
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    /// The file is not a backup.
+    #[error("it is not a backup of Skein; if it is compressed or encrypted, undo that first")]
+    NotABackup,
+    /// A newer version wrote the file.
+    #[error("it has format {0}, which this version of Skein does not know; use a newer one")]
+    UnknownFormat(u32),
+    /// The file is not as it was written.
+    #[error("it is damaged at byte {offset}: {what}")]
+    Damaged {
+        /// Where the first frame begins that is wrong.
+        offset: u64,
+        /// What is wrong.
+        what: &'static str,
+    },
+}
+
+/// Runs work on a file off the async threads.
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BackupError> + Send + 'static,
+) -> Result<T, BackupError> {
+    task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

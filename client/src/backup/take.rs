@@ -1,0 +1,194 @@
+//! Takes a backup of a running cluster.
+//!
+//! All shards are prepared, then frozen at nearly the same moment, and then read side by side. A shard that was read
+//! again later could have moved dead letters to one that was not, so after a failure the whole backup starts over.
+
+use std::{
+    io,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use futures::{StreamExt as _, future::try_join_all, stream};
+use skein_proto::{
+    broker::{
+        BackupHead, PrepareBackupRequest, ReadShardRequest, ReadShardResponse, Reason,
+        backups_client::BackupsClient,
+    },
+    ids::ShardId,
+    limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
+};
+use tokio::time;
+use tonic::{Code, Streaming};
+
+use super::{
+    error::{BackupError, blocking},
+    summary::BackupSummary,
+    writer::BackupWriter,
+};
+use crate::{
+    client::{Client, Repeat},
+    error::{Cause, Error},
+    retry::Backoff,
+    wire_time::unix_ms,
+};
+
+/// How often a backup starts over. The death of a node may cost a few attempts, while its shards get new leaders.
+const RESTARTS_MAX: u32 = 20;
+
+/// How long a leader may take to freeze its shard. It is prepared for no longer.
+const FREEZE_WAIT_MAX: Duration = Duration::from_secs(15);
+
+/// How long all shards may be silent. Each verifies its whole state first.
+const SILENCE_MAX: Duration = Duration::from_secs(300);
+
+/// How far a backup has come.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BackupProgress {
+    /// How many bytes were read since it last started.
+    pub read_bytes: u64,
+    /// How many shards are complete.
+    pub done_count: u32,
+    /// How many shards there are, with the catalog.
+    pub shard_count: u32,
+    /// How often it has started over, because a node was lost.
+    pub restart_count: u32,
+}
+
+/// The writer, for one blocking task after the other.
+#[derive(Clone)]
+struct Output(Arc<Mutex<Option<BackupWriter>>>);
+
+impl Client {
+    /// Writes a backup of all namespaces, with everything that was confirmed before the call. Only for administrators.
+    /// It starts over if a node that it reads from is lost. `on_progress` is called after each piece.
+    ///
+    /// ```no_run
+    /// # async fn run(client: skein_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let file = skein_client::BackupWriter::create("monday.skein")?;
+    /// println!("{} messages", client.backup(file, |_| {}).await?.message_count());
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// When a shard has no leader or another backup runs for longer than the request timeout, and when writing fails.
+    pub async fn backup(
+        &self,
+        writer: BackupWriter,
+        mut on_progress: impl FnMut(BackupProgress) + Send,
+    ) -> Result<BackupSummary, BackupError> {
+        let topology = self.topology().await?;
+        let shards: Vec<_> = topology.shards.iter().map(|shard| shard.id).collect();
+        let shard_count = shards.iter().map(|shard| shard.get()).max().unwrap_or(0);
+        let (output, mut backoff) = (Output(Arc::new(Mutex::new(Some(writer)))), Backoff::default());
+        loop {
+            let (ticket, time_ms) = (rand::random(), unix_ms(SystemTime::now()));
+            let backup_id = format!("{time_ms}-{ticket:016x}");
+            let cluster_id = topology.cluster_id.clone();
+            let head = BackupHead { backup_id, cluster_id, time_ms, shard_count, stopped_node_id: 0 };
+            // These calls wait for leaders by themselves.
+            try_join_all((0..=shard_count).map(|shard_id| self.prepare(shard_id, ticket))).await?;
+            let restart_count = backoff.attempt();
+            let mut report = |progress| on_progress(BackupProgress { restart_count, ..progress });
+            match Box::pin(self.read_shards(head, ticket, &output, &mut report)).await {
+                Ok(()) => return output.finish().await,
+                Err(BackupError::Cluster(error)) if may_pass(&error) && restart_count < RESTARTS_MAX => {
+                    tracing::debug!(%error, "the backup starts over");
+                    time::sleep(backoff.next_delay(rand::random())).await;
+                }
+                Err(error) => return Err(error),
+            }
+        }
+    }
+
+    async fn prepare(&self, shard_id: u32, ticket: u64) -> Result<(), Error> {
+        let request = PrepareBackupRequest { shard_id, ticket };
+        let call = |channel| async move { BackupsClient::new(channel).prepare_backup(request).await };
+        match self.call(Repeat::Reads, Some(ShardId::new(shard_id)), call).await {
+            Err(error) if error.cause().code == Code::Unimplemented => {
+                let sentence = "a node is too old to take part in a backup; upgrade every node";
+                Err(Error::NotAccepted(Cause::new(Code::Unimplemented, Reason::Unspecified, sentence)))
+            }
+            prepared => prepared.map(drop),
+        }
+    }
+
+    async fn read_shards(
+        &self,
+        head: BackupHead,
+        ticket: u64,
+        output: &Output,
+        report: &mut (dyn FnMut(BackupProgress) + Send),
+    ) -> Result<(), BackupError> {
+        let shards = (0..=head.shard_count).map(ShardId::new);
+        let mut opened =
+            try_join_all(shards.clone().skip(1).map(|shard| self.open_shard(shard, ticket))).await?;
+        // Last, because shards follow the catalog: it then knows all that they do.
+        opened.insert(0, self.open_shard(ShardId::CATALOG, ticket).await?);
+        let mut progress = BackupProgress { shard_count: head.shard_count + 1, ..BackupProgress::default() };
+        // All are read together: streams that wait would use up the window of the connection that they share.
+        let tagged = shards.zip(opened).map(|(shard, pieces)| stream::repeat(shard).zip(pieces));
+        let mut responses = stream::select_all(tagged);
+        output.write(move |writer| writer.begin(head)).await?;
+        while progress.done_count < progress.shard_count {
+            let next = time::timeout(SILENCE_MAX, responses.next()).await.ok().flatten();
+            let (shard, response) =
+                next.ok_or_else(|| failed(Cause::unavailable("a shard was not sent whole")))?;
+            let ReadShardResponse { piece, end } =
+                response.map_err(|status| failed(Cause::from_status(&status)))?;
+            progress.read_bytes += piece.len() as u64;
+            progress.done_count += u32::from(end.is_some());
+            let write = move |writer: &mut BackupWriter| match end {
+                Some(end) => writer.end_shard(shard, &end),
+                None => writer.add_piece(shard, &piece),
+            };
+            output.write(write).await?;
+            report(progress);
+        }
+        Ok(())
+    }
+
+    /// Returns once the shard is frozen.
+    async fn open_shard(&self, shard: ShardId, ticket: u64) -> Result<Streaming<ReadShardResponse>, Error> {
+        let route = self.router().route_call(Some(shard), 0).await;
+        let mut backups =
+            BackupsClient::new(route.channel).max_decoding_message_size(LARGE_GRPC_MESSAGE_BYTES_MAX);
+        let request = ReadShardRequest { shard_id: shard.get(), ticket };
+        match time::timeout(FREEZE_WAIT_MAX, backups.read_shard(request)).await {
+            Ok(Ok(pieces)) => Ok(pieces.into_inner()),
+            Ok(Err(status)) => Err(failed(Cause::of_node(&route.address, &status))),
+            Err(_) => Err(failed(Cause::no_answer(&route.address))),
+        }
+    }
+}
+
+impl Output {
+    async fn write(
+        &self,
+        write: impl FnOnce(&mut BackupWriter) -> io::Result<()> + Send + 'static,
+    ) -> Result<(), BackupError> {
+        let this = self.clone();
+        blocking(move || {
+            let mut writer = this.0.lock().unwrap_or_else(PoisonError::into_inner);
+            Ok(write(writer.as_mut().expect("only `finish` takes the writer"))?)
+        })
+        .await
+    }
+
+    async fn finish(self) -> Result<BackupSummary, BackupError> {
+        let writer = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
+        blocking(move || Ok(writer.expect("a backup is finished once").finish()?)).await
+    }
+}
+
+/// A read has no effect, so its outcome is never unknown.
+fn failed(cause: Cause) -> Error {
+    Error::NotAccepted(cause)
+}
+
+/// A backup that fills a node's disk would do so again.
+fn may_pass(error: &Error) -> bool {
+    error.is_retryable() && error.reason() != Reason::DiskFull
+}

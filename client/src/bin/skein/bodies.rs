@@ -1,0 +1,33 @@
+//! How the commands that read messages print their bodies.
+
+use std::io::{self, Write as _};
+
+use clap::Args;
+use skein_client::Message;
+
+use crate::output::{Output, Seen};
+
+#[derive(Debug, Args)]
+pub(crate) struct BodyArgs {
+    /// Print bodies byte for byte: without a newline after each, and unescaped even on a terminal.
+    #[arg(long)]
+    raw: bool,
+}
+
+impl BodyArgs {
+    /// Refuses what clap cannot: `--json` may stand before the command.
+    pub(crate) fn check(&self, output: &Output) -> anyhow::Result<()> {
+        anyhow::ensure!(!(self.raw && output.is_json()), "give --raw or --json, not both");
+        Ok(())
+    }
+
+    /// Prints a message. Nothing of it stays in a buffer, since it may be acked next.
+    pub(crate) fn print(&self, message: &Message, seen: &Seen, output: &Output) -> io::Result<()> {
+        if !self.raw {
+            return output.message(message, seen);
+        }
+        let mut stdout = io::stdout().lock();
+        stdout.write_all(&message.body)?;
+        stdout.flush()
+    }
+}

@@ -1,0 +1,207 @@
+//! Definitions as a sorted set, whether they come from a file or from a cluster.
+
+use std::{collections::BTreeMap, fmt};
+
+use serde_json::{Map, Value};
+use skein_client::{
+    Arguments, DeclaredBinding, Filter, Permission, Policy, QueueDeclaration, Quota, Role, TopicDeclaration,
+};
+use skein_proto::{names::DEFAULT_NAMESPACE, partitions};
+
+use crate::{
+    arguments,
+    output::bytes_value,
+    queue::{CreateArgs, written},
+    quota,
+};
+
+/// Sorted so that each kind comes after those that it refers to.
+pub(super) type Definitions = BTreeMap<Key, Definition>;
+
+/// What tells one definition from another.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Key {
+    pub(super) scope: Scope,
+    pub(super) kind: Kind,
+    /// The queue of a group, the topic of a binding, the user of a permission; otherwise empty.
+    pub(super) parent: String,
+    /// For a permission, its namespace. A binding has no name, and all its other fields stand for one.
+    pub(super) name: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Scope {
+    Namespace(String),
+    Users,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Kind {
+    Namespace,
+    Policy,
+    Queue,
+    Group,
+    Topic,
+    Binding,
+    User,
+    Permission,
+}
+
+#[derive(Debug, Clone)]
+pub(super) enum Definition {
+    Namespace(Quota),
+    Policy(Policy),
+    Queue(Box<CreateArgs>),
+    DeclaredQueue(QueueDeclaration),
+    Group(Option<Filter>),
+    Topic { alternate: Option<String>, declaration: Option<TopicDeclaration> },
+    Binding { queue: String, filter: Option<Filter> },
+    DeclaredBinding(DeclaredBinding),
+    User(Role, Quota),
+    Permission(Permission),
+}
+
+impl Scope {
+    pub(super) fn namespace(&self) -> Option<&str> {
+        match self {
+            Self::Namespace(name) => Some(name),
+            Self::Users => None,
+        }
+    }
+
+    pub(super) fn key(&self, kind: Kind, name: &str) -> Key {
+        self.key_in(kind, "", name)
+    }
+
+    pub(super) fn key_in(&self, kind: Kind, parent: &str, name: &str) -> Key {
+        Key { scope: self.clone(), kind, parent: parent.to_owned(), name: name.to_owned() }
+    }
+
+    pub(super) fn binding_key(&self, topic: &str, binding: &Definition) -> Key {
+        let fields: Vec<_> = binding.fields().iter().map(|(name, value)| format!("{name} {value}")).collect();
+        self.key_in(Kind::Binding, topic, &fields.join(", "))
+    }
+
+    /// Finds the queue of this name, or the one that has a partition of this name.
+    pub(super) fn queue<'a>(&self, all: &'a Definitions, name: &str) -> Option<(&'a Key, &'a Definition)> {
+        all.get_key_value(&self.key(Kind::Queue, name)).or_else(|| {
+            let (whole, partition) = partitions::parse(name)?;
+            let found = all.get_key_value(&self.key(Kind::Queue, whole))?;
+            matches!(found.1, Definition::Queue(args) if args.settings.partitions() > Some(partition))
+                .then_some(found)
+        })
+    }
+}
+
+impl Kind {
+    pub(super) const fn name(self) -> &'static str {
+        match self {
+            Self::Namespace => "namespace",
+            Self::Policy => "policy",
+            Self::Queue => "queue",
+            Self::Group => "group",
+            Self::Topic => "topic",
+            Self::Binding => "binding",
+            Self::User => "user",
+            Self::Permission => "permission",
+        }
+    }
+}
+
+impl fmt::Display for Key {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { scope, kind, parent, name } = self;
+        match kind {
+            Kind::Namespace => return write!(f, "namespace {name:?}"),
+            Kind::Group => write!(f, "group {name:?} of {parent:?}"),
+            Kind::Binding => write!(f, "binding of {parent:?} ({name})"),
+            Kind::Permission => write!(f, "permission of {parent:?} in {name:?}"),
+            _ => write!(f, "{} {name:?}", kind.name()),
+        }?;
+        scope
+            .namespace()
+            .filter(|name| *name != DEFAULT_NAMESPACE)
+            .map_or(Ok(()), |name| write!(f, " in {name:?}"))
+    }
+}
+
+impl Definition {
+    /// Returns what a file says of it. Defaults are left out, so definitions are the same if their fields are.
+    pub(super) fn fields(&self) -> Map<String, Value> {
+        let text = |filter: &Option<Filter>| Value::from(filter.as_ref().map(ToString::to_string));
+        let list = |patterns: &[String]| Value::from((!patterns.is_empty()).then(|| patterns.to_vec()));
+        match self {
+            Self::Namespace(limits) => quota::options(limits),
+            Self::Policy(policy) => object(vec![
+                ("pattern", policy.pattern.as_str().into()),
+                ("apply-to", (policy.apply_to != "all").then_some(policy.apply_to.as_str()).into()),
+                ("priority", (policy.priority != 0).then_some(policy.priority).into()),
+                ("definition", table(&policy.definition)),
+            ]),
+            Self::Queue(args) => written::options(args),
+            Self::DeclaredQueue(declaration) => {
+                let declared = object(vec![
+                    ("transient", (!declaration.durable).into()),
+                    ("auto-delete", declaration.auto_delete.into()),
+                    ("arguments", table(&declaration.arguments)),
+                ]);
+                object(vec![("declared", declared.into())])
+            }
+            Self::Group(filter) => object(vec![("filter", text(filter))]),
+            Self::Topic { alternate, declaration } => object(vec![
+                ("alternate", alternate.clone().into()),
+                ("declared", declaration.as_ref().map(topic_fields).into()),
+            ]),
+            Self::Binding { queue, filter } => {
+                object(vec![("queue", queue.as_str().into()), ("filter", text(filter))])
+            }
+            Self::DeclaredBinding(binding) => object(vec![
+                (if binding.to_topic { "to-topic" } else { "queue" }, binding.destination.as_str().into()),
+                ("key", bytes_value(&binding.key)),
+                ("arguments", table(&binding.arguments)),
+            ]),
+            Self::User(role, limits) => {
+                let role = object(vec![("role", (*role != Role::None).then_some(role.name()).into())]);
+                role.into_iter().chain(quota::options(limits)).collect()
+            }
+            Self::Permission(permission) => object(vec![
+                ("configure", list(&permission.configure)),
+                ("publish", list(&permission.publish)),
+                ("consume", list(&permission.consume)),
+                ("regex", permission.regex.into()),
+            ]),
+        }
+    }
+
+    /// Returns the queues that must exist before it.
+    pub(super) fn queues(&self) -> Vec<&str> {
+        let queues = match self {
+            Self::Queue(args) => [args.settings.dead_letter_queue(), args.colocated_with.as_deref()],
+            Self::Topic { alternate, .. } => [alternate.as_deref(), None],
+            Self::Binding { queue, .. } => [Some(queue.as_str()), None],
+            Self::DeclaredBinding(binding) if !binding.to_topic => [Some(binding.destination.as_str()), None],
+            _ => [None, None],
+        };
+        queues.into_iter().flatten().collect()
+    }
+}
+
+fn topic_fields(declaration: &TopicDeclaration) -> Map<String, Value> {
+    object(vec![
+        ("type", declaration.routing.name().into()),
+        ("transient", (!declaration.durable).into()),
+        ("auto-delete", declaration.auto_delete.into()),
+        ("internal", declaration.internal.into()),
+        ("delayed", declaration.delayed.into()),
+        ("arguments", table(&declaration.arguments)),
+    ])
+}
+
+fn table(arguments: &Arguments) -> Value {
+    if arguments.is_empty() { Value::Null } else { arguments::to_json(arguments) }
+}
+
+fn object(fields: Vec<(&str, Value)>) -> Map<String, Value> {
+    let given = fields.into_iter().filter(|(_, value)| !matches!(value, Value::Null | Value::Bool(false)));
+    given.map(|(name, value)| (name.to_owned(), value)).collect()
+}

@@ -1,0 +1,210 @@
+//! Compares a file with a cluster, and orders the steps between them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use anyhow::bail;
+use serde_json::{Value, json};
+use skein_client::Role;
+
+use super::{
+    check,
+    json::short,
+    live::Live,
+    model::{Definition, Definitions, Key, Kind, Scope},
+};
+use crate::text::visible;
+
+/// How many faults of a file one error names.
+const FAULTS_SHOWN_MAX: usize = 5;
+
+#[derive(Debug, Default)]
+pub(super) struct Plan<'a> {
+    pub(super) steps: Vec<Step<'a>>,
+    pub(super) unchanged_count: usize,
+    /// How many definitions stay although the file lacks them.
+    pub(super) extra_count: usize,
+}
+
+/// Creates, updates or deletes one definition.
+#[derive(Debug)]
+pub(super) struct Step<'a> {
+    pub(super) key: &'a Key,
+    pub(super) before: Option<&'a Definition>,
+    pub(super) after: Option<&'a Definition>,
+    /// Orders the steps of one kind; those of equal rank do not depend on each other.
+    pub(super) rank: usize,
+    /// What a queue that is deleted holds.
+    message_count: Option<u64>,
+}
+
+/// `live` must have only the namespaces that the file is about, and users only if it is about those.
+pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> anyhow::Result<Plan<'a>> {
+    let mut afterwards = wanted.clone();
+    if !prune {
+        for (key, definition) in live.definitions.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
+            afterwards.insert(key.clone(), definition.clone());
+        }
+    }
+    let (mut plan, mut faults) = (Plan::default(), Vec::new());
+    let new_ranks = ranks(&afterwards);
+    for (key, after) in wanted {
+        let before = live.definitions.get(key);
+        let mut checked = check::references(key, after, &afterwards);
+        let rank = new_ranks.get(key).copied();
+        if rank.is_none() && key.kind == Kind::Queue {
+            checked =
+                checked.and(Err("its dead-letter-queue or colocated-with leads in a circle".to_owned()));
+        }
+        if before.is_some_and(|before| before.fields() == after.fields()) {
+            plan.unchanged_count += 1;
+        } else {
+            // A filtered group acks what it skips, and a queue deletes what all its groups have acked.
+            let rank = rank.unwrap_or(usize::from(matches!(after, Definition::Group(Some(_)))));
+            let step = Step { key, before, after: Some(after), rank, message_count: None };
+            checked = checked.and_then(|()| check_step(&step, wanted, live));
+            plan.steps.push(step);
+        }
+        faults.extend(checked.err().map(|why| fault(key, &why)));
+    }
+    plan.steps.sort_by_key(Step::order);
+    let mut deletions = deletions(wanted, live);
+    if prune {
+        let refused = |step: &Step<'_>| check_step(step, wanted, live).err().map(|why| fault(step.key, &why));
+        faults.extend(deletions.iter().filter_map(refused));
+        plan.steps.append(&mut deletions);
+    }
+    plan.extra_count = deletions.len();
+    if faults.is_empty() {
+        return Ok(plan);
+    }
+    let more = faults.len().saturating_sub(FAULTS_SHOWN_MAX);
+    faults.truncate(FAULTS_SHOWN_MAX);
+    faults.extend((more > 0).then(|| format!("and {more} more")));
+    bail!("{}", faults.join(". Also, "))
+}
+
+impl<'a> Step<'a> {
+    /// Steps with the same order may be taken at the same time.
+    pub(super) fn order(&self) -> (&'a Scope, Kind, usize) {
+        (&self.key.scope, self.key.kind, self.rank)
+    }
+
+    pub(super) fn adds_user(&self) -> bool {
+        self.key.kind == Kind::User && self.before.is_none()
+    }
+
+    pub(super) fn action(&self) -> &'static str {
+        match (self.before, self.after) {
+            (None, _) => "create",
+            (_, None) => "delete",
+            _ => "update",
+        }
+    }
+
+    pub(super) fn value(&self) -> Value {
+        let Key { scope, kind, parent, name } = self.key;
+        json!({
+            "action": self.action(),
+            "kind": kind.name(),
+            "namespace": scope.namespace(),
+            "of": (!parent.is_empty()).then_some(parent),
+            "name": (*kind != Kind::Binding).then_some(name),
+            "before": self.before.map(Definition::fields),
+            "after": self.after.map(Definition::fields),
+            "message_count": self.message_count,
+        })
+    }
+
+    /// Formats the step as lines of a diff.
+    pub(super) fn text(&self) -> String {
+        let key = self.key;
+        let mut lines = vec![match (self.before, self.after, self.message_count) {
+            (None, ..) => format!("+ {key}"),
+            (_, None, Some(1)) => format!("- {key}, with 1 message"),
+            (_, None, Some(count @ 2..)) => format!("- {key}, with {count} messages"),
+            (_, None, _) => format!("- {key}"),
+            _ => format!("~ {key}"),
+        }];
+        if let Some(after) = self.after.filter(|_| key.kind != Kind::Binding) {
+            let (old, new) = (self.before.map(Definition::fields).unwrap_or_default(), after.fields());
+            let shown =
+                |value: Option<&Value>| value.map_or_else(|| "(default)".to_owned(), Value::to_string);
+            for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+                let (old, new) = (old.get(name), new.get(name));
+                let was = self.before.map(|_| format!("{} -> ", shown(old))).unwrap_or_default();
+                lines.extend((old != new).then(|| format!("    {name}: {was}{}", shown(new))));
+            }
+        }
+        lines.iter().map(|line| visible(line)).collect::<Vec<_>>().join("\n")
+    }
+}
+
+fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), String> {
+    let key = step.key;
+    if key.scope == Scope::Users && !live.has_users {
+        return Err("only an administrator may change users".to_owned());
+    }
+    let is_admin = |user: Option<&Definition>| matches!(user, Some(Definition::User(Role::Admin, _)));
+    if is_admin(step.before) && !is_admin(step.after) && live.caller.as_ref() == Some(&key.name) {
+        return Err("you are this user, and would lose your role halfway; log in as another one".to_owned());
+    }
+    let Some(after) = step.after else { return Ok(()) };
+    if key.kind == Kind::Permission && !live.namespaces.contains(&key.name) {
+        let namespace = Scope::Namespace(key.name.clone()).key(Kind::Namespace, &key.name);
+        wanted.get(&namespace).ok_or("neither the cluster nor the file has this namespace")?;
+    }
+    check::alone(key, after)?;
+    step.before.map_or(Ok(()), |before| check::change(before, after))
+}
+
+fn fault(key: &Key, why: &str) -> String {
+    format!("{}: {}", short(&key.to_string()), short(why))
+}
+
+/// Returns the steps that delete what the file lacks, each before those that it depends on.
+fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
+    let goes_with_parent = |key: &Key| match key.kind {
+        Kind::Group => !wanted.contains_key(&key.scope.key(Kind::Queue, &key.parent)),
+        Kind::Permission => !wanted.contains_key(&key.scope.key(Kind::User, &key.parent)),
+        _ => false,
+    };
+    let ranks = ranks(&live.definitions);
+    let step = |(key, before): (&'a Key, &'a Definition)| Step {
+        key,
+        before: Some(before),
+        after: None,
+        rank: ranks.get(key).copied().unwrap_or_default(),
+        message_count: live.message_counts.get(key).copied(),
+    };
+    let extra =
+        live.definitions.iter().filter(|(key, _)| !wanted.contains_key(*key) && !goes_with_parent(key));
+    let mut steps: Vec<_> = extra.map(step).collect();
+    steps.sort_by(|step, other| other.order().cmp(&step.order()));
+    steps
+}
+
+/// Ranks each queue above those that it needs, by Kahn's algorithm. Queues that lead into a cycle get no rank.
+fn ranks(all: &Definitions) -> BTreeMap<&Key, usize> {
+    let (mut waits_for, mut needed_by) = (BTreeMap::new(), BTreeMap::<&Key, Vec<&Key>>::new());
+    for (key, queue) in all.iter().filter(|(key, _)| key.kind == Kind::Queue) {
+        let needed: Vec<_> =
+            queue.queues().into_iter().filter_map(|name| key.scope.queue(all, name)).collect();
+        waits_for.insert(key, needed.len());
+        needed.into_iter().for_each(|(needed, _)| needed_by.entry(needed).or_default().push(key));
+    }
+    let mut level: Vec<&Key> =
+        waits_for.iter().filter(|(_, count)| **count == 0).map(|(key, _)| *key).collect();
+    let (mut ranks, mut rank) = (BTreeMap::new(), 0);
+    while !level.is_empty() {
+        for key in std::mem::take(&mut level) {
+            ranks.insert(key, rank);
+            for next in needed_by.remove(key).unwrap_or_default() {
+                let count = waits_for.entry(next).or_insert(1);
+                *count -= 1;
+                level.extend((*count == 0).then_some(next));
+            }
+        }
+        rank += 1;
+    }
+    ranks
+}

@@ -1,0 +1,160 @@
+//! Tests how files of definitions are read, written and compared.
+
+use clap::Args as _;
+use serde_json::Value;
+
+use super::{json, live::Live, plan, read, write};
+use crate::queue::CreateArgs;
+
+/// Has every key. No queue could have all these settings, but reading does not ask.
+const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
+  "max-queues": 9,
+  "policies": {"p": {"pattern": "^a", "apply-to": "queues", "priority": -1, "definition": {"max-length": 5}}},
+  "queues": {
+    "a": {"max-deliveries": 3, "dead-letter-queue": "b", "lease": "1500ms", "redelivery-delay": "1s",
+      "redelivery-delay-max": "2m", "redelivery-delay-multiplier": 3, "retention": "limits", "max-age": "7d",
+      "max-messages": 5, "max-bytes": 18446744073709551615, "overflow": "reject-publish", "message-ttl": "1h",
+      "single-active-consumer": true, "expires": "1d", "lower-priority-percent": 5, "order-by-key": true,
+      "dedup-window": "1m", "partitions": 2, "parking": "off", "partitioner": "murmur2",
+      "groups": {"all": {}, "eu": {"filter": "key = eu"}}},
+    "b": {"dead-letter-route": "", "dead-letter-key": "-k", "hold-unroutable": true, "priority-max": 0,
+      "limits-spare-leased": true, "compaction": true, "tombstone-retention": "0ms", "compaction-lag": "1s",
+      "kafka-config": {"flush.ms": "1"}},
+    "c": {"declared": {"transient": true, "auto-delete": true, "arguments": {"x": [{"hex": "ff"}, {"hex": "61"}]}},
+      "groups": {"default": {}}}},
+  "topics": {"t": {"alternate": "b"},
+    "x": {"declared": {"type": "headers", "transient": true, "auto-delete": true, "internal": true, "delayed": true}}},
+  "bindings": [{"topic": "t", "queue": "a", "filter": "key = eu"}, {"topic": "t", "queue": "b"},
+    {"topic": "x", "to-topic": "t", "key": "", "arguments": {"a": 1}},
+    {"topic": "x", "queue": "c", "key": {"hex": "ff"}}]}},
+  "users": {"ann": {"role": "monitor", "max-connections": 1, "max-queues": 2, "max-stored-bytes": 3,
+    "max-publish-rate": 4, "max-publish-byte-rate": 5,
+    "permissions": {"shop": {"configure": ["a"], "publish": ["b"], "consume": ["c"], "regex": true}}}}}"#;
+
+/// Returns the diff between two namespaces, or why there is none.
+fn diff(has: &str, wants: &str, prune: bool) -> Result<Vec<String>, String> {
+    let read = |body: &str| {
+        let file = read::file(format!(r#"{{"namespaces": {{"default": {{{body}}}}}}}"#).into_bytes());
+        file.map(|file| file.definitions).map_err(|error| format!("{error:#}"))
+    };
+    let (live, wanted) = (Live { definitions: read(has)?, ..Live::default() }, read(wants)?);
+    let plan = plan::plan(&wanted, &live, prune).map_err(|error| error.to_string())?;
+    Ok(plan.steps.iter().map(plan::Step::text).collect())
+}
+
+#[test]
+fn a_file_is_written_as_it_was_read_however_it_was_saved() {
+    let expected: Value = serde_json::from_str(EVERYTHING).unwrap();
+    let windows = format!("\u{feff}{}", EVERYTHING.replace('\n', "\r\n"));
+    let utf16 = windows.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    for bytes in [EVERYTHING.as_bytes().to_vec(), windows.into_bytes(), utf16] {
+        assert_eq!(write::file(&read::file(bytes).unwrap().definitions, true), expected);
+    }
+}
+
+#[test]
+fn every_option_of_a_queue_is_in_the_file() {
+    let command = CreateArgs::augment_args(clap::Command::new("skein"));
+    for option in command.get_arguments().filter_map(clap::Arg::get_long) {
+        assert!(option == "colocated-with" || EVERYTHING.contains(&format!("{option:?}:")), "{option}");
+    }
+}
+
+#[test]
+fn defaults_and_spelling_are_no_difference() {
+    let has = r#""queues": {"q": {"max-bytes": 1024, "redelivery-delay": "2h"}, "d": {"declared": {}}}"#;
+    let wants = r#""queues": {"d": {"declared": {}, "groups": {"default": {}}}, "q": {"max-bytes": "1KiB",
+        "lease": "30s", "redelivery-delay": "120m", "redelivery-delay-max": "2h", "max-deliveries": 20, "parking": "7d",
+        "overflow": "reject-publish", "order-by-key": false, "expires": null, "lower-priority-percent": 0}}"#;
+    assert_eq!(diff(has, wants, true), Ok(Vec::new()));
+}
+
+#[test]
+fn steps_come_in_the_order_of_their_dependencies() {
+    let wants = r#""bindings": [{"topic": "e", "queue": "a"}], "topics": {"e": {}}, "queues": {"c": {},
+        "a": {"colocated-with": "b", "groups": {"f": {"filter": "key = k"}, "g": {}}},
+        "b": {"dead-letter-queue": "c"}}"#;
+    let created = [
+        r#"+ queue "c""#,
+        "+ queue \"b\"\n    dead-letter-queue: \"c\"",
+        r#"+ queue "a""#,
+        r#"+ group "g" of "a""#,
+        "+ group \"f\" of \"a\"\n    filter: \"key = k\"",
+        r#"+ topic "e""#,
+        r#"+ binding of "e" (queue "a")"#,
+    ];
+    assert_eq!(diff("", wants, false).unwrap(), created);
+    assert_eq!(diff(wants, "", false), Ok(Vec::new()));
+    let deleted =
+        [r#"binding of "e" (queue "a")"#, r#"topic "e""#, r#"queue "a""#, r#"queue "b""#, r#"queue "c""#];
+    assert_eq!(diff(wants, "", true).unwrap(), deleted.map(|what| format!("- {what}")));
+}
+
+#[test]
+fn a_change_shows_both_values() {
+    let changed =
+        diff(r#""queues": {"q": {"lease": "1m"}}"#, r#""queues": {"q": {"max-messages": 5}}"#, false);
+    assert_eq!(
+        changed.unwrap(),
+        ["~ queue \"q\"\n    lease: \"1m\" -> (default)\n    max-messages: (default) -> 5"]
+    );
+}
+
+#[test]
+fn faults_are_found_before_any_step() {
+    let has = r#""queues": {"old": {}, "p": {"partitions": 2}}"#;
+    for (wants, why) in [
+        (
+            r#""queues": {"q": {"leese": "1s"}}"#,
+            r#"queue "q": there is no key "leese" here; use groups, declared"#,
+        ),
+        (r#""queues": {"q": {"lease": 30000}}"#, "must be a string with a unit"),
+        (r#""queues": {"q": {"lease": "50ms"}}"#, "give 100ms to 1d"),
+        (r#""queues": {"q": {"retention": "all"}}"#, "until-acked, limits"),
+        (r#""queues": {"q": {"order-by-key": "yes"}}"#, "true or false"),
+        (r#""queues": {"q": {}, "q": {}}"#, r#""q" is given twice at line 1"#),
+        (r#""queues": {"a\nb": {}}"#, "no control characters"),
+        (r#""queues": {"q": {"dead-letter-queue": "old"}}"#, r#"needs the queue "old""#),
+        (r#""queues": {"a": {"dead-letter-queue": "b"}, "b": {"dead-letter-queue": "a"}}"#, "in a circle"),
+        (r#""queues": {"q": {"declared": {}, "lease": "1s"}}"#, "follow from its arguments"),
+        (r#""queues": {"q": {"groups": {"g": {"filter": "key ="}}}}"#, r#"group "g" of "q": filter"#),
+        (r#""queues": {"old": {"declared": {}}}"#, "cannot be changed"),
+        (r#""queues": {"old": {"partitions": 1}}"#, "without partitions"),
+        (r#""queues": {"p": {"partitions": 1}}"#, "fewer partitions"),
+        (r#""queues": {"q": {}}, "topics": {"q": {}}"#, "same name"),
+        (r#""queues": {"q": {}}, "bindings": [{"topic": "t", "queue": "q"}]"#, r#"needs the topic "t""#),
+        (r#""policies": {"p": {"pattern": "(", "definition": {"max-length": 1}}}"#, "regular expression"),
+    ] {
+        let refused = diff(has, wants, true).unwrap_err();
+        assert!(refused.contains(why), "{wants}: {refused}");
+    }
+    assert!(diff(has, r#""queues": {"q": {"dead-letter-queue": "old"}}"#, false).is_ok());
+}
+
+#[test]
+fn the_caller_stays_an_administrator() {
+    let users =
+        |body: &str| read::file(format!(r#"{{"users": {{{body}}}}}"#).into_bytes()).unwrap().definitions;
+    let definitions = users(r#""ann": {"role": "admin"}"#);
+    let live = Live { definitions, has_users: true, caller: Some("ann".to_owned()), ..Live::default() };
+    for wanted in [users(""), users(r#""ann": {}"#)] {
+        assert!(plan::plan(&wanted, &live, true).unwrap_err().to_string().contains("you are this user"));
+    }
+}
+
+#[test]
+fn a_file_of_another_format_is_called_so() {
+    let error = read::file(b"version: 1".to_vec()).err().unwrap();
+    assert_eq!(error.to_string(), "it is not JSON: expected value at line 1 column 1");
+}
+
+#[test]
+fn input_and_errors_are_bounded() {
+    let many = format!("[{}0]", r#"{"a":0},"#.repeat(2_000));
+    assert!(json::parse_within(&many, 1 << 20).unwrap_err().to_string().contains("too many values"));
+    assert!(json::parse(&"[".repeat(100_000)).is_err());
+    let long = "a".repeat(100_000);
+    for wants in [format!(r#""{long}": 1"#), format!(r#""queues": {{"q": {{"lease": "{long}"}}}}"#)] {
+        assert!(diff("", &wants, false).unwrap_err().len() < 1_000);
+    }
+}

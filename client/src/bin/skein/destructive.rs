@@ -1,0 +1,134 @@
+//! Words the question that a person is asked before a command destroys something.
+
+use skein_client::{Client, NodeId, Queue, Reason};
+
+use crate::{
+    Command,
+    cluster::{ClusterCommand, tolerance},
+    group::GroupCommand,
+    kafka_group::KafkaGroupCommand,
+    namespace::NamespaceCommand,
+    permission::PermissionCommand,
+    policy::PolicyCommand,
+    queue::QueueCommand,
+    topic::TopicCommand,
+    user::{TokenCommand, UserCommand},
+};
+
+/// Returns `None` if the command destroys nothing.
+pub(crate) async fn question(client: &Client, command: &Command) -> Option<String> {
+    Some(match command {
+        Command::Queue(command) => about_queue(client, command).await?,
+        Command::Cluster(command) => about_cluster(client, command).await?,
+        Command::Group(GroupCommand::Delete { queue, group, .. }) => {
+            let unacked = match client.get_group(queue, group).await {
+                Ok(group) => format!(", which has {} unacked messages", group.unacked_count),
+                Err(error) if matches!(error.reason(), Reason::GroupNotFound | Reason::QueueNotFound) => {
+                    return None;
+                }
+                Err(_) => String::new(),
+            };
+            format!("Delete group {group:?} of {queue:?}{unacked}?")
+        }
+        Command::Group(GroupCommand::Seek { queue, group, .. }) => {
+            format!("Move group {group:?} of {queue:?}? Messages that it skips count as acked.")
+        }
+        Command::KafkaGroup(KafkaGroupCommand::Delete { group }) => {
+            format!("Delete Kafka group {group:?} with its committed offsets?")
+        }
+        Command::Topic(TopicCommand::Delete { topic }) => {
+            format!("Delete topic {topic:?} with its bindings?")
+        }
+        Command::Policy(PolicyCommand::Delete { name }) => {
+            format!("Delete policy {name:?}, and take back what it has set?")
+        }
+        Command::Namespace(NamespaceCommand::Delete { name }) => {
+            format!("Delete namespace {name:?} with all permissions in it?")
+        }
+        Command::User(UserCommand::Delete { name }) => {
+            format!("Delete user {name:?} with its password, tokens and permissions?")
+        }
+        Command::User(UserCommand::Token(TokenCommand::Revoke { user, name })) => {
+            format!("Revoke token {name:?} of {user:?}, and end the streams that use it?")
+        }
+        Command::Permission(PermissionCommand::Clear { user }) => {
+            format!("Take away all that {user:?} may do in this namespace?")
+        }
+        _ => return None,
+    })
+}
+
+async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> {
+    let (QueueCommand::Delete { name }
+    | QueueCommand::Purge { name, .. }
+    | QueueCommand::Update { name, .. }) = command
+    else {
+        return None;
+    };
+    let queue = match client.get_queue(name).await {
+        // The command will say so.
+        Err(error) if error.reason() == Reason::QueueNotFound => return None,
+        found => found.ok().filter(|queue| queue.has_counts),
+    };
+    let count = queue.as_ref().map(|queue| queue.message_count);
+    let messages = match count {
+        None => "messages".to_owned(),
+        Some(1) => "1 message".to_owned(),
+        Some(count) => format!("{count} messages"),
+    };
+    match command {
+        QueueCommand::Delete { .. } => {
+            let consumers = queue.as_ref().map_or(0, consumer_count);
+            let connected = (consumers > 0).then(|| format!(" Consumers connected: {consumers}."));
+            Some(format!("Delete queue {name:?} with its {messages}?{}", connected.unwrap_or_default()))
+        }
+        _ if count == Some(0) => None,
+        QueueCommand::Purge { parked, .. } if parked.parked => {
+            Some(format!("Delete parked messages of {name:?}?"))
+        }
+        QueueCommand::Purge { ready: true, .. } => Some(format!("Delete the ready messages of {name:?}?")),
+        QueueCommand::Purge { .. } if count == Some(1) => Some(format!("Delete the {messages} of {name:?}?")),
+        QueueCommand::Purge { .. } => Some(format!("Delete all {messages} of {name:?}?")),
+        QueueCommand::Update { settings, .. }
+            if queue.is_some_and(|queue| settings.may_delete_from(&queue)) =>
+        {
+            Some(format!("Update {name:?}? The new settings may delete some of its {messages}."))
+        }
+        _ => None,
+    }
+}
+
+fn consumer_count(queue: &Queue) -> u32 {
+    queue.groups.iter().map(|group| group.consumer_count).sum()
+}
+
+async fn about_cluster(client: &Client, command: &ClusterCommand) -> Option<String> {
+    match *command {
+        ClusterCommand::Remove { node, undo: false } => {
+            Some(format!("Remove {} for good?", named(client, node).await?))
+        }
+        ClusterCommand::Replace { node } => {
+            Some(format!("Invite a node that replaces {} for good?", named(client, node).await?))
+        }
+        ClusterCommand::Replicas { count } if count % 2 == 1 => {
+            let now = client.topology().await.map_or(u32::MAX, |topology| topology.shard_replicas);
+            (count < now).then(|| format!("Delete replicas, so that {}?", tolerance(count as usize)))
+        }
+        ClusterCommand::RaiseLevel => {
+            Some("Raise the feature level? Older versions cannot run in the cluster afterwards.".to_owned())
+        }
+        ClusterCommand::RequireAuth { undo: true } => {
+            Some("Let clients without credentials do everything?".to_owned())
+        }
+        _ => None,
+    }
+}
+
+/// Names a node with its address, since ids need not match the numbers in host names. `None` if there is no such node.
+async fn named(client: &Client, id: u64) -> Option<String> {
+    let Ok(topology) = client.topology().await else { return Some(format!("node {id}")) };
+    let node = topology.node(NodeId::new(id))?;
+    let address =
+        node.peer_address.as_ref().or(Some(&node.grpc_address)).filter(|address| !address.is_empty());
+    Some(format!("node {id}{}", address.map(|address| format!(" at {address}")).unwrap_or_default()))
+}

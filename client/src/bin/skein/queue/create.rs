@@ -1,0 +1,53 @@
+//! Creates and updates a queue from options, for `skein queue` and `skein definitions`.
+
+use clap::Args;
+use skein_client::{Client, CreateOptions, Error, Queue, Reason};
+
+use super::{
+    extra::PartitionerArg,
+    settings::{Cleared, SettingsArgs, limits},
+};
+use crate::hints::Reworded;
+
+/// All that a queue is created with, but its name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
+pub(crate) struct CreateArgs {
+    #[command(flatten)]
+    pub(crate) settings: SettingsArgs,
+    /// Place it in the same shard as this queue, so that one call can publish to both atomically.
+    #[arg(long, value_name = "QUEUE")]
+    pub(crate) colocated_with: Option<String>,
+    /// With --partitions: the hash that chooses the partition of a key. Cannot be changed.
+    #[arg(long, value_enum, default_value_t)]
+    pub(crate) partitioner: PartitionerArg,
+}
+
+/// Returns whether the queue is new.
+pub(crate) async fn create(client: &Client, name: &str, args: &CreateArgs) -> anyhow::Result<bool> {
+    let CreateArgs { settings, colocated_with, partitioner } = args.clone();
+    let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
+    let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
+    let options = settings.extra.add_to_options(options).partitioner(partitioner.into());
+    let created = client.create_queue_with(name, settings.into_settings(), options).await;
+    created.map_err(|error| in_terms_of_options(error, || limits::check(args)))
+}
+
+pub(crate) async fn update(
+    client: &Client,
+    name: &str,
+    settings: &SettingsArgs,
+    clear: &[Cleared],
+) -> anyhow::Result<Queue> {
+    let updated = client.update_queue(name, settings.clone().into_update(clear)).await;
+    updated.map_err(|error| in_terms_of_options(error, || limits::check_ranges(settings)))
+}
+
+/// Nodes decide what is allowed, but name fields and milliseconds, which are not what the user has written.
+fn in_terms_of_options(error: Error, check: impl FnOnce() -> Result<(), String>) -> anyhow::Error {
+    match check() {
+        Err(sentence) if error.reason() == Reason::InvalidSetting => {
+            Reworded::new(sentence, error.reason()).into()
+        }
+        _ => error.into(),
+    }
+}

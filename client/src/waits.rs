@@ -1,0 +1,87 @@
+//! Why the messages of a consumer group are not being delivered.
+
+use std::time::SystemTime;
+
+use skein_proto::broker;
+
+use crate::wire_time::wall_time;
+
+/// Messages of a consumer group that wait for the same reason.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupWait {
+    /// What they wait for.
+    pub reason: WaitReason,
+    /// How many they are.
+    pub message_count: u64,
+    /// When the first of them is due, for [`WaitReason::Backoff`] and [`WaitReason::Scheduled`].
+    pub next_due_at: Option<SystemTime>,
+}
+
+/// What messages wait for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum WaitReason {
+    /// No consumer is connected.
+    NoConsumer,
+    /// Every consumer holds as much as its credit allows.
+    NoCredit,
+    /// An earlier message with the same key is not settled.
+    HeldKey,
+    /// They were returned, and their redelivery delay is not over.
+    Backoff,
+    /// They were published with a delay or a delivery time.
+    Scheduled,
+    /// They are dead, and the dead-letter queue has not accepted them yet.
+    DeadLetters,
+    /// The single active consumer can take no more, and the others stand by.
+    SingleActiveConsumer,
+    /// A new leader waits a moment for consumers to report what they hold.
+    Failover,
+    /// Consumers were lost while they held messages, which now go out in small batches to find a poison message.
+    Isolation,
+    /// Partitions were added, and the group has yet to finish what the older ones had by then.
+    OlderPartitions,
+    /// A reason that this release does not know.
+    Other,
+}
+
+impl WaitReason {
+    /// Returns the name used in JSON.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::NoConsumer => "no-consumer",
+            Self::NoCredit => "no-credit",
+            Self::HeldKey => "held-key",
+            Self::Backoff => "backoff",
+            Self::Scheduled => "scheduled",
+            Self::DeadLetters => "dead-letters",
+            Self::SingleActiveConsumer => "single-active-consumer",
+            Self::Failover => "failover",
+            Self::Isolation => "isolation",
+            Self::OlderPartitions => "older-partitions",
+            Self::Other => "other",
+        }
+    }
+}
+
+impl From<broker::GroupWait> for GroupWait {
+    fn from(wire: broker::GroupWait) -> Self {
+        let reason = match wire.reason() {
+            broker::WaitReason::NoConsumer => WaitReason::NoConsumer,
+            broker::WaitReason::NoCredit => WaitReason::NoCredit,
+            broker::WaitReason::HeldKey => WaitReason::HeldKey,
+            broker::WaitReason::Backoff => WaitReason::Backoff,
+            broker::WaitReason::Scheduled => WaitReason::Scheduled,
+            broker::WaitReason::DeadLetters => WaitReason::DeadLetters,
+            broker::WaitReason::SingleActiveConsumer => WaitReason::SingleActiveConsumer,
+            broker::WaitReason::Failover => WaitReason::Failover,
+            broker::WaitReason::Isolation => WaitReason::Isolation,
+            broker::WaitReason::OlderPartitions => WaitReason::OlderPartitions,
+            broker::WaitReason::Unspecified => WaitReason::Other,
+        };
+        let next_due_at = (wire.next_due_at_ms != 0).then(|| wall_time(wire.next_due_at_ms));
+        Self { reason, message_count: wire.messages, next_due_at }
+    }
+}

@@ -1,0 +1,32 @@
+//! What [`RealDisk`](super::RealDisk) does better with the calls of Linux.
+#![allow(clippy::disallowed_methods, reason = "this module is where files are touched")]
+
+use std::{
+    fs::{File, OpenOptions},
+    io,
+    os::unix::fs::OpenOptionsExt as _,
+    path::Path,
+};
+
+use rustix::{
+    fs::{FallocateFlags, OFlags, fallocate},
+    io::Errno,
+};
+
+/// Reserves a file's blocks. Returns false if the file system cannot.
+pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<bool> {
+    match fallocate(file, FallocateFlags::empty(), 0, bytes) {
+        Ok(()) => Ok(true),
+        Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
+        Err(errno) => Err(errno.into()),
+    }
+}
+
+/// Opens a file for writes that pass the page cache and are durable when they return. `None` if the file system cannot.
+pub(super) fn open_direct(path: &Path) -> io::Result<Option<File>> {
+    let flags = (OFlags::DIRECT | OFlags::DSYNC).bits().cast_signed();
+    match OpenOptions::new().write(true).custom_flags(flags).open(path) {
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::INVAL) => Ok(None),
+        opened => opened.map(Some),
+    }
+}

@@ -1,0 +1,55 @@
+//! Why the messages of a group are not being delivered.
+
+use super::Credit;
+
+/// The messages of a group that are neither leased nor settled, by what they wait for.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Waits {
+    /// What keeps ready messages from consumers, and how many they are. `None` if they are about to be delivered.
+    pub(crate) ready: Option<(Obstacle, u64)>,
+    /// Messages behind an unsettled one with the same key.
+    pub(crate) behind_key: u64,
+    /// Messages that were returned with a delay.
+    pub(crate) backoff: Delayed,
+    /// Messages whose first delivery is not due.
+    pub(crate) scheduled: Delayed,
+}
+
+/// What keeps ready messages from consumers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Obstacle {
+    /// A new leader waits for the consumers of the old one.
+    Grace,
+    NoConsumer,
+    NoCredit,
+    /// The single active consumer can take nothing, and others stand by.
+    SingleActive,
+    /// Suspects are isolated.
+    Isolation,
+}
+
+/// Messages that are not due.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(crate) struct Delayed {
+    pub(crate) count: u64,
+    /// When the first is due, by the wall clock; 0 if there is none.
+    pub(crate) next_due_ms: u64,
+}
+
+/// What a consumer holds and may hold.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct ConsumerLoad {
+    pub(crate) held_messages: u64,
+    pub(crate) held_bytes: u64,
+    pub(crate) credit: Credit,
+    pub(crate) priority: i32,
+    /// Whether another consumer is the single active one.
+    pub(crate) is_standby: bool,
+}
+
+impl Delayed {
+    pub(super) fn add(&mut self, count: u64, due_ms: u64) {
+        self.next_due_ms = if self.count == 0 { due_ms } else { self.next_due_ms.min(due_ms) };
+        self.count += count;
+    }
+}

@@ -1,0 +1,31 @@
+//! The gRPC service `Backups`.
+
+use futures::stream::BoxStream;
+use skein_proto::node::{self, backups_server::Backups};
+use tonic::{Request, Response, Status};
+
+use super::{admin::unary_calls, request::context_of, status};
+use crate::service::ServiceSlot;
+
+/// Taking and restoring backups.
+pub(super) struct BackupsService(pub ServiceSlot);
+
+unary_calls! {
+    Backups for BackupsService {
+        prepare_backup(PrepareBackupRequest) -> PrepareBackupResponse;
+        begin_restore(BeginRestoreRequest) -> BeginRestoreResponse;
+        restore_piece(RestorePieceRequest) -> RestorePieceResponse;
+        finish_restore(FinishRestoreRequest) -> FinishRestoreResponse;
+        abort_restore(AbortRestoreRequest) -> AbortRestoreResponse;
+    }
+
+    type ReadShardStream = BoxStream<'static, Result<node::ReadShardResponse, Status>>;
+
+    async fn read_shard(
+        &self,
+        mut request: Request<node::ReadShardRequest>,
+    ) -> Result<Response<Self::ReadShardStream>, Status> {
+        let context = context_of(&mut request)?;
+        Ok(status::stream(self.0.service()?.read_shard(&context, request.into_inner()).await?))
+    }
+}

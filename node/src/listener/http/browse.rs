@@ -1,0 +1,246 @@
+//! Reads one page of a queue's messages, merged by time if it has partitions.
+
+use std::collections::BTreeMap;
+
+use futures::TryStreamExt as _;
+use prost::Message as _;
+use serde_json::Value as Json;
+use skein_proto::{
+    broker::{MessageBatch, ReceivedMessage},
+    limits::RESPONSE_BYTES_MAX,
+    node::{BrowsePageRequest, BrowseRequest, GetQueueRequest, Queue, Reason, position::Position as Choice},
+    partitions,
+};
+
+use super::{failure::Failure, messages, to_json};
+use crate::service::{Error, ErrorKind, RequestContext, Service};
+
+const MESSAGES_DEFAULT: u32 = 100;
+const MESSAGES_MAX: u32 = 1_000;
+
+/// Stands between the offsets of a cursor. It needs no percent-encoding.
+const SEPARATOR: &str = "-";
+
+/// The oldest of the messages that were offered.
+pub(super) struct Page {
+    messages_max: usize,
+    entries: BTreeMap<Place, Entry>,
+    bytes: usize,
+    /// The first message that has found no room. No later one gets any, so that the page has no gaps.
+    cut: Option<Place>,
+    /// For each partition, the offset of the first message that is not in the page.
+    next_offsets: Vec<u64>,
+}
+
+/// The order of messages: by time, which never falls within a partition, then by partition and offset.
+type Place = (u64, usize, u64);
+
+struct Entry {
+    message: ReceivedMessage,
+    parked_at_ms: u64,
+    bytes: usize,
+}
+
+pub(super) async fn page(
+    service: &Service,
+    context: &RequestContext,
+    request: BrowsePageRequest,
+) -> Result<Page, Failure> {
+    let messages_max = match request.messages_max {
+        0 => MESSAGES_DEFAULT,
+        asked => asked.min(MESSAGES_MAX),
+    };
+    let whole = describe(service, context, &request.queue).await?;
+    let parts = parts_of(&whole);
+    let cursor = parse_cursor(&request.cursor, parts.len())?;
+    let position = request.position.and_then(|position| position.position);
+    if parts.len() > 1 && (request.from_offset > 0 || matches!(position, Some(Choice::Offset(1..)))) {
+        return Err(needs_partition(&request.queue));
+    }
+    let mut page = Page::new(messages_max as usize);
+    // One after the other: open streams would each hold a response of the delivery budget.
+    for (index, (partition, queue)) in parts.into_iter().enumerate() {
+        let end = match partition {
+            Some(_) => end_of(&describe(service, context, &queue).await?)?,
+            None => end_of(&whole)?,
+        };
+        let mut browse = BrowseRequest {
+            queue,
+            messages_max: u64::from(messages_max) + 1,
+            filter: request.filter.clone(),
+            parked: request.parked,
+            parked_group: request.parked_group.clone(),
+            ..BrowseRequest::default()
+        };
+        match &cursor {
+            // A partition that was added since is read from its start.
+            Some(offsets) => browse.from_offset = offsets.get(index).copied().unwrap_or_default(),
+            None if request.last > 0 => browse.from_offset = end.saturating_sub(request.last),
+            None => {
+                (browse.from_offset, browse.from_time_ms) = (request.from_offset, request.from_time_ms);
+                browse.position = request.position;
+            }
+        }
+        page.next_offsets.push(end.max(browse.from_offset));
+        read_into(&mut page, service, context, browse, partition).await?;
+    }
+    Ok(page)
+}
+
+pub(super) async fn describe(
+    service: &Service,
+    context: &RequestContext,
+    name: &str,
+) -> Result<Queue, Error> {
+    let request = GetQueueRequest { name: name.to_owned() };
+    Ok(Box::pin(service.get_queue(context, request)).await?.queue.unwrap_or_default())
+}
+
+/// Returns the number and the name of each partition, or the queue itself if it has none.
+pub(super) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
+    match &queue.settings {
+        Some(settings) if queue.queue_id == 0 => (0..settings.partitions)
+            .map(|number| (Some(number), partitions::name(&queue.name, number)))
+            .collect(),
+        _ => vec![(None, queue.name.clone())],
+    }
+}
+
+/// Returns the offset that the next message of a queue without partitions gets.
+pub(super) fn end_of(queue: &Queue) -> Result<u64, Failure> {
+    queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
+        let message = format!("no node that stores {:?} can be reached; try again", queue.name);
+        Failure::new(ErrorKind::Unavailable, Reason::NoLeader, message)
+    })
+}
+
+pub(super) fn needs_partition(queue: &str) -> Failure {
+    let message =
+        format!("the partitions of {queue:?} have offsets of their own; add one to its name, such as %2F0");
+    Failure::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message)
+}
+
+async fn read_into(
+    page: &mut Page,
+    service: &Service,
+    context: &RequestContext,
+    request: BrowseRequest,
+    partition: Option<u32>,
+) -> Result<(), Failure> {
+    let mut responses = service.browse(context, request).await?;
+    while let Some(read) = responses.try_next().await? {
+        for batch in read.response.batches {
+            let published_at_ms = batch.published_at_ms;
+            // Decoding a slice copies, so that a message does not keep its whole response in memory.
+            for (offset, message) in
+                (batch.first_offset..).zip(MessageBatch::decode(&batch.batch[..])?.messages)
+            {
+                let message = Some(message);
+                let message =
+                    ReceivedMessage { offset, published_at_ms, message, partition, ..Default::default() };
+                if !page.offer(message, batch.parked_at_ms) {
+                    return Ok(());
+                }
+            }
+        }
+    }
+    Ok(())
+}
+
+fn parse_cursor(text: &str, count_max: usize) -> Result<Option<Vec<u64>>, Failure> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let offsets: Option<Vec<u64>> =
+        text.splitn(count_max + 1, SEPARATOR).map(|offset| offset.parse().ok()).collect();
+    let message = "the cursor is not one that a page of this queue has returned";
+    let offsets = offsets.filter(|offsets| offsets.len() <= count_max);
+    offsets
+        .map(Some)
+        .ok_or_else(|| Failure::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message))
+}
+
+impl Page {
+    const fn new(messages_max: usize) -> Self {
+        Self { messages_max, entries: BTreeMap::new(), bytes: 0, cut: None, next_offsets: Vec::new() }
+    }
+
+    pub(super) const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    pub(super) fn into_json(self) -> Json {
+        let cursor: Vec<_> = self.next_offsets.iter().map(u64::to_string).collect();
+        let messages =
+            self.entries.into_values().map(|entry| messages::write(entry.message, entry.parked_at_ms));
+        to_json::object([
+            ("messages", messages.collect()),
+            ("more", self.cut.is_some().into()),
+            ("cursor", cursor.join(SEPARATOR).into()),
+        ])
+    }
+
+    /// Offers the next message of the latest partition. Returns whether later ones of it may find room.
+    fn offer(&mut self, message: ReceivedMessage, parked_at_ms: u64) -> bool {
+        let index = self.next_offsets.len() - 1;
+        let place = (message.published_at_ms, index, message.offset);
+        if self.cut.is_some_and(|cut| place > cut) {
+            self.next_offsets[index] = message.offset;
+            return false;
+        }
+        self.next_offsets[index] = self.next_offsets[index].max(message.offset + 1);
+        let bytes = message.encoded_len();
+        self.bytes += bytes;
+        self.entries.insert(place, Entry { message, parked_at_ms, bytes });
+        while (self.entries.len() > self.messages_max
+            || (self.bytes > RESPONSE_BYTES_MAX && self.entries.len() > 1))
+            && let Some((cut @ (_, partition, offset), entry)) = self.entries.pop_last()
+        {
+            self.bytes -= entry.bytes;
+            self.next_offsets[partition] = offset;
+            self.cut = Some(cut);
+        }
+        self.cut.is_none_or(|cut| place < cut)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_proto::broker::Message;
+
+    use super::*;
+
+    /// Pages through partitions whose messages were published at these times. Returns the times of each page.
+    fn pages(partitions: &[&[u64]], messages_max: usize, body_bytes: usize) -> Vec<Vec<u64>> {
+        let message = Some(Message { body: vec![0; body_bytes].into(), ..Message::default() });
+        let (mut pages, mut cursor) = (Vec::new(), vec![0; partitions.len()]);
+        loop {
+            let mut page = Page::new(messages_max);
+            for (times, from) in partitions.iter().zip(cursor) {
+                page.next_offsets.push(times.len() as u64);
+                for (offset, &published_at_ms) in (0..).zip(*times).filter(|(offset, _)| *offset >= from) {
+                    let message = message.clone();
+                    if !page
+                        .offer(ReceivedMessage { offset, published_at_ms, message, ..Default::default() }, 0)
+                    {
+                        break;
+                    }
+                }
+            }
+            pages.push(page.entries.keys().map(|place| place.0).collect());
+            if page.cut.is_none() {
+                return pages;
+            }
+            cursor = page.next_offsets;
+        }
+    }
+
+    #[test]
+    fn pages_merge_partitions_by_time_and_skip_nothing() {
+        let partitions: [&[u64]; 4] = [&[4, 5, 5, 9], &[], &[1, 2, 5], &[3, 8]];
+        assert_eq!(pages(&partitions, 4, 1), [vec![1, 2, 3, 4], vec![5, 5, 5, 8], vec![9]]);
+        assert_eq!(pages(&partitions, 9, 1).len(), 1);
+        assert_eq!(pages(&[&[2, 3], &[1]], 9, RESPONSE_BYTES_MAX / 3), [vec![1, 2], vec![3]]);
+        assert_eq!(pages(&[&[2], &[1]], 9, RESPONSE_BYTES_MAX), [[1], [2]]);
+    }
+}

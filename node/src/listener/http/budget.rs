@@ -1,0 +1,178 @@
+//! Bounds what the requests of the API take of a node: their number, their bytes, and the time of its async threads.
+
+use std::{
+    collections::BTreeMap,
+    net::IpAddr,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use bytes::Bytes;
+use skein_proto::node::Reason;
+use tokio::sync::Semaphore;
+
+use super::failure::Failure;
+use crate::{service::ErrorKind, tasks};
+
+/// What a node allows: long polls for some thousand workers, and several of the largest bodies.
+const NODE_MAX: Used = Used { requests: 4_096, bytes: 256 << 20 };
+
+/// One address cannot shut the others out.
+const ADDRESS_MAX: Used = Used { requests: NODE_MAX.requests / 2, bytes: NODE_MAX.bytes / 2 };
+
+/// Converting this much from or to JSON takes about a millisecond. More is converted off the async threads, which also
+/// send Raft's heartbeats.
+const INLINE_BYTES_MAX: usize = 16 << 10;
+
+/// How many larger conversions run at a time. Each may take some tens of megabytes.
+const CONVERSIONS_MAX: usize = 2;
+
+/// The budget of one node. Clones share it.
+#[derive(Clone)]
+pub(super) struct Budget {
+    usage: Arc<Mutex<Usage>>,
+    conversions: Arc<Semaphore>,
+}
+
+#[derive(Default)]
+struct Usage {
+    node: Used,
+    by_address: BTreeMap<IpAddr, Used>,
+}
+
+#[derive(Clone, Copy, Default)]
+struct Used {
+    requests: usize,
+    bytes: usize,
+}
+
+/// What one request takes, until it is dropped.
+pub(super) struct Share {
+    budget: Budget,
+    address: IpAddr,
+    used: Used,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self { usage: Arc::default(), conversions: Arc::new(Semaphore::new(CONVERSIONS_MAX)) }
+    }
+}
+
+impl Budget {
+    pub(super) fn admit(&self, address: IpAddr) -> Result<Share, Failure> {
+        let mut share = Share { budget: self.clone(), address, used: Used::default() };
+        share.set(Used { requests: 1, bytes: 0 })?;
+        Ok(share)
+    }
+
+    /// Runs a conversion of this many bytes.
+    pub(super) async fn convert<T: Send + 'static>(
+        &self,
+        bytes: usize,
+        conversion: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    ) -> Result<T, Failure> {
+        if bytes <= INLINE_BYTES_MAX {
+            return conversion();
+        }
+        let permit = Arc::clone(&self.conversions).acquire_owned().await;
+        let converted = tasks::spawn_blocking(move || (conversion(), permit).0).await;
+        converted.map_err(|error| Failure::internal(error.to_string()))?
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Share {
+    /// Takes bytes for a call that has not been made yet. If that fails, the request must end.
+    pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
+        self.set(Used { bytes: self.used.bytes + bytes, ..self.used })
+    }
+
+    /// Returns a share of the same client, for work that may outlive the request.
+    pub(super) fn another(&self, bytes: usize) -> Result<Self, Failure> {
+        let mut share = self.budget.admit(self.address)?;
+        share.grow(bytes)?;
+        Ok(share)
+    }
+
+    /// Counts the answer in place of the request. It is never refused, since the call has taken effect; further
+    /// requests are.
+    pub(super) fn hold_answer(&mut self, bytes: usize) {
+        let _ = self.set(Used { bytes, ..self.used });
+    }
+
+    /// Keeps an answer counted until it has been written, or its connection is closed.
+    pub(super) fn attach(mut self, answer: Bytes) -> Bytes {
+        struct Counted {
+            answer: Bytes,
+            _share: Share,
+        }
+        impl AsRef<[u8]> for Counted {
+            fn as_ref(&self) -> &[u8] {
+                &self.answer
+            }
+        }
+        self.hold_answer(answer.len());
+        Bytes::from_owner(Counted { answer, _share: self })
+    }
+
+    /// Changes the share, and fails if a limit is exceeded then.
+    fn set(&mut self, new: Used) -> Result<(), Failure> {
+        let old = std::mem::replace(&mut self.used, new);
+        let change = |sum: &mut Used| {
+            *sum = Used {
+                requests: sum.requests + new.requests - old.requests,
+                bytes: sum.bytes + new.bytes - old.bytes,
+            };
+            *sum
+        };
+        let mut usage = self.budget.usage();
+        let (node, own) =
+            (change(&mut usage.node), change(usage.by_address.entry(self.address).or_default()));
+        if own.requests == 0 {
+            usage.by_address.remove(&self.address);
+        }
+        let (reason, what) = if node.requests > NODE_MAX.requests || own.requests > ADDRESS_MAX.requests {
+            (Reason::TooMany, "open HTTP requests")
+        } else if node.bytes > NODE_MAX.bytes || own.bytes > ADDRESS_MAX.bytes {
+            (Reason::OverBudget, "bytes of HTTP requests and unread answers")
+        } else {
+            return Ok(());
+        };
+        let message =
+            format!("the node has too many {what}, and nothing was done; retry, or use another node");
+        Err(Failure::new(ErrorKind::ResourceExhausted, reason, message))
+    }
+}
+
+impl Drop for Share {
+    fn drop(&mut self) {
+        let _ = self.set(Used::default());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn one_address_gets_half_and_unread_answers_count() {
+        let budget = Budget::default();
+        let admit = |host: u8| budget.admit([127, 0, 0, host].into());
+        let reason = |host: u8| admit(host).err().and_then(|failure| failure.reason);
+        let mut open: Vec<_> = (0..ADDRESS_MAX.requests).map(|_| admit(1).unwrap()).collect();
+        assert_eq!([1, 2].map(reason), [Some("TOO_MANY"), None]);
+        open.extend((0..ADDRESS_MAX.requests).map(|_| admit(2).unwrap()));
+        assert_eq!(reason(3), Some("TOO_MANY"));
+        open.clear();
+
+        let unread = admit(1).unwrap().attach(Bytes::from_static(b"{}"));
+        assert!(admit(1).unwrap().grow(ADDRESS_MAX.bytes - 1).is_err());
+        drop(unread);
+        admit(1).unwrap().grow(ADDRESS_MAX.bytes).unwrap();
+        let usage = budget.usage();
+        assert_eq!((usage.node.requests, usage.node.bytes, usage.by_address.len()), (0, 0, 0));
+    }
+}

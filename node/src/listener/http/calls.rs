@@ -1,0 +1,103 @@
+//! Makes the call of a request, and converts its response.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::http::HeaderMap;
+use bytes::Bytes;
+use prost::Message as _;
+use prost_reflect::DynamicMessage;
+use skein_proto::{
+    limits::RESPONSE_BYTES_MAX,
+    node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveRequest},
+};
+use tokio::time;
+
+use super::{
+    HttpApi, browse,
+    budget::Share,
+    failure::Failure,
+    redrive,
+    request::Given,
+    routes::{Action, Route},
+    to_json,
+};
+use crate::{
+    service::{Charge, Charged, ErrorKind, RequestContext},
+    tasks,
+};
+
+/// The longest that a call takes, beside the wait of a long poll: time for several elections.
+const CALL_WITHIN: Duration = Duration::from_secs(30);
+
+/// The longest wait of a long poll, as the service has it.
+const WAIT_MAX: Duration = Duration::from_mins(1);
+
+/// The call of a client that has logged in.
+pub(super) struct Call<'a> {
+    pub api: Arc<HttpApi>,
+    pub context: RequestContext,
+    pub share: &'a mut Share,
+}
+
+impl Call<'_> {
+    /// Returns the JSON of the response.
+    pub(super) async fn make(mut self, given: Given) -> Result<Bytes, Failure> {
+        let (route, headers, body_bytes) = (given.route, given.headers.clone(), given.body.len());
+        let request = self.api.budget.convert(body_bytes, move || given.encode()).await?;
+        // It may be far larger than the body: each message gets a copy of the trace headers.
+        self.share.grow(request.len().saturating_sub(body_bytes))?;
+        let limit = if route.action == Action::Receive { CALL_WITHIN + WAIT_MAX } else { CALL_WITHIN };
+        self.context = self.context.with_timeout(Some(limit));
+        let answer = time::timeout(limit, Box::pin(self.answer(route, &headers, request))).await;
+        answer.unwrap_or_else(|_| {
+            let (reason, hint) = match route.action {
+                Action::Browse => {
+                    (Reason::Unspecified, "if few messages match the filter, start nearer to them")
+                }
+                _ => (Reason::OutcomeUnknown, "the call may have taken effect"),
+            };
+            let message = format!("the cluster has not answered within {limit:?}; {hint}");
+            Err(Failure::new(ErrorKind::DeadlineExceeded, reason, message))
+        })
+    }
+
+    async fn answer(self, route: &Route, headers: &HeaderMap, request: Vec<u8>) -> Result<Bytes, Failure> {
+        let Self { api, context, share } = self;
+        let (service, request) = (api.slot.shared()?, Bytes::from(request));
+        let (response, charge): (Bytes, _) = match route.action {
+            Action::Browse => {
+                share.grow(RESPONSE_BYTES_MAX)?;
+                let page =
+                    Box::pin(browse::page(&service, &context, BrowsePageRequest::decode(request)?)).await?;
+                return api
+                    .budget
+                    .convert(page.bytes(), move || Ok(to_json::text(&page.into_json()).into()))
+                    .await;
+            }
+            Action::Redrive => {
+                // It ends in order even if the client hangs up: otherwise what it holds would count as delivered.
+                let own_share = share.another(RESPONSE_BYTES_MAX)?;
+                let moving = Box::pin(redrive::run(service, context, RedriveRequest::decode(request)?));
+                let moved = tasks::spawn(async move { (moving.await, own_share).0 })
+                    .await
+                    .map_err(|error| Failure::internal(error.to_string()))?;
+                (moved?.encode_to_vec().into(), Charge::default())
+            }
+            // Not through gRPC, so that the messages count against the delivery budget until they are written.
+            Action::Receive => {
+                let receiving = service.receive(&context, ReceiveRequest::decode(request)?);
+                let Charged { response, charge } = Box::pin(receiving).await?;
+                (response.encode_to_vec().into(), charge)
+            }
+            Action::Call(_) | Action::Publish | Action::PublishToTopic => {
+                let rpc = route.rpc().expect("these actions are one call");
+                let method = format!("{}/{}", rpc.parent_service().full_name(), rpc.name());
+                (api.grpc.call(context, headers, &method, request).await?, Charge::default())
+            }
+        };
+        share.hold_answer(response.len());
+        let (bytes, (_, of)) = (response.len(), route.types());
+        let convert = move || Ok(to_json::text(&to_json::message(&DynamicMessage::decode(of, response)?)?));
+        Ok(charge.attach(api.budget.convert(bytes, convert).await?))
+    }
+}

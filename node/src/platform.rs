@@ -1,0 +1,12 @@
+//! Decides whether the node uses the calls that only Linux has.
+//!
+//! | job | Linux | portable |
+//! |---|---|---|
+//! | writing the log | `O_DIRECT` and `O_DSYNC` | a buffered write and an fsync |
+//! | reserving a segment | `fallocate` | setting the file's length |
+//! | fsyncing sled's large values | in place of `sync_file_range` | before each flush |
+//! | dropping pages that a failed fsync left | `posix_fadvise` | nothing |
+//! | deferred teardown | `clone` | nothing |
+
+/// False on other systems, and with the feature `portable`, which lets their paths be tested on Linux.
+pub(crate) const USES_LINUX_CALLS: bool = cfg!(all(target_os = "linux", not(feature = "portable")));

@@ -1,0 +1,201 @@
+//! `skein-node backup`: writes a backup from the data directory of one stopped node, and says what it may lack.
+
+use std::{
+    io::{self, IsTerminal as _, Write as _},
+    path::{Path, PathBuf},
+    time::{Duration, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, ensure};
+use serde_json::{Value, json};
+use skein_client::{BackupSummary, BackupWriter};
+use skein_proto::{
+    broker::{BackupHead, ShardSummary},
+    ids::ShardId,
+    names,
+};
+
+use super::stopped::{self, StoppedDir};
+use crate::{
+    clock::Clock,
+    raft::{Remedy, Replayed, Section},
+    random::Random,
+};
+
+/// The last time that RFC 3339 can say, in milliseconds since the Unix epoch.
+const TIME_MS_MAX: u64 = 253_402_300_799_999;
+
+const CAVEATS: &str = "\
+What may differ from the cluster:
+- Whatever other nodes confirmed after a shard's last entry here is lost: messages, acks and definitions.
+- Entries that were not known to be committed are included, so messages may appear that were never confirmed.
+- Shards end at different moments, so a dead letter on its way between two of them may be in both, or in neither.";
+
+/// What `skein-node backup` takes.
+#[derive(clap::Args)]
+pub struct BackupOptions {
+    /// The data_dir of a node that does not run.
+    #[arg(value_name = "DATA_DIR")]
+    dir: PathBuf,
+    /// The file to write, for `skein restore`; - for standard output.
+    #[arg(value_name = "FILE")]
+    file: PathBuf,
+    /// Print JSON, one object.
+    #[arg(long)]
+    json: bool,
+}
+
+/// What became of one shard.
+enum Outcome {
+    Written { end: ShardSummary, uncommitted_count: u64, cut_short: Option<String> },
+    Missing { why: String, queues: Vec<String> },
+}
+
+/// Writes everything that a stopped node has into a backup.
+///
+/// # Errors
+/// When the directory is in use, its log or its catalog cannot be read, or the file cannot be written.
+pub fn backup(options: &BackupOptions) -> anyhow::Result<()> {
+    let is_stdout = options.file == Path::new("-");
+    ensure!(
+        !is_stdout || !io::stdout().is_terminal(),
+        "a backup is not for a terminal; name a file, or use a pipe"
+    );
+    let dir = StoppedDir::open(&options.dir)?;
+    let writer = if is_stdout {
+        Ok(BackupWriter::to_stream(io::stdout()))
+    } else {
+        BackupWriter::create(&options.file)
+    };
+    let writer = writer.with_context(|| format!("cannot write {}", options.file.display()))?;
+    let (summary, outcomes) = write(&dir, writer).context("no backup was written")?;
+    let report =
+        if options.json { as_json(&summary, &outcomes).to_string() } else { as_text(&summary, &outcomes) };
+    let printed =
+        if is_stdout { writeln!(io::stderr(), "{report}") } else { writeln!(io::stdout(), "{report}") };
+    printed.context("the backup is written, but its report cannot be printed")
+}
+
+/// Returns the outcome of each shard, in the order of their ids.
+fn write(dir: &StoppedDir, mut writer: BackupWriter) -> anyhow::Result<(BackupSummary, Vec<Outcome>)> {
+    let catalog = dir.catalog()?;
+    let queues = stopped::queues(&catalog.state)?;
+    let time_ms = Clock::real().wall_ms();
+    writer.begin(BackupHead {
+        backup_id: format!("{time_ms}-{:016x}", Random::real().u64()),
+        cluster_id: dir.identity.cluster_id.clone(),
+        time_ms,
+        shard_count: dir.identity.shards,
+        stopped_node_id: dir.identity.node().get(),
+    })?;
+    let mut outcomes = vec![write_shard(&mut writer, catalog)?];
+    for shard in (1..=dir.identity.shards).map(ShardId::new) {
+        let missing = |why: String| {
+            let queues = queues.iter().filter(|(_, queue)| queue.shard == shard);
+            Outcome::Missing { why, queues: queues.map(|(_, queue)| queue.name.clone()).collect() }
+        };
+        outcomes.push(match dir.node.replay(shard) {
+            Ok(Some(replayed)) => write_shard(&mut writer, replayed)?,
+            Ok(None) => missing("this node has no replica of it".to_owned()),
+            Err(error) => missing(format!("{:#}", anyhow::Error::from(error))),
+        });
+    }
+    Ok((writer.finish()?, outcomes))
+}
+
+fn write_shard(writer: &mut BackupWriter, replayed: Replayed) -> anyhow::Result<Outcome> {
+    let Replayed { state, last_entry_at_ms, uncommitted_count, cut_short } = replayed;
+    let (shard, mut section) = (state.shard(), Section::new(state));
+    // There is nobody to repair an entry from.
+    while let Some(piece) = section.next_piece(&|_| Remedy::Replace)? {
+        writer.add_piece(shard, &piece)?;
+    }
+    let mut end = section.summary();
+    end.time_ms = last_entry_at_ms.unwrap_or(end.time_ms);
+    writer.end_shard(shard, &end)?;
+    Ok(Outcome::Written { end, uncommitted_count, cut_short })
+}
+
+fn as_text(summary: &BackupSummary, outcomes: &[Outcome]) -> String {
+    let row = |[shard, queues, messages, uncommitted, last]: [&str; 5]| {
+        format!("{shard:>5} {queues:>8} {messages:>12} {uncommitted:>19}  {last}")
+    };
+    let mut table = vec![row(["SHARD", "QUEUES", "MESSAGES", "UNCOMMITTED ENTRIES", "LAST ENTRY"])];
+    let mut losses = Vec::new();
+    for (shard, outcome) in outcomes.iter().enumerate() {
+        match outcome {
+            Outcome::Written { end, uncommitted_count, cut_short } => {
+                let numbers = [shard as u64, end.queues, end.messages, *uncommitted_count];
+                let [id, queues, messages, uncommitted] = numbers.map(|number| number.to_string());
+                table.push(row([&id, &queues, &messages, &uncommitted, &time(end.time_ms)]));
+                let after = end.index;
+                losses.extend(
+                    cut_short.iter().map(|why| format!("- Shard {shard} ends at entry {after}: {why}.")),
+                );
+                if end.damaged_messages > 0 {
+                    let count = end.damaged_messages;
+                    losses.push(format!(
+                        "- Shard {shard} has {count} damaged messages, which come back empty."
+                    ));
+                }
+            }
+            Outcome::Missing { why, queues } => {
+                table.push(row([&shard.to_string(), &queues.len().to_string(), "lost", "-", "-"]));
+                losses.push(format!(
+                    "- Shard {shard} is lost, with its messages, groups and Kafka offsets: {why}."
+                ));
+                losses.extend(queues.iter().map(|name| match names::namespace(name) {
+                    Some(namespace) => format!("    {:?} in namespace {namespace:?}", names::local(name)),
+                    None => format!("    {name:?}"),
+                }));
+            }
+        }
+    }
+    let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
+    let queues = counted(summary.queue_count(), "queue");
+    let messages = counted(summary.message_count(), "message");
+    let end = format!("\nwrote {queues} and {messages}; load them with `skein restore`");
+    [table, vec![String::new(), CAVEATS.to_owned()], losses, vec![end]].concat().join("\n")
+}
+
+fn as_json(summary: &BackupSummary, outcomes: &[Outcome]) -> Value {
+    let (mut shards, mut missing) = (Vec::new(), Vec::new());
+    for (shard, outcome) in outcomes.iter().enumerate() {
+        match outcome {
+            Outcome::Written { end, uncommitted_count, cut_short } => shards.push(json!({
+                "shard_id": shard,
+                "index": end.index,
+                "last_entry_at_ms": (end.time_ms > 0).then_some(end.time_ms),
+                "queue_count": end.queues,
+                "message_count": end.messages,
+                "damaged_count": end.damaged_messages,
+                "uncommitted_entry_count": uncommitted_count,
+                "cut_short": cut_short,
+            })),
+            Outcome::Missing { why, queues } => {
+                let split = queues.iter().map(|name| names::split(name));
+                let queues: Value =
+                    split.map(|(namespace, name)| json!({ "namespace": namespace, "name": name })).collect();
+                missing.push(json!({ "shard_id": shard, "why": why, "queues": queues }));
+            }
+        }
+    }
+    json!({
+        "backup_id": summary.id,
+        "cluster_id": summary.cluster_id,
+        "queue_count": summary.queue_count(),
+        "message_count": summary.message_count(),
+        "file_bytes": summary.file_bytes,
+        "shards": shards,
+        "missing_shards": missing,
+    })
+}
+
+fn time(time_ms: u64) -> String {
+    match time_ms {
+        1..=TIME_MS_MAX => {
+            humantime::format_rfc3339_millis(UNIX_EPOCH + Duration::from_millis(time_ms)).to_string()
+        }
+        _ => "?".to_owned(),
+    }
+}

@@ -1,0 +1,128 @@
+//! Opens the data directory of a node that does not run, without writing to it.
+
+use std::{
+    fs, io,
+    os::unix::fs::DirBuilderExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use anyhow::{Context as _, bail};
+use skein_proto::ids::{QueueId, ShardId};
+
+use crate::{
+    broker::{CatalogQueueRecord, Record, RecordKey},
+    checkpoint::Checkpoints,
+    datadir::NodeIdentity,
+    disk::{DirLock, Disk as _, RealDisk},
+    log::LogReader,
+    raft::{FrozenState, Replayed, StoppedNode},
+    random::Random,
+};
+
+/// A data directory, in which no node can start while this lives.
+pub(super) struct StoppedDir {
+    pub identity: NodeIdentity,
+    pub node: StoppedNode,
+    _copy: CheckpointCopy,
+    _lock: Option<DirLock>,
+}
+
+/// A copy of a node's checkpoints, since the store writes when it is opened. Removed when this is dropped.
+pub(super) struct CheckpointCopy(PathBuf);
+
+impl StoppedDir {
+    pub(super) fn open(dir: &Path) -> anyhow::Result<Self> {
+        let lock = lock(dir)?;
+        let no_data = || format!("{} has never been part of a cluster", dir.display());
+        let identity = NodeIdentity::read(&RealDisk, dir)?.with_context(no_data)?;
+        let log = LogReader::open(Arc::new(RealDisk), &dir.join("log"))?.with_context(no_data)?;
+        let copy = CheckpointCopy::of(dir)?;
+        let node = StoppedNode::open(copy.path(), log).context("the checkpoints cannot be read")?;
+        Ok(Self { identity, node, _copy: copy, _lock: lock })
+    }
+
+    /// Returns the catalog, without which the other shards mean nothing.
+    pub(super) fn catalog(&self) -> anyhow::Result<Replayed> {
+        let catalog = self.node.replay(ShardId::CATALOG).context("the catalog cannot be read")?;
+        catalog.context("this node has no catalog: it had not joined yet, or was rebuilding its state")
+    }
+}
+
+/// Returns the queues and partitions of a catalog.
+pub(super) fn queues(catalog: &FrozenState) -> anyhow::Result<Vec<(QueueId, CatalogQueueRecord)>> {
+    let (mut queues, mut after) = (Vec::new(), RecordKey::Catalog);
+    while let Some((key @ RecordKey::CatalogQueue { queue }, Record::CatalogQueue(record))) =
+        catalog.record_after(Some(after))?
+    {
+        queues.push((queue, record));
+        after = key;
+    }
+    Ok(queues)
+}
+
+/// Locks the log, which a running node has locked. Without a lock file, no node ever ran here.
+pub(super) fn lock(dir: &Path) -> anyhow::Result<Option<DirLock>> {
+    let log_dir = dir.join("log");
+    let names = RealDisk.list(&log_dir).with_context(|| {
+        format!("{} has no log that can be read; name the data_dir of a node", dir.display())
+    })?;
+    if !names.iter().any(|name| name == "lock") {
+        return Ok(None);
+    }
+    match RealDisk.lock_dir(&log_dir).context("the log's directory cannot be locked")? {
+        Some(lock) => Ok(Some(lock)),
+        None => bail!("{} is in use by a running node; stop it first", dir.display()),
+    }
+}
+
+impl CheckpointCopy {
+    pub(super) fn of(dir: &Path) -> anyhow::Result<Self> {
+        let temporary = std::env::temp_dir();
+        let copy = Self(temporary.join(format!("skein-dump-{:016x}", Random::real().u64())));
+        let store = dir.join("checkpoint");
+        let copied = || {
+            // The catalog has password verifiers and join tokens, and all users share the directory around the copy.
+            fs::DirBuilder::new().mode(0o700).create(&copy.0)?;
+            // A node that finds no store begins with an empty one.
+            if store.try_exists()? { copy_files(&store, &copy.0) } else { Ok(()) }
+        };
+        copied().with_context(|| {
+            format!("the checkpoints cannot be copied to {} (TMPDIR)", temporary.display())
+        })?;
+        // sled panics on damage, which is reported like any other.
+        let report = std::panic::take_hook();
+        std::panic::set_hook(Box::new(move |panic| {
+            if !Checkpoints::is_panic_caught() {
+                report(panic);
+            }
+        }));
+        Ok(copy)
+    }
+
+    pub(super) fn path(&self) -> &Path {
+        &self.0
+    }
+}
+
+impl Drop for CheckpointCopy {
+    fn drop(&mut self) {
+        // Leftovers of the copy do no harm.
+        let _ = fs::remove_dir_all(&self.0);
+    }
+}
+
+#[expect(clippy::disallowed_methods, reason = "copies a stopped node's files, as a person would")]
+fn copy_files(from: &Path, to: &Path) -> io::Result<()> {
+    for entry in fs::read_dir(from)? {
+        let entry = entry?;
+        let target = to.join(entry.file_name());
+        if entry.file_type()?.is_dir() {
+            fs::create_dir(&target)?;
+            copy_files(&entry.path(), &target)?;
+        } else {
+            fs::copy(entry.path(), target)?;
+        }
+    }
+    Ok(())
+}

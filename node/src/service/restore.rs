@@ -1,0 +1,275 @@
+//! Restores a backup: checks its pieces, and proposes each to the shards that it concerns.
+
+mod offsets;
+mod piece;
+mod proposal;
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures::future;
+use skein_proto::{
+    features::FeatureLevel,
+    ids::ShardId,
+    limits,
+    node::{
+        AbortRestoreRequest, AbortRestoreResponse, BeginRestoreRequest, BeginRestoreResponse,
+        FinishRestoreRequest, FinishRestoreResponse, Reason, RestorePieceRequest, RestorePieceResponse,
+    },
+};
+use tokio::time;
+
+use self::proposal::{invalid, out_of_order};
+use super::{
+    Error, ErrorKind, RequestContext, Service,
+    admin::{catalog_writer::CatalogWriter, retry::across_leaders},
+    connections::require_level,
+    errors,
+    resolver::{QueueRef, Resolver},
+};
+use crate::{
+    broker::{BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard},
+    peer::forward::ProposeRestoreResponse,
+    raft::Proposed,
+    tasks,
+};
+
+/// The most sections that a restore is told of: more than a cluster has shards.
+const SECTIONS_MAX: usize = 4_096;
+
+/// How long the last call waits for the shards to open their queues. They do so in any case.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The most users that a note names.
+const USERS_NAMED_MAX: usize = 100;
+
+impl Service {
+    /// Serves a [`BeginRestoreRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn begin_restore(
+        &self,
+        context: &RequestContext,
+        request: BeginRestoreRequest,
+    ) -> Result<BeginRestoreResponse, Error> {
+        let serve = async |request: BeginRestoreRequest| {
+            let backup = request.backup_id;
+            Box::pin(self.check_restore(&backup)).await?;
+            let begun = Box::pin(self.take_step(context, &backup, RestoreStep::Begin)).await?;
+            let head = Box::pin(self.current_restore(context, &backup)).await?;
+            let finished = head.stage == RestoreStage::Finished;
+            Ok(BeginRestoreResponse { finished, resumed: !finished && !begun.changed })
+        };
+        self.guard.unary(context, "BeginRestore", request, serve).await
+    }
+
+    /// Serves a [`RestorePieceRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn restore_piece(
+        &self,
+        context: &RequestContext,
+        request: RestorePieceRequest,
+    ) -> Result<RestorePieceResponse, Error> {
+        let serve = |request| Box::pin(self.store_piece(context, request));
+        self.guard.unary(context, "RestorePiece", request, serve).await
+    }
+
+    /// Serves a [`FinishRestoreRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn finish_restore(
+        &self,
+        context: &RequestContext,
+        request: FinishRestoreRequest,
+    ) -> Result<FinishRestoreResponse, Error> {
+        let serve = |request| Box::pin(self.put_in_force(context, request));
+        self.guard.unary(context, "FinishRestore", request, serve).await
+    }
+
+    /// Serves an [`AbortRestoreRequest`].
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn abort_restore(
+        &self,
+        context: &RequestContext,
+        request: AbortRestoreRequest,
+    ) -> Result<AbortRestoreResponse, Error> {
+        let serve = async |_: AbortRestoreRequest| {
+            Box::pin(self.require_restore_level()).await?;
+            let aborted = Box::pin(self.take_step(context, "", RestoreStep::Abort)).await?.changed;
+            Ok(AbortRestoreResponse { aborted })
+        };
+        self.guard.unary(context, "AbortRestore", request, serve).await
+    }
+
+    async fn store_piece(
+        &self,
+        context: &RequestContext,
+        RestorePieceRequest { backup_id: backup, piece: payload }: RestorePieceRequest,
+    ) -> Result<RestorePieceResponse, Error> {
+        self.check_restore(&backup).await?;
+        let _permit = self.handles.passing_on.admit(payload.len()).await.map_err(errors::from_over_budget)?;
+        let to_read = payload.clone();
+        let read = tasks::spawn_blocking(move || piece::read(&to_read)).await;
+        let piece = read.map_err(|_| errors::shutting_down())?.map_err(|what| invalid(&what))?;
+        let (source, number) = (piece.source, piece.number);
+        let reached = match source {
+            ShardId::CATALOG => self.take_step(context, &backup, RestoreStep::Define(piece)).await?,
+            _ => self.store_in_shards(context, &backup, piece, &payload).await?,
+        };
+        if reached.next_piece <= number {
+            return Err(out_of_order(&match reached.is_whole {
+                true => format!("the section of shard {source} has ended before piece {number}"),
+                false => format!("piece {} of shard {source} is missing", reached.next_piece),
+            }));
+        }
+        Ok(RestorePieceResponse { next_piece: reached.next_piece })
+    }
+
+    async fn store_in_shards(
+        &self,
+        context: &RequestContext,
+        backup: &str,
+        mut piece: BackupPiece,
+        payload: &Bytes,
+    ) -> Result<ProposeRestoreResponse, Error> {
+        let head = self.current_restore(context, backup).await?;
+        let shard_count = self.handles.shard_count;
+        let offsets = self.with_restoring_catalog(|catalog| {
+            // Ids are those of one attempt, which may have ended since it was looked up.
+            let is_current = head.stage == RestoreStage::Defined && catalog.restore_head() == Some(&head);
+            is_current.then(|| piece::translate(&mut piece, catalog, &head, shard_count))
+        });
+        let offsets = offsets.ok_or_else(|| out_of_order("the catalog's pieces must come first"))?;
+        // These come first: once the piece counts as stored, nobody sends it again.
+        for (shard, offsets) in offsets {
+            self.submit_restore(context, shard, &Proposed::restore(0, &offsets, payload)).await?;
+        }
+        let proposed = Proposed::restore(head.attempt, &piece, payload);
+        self.submit_restore(context, restored_shard(piece.source, shard_count), &proposed).await
+    }
+
+    async fn put_in_force(
+        &self,
+        context: &RequestContext,
+        FinishRestoreRequest { backup_id: backup, shard_ids }: FinishRestoreRequest,
+    ) -> Result<FinishRestoreResponse, Error> {
+        self.check_restore(&backup).await?;
+        if shard_ids.len() > SECTIONS_MAX {
+            return Err(invalid(&format!("it has more than {SECTIONS_MAX} sections")));
+        }
+        let (head, shard_count) = (self.current_restore(context, &backup).await?, self.handles.shard_count);
+        // The catalog's last piece could arrive before the step below, which would then finish without any section.
+        if head.stage == RestoreStage::Defining {
+            return Err(out_of_order("pieces of the catalog are missing"));
+        }
+        if head.stage == RestoreStage::Defined {
+            let sources: BTreeSet<_> = shard_ids.into_iter().map(ShardId::new).collect();
+            for source in sources.into_iter().filter(|source| *source != ShardId::CATALOG) {
+                let probe = Proposed::restore(head.attempt, &piece::probe(source), &Bytes::new());
+                let reached =
+                    self.submit_restore(context, restored_shard(source, shard_count), &probe).await?;
+                if !reached.is_whole {
+                    return Err(out_of_order(&format!(
+                        "piece {} of shard {source} is missing",
+                        reached.next_piece
+                    )));
+                }
+            }
+            self.clamp_kafka_offsets(context, &head).await?;
+        }
+        let finish =
+            RestoreStep::Finish { attempt: head.attempt, shard_count, is_logged_in: context.login.is_some() };
+        self.take_step(context, &backup, finish).await?;
+        let head = self.current_restore(context, &backup).await?;
+        self.wait_for_restored_queues().await;
+        Ok(FinishRestoreResponse { notes: notes(&head) })
+    }
+
+    /// Waits for a while until all nodes know the queues, and the shards have opened them, which they do by name.
+    async fn wait_for_restored_queues(&self) {
+        let writer = CatalogWriter::new(&self.handles);
+        writer.propagate().await;
+        let last: Vec<_> = self.with_restoring_catalog(|catalog| {
+            let by_shard = catalog.queues().map(|(name, queue)| (queue.shard, (name, queue)));
+            let last: BTreeMap<_, _> = by_shard.collect();
+            last.into_values().map(|(name, queue)| QueueRef::new(name, queue)).collect()
+        });
+        let opened = future::join_all(last.iter().map(|queue| writer.wait_open(queue)));
+        let _ = time::timeout(OPEN_WAIT_MAX, opened).await;
+    }
+
+    async fn check_restore(&self, backup: &str) -> Result<(), Error> {
+        if !limits::is_valid_name(backup) {
+            return Err(invalid("its id must be 1 to 255 bytes without control characters"));
+        }
+        self.require_restore_level().await
+    }
+
+    async fn require_restore_level(&self) -> Result<(), Error> {
+        require_level(&self.handles, FeatureLevel::SIXTH, "restoring a backup").await
+    }
+
+    /// Returns the restore of this backup, with all steps that were confirmed before the call.
+    async fn current_restore(&self, context: &RequestContext, backup: &str) -> Result<RestoreHead, Error> {
+        let resolver = &Resolver::new(&self.handles);
+        let catch_up = move || async move {
+            resolver.catch_up_catalog().await.then_some(()).ok_or_else(|| errors::no_leader(ShardId::CATALOG))
+        };
+        across_leaders(&self.handles, context, catch_up).await?;
+        let head = self.with_restoring_catalog(|catalog| catalog.restore_head().cloned());
+        head.filter(|head| head.backup == backup)
+            .ok_or_else(|| out_of_order("it has not begun, or was discarded"))
+    }
+
+    async fn take_step(
+        &self,
+        context: &RequestContext,
+        backup: &str,
+        step: RestoreStep,
+    ) -> Result<ProposeRestoreResponse, Error> {
+        let proposed = Proposed::catalog(&CatalogCommand::Restore { backup: backup.to_owned(), step });
+        self.submit_restore(context, ShardId::CATALOG, &proposed).await
+    }
+
+    fn with_restoring_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        self.handles.groups.catalog().replica().with_catalog(read)
+    }
+}
+
+/// The refusal of a new queue, topic or policy.
+pub(super) fn in_progress() -> Error {
+    let message = "a backup is being restored, and no queue, topic or policy can be changed until that ends; let \
+                   skein restore finish, or discard the restore with skein restore --abort";
+    Error::new(ErrorKind::FailedPrecondition, Reason::RestoreInProgress, message)
+}
+
+fn notes(head: &RestoreHead) -> Vec<String> {
+    let users = &head.users_without_tokens;
+    let named: Vec<_> = users.iter().take(USERS_NAMED_MAX).map(|user| format!("{user:?}")).collect();
+    let others = match users.len() - named.len() {
+        0 => String::new(),
+        count => format!(" and {count} more users"),
+    };
+    let tokens = (!users.is_empty()).then(|| {
+        format!(
+            "the API tokens of {}{others} are not restored: a token contains its user's id, which differs in this \
+             cluster; create new ones with skein user token create",
+            named.join(", ")
+        )
+    });
+    let open = head.is_left_open.then(|| {
+        "the cluster that was backed up required authentication, and this one does not, since you have not logged in; \
+         log in as an administrator, and run skein cluster require-auth"
+            .to_owned()
+    });
+    tokens.into_iter().chain(open).collect()
+}
