@@ -199,9 +199,12 @@ impl Shard {
             staged.map_err(|what| self.fault_of(id, what))?;
         }
         let complete = if piece.is_last { self.staging.queues_of(source) } else { Vec::new() };
-        for (id, staged) in complete {
+        for &(id, staged) in &complete {
             let queue = self.queues.get(&id).ok_or("a staged queue is missing")?;
             queue.check_blocks(staged.message_count).map_err(|what| self.fault_of(id, what))?;
+        }
+        // Only now, so that no queue of a refused section can be opened.
+        for (id, staged) in complete {
             self.staging.set(id, StagedQueue { is_whole: true, ..staged });
         }
         Ok(())
