@@ -8,13 +8,13 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
-use indicatif::{HumanBytes, ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{HumanBytes, ProgressBar};
 use serde_json::{Value, json};
 use skein_client::{BackupError, BackupFile, BackupProgress, BackupSummary, BackupWriter, Client};
 
 use crate::{
     interrupt::interrupted,
-    output::{Output, age, unix_ms},
+    output::{Output, age, styled_bar, unix_ms},
 };
 
 const EXAMPLES: &str = "\
@@ -146,15 +146,9 @@ pub(crate) fn file_bytes(path: &Path) -> Option<u64> {
 
 /// Creates a progress bar over bytes, on stderr if that is a terminal. Without a length it only counts.
 pub(crate) fn bytes_bar(doing: &'static str, length: Option<u64>) -> ProgressBar {
-    if !io::stderr().is_terminal() {
-        return ProgressBar::with_draw_target(length, ProgressDrawTarget::hidden());
-    }
     let template = match length {
         Some(_) => "{prefix} {bar:20} {bytes}/{total_bytes}, {bytes_per_sec}, {eta} left",
         None => "{spinner} {prefix} {bytes}, {bytes_per_sec} {wide_msg}",
     };
-    let style = ProgressStyle::with_template(template).expect("the template is one");
-    ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(5))
-        .with_style(style)
-        .with_prefix(doing)
+    styled_bar(template, length).with_prefix(doing)
 }

@@ -159,17 +159,20 @@ pub(crate) fn progress_bar(length: Option<u64>) -> ProgressBar {
 
 /// Like [`progress_bar`], for other things than messages.
 pub(crate) fn progress_of(things: &str, length: Option<u64>) -> ProgressBar {
-    if !io::stderr().is_terminal() {
-        return ProgressBar::with_draw_target(length, ProgressDrawTarget::hidden());
-    }
     let template = match length {
         Some(_) => "{bar:40} {human_pos}/{human_len} {prefix}, {per_sec:0}, {eta} left",
         None => "{spinner} {human_pos} {prefix}, {per_sec:0}",
     };
+    styled_bar(template, length).with_prefix(things.to_owned())
+}
+
+/// Creates a progress bar on stderr, which is hidden if that is not a terminal.
+pub(crate) fn styled_bar(template: &'static str, length: Option<u64>) -> ProgressBar {
+    if !io::stderr().is_terminal() {
+        return ProgressBar::with_draw_target(length, ProgressDrawTarget::hidden());
+    }
     let style = ProgressStyle::with_template(template).expect("the template is one");
-    ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(5))
-        .with_style(style)
-        .with_prefix(things.to_owned())
+    ProgressBar::with_draw_target(length, ProgressDrawTarget::stderr_with_hz(5)).with_style(style)
 }
 
 /// Creates a progress bar over shards, with what is being done about one of them. It is on stderr, and hidden if that
