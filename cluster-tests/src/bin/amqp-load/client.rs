@@ -54,8 +54,19 @@ impl Client {
 
     /// Sends the output, and waits for more input.
     pub(crate) async fn exchange(&mut self) -> Result<()> {
+        self.send().await?;
+        self.receive().await
+    }
+
+    /// Sends the output.
+    pub(crate) async fn send(&mut self) -> Result<()> {
         self.socket.write_all(&self.output).await?;
         self.output.clear();
+        Ok(())
+    }
+
+    /// Waits for more input. If it is cancelled, nothing is lost.
+    pub(crate) async fn receive(&mut self) -> Result<()> {
         self.input.reserve(self.read_bytes);
         ensure!(self.socket.read_buf(&mut self.input).await? > 0, "the broker has closed the connection");
         Ok(())

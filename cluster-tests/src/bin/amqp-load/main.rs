@@ -1,38 +1,40 @@
 //! Loads any AMQP broker with confirmed publishes to quorum queues, consumes them, and prints the rates as JSON.
-//! `cargo xtask amqp bench` runs it against Skein and RabbitMQ.
+//! `cargo xtask bench` and `cargo xtask amqp bench` run it against Skein and RabbitMQ.
 #![expect(clippy::print_stdout, reason = "a command line program talks to its terminal")]
 
 mod client;
+mod queues;
 
 use std::{
     collections::VecDeque,
     net::SocketAddr,
+    num::{NonZeroU32, NonZeroUsize},
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use anyhow::{Context as _, Result, bail};
+use anyhow::{Context as _, Result, bail, ensure};
 use bytes::Bytes;
 use clap::Parser;
-use skein_amqp::{
-    AMQPClass, Ack, Payload, Publish, Published, encode,
-    protocol::{basic, confirm, queue},
-    types::{AMQPValue, FieldTable},
-};
+use skein_amqp::{Ack, Payload, Published, encode};
 use tokio::{
     io::AsyncReadExt as _,
     task::JoinSet,
     time::{self, Instant},
 };
 
-use self::client::{Client, FRAMING};
+use self::{
+    client::{Client, FRAMING},
+    queues::Queues,
+};
 
 /// The property flags and the list that say only: `delivery_mode` 2.
 const PERSISTENT: &[u8] = &[0x10, 0, 2];
 
-const PREFETCH: u16 = 2_000;
+/// How long confirms may stay away after the measured span. A failover takes less.
+const SILENCE_MAX: Duration = Duration::from_secs(60);
 
-/// Loads an AMQP broker. Each queue has one publisher and one consumer, each on its own connection.
+/// Loads an AMQP broker. Each publisher and each consumer has its own connection.
 #[derive(Parser)]
 struct Arguments {
     /// The nodes. Queues are declared through, and used at, one after the other.
@@ -44,15 +46,39 @@ struct Arguments {
     /// The number of queues.
     #[arg(long, default_value_t = 3)]
     queues: usize,
+    /// The number of publishers; by default, one for each queue.
+    #[arg(long)]
+    producers: Option<u32>,
+    /// The number of consumers; by default, one for each queue.
+    #[arg(long)]
+    consumers: Option<usize>,
+    /// Publish to a topic exchange with this many bindings; each message matches one of them.
+    #[arg(long)]
+    bindings: Option<NonZeroUsize>,
+    /// Messages a second, of all publishers together. Latency then counts from when a message was due.
+    #[arg(long)]
+    rate: Option<NonZeroU32>,
     /// The most unconfirmed messages of each publisher.
     #[arg(long, default_value_t = 512)]
     window: usize,
     /// The size of a body, in bytes.
     #[arg(long, default_value_t = 1_024)]
     size: usize,
-    /// For how long to measure, after half as long a warm-up.
+    /// For how long to measure, after the warm-up.
     #[arg(long, default_value_t = 8)]
     seconds: u64,
+    /// The seconds of the warm-up; by default, half of those that are measured.
+    #[arg(long)]
+    warmup: Option<u64>,
+    /// Print the lines `begin` and `end` around the measured span.
+    #[arg(long)]
+    marks: bool,
+    /// Delete the queues afterwards.
+    #[arg(long)]
+    delete: bool,
+    /// Instead, only declares the queues.
+    #[arg(long)]
+    declare: bool,
     /// Instead, opens this many connections with a channel each, prints a line, and holds them until the input ends.
     #[arg(long)]
     idle: Option<usize>,
@@ -63,6 +89,15 @@ struct Arguments {
 struct Tally {
     confirm_times: Vec<Duration>,
     consumed: u64,
+    last_confirm: Option<Instant>,
+    gap_max: Duration,
+}
+
+/// When a publisher's next message is due, and the time from each to the next.
+#[derive(Clone, Copy)]
+struct Pace {
+    due: Instant,
+    interval: Duration,
 }
 
 #[derive(Clone, Default)]
@@ -77,7 +112,7 @@ impl SharedTally {
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let Some(count) = arguments.idle else { return measure(&arguments).await };
+    let Some(count) = arguments.idle else { return run(&arguments).await };
     let mut held = Vec::new();
     for &node in arguments.nodes.iter().cycle().take(count) {
         held.push(Client::connect(node, 1 << 10).await?);
@@ -87,75 +122,114 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-async fn measure(arguments: &Arguments) -> Result<()> {
-    let mut pairs = Vec::new();
-    for (number, &node) in arguments.nodes.iter().cycle().take(arguments.queues).enumerate() {
-        let name = format!("{}-{number}", arguments.name);
-        pairs.push((prepare(node, &name).await?, name));
+async fn run(arguments: &Arguments) -> Result<()> {
+    ensure!(arguments.queues > 0, "give at least one queue");
+    let queues = Queues(arguments);
+    queues.declare().await?;
+    if arguments.declare {
+        return Ok(());
     }
-    let (tally, mut tasks) = (SharedTally::default(), JoinSet::new());
-    let body = Bytes::from(vec![b'x'; arguments.size]);
-    for ((publisher, consumer), name) in pairs {
-        let to = Publish { routing_key: name.into(), ..Publish::default() };
-        let message = Published::new(to, Bytes::from_static(PERSISTENT), body.clone());
-        tasks.spawn(publish(publisher, message, arguments.window, tally.clone()));
-        tasks.spawn(consume(consumer, tally.clone()));
-    }
-    let length = Duration::from_secs(arguments.seconds);
-    let measuring = async {
-        time::sleep(length / 2).await;
-        *tally.lock() = Tally::default();
-        let begun = Instant::now();
-        time::sleep(length).await;
-        (std::mem::take(&mut *tally.lock()), begun.elapsed().as_secs_f64())
-    };
-    let (Tally { mut confirm_times, consumed }, seconds) = tokio::select! {
-        measured = measuring => measured,
+    let tally = SharedTally::default();
+    let mut tasks = start(arguments, &tally).await?;
+    tokio::select! {
+        report = measure(arguments, &tally) => println!("{}", report?),
         Some(ended) = tasks.join_next() => return ended?,
+    }
+    tasks.shutdown().await;
+    if arguments.delete { queues.delete().await } else { Ok(()) }
+}
+
+/// Connects all clients before any of them sends.
+async fn start(arguments: &Arguments, tally: &SharedTally) -> Result<JoinSet<Result<()>>> {
+    let (queues, mut tasks, mut publishers) = (Queues(arguments), JoinSet::new(), Vec::new());
+    for index in 0..arguments.consumers.unwrap_or(arguments.queues) {
+        tasks.spawn(consume(queues.consumer(index).await?, tally.clone()));
+    }
+    let count = arguments.producers.unwrap_or(arguments.queues.try_into()?);
+    for index in 0..count {
+        publishers.push(queues.publisher(index as usize).await?);
+    }
+    let (body, started) = (Bytes::from(vec![b'x'; arguments.size]), Instant::now());
+    for (index, (client, destinations)) in (0..).zip(publishers) {
+        let message = |to| Published::new(to, Bytes::from_static(PERSISTENT), body.clone());
+        let messages = destinations.into_iter().map(message).collect();
+        // Publishers take turns, so that a rate does not come in bursts.
+        let step = arguments.rate.map(|rate| Duration::from_secs(1) / rate.get());
+        let pace = step.map(|step| Pace { due: started + step * index, interval: step * count });
+        tasks.spawn(publish(client, messages, arguments.window, pace, tally.clone()));
+    }
+    Ok(tasks)
+}
+
+async fn measure(arguments: &Arguments, tally: &SharedTally) -> Result<serde_json::Value> {
+    let mark = |line| {
+        if arguments.marks {
+            println!("{line}");
+        }
     };
-    confirm_times.sort_unstable();
-    let median = confirm_times.get(confirm_times.len() / 2).context("nothing was confirmed")?;
-    let report = serde_json::json!({
-        "confirmed_per_s": confirm_times.len() as f64 / seconds,
+    let length = Duration::from_secs(arguments.seconds);
+    time::sleep(arguments.warmup.map_or(length / 2, Duration::from_secs)).await;
+    let begun = Instant::now();
+    *tally.lock() = Tally { last_confirm: Some(begun), ..Tally::default() };
+    mark("begin");
+    time::sleep(length).await;
+    let (mut times, consumed) = {
+        let mut tally = tally.lock();
+        (std::mem::take(&mut tally.confirm_times), tally.consumed)
+    };
+    let (ended, seconds) = (Instant::now(), begun.elapsed().as_secs_f64());
+    mark("end");
+    // A gap that has begun counts in full.
+    while tally.lock().confirm_times.is_empty() {
+        ensure!(ended.elapsed() < SILENCE_MAX, "confirms have stopped");
+        time::sleep(Duration::from_millis(10)).await;
+    }
+    times.sort_unstable();
+    let ms = |percent: usize| {
+        let time = times.get(times.len() * percent / 100).context("nothing was confirmed")?;
+        anyhow::Ok(time.as_secs_f64() * 1e3)
+    };
+    Ok(serde_json::json!({
+        "confirmed_per_s": times.len() as f64 / seconds,
         "consumed_per_s": consumed as f64 / seconds,
-        "confirm_median_ms": median.as_secs_f64() * 1e3,
-    });
-    println!("{report}");
-    Ok(())
+        "confirm_median_ms": ms(50)?,
+        // As `skein bench` names them.
+        "received_per_s": consumed as f64 / seconds,
+        "confirm_ms": { "p50": ms(50)?, "p99": ms(99)? },
+        "gap_ms_max": tally.lock().gap_max.as_secs_f64() * 1e3,
+    }))
 }
 
-/// Declares a queue, and returns its publisher and its consumer.
-async fn prepare(node: SocketAddr, name: &str) -> Result<(Client, Client)> {
-    let (mut publisher, mut consumer) =
-        (Client::connect(node, 1 << 10).await?, Client::connect(node, 1 << 17).await?);
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-    let declare = queue::Declare { queue: name.into(), durable: true, arguments, ..Default::default() };
-    publisher.call(&AMQPClass::Queue(queue::AMQPMethod::Declare(declare))).await?;
-    publisher.call(&AMQPClass::Confirm(confirm::AMQPMethod::Select(confirm::Select::default()))).await?;
-    let qos = basic::Qos { prefetch_count: PREFETCH, global: false };
-    consumer.call(&AMQPClass::Basic(basic::AMQPMethod::Qos(qos))).await?;
-    let subscribe = basic::Consume { queue: name.into(), ..Default::default() };
-    consumer.call(&AMQPClass::Basic(basic::AMQPMethod::Consume(subscribe))).await?;
-    Ok((publisher, consumer))
-}
-
-async fn publish(mut client: Client, message: Published, window: usize, tally: SharedTally) -> Result<()> {
-    // When each message from `first_tag` on was sent; `None` once it is confirmed.
+async fn publish(
+    mut client: Client,
+    messages: Vec<Published>,
+    window: usize,
+    mut pace: Option<Pace>,
+    tally: SharedTally,
+) -> Result<()> {
+    // When each message from `first_tag` on was due; `None` once it is confirmed.
     let (mut sent, mut first_tag) = (VecDeque::new(), 1);
+    let mut messages = messages.iter().cycle();
     loop {
         let now = Instant::now();
-        for _ in sent.len()..window {
-            encode::publish(&mut client.output, FRAMING, &message);
-            sent.push_back(Some(now));
+        while sent.len() < window && pace.is_none_or(|pace| pace.due <= now) {
+            encode::publish(&mut client.output, FRAMING, messages.next().context("there is no destination")?);
+            sent.push_back(Some(pace.map_or(now, |pace| pace.due)));
+            pace = pace.map(|pace| Pace { due: pace.due + pace.interval, ..pace });
         }
-        client.exchange().await?;
+        client.send().await?;
+        match pace.filter(|_| sent.len() < window) {
+            Some(pace) => time::timeout_at(pace.due, client.receive()).await.unwrap_or(Ok(()))?,
+            None => client.receive().await?,
+        }
         let (now, mut tally) = (Instant::now(), tally.lock());
         while let Some(frame) = client.next_frame()? {
             let Payload::Ack(Ack { delivery_tag, multiple }) = frame else { bail!("no confirm: {frame:?}") };
             let last = usize::try_from(delivery_tag - first_tag)?;
             let confirmed = sent.range_mut(if multiple { 0 } else { last }..=last);
             tally.confirm_times.extend(confirmed.filter_map(Option::take).map(|at| now - at));
+            let gap = now - tally.last_confirm.replace(now).unwrap_or(now);
+            tally.gap_max = tally.gap_max.max(gap);
         }
         while sent.pop_front_if(|at| at.is_none()).is_some() {
             first_tag += 1;
