@@ -5,6 +5,9 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use skein_node::{program, telemetry};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// A node of Skein, a replicated message queue.
 #[derive(Parser)]
 #[command(version, about, max_term_width = 110)]

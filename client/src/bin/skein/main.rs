@@ -44,6 +44,9 @@ use skein_proto::names::DEFAULT_NAMESPACE;
 
 use self::{connect::ConnectArgs, output::Output, permission::Scope};
 
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 /// The heading for the options of every command, which are listed below the command's own.
 const GLOBAL_OPTIONS: &str = "Global options";
 
