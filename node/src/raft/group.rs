@@ -35,6 +35,7 @@ use super::{
     replication::{
         follower::{Follower, LeaderContact, NeedsSnapshot},
         network::Network,
+        pacing::Pacer,
         pause::pause,
         progress::{FollowerLag, Progress},
         proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer},
@@ -121,7 +122,7 @@ impl RaftGroup {
             leadership,
             failures: failures.clone(),
         };
-        let group = Self::assemble(Arc::new(handle), abandoned, &deps);
+        let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), &deps);
         let watch = LeadershipWatch {
             node,
             shard,
@@ -142,6 +143,7 @@ impl RaftGroup {
     fn assemble(
         shared: Arc<RaftHandle>,
         abandoned: watch::Sender<BTreeSet<NodeId>>,
+        pacer: Pacer,
         deps: &GroupDeps,
     ) -> Self {
         let handle = || Arc::clone(&shared);
@@ -156,6 +158,7 @@ impl RaftGroup {
             Arc::clone(&deps.confirm_times),
             progress.replicated_index(),
             pause_watch,
+            pacer.clone(),
         );
         tasks::spawn(proposer.run(mailbox));
 
@@ -173,6 +176,7 @@ impl RaftGroup {
             progress: progress.clone(),
             eligibility: Arc::clone(&eligibility),
             pause,
+            pacer,
         });
         let leader_contact = LeaderContact::new(clock.clone());
         let is_being_removed = Arc::<AtomicBool>::default();

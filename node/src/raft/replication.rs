@@ -4,6 +4,7 @@ pub(super) mod follower;
 mod lagging_followers;
 mod match_index_hint;
 pub(super) mod network;
+pub(super) mod pacing;
 pub(super) mod pause;
 pub(super) mod progress;
 pub(super) mod proposer;

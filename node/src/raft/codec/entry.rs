@@ -72,6 +72,23 @@ impl EntryHead {
 }
 
 impl Proposed {
+    /// Whether the command is part of the flow of messages. Only the leader's replica is ever awaited for those.
+    pub(in crate::raft) const fn is_traffic(&self) -> bool {
+        matches!(
+            self.0.command,
+            Some(
+                WireCommand::Publish(_)
+                    | WireCommand::PublishEach(_)
+                    | WireCommand::PublishTogether(_)
+                    | WireCommand::PublishRecords(_)
+                    | WireCommand::Settle(_)
+                    | WireCommand::Trim(_)
+                    | WireCommand::ChangeQueue(_)
+                    | WireCommand::Coordinate(_)
+            )
+        )
+    }
+
     /// Makes a command that publishes a batch of messages to a queue.
     #[must_use]
     pub fn publish(

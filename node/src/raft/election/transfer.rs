@@ -11,6 +11,7 @@ use super::eligibility::Eligibility;
 use crate::raft::{
     adapter::handle::RaftHandle,
     replication::{
+        pacing::Pacer,
         pause::{Pause, Paused},
         progress::{LACKING_ENTRIES_MAX, Progress},
     },
@@ -57,6 +58,7 @@ pub(crate) struct LeadershipTransfer {
     pub progress: Progress,
     pub eligibility: Arc<Eligibility>,
     pub pause: Pause,
+    pub pacer: Pacer,
 }
 
 impl LeadershipTransfer {
@@ -203,6 +205,7 @@ impl LeadershipTransfer {
     /// written what it lacks. Commands that come meanwhile wait until the other one leads, and are then refused.
     async fn quiesce(&self, to: NodeId) -> Paused<'_> {
         let paused = self.pause.begin();
+        self.pacer.recall_spare();
         let is_quiet = async {
             paused.wait_idle().await;
             let has_all = |metrics: &RaftMetrics<TypeConfig>| {

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
-    FutureExt as _, Stream, StreamExt as _,
+    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
     future::BoxFuture,
     stream::{self, BoxStream},
 };
@@ -22,7 +22,7 @@ use openraft::{
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
-use super::match_index_hint::MatchIndexHints;
+use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
 use crate::raft::{
     adapter::self_vote::SelfVote,
     snapshot::{SnapshotSender, Throttle},
@@ -71,6 +71,7 @@ pub(crate) struct Network {
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
     self_vote: SelfVote,
     hints: MatchIndexHints,
+    pacer: Pacer,
 }
 
 impl Network {
@@ -84,7 +85,13 @@ impl Network {
         abandoned: watch::Receiver<BTreeSet<NodeId>>,
         self_vote: SelfVote,
     ) -> Self {
-        Self { transport, shard, throttle, quiet, abandoned, self_vote, hints: MatchIndexHints::default() }
+        let (hints, pacer) = (MatchIndexHints::default(), Pacer::default());
+        Self { transport, shard, throttle, quiet, abandoned, self_vote, hints, pacer }
+    }
+
+    /// What holds back this network's appends.
+    pub(crate) fn pacer(&self) -> Pacer {
+        self.pacer.clone()
     }
 
     /// The self-votes that the log store is still writing.
@@ -117,6 +124,7 @@ impl Network {
             abandoned: self.abandoned.clone(),
             self_vote: self.self_vote.clone(),
             hints: self.hints.clone(),
+            pacer: self.pacer.clone(),
             calls_failed: 0,
             snapshots_outdated: 0,
         }
@@ -142,6 +150,7 @@ pub(crate) struct PeerClient {
     abandoned: watch::Receiver<BTreeSet<NodeId>>,
     self_vote: SelfVote,
     hints: MatchIndexHints,
+    pacer: Pacer,
     /// How many calls for a stream of appends have failed in a row.
     calls_failed: u32,
     /// How many snapshots have brought entries, but were outdated before the state could follow.
@@ -164,11 +173,16 @@ impl NetStreamAppend<TypeConfig> for PeerClient {
         // Only followers that are abandoned from now on count.
         self.abandoned.mark_unchanged();
         Box::pin(async move {
-            let may_answer = self.append_mode == AppendMode::Stream && self.hints.has(self.target);
-            let first = if may_answer { requests.next().await } else { None };
+            if self.append_mode == AppendMode::OneByOne {
+                return self.append(AppendRequests::new(requests)).await;
+            }
+            let first = if self.hints.has(self.target) { requests.next().await } else { None };
             match first.as_ref().and_then(|first| self.hints.answer(self.target, first)) {
                 Some(answer) => Ok(stream::iter([Ok(answer.into_raft())]).boxed()),
-                None => self.append(AppendRequests::new(stream::iter(first).chain(requests))).await,
+                None => {
+                    let paced = self.pacer.pace(self.target, stream::iter(first).chain(requests));
+                    self.append(AppendRequests::new(paced)).await
+                }
             }
         })
     }
@@ -201,7 +215,9 @@ impl PeerClient {
             } {
                 Ok(answers) => {
                     self.calls_failed = 0;
-                    until_abandoned(answers, target, abandoned)
+                    let pacer = self.pacer.clone();
+                    let answers = until_abandoned(answers, target, abandoned);
+                    answers.inspect_ok(move |answer| pacer.note_answer(target, answer)).boxed()
                 }
                 Err(error) => {
                     // openraft pauses only before it hands out a request, and none was taken from it here.

@@ -14,7 +14,7 @@ use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWr
 use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
-use super::pause::PauseWatch;
+use super::{pacing::Pacer, pause::PauseWatch};
 use crate::{
     broker::{CatalogOutcome, Outcome},
     clock::Clock,
@@ -116,6 +116,7 @@ pub(crate) struct Proposer {
     due: Duration,
     in_flight: FuturesOrdered<BoxFuture<'static, Finished>>,
     pause: PauseWatch,
+    pacer: Pacer,
 }
 
 impl Proposer {
@@ -126,6 +127,7 @@ impl Proposer {
         confirm_times: Arc<Histogram>,
         replicated_index: Arc<AtomicU64>,
         pause: PauseWatch,
+        pacer: Pacer,
     ) -> Self {
         Self {
             raft,
@@ -138,6 +140,7 @@ impl Proposer {
             due: Duration::MAX,
             in_flight: FuturesOrdered::new(),
             pause,
+            pacer,
         }
     }
 
@@ -218,6 +221,7 @@ impl Proposer {
         let replicated_index = self.replicated_index.load(Ordering::Relaxed);
         let head = EntryHead { leader_time_ms: self.clock.wall_ms(), replicated_index };
         let body = codec::encode_entry(head, &commands);
+        self.pacer.note_entry(commands.iter().all(Proposed::is_traffic));
         waiting.iter().filter_map(|waiting| waiting.trace).for_each(|trace| TRACES.propose(trace, &body));
         let (responder, outcome) = OneshotResponder::new_pair();
         let (clock, confirm_times) = (self.clock.clone(), Arc::clone(&self.confirm_times));

@@ -1,0 +1,217 @@
+//! Holds back the appends that no confirm waits for, so that they share a request, a wake-up and an fsync.
+//!
+//! Those are commit notices, which ride along with the next entries, and the entries for a *spare* follower: one whose
+//! answers come when a quorum has answered already. This only delays and joins requests, as a network may. openraft
+//! matches answers to requests by their log ids, so one answer serves for all that were joined.
+
+use std::{
+    pin::Pin,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::{Context, Poll, Waker, ready},
+    time::Duration,
+};
+
+use futures::{Stream, StreamExt as _, stream::Fuse};
+use skein_proto::ids::NodeId;
+use tokio::time::{self, Instant, Sleep};
+
+use crate::{
+    log::EntryId,
+    raft::wire::{AppendRequest, AppendResult},
+};
+
+/// How long after the previous request to a follower the next one is held at most. It is also the most that a confirm
+/// waits for the spare when another replica stalls.
+const HOLD_MAX: Duration = Duration::from_millis(10);
+
+/// Entries of this size or number are sent at once: joining more would save little, and a new leader has to send what
+/// the spare lacks before it confirms anything.
+const HELD_BYTES_MAX: usize = 256 << 10;
+const HELD_ENTRIES_MAX: usize = 64;
+
+/// A follower is spare no longer when this many of its answers in a row came before the commit. One may be chance.
+const NEEDED_IN_A_ROW: u32 = 2;
+
+/// Paces one shard's appends to its followers, of which at most one is spare. Clones share it.
+#[derive(Clone, Default)]
+pub(crate) struct Pacer(Arc<Mutex<Followers>>);
+
+#[derive(Default)]
+struct Followers {
+    /// The newest commit index that a request has carried.
+    committed: Option<u64>,
+    /// Whether the newest entry only publishes or settles. For any other, a call may wait until followers apply it.
+    is_traffic: bool,
+    spare: Option<Spare>,
+}
+
+struct Spare {
+    node: NodeId,
+    needed_in_a_row: u32,
+    /// Wakes the stream that holds its entries.
+    waker: Option<Waker>,
+}
+
+/// The requests for one follower, paced.
+pub(crate) struct Paced<S> {
+    requests: Fuse<S>,
+    follower: NodeId,
+    pacer: Pacer,
+    held: Option<AppendRequest>,
+    held_bytes: usize,
+    /// When a request that is held must go. The first one goes at once.
+    due: Instant,
+    timer: Pin<Box<Sleep>>,
+}
+
+impl Pacer {
+    /// Paces a stream of requests. Its answers must be [noted](Self::note_answer).
+    pub(crate) fn pace<S: Stream>(&self, follower: NodeId, requests: S) -> Paced<S> {
+        let due = Instant::now();
+        let (requests, timer) = (requests.fuse(), Box::pin(time::sleep_until(due)));
+        Paced { requests, follower, pacer: self.clone(), held: None, held_bytes: 0, due, timer }
+    }
+
+    /// Notes an entry that is about to be proposed. Nothing is held unless it only publishes or settles.
+    pub(crate) fn note_entry(&self, is_traffic: bool) {
+        self.lock().is_traffic = is_traffic;
+    }
+
+    /// Learns from a follower's answer whether the quorum needed it.
+    pub(crate) fn note_answer(&self, follower: NodeId, answer: &AppendResult) {
+        let AppendResult::Matched(Some(matched)) = answer else { return };
+        let mut followers = self.lock();
+        let is_late = followers.committed >= Some(matched.index);
+        match &mut followers.spare {
+            None if is_late => {
+                followers.spare = Some(Spare { node: follower, needed_in_a_row: 0, waker: None });
+            }
+            Some(spare) if spare.node == follower => {
+                spare.needed_in_a_row = if is_late { 0 } else { spare.needed_in_a_row + 1 };
+                if spare.needed_in_a_row >= NEEDED_IN_A_ROW {
+                    drop(followers);
+                    self.recall_spare();
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Sends the spare what is held for it, and all further entries at once until an answer is late again.
+    pub(crate) fn recall_spare(&self) {
+        let spare = self.lock().spare.take();
+        if let Some(waker) = spare.and_then(|spare| spare.waker) {
+            waker.wake();
+        }
+    }
+
+    /// Whether a request may be held. If that is because its follower is spare, `waker` is woken at the recall.
+    fn may_hold(&self, follower: NodeId, request: &AppendRequest, waker: &Waker) -> bool {
+        let mut followers = self.lock();
+        if !followers.is_traffic || request.entries.is_empty() {
+            return followers.is_traffic;
+        }
+        let Some(spare) = followers.spare.as_mut().filter(|spare| spare.node == follower) else {
+            return false;
+        };
+        spare.waker.get_or_insert_with(|| waker.clone()).clone_from(waker);
+        true
+    }
+
+    fn note_request(&self, request: &AppendRequest) {
+        let mut followers = self.lock();
+        followers.committed = followers.committed.max(request.leader_commit.map(|id| id.index));
+    }
+
+    fn lock(&self) -> MutexGuard<'_, Followers> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl<S> Paced<S> {
+    /// Joins a request to the one that is held. If it cannot be joined, it takes the place of that one, which is
+    /// returned.
+    fn hold(&mut self, request: AppendRequest) -> Option<AppendRequest> {
+        let bytes: usize = request.entries.iter().map(|entry| entry.payload.len()).sum();
+        let fits = |held: &AppendRequest| {
+            held.entries.is_empty()
+                || (self.held_bytes + bytes <= HELD_BYTES_MAX
+                    && held.entries.len() + request.entries.len() <= HELD_ENTRIES_MAX)
+        };
+        match &mut self.held {
+            Some(held) if continues(held, &request) && fits(held) => {
+                held.leader_commit = request.leader_commit;
+                held.entries.extend(request.entries);
+                self.held_bytes += bytes;
+                None
+            }
+            held => {
+                self.held_bytes = bytes;
+                held.replace(request)
+            }
+        }
+    }
+
+    fn is_full(&self) -> bool {
+        self.held_bytes >= HELD_BYTES_MAX
+            || self.held.as_ref().is_some_and(|held| held.entries.len() >= HELD_ENTRIES_MAX)
+    }
+
+    /// Is ready when the request that is held must go.
+    fn poll_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let Some(held) = &self.held else { return Poll::Pending };
+        if !self.pacer.may_hold(self.follower, held, context.waker()) || Instant::now() >= self.due {
+            return Poll::Ready(());
+        }
+        if self.timer.deadline() != self.due {
+            self.timer.as_mut().reset(self.due);
+        }
+        self.timer.as_mut().poll(context)
+    }
+}
+
+impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Paced<S> {
+    type Item = AppendRequest;
+
+    fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<AppendRequest>> {
+        let next = loop {
+            if self.is_full() {
+                break None;
+            }
+            match self.requests.poll_next_unpin(context) {
+                Poll::Ready(Some(request)) => {
+                    self.pacer.note_request(&request);
+                    if let Some(displaced) = self.hold(request) {
+                        break Some(displaced);
+                    }
+                }
+                Poll::Ready(None) => break None,
+                Poll::Pending => {
+                    ready!(self.poll_due(context));
+                    break None;
+                }
+            }
+        };
+        self.due = Instant::now() + HOLD_MAX;
+        Poll::Ready(next.or_else(|| {
+            self.held_bytes = 0;
+            self.held.take()
+        }))
+    }
+}
+
+impl<S> Drop for Paced<S> {
+    /// A stream that ends may be that of a follower that has died, whose place the spare must take.
+    fn drop(&mut self) {
+        self.pacer.recall_spare();
+    }
+}
+
+/// Whether `next` begins where `held` ends.
+fn continues(held: &AppendRequest, next: &AppendRequest) -> bool {
+    let last = held.entries.last().map(|entry| EntryId { term: entry.term, index: entry.index });
+    held.vote == next.vote && last.or(held.previous) == next.previous
+}
+
+#[cfg(test)]
+mod tests;
