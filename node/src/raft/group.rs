@@ -38,7 +38,7 @@ use super::{
         pacing::Pacer,
         pause::pause,
         progress::{FollowerLag, Progress},
-        proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer},
+        proposer::{CommandOutcome, MAILBOX_MAX, Proposal, ProposeError, Proposer, Reply},
         purge::Purger,
     },
     snapshot::{ReceiveError, SnapshotReceiver, Throttle},
@@ -322,6 +322,25 @@ impl RaftGroup {
         self.submit(proposed, Some(permit), false, trace).await
     }
 
+    /// Like [`propose_followed`](Self::propose_followed), for commands that go into one entry, in this order. Each has
+    /// its own outcome.
+    pub(crate) async fn propose_all(
+        &self,
+        mut commands: Vec<(Proposed, Option<TraceId>)>,
+        permit: OwnedSemaphorePermit,
+    ) -> oneshot::Receiver<Result<Vec<CommandOutcome>, ProposeError>> {
+        let (reply, outcomes) = oneshot::channel();
+        match commands.pop() {
+            Some((proposed, trace)) => {
+                let (reply, permit) = (Reply::All(reply), Some(permit));
+                self.enqueue(Proposal { before: commands, proposed, reply, permit, patient: false, trace })
+                    .await;
+            }
+            None => Reply::All(reply).send(std::iter::empty()),
+        }
+        outcomes
+    }
+
     /// Like [`propose_later`](Self::propose_later), for a command that is not urgent: it may wait a moment for others
     /// to share its entry.
     pub async fn propose_patiently(
@@ -374,18 +393,20 @@ impl RaftGroup {
         trace: Option<TraceId>,
     ) -> oneshot::Receiver<Result<CommandOutcome, ProposeError>> {
         let (reply, outcome) = oneshot::channel();
-        let (needed, cluster) = (proposed.cluster_level_needed(), self.feature_level());
-        if needed > cluster {
-            // Cannot fail: the receiver is at hand.
-            let _ = reply.send(Err(ProposeError::FeatureLevelTooLow { needed, cluster }));
-            return outcome;
-        }
-        let proposal = Proposal { proposed, reply, permit, patient, trace };
-        if let Err(refused) = self.proposals.send(proposal).await {
-            // Tells the caller even if the proposer is gone.
-            let _ = refused.0.reply.send(Err(ProposeError::Stopped));
-        }
+        let reply = Reply::One(reply);
+        self.enqueue(Proposal { before: Vec::new(), proposed, reply, permit, patient, trace }).await;
         outcome
+    }
+
+    async fn enqueue(&self, proposal: Proposal) {
+        let cluster = self.feature_level();
+        let needed = proposal.commands().map(Proposed::cluster_level_needed).fold(cluster, Ord::max);
+        if needed > cluster {
+            proposal.reply.refuse(ProposeError::FeatureLevelTooLow { needed, cluster });
+        } else if let Err(refused) = self.proposals.send(proposal).await {
+            // Tells the caller even if the proposer is gone.
+            refused.0.reply.refuse(ProposeError::Stopped);
+        }
     }
 }
 

@@ -113,6 +113,15 @@ impl Forwarder {
         }
     }
 
+    /// Whether calls to this leader go through its client API, which has none of the calls that only nodes make.
+    pub(crate) async fn is_legacy(&self, (node, shard): (NodeId, ShardId)) -> Result<bool, ForwardError> {
+        match self.path(node, shard).await {
+            Path::Link(_) => Ok(false),
+            Path::Legacy { .. } => Ok(true),
+            Path::Unreachable => Err(ForwardError::Unreachable),
+        }
+    }
+
     /// All calls that find no link wait for the same attempt to open one.
     fn path(&self, node: NodeId, shard: ShardId) -> Connecting {
         let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);

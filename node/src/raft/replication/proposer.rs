@@ -84,8 +84,10 @@ pub enum ProposeError {
 }
 
 pub(crate) struct Proposal {
+    /// Commands that come just before `proposed` in its entry, with their traces. Most proposals have none.
+    pub before: Vec<(Proposed, Option<TraceId>)>,
     pub proposed: Proposed,
-    pub reply: oneshot::Sender<Result<CommandOutcome, ProposeError>>,
+    pub reply: Reply,
     /// Held until the outcome is known, so that admission counts bytes in flight.
     pub permit: Option<OwnedSemaphorePermit>,
     /// The command is not urgent, and may wait for others to share its entry.
@@ -94,11 +96,19 @@ pub(crate) struct Proposal {
     pub trace: Option<TraceId>,
 }
 
-/// A caller that waits for the outcome of a command.
+/// Where the outcomes of a proposal go.
+pub(crate) enum Reply {
+    One(oneshot::Sender<Result<CommandOutcome, ProposeError>>),
+    All(oneshot::Sender<Result<Vec<CommandOutcome>, ProposeError>>),
+}
+
+/// A caller that waits for the outcomes of its commands.
 struct Waiting {
-    reply: oneshot::Sender<Result<CommandOutcome, ProposeError>>,
+    reply: Reply,
     _permit: Option<OwnedSemaphorePermit>,
-    trace: Option<TraceId>,
+    command_count: usize,
+    /// The traces of the commands that have one, by the commands' positions in the entry.
+    traces: Vec<(usize, TraceId)>,
 }
 
 type Finished = (Vec<Waiting>, Result<ClientWriteResult<TypeConfig>, ProposeError>);
@@ -112,11 +122,58 @@ pub(crate) struct Proposer {
     replicated_index: Arc<AtomicU64>,
     queued: VecDeque<Proposal>,
     queued_bytes: usize,
+    queued_commands: usize,
     /// When the queued commands are due to be proposed.
     due: Duration,
     in_flight: FuturesOrdered<BoxFuture<'static, Finished>>,
     pause: PauseWatch,
     pacer: Pacer,
+}
+
+impl Proposal {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = &Proposed> {
+        self.before.iter().map(|(proposed, _)| proposed).chain([&self.proposed])
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.commands().map(Proposed::encoded_len).sum()
+    }
+
+    /// Adds the commands to those of an entry.
+    fn add_to(self, commands: &mut Vec<Proposed>) -> Waiting {
+        let Self { before, proposed, reply, permit, trace, .. } = self;
+        let (command_count, mut traces) = (before.len() + 1, Vec::new());
+        for (proposed, trace) in before.into_iter().chain([(proposed, trace)]) {
+            traces.extend(trace.map(|trace| (commands.len(), trace)));
+            commands.push(proposed);
+        }
+        Waiting { reply, _permit: permit, command_count, traces }
+    }
+}
+
+impl Reply {
+    /// Takes one outcome for each command. The caller may be gone: the commands took effect all the same.
+    pub(crate) fn send(self, mut outcomes: impl Iterator<Item = CommandOutcome>) {
+        match self {
+            Self::One(reply) => {
+                let _ = reply.send(outcomes.next().ok_or(ProposeError::OutcomeUnknown));
+            }
+            Self::All(reply) => {
+                let _ = reply.send(Ok(outcomes.collect()));
+            }
+        }
+    }
+
+    pub(crate) fn refuse(self, error: ProposeError) {
+        match self {
+            Self::One(reply) => {
+                let _ = reply.send(Err(error));
+            }
+            Self::All(reply) => {
+                let _ = reply.send(Err(error));
+            }
+        }
+    }
 }
 
 impl Proposer {
@@ -137,6 +194,7 @@ impl Proposer {
             replicated_index,
             queued: VecDeque::new(),
             queued_bytes: 0,
+            queued_commands: 0,
             due: Duration::MAX,
             in_flight: FuturesOrdered::new(),
             pause,
@@ -185,7 +243,7 @@ impl Proposer {
     /// Whether to take more commands from the mailbox. One entry's worth is gathered at a time; the rest waits in the
     /// mailbox, which is backpressure on its senders.
     fn wants_more(&self) -> bool {
-        self.queued_bytes < ENTRY_BYTES_MAX && self.queued.len() < ENTRY_COMMANDS_MAX
+        self.queued_bytes < ENTRY_BYTES_MAX && self.queued_commands < ENTRY_COMMANDS_MAX
     }
 
     fn is_worthwhile(&self, patience_left: Duration) -> bool {
@@ -197,23 +255,21 @@ impl Proposer {
     fn on_proposal(&mut self, proposal: Proposal) {
         let now = self.clock.monotonic();
         self.due = self.due.min(if proposal.patient { now + PATIENCE } else { now });
-        self.queued_bytes += proposal.proposed.encoded_len();
+        self.queued_bytes += proposal.encoded_len();
+        self.queued_commands += proposal.before.len() + 1;
         self.queued.push_back(proposal);
     }
 
     async fn propose(&mut self) {
         // A large message gets an entry of its own, or reading its neighbours from disk would mean reading it too. It
         // can only be the last, as nothing is taken from the mailbox behind it.
-        let last_bytes = self.queued.back().map_or(0, |last| last.proposed.encoded_len());
+        let last_bytes = self.queued.back().map_or(0, Proposal::encoded_len);
         let large =
             if self.queued.len() > 1 && last_bytes > BATCH_BYTES_MAX { self.queued.pop_back() } else { None };
-        let mut commands = Vec::with_capacity(self.queued.len());
-        let mut waiting = Vec::with_capacity(self.queued.len());
-        for Proposal { proposed, reply, permit, trace, .. } in self.queued.drain(..) {
-            commands.push(proposed);
-            waiting.push(Waiting { reply, _permit: permit, trace });
-        }
+        let mut commands = Vec::with_capacity(self.queued_commands);
+        let waiting: Vec<_> = self.queued.drain(..).map(|proposal| proposal.add_to(&mut commands)).collect();
         self.queued_bytes = 0;
+        self.queued_commands = 0;
         self.due = Duration::MAX;
         if let Some(large) = large {
             self.on_proposal(large);
@@ -222,7 +278,10 @@ impl Proposer {
         let head = EntryHead { leader_time_ms: self.clock.wall_ms(), replicated_index };
         let body = codec::encode_entry(head, &commands);
         self.pacer.note_entry(commands.iter().all(Proposed::is_traffic));
-        waiting.iter().filter_map(|waiting| waiting.trace).for_each(|trace| TRACES.propose(trace, &body));
+        waiting
+            .iter()
+            .flat_map(|waiting| &waiting.traces)
+            .for_each(|&(_, trace)| TRACES.propose(trace, &body));
         let (responder, outcome) = OneshotResponder::new_pair();
         let (clock, confirm_times) = (self.clock.clone(), Arc::clone(&self.confirm_times));
         let begun = clock.monotonic();
@@ -269,36 +328,42 @@ fn on_finished(waiting: Vec<Waiting>, result: Result<ClientWriteResult<TypeConfi
         }
         Err(_) => Err(ProposeError::OutcomeUnknown),
     });
-    let outcomes: Vec<_> = match outcomes {
+    match outcomes {
         Ok(Outcomes::Shard(outcomes)) => {
-            outcomes.into_iter().map(|outcome| Ok(CommandOutcome::Shard(outcome))).collect()
+            for &(position, trace) in waiting.iter().flat_map(|waiting| &waiting.traces) {
+                follow(trace, outcomes.get(position));
+            }
+            answer(waiting, outcomes.into_iter().map(CommandOutcome::Shard));
         }
-        Ok(Outcomes::Catalog(outcomes)) => {
-            outcomes.into_iter().map(|outcome| Ok(CommandOutcome::Catalog(outcome))).collect()
-        }
+        Ok(Outcomes::Catalog(outcomes)) => answer(waiting, outcomes.into_iter().map(CommandOutcome::Catalog)),
         // This replica is being rebuilt, and has skipped the entry.
-        Ok(Outcomes::None) => waiting.iter().map(|_| Err(ProposeError::OutcomeUnknown)).collect(),
-        Err(error) => waiting.iter().map(|_| Err(error)).collect(),
-    };
-    assert_eq!(outcomes.len(), waiting.len(), "each command has one outcome");
-    for (Waiting { reply, trace, .. }, outcome) in waiting.into_iter().zip(outcomes) {
-        if let Some(trace) = trace {
-            follow(trace, &outcome);
-        }
-        // The caller may be gone. The command took effect all the same.
-        let _ = reply.send(outcome);
+        Ok(Outcomes::None) => refuse(waiting, ProposeError::OutcomeUnknown),
+        Err(error) => refuse(waiting, error),
+    }
+}
+
+fn answer(waiting: Vec<Waiting>, mut outcomes: impl ExactSizeIterator<Item = CommandOutcome>) {
+    let command_count: usize = waiting.iter().map(|waiting| waiting.command_count).sum();
+    assert_eq!(outcomes.len(), command_count, "each command has one outcome");
+    for Waiting { reply, command_count, .. } in waiting {
+        reply.send(outcomes.by_ref().take(command_count));
+    }
+}
+
+fn refuse(waiting: Vec<Waiting>, error: ProposeError) {
+    for Waiting { reply, traces, .. } in waiting {
+        traces.into_iter().for_each(|(_, trace)| TRACES.give_up(trace));
+        reply.refuse(error);
     }
 }
 
 /// Continues the trace of a batch that was stored, and ends any other.
-fn follow(trace: TraceId, outcome: &Result<CommandOutcome, ProposeError>) {
+fn follow(trace: TraceId, outcome: Option<&Outcome>) {
     match outcome {
-        Ok(CommandOutcome::Shard(Outcome::Published { first_offset, count, duplicate: false })) => {
+        Some(Outcome::Published { first_offset, count, duplicate: false }) => {
             TRACES.store(trace, *first_offset, *count);
         }
-        Ok(CommandOutcome::Shard(Outcome::Deduplicated { first_offset, count, discarded }))
-            if discarded < count =>
-        {
+        Some(Outcome::Deduplicated { first_offset, count, discarded }) if discarded < count => {
             TRACES.store(trace, *first_offset, *count);
         }
         _ => TRACES.give_up(trace),

@@ -6,6 +6,7 @@ use skein_proto::node;
 use crate::peer::forward::{NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse};
 
 pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
+pub(in crate::service) const PUBLISH_SHARES: &str = "Topics/PublishShares";
 pub(in crate::service) const CONSUME: &str = "Broker/Consume";
 pub(in crate::service) const BROWSE: &str = "Broker/Browse";
 pub(in crate::service) const READ_SHARD: &str = "Backups/ReadShard";

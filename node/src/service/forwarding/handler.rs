@@ -8,7 +8,7 @@ use skein_proto::node::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{BROWSE, CONSUME, Call, PUBLISH, READ_SHARD};
+use super::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD};
 use crate::{
     peer::forward::{
         AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
@@ -79,6 +79,10 @@ impl<'a> Forwarded<'a> {
                     return Err(malformed("it does not begin with open"));
                 };
                 let opened = service.publishing.publish(context, open, decoded(rest));
+                self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
+            }
+            PUBLISH_SHARES => {
+                let opened = service.publishing.store_shares(context, decode(first)?, decoded(rest));
                 self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
             }
             CONSUME => {

@@ -5,6 +5,6 @@ mod handler;
 mod remote;
 
 pub(super) use self::{
-    calls::{BROWSE, CONSUME, Call, PUBLISH, QueueCall, READ_SHARD},
+    calls::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, QueueCall, READ_SHARD},
     remote::Remote,
 };

@@ -57,6 +57,11 @@ impl Remote {
         answer.ok_or_else(no_answer)
     }
 
+    /// Whether the node is so old that it cannot even say which calls it does not know.
+    pub(in crate::service) async fn knows_no_links(&self) -> Result<bool, Error> {
+        Ok(self.forwarder.is_legacy(self.target).await?)
+    }
+
     /// Opens a stream whose responses are small.
     pub(in crate::service) async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
         &self,

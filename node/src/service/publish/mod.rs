@@ -46,6 +46,7 @@ use super::{
     resolver::{QueueRef, Resolver},
     router::{Route, Router},
 };
+use crate::peer::forward::PublishSharesRequest;
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]
@@ -130,6 +131,20 @@ impl Publishing {
     ) -> Result<Responses<PublishResponse>, Error> {
         let permit = self.0.streams.admit(context)?;
         Ok(permit.hold_for(Box::pin(resuming::start(self, context, open, batches)).await?))
+    }
+
+    /// Opens a stream of what another node routes from a topic to the queues of a shard that this node leads.
+    ///
+    /// # Errors
+    /// When the stream cannot be opened.
+    pub(super) async fn store_shares(
+        &self,
+        context: &RequestContext,
+        open: PublishSharesRequest,
+        requests: Requests<PublishSharesRequest>,
+    ) -> Result<Responses<PublishResponse>, Error> {
+        let permit = self.0.streams.admit(context)?;
+        Ok(permit.hold_for(self.0.topics.store_shares(context, open, requests).await?))
     }
 
     /// Like [`Self::send`], at the rate that the caller's quotas allow.

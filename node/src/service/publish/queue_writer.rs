@@ -23,7 +23,7 @@ use crate::{
         quota::Quotas, resolver::QueueRef, shards::LocalShards,
     },
     shard::dead_letters::DEAD_LETTER_BYTES_MAX,
-    telemetry::TRACES,
+    telemetry::{TRACES, TraceId},
 };
 
 /// A batch to store.
@@ -153,19 +153,60 @@ impl QueueWriter {
         queue: &QueueRef,
         submission: Submission,
     ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
+        self.admit_to_quota(queue, submission.source)?;
+        let permit = self.admission.admit(submission.bytes()).await.map_err(errors::from_over_budget)?;
+        let (publish, trace) = self.command(&permit, group, queue, submission)?;
+        Ok(group.propose_followed(publish, permit, trace).await)
+    }
+
+    /// Like [`Self::submit`], for batches to several queues of a shard. They share an admission and an entry, and have
+    /// an outcome each. None is proposed if one is refused here.
+    pub(in crate::service) async fn submit_all(
+        &self,
+        group: &RaftGroup,
+        submissions: Vec<(Arc<QueueRef>, Submission)>,
+    ) -> Result<oneshot::Receiver<Result<Vec<CommandOutcome>, ProposeError>>, Error> {
+        let mut bytes = 0;
+        for (queue, submission) in &submissions {
+            self.admit_to_quota(queue, submission.source)?;
+            bytes += submission.bytes();
+        }
+        let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
+        let mut commands = Vec::with_capacity(submissions.len());
+        for (queue, submission) in submissions {
+            match self.command(&permit, group, &queue, submission) {
+                Ok(command) => commands.push(command),
+                Err(refused) => {
+                    commands.into_iter().filter_map(|(_, trace)| trace).for_each(|id| TRACES.give_up(id));
+                    return Err(refused);
+                }
+            }
+        }
+        Ok(group.propose_all(commands, permit).await)
+    }
+
+    fn admit_to_quota(&self, queue: &QueueRef, source: Source) -> Result<(), Error> {
+        match source {
+            Source::Publisher | Source::PartialPublisher => self.quotas.admit_bytes(queue),
+            Source::DeadLetters => self.quotas.admit_dead_letters(queue),
+        }
+    }
+
+    /// Checks an admitted batch. Returns the command that stores it, and its trace if it is traced.
+    fn command(
+        &self,
+        permit: &OwnedSemaphorePermit,
+        group: &RaftGroup,
+        queue: &QueueRef,
+        submission: Submission,
+    ) -> Result<(Proposed, Option<TraceId>), Error> {
         let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
         let message_bytes_max = match source {
-            Source::Publisher | Source::PartialPublisher => {
-                self.quotas.admit_bytes(queue).map(|()| self.message_bytes_max)?
-            }
-            Source::DeadLetters => self.quotas.admit_dead_letters(queue).map(|()| DEAD_LETTER_BYTES_MAX)?,
+            Source::Publisher | Source::PartialPublisher => self.message_bytes_max,
+            Source::DeadLetters => DEAD_LETTER_BYTES_MAX,
         };
-        // Messages that topics route are kept track of one by one.
-        let routed_count = routed.as_ref().map_or(0, |routed| routed.places.len());
-        let bytes = batch.len() + routed_count * size_of::<MessageMeta>();
-        let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
         let Rules { limits: mut message_limits, allowances, compacts, rejects_when_full, counts_body_bytes } =
-            self.rules(&permit, group, queue, message_bytes_max, ignores_ids);
+            self.rules(permit, group, queue, message_bytes_max, ignores_ids);
         let allowances = Allowances { is_dead_letter: source == Source::DeadLetters, ..allowances };
         let dedups = message_limits.one_by_one;
         let is_partial = source == Source::PartialPublisher && rejects_when_full;
@@ -184,8 +225,7 @@ impl QueueWriter {
         };
         if !one_by_one {
             let trace = take_trace(&batch);
-            let publish = Proposed::publish(queue.id, producer, count, batch, &runs, partitions);
-            return Ok(group.propose_followed(publish, permit, trace).await);
+            return Ok((Proposed::publish(queue.id, producer, count, batch, &runs, partitions), trace));
         }
         let follows = |routed: &Routed| (routed.follows != 0).then(|| Sequence::new(routed.follows));
         let origin = routed.as_ref().map(|routed| broker::Routed { follows: follows(routed) });
@@ -194,8 +234,19 @@ impl QueueWriter {
         let trace = take_trace(&batch);
         let body_lengths = if counts_body_bytes { body_lengths(&batch) } else { Vec::new() };
         let publish = Proposed::publish_each(queue.id, producer, batch, &messages, origin, partitions);
-        Ok(group.propose_followed(publish.fitted(is_partial, body_lengths), permit, trace).await)
+        Ok((publish.fitted(is_partial, body_lengths), trace))
     }
+}
+
+impl Submission {
+    fn bytes(&self) -> usize {
+        admitted_bytes(&self.batch, self.routed.as_ref().map_or(0, |routed| routed.places.len()))
+    }
+}
+
+/// Returns what a batch costs while it is in flight. Messages that topics route are kept track of one by one.
+pub(super) const fn admitted_bytes(batch: &[u8], routed_count: usize) -> usize {
+    batch.len() + routed_count * size_of::<MessageMeta>()
 }
 
 /// Returns which messages of a producer's newest batches a queue has got through a topic.

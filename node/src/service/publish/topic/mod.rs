@@ -7,10 +7,13 @@ mod patterns;
 mod publish;
 mod queue_sink;
 mod routing;
+mod shard_sinks;
+mod shard_writer;
 mod tables;
 mod target;
 #[cfg(test)]
 mod tests;
+mod unconfirmed;
 mod unrouted;
 mod walk;
 

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future};
 use sha2::{Digest as _, Sha256};
 use skein_proto::{
-    ids::{ProducerId, QueueId},
+    ids::{ProducerId, QueueId, ShardId},
     limits,
     node::{
         Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Reason,
@@ -20,10 +20,14 @@ use super::{
     entry_shard,
     fan_out::FanOut,
     queue_sink::QueueSink,
+    shard_sinks::{Places, ShardSinks},
+    shard_writer::ShardWriter,
     target::{Confirmed, Connector},
+    unconfirmed::ConfirmedCount,
 };
 use crate::{
     batch::{self, Checked, Fields, MessageLimits},
+    peer::forward::PublishSharesRequest,
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
         partition::EXPANSIONS_MAX,
@@ -32,7 +36,7 @@ use crate::{
             session::{self, Confirms},
         },
         resolver::Resolver,
-        router::Router,
+        router::{Route, Router},
     },
     tasks,
 };
@@ -49,13 +53,31 @@ struct TopicSession {
     handles: Arc<NodeHandles>,
     connector: Arc<Connector>,
     topic: String,
+    /// The producer's id with the topic's queues.
     producer: u64,
     mandatory: bool,
+    shards: ShardSinks,
+    /// The queues that `shards` does not reach.
     sinks: BTreeMap<QueueId, QueueSink>,
     /// The one queue that gets every message, whatever the topic.
     only: Option<QueueId>,
     /// The catalog's revision when the sinks were last checked.
     revision: u64,
+}
+
+/// The ways that the shares of a batch take.
+#[derive(Default)]
+struct Plan {
+    by_shard: BTreeMap<ShardId, Places>,
+    by_queue: Places,
+}
+
+/// The answers to wait for.
+#[derive(Default)]
+struct Sent {
+    confirmed: Vec<Confirmed>,
+    /// Whether a shard got the shares of several queues.
+    has_shared_answer: bool,
 }
 
 impl TopicPublisher {
@@ -100,6 +122,20 @@ impl TopicPublisher {
         self.serve(TopicSession { only: Some(queue), ..session }, inbound)
     }
 
+    /// Serves a stream of shares that another node has routed to a shard which this node leads.
+    pub(in crate::service::publish) async fn store_shares(
+        &self,
+        context: &RequestContext,
+        open: PublishSharesRequest,
+        requests: Requests<PublishSharesRequest>,
+    ) -> Result<Responses<PublishResponse>, Error> {
+        let shard = ShardId::new(open.shard_id);
+        let Route::Local = self.router.route(context, shard).await? else {
+            return Err(errors::not_leader(self.handles.node));
+        };
+        Ok(ShardWriter::open(&self.handles, &self.writer, shard, open.producer_id)?.serve(requests))
+    }
+
     fn serve(&self, session: TopicSession, inbound: Requests<PublishRequest>) -> Responses<PublishResponse> {
         let opened = session::opened(
             entry_shard(&session.topic, self.handles.shard_count),
@@ -107,7 +143,7 @@ impl TopicPublisher {
         );
         let (responses, stream) = session::respond(PublishOpened { is_topic: true, ..opened });
         let (pending, waiting) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
-        tasks::spawn(answer(waiting, responses));
+        tasks::spawn(answer(waiting, responses, session.shards.confirmed_count()));
         tasks::spawn(session.take(inbound, pending));
         stream
     }
@@ -126,7 +162,9 @@ impl TopicPublisher {
             forwarded: self.handles.passing_on.clone(),
         });
         let handles = Arc::clone(&self.handles);
+        let producer = producer_at(&topic, producer);
         TopicSession {
+            shards: ShardSinks::new(&handles, &connector, producer),
             handles,
             connector,
             topic,
@@ -185,30 +223,23 @@ impl TopicSession {
         if self.producer != 0 && sequence == 0 {
             return Err(errors::no_sequence());
         }
-        let fan_out = self.fan_out(batch)?;
+        let mut fan_out = self.fan_out(batch)?;
         let unrouted = fan_out.unrouted;
         if self.mandatory && unrouted > 0 {
             return Err(self.not_routed(unrouted));
         }
-        self.require_keys(&fan_out)?;
-        let mut confirmed = Vec::with_capacity(fan_out.places.len());
-        for (&queue, places) in &fan_out.places {
-            // `None` if the queue was deleted a moment ago, with its bindings.
-            let sent = match self.sink(queue).await {
-                Ok(Some(sink)) => sink.send(sequence, &fan_out, places, &mut confirmed).await,
-                Ok(None) => Ok(()),
-                Err(refused) => Err(refused),
-            };
-            match sent {
-                Ok(()) => {}
-                Err(refused) if confirmed.is_empty() => return Err(refused),
-                Err(refused) => return Err(partly(refused)),
-            }
+        let plan = self.plan(&mut fan_out)?;
+        let mut sent = Sent::default();
+        match self.send(sequence, &fan_out, plan, &mut sent).await {
+            Ok(()) => {}
+            Err(refused) if sent.confirmed.is_empty() => return Err(refused),
+            Err(refused) => return Err(partly(refused)),
         }
+        let Sent { confirmed, has_shared_answer } = sent;
         if unrouted > 0 {
             super::UNROUTED.add(&self.topic, unrouted, self.handles.clock.monotonic());
         }
-        let is_whole = confirmed.len() < 2;
+        let is_whole = confirmed.len() < 2 && !has_shared_answer;
         let is_found_again = is_whole || self.producer != 0;
         let queue_confirms = future::join_all(confirmed);
         let confirm = async move {
@@ -234,30 +265,43 @@ impl TopicSession {
         Ok(confirm.boxed())
     }
 
+    async fn send(
+        &mut self,
+        sequence: u64,
+        batch: &FanOut,
+        plan: Plan,
+        sent: &mut Sent,
+    ) -> Result<(), Error> {
+        let Plan { by_shard, mut by_queue } = plan;
+        self.shards.begin_batch(&by_shard).await?;
+        for (shard, queues) in by_shard {
+            if self.shards.reaches(shard) {
+                sent.has_shared_answer |= queues.len() > 1;
+                self.shards.send(shard, (sequence, batch), queues, &mut sent.confirmed).await?;
+            } else {
+                by_queue.extend(queues);
+            }
+        }
+        for (queue, places) in by_queue {
+            // `None` if the queue was deleted a moment ago, with its bindings.
+            if let Some(sink) = self.sink(queue).await? {
+                sink.send(sequence, batch, &places, &mut sent.confirmed).await?;
+            }
+        }
+        Ok(())
+    }
+
     /// Returns the sink of a queue; `None` if the queue does not exist any more.
     async fn sink(&mut self, queue: QueueId) -> Result<Option<&mut QueueSink>, Error> {
         if !self.sinks.contains_key(&queue) {
             let Some(sink) =
-                QueueSink::open(&self.handles.groups, &self.connector, queue, self.producer_at()).await?
+                QueueSink::open(&self.handles.groups, &self.connector, queue, self.producer).await?
             else {
                 return Ok(None);
             };
             self.sinks.insert(queue, sink);
         }
         Ok(self.sinks.get_mut(&queue))
-    }
-
-    /// Returns the producer id to use with the topic's queues. It is different for each topic, so that a producer that
-    /// publishes to several topics, or to a queue as well, has separate sequences in each of them. 0 if the producer
-    /// asks for no deduplication. It depends on the topic's name and not on its id: what was published before the topic
-    /// was deleted and created again may be sent again after that.
-    fn producer_at(&self) -> u64 {
-        let topic = Sha256::digest(&self.topic);
-        let topic = u64::from_le_bytes(*topic.first_chunk().expect("a SHA-256 has 32 bytes"));
-        match self.producer {
-            0 => 0,
-            producer => ProducerId::mixed([producer, topic]).get(),
-        }
     }
 
     /// Divides a batch as the topic routes now. Drops the sinks of queues that can get nothing any more.
@@ -280,6 +324,7 @@ impl TopicSession {
                 .filter(|topic| tables.alternate(catalog, &topic.name).is_none())
                 .map(|topic| tables.filters(catalog, topic));
             if std::mem::replace(&mut self.revision, catalog.revision()) != catalog.revision() {
+                self.shards.forget_confirmed();
                 self.sinks.retain(|&queue, _| match &table {
                     Some(table) => table.names(queue),
                     None => catalog.queue_name(queue).is_some(),
@@ -296,22 +341,31 @@ impl TopicSession {
         }))
     }
 
-    /// Refuses a batch that a queue with compaction would refuse, before any other queue has stored its share.
-    fn require_keys(&self, fan_out: &FanOut) -> Result<(), Error> {
+    /// Takes the shares out of a divided batch, and sorts them by their ways. Refuses a batch that a queue with
+    /// compaction would refuse, before any other queue has stored its share.
+    fn plan(&self, fan_out: &mut FanOut) -> Result<Plan, Error> {
         let catalog = self.handles.groups.catalog().replica();
-        for (&queue, places) in &fan_out.places {
-            let compacted = catalog.with_catalog(|catalog| {
-                catalog.queue(catalog.queue_name(queue)?)?.settings.compaction.as_ref()?;
-                catalog.target_name(queue).map(str::to_owned)
+        let mut plan = Plan::default();
+        for (queue, places) in std::mem::take(&mut fan_out.places) {
+            let found = catalog.with_catalog(|catalog| {
+                let known = catalog.queue(catalog.queue_name(queue)?)?;
+                let compacted = known.settings.compaction.as_ref().and_then(|_| catalog.target_name(queue));
+                Some(((known.settings.partitions == 0).then_some(known.shard), compacted.map(str::to_owned)))
             });
+            // `None` if the queue was deleted a moment ago, with its bindings.
+            let Some((shard, compacted)) = found else { continue };
             if let Some(name) = compacted
                 && let Some(place) =
                     places.iter().find(|place| fan_out.fields(**place).compaction_key().is_none())
             {
                 return Err(queue_writer::no_key(*place as usize, &name));
             }
+            match shard {
+                Some(shard) => plan.by_shard.entry(shard).or_default().push((queue, places)),
+                None => plan.by_queue.push((queue, places)),
+            }
         }
-        Ok(())
+        Ok(plan)
     }
 
     fn not_routed(&self, unrouted: u32) -> Error {
@@ -324,6 +378,19 @@ impl TopicSession {
         );
         Error::new(ErrorKind::FailedPrecondition, Reason::NotRouted, message)
     }
+}
+
+/// Returns the producer id to use with a topic's queues. It is different for each topic, so that a producer that
+/// publishes to several topics, or to a queue as well, has separate sequences in each of them. 0 if the producer asks
+/// for no deduplication. It depends on the topic's name and not on its id: what was published before the topic was
+/// deleted and created again may be sent again after that.
+fn producer_at(topic: &str, producer: u64) -> u64 {
+    if producer == 0 {
+        return 0;
+    }
+    let topic = Sha256::digest(topic);
+    let topic = u64::from_le_bytes(*topic.first_chunk().expect("a SHA-256 has 32 bytes"));
+    ProducerId::mixed([producer, topic]).get()
 }
 
 fn is_internal(topic: &str) -> Error {
@@ -350,7 +417,7 @@ fn partly(refused: Error) -> Error {
 }
 
 /// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
-async fn answer(waiting: mpsc::Receiver<Confirmed>, responses: Confirms) {
+async fn answer(waiting: mpsc::Receiver<Confirmed>, responses: Confirms, confirmed: ConfirmedCount) {
     let max = limits::PRODUCER_BATCHES_IN_FLIGHT_MAX;
     let mut outcomes = ReceiverStream::new(waiting).buffered(max).ready_chunks(max);
     while let Some(chunk) = outcomes.next().await {
@@ -366,6 +433,7 @@ async fn answer(waiting: mpsc::Receiver<Confirmed>, responses: Confirms) {
                 Err(error) => refused = refused.or(Some(error)),
             }
         }
+        confirmed.add(confirms.len());
         let response = PublishResponse { opened: None, confirms };
         if !response.confirms.is_empty() && responses.send(Ok(response)).await.is_err() {
             return;

@@ -1,4 +1,4 @@
-//! Takes a topic's messages to one of its queues, or to each partition of that queue.
+//! Takes a topic's messages to each partition of a queue, or to a queue whose leader is of an older release.
 
 use std::{
     collections::BTreeMap,
@@ -12,14 +12,14 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future};
 use skein_proto::{
     ids::QueueId,
-    node::{Confirm, Reason, Routed, RoutedBatch},
+    node::{Confirm, Routed, RoutedBatch},
     partitions,
 };
 
 use super::{
     fan_out::FanOut,
     partitioner::{Partitioner, Shares},
-    target::{Confirmed, Connector, Target},
+    target::{Confirmed, Connector, Target, is_not_found},
 };
 use crate::{
     raft::RaftGroups,
@@ -147,10 +147,6 @@ impl Channel {
     fn follows(&self) -> u64 {
         if self.last_sequence > self.confirmed.load(Ordering::Relaxed) { self.last_sequence } else { 0 }
     }
-}
-
-fn is_not_found(error: &Error) -> bool {
-    error.reason() == Some(Reason::QueueNotFound)
 }
 
 /// Returns a queue, or its partitions and how messages are spread over them, as far as this node knows.

@@ -119,8 +119,7 @@ impl RoutingTable {
         };
         self.by_key.get(message.key()).into_iter().flatten().for_each(&mut add);
         if !self.by_words.is_empty() {
-            let words: Vec<_> = message.key().split(|&byte| byte == b'.').collect();
-            self.by_words.visit(&words, &mut add);
+            self.by_words.visit(message.key().split(|&byte| byte == b'.'), &mut add);
         }
         let others = self.others.iter().filter(|(filter, _)| filter.matches(message));
         queues.extend(others.map(|(_, queue)| *queue));
@@ -149,22 +148,21 @@ impl Words {
 
     /// Visits the bindings whose patterns these words match, each once. Follows all patterns side by side, so that the
     /// work for a word is bounded by the number of patterns, however many `#` they have.
-    fn visit(&self, words: &[&[u8]], visit: &mut impl FnMut(&Bound)) {
-        let mut reached = Vec::new();
+    fn visit<'a>(&self, words: impl IntoIterator<Item = &'a [u8]>, visit: &mut impl FnMut(&Bound)) {
+        let (mut reached, mut next) = (Vec::new(), Vec::new());
         self.reach(&mut reached);
         for word in words {
-            let mut next = Vec::new();
-            for place in reached {
+            for place in reached.drain(..) {
                 if place.stays {
                     place.reach(&mut next);
                 }
-                place.exactly.get(*word).into_iter().for_each(|after| after.reach(&mut next));
+                place.exactly.get(word).into_iter().for_each(|after| after.reach(&mut next));
                 place.any.iter().for_each(|after| after.reach(&mut next));
             }
             // A place after a `#` may be reached again from one before it.
             next.sort_unstable_by_key(|place| std::ptr::from_ref(*place));
             next.dedup_by_key(|place| std::ptr::from_ref(*place));
-            reached = next;
+            std::mem::swap(&mut reached, &mut next);
         }
         reached.into_iter().flat_map(|place| &place.here).for_each(visit);
     }
@@ -220,7 +218,7 @@ mod tests {
         let pattern: Vec<_> = part.iter().cycle().take(24).cloned().collect();
         words.add(&pattern, Bound { queue: QueueId::new(7), more: None });
         let mut found = Vec::new();
-        words.visit(&vec![&b"a"[..]; 400], &mut |bound| found.push(bound.queue));
+        words.visit([&b"a"[..]; 400], &mut |bound| found.push(bound.queue));
         assert_eq!(found, [QueueId::new(7)]);
     }
 

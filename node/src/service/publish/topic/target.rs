@@ -4,10 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
+use prost::Message;
 use skein_proto::{
     limits,
     node::{
-        Confirm, PublishBatch, PublishOpen, PublishRequest, PublishResponse, Routed, RoutedBatch,
+        Confirm, PublishBatch, PublishOpen, PublishRequest, PublishResponse, Reason, Routed, RoutedBatch,
         publish_request::Request as Outbound,
     },
 };
@@ -60,12 +61,15 @@ pub(super) enum Target {
         partitions: u32,
     },
     /// Another node does.
-    Remote {
-        admission: Admission,
-        requests: mpsc::Sender<PublishRequest>,
-        /// The batches that wait for an answer, in the order of the requests.
-        waiting: mpsc::Sender<Waiting>,
-    },
+    Remote(Upstream<PublishRequest>),
+}
+
+/// A forwarded stream on which each request gets one confirm.
+pub(super) struct Upstream<Q> {
+    admission: Admission,
+    requests: mpsc::Sender<Q>,
+    /// The requests that wait for an answer, in their order.
+    waiting: mpsc::Sender<Waiting>,
 }
 
 impl Connector {
@@ -91,22 +95,33 @@ impl Connector {
                     partitions,
                     ..PublishOpen::default()
                 };
-                let connected = tokio::time::timeout(CONNECT_WAIT_MAX, self.connect(&leader, open)).await;
-                connected.map_err(|_| errors::no_leader(queue.shard))?
+                let open = PublishRequest { request: Some(Outbound::Open(open)) };
+                let (upstream, stored) = self.connect(&leader, PUBLISH, open).await?;
+                Ok((Target::Remote(upstream), stored))
             }
         }
     }
 
-    async fn connect(&self, leader: &Remote, open: PublishOpen) -> Result<(Target, Vec<RoutedBatch>), Error> {
+    /// Opens a stream to a leader. Also returns what its first response says is stored already.
+    pub(super) async fn connect<Q: Message + 'static>(
+        &self,
+        leader: &Remote,
+        method: &'static str,
+        open: Q,
+    ) -> Result<(Upstream<Q>, Vec<RoutedBatch>), Error> {
         let (requests, outbound) = mpsc::channel(REQUESTS_MAX);
-        let open = PublishRequest { request: Some(Outbound::Open(open)) };
-        let mut responses: Responses<PublishResponse> =
-            leader.stream(&self.context, PUBLISH, (open, ReceiverStream::new(outbound).boxed())).await?;
-        let opened = responses.try_next().await?.and_then(|first| first.opened);
+        let connecting = async {
+            let mut responses: Responses<PublishResponse> =
+                leader.stream(&self.context, method, (open, ReceiverStream::new(outbound).boxed())).await?;
+            let first = responses.try_next().await?;
+            Ok::<_, Error>((responses, first.and_then(|first| first.opened)))
+        };
+        let connected = tokio::time::timeout(CONNECT_WAIT_MAX, connecting).await;
+        let (responses, opened) = connected.map_err(|_| errors::no_leader(leader.target.1))??;
         let (waiting, to_answer) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
         tasks::spawn(answer(responses, to_answer));
-        let target = Target::Remote { admission: self.forwarded.clone(), requests, waiting };
-        Ok((target, opened.unwrap_or_default().routed))
+        let upstream = Upstream { admission: self.forwarded.clone(), requests, waiting };
+        Ok((upstream, opened.unwrap_or_default().routed))
     }
 }
 
@@ -133,23 +148,35 @@ impl Target {
                 };
                 Ok(confirm.boxed())
             }
-            Self::Remote { admission, requests, waiting } => {
-                let permit = admission.admit(batch.len()).await.map_err(errors::from_over_budget)?;
-                let (reply, outcome) = oneshot::channel();
+            Self::Remote(upstream) => {
+                let bytes = batch.len();
                 let batch = PublishBatch { sequence, batch, routed: Some(routed) };
-                let request = PublishRequest { request: Some(Outbound::Batch(batch)) };
-                // If the stream has ended, the reply is dropped, here or by the answering task, which tells the caller.
-                if waiting.send(Waiting { reply, _permit: permit }).await.is_ok() {
-                    let _ = requests.send(request).await;
-                }
-                let confirm = async move {
-                    let unknown = |_| Err(errors::from_propose(ProposeError::OutcomeUnknown));
-                    outcome.await.unwrap_or_else(unknown)
-                };
-                Ok(confirm.boxed())
+                upstream.send(PublishRequest { request: Some(Outbound::Batch(batch)) }, bytes).await
             }
         }
     }
+}
+
+impl<Q> Upstream<Q> {
+    /// Sends a request, in the order of the calls. Its bytes are taken from a budget until the outcome is known.
+    pub(super) async fn send(&self, request: Q, bytes: usize) -> Result<Confirmed, Error> {
+        let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
+        let (reply, outcome) = oneshot::channel();
+        // If the stream has ended, the reply is dropped, here or by the answering task, which tells the caller.
+        if self.waiting.send(Waiting { reply, _permit: permit }).await.is_ok() {
+            let _ = self.requests.send(request).await;
+        }
+        let confirm = async move {
+            let unknown = |_| Err(errors::from_propose(ProposeError::OutcomeUnknown));
+            outcome.await.unwrap_or_else(unknown)
+        };
+        Ok(confirm.boxed())
+    }
+}
+
+/// Whether a queue was deleted a moment ago, with its bindings. Its share is dropped then.
+pub(super) fn is_not_found(error: &Error) -> bool {
+    error.reason() == Some(Reason::QueueNotFound)
 }
 
 /// Hands out the answers of another node. When the stream ends, the batches without an answer fail for the same reason.
