@@ -78,7 +78,7 @@ pub const STATE_BYTES_MAX: usize = 1024;
 pub struct LogOptions {
     /// The size of a segment file, a multiple of 4096 from [`SEGMENT_BYTES_MIN`] to [`SEGMENT_BYTES_MAX`].
     pub segment_bytes: u64,
-    /// The size of the cache of newest entries, for all shards together, in bytes. A payload that is a slice of a
+    /// The limit of the cache of newest entries, for all shards together, in bytes. A payload that is a slice of a
     /// larger buffer counts with the length of the slice only.
     pub cache_bytes: usize,
     /// How many files of retired segments are kept for reuse, until [`Log::limit_spares`] says otherwise.
@@ -354,8 +354,13 @@ impl Log {
             pushed.expect("the indexes were checked");
         }
         let records: Vec<_> = entries.iter().map(|entry| Record::entry(shard, entry)).collect();
+        let growth_steps = state.cache.growth_steps();
         entries.into_iter().for_each(|entry| state.cache.push(shard, entry));
+        let has_grown = state.cache.growth_steps() > growth_steps;
         self.shared.enqueue(state, records.into_iter(), Some(done), urgency);
+        if has_grown {
+            self.shared.cache_grown.notify_one();
+        }
     }
 
     /// Replaces a shard's vote, in order with the shard's appends. The vote is durable when `done` is called, which may

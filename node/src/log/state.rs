@@ -12,6 +12,7 @@ use std::{
 };
 
 use skein_proto::ids::ShardId;
+use tokio::sync::Notify;
 
 use super::{
     Done, Log, LogStats,
@@ -62,6 +63,8 @@ pub(super) struct Shared {
     pub(super) sync_times: Histogram,
     /// Payload bytes that were rewritten since the log was opened.
     pub(super) bytes_rewritten: AtomicU64,
+    /// Notified whenever the cache has grown by a step.
+    pub(super) cache_grown: Notify,
     /// Bytes of the records that the writer has not taken yet.
     waiting_bytes: Arc<AtomicU64>,
     state: Mutex<State>,
@@ -177,6 +180,7 @@ impl Shared {
             spare_bytes,
             sync_times,
             bytes_rewritten,
+            cache_grown: Notify::new(),
             waiting_bytes: Arc::default(),
             state,
             work,

@@ -1,6 +1,7 @@
-//! Background work on all groups of a node: checkpoints, purging and compaction, and finding and repairing damage.
-//! This file schedules the periodic part.
+//! Background work on all groups of a node: checkpoints, purging and compaction, releasing cached entries, and finding
+//! and repairing damage. This file schedules the periodic part.
 
+pub(super) mod cache_release;
 mod compaction;
 pub(super) mod comparison;
 mod pace;

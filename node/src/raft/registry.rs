@@ -24,6 +24,7 @@ use super::{
     group::{GroupDeps, RaftGroup},
     maintenance::{
         MaintenanceError, Scheduler,
+        cache_release::CacheReleaser,
         comparison::{Comparer, Comparisons},
         rebuild::keep_intact,
         repair::Repairer,
@@ -301,8 +302,12 @@ impl RaftGroups {
         let groups = self.iter().cloned().collect();
         let scheduler =
             Scheduler::new(groups, log.clone(), repairs.clone(), *lag_bytes_max, clock.clone(), disk.clone());
-        let Err(error) = scheduler.run().await;
-        error
+        let releaser = CacheReleaser::new(self.iter().cloned(), log.clone());
+        tokio::select! {
+            biased;
+            Err(error) = scheduler.run() => error,
+            never = releaser.run() => match never {},
+        }
     }
 
     /// Deprecated name of [`announcements`](Self::announcements).

@@ -391,6 +391,14 @@ impl Replica {
         }
     }
 
+    /// How many queues [`next_live_index`](Self::next_live_index) asks.
+    pub(in crate::raft) fn queue_count(&self) -> usize {
+        match &self.lock().machine {
+            Machine::Catalog(_) => 0,
+            Machine::Messages(shard) => shard.stored_queues().size_hint().0,
+        }
+    }
+
     pub(in crate::raft) fn applied(&self) -> (Option<EntryId>, StoredMembership) {
         let state = self.lock();
         (state.applied, state.membership.clone())
