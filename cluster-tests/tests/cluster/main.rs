@@ -77,6 +77,7 @@ mod teardown;
 mod tls;
 mod together;
 mod topic_partitions;
+mod topic_shards;
 mod topics;
 mod traces;
 mod turns;

@@ -23,13 +23,16 @@ use tokio::{
 /// The queue that keeps all its messages, so that replicas can be compared.
 pub(crate) const KEPT: &str = "orders";
 
-const SETUP: [&str; 12] = [
+const SETUP: [&str; 15] = [
     "queue create orders --retention limits --max-messages 100000000",
     "group create orders default",
     "queue create clicks --partitions 3",
     "group create clicks default",
     "topic create events",
     "topic bind events clicks",
+    "queue create audit",
+    "group create audit default",
+    "topic bind events audit",
     "queue create jobs.dead",
     "group create jobs.dead default",
     "queue create jobs --dead-letter-queue jobs.dead",
@@ -41,7 +44,7 @@ const SETUP: [&str; 12] = [
 /// Each publisher, with the consumers that must get all its messages.
 const FLOWS: [(&str, &[&str]); 4] = [
     ("publish orders", &["consume orders"]),
-    ("publish events", &["consume clicks"]),
+    ("publish events", &["consume clicks", "consume audit"]),
     ("publish jobs", &["consume jobs --settle reject", "consume jobs.dead"]),
     ("publish later --delay 2s", &["consume later"]),
 ];
