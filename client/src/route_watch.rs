@@ -1,7 +1,14 @@
 //! Notices when there is a better route for a stream.
 
-use futures::future::{BoxFuture, FutureExt as _, OptionFuture};
-use skein_proto::ids::{NodeId, ShardId};
+use futures::{
+    StreamExt as _,
+    future::{BoxFuture, FutureExt as _, OptionFuture},
+    stream::{self, BoxStream},
+};
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    runtime::WhenWoken,
+};
 use tokio::sync::watch;
 
 use crate::{client::Client, routing::Route, topology::Topology};
@@ -12,6 +19,8 @@ pub(crate) struct RouteWatch {
     node: Option<NodeId>,
     /// The leader that the stream ends at, if it is known. Another node may forward the stream to it.
     leader: Option<NodeId>,
+    /// The changes of the topology. Kept between calls, of which a stream makes one for each response.
+    changes: Option<WhenWoken<BoxStream<'static, ()>>>,
     /// A pending check whether the leader can be reached from here.
     asked: Option<BoxFuture<'static, bool>>,
     /// Whether it was reported already that the leader can be reached.
@@ -32,7 +41,7 @@ pub(crate) enum BetterRoute {
 impl RouteWatch {
     pub(crate) fn new(client: &Client, shard: ShardId, route: &Route) -> Self {
         let leader = if route.is_leader { route.node } else { client.router().leader(shard) };
-        Self { node: route.node, leader, asked: None, is_direct_reported: false }
+        Self { node: route.node, leader, changes: None, asked: None, is_direct_reported: false }
     }
 
     /// Waits until there is a better route. If the stream is forwarded, each change of the topology triggers a check
@@ -46,8 +55,11 @@ impl RouteWatch {
         shard: ShardId,
     ) -> BetterRoute {
         loop {
+            let changes = self.changes.get_or_insert_with(|| WhenWoken::new(changes_of(topology.clone())));
             tokio::select! {
-                _ = topology.changed() => {
+                biased;
+                _ = changes.next() => {
+                    topology.mark_unchanged();
                     let Some(leader) = client.router().leader(shard) else { continue };
                     match self.for_leader(leader) {
                         Some(BetterRoute::NewLeader) => return BetterRoute::NewLeader,
@@ -77,6 +89,15 @@ impl RouteWatch {
     }
 }
 
+fn changes_of(topology: watch::Receiver<Topology>) -> BoxStream<'static, ()> {
+    let next = |mut topology: watch::Receiver<Topology>| async move {
+        // The client holds the sender.
+        let _ = topology.changed().await;
+        Some(((), topology))
+    };
+    stream::unfold(topology, next).boxed()
+}
+
 fn ask(client: Client, node: NodeId) -> BoxFuture<'static, bool> {
     async move { client.router().ask_directly(node).await.is_ok() }.boxed()
 }
@@ -104,6 +125,7 @@ mod tests {
             let mut watch = RouteWatch {
                 node: Some(NodeId::new(1)),
                 leader: leader_then,
+                changes: None,
                 asked: None,
                 is_direct_reported: false,
             };

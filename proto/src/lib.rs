@@ -13,6 +13,8 @@ pub mod limits;
 pub mod names;
 pub mod partitions;
 pub mod patterns;
+#[doc(hidden)]
+pub mod runtime;
 mod secrets;
 pub mod status;
 

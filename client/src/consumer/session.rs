@@ -13,6 +13,7 @@ use skein_proto::{
     broker::Reason,
     ids::ShardId,
     node::{self, consume_request::Request},
+    runtime::WhenWoken,
 };
 use tokio::{
     sync::watch,
@@ -99,7 +100,7 @@ impl Session {
             let mut going_on = std::pin::pin!(self.go_on());
             tokio::select! {
                 () = &mut going_on => return,
-                () = shared.closing.notified() => {}
+                () = WhenWoken::new(shared.closing.notified()) => {}
             }
             let is_over = shared.lock().is_over_between_streams();
             !is_over && time::timeout(CLOSE_TIMEOUT, going_on).await.is_ok()

@@ -13,6 +13,7 @@ use skein_proto::{
     broker::Reason,
     ids::{ProducerId, ShardId},
     node::{self, publish_request::Request},
+    runtime::WhenWoken,
 };
 use tokio::{
     sync::watch,
@@ -144,26 +145,17 @@ impl Session {
 
     async fn stream_until_expiry(&mut self) -> End {
         let shared = Arc::clone(&self.shared);
-        let mut checks = time::interval(self.expiry_check_interval);
-        checks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
-        let mut held_back =
-            Box::pin(rate_quota::wait_out(self.client.clone(), &shared, self.delivery_timeout));
-        let mut stream = std::pin::pin!(self.stream());
-        let mut finished_since = None;
-        loop {
+        let held_back = rate_quota::wait_out(self.client.clone(), &shared, self.delivery_timeout);
+        let expiry = check_expiry(&shared, self.expiry_check_interval);
+        let timers = WhenWoken::new(async {
             tokio::select! {
-                end = &mut stream => return end,
-                never = &mut held_back => match never {},
-                now = checks.tick() => {
-                    if expire(&shared, now) {
-                        return End::Expired;
-                    }
-                    let is_finished = shared.lock().is_finished();
-                    if is_finished && now - *finished_since.get_or_insert(now) >= CLOSE_TIMEOUT {
-                        return End::Finished;
-                    }
-                }
+                never = held_back => match never {},
+                end = expiry => end,
             }
+        });
+        tokio::select! {
+            end = self.stream() => end,
+            end = timers => end,
         }
     }
 
@@ -283,6 +275,23 @@ impl Session {
                 tracing::debug!(destination, %error, "cannot see how many partitions there are");
                 false
             }
+        }
+    }
+}
+
+/// Fails the messages that time out, until that or the producer's end is the end of the stream.
+async fn check_expiry(shared: &Shared, interval: Duration) -> End {
+    let mut checks = time::interval(interval);
+    checks.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+    let mut finished_since = None;
+    loop {
+        let now = checks.tick().await;
+        if expire(shared, now) {
+            return End::Expired;
+        }
+        let is_finished = shared.lock().is_finished();
+        if is_finished && now - *finished_since.get_or_insert(now) >= CLOSE_TIMEOUT {
+            return End::Finished;
         }
     }
 }

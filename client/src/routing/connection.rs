@@ -6,7 +6,7 @@
 use std::{
     error::Error,
     sync::Arc,
-    task::{Context, Poll},
+    task::{Context, Poll, Waker},
     time::Duration,
 };
 
@@ -17,6 +17,7 @@ use skein_proto::{
     broker::{GetClusterRequest, cluster_client::ClusterClient},
     ids::NodeId,
     limits,
+    runtime::Coalescing,
 };
 use tokio::time;
 use tonic::{
@@ -149,7 +150,7 @@ struct DialOnce {
 }
 
 impl Service<Uri> for DialOnce {
-    type Response = TokioIo<Socket>;
+    type Response = TokioIo<Coalescing<Socket>>;
     type Error = Box<dyn Error + Send + Sync>;
     type Future = BoxFuture<'static, Result<Self::Response, Self::Error>>;
 
@@ -168,10 +169,17 @@ impl Service<Uri> for DialOnce {
             let tcp = dialled.await?.into_inner();
             // The channel's task outlives a call that has timed out, so a silent server must not hold it.
             let socket = time::timeout(HANDSHAKE_TIMEOUT, Socket::new(tcp, tls, state)).await?;
-            Ok(TokioIo::new(socket.map_err(NotSent)?))
+            Ok(TokioIo::new(Coalescing::new(socket.map_err(NotSent)?, wake_after_turn)))
         }
         .boxed()
     }
+}
+
+/// Wakes from a task of its own, which any idle worker can take. A wake-up that is deferred as by `yield_now` stays
+/// with its worker, so that one task of the application that blocks would hold up the whole connection.
+fn wake_after_turn(waker: &Waker) {
+    let waker = waker.clone();
+    tokio::spawn(async move { waker.wake() });
 }
 
 #[cfg(test)]

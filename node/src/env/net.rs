@@ -1,6 +1,5 @@
 //! The network as a node needs it: listening, connecting, and byte streams. gRPC and HTTP run on top of it.
 
-mod coalescing;
 #[cfg(test)]
 pub(crate) mod memory;
 mod tcp;
@@ -8,11 +7,12 @@ mod tcp;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
+pub(crate) use skein_proto::runtime::Coalescing;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
-pub(crate) use self::coalescing::Coalescing;
 pub use self::tcp::Tcp;
+use crate::tasks;
 
 /// A network of reliable, ordered byte streams.
 pub trait Network: Send + Sync + 'static {
@@ -43,6 +43,11 @@ pub trait Listener: Send + 'static {
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     /// Makes dropping the socket reset the connection, and discard what the other end has not taken yet.
     fn reset_on_drop(&self);
+}
+
+/// Makes one write of what HTTP/2 writes to a socket during a turn of the runtime.
+pub(crate) fn coalesce<S: AsyncWrite + Unpin>(socket: S) -> Coalescing<S> {
+    Coalescing::new(socket, tasks::wake_after_turn)
 }
 
 /// The connection that a request came on. It is in the extensions of every gRPC request.

@@ -23,7 +23,7 @@ use super::{
     pending::{Pending, PendingPool},
 };
 use crate::{
-    env::net::{Coalescing, Listener, Socket},
+    env::net::{Coalescing, Listener, Socket, coalesce},
     tasks,
     tls::{NodeTls, Protocol},
 };
@@ -144,9 +144,7 @@ impl Acceptor {
 
     /// Returns the connections for gRPC.
     pub(super) fn into_stream(self) -> impl Stream<Item = io::Result<Coalescing<Connection>>> {
-        stream::unfold(self, async |mut acceptor| {
-            Some((Ok(Coalescing::new(acceptor.next().await)), acceptor))
-        })
+        stream::unfold(self, async |mut acceptor| Some((Ok(coalesce(acceptor.next().await)), acceptor)))
     }
 }
 

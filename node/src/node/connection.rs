@@ -18,7 +18,7 @@ use super::{
     opening::{Encryption, Opened},
 };
 use crate::{
-    env::net::{Coalescing, ConnectionInfo, Socket},
+    env::net::{ConnectionInfo, Socket},
     listener::grpc::Listing,
     tls::Caller,
 };
@@ -114,14 +114,6 @@ impl Connected for Connection {
 
     fn connect_info(&self) -> Accepted {
         self.accepted.clone()
-    }
-}
-
-impl Connected for Coalescing<Connection> {
-    type ConnectInfo = Accepted;
-
-    fn connect_info(&self) -> Accepted {
-        self.socket().connect_info()
     }
 }
 

@@ -18,7 +18,7 @@ use tonic::{
 };
 
 use crate::{
-    env::net::{Coalescing, Network, Socket},
+    env::net::{Coalescing, Network, Socket, coalesce},
     telemetry::LogLimit,
     tls::{self, NodeTls},
 };
@@ -126,7 +126,7 @@ impl Service<Uri> for Dialer {
     }
 
     fn call(&mut self, uri: Uri) -> Self::Future {
-        self.clone().connect(uri).map(|socket| socket.map(Coalescing::new).map(TokioIo::new)).boxed()
+        self.clone().connect(uri).map(|socket| socket.map(coalesce).map(TokioIo::new)).boxed()
     }
 }
 

@@ -37,10 +37,11 @@ mod topic;
 mod user;
 mod waits;
 
-use std::{any::TypeId, io, path::PathBuf, process::ExitCode};
+use std::{any::TypeId, io, path::PathBuf, process::ExitCode, thread};
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand, builder::FalseyValueParser};
 use skein_proto::names::DEFAULT_NAMESPACE;
+use tokio::runtime::{Builder, Runtime};
 
 use self::{connect::ConnectArgs, output::Output, permission::Scope};
 
@@ -148,7 +149,7 @@ fn main() -> ExitCode {
     let cli = Cli::from_arg_matches(&arguments).unwrap_or_else(|error| error.exit());
     let output = Output::new(cli.json).assuming_yes(cli.yes);
     times::zone_notes(&arguments).iter().for_each(|note| output.note(note));
-    let ran = tokio::runtime::Runtime::new().map_err(anyhow::Error::from).and_then(|runtime| {
+    let ran = runtime_for(&cli.command).map_err(anyhow::Error::from).and_then(|runtime| {
         let ran = runtime.block_on(run(cli, &output));
         // Dropping it would wait for a read of stdin, which may never end.
         runtime.shutdown_background();
@@ -161,6 +162,16 @@ fn main() -> ExitCode {
             output.failure(&hints::explain(&error), hints::reason(&error));
             ExitCode::FAILURE
         }
+    }
+}
+
+/// A benchmark leaves cores to the nodes, which often share its machine. One thread also costs less for each message.
+fn runtime_for(command: &Command) -> io::Result<Runtime> {
+    let has_few_cores = thread::available_parallelism().is_ok_and(|cores| cores.get() <= 2);
+    if matches!(command, Command::Bench(_)) && has_few_cores {
+        Builder::new_current_thread().enable_all().build()
+    } else {
+        Runtime::new()
     }
 }
 

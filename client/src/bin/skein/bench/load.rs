@@ -10,8 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures::{FutureExt, StreamExt, stream::FuturesUnordered};
-use skein_client::{Confirm, ConfirmError, Consumer, DeliveryBatch, Producer};
+use futures::future::OptionFuture;
+use skein_client::{Confirm, ConfirmError, Consumer, DeliveryBatch, Producer, Settled};
+use skein_proto::runtime::WhenWoken;
 use tokio::sync::watch;
 
 use super::{
@@ -235,7 +236,9 @@ pub(super) async fn consume(
     mut consuming: watch::Receiver<bool>,
 ) -> anyhow::Result<Consumed> {
     let mut consumed = Consumed::default();
-    let mut acks = FuturesUnordered::new();
+    // Answers come in order, so only the oldest is waited for.
+    let mut acks: VecDeque<(Settled, u64)> = VecDeque::new();
+    let mut stopped = WhenWoken::new(async move { drop(consuming.wait_for(|consuming| !consuming).await) });
     loop {
         tokio::select! {
             batch = consumer.next_batch() => {
@@ -243,12 +246,13 @@ pub(super) async fn consume(
                 let count = u64::from(batch.message_count());
                 consumed.on_batch(&batch, index, producer_count, &counters)?;
                 counters.received_count.fetch_add(count, Ordering::Relaxed);
-                acks.push(batch.ack().map(move |answer| answer.map_or(0, |()| count)));
+                acks.push_back((batch.ack(), count));
             }
-            Some(acked_count) = acks.next(), if !acks.is_empty() => {
+            Some(answer) = OptionFuture::from(acks.front_mut().map(|(ack, _)| ack)) => {
+                let acked_count = acks.pop_front().filter(|_| answer.is_ok()).map_or(0, |(_, count)| count);
                 counters.acked_count.fetch_add(acked_count, Ordering::Relaxed);
             }
-            _ = consuming.wait_for(|consuming| !consuming) => break,
+            () = &mut stopped => break,
         }
     }
     consumer.close().await;

@@ -6,18 +6,15 @@
 use std::{
     io::{self, IoSlice},
     pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll, Wake, ready},
+    sync::Arc,
+    task::{Context, Poll, Waker, ready},
 };
 
 use bytes::{Buf as _, BytesMut};
-use futures::task::AtomicWaker;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tonic::transport::server::Connected;
 
-use crate::tasks;
+use super::signal::Signal;
 
 /// The most bytes that are held back. Beyond that, copying costs more than the write that it saves.
 const HELD_BYTES_MAX: usize = 64 << 10;
@@ -26,36 +23,24 @@ const HELD_BYTES_MAX: usize = 64 << 10;
 ///
 /// Only for HTTP/2, which flushes whenever its task is woken: a flush may succeed while bytes are held, and the task is
 /// then woken for the flush that writes them.
-pub(crate) struct Coalescing<S> {
+pub struct Coalescing<S> {
     socket: S,
     /// Has no memory while it is empty.
     held: BytesMut,
-    turn: Arc<Turn>,
+    /// How many bytes were held last. The next turn begins with room for as many.
+    last_held_bytes: usize,
+    /// Raised when the turn is over in which the first held bytes came.
+    turn: Arc<Signal>,
+    wake_after_turn: fn(&Waker),
     /// Nothing is held before the first flush: after its greeting, a server waits without flushing again.
     has_flushed: bool,
 }
 
-/// The turn of the runtime in which the first held bytes came.
-#[derive(Default)]
-struct Turn {
-    is_over: AtomicBool,
-    task: AtomicWaker,
-}
-
-impl Wake for Turn {
-    fn wake(self: Arc<Self>) {
-        self.is_over.store(true, Ordering::Release);
-        self.task.wake();
-    }
-}
-
 impl<S: AsyncWrite + Unpin> Coalescing<S> {
-    pub(crate) fn new(socket: S) -> Self {
-        Self { socket, held: BytesMut::new(), turn: Arc::default(), has_flushed: false }
-    }
-
-    pub(crate) const fn socket(&self) -> &S {
-        &self.socket
+    /// Wraps a socket. `wake_after_turn` must wake its waker once the tasks that are ready have run.
+    pub fn new(socket: S, wake_after_turn: fn(&Waker)) -> Self {
+        let (held, turn) = (BytesMut::new(), Arc::default());
+        Self { socket, held, last_held_bytes: 0, turn, wake_after_turn, has_flushed: false }
     }
 
     fn poll_write_held(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -86,12 +71,13 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
             return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
         }
         if self.held.is_empty() {
-            self.turn.is_over.store(false, Ordering::Release);
-            self.turn.task.register(cx.waker());
-            tasks::wake_after_turn(&Arc::clone(&self.turn).into());
+            self.turn.lower();
+            self.turn.register(cx.waker());
+            (self.wake_after_turn)(&Arc::clone(&self.turn).into());
+            self.held = BytesMut::with_capacity(self.last_held_bytes.max(bytes).next_power_of_two());
         }
-        self.held.reserve(bytes);
         parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        self.last_held_bytes = self.held.len();
         Poll::Ready(Ok(bytes))
     }
 
@@ -102,8 +88,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.has_flushed = true;
         if !self.held.is_empty() {
-            self.turn.task.register(cx.waker());
-            if !self.turn.is_over.load(Ordering::Acquire) {
+            if !self.turn.is_raised(cx.waker()) {
                 // While a flush is pending, h2 would hand over no further frames.
                 return Poll::Ready(Ok(()));
             }
@@ -128,6 +113,14 @@ impl<S: AsyncRead + Unpin> AsyncRead for Coalescing<S> {
     }
 }
 
+impl<S: Connected> Connected for Coalescing<S> {
+    type ConnectInfo = S::ConnectInfo;
+
+    fn connect_info(&self) -> S::ConnectInfo {
+        self.socket.connect_info()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
@@ -135,17 +128,22 @@ mod tests {
 
     use super::*;
 
+    fn wake_after_turn(waker: &Waker) {
+        let waker = waker.clone();
+        tokio::spawn(async move { waker.wake() });
+    }
+
     fn after_greeting<S: AsyncWrite + Unpin>(socket: S) -> Coalescing<S> {
-        Coalescing { has_flushed: true, ..Coalescing::new(socket) }
+        Coalescing { has_flushed: true, ..Coalescing::new(socket, wake_after_turn) }
     }
 
     #[tokio::test]
     async fn the_greeting_is_not_held() {
-        let mut socket = Coalescing::new(Vec::<u8>::new());
+        let mut socket = Coalescing::new(Vec::<u8>::new(), wake_after_turn);
         for part in [b"ab", b"cd"] {
             socket.write_all(part).await.unwrap();
             socket.flush().await.unwrap();
-            assert_eq!(socket.socket(), b"ab");
+            assert_eq!(socket.socket, b"ab");
         }
     }
 
@@ -156,14 +154,14 @@ mod tests {
             socket.write_all(part).await.unwrap();
             socket.flush().await.unwrap();
         }
-        assert!(socket.socket().is_empty());
+        assert!(socket.socket.is_empty());
         // Only the socket wakes this task.
         std::future::poll_fn(|cx| {
             assert!(Pin::new(&mut socket).poll_flush(cx).is_ready());
-            if socket.socket().is_empty() { Poll::Pending } else { Poll::Ready(()) }
+            if socket.socket.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
-        assert_eq!((socket.socket().as_slice(), socket.held.capacity()), (&b"abcd"[..], 0));
+        assert_eq!((socket.socket.as_slice(), socket.held.capacity()), (&b"abcd"[..], 0));
     }
 
     #[tokio::test]
