@@ -81,6 +81,19 @@ pub(crate) fn wake_after_turn(waker: &std::task::Waker) {
     let _ = std::pin::pin!(tokio::task::yield_now()).poll(&mut std::task::Context::from_waker(waker));
 }
 
+/// Lets the tasks run that are ready now. Unlike `yield_now`, it does not also wait for those that they wake.
+pub(crate) async fn yield_to_ready() {
+    let mut has_yielded = false;
+    std::future::poll_fn(|cx| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return std::task::Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        std::task::Poll::Pending
+    })
+    .await;
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::sync::oneshot::{self, error::TryRecvError};

@@ -21,6 +21,7 @@ mod filter;
 mod forwarding;
 mod guard;
 mod handles;
+mod in_flight;
 mod internal_client;
 pub(crate) mod kafka;
 mod partition;

@@ -15,15 +15,16 @@ mod tests;
 mod tracking;
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    pin::pin,
     sync::Arc,
+    task::{Poll, ready},
     time::Duration,
 };
 
 use futures::{
-    FutureExt as _, StreamExt as _,
+    FutureExt as _,
     future::{self, BoxFuture},
-    stream::FuturesOrdered,
 };
 use skein_proto::{
     ids::{Offset, QueueId},
@@ -127,7 +128,7 @@ pub(super) struct Deliverer {
     next_consumer: u64,
     departures: Departures,
     /// The settlements that are being replicated, in order, and the requests that wait for them.
-    settling: FuturesOrdered<BoxFuture<'static, Turn>>,
+    settling: VecDeque<BoxFuture<'static, Turn>>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
     resuming: BTreeSet<ConsumerId>,
     /// Told of groups whose dead letters wait to be moved.
@@ -167,7 +168,7 @@ pub(super) fn start(
         // Starts at a random number, so that a token of an earlier task names no consumer here.
         next_consumer: (random.u64() >> 1).max(1),
         departures: Departures::new(),
-        settling: FuturesOrdered::new(),
+        settling: VecDeque::new(),
         resuming: BTreeSet::new(),
         dead_letters,
         next_trim_ms: Some(0),
@@ -194,24 +195,18 @@ impl Deliverer {
         self.begin();
         let mut requests = Vec::new();
         let mut deliveries = Vec::new();
+        let mut timer = pin!(tokio::time::sleep(IDLE_SLEEP_MAX));
         loop {
-            let sleep = self.sleep_until_due();
+            // A timer that is too early costs one turn, and moving it would cost each turn.
+            let due = Instant::now() + self.sleep_until_due();
+            if timer.is_elapsed() || due < timer.deadline() {
+                timer.as_mut().reset(due);
+            }
+            let mut turn = None;
             tokio::select! {
                 biased;
                 _ = &mut deposed => break,
-                Some(turn) = self.settling.next(), if !self.settling.is_empty() => match turn {
-                    Turn::Settled(settling) => if !self.on_settled(settling) {
-                        break;
-                    },
-                    Turn::Retired(retiring) => if !self.on_retired(retiring) {
-                        break;
-                    },
-                    Turn::Resumes(subscribe) => {
-                        self.on_events();
-                        self.resuming.remove(&subscribe.mode.before());
-                        self.on_subscribe(subscribe);
-                    }
-                },
+                next = next_turn(&mut self.settling) => turn = Some(next),
                 Some(queue) = self.deletions.ended() => {
                     // The queue is closed by then, or the deletion has failed.
                     self.deletions.postpone(queue, self.now().steady_ms);
@@ -225,8 +220,16 @@ impl Deliverer {
                     }
                 }
                 () = self.departures.noticed() => {}
-                _ = applied.changed() => {}
-                () = tokio::time::sleep(sleep) => {}
+                // The outcomes of an entry come a moment after it is applied. Waiting for them lets a consumer get its
+                // answers and its next messages in one response.
+                _ = applied.changed() => if !self.settling.is_empty() {
+                    tasks::yield_to_ready().await;
+                },
+                () = &mut timer => {}
+            }
+            // Requests that were taken from the mailbox must be handled before this task can end.
+            if requests.is_empty() && !self.on_turns(turn) {
+                break;
             }
             applied.mark_unchanged();
             self.on_events();
@@ -246,6 +249,27 @@ impl Deliverer {
         self.end(mailbox).await;
     }
 
+    /// Takes `first`, and the settlements that are replicated by now. Returns false if this task must end.
+    fn on_turns(&mut self, mut first: Option<Turn>) -> bool {
+        while let Some(turn) = first.take().or_else(|| next_turn(&mut self.settling).now_or_never()) {
+            match turn {
+                Turn::Settled(settling) => {
+                    if !self.on_settled(settling) {
+                        return false;
+                    }
+                }
+                Turn::Retired(retiring) => return self.on_retired(retiring),
+                Turn::Resumes(subscribe) => {
+                    self.on_events();
+                    self.resuming.remove(&subscribe.mode.before());
+                    self.on_subscribe(subscribe);
+                    break;
+                }
+            }
+        }
+        true
+    }
+
     /// Gives up everything, and tells the callers that wait for a settlement what became of it. Ends only then: if this
     /// node leads again soon, the next task must not begin before these settlements are applied, or it would deliver
     /// what they have acked.
@@ -262,8 +286,8 @@ impl Deliverer {
         self.group.replica().with_messages(|shard| shard.observe(false));
         // A proposal has an outcome soon after its leader was deposed, if only that it is unknown.
         let mut settling = self.settling;
-        while let Some(turn) = settling.next().await {
-            match turn {
+        while !settling.is_empty() {
+            match next_turn(&mut settling).await {
                 Turn::Settled(settling) => _ = answer(settling),
                 Turn::Retired(retiring) => _ = retiring.answer(),
                 Turn::Resumes(_) => {}
@@ -700,6 +724,17 @@ impl Deliverer {
     fn now(&self) -> Now {
         Now { wall_ms: self.clock.wall_ms(), steady_ms: millis(self.clock.monotonic()) }
     }
+}
+
+/// Waits for the oldest step, or for ever if there is none. Cancel safe.
+async fn next_turn(settling: &mut VecDeque<BoxFuture<'static, Turn>>) -> Turn {
+    future::poll_fn(|cx| {
+        let Some(oldest) = settling.front_mut() else { return Poll::Pending };
+        let turn = ready!(oldest.poll_unpin(cx));
+        settling.pop_front();
+        Poll::Ready(turn)
+    })
+    .await
 }
 
 fn trace(delivery: &Delivery) {

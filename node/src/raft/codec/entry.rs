@@ -346,8 +346,10 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
     if u32::try_from(payload.len()).is_err() {
         return Err(DecodeError::TooLarge);
     }
-    let wire::EntryBody { leader_time_ms, replicated_index, commands, feature_level } =
-        wire::EntryBody::decode(payload.clone())?;
+    let commands = Vec::with_capacity(command_count(payload));
+    let mut body = wire::EntryBody { commands, ..wire::EntryBody::default() };
+    body.merge(payload.clone())?;
+    let wire::EntryBody { leader_time_ms, replicated_index, commands, feature_level } = body;
     let level = FeatureLevel::new(feature_level);
     if level > FeatureLevel::NEWEST {
         return Err(DecodeError::TooNew(level));
@@ -367,6 +369,18 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
         (false, false) => return Err(DecodeError::MixedCommands),
     };
     Ok(DecodedEntry { head: EntryHead { leader_time_ms, replicated_index }, commands })
+}
+
+/// Counts the commands before the first malformed field. That is cheaper than moving them as their list grows.
+fn command_count(mut payload: &[u8]) -> usize {
+    let mut count = 0;
+    while !payload.is_empty()
+        && let Ok((field, wire_type)) = encoding::decode_key(&mut payload)
+        && encoding::skip_field(wire_type, field, &mut payload, encoding::DecodeContext::default()).is_ok()
+    {
+        count += usize::from(field == tag::COMMANDS);
+    }
+    count
 }
 
 fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Command, DecodeError> {

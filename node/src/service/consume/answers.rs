@@ -3,47 +3,63 @@
 //! A worker that has prefetched many messages acks for a long time before it reads again. Its acks must take effect
 //! meanwhile, since they renew the leases of what it has prefetched.
 
-use std::{collections::VecDeque, future};
+use std::{
+    collections::VecDeque,
+    future,
+    task::{Context, Poll},
+};
 
-use futures::{StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use futures::future::BoxFuture;
 use skein_proto::{limits, node::SettleResult};
-use tokio::sync::mpsc;
 
 use super::wire::settle_result;
 use crate::{
-    service::{Error, response_size},
+    service::{
+        Error,
+        in_flight::{self, InFlight, Outcomes},
+        response_size,
+    },
     shard::{SettleError, Unsettled},
 };
 
 /// The most answers and failures in them that wait for a client: an answer for each message that it can hold.
 const UNREAD_MAX: usize = limits::CREDIT_MESSAGES_MAX as usize;
 
-/// A settlement that is being replicated, with its id.
-pub(super) type Settling = BoxFuture<'static, (u64, Result<Vec<Unsettled>, SettleError>)>;
+/// The most of them together with the settlements that have no answer yet.
+const TAKEN_MAX: usize = UNREAD_MAX + limits::SETTLES_IN_FLIGHT_MAX;
+
+/// A settlement that is being replicated, with its id. An error takes the place of a request that was wrong.
+pub(super) type Settling = BoxFuture<'static, Result<(u64, Result<Vec<Unsettled>, SettleError>), Error>>;
 
 /// The settlements of one stream, from when they were received until their answers are sent, in order.
 pub(super) struct Answers {
-    /// `None` once the client has ended its side, or has sent something wrong.
-    received: Option<mpsc::Receiver<Result<Settling, Error>>>,
+    settling: Outcomes<Settling>,
+    /// False once the client has ended its side, or has sent something wrong.
+    is_client_there: bool,
     refusal: Option<Error>,
-    settling: FuturesOrdered<Settling>,
     unread: VecDeque<SettleResult>,
     unread_weight: usize,
 }
 
 impl Answers {
-    pub(super) fn new(received: mpsc::Receiver<Result<Settling, Error>>) -> Self {
-        let (settling, unread) = (FuturesOrdered::new(), VecDeque::new());
-        Self { received: Some(received), refusal: None, settling, unread, unread_weight: 0 }
+    /// Also returns where the client's settlements are added.
+    pub(super) fn new() -> (InFlight<Settling>, Self) {
+        let ((in_flight, settling), unread) = (in_flight::channel(TAKEN_MAX), VecDeque::new());
+        (in_flight, Self { settling, is_client_there: true, refusal: None, unread, unread_weight: 0 })
     }
 
     pub(super) const fn is_client_there(&self) -> bool {
-        self.received.is_some()
+        self.is_client_there
     }
 
     /// Whether the client has ended its side, and all of its settlements are answered.
     pub(super) fn is_done(&self) -> bool {
-        !self.is_client_there() && self.settling.is_empty() && self.unread.is_empty()
+        !self.is_client_there && self.settling.is_empty() && self.unread.is_empty()
+    }
+
+    /// Whether the client has sent a settlement whose answer waits only for this node.
+    pub(super) fn is_replicating(&self) -> bool {
+        self.unread_weight < UNREAD_MAX && !self.settling.is_empty()
     }
 
     /// Takes the error for a request that was wrong.
@@ -64,31 +80,36 @@ impl Answers {
             bytes += size;
             taken.extend(self.unread.pop_front().inspect(|answer| self.unread_weight -= weight(answer)));
         }
+        self.limit_settling();
         (taken, bytes)
     }
 
-    /// Waits until a settlement comes or has its answer, or the client ends its side. Waits for ever while too many
-    /// answers are unread: that is the backpressure on a client that reads nothing. Can be cancelled.
+    /// Waits until a settlement has its answer, or the client ends its side. Waits for ever while too many answers are
+    /// unread: that is the backpressure on a client that reads nothing. Can be cancelled.
     pub(super) async fn advance(&mut self) {
-        let has_room = self.unread_weight + self.settling.len() < UNREAD_MAX;
-        let received = async {
-            match self.received.as_mut().filter(|_| has_room) {
-                Some(received) => received.recv().await,
-                None => future::pending().await,
-            }
-        };
-        tokio::select! {
-            biased;
-            Some(result) = self.settling.next(), if self.unread_weight < UNREAD_MAX => {
+        future::poll_fn(|cx| self.poll_advance(cx)).await;
+    }
+
+    fn poll_advance(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if self.unread_weight >= UNREAD_MAX {
+            return Poll::Pending;
+        }
+        match self.settling.poll_next(cx) {
+            Poll::Ready(Some(Ok(result))) => {
                 let answer = settle_result(result);
                 self.unread_weight += weight(&answer);
                 self.unread.push_back(answer);
+                self.limit_settling();
             }
-            next = received => match next.transpose() {
-                Ok(Some(next)) => self.settling.push_back(next),
-                end => (self.received, self.refusal) = (None, end.err()),
-            },
+            Poll::Ready(Some(Err(refusal))) => self.refusal = Some(refusal),
+            _ if self.is_client_there && self.settling.is_closed() => self.is_client_there = false,
+            _ => return Poll::Pending,
         }
+        Poll::Ready(())
+    }
+
+    fn limit_settling(&self) {
+        self.settling.limit(TAKEN_MAX.saturating_sub(self.unread_weight));
     }
 }
 
@@ -104,24 +125,39 @@ mod tests {
 
     #[test]
     fn a_client_that_reads_no_answers_can_settle_only_up_to_a_bound() {
-        let (requests, received) = mpsc::channel(1);
-        let mut answers = Answers::new(received);
+        let (in_flight, mut answers) = Answers::new();
         let mut sent = 0;
         let mut settle = |answers: &mut Answers| {
-            let settling: Settling = Box::pin(future::ready((sent, Ok(Vec::new()))));
-            let is_taken = requests.try_send(Ok(settling)).is_ok();
-            sent += u64::from(is_taken);
+            let is_taken = in_flight.room().now_or_never().is_some();
+            if is_taken {
+                in_flight.push(Box::pin(future::ready(Ok((sent, Ok(Vec::new()))))));
+                sent += 1;
+            }
             while answers.advance().now_or_never().is_some() {}
             is_taken
         };
-        // One more waits in the channel.
-        assert_eq!((0..2 * UNREAD_MAX).take_while(|_| settle(&mut answers)).count(), UNREAD_MAX + 1);
+        assert_eq!((0..2 * UNREAD_MAX).take_while(|_| settle(&mut answers)).count(), TAKEN_MAX);
+        assert!(!answers.is_replicating());
         let (read, bytes) = answers.take();
         assert!(
             bytes <= response_size::SETTLED_BYTES
                 && read.iter().map(|answer| answer.settle_id).eq(0..read.len() as u64)
         );
-        assert!(!settle(&mut answers));
         assert_eq!((0..UNREAD_MAX).take_while(|_| settle(&mut answers)).count(), read.len());
+    }
+
+    #[test]
+    fn a_client_that_ends_its_side_still_gets_its_answers() {
+        let (in_flight, mut answers) = Answers::new();
+        let (reply, outcome) = tokio::sync::oneshot::channel();
+        in_flight.push(Box::pin(async move { Ok((7, outcome.await.unwrap())) }));
+        drop(in_flight);
+        while answers.advance().now_or_never().is_some() {}
+        assert!(!answers.is_client_there() && answers.is_replicating() && !answers.is_done());
+        reply.send(Ok(Vec::new())).unwrap();
+        while answers.advance().now_or_never().is_some() {}
+        assert!(!answers.is_done());
+        assert_eq!(answers.take().0[0].settle_id, 7);
+        assert!(answers.is_done());
     }
 }

@@ -5,11 +5,16 @@
 
 use std::{mem, sync::Arc, time::Duration};
 
-use skein_proto::node::{ConsumeResponse, DeliveryBatch, Polled};
-use tokio::{
-    sync::mpsc,
-    time::{self, Instant},
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
 };
+use skein_proto::{
+    node::{ConsumeResponse, DeliveryBatch, Polled},
+    runtime::WhenWoken,
+};
+use tokio::time::{self, Instant};
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::{answers::Answers, filtered_reader::FilteredReader, subscriptions::Subscriptions};
 use crate::{
@@ -20,7 +25,7 @@ use crate::{
         stopping::unless_stopping,
         stream::Responder,
     },
-    shard::{GroupUpdates, OutboxItem, Subscription},
+    shard::{GroupUpdate, GroupUpdates, OutboxItem, Subscription},
 };
 
 /// A consumer that is behind, and neither reads nor settles for the time of a lease, has stalled. The bounds are there
@@ -43,10 +48,9 @@ pub(super) struct Sender {
     pub subscription: Subscription,
     pub reader: FilteredReader,
     pub stalled_after: Duration,
-    pub partitions: PartitionCount,
-    pub updates: GroupUpdates,
+    pub updates: WhenWoken<BoxStream<'static, Update>>,
     pub answers: Answers,
-    pub questions: mpsc::Receiver<Question>,
+    pub questions: WhenWoken<ReceiverStream<Question>>,
     /// The question that is answered next.
     pub question: Option<Question>,
     /// What the next response tells besides deliveries and answers.
@@ -65,6 +69,12 @@ pub(super) enum Question {
     Poll,
 }
 
+/// A change that a consumer is told of.
+pub(super) enum Update {
+    Group(GroupUpdate),
+    Partitions(u32),
+}
+
 /// Why a stream ends.
 enum End {
     ByClient,
@@ -77,14 +87,26 @@ pub(super) fn stalled_after(lease_ms: u32) -> Duration {
     Duration::from_millis(lease_ms.into()).clamp(STALLED_MIN, STALLED_MAX)
 }
 
+pub(super) fn updates_of(group: GroupUpdates, partitions: PartitionCount) -> BoxStream<'static, Update> {
+    let next = |(mut group, mut partitions): (GroupUpdates, PartitionCount)| async move {
+        let update = tokio::select! {
+            update = group.next() => Update::Group(update),
+            count = partitions.next() => Update::Partitions(count),
+        };
+        Some((update, (group, partitions)))
+    };
+    stream::unfold((group, partitions), next).boxed()
+}
+
 impl Sender {
     pub(super) async fn run(mut self, mut responder: Deliveries) {
         responder.send(Charged::free(mem::take(&mut self.next)));
         let (mut stopping, gone) = (self.subscriptions.handles.stopping.clone(), responder.closed());
         let sending = async {
             tokio::select! {
+                biased;
+                () = WhenWoken::new(gone) => None,
                 error = self.send_all(&mut responder) => error,
-                () = gone => None,
             }
         };
         let error =
@@ -145,11 +167,14 @@ impl Sender {
             tokio::select! {
                 biased;
                 () = self.answers.advance() => stalled_at = None,
-                update = self.updates.next() => {
-                    // 0 means unchanged.
-                    self.next.group_consumers = first_set(update.consumers, self.next.group_consumers);
-                    self.next.lease_ms = first_set(update.lease_ms, self.next.lease_ms);
-                }
+                Some(update) = self.updates.next() => match update {
+                    Update::Group(update) => {
+                        // 0 means unchanged.
+                        self.next.group_consumers = first_set(update.consumers, self.next.group_consumers);
+                        self.next.lease_ms = first_set(update.lease_ms, self.next.lease_ms);
+                    }
+                    Update::Partitions(count) => self.next.partitions = count,
+                },
                 count = self.subscription.outbox().receive(&mut self.items, ITEMS_PER_TURN), if takes_items => {
                     if count == 0 {
                         let was_moved = self.reader.was_moved();
@@ -158,13 +183,17 @@ impl Sender {
                     self.items_bytes += self.items.iter().rev().take(count).map(estimate).sum::<usize>();
                     turns += 1;
                 }
-                Some(question) = self.questions.recv(), if self.question.is_none() => {
+                Some(question) = self.questions.next(), if self.question.is_none() => {
                     self.question = Some(question);
                     self.take_waiting();
                 }
-                partitions = self.partitions.next() => self.next.partitions = partitions,
                 () = responder.demand(), if has_any => return Ok(()),
-                () = sleep_until(stalled_at) => return Err(End::Undeliverable(errors::stalled())),
+                () = sleep_until(stalled_at) => {
+                    if !self.answers.is_replicating() {
+                        return Err(End::Undeliverable(errors::stalled()));
+                    }
+                    stalled_at = None;
+                }
             }
         }
     }

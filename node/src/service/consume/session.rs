@@ -7,25 +7,26 @@ use std::sync::Arc;
 
 use futures::StreamExt as _;
 use skein_proto::{
-    limits,
     node::{
         ConsumeRequest, ConsumeResponse, Leave, Polled, Subscribe, Subscribed,
         consume_request::Request as Inbound,
     },
+    runtime::WhenWoken,
 };
 use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
     answers::{Answers, Settling},
-    sender::{Question, Sender, stalled_after},
+    sender::{Question, Sender, stalled_after, updates_of},
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
 use crate::{
     dispatch::{ConsumerId, GroupKey},
     service::{
-        Charged, Error, RequestContext, Requests, Responses, errors, partition::PartitionCount,
-        resolver::QueueRef, stream::Responder,
+        Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
+        partition::PartitionCount, resolver::QueueRef, stream::Responder,
     },
     shard::{ConsumerOptions, DeliveryHandle, JoinMode},
     tasks,
@@ -103,7 +104,7 @@ impl Session {
             }),
             ..ConsumeResponse::default()
         };
-        let (settling, settled) = mpsc::channel(limits::SETTLES_IN_FLIGHT_MAX);
+        let (settling, answers) = Answers::new();
         let reader = subscriptions.reader(&queue, key, delivery.clone())?;
         let (asking, questions) = mpsc::channel(QUESTIONS_MAX);
         let receiver = Receiver {
@@ -122,10 +123,9 @@ impl Session {
             subscription,
             reader,
             stalled_after: stalled_after(queue.settings.lease_ms),
-            partitions,
-            updates,
-            answers: Answers::new(settled),
-            questions,
+            updates: WhenWoken::new(updates_of(updates, partitions)),
+            answers,
+            questions: WhenWoken::new(ReceiverStream::new(questions)),
             question: None,
             next: first,
             items: Vec::new(),
@@ -140,7 +140,7 @@ struct Receiver {
     delivery: DeliveryHandle,
     key: GroupKey,
     consumer: ConsumerId,
-    settling: mpsc::Sender<Result<Settling, Error>>,
+    settling: InFlight<Settling>,
     asking: mpsc::Sender<Question>,
     polls: bool,
     subscriptions: Arc<Subscriptions>,
@@ -148,55 +148,50 @@ struct Receiver {
 
 impl Receiver {
     async fn run(self, mut inbound: Requests<ConsumeRequest>) {
-        loop {
-            // Reserve a place first, so that no more settlements are taken from a client that reads no answers.
-            let Ok(place) = self.settling.reserve().await else { return };
+        if let Err(refused) = self.take_requests(&mut inbound).await {
+            self.settling.end_with(Err(refused));
+        }
+    }
+
+    async fn take_requests(&self, inbound: &mut Requests<ConsumeRequest>) -> Result<(), Error> {
+        // No more settlements are taken from a client that reads no answers.
+        while self.settling.room().await {
             let request = tokio::select! {
+                biased;
                 request = inbound.next() => request,
-                () = self.settling.closed() => return,
+                () = self.settling.closed() => None,
             };
+            let Some(ConsumeRequest { request }) = request else { break };
             match request {
-                Some(ConsumeRequest { request: Some(Inbound::Settle(settle)) }) => {
+                Some(Inbound::Settle(settle)) => {
                     let settle_id = settle.settle_id;
-                    match settle_items(self.consumer, settle) {
-                        Ok(items) => {
-                            let outcome = self.delivery.settle_later(self.key, items).await;
-                            place.send(Ok(Box::pin(async move { (settle_id, outcome.await) })));
-                        }
-                        Err(refused) => return place.send(Err(refused)),
-                    }
+                    let items = settle_items(self.consumer, settle)?;
+                    let outcome = self.delivery.settle_later(self.key, items).await;
+                    self.settling.push(Box::pin(async move { Ok((settle_id, outcome.await)) }));
                 }
-                Some(ConsumeRequest { request: Some(Inbound::Credit(credit)) }) => {
-                    match check_credit(credit) {
-                        Ok(credit) => self.delivery.set_credit(self.consumer, credit).await,
-                        Err(refused) => return place.send(Err(refused)),
-                    }
+                Some(Inbound::Credit(credit)) => {
+                    let credit = check_credit(credit)?;
+                    self.delivery.set_credit(self.consumer, credit).await;
                 }
-                Some(ConsumeRequest { request: Some(Inbound::Leave(Leave { seen })) }) => {
-                    match ranges("leave.seen", seen) {
-                        Ok(seen) => self.delivery.leave(self.consumer, seen).await,
-                        Err(refused) => return place.send(Err(refused)),
-                    }
+                Some(Inbound::Leave(Leave { seen })) => {
+                    let seen = ranges("leave.seen", seen)?;
+                    self.delivery.leave(self.consumer, seen).await;
                 }
-                Some(ConsumeRequest { request: Some(Inbound::Cancel(_)) }) => {
-                    if let Err(refused) = Box::pin(self.cancel()).await {
-                        return place.send(Err(refused));
-                    }
-                }
-                Some(ConsumeRequest { request: Some(Inbound::Poll(_)) }) => {
+                Some(Inbound::Cancel(_)) => Box::pin(self.cancel()).await?,
+                Some(Inbound::Poll(_)) => {
                     if !self.polls {
                         let message = "only a stream that has subscribed with `polls` can poll";
-                        return place.send(Err(errors::wrong_first_message(message)));
+                        return Err(errors::wrong_first_message(message));
                     }
                     let _ = self.asking.send(Question::Poll).await;
                 }
-                Some(_) => {
+                _ => {
                     let message = "a consume stream subscribes once; credit, settlements and a leave follow";
-                    return place.send(Err(errors::wrong_first_message(message)));
+                    return Err(errors::wrong_first_message(message));
                 }
-                None => return,
             }
         }
+        Ok(())
     }
 
     async fn cancel(&self) -> Result<(), Error> {

@@ -1,16 +1,21 @@
 //! A publish stream on the leader: batches in, confirms out, in order.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+};
 
 use bytes::Bytes;
-use futures::{StreamExt as _, stream};
+use futures::{FutureExt as _, StreamExt as _, stream};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
     node::{
-        Confirm, PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Routed,
+        PublishBatch, PublishOpen, PublishOpened, PublishRequest, PublishResponse, Routed,
         publish_request::Request as Inbound,
     },
+    runtime::WhenWoken,
 };
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
@@ -19,7 +24,11 @@ use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
 use crate::{
     batch::Allowances,
     raft::{CommandOutcome, ProposeError, RaftGroup},
-    service::{Error, NodeHandles, Requests, Responses, errors, resolver::QueueRef},
+    service::{
+        Error, NodeHandles, Requests, Responses, errors,
+        in_flight::{self, InFlight, Outcomes},
+        resolver::QueueRef,
+    },
     tasks,
 };
 
@@ -32,10 +41,20 @@ const CONFIRMS_PER_RESPONSE_MAX: usize = limits::PRODUCER_BATCHES_IN_FLIGHT_MAX;
 /// Sends the responses of a publish stream.
 pub(super) type Confirms = mpsc::Sender<Result<PublishResponse, Error>>;
 
-/// A batch on its way, or why the stream ends here.
-enum Pending {
-    Batch { sequence: u64, outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>> },
-    Refused(Error),
+/// A batch on its way.
+struct Pending {
+    sequence: u64,
+    outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
+}
+
+impl Future for Pending {
+    /// The batch's sequence and outcome. An error takes the place of a batch that was not proposed.
+    type Output = Result<(u64, Result<CommandOutcome, ProposeError>), Error>;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
+        let outcome = self.outcome.poll_unpin(cx);
+        outcome.map(|outcome| Ok((self.sequence, outcome.unwrap_or(Err(ProposeError::OutcomeUnknown)))))
+    }
 }
 
 /// One open publish stream.
@@ -68,7 +87,7 @@ impl Session {
         let message_bytes_max =
             Allowances::new(None, group.feature_level()).bytes_max(writer.message_bytes_max, false);
         let opened = PublishOpened { routed, ..opened(queue.shard, message_bytes_max) };
-        let (pending, waiting) = mpsc::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
+        let (pending, waiting) = in_flight::channel(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
         let responses = answers(opened, queue.name.clone(), waiting);
         let source = if open.partial { Source::PartialPublisher } else { Source::Publisher };
         let (node, stopping, writer) = (handles.node, handles.stopping.clone(), Arc::clone(writer));
@@ -80,36 +99,36 @@ impl Session {
     }
 
     /// Takes batches until the client ends the stream, one is refused, or this node stops leading.
-    async fn take(self, mut inbound: Requests<PublishRequest>, pending: mpsc::Sender<Pending>) {
+    async fn take(self, mut inbound: Requests<PublishRequest>, pending: InFlight<Pending>) {
         let refused = tokio::select! {
-            refused = self.take_batches(&mut inbound, &pending) => refused,
-            refused = self.must_end() => Some(refused),
+            biased;
+            refused = WhenWoken::new(self.must_end()) => Some(refused),
             // A batch was refused, or the client is gone.
             () = pending.closed() => None,
+            refused = self.take_batches(&mut inbound, &pending) => refused,
         };
         if let Some(error) = refused {
-            // Fails when the client is gone.
-            let _ = pending.send(Pending::Refused(error)).await;
+            pending.end_with(Err(error));
         }
     }
 
     async fn take_batches(
         &self,
         inbound: &mut Requests<PublishRequest>,
-        pending: &mpsc::Sender<Pending>,
+        pending: &InFlight<Pending>,
     ) -> Option<Error> {
-        loop {
-            // Reserve a place first, so that no more batches are taken from a client that reads no confirms.
-            let place = pending.reserve().await.ok()?;
+        // No more batches are taken from a client that reads no confirms.
+        while pending.room().await {
             let PublishBatch { sequence, batch, routed } = match next_batch(inbound).await {
                 Ok(batch) => batch?,
                 Err(refused) => return Some(refused),
             };
             match self.submit(sequence, batch, routed).await {
-                Ok(outcome) => place.send(Pending::Batch { sequence, outcome }),
+                Ok(outcome) => pending.push(Pending { sequence, outcome }),
                 Err(refused) => return Some(refused),
             }
         }
+        None
     }
 
     async fn submit(
@@ -151,62 +170,32 @@ pub(in crate::service) async fn next_batch(
 
 /// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
 /// The task that reads the responses does this, which saves each confirm a wake-up.
-fn answers(
-    opened: PublishOpened,
-    queue: String,
-    waiting: mpsc::Receiver<Pending>,
-) -> Responses<PublishResponse> {
-    let next = |(queue, mut waiting, mut pending): (String, mpsc::Receiver<Pending>, VecDeque<Pending>)| async move {
-        if pending.is_empty() {
-            let Some(next) = waiting.recv().await else { return Ok(None) };
-            pending.push_back(next);
-        }
-        while pending.len() < limits::PRODUCER_BATCHES_IN_FLIGHT_MAX
-            && let Ok(next) = waiting.try_recv()
-        {
-            pending.push_back(next);
-        }
+fn answers(opened: PublishOpened, queue: String, waiting: Outcomes<Pending>) -> Responses<PublishResponse> {
+    let (mut waiting, mut refusal) = (Some(waiting), None);
+    let next = move |cx: &mut Context<'_>| {
         let mut confirms = Vec::new();
-        if let Some(error) = gather(&queue, &mut pending, &mut confirms).await {
-            if confirms.is_empty() {
-                return Err(error);
+        while confirms.len() < CONFIRMS_PER_RESPONSE_MAX
+            && let Some(outcomes) = &mut waiting
+        {
+            let outcome = match outcomes.poll_next(cx) {
+                Poll::Ready(outcome) => outcome,
+                Poll::Pending if confirms.is_empty() => return Poll::Pending,
+                Poll::Pending => break,
+            };
+            let confirmed =
+                outcome.map(|next| next.and_then(|(sequence, result)| confirm(sequence, result, &queue)));
+            match confirmed.transpose() {
+                Ok(Some(confirmed)) => confirms.push(confirmed),
+                end => (waiting, refusal) = (None, end.err()),
             }
-            waiting.close();
-            pending.push_front(Pending::Refused(error));
         }
-        Ok(Some((PublishResponse { opened: None, confirms }, (queue, waiting, pending))))
+        Poll::Ready(match confirms.is_empty() {
+            true => refusal.take().map(Err),
+            false => Some(Ok(PublishResponse { opened: None, confirms })),
+        })
     };
     let first = PublishResponse { opened: Some(opened), confirms: Vec::new() };
-    stream::iter([Ok(first)]).chain(stream::try_unfold((queue, waiting, VecDeque::new()), next)).boxed()
-}
-
-/// Waits for the first pending batch and takes those behind it that are done. Returns why the stream ends, if it does.
-async fn gather(queue: &str, pending: &mut VecDeque<Pending>, confirms: &mut Vec<Confirm>) -> Option<Error> {
-    while let Some(next) = pending.pop_front() {
-        let (sequence, mut outcome) = match next {
-            Pending::Batch { sequence, outcome } => (sequence, outcome),
-            Pending::Refused(error) => return Some(error),
-        };
-        let result = match outcome.try_recv() {
-            Ok(result) => result,
-            Err(oneshot::error::TryRecvError::Closed) => Err(ProposeError::OutcomeUnknown),
-            Err(oneshot::error::TryRecvError::Empty) if confirms.is_empty() => {
-                outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown))
-            }
-            Err(oneshot::error::TryRecvError::Empty) => {
-                pending.push_front(Pending::Batch { sequence, outcome });
-                return None;
-            }
-        };
-        match confirm(sequence, result, queue) {
-            Ok(confirm) => confirms.push(confirm),
-            Err(error) => return Some(error),
-        }
-        if confirms.len() == CONFIRMS_PER_RESPONSE_MAX {
-            return None;
-        }
-    }
-    None
+    stream::iter([Ok(first)]).chain(stream::poll_fn(next)).boxed()
 }
 
 /// Returns the limits that the first response of a stream tells.
