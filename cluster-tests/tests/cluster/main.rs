@@ -46,6 +46,7 @@ mod moving_in;
 mod namespaces;
 mod network;
 mod node_failover;
+mod pacing;
 mod parking;
 mod partitions;
 mod permissions;

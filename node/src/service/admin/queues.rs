@@ -13,6 +13,7 @@ use skein_proto::{
     },
     partitions,
 };
+use tokio::time::{self, Instant};
 
 use super::{access, catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
 use crate::{
@@ -36,6 +37,11 @@ const UPDATES_MAX: u32 = 8;
 /// died, and shorter than clients wait for a node's answer (3.3 s in `skein-client`, 1.6 s in `skein`), so that they
 /// learn what is wrong.
 const OPEN_WAIT_MAX: Duration = Duration::from_millis(1_300);
+
+/// How long describing a queue waits for a failover before it answers from a follower's replica, which may not know
+/// yet that the last messages were confirmed.
+const FAILOVER_WAIT_MAX: Duration = Duration::from_millis(300);
+const FAILOVER_PAUSE: Duration = Duration::from_millis(10);
 
 /// The calls that manage queues. Cheap to clone.
 #[derive(Clone)]
@@ -135,15 +141,25 @@ impl QueueAdmin {
         context: &RequestContext,
         request: GetQueueRequest,
     ) -> Result<GetQueueResponse, Error> {
-        let name = request.name.clone();
+        let deadline = Instant::now() + FAILOVER_WAIT_MAX;
         let local = |queue, _| async move { self.get_queue(&queue).await };
-        self.router.on_queue(context, request, local).await.or_else(|refused| {
-            let may_be_stale = refused.reason() == Some(Reason::NoLeader) && context.origin != Origin::Peer;
-            let known = may_be_stale.then(|| self.resolver.known_queue(&name)).flatten().ok_or(refused)?;
-            let mut queue = QueueInfo { leader_node_id: 0, ..self.view.local.describe_replica(&known) };
-            response_size::queue(&mut queue);
-            Ok(GetQueueResponse { queue: Some(queue) })
-        })
+        let refused = loop {
+            match self.router.on_queue(context, request.clone(), local).await {
+                Err(refused)
+                    if refused.reason() == Some(Reason::NoLeader) && context.origin != Origin::Peer =>
+                {
+                    if Instant::now() >= deadline {
+                        break refused;
+                    }
+                    time::sleep(FAILOVER_PAUSE).await;
+                }
+                answer => return answer,
+            }
+        };
+        let known = self.resolver.known_queue(&request.name).ok_or(refused)?;
+        let mut queue = QueueInfo { leader_node_id: 0, ..self.view.local.describe_replica(&known) };
+        response_size::queue(&mut queue);
+        Ok(GetQueueResponse { queue: Some(queue) })
     }
 
     /// Creates a queue. This node leads the catalog.
@@ -281,7 +297,7 @@ impl QueueAdmin {
                 // A queue of the same name may be created next, in another shard. Until this one is closed, publishers
                 // that do not know that would still publish here.
                 let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
-                tokio::time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
+                time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
                 Ok(DeleteQueueResponse {})
             }
             CatalogOutcome::NotFound => Err(match self.resolver.known_destination(&request.name) {
@@ -350,7 +366,7 @@ impl QueueAdmin {
     /// Waits until the queue is open with its settings.
     async fn wait_open(&self, queue: &QueueRef) -> Result<(), Error> {
         let opened = self.catalog.wait_open(queue);
-        tokio::time::timeout(OPEN_WAIT_MAX, opened).await.map_err(|_| {
+        time::timeout(OPEN_WAIT_MAX, opened).await.map_err(|_| {
             let message = format!(
                 "queue {:?} is created or changed, but shard {} has no leader, or one that is cut off from the \
                  catalog's; the change takes effect by itself once there is one, or see which nodes are unreachable \
