@@ -101,6 +101,23 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn a_task_that_yields_to_the_ready_ones_goes_on_before_those_that_they_start() {
+        let (ran, mut order) = tokio::sync::mpsc::unbounded_channel();
+        let other = ran.clone();
+        spawn(async move {
+            yield_to_ready().await;
+            ran.send("yielded").unwrap();
+        });
+        spawn(async move {
+            other.send("ready").unwrap();
+            spawn(async move { other.send("started").unwrap() });
+        });
+        for expected in ["ready", "yielded", "started"] {
+            assert_eq!(order.recv().await, Some(expected));
+        }
+    }
+
+    #[tokio::test]
     async fn shutdown_drops_plain_tasks_and_waits_for_graceful_ones() {
         let group = TaskGroup::default();
         let ((held, mut dropped), (finish, mut finished)) = (oneshot::channel::<()>(), oneshot::channel());
