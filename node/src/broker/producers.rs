@@ -9,7 +9,7 @@ use skein_proto::{
 
 use super::{ProducerRecord, RoutedBatch};
 use crate::{
-    offsets::{OffsetRange, OffsetSet},
+    offsets::OffsetSet,
     planted::{Bug, is_planted},
 };
 
@@ -83,8 +83,8 @@ struct Producer {
     used_at_ms: u64,
     /// Oldest first; the last one has the sequence `last`.
     recent: VecDeque<PublishedBatch>,
-    /// The places of the stored messages of routed batches, by sequence.
-    routed: BTreeMap<Sequence, OffsetSet>,
+    /// The places of the stored messages of routed batches, sorted by sequence.
+    routed: VecDeque<(Sequence, OffsetSet)>,
 }
 
 impl Producers {
@@ -134,14 +134,8 @@ impl Producers {
         now_ms: u64,
     ) {
         let producer = self.get_or_insert(id, now_ms);
-        let places = producer.routed.entry(sequence).or_default();
-        let before = places.range_count();
-        stored.iter().for_each(|range| places.insert(range));
-        let after = places.range_count();
-        let is_full = producer.routed.len() > PRODUCER_BATCHES_IN_FLIGHT_MAX;
-        let oldest = if is_full { producer.routed.pop_first() } else { None };
-        let forgotten = oldest.map_or(0, |(_, places)| places.range_count());
-        self.routed_ranges = self.routed_ranges + after - before - forgotten;
+        let (added, forgotten) = producer.record_routed(sequence, stored);
+        self.routed_ranges = self.routed_ranges + added - forgotten;
         while self.routed_ranges > ROUTED_RANGES_MAX && self.by_id.len() > 1 {
             self.forget_longest_idle();
         }
@@ -170,7 +164,7 @@ impl Producers {
     pub(super) fn restore(&mut self, id: ProducerId, record: &ProducerRecord) {
         let recent = record.recent.iter().copied().collect();
         let places = |batch: &RoutedBatch| (batch.sequence, batch.places.iter().copied().collect());
-        let routed = record.routed.iter().map(places).collect();
+        let routed = record.routed.iter().map(places).collect::<BTreeMap<_, _>>().into_iter().collect();
         let restored = Producer { last: record.last, used_at_ms: record.used_at_ms, recent, routed };
         self.routed_ranges += restored.routed_ranges();
         self.by_id.insert(id, restored);
@@ -202,7 +196,7 @@ impl Producers {
             last: Sequence::new(0),
             used_at_ms: now_ms,
             recent: VecDeque::new(),
-            routed: BTreeMap::new(),
+            routed: VecDeque::new(),
         })
     }
 
@@ -258,22 +252,50 @@ impl Producer {
     }
 
     fn check_routed(&self, sequence: Sequence, follows: Option<Sequence>, places: &OffsetSet) -> RoutedCheck {
-        if let Some(stored) = self.routed.get(&sequence) {
-            let missing = places.iter().flat_map(|range| stored.gaps(range).collect::<Vec<OffsetRange>>());
-            return RoutedCheck::Store(missing.collect());
+        match self.find_routed(sequence) {
+            Ok(at) => {
+                RoutedCheck::Store(places.iter().flat_map(|range| self.routed[at].1.gaps(range)).collect())
+            }
+            Err(0) if self.routed.len() == PRODUCER_BATCHES_IN_FLIGHT_MAX => RoutedCheck::TooOld,
+            Err(_) => match follows {
+                Some(expected) if self.find_routed(expected).is_err() => RoutedCheck::Gap { expected },
+                _ => RoutedCheck::Store(places.clone()),
+            },
         }
-        let oldest = self.routed.first_key_value().map(|(oldest, _)| *oldest);
-        if self.routed.len() == PRODUCER_BATCHES_IN_FLIGHT_MAX && oldest > Some(sequence) {
-            return RoutedCheck::TooOld;
+    }
+
+    /// Adds places of a batch, and forgets the oldest batch if there are too many. Returns how many ranges were added,
+    /// and how many were forgotten or replaced.
+    fn record_routed(&mut self, sequence: Sequence, stored: &OffsetSet) -> (usize, usize) {
+        let is_full = self.routed.len() >= PRODUCER_BATCHES_IN_FLIGHT_MAX;
+        match self.find_routed(sequence) {
+            Ok(at) => {
+                let places = &mut self.routed[at].1;
+                let replaced = places.range_count();
+                stored.iter().for_each(|range| places.insert(range));
+                (places.range_count(), replaced)
+            }
+            Err(0) if is_full => (0, 0),
+            Err(at) => {
+                // Room is made first, or the list would double its capacity.
+                let oldest = if is_full { self.routed.pop_front() } else { None };
+                self.routed.insert(at - usize::from(is_full), (sequence, stored.clone()));
+                (stored.range_count(), oldest.map_or(0, |(_, places)| places.range_count()))
+            }
         }
-        match follows {
-            Some(expected) if !self.routed.contains_key(&expected) => RoutedCheck::Gap { expected },
-            _ => RoutedCheck::Store(places.clone()),
+    }
+
+    /// Finds a routed batch, or where it belongs. That is nearly always the end, and the rest is cold in the cache.
+    fn find_routed(&self, sequence: Sequence) -> Result<usize, usize> {
+        match self.routed.back() {
+            Some((newest, _)) if *newest < sequence => Err(self.routed.len()),
+            Some((newest, _)) if *newest == sequence => Ok(self.routed.len() - 1),
+            _ => self.routed.binary_search_by_key(&sequence, |(sequence, _)| *sequence),
         }
     }
 
     fn routed_ranges(&self) -> usize {
-        self.routed.values().map(OffsetSet::range_count).sum()
+        self.routed.iter().map(|(_, places)| places.range_count()).sum()
     }
 
     fn record(&self) -> ProducerRecord {
@@ -281,7 +303,7 @@ impl Producer {
         let routed = self
             .routed
             .iter()
-            .map(|(&sequence, places)| RoutedBatch { sequence, places: places.iter().collect() });
+            .map(|(sequence, places)| RoutedBatch { sequence: *sequence, places: places.iter().collect() });
         ProducerRecord { last: self.last, used_at_ms: self.used_at_ms, recent, routed: routed.collect() }
     }
 }

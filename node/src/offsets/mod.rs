@@ -3,6 +3,7 @@
 mod range;
 mod runs;
 mod set;
+mod small_map;
 #[cfg(test)]
 mod tests;
 

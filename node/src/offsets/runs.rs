@@ -1,15 +1,15 @@
 //! A map from offsets to values that stores a run of equal values once.
 
-use std::{cmp, collections::BTreeMap, fmt};
+use std::{cmp, fmt};
 
 use skein_proto::ids::Offset;
 
-use super::OffsetRange;
+use super::{OffsetRange, small_map::SmallMap};
 
 /// Disjoint ranges of offsets, each with a value. Adjacent ranges with equal values form one run.
 #[derive(Clone, PartialEq, Eq)]
 pub struct OffsetRuns<T> {
-    runs: BTreeMap<Offset, Run<T>>,
+    runs: SmallMap<Run<T>>,
     offset_count: u64,
 }
 
@@ -23,7 +23,7 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
     /// Creates an empty map.
     #[must_use]
     pub const fn new() -> Self {
-        Self { runs: BTreeMap::new(), offset_count: 0 }
+        Self { runs: SmallMap::new(), offset_count: 0 }
     }
 
     /// Returns how many offsets have a value.
@@ -35,7 +35,7 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
     /// Whether no offset has a value.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.runs.is_empty()
+        self.run_count() == 0
     }
 
     /// Returns how many runs there are. Memory and time are proportional to this number.
@@ -47,7 +47,7 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
     /// Returns the run that contains `offset`.
     #[must_use]
     pub fn get(&self, offset: Offset) -> Option<(OffsetRange, &T)> {
-        let (&first, run) = self.runs.range(..=offset).next_back()?;
+        let (first, run) = self.runs.last_up_to(offset)?;
         (offset < run.end).then(|| (OffsetRange::between(first, run.end), &run.value))
     }
 
@@ -60,19 +60,19 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
     /// Returns the offset after the highest one that has a value.
     #[must_use]
     pub fn end(&self) -> Option<Offset> {
-        self.runs.last_key_value().map(|(_, run)| run.end)
+        self.runs.iter().next_back().map(|(_, run)| run.end)
     }
 
     /// Returns all runs, lowest offsets first.
     pub fn iter(&self) -> impl Iterator<Item = (OffsetRange, &T)> {
-        self.runs.iter().map(|(&first, run)| (OffsetRange::between(first, run.end), &run.value))
+        self.runs.iter().map(|(first, run)| (OffsetRange::between(first, run.end), &run.value))
     }
 
     /// Returns the parts of runs that lie inside `range`, lowest offsets first.
     pub fn overlapping(&self, range: OffsetRange) -> impl Iterator<Item = (OffsetRange, &T)> {
         let straddling = self.get(range.first).map_or(range.first, |(run, _)| run.first);
         let inside = cmp::min(straddling, range.end())..range.end();
-        self.runs.range(inside).filter_map(move |(&first, run)| {
+        self.runs.range(inside).filter_map(move |(first, run)| {
             let part = OffsetRange::between(first, run.end).intersect(range);
             (!part.is_empty()).then_some((part, &run.value))
         })
@@ -98,12 +98,12 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
             return;
         }
         // Most ranges lie in a gap or at the end of a run, so looking at the last run before their end is enough.
-        match self.runs.range_mut(..=end).next_back() {
-            Some((&before, run)) if before < first && run.end == first && run.value == value => {
+        match self.runs.last_up_to_mut(end) {
+            Some((before, run)) if before < first && run.end == first && run.value == value => {
                 run.end = end;
                 self.offset_count += end.since(first);
             }
-            Some((&before, run)) if before >= first || run.end >= first => self.insert_over(range, value),
+            Some((before, run)) if before >= first || run.end >= first => self.insert_over(range, value),
             _ => {
                 self.runs.insert(first, Run { end, value });
                 self.offset_count += end.since(first);
@@ -116,18 +116,19 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
         self.remove(range);
         let (mut first, mut end) = (range.first, range.end());
         self.offset_count += end.since(first);
-        if let Some((&before, run)) = self.runs.range(..first).next_back()
+        // No run begins at `first` any more.
+        if let Some((before, run)) = self.runs.last_up_to(first)
             && run.end == first
             && run.value == value
         {
             first = before;
         }
-        if let Some(run) = self.runs.get(&end)
+        if let Some((after, run)) = self.runs.last_up_to(end)
+            && after == end
             && run.value == value
         {
-            let after = end;
             end = run.end;
-            self.runs.remove(&after);
+            self.runs.remove(after);
         }
         self.runs.insert(first, Run { end, value });
     }
@@ -139,7 +140,8 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
             return;
         }
         // Backwards from the last run, since most ranges overlap one run at most.
-        while let Some((&start, run)) = self.runs.range_mut(..end).next_back()
+        let last = Offset::new(end.get() - 1);
+        while let Some((start, run)) = self.runs.last_up_to_mut(last)
             && run.end > first
         {
             let removed = OffsetRange::between(start, run.end).intersect(range);
@@ -148,7 +150,7 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
             if start < first {
                 run.end = first;
             } else {
-                self.runs.remove(&start);
+                self.runs.remove(start);
             }
             if let Some(tail) = tail {
                 self.runs.insert(end, tail);
@@ -161,7 +163,8 @@ impl<T: Clone + PartialEq> OffsetRuns<T> {
         if count_max == 0 {
             return None;
         }
-        let (first, mut run) = self.runs.pop_first()?;
+        let (first, _) = self.runs.iter().next()?;
+        let mut run = self.runs.remove(first)?;
         let (taken, rest) = OffsetRange::between(first, run.end).split_at(
             // Saturating: `count_max` may be "all of them".
             OffsetRange::new(first, count_max).end(),
