@@ -3,7 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::{Bytes, BytesMut};
-use prost::{Message as _, encoding};
+use prost::{
+    Message as _,
+    encoding::{self, DecodeContext},
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
@@ -346,17 +349,17 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
     if u32::try_from(payload.len()).is_err() {
         return Err(DecodeError::TooLarge);
     }
-    let commands = Vec::with_capacity(command_count(payload));
-    let mut body = wire::EntryBody { commands, ..wire::EntryBody::default() };
-    body.merge(payload.clone())?;
-    let wire::EntryBody { leader_time_ms, replicated_index, commands, feature_level } = body;
+    let (wire::EntryBody { leader_time_ms, replicated_index, feature_level, .. }, count) =
+        decode_head(payload)?;
     let level = FeatureLevel::new(feature_level);
     if level > FeatureLevel::NEWEST {
         return Err(DecodeError::TooNew(level));
     }
-    let mut shard = Vec::with_capacity(commands.len());
+    let mut shard = Vec::with_capacity(count);
     let mut of_catalog = Vec::new();
-    for command in commands {
+    let mut rest = payload.clone();
+    // One at a time: a list of them all would be large, since each is as large as the largest kind.
+    while let Some(command) = next_command(&mut rest)? {
         let command = command.command.ok_or(DecodeError::Missing("command"))?;
         match catalog::command_from_wire(&command)? {
             Some(command) => of_catalog.push(command),
@@ -371,16 +374,33 @@ pub fn decode_entry(payload: &Bytes) -> Result<DecodedEntry, DecodeError> {
     Ok(DecodedEntry { head: EntryHead { leader_time_ms, replicated_index }, commands })
 }
 
-/// Counts the commands before the first malformed field. That is cheaper than moving them as their list grows.
-fn command_count(mut payload: &[u8]) -> usize {
-    let mut count = 0;
-    while !payload.is_empty()
-        && let Ok((field, wire_type)) = encoding::decode_key(&mut payload)
-        && encoding::skip_field(wire_type, field, &mut payload, encoding::DecodeContext::default()).is_ok()
-    {
-        count += usize::from(field == tag::COMMANDS);
+/// Decodes all of an entry but its commands, which it counts.
+fn decode_head(mut payload: &[u8]) -> Result<(wire::EntryBody, usize), prost::DecodeError> {
+    let (mut head, mut count) = (wire::EntryBody::default(), 0);
+    while !payload.is_empty() {
+        let ((field, wire_type), context) = (encoding::decode_key(&mut payload)?, DecodeContext::default());
+        if field == tag::COMMANDS {
+            encoding::skip_field(wire_type, field, &mut payload, context)?;
+            count += 1;
+        } else {
+            head.merge_field(field, wire_type, &mut payload, context)?;
+        }
     }
-    count
+    Ok((head, count))
+}
+
+/// Decodes the next command in the rest of an entry.
+fn next_command(rest: &mut Bytes) -> Result<Option<wire::Command>, prost::DecodeError> {
+    while !rest.is_empty() {
+        let ((field, wire_type), context) = (encoding::decode_key(rest)?, DecodeContext::default());
+        if field == tag::COMMANDS {
+            let mut command = wire::Command::default();
+            encoding::message::merge(wire_type, &mut command, rest, context)?;
+            return Ok(Some(command));
+        }
+        encoding::skip_field(wire_type, field, rest, context)?;
+    }
+    Ok(None)
 }
 
 fn shard_command_from_wire(command: WireCommand, payload: &Bytes) -> Result<Command, DecodeError> {
