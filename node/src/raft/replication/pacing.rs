@@ -20,17 +20,22 @@ use crate::{
     raft::wire::{AppendRequest, AppendResult},
 };
 
-/// How long after the previous request to a follower the next one is held at most. It is also the most that a confirm
-/// waits for the spare when another replica stalls.
-const HOLD_MAX: Duration = Duration::from_millis(10);
+/// How long after the previous request a commit notice waits for an entry.
+const NOTICE_WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// How long after the previous request the spare gets its entries at the latest.
+const SPARE_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// If nothing is committed for this long, another replica may have stalled, and the spare gets its entries.
+const HEDGE_AFTER: Duration = Duration::from_millis(10);
 
 /// Entries of this size or number are sent at once: joining more would save little, and a new leader has to send what
 /// the spare lacks before it confirms anything.
 const HELD_BYTES_MAX: usize = 256 << 10;
 const HELD_ENTRIES_MAX: usize = 64;
 
-/// A follower is spare no longer when this many of its answers in a row came before the commit. One may be chance.
-const NEEDED_IN_A_ROW: u32 = 2;
+/// A follower is spare no longer when this many of its answers in a row came before the commit. Fewer may be chance.
+const NEEDED_IN_A_ROW: u32 = 3;
 
 /// Paces one shard's appends to its followers, of which at most one is spare. Clones share it.
 #[derive(Clone, Default)]
@@ -59,17 +64,26 @@ pub(crate) struct Paced<S> {
     pacer: Pacer,
     held: Option<AppendRequest>,
     held_bytes: usize,
-    /// When a request that is held must go. The first one goes at once.
-    due: Instant,
+    /// When the previous request went. The first one goes at once.
+    sent_at: Option<Instant>,
+    /// Since when entries are held that are not committed, without any other being committed.
+    stalled_since: Option<Instant>,
     timer: Pin<Box<Sleep>>,
 }
 
 impl Pacer {
     /// Paces a stream of requests. Its answers must be [noted](Self::note_answer).
     pub(crate) fn pace<S: Stream>(&self, follower: NodeId, requests: S) -> Paced<S> {
-        let due = Instant::now();
-        let (requests, timer) = (requests.fuse(), Box::pin(time::sleep_until(due)));
-        Paced { requests, follower, pacer: self.clone(), held: None, held_bytes: 0, due, timer }
+        Paced {
+            requests: requests.fuse(),
+            follower,
+            pacer: self.clone(),
+            held: None,
+            held_bytes: 0,
+            sent_at: None,
+            stalled_since: None,
+            timer: Box::pin(time::sleep(Duration::ZERO)),
+        }
     }
 
     /// Notes an entry that is about to be proposed. Nothing is held unless it only publishes or settles.
@@ -140,13 +154,16 @@ impl<S> Paced<S> {
         };
         match &mut self.held {
             Some(held) if continues(held, &request) && fits(held) => {
-                held.leader_commit = request.leader_commit;
+                if std::mem::replace(&mut held.leader_commit, request.leader_commit) != request.leader_commit
+                {
+                    self.stalled_since = None;
+                }
                 held.entries.extend(request.entries);
                 self.held_bytes += bytes;
                 None
             }
             held => {
-                self.held_bytes = bytes;
+                (self.held_bytes, self.stalled_since) = (bytes, None);
                 held.replace(request)
             }
         }
@@ -160,13 +177,30 @@ impl<S> Paced<S> {
     /// Is ready when the request that is held must go.
     fn poll_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
         let Some(held) = &self.held else { return Poll::Pending };
-        if !self.pacer.may_hold(self.follower, held, context.waker()) || Instant::now() >= self.due {
+        let Some(sent_at) =
+            self.sent_at.filter(|_| self.pacer.may_hold(self.follower, held, context.waker()))
+        else {
+            return Poll::Ready(());
+        };
+        let now = Instant::now();
+        let due = match held.entries.last() {
+            None => sent_at + NOTICE_WAIT_MAX,
+            Some(last) if held.leader_commit.is_some_and(|commit| commit.index >= last.index) => {
+                sent_at + SPARE_WAIT_MAX
+            }
+            Some(_) => (sent_at + SPARE_WAIT_MAX).min(*self.stalled_since.get_or_insert(now) + HEDGE_AFTER),
+        };
+        if now >= due {
             return Poll::Ready(());
         }
-        if self.timer.deadline() != self.due {
-            self.timer.as_mut().reset(self.due);
+        // A timer that is early is left alone: to move it back and forth costs a system call for each entry.
+        if self.timer.deadline() > due || self.timer.deadline() <= now {
+            self.timer.as_mut().reset(due);
         }
-        self.timer.as_mut().poll(context)
+        if self.timer.as_mut().poll(context).is_ready() {
+            context.waker().wake_by_ref();
+        }
+        Poll::Pending
     }
 }
 
@@ -192,7 +226,7 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Paced<S> {
                 }
             }
         };
-        self.due = Instant::now() + HOLD_MAX;
+        self.sent_at = Some(Instant::now());
         Poll::Ready(next.or_else(|| {
             self.held_bytes = 0;
             self.held.take()

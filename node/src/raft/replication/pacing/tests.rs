@@ -85,7 +85,7 @@ async fn a_commit_notice_rides_along_with_the_next_entry_or_goes_alone_later() {
     assert_eq!(link.offer(4..4, 3), []);
     let held_at = Instant::now();
     assert_eq!(sent(&link.paced.next().await.unwrap()), (4..4, 3));
-    assert_eq!(held_at.elapsed(), HOLD_MAX);
+    assert_eq!(held_at.elapsed(), NOTICE_WAIT_MAX);
 }
 
 #[tokio::test(start_paused = true)]
@@ -95,9 +95,25 @@ async fn the_spare_gets_its_entries_in_one_request_but_the_first_after_a_pause_a
         assert_eq!(link.offer(index..index + 1, index - 1), []);
         assert_eq!(link.offer(index + 1..index + 1, index), []);
     }
+    let held_at = Instant::now();
     assert_eq!(sent(&link.paced.next().await.unwrap()), (2..5, 4));
-    time::advance(HOLD_MAX).await;
+    assert_eq!(held_at.elapsed(), SPARE_WAIT_MAX);
+    time::advance(SPARE_WAIT_MAX).await;
     assert_eq!(link.offer(5..6, 4), [(5..6, 4)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_spare_gets_its_entries_early_when_commits_stall() {
+    let mut link = Link::spare(&Pacer::default());
+    for index in 2..5 {
+        time::advance(HEDGE_AFTER / 2).await;
+        assert_eq!(link.offer(index..index + 1, index - 1), []);
+    }
+    let stalled_at = Instant::now();
+    time::advance(HEDGE_AFTER / 2).await;
+    assert_eq!(link.offer(5..6, 3), []);
+    assert_eq!(sent(&link.paced.next().await.unwrap()), (2..6, 3));
+    assert_eq!(stalled_at.elapsed(), HEDGE_AFTER);
 }
 
 #[tokio::test(start_paused = true)]
@@ -123,11 +139,11 @@ async fn only_a_follower_that_answers_after_the_commit_is_spare_and_only_one() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_spare_that_the_quorum_needs_twice_in_a_row_is_recalled() {
+async fn a_spare_that_the_quorum_needs_three_times_in_a_row_is_recalled() {
     let pacer = Pacer::default();
     let mut link = Link::spare(&pacer);
     assert_eq!(link.offer(2..3, 1), []);
-    for (matched, due) in [(2, vec![]), (1, vec![]), (2, vec![]), (2, vec![(2..3, 1)])] {
+    for (matched, due) in [(2, vec![]), (1, vec![]), (2, vec![]), (2, vec![]), (2, vec![(2..3, 1)])] {
         pacer.note_answer(SLOW, &AppendResult::Matched(id(matched)));
         assert_eq!(link.due(), due);
     }
