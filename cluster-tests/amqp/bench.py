@@ -2,11 +2,10 @@
 
 import json
 import os
-import resource
 import subprocess
 from pathlib import Path
 
-from harness import Skein, disk_mb_per_s, resident_kib
+from harness import Skein, allow_all_files, disk_mb_per_s, resident_kib
 from rabbitmq import RabbitMq
 
 LOADS = {
@@ -43,8 +42,7 @@ def measure(broker: Skein | RabbitMq, program: Path, seconds: int) -> dict[str, 
 
 
 def run(skein: Skein, rabbitmq: RabbitMq, program: Path, seconds: int) -> bool:
-    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
-    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+    allow_all_files()
     print(f"the disk writes and fsyncs {disk_mb_per_s(skein.directory):.0f} MB/s; bodies have 1 KiB")
     ours, theirs = measure(skein, program, seconds), measure(rabbitmq, program, seconds)
     print(f"{'':44}{'Skein':>10}{'RabbitMQ':>10}{'ratio':>8}")

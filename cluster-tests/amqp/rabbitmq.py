@@ -20,21 +20,21 @@ class RabbitMq(Processes):
     ) -> None:
         super().__init__(directory)
         self.program = Path(peer_program(tools, "rabbitmq-server"))
+        self.path = f"{self.program.parent}:{os.environ['PATH']}"
         self.ports = tuple(ports)
         self.certificates = certificates
 
     def __enter__(self) -> Self:
-        path = f"{self.program.parent}:{os.environ['PATH']}"
         # Erlang would start one that outlives us.
-        self.spawn("epmd", [shutil.which("epmd", path=path) or "epmd"])
+        self.spawn("epmd", [shutil.which("epmd", path=self.path) or "epmd"])
         for port in self.ports:
-            self.start(port, path)
+            self.start(port)
             # The first node writes the cookie that all share. It listens only once it has found the others.
             wait_until("RabbitMQ to start", (self.directory / f"{port}.pid").exists)
         wait_until("RabbitMQ to listen", lambda: all(map(is_listening, self.ports)))
         return self
 
-    def start(self, port: int, path: str) -> None:
+    def start(self, port: int) -> None:
         lines = [f"listeners.tcp.1 = 127.0.0.1:{port}", "cluster_formation.peer_discovery_backend = classic_config"]
         lines += [f"cluster_formation.classic_config.nodes.{other} = r{other}@localhost" for other in self.ports]
         if self.certificates:
@@ -45,7 +45,7 @@ class RabbitMq(Processes):
         config = self.directory / f"{port}.conf"
         config.write_text("\n".join(lines) + "\n")
         variables = {
-            "PATH": path,
+            "PATH": self.path,
             "HOME": str(self.directory),
             "RABBITMQ_NODENAME": f"r{port}@localhost",
             "RABBITMQ_DIST_PORT": str(20000 + port),

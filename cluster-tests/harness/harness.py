@@ -47,6 +47,25 @@ def resident_kib(process_ids: Sequence[int]) -> int:
     return pages * resource.getpagesize() // 1024
 
 
+def cpu_seconds(process_ids: Sequence[int]) -> float:
+    # The fields utime and stime. The name before them may contain anything.
+    fields = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[11:13] for pid in process_ids]
+    return sum(int(ticks) for pair in fields for ticks in pair) / os.sysconf("SC_CLK_TCK")
+
+
+def allow_all_files() -> None:
+    _, files_max = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (files_max, files_max))
+
+
+def answers(url: str) -> bool:
+    try:
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
+        return bool(opener.open(url, timeout=5).status == 200)
+    except OSError:
+        return False
+
+
 def wait_until(what: str, is_so: Callable[[], bool], limit_s: float = START_LIMIT_S) -> None:
     deadline = time.monotonic() + limit_s
     while not is_so():
@@ -105,6 +124,9 @@ class Processes:
     def log(self, name: str) -> Path:
         return self.directory / f"{name}.log"
 
+    def process_ids(self) -> list[int]:
+        return [process.pid for process in self.running.values()]
+
 
 class Certificates:
     """A CA, a certificate for each of three nodes, and one for a client."""
@@ -126,12 +148,18 @@ class Skein(Processes):
     kafka_ports = (9092, 9093, 9094)
 
     def __init__(
-        self, program: Path, directory: Path, certificates: Certificates | None = None, sections: str = ""
+        self,
+        program: Path,
+        directory: Path,
+        certificates: Certificates | None = None,
+        sections: str = "",
+        is_grpc_only: bool = False,
     ) -> None:
         super().__init__(directory)
         self.program = program
         self.certificates = certificates
         self.sections = sections
+        self.is_grpc_only = is_grpc_only
 
     def __enter__(self) -> Self:
         for node in (1, 2, 3):
@@ -144,13 +172,13 @@ class Skein(Processes):
         members = "".join(
             f'{{ node_id = {n}, grpc = "127.0.0.1:{7100 + n}", http = "127.0.0.1:{7200 + n}" }},\n' for n in (1, 2, 3)
         )
+        listeners = f'amqp = "127.0.0.1:{self.ports[node - 1]}"\nkafka = "127.0.0.1:{self.kafka_ports[node - 1]}"'
         text = f"""node_id = {node}
 data_dir = {json.dumps(str(self.directory / f"data-{node}"))}
 [listen]
 grpc = "127.0.0.1:{7100 + node}"
 http = "127.0.0.1:{7200 + node}"
-amqp = "127.0.0.1:{self.ports[node - 1]}"
-kafka = "127.0.0.1:{self.kafka_ports[node - 1]}"
+{"" if self.is_grpc_only else listeners}
 [cluster]
 members = [{members}]
 {self.sections}
@@ -172,16 +200,9 @@ members = [{members}]
         def is_ready() -> bool:
             if self.running[f"node-{node}"].poll() is not None:
                 raise RuntimeError(self.log(f"node-{node}").read_text())
-            try:
-                opener = urllib.request.build_opener(urllib.request.ProxyHandler({}))
-                return bool(opener.open(f"http://127.0.0.1:{7200 + node}/readyz", timeout=5).status == 200)
-            except OSError:
-                return False
+            return answers(f"http://127.0.0.1:{7200 + node}/readyz")
 
         wait_until(f"node {node}", is_ready)
-
-    def process_ids(self) -> list[int]:
-        return [process.pid for process in self.running.values()]
 
 
 class Killer:

@@ -71,12 +71,14 @@ class Kafka(Processes):
             config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
             arguments = ["format", "-t", "c2tlaW4tY29tcGFyaXNvbg", "-c", str(config)]
             subprocess.run([*self.java.command("kafka.tools.StorageTool"), *arguments], check=True, capture_output=True)
-            self.spawn(
-                f"node-{node}", [*self.java.command("kafka.Kafka", ("-Xms1g", "-Xmx1g", "-XX:+UseG1GC")), config]
-            )
-        wait_until("Kafka to listen", lambda: all(map(is_listening, Skein.kafka_ports)))
-        wait_until("all brokers", lambda: self.java.tool("BrokerApiVersionsCommand").count("(id: ") == 3)
+            self.start(node)
+        self.wait_ready()
         return self
 
-    def process_ids(self) -> list[int]:
-        return [process.pid for process in self.running.values()]
+    def start(self, node: int) -> None:
+        command = self.java.command("kafka.Kafka", ("-Xms1g", "-Xmx1g", "-XX:+UseG1GC"))
+        self.spawn(f"node-{node}", [*command, self.directory / f"node-{node}.properties"])
+
+    def wait_ready(self) -> None:
+        wait_until("Kafka to listen", lambda: all(map(is_listening, Skein.kafka_ports)))
+        wait_until("all brokers", lambda: self.java.tool("BrokerApiVersionsCommand").count("(id: ") == 3)

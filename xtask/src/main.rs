@@ -32,6 +32,7 @@ usage: cargo xtask <command>
   lints    clippy; ruff and mypy for Python; eslint and tsc for the console; package
   amqp     outside clients' tests, the comparison with RabbitMQ, and the AMQP benchmark; see amqp --help
   kafka    the same for Kafka's protocol; see kafka --help
+  bench    Skein beside its first release and its peers; writes docs/performance.md; see bench --help
   tidy     the rules of this repository that neither rustfmt nor clippy checks
   floors   dependencies that are older than the version that fixed a vulnerability
   package  packages the published crates, and checks what is in them
@@ -66,6 +67,7 @@ fn run() -> Result<ExitCode> {
         ["ci"] => ci::ci(root),
         ["lints"] => ci::lints(root),
         [protocol @ ("amqp" | "kafka"), ref arguments @ ..] => outside::run(root, protocol, arguments),
+        ["bench", ref arguments @ ..] => outside::bench(root, arguments),
         ["outside-job", protocol, ref arguments @ ..] => outside::job(root, protocol, arguments),
         ["python-lint"] => outside::lint(root),
         ["console-job"] => console::test(root),

@@ -1,5 +1,5 @@
-//! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, and the tests
-//! of `client/python`, in a Python environment of their own.
+//! Runs `cluster-tests/amqp` and `cluster-tests/kafka`, which check those listeners with outside clients, the benchmark
+//! of `cluster-tests/bench`, and the tests of `client/python`, in a Python environment of their own.
 
 use std::{
     env,
@@ -13,7 +13,7 @@ use anyhow::{Context as _, Result, ensure};
 use crate::{
     ci::NO_SKIP_VARIABLE,
     suite::{self, Job},
-    upgrade::{exit_code, succeed, target_dir},
+    upgrade::{self, Profile, exit_code, succeed, target_dir},
 };
 
 const DIR: &str = "cluster-tests";
@@ -26,12 +26,19 @@ pub(crate) type Prerequisite<'a> = (&'a str, &'a [&'a str]);
 /// The folder with what the checks of both protocols share.
 const HARNESS: &str = "harness";
 
+/// The folders of [`DIR`] with Python.
+const PYTHON_DIRS: [&str; 4] = [HARNESS, "amqp", "bench", "kafka"];
+
+/// What the benchmarks run.
+const BENCH_PROGRAMS: [&str; 3] = ["skein-node", "skein", "amqp-load"];
+
 /// Succeeds where librdkafka can be built.
 const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 6] = [
+const JOBS: [(&str, &str); 7] = [
+    ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
     ("amqp/kombu", "amqp suites --part kombu"),
@@ -42,14 +49,32 @@ const JOBS: [(&str, &str); 6] = [
 
 /// Builds the programs, and runs a check or the benchmark of a protocol.
 pub(crate) fn run(root: &Path, protocol: &str, arguments: &[&str]) -> Result<ExitCode> {
-    let is_bench = arguments.first() == Some(&"bench");
-    let mut build = suite::cargo();
-    // With an example, dependencies get the features that they have for tests, and are not compiled again.
-    build.args(["build", "--workspace", "--example", "publish", "--bin", "skein-node", "--bin", "skein"]);
-    build.args(if is_bench { &["--release", "--bin", "amqp-load"][..] } else { &[] });
-    succeed(build.current_dir(root))?;
-    let programs = target_dir()?.join(if is_bench { "release" } else { "debug" });
+    let programs = match arguments {
+        ["bench", ..] => upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?,
+        _ => upgrade::build(root, Profile::Dev, &["skein-node", "skein"])?,
+    };
     exit_code(&mut runner(root, protocol, &programs.join("skein-node"), &programs, arguments)?)
+}
+
+/// Runs the comparison with the first release and the peers. It builds the programs that the arguments do not name.
+pub(crate) fn bench(root: &Path, arguments: &[&str]) -> Result<ExitCode> {
+    let value = |option: &str| {
+        let separate = arguments.windows(2).find(|pair| pair[0] == option).map(|pair| pair[1]);
+        separate.or_else(|| arguments.iter().find_map(|word| word.strip_prefix(option)?.strip_prefix('=')))
+    };
+    let mut command = python(root, &PYTHON_DIRS)?;
+    command.arg(root.join(DIR).join("bench/bench_main.py")).arg("--tools").arg(tools_dir()?);
+    let only_prints =
+        value("--render").is_some() || arguments.contains(&"--help") || arguments.contains(&"-h");
+    if !only_prints && value("--programs").is_none() {
+        // First, because it takes its programs out of the directory in which this tree's are built.
+        let wants_old = value("--systems").is_none_or(|systems| systems.split(',').any(|name| name == "old"));
+        if wants_old && value("--old").is_none() {
+            command.arg("--old").arg(upgrade::first_release(root, Profile::Release)?.join("skein-node"));
+        }
+        command.arg("--programs").arg(upgrade::build(root, Profile::Release, &BENCH_PROGRAMS)?);
+    }
+    exit_code(command.args(arguments))
 }
 
 /// Returns the parts that run with the other tests. Each is a run of [`job`].
@@ -70,6 +95,9 @@ pub(crate) fn job(root: &Path, protocol: &str, arguments: &[&str]) -> Result<Exi
     if protocol == "python" {
         let mut pytest = Command::new(environment(root)?);
         pytest.args(["-m", "pytest", "-q", "-p", "no:cacheprovider"]).env("PYTHONDONTWRITEBYTECODE", "1");
+        if arguments == ["pages"] {
+            return exit_code(pytest.current_dir(root.join(DIR).join("bench")));
+        }
         return exit_code(pytest.envs(programs()?).current_dir(root.join(CLIENT_DIR)));
     }
     exit_code(&mut runner(root, protocol, &suite::planted_node()?, &target_dir()?.join("debug"), arguments)?)
@@ -88,8 +116,8 @@ pub(crate) fn lint(root: &Path) -> Result<ExitCode> {
     let (python, cache) = (environment(root)?, tools_dir()?.join("cache"));
     // Writes the stubs, which mypy reads.
     succeed(Command::new(&python).arg("hatch_build.py").current_dir(root.join(CLIENT_DIR)))?;
-    let projects =
-        [(root.join(DIR).join(HARNESS), &[".", "../amqp", "../kafka"][..]), (root.join(CLIENT_DIR), &[])];
+    let folders = PYTHON_DIRS.map(|dir| format!("../{dir}"));
+    let projects = [(root.join(DIR).join(HARNESS), &folders[..]), (root.join(CLIENT_DIR), &[])];
     for (dir, paths) in projects {
         for check in ["ruff format --check --config", "ruff check --config", "mypy --config-file"] {
             let mut command = Command::new(&python);
@@ -106,7 +134,7 @@ fn is_skipped(command: &str) -> Result<bool> {
     let network = ["unshare", "--map-root-user", "--net", "ip", "link", "set", "lo", "up"];
     let needs: [(&str, &[&str], bool); 6] = [
         ("Python 3.11 with venv", &python, true),
-        ("a network namespace", &network, !["lint", "client"].contains(&command)),
+        ("a network namespace", &network, !["lint", "client", "pages"].contains(&command)),
         ("micromamba", &["micromamba", "--version"], command == "differential"),
         ("Maven", &["mvn", "--version"], ["spring", "applications", "librdkafka"].contains(&command)),
         ("kcat", &["kcat", "-V"], command == "applications"),
@@ -130,8 +158,7 @@ pub(crate) fn lacks(command: &str, prerequisites: &[Prerequisite<'_>]) -> Result
 }
 
 fn runner(root: &Path, protocol: &str, node: &Path, programs: &Path, arguments: &[&str]) -> Result<Command> {
-    let mut command = Command::new(environment(root)?);
-    command.env("PYTHONPATH", root.join(DIR).join(HARNESS)).env("PYTHONDONTWRITEBYTECODE", "1");
+    let mut command = python(root, &[HARNESS])?;
     command
         .arg(root.join(DIR).join(protocol).join(format!("{protocol}_main.py")))
         .arg("--node")
@@ -139,6 +166,14 @@ fn runner(root: &Path, protocol: &str, node: &Path, programs: &Path, arguments: 
         .arg("--programs")
         .arg(programs);
     command.arg("--tools").arg(tools_dir()?).args(arguments);
+    Ok(command)
+}
+
+/// Returns a Python that finds the modules of these folders.
+fn python(root: &Path, dirs: &[&str]) -> Result<Command> {
+    let mut command = Command::new(environment(root)?);
+    let path = env::join_paths(dirs.iter().map(|dir| root.join(DIR).join(dir)))?;
+    command.env("PYTHONPATH", path).env("PYTHONDONTWRITEBYTECODE", "1");
     Ok(command)
 }
 

@@ -1,4 +1,4 @@
-//! Builds the first release beside this tree, for a rolling upgrade from it or for writing its fixture.
+//! Builds the first release beside this tree, for a rolling upgrade, its fixture, or the benchmark.
 
 use std::{
     env, fs,
@@ -7,6 +7,8 @@ use std::{
 };
 
 use anyhow::{Context, Result, ensure};
+
+use crate::suite;
 
 /// The commit of the first release.
 const FIRST_RELEASE: &str = "13f3d92259a48ff2765a55f13d9cc68cfca55804";
@@ -21,10 +23,17 @@ const FIRST_FIXTURE: &str = "format-1";
 
 const PROGRAMS: [&str; 2] = ["skein-node", "skein"];
 
+/// The profile with which programs are built.
+#[derive(Clone, Copy)]
+pub(crate) enum Profile {
+    Dev,
+    Release,
+}
+
 /// Rolls a loaded cluster from the first release to this tree. `old` may hold that release's programs.
 pub(crate) fn roll(root: &Path, old: Option<&str>) -> Result<ExitCode> {
-    let old = old.map_or_else(|| first_release(root), |old| Ok(PathBuf::from(old)))?;
-    let new = build(root, &["upgrade", PROGRAMS[0], PROGRAMS[1]])?;
+    let old = old.map_or_else(|| first_release(root, Profile::Dev), |old| Ok(PathBuf::from(old)))?;
+    let new = build(root, Profile::Dev, &["upgrade", PROGRAMS[0], PROGRAMS[1]])?;
     exit_code(Command::new(new.join("upgrade")).arg("roll").args([&old, &new]))
 }
 
@@ -32,16 +41,20 @@ pub(crate) fn roll(root: &Path, old: Option<&str>) -> Result<ExitCode> {
 pub(crate) fn fixture(root: &Path, name: &str, programs: Option<&str>) -> Result<ExitCode> {
     let programs = match programs {
         Some(programs) => PathBuf::from(programs),
-        None if name == FIRST_FIXTURE => first_release(root)?,
-        None => build(root, &PROGRAMS)?,
+        None if name == FIRST_FIXTURE => first_release(root, Profile::Dev)?,
+        None => build(root, Profile::Dev, &PROGRAMS)?,
     };
-    let built = build(root, &["upgrade"])?;
+    let built = build(root, Profile::Dev, &["upgrade"])?;
     exit_code(Command::new(built.join("upgrade")).args(["fixture", name]).arg(programs))
 }
 
 /// Returns the directory with the first release's programs, which are built if they are not there yet.
-fn first_release(root: &Path) -> Result<PathBuf> {
-    let dir = target_dir()?.join("upgrade").join(FIRST_RELEASE);
+pub(crate) fn first_release(root: &Path, profile: Profile) -> Result<PathBuf> {
+    let purpose = match profile {
+        Profile::Dev => "upgrade",
+        Profile::Release => "bench",
+    };
+    let dir = target_dir()?.join(purpose).join(FIRST_RELEASE);
     if PROGRAMS.iter().all(|program| dir.join(program).is_file()) {
         return Ok(dir);
     }
@@ -56,7 +69,7 @@ fn first_release(root: &Path) -> Result<PathBuf> {
     let text = fs::read_to_string(&manifest)?;
     ensure!(text.contains(VERSION), "the first release has another version than expected");
     fs::write(&manifest, text.replacen(VERSION, VERSION_APART, 1))?;
-    let built = build(&source, &PROGRAMS)?;
+    let built = build(&source, profile, &PROGRAMS)?;
     for program in PROGRAMS {
         // Removed from there, so that nobody takes it for this tree's.
         fs::rename(built.join(program), dir.join(program))?;
@@ -65,13 +78,19 @@ fn first_release(root: &Path) -> Result<PathBuf> {
 }
 
 /// Builds programs of a workspace, and returns their directory.
-fn build(workspace: &Path, programs: &[&str]) -> Result<PathBuf> {
+pub(crate) fn build(workspace: &Path, profile: Profile, programs: &[&str]) -> Result<PathBuf> {
+    let (name, dir) = match profile {
+        Profile::Dev => ("dev", "debug"),
+        Profile::Release => ("release", "release"),
+    };
     let target = target_dir()?;
-    let mut cargo = Command::new("cargo");
+    let mut cargo = suite::cargo();
     // With an example, dependencies get the features that they have for tests, and are not compiled again.
-    cargo.args(["build", "--workspace", "--example", "publish", "--target-dir"]).arg(&target);
+    cargo
+        .args(["build", "--workspace", "--example", "publish", "--profile", name, "--target-dir"])
+        .arg(&target);
     succeed(cargo.args(programs.iter().flat_map(|program| ["--bin", program])).current_dir(workspace))?;
-    Ok(target.join("debug"))
+    Ok(target.join(dir))
 }
 
 pub(crate) fn target_dir() -> Result<PathBuf> {

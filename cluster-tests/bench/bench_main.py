@@ -1,0 +1,210 @@
+"""Measures Skein beside its first release, RabbitMQ, Kafka and NATS JetStream, and writes the tables and the chart.
+`cargo xtask bench` runs this."""
+
+import argparse
+import dataclasses
+import datetime
+import json
+import os
+import platform
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Any
+
+import drivers
+import jetstream
+import pages
+from apache import Java
+from harness import ISOLATED, allow_all_files, disk_mb_per_s, isolate, peer_program
+from loads import FIRST_RELEASE, LOADS, SYSTEMS
+from measuring import Measurement, Options
+from results import FAILED, KILL, TIMED_OUT, Results, System
+
+ROOT = Path(__file__).parents[2]
+
+Cluster = tuple[Callable[[drivers.Programs, Path], drivers.Driver], tuple[str, ...]]
+
+# These two run in each round, in alternating order.
+RELEASES: list[Cluster] = [(drivers.SkeinGrpc, ("skein",)), (drivers.SkeinGrpc, ("old",))]
+# These run once, between the rounds. Those of one list share a client, and follow each other.
+OTHERS: list[list[Cluster]] = [
+    [(drivers.SkeinAmqp, ("skein-amqp",)), (drivers.Rabbit, ("rabbitmq",))],
+    [(drivers.SkeinKafka, ("skein-kafka",)), (drivers.Kafka, ("kafka", "kafka-fsync"))],
+    [(drivers.Nats, ("nats",))],
+]
+
+# What a system needs in the tools' directory, and the program that installs it.
+JARS = ("java/dependency", "mvn")
+NEEDS = {
+    "rabbitmq": ("rabbitmq-server/bin/rabbitmq-server", "micromamba"),
+    "nats": ("nats/bin/nats-server", "go"),
+    "skein-kafka": JARS,
+    "kafka": JARS,
+    "kafka-fsync": JARS,
+}
+
+
+def parse() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(prog="cargo xtask bench", description=__doc__)
+    add, loads = parser.add_argument, [*(load.key for load in LOADS), KILL]
+    add("--systems", type=among(list(SYSTEMS)), default=[], help=f"only these, with commas: {', '.join(SYSTEMS)}")
+    add("--loads", type=among(loads), default=[], help=f"only these, with commas: {', '.join(loads)}")
+    for name, least, default, meaning in (
+        ("--seconds", 1, 4, "the measured span of each load"),
+        ("--warm-up", 0, 1, "seconds before each span; three times as many with a JVM"),
+        ("--jvm-warm-up", 0, 60, "seconds of load before Kafka is measured; its client alone gets a quarter"),
+        ("--rounds", 1, 3, f"how often Skein runs through gRPC, in turn with {FIRST_RELEASE}"),
+        ("--kills", 0, 3, "how often the leader of each system is killed"),
+        ("--kills-limit", 0, 12, "seconds after which a system gets no further kill"),
+        ("--load-limit", 1, 60, "seconds that a load may take beyond its span and warm-up"),
+    ):
+        add(name, type=at_least(least), default=default, metavar="N", help=f"{meaning} (default: {default})")
+    add("--install", action="store_true", help="install missing peers, with micromamba, Maven and Go")
+    add("--render", type=Path, metavar="FILE", help="measure nothing, and publish the results in this file")
+    add("--results", type=Path, metavar="FILE", help="where the raw results go (default: bench.json among the tools)")
+    add("--programs", type=Path, metavar="DIR", help="take skein-node, skein and amqp-load from here; build nothing")
+    add("--node", type=Path, metavar="FILE", help="take this skein-node instead")
+    add("--old", type=Path, metavar="FILE", help=f"take this skein-node as that of {FIRST_RELEASE}")
+    add("--tools", type=Path, metavar="DIR", help="where the peers are: rabbitmq-server/, java/ and nats/")
+    options = parser.parse_args()
+    if not (options.render or (options.programs and options.tools)):
+        parser.error("give --programs and --tools, or --render")
+    # Nodes run in directories of their own.
+    vars(options).update({name: path.absolute() for name, path in vars(options).items() if isinstance(path, Path)})
+    return options
+
+
+def among(known: list[str]) -> Callable[[str], list[str]]:
+    def names(text: str) -> list[str]:
+        if unknown := set(text.split(",")) - set(known):
+            raise argparse.ArgumentTypeError(f"there is no {unknown.pop()!r}; there are {', '.join(known)}")
+        return text.split(",")
+
+    return names
+
+
+def at_least(least: int) -> Callable[[str], int]:
+    def number(text: str) -> int:
+        if int(text) < least:
+            raise argparse.ArgumentTypeError(f"give at least {least}")
+        return int(text)
+
+    return number
+
+
+def is_installed(system: str, options: argparse.Namespace) -> bool:
+    if system == "old":
+        return options.old is not None
+    return system not in NEEDS or bool((options.tools / NEEDS[system][0]).exists())
+
+
+def prepare(options: argparse.Namespace) -> None:
+    """Installs peers and builds their load generators, while there is still a network."""
+    builds: dict[str, Callable[[], object]] = {
+        "micromamba": lambda: peer_program(options.tools, "rabbitmq-server"),
+        "mvn": Java(options.tools).build,
+        "go": lambda: jetstream.build(options.tools),
+    }
+    for system in options.systems or SYSTEMS:
+        installer = NEEDS[system][1] if system in NEEDS else None
+        if installer and shutil.which(installer) and (options.install or is_installed(system, options)):
+            builds[installer]()
+        if not is_installed(system, options):
+            how = f"--install fetches it, with {installer} on the path" if installer else "--old names its skein-node"
+            print(f"{system} is skipped: it is not installed; {how}", flush=True)
+
+
+def machine(scratch: Path) -> dict[str, Any]:
+    load_average = os.getloadavg()[0]
+    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    os.sync()
+    rate = disk_mb_per_s(scratch)
+    (scratch / "disk").unlink()
+    return {
+        "cpu": model[1] if model else platform.machine(),
+        "cores": len(os.sched_getaffinity(0)),
+        "memory_gib": round(os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE") / 2**30),
+        "kernel": ".".join(platform.release().split(".")[:2]),
+        "file_system": subprocess.check_output(["df", "--output=fstype", scratch], text=True).split()[-1],
+        "disk_mb_per_s": round(rate),
+        "load_average": round(load_average, 2),
+    }
+
+
+def schedule(rounds: int) -> list[tuple[Cluster, bool]]:
+    """Returns the clusters in the order in which they run, and whether leaders are killed in each."""
+    order = []
+    for number in range(rounds):
+        order += [(cluster, number == rounds - 1) for cluster in RELEASES[:: -1 if number % 2 else 1]]
+        order += [(cluster, True) for group in OTHERS[number::rounds] for cluster in group]
+    return order
+
+
+def measure(options: argparse.Namespace, scratch: Path, saved: Path) -> Results:
+    settings = Options(**{field.name: getattr(options, field.name) for field in dataclasses.fields(Options)})
+    wanted, begun = options.systems or list(SYSTEMS), time.monotonic()
+    results = Results(
+        date=datetime.date.today().isoformat(),
+        minutes=0,
+        machine=machine(scratch),
+        options=dataclasses.asdict(settings),
+        systems={},
+        not_installed=[system for system in wanted if not is_installed(system, options)],
+    )
+    for number, ((make, keys), has_kills) in enumerate(schedule(settings.rounds)):
+        systems = [system for system in keys if system in wanted and is_installed(system, options)]
+        if not systems:
+            continue
+        node = options.old if "old" in systems else options.node or options.programs / "skein-node"
+        programs = drivers.Programs(node, options.programs / "skein", options.programs / "amqp-load", options.tools)
+        driver = make(programs, scratch / f"{number}-{systems[0]}")
+        found = {
+            key: results["systems"].setdefault(key, System(version=driver.version(), reports={})) for key in systems
+        }
+        Measurement(driver, settings, found).run(options.loads, has_kills and KILL in (options.loads or [KILL]))
+        for data in driver.cluster.directory.glob("data*"):
+            shutil.rmtree(data)
+        results["minutes"] = round((time.monotonic() - begun) / 60, 1)
+        saved.write_text(json.dumps(results))
+    return results
+
+
+def publish(results: Results) -> None:
+    for path, text in pages.files(results, ROOT).items():
+        (ROOT / path).write_text(text)
+        print(f"wrote {path}")
+
+
+def main() -> None:
+    options = parse()
+    if options.render:
+        return publish(json.loads(options.render.read_text()))
+    if ISOLATED not in os.environ:
+        for program in (options.node or options.programs / "skein-node", options.programs / "skein", options.old):
+            if program and not program.is_file():
+                sys.exit(f"there is no program {program}")
+        prepare(options)
+        isolate()
+    allow_all_files()
+    scratch, saved = Path(tempfile.mkdtemp(prefix="skein-bench-")), options.results or options.tools / "bench.json"
+    saved.parent.mkdir(parents=True, exist_ok=True)
+    print(f"logs are in {scratch}, which stays after a failure; raw results go to {saved}", flush=True)
+    results = measure(options, scratch, saved)
+    if options.systems or options.loads:
+        print(*(f"\n{name}\n\n{text}" for name, text in pages.sections(results).items() if name != "loads"), sep="\n")
+        print(f"\na part of a run is not published; --render {saved} does that")
+    else:
+        publish(results)
+    reports = [report for system in results["systems"].values() for its in system["reports"].values() for report in its]
+    if not any(report.get("missing") in (FAILED, TIMED_OUT) for report in reports):
+        shutil.rmtree(scratch)
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,162 @@
+"""Takes one cluster through the loads and the kills. Whatever fails is recorded, and the rest goes on."""
+
+import itertools
+import json
+import os
+import subprocess
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from drivers import Driver, Span
+from harness import cpu_seconds, resident_kib
+from loads import LARGE, LOADS, MANY, SINGLE, SMALL, Load
+from results import FAILED, KILL, MEMORY, NO_COUNTERPART, TIMED_OUT, Report, System, value
+
+# The span in which a leader is killed, and the time from its first line to the kill. `skein bench` prints its first
+# line after a second.
+KILL_SPAN_S, KILL_AFTER_S = 3, 0.3
+
+# How many times longer each load's warm-up is with a JVM, which compiles anew when the work changes.
+JVM_FACTOR = 3
+
+ERRORS = (OSError, RuntimeError, subprocess.SubprocessError)
+
+
+@dataclass(frozen=True)
+class Options:
+    seconds: int
+    warm_up: int
+    jvm_warm_up: int
+    rounds: int
+    kills: int
+    kills_limit: int
+    load_limit: int
+
+
+class Measurement:
+    def __init__(self, driver: Driver, options: Options, systems: dict[str, System]) -> None:
+        """`systems` are those that run on the driver's cluster. Their reports are added to."""
+        self.driver, self.options, self.systems = driver, options, systems
+        self.numbers = itertools.count()
+        # The node that was killed, until it is needed again.
+        self.victim: int | None = None
+
+    def run(self, named: list[str], has_kills: bool) -> None:
+        """Runs the loads that are named; without names, the default ones."""
+        cluster = self.driver.cluster
+        try:
+            cluster.__enter__()
+            self.warm_jvms()
+            for system in self.systems:
+                self.run_loads(system, chosen(system, named))
+            # Last, because a JVM that was restarted is cold.
+            for system in self.systems if has_kills else []:
+                self.run_kills(system)
+        except ERRORS as error:
+            print(f"{', '.join(self.systems)}: the cluster has failed: {error}", flush=True)
+            for system, found in self.systems.items():
+                for key in [*(load.key for load in chosen(system, named)), MEMORY, *([KILL] if has_kills else [])]:
+                    found["reports"].setdefault(key, [{"missing": FAILED}])
+        finally:
+            self.driver.close()
+            cluster.__exit__()
+
+    def warm_jvms(self) -> None:
+        loads = (SMALL, LARGE, SINGLE, MANY)
+        seconds = round(self.options.jvm_warm_up * self.driver.jvm_share / len(loads))
+        for load in loads if seconds else ():
+            self.attempt("kafka", load, Span(self.name(), 0, seconds))
+
+    def run_loads(self, system: str, loads: list[Load]) -> None:
+        # Loads that differ only in what this generator has no option for are run once.
+        done: dict[str, Report] = {}
+        warm_up = self.options.warm_up * (JVM_FACTOR if self.driver.jvm_share else 1)
+        for load in loads:
+            begun, work = time.monotonic(), str(self.driver.arguments(system, load))
+            if work not in done:
+                done[work] = self.attempt(system, load, Span(self.name(), warm_up, self.options.seconds * load.spans))
+            self.record(system, load.key, done[work], lambda report: f"{value(report, 'rate'):,.0f}/s", begun)
+        memory = {"rss_mib": round(resident_kib(self.driver.cluster.process_ids()) / 1024)}
+        self.record(system, MEMORY, memory, lambda report: f"{report['rss_mib']} MiB", time.monotonic())
+
+    def run_kills(self, system: str) -> None:
+        deadline = time.monotonic() + self.options.kills_limit
+        for _ in range(self.options.kills):
+            begun = time.monotonic()
+            report = self.attempt(system, SINGLE, Span(self.name(), self.options.warm_up, KILL_SPAN_S, is_kill=True))
+            self.record(system, KILL, report, lambda report: f"{value(report, 'gap'):,.0f} ms", begun)
+            if time.monotonic() > deadline:
+                return
+
+    def record(self, system: str, key: str, report: Report, tell: Callable[[Report], str], begun: float) -> None:
+        self.systems[system]["reports"].setdefault(key, []).append(report)
+        outcome = report.get("missing") or tell(report)
+        print(f"{system:12}{key:14}{outcome:>16}{time.monotonic() - begun:6.0f} s", flush=True)
+
+    def attempt(self, system: str, load: Load, span: Span) -> Report:
+        arguments = self.driver.arguments(system, load)
+        if arguments is None:
+            return {"missing": NO_COUNTERPART}
+        self.recover()
+        os.sync()
+        report: Report = {}
+        try:
+            self.follow(arguments, span, report)
+        except ERRORS as error:
+            print(f"{system} {load.key}: {error}", flush=True)
+            # A result stands if only deleting the queues has failed.
+            if not report:
+                return {"missing": TIMED_OUT if isinstance(error, TimeoutError) else FAILED}
+        if not load.consumers:
+            report.pop("received_per_s", None)
+        if not report or report.get("lost") or report.get("failed") or not value(report, "rate"):
+            print(f"{system} {load.key}: messages were lost, or none got through: {report}", flush=True)
+            return {"missing": FAILED}
+        return report
+
+    def recover(self) -> None:
+        if self.victim:
+            self.driver.restart(self.victim)
+            self.victim = None
+
+    def follow(self, arguments: list[str], span: Span, report: Report) -> None:
+        """Runs a generator, acts on its lines, and puts its result into `report`."""
+        generator, marks = self.driver.launch(arguments, span), []
+        try:
+            for line in generator.lines(span.warm_up + span.seconds + self.options.load_limit):
+                is_begin = line.startswith(("begin", "1 s "))
+                if span.is_kill and is_begin:
+                    self.kill_leader(span, line)
+                elif not span.is_kill and (line.startswith("begin") or line == "end"):
+                    marks.append((time.monotonic(), cpu_seconds(self.driver.cluster.process_ids())))
+                elif line.startswith("{") and '"confirmed_per_s"' in line:
+                    report.update(json.loads(line))
+                    if marks and report["confirmed_per_s"]:
+                        (begun, before), (ended, after) = marks
+                        cores = (after - before) / (ended - begun)
+                        report["broker_cpu_us_per_msg"] = round(cores * 1e6 / report["confirmed_per_s"], 3)
+        except BaseException:
+            generator.kill()
+            raise
+        if span.is_kill and not self.victim:
+            report.clear()
+            raise RuntimeError("no leader was killed")
+
+    def kill_leader(self, span: Span, line: str) -> None:
+        begun = time.monotonic()
+        time.sleep(KILL_AFTER_S)
+        leader = self.driver.leader(span, line)
+        if time.monotonic() - begun > KILL_SPAN_S / 2:
+            raise RuntimeError("the leader was found too late to kill it within the span")
+        self.driver.kill(leader)
+        self.victim = leader
+
+    def name(self) -> str:
+        return f"load{next(self.numbers)}"
+
+
+def chosen(system: str, named: list[str]) -> list[Load]:
+    if named:
+        return [load for load in LOADS if load.key in named]
+    return [load for load in LOADS if not load.is_for_scaling or system not in ("rabbitmq", "nats")]

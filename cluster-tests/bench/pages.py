@@ -1,0 +1,206 @@
+"""Writes the results of a run into the documentation, between markers."""
+
+import json
+import re
+from collections.abc import Iterable
+from itertools import groupby
+from pathlib import Path
+
+import chart
+from loads import FIRST_RELEASE, LOADS, SYSTEMS, TOPIC_400, TOPIC_4000, Metric
+from results import (
+    CLUSTER_ROWS,
+    HEADLINES,
+    Figure,
+    Loss,
+    Results,
+    Row,
+    advantage,
+    columns,
+    compared,
+    figure,
+    losses,
+    pairs,
+    quotient,
+)
+from wording import MEANINGS, amount, number, times
+
+PUBLISHED = "docs/performance.json"
+PAGE = "docs/performance.md"
+
+NO_PEER = "No peer was measured."
+
+LOAD_METRICS: tuple[Metric, ...] = ("rate", "cpu", "p50", "p99")
+
+DURABILITY = {
+    **dict.fromkeys(("skein", "skein-amqp", "skein-kafka", "old"), "fsynced on two of three nodes"),
+    "rabbitmq": "fsynced on two of three nodes (quorum queues)",
+    "kafka-fsync": "fsynced on all in-sync replicas, at least two (`acks=all`, `flush.messages=1`)",
+    "kafka": "in the page cache of all in-sync replicas, at least two (`acks=all`)",
+    "nats": "in the page cache of two of three servers (JetStream's default)",
+}
+
+
+def files(results: Results, root: Path) -> dict[str, str]:
+    """Returns what the published files must contain, by their paths from `root`."""
+    return {
+        PUBLISHED: json.dumps(results, indent=1) + "\n",
+        PAGE: fill((root / PAGE).read_text(), sections(results)),
+        "README.md": fill((root / "README.md").read_text(), {"headline": headline(results)}),
+        "docs/images/performance.svg": chart.draw(results),
+    }
+
+
+def fill(text: str, parts: dict[str, str]) -> str:
+    for name, part in parts.items():
+        begin, end = f"<!-- bench: {name} -->", "<!-- /bench -->"
+        # With its end marker missing, a part would swallow the text up to the next one's.
+        found = re.findall(f"{begin}(?:(?!<!-- bench).)*?{end}", text, re.DOTALL)
+        if len(found) != 1:
+            raise ValueError(f"expected one {begin}, followed by {end}")
+        text = text.replace(found[0], f"{begin}\n\n{part}\n\n{end}")
+    return text
+
+
+def sections(results: Results) -> dict[str, str]:
+    headlines = compared(results)
+    others = [row for metric in LOAD_METRICS for row in load_rows(metric) if row not in headlines]
+    lost = losses(results, headlines + sorted(others, key=lambda row: [load.key for load in LOADS].index(row.key)))
+    return {
+        "run": run(results),
+        "ratios": ratios(results),
+        "losses": loss_list(lost) if headlines else NO_PEER,
+        **{metric: load_table(results, metric) for metric in LOAD_METRICS},
+        "cluster": cluster_table(results),
+        "first-release": first_release(results),
+        "loads": load_list(),
+    }
+
+
+def headline(results: Results) -> str:
+    machine, options = results["machine"], results["options"]
+    where = (
+        f"One run of `cargo xtask bench`, in spans of {options['seconds']} s. Three nodes and the load generator "
+        f"shared {machine['cores']} cores and one disk."
+    )
+    if not compared(results):
+        return f"{where} {NO_PEER}"
+    lost = loss_list(losses(results, compared(results)))
+    return f"{where}\n\n{ratios(results)}\n\nWhere Skein loses in this table:\n\n{lost}"
+
+
+def run(results: Results) -> str:
+    machine, options = results["machine"], results["options"]
+    text = (
+        f"The run of {results['date']} took {results['minutes']:.0f} minutes on {machine['cores']} cores "
+        f"({machine['cpu']}) with {machine['memory_gib']} GiB and Linux {machine['kernel']}. The load average before "
+        f"it was {machine['load_average']:.1f}.\nThe disk ({machine['file_system']}) took "
+        f"{machine['disk_mb_per_s']:,} MB/s from one writer that fsyncs every MiB. The options were\n`"
+        + " ".join(f"--{name.replace('_', '-')} {value}" for name, value in options.items())
+        + "`."
+    )
+    if results["not_installed"]:
+        text += f" Not installed: {'; '.join(SYSTEMS[system] for system in results['not_installed'])}."
+    systems = [system for system in SYSTEMS if system in results["systems"]]
+    rows = [[SYSTEMS[system], results["systems"][system]["version"], DURABILITY[system]] for system in systems]
+    return f"{text}\n\n{table(['system', 'version', 'a confirmed message is'], rows, 3)}"
+
+
+def ratios(results: Results) -> str:
+    if not compared(results):
+        return NO_PEER
+
+    def cell(ours: str, theirs: str, row: Row) -> str:
+        ratio = advantage(results, ours, theirs, row)
+        if ratio is not None:
+            return f"**{times(ratio)}**" if ratio < 1 else times(ratio)
+        if not (peer := figure(results, theirs, row)).values:
+            return amount(peer, row.metric)
+        return f"Skein: {amount(figure(results, ours, row), row.metric)}"
+
+    own = [system for system in columns(results) if system == "skein"]
+    heading = ["", *(SYSTEMS[system] for system in own), *(pair_name(*pair) for pair in pairs(results))]
+    rows = [
+        [
+            title(row),
+            *(amount(figure(results, system, row), row.metric) for system in own),
+            *(cell(*pair, row) for pair in pairs(results)),
+        ]
+        for row in compared(results)
+    ]
+    return table(heading, rows)
+
+
+def pair_name(ours: str, theirs: str) -> str:
+    return f"vs {SYSTEMS[theirs]}" + ("" if ours == "skein" else ", same client")
+
+
+def title(row: Row) -> str:
+    return row.title if row.metric in ("rate", "memory") else f"{row.title}: {MEANINGS[row.metric]}"
+
+
+def loss_list(lost: Iterable[Loss]) -> str:
+    def against(loss: Loss) -> str:
+        return f"{'no result' if loss.ratio is None else times(loss.ratio)} {pair_name(loss.ours, loss.theirs)}"
+
+    lines = [f"- {title(row)}: {'; '.join(map(against, its))}." for row, its in groupby(lost, lambda loss: loss.row)]
+    return "\n".join(lines) or "- Nowhere."
+
+
+def load_rows(metric: Metric) -> list[Row]:
+    return [Row(load.key, load.title, metric) for load in LOADS]
+
+
+def load_table(results: Results, metric: Metric) -> str:
+    systems = columns(results)
+    rows = [
+        [row.title, *(amount(figure(results, system, row), metric, has_unit=False) for system in systems)]
+        for row in load_rows(metric)
+    ]
+    return table(["", *(SYSTEMS[system] for system in systems)], rows)
+
+
+def cluster_table(results: Results) -> str:
+    memory, kill = CLUSTER_ROWS
+    rows = []
+    for system in columns(results):
+        gaps = figure(results, system, kill)
+        each = ", ".join(number(gap) for gap in sorted(gaps.values))
+        rows.append([SYSTEMS[system], amount(figure(results, system, memory), "memory"), amount(gaps, "gap"), each])
+    return table(["", "memory after all loads", "gap in confirms, median", "each kill, ms"], rows)
+
+
+def first_release(results: Results) -> str:
+    if not {"skein", "old"} <= set(results["systems"]):
+        return "The two were not both measured."
+
+    def spread(of: Figure, metric: Metric) -> str:
+        ends = f" ({number(min(of.values))}–{number(max(of.values))})" if len(of.values) > 1 else ""
+        return amount(of, metric) + ends
+
+    def ratio(above: Figure, below: Figure) -> str:
+        return "" if (found := quotient(above, below)) is None else f"{found:.2f}"
+
+    rows, by_key = [], {row.key: row for row in HEADLINES}
+    same_as_others = [load.key for load in LOADS if load.has_large_batches]
+    for row in (row for row in HEADLINES if row.key not in same_as_others):
+        then, now = figure(results, "old", row), figure(results, "skein", row)
+        rows.append([title(row), spread(then, row.metric), spread(now, row.metric), ratio(now, then)])
+        if row.key == TOPIC_4000.key:
+            fewer = [figure(results, system, by_key[TOPIC_400.key]) for system in ("old", "skein")]
+            rows.append(["The rate with 4,000 ÷ that with 400", ratio(then, fewer[0]), ratio(now, fewer[1]), ""])
+    return table(["", FIRST_RELEASE, "now", f"now ÷ {FIRST_RELEASE}"], rows)
+
+
+def load_list() -> str:
+    rows = []
+    for load in LOADS:
+        words = [*load.arguments(), *(["--connection-per-client"] if load.has_connection_per_client else [])]
+        rows.append([load.title, f"`{load.key}`", f"`{' '.join(words)}`"])
+    return table(["load", "name", "options of `skein bench`"], rows, 3)
+
+
+def table(heading: list[str], rows: list[list[str]], text_columns: int = 1) -> str:
+    rule = "|" + "---|" * text_columns + "--:|" * (len(heading) - text_columns)
+    first, *rest = (f"| {' | '.join(row)} |" for row in [heading, *rows])
+    return "\n".join([first, rule, *rest])

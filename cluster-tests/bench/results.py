@@ -1,0 +1,113 @@
+"""The raw results of a run, as they are saved, and the figures, ratios and losses that follow from them."""
+
+import statistics
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Any, TypedDict
+
+from loads import LOADS, PAIRS, SYSTEMS, Metric
+
+# What a load generator has printed, or under the key `missing` one of the following.
+Report = dict[str, Any]
+FAILED, TIMED_OUT, NO_COUNTERPART, NOT_RUN = "failed", "timed out", "no counterpart", "not run"
+
+# What is reported beside those of the loads.
+MEMORY, KILL = "memory", "kill"
+
+
+class System(TypedDict):
+    version: str
+    # By the key of a load, one report for each round; and under `KILL`, one for each kill.
+    reports: dict[str, list[Report]]
+
+
+class Results(TypedDict):
+    date: str
+    minutes: float
+    machine: dict[str, Any]
+    options: dict[str, int]
+    systems: dict[str, System]
+    not_installed: list[str]
+
+
+@dataclass(frozen=True)
+class Row:
+    key: str
+    title: str
+    metric: Metric
+
+
+@dataclass(frozen=True)
+class Figure:
+    # Of the rounds or kills that had a result.
+    values: tuple[float, ...]
+    # Why each of the others had none.
+    missing: tuple[str, ...]
+
+    @property
+    def median(self) -> float | None:
+        return statistics.median(self.values) if self.values else None
+
+    @property
+    def has_failed(self) -> bool:
+        return FAILED in self.missing or TIMED_OUT in self.missing
+
+
+@dataclass(frozen=True)
+class Loss:
+    row: Row
+    ours: str
+    theirs: str
+    # `None` if Skein has no result.
+    ratio: float | None
+
+
+CLUSTER_ROWS = (Row(MEMORY, "Memory after all loads", "memory"), Row(KILL, "Leader killed", "gap"))
+HEADLINES = (*(Row(load.key, load.title, load.metric) for load in LOADS), *CLUSTER_ROWS)
+
+
+def figure(results: Results, system: str, row: Row) -> Figure:
+    reports = results["systems"][system]["reports"].get(row.key) or [{"missing": NOT_RUN}]
+    values = tuple(value(report, row.metric) for report in reports if "missing" not in report)
+    return Figure(values, tuple(report["missing"] for report in reports if "missing" in report))
+
+
+def value(report: Report, metric: Metric) -> float:
+    if metric == "rate":
+        return min(float(report[key]) for key in ("confirmed_per_s", "received_per_s") if key in report)
+    if metric in ("p50", "p99"):
+        return float(report["confirm_ms"][metric])
+    return float(report[{"cpu": "broker_cpu_us_per_msg", "memory": "rss_mib", "gap": "gap_ms_max"}[metric]])
+
+
+def quotient(above: Figure, below: Figure) -> float | None:
+    return above.median / below.median if above.median is not None and below.median else None
+
+
+def advantage(results: Results, ours: str, theirs: str, row: Row) -> float | None:
+    """Returns how many times better our figure is: below 1, it is worse."""
+    figures = figure(results, ours, row), figure(results, theirs, row)
+    return quotient(*figures) if row.metric == "rate" else quotient(*reversed(figures))
+
+
+def columns(results: Results) -> list[str]:
+    return [system for system in SYSTEMS if system in results["systems"] and system != "old"]
+
+
+def pairs(results: Results) -> list[tuple[str, str]]:
+    return [pair for pair in PAIRS if set(pair) <= set(results["systems"])]
+
+
+def compared(results: Results) -> list[Row]:
+    """Returns the headline rows that some peer has run."""
+    peers = [theirs for _, theirs in pairs(results)]
+    return [row for row in HEADLINES if any(figure(results, peer, row).values for peer in peers)]
+
+
+def losses(results: Results, rows: list[Row]) -> Iterator[Loss]:
+    for row in rows:
+        for ours, theirs in pairs(results):
+            ratio = advantage(results, ours, theirs, row)
+            only_we_failed = figure(results, ours, row).has_failed and figure(results, theirs, row).values
+            if only_we_failed if ratio is None else ratio < 1:
+                yield Loss(row, ours, theirs, ratio)

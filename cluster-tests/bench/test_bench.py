@@ -1,0 +1,140 @@
+"""Tests how results become tables and a chart, and how generators are followed. No broker is started."""
+
+import json
+import sys
+from pathlib import Path
+from xml.etree import ElementTree
+
+import pytest
+
+import chart
+import pages
+from generator import Generator
+from results import FAILED, HEADLINES, NO_COUNTERPART, TIMED_OUT, losses
+
+ROOT = Path(__file__).parents[2]
+
+
+def report(rate, ms=1.0, cpu=10.0, **more):
+    return {"confirmed_per_s": rate, "confirm_ms": {"p50": ms, "p99": 2 * ms}, "broker_cpu_us_per_msg": cpu, **more}
+
+
+@pytest.fixture
+def results():
+    reports = {
+        "skein": {
+            "many": [report(9_000), report(30_000), report(10_000)],
+            "single": [report(1_000, ms=1.0)],
+            "small": [{"missing": TIMED_OUT}],
+            "large": [report(999, cpu=40.0), {"missing": FAILED}],
+            "topic": [report(5_000)],
+            "topic-400": [report(8_000)],
+            "topic-4000": [report(6_000)],
+            "kill": [{"gap_ms_max": gap} for gap in (30, 10, 20)],
+        },
+        "old": {"many": [report(4_000)], "topic-400": [report(8_000)], "topic-4000": [{"missing": TIMED_OUT}]},
+        "kafka": {
+            "many": [report(8_000, received_per_s=2_500)],
+            "single": [report(1_000, ms=0.5)],
+            "small": [report(100)],
+            "large": [report(1_000)],
+            "topic": [{"missing": NO_COUNTERPART}],
+            "kill": [{"gap_ms_max": 10_000}],
+        },
+        "rabbitmq": {"many": [{"missing": FAILED}], "topic": [report(1_000)]},
+    }
+    machine = {"cpu": "Z80", "cores": 2, "memory_gib": 8, "kernel": "6.1", "file_system": "ext4"}
+    return {
+        "date": "2001-02-03",
+        "minutes": 1.0,
+        "machine": machine | {"disk_mb_per_s": 400, "load_average": 0.0},
+        "options": {"seconds": 4},
+        "systems": {name: {"version": "1.0", "reports": its} for name, its in reports.items()},
+        "not_installed": ["nats"],
+    }
+
+
+def cells(table, title):
+    (line,) = (line for line in table.splitlines() if line.startswith(f"| {title}"))
+    return [cell.strip() for cell in line.split("|")[2:-1]]
+
+
+def test_ratios_use_medians_and_what_was_also_consumed(results):
+    table = pages.ratios(results)
+    assert cells(table, "100 queues, one") == ["10,000/s", "failed", "4.0×"]
+    assert cells(table, "Leader killed") == ["20.0 ms", "not run", "500×"]
+    assert cells(table, "One message") == ["1.00 ms", "not run", "**0.50×**"]
+
+
+def test_cells_say_what_is_missing(results):
+    table = pages.ratios(results)
+    assert cells(table, "A topic to 400") == ["5,000/s", "5.0×", "no counterpart"]
+    assert cells(table, "Pipelined, 100 B") == ["timed out", "not run", "Skein: timed out"]
+    assert cells(table, "Pipelined, 1 KiB")[0] == "999/s (1 of 2 failed)"
+    assert "Not installed: NATS" in pages.run(results)
+
+
+def test_every_loss_is_listed_however_narrow(results):
+    found = [(loss.row.key, loss.theirs, loss.ratio) for loss in losses(results, list(HEADLINES))]
+    assert found == [("single", "kafka", 0.5), ("small", "kafka", None), ("large", "kafka", 0.999)]
+    assert pages.headline(results).splitlines()[-3:] == [
+        "- One message at a time: median confirm: 0.50× vs Kafka, no fsync.",
+        "- Pipelined, 100 B: no result vs Kafka, no fsync.",
+        "- Pipelined, 1 KiB: 0.99× vs Kafka, no fsync.",
+    ]
+    assert "- Pipelined, 1 KiB: CPU per message: 0.25× vs Kafka, no fsync." in pages.sections(results)["losses"]
+
+
+def test_the_first_release_is_compared_row_by_row(results):
+    table = pages.first_release(results)
+    assert cells(table, "100 queues, one") == ["4,000/s", "10,000/s (9,000–30,000)", "2.50"]
+    assert cells(table, "A topic to 4,000") == ["timed out", "6,000/s", ""]
+    assert cells(table, "The rate with 4,000") == ["", "0.75", ""]
+
+
+def test_bars_are_in_proportion(results):
+    panel = ElementTree.fromstring(chart.draw(results)).find("{*}g")
+    bars = [(bar.get("class"), float(bar.get("width"))) for bar in panel.findall("{*}rect")]
+    assert bars == [("skein", chart.BAR_WIDTH), ("peer", chart.BAR_WIDTH / 4)]
+    assert "failed" in [text.text for text in panel.findall("{*}text")]
+
+
+def test_a_run_without_peers_renders(results):
+    results["systems"] = {"skein": results["systems"]["skein"]}
+    assert "No peer was measured." in pages.files(results, ROOT)["README.md"]
+
+
+def test_only_the_text_between_markers_is_replaced():
+    text = "a\n<!-- bench: x -->old<!-- /bench -->\nb\n<!-- bench: y -->kept<!-- /bench -->"
+    filled = pages.fill(text, {"x": r"new \1"})
+    assert filled == text.replace("old", "\n\nnew \\1\n\n")
+    assert pages.fill(filled, {"x": r"new \1"}) == filled
+
+
+@pytest.mark.parametrize(
+    "text", ["", "<!-- bench: x --> <!-- bench: y --><!-- /bench -->", "<!-- bench: x --><!-- /bench -->" * 2]
+)
+def test_broken_markers_are_refused(text):
+    with pytest.raises(ValueError, match="bench: x"):
+        pages.fill(text, {"x": "new"})
+
+
+def test_the_docs_agree_with_the_published_run():
+    published = json.loads((ROOT / pages.PUBLISHED).read_text())
+    for path, text in pages.files(published, ROOT).items():
+        assert (ROOT / path).read_text() == text, f"run: cargo xtask bench --render {pages.PUBLISHED}"
+
+
+def test_a_generator_that_fails_says_why():
+    with pytest.raises(RuntimeError, match="no quorum"):
+        list(Generator([sys.executable, "-c", "exit('no quorum')"]).lines(60))
+
+
+def test_a_generator_takes_several_loads_and_one_that_hangs_times_out():
+    generator = Generator([sys.executable, "-uc", "while True: print(input()); print('done')"])
+    for load in ("first", "second"):
+        generator.send(load)
+        assert list(generator.lines(60)) == [load]
+    with pytest.raises(TimeoutError):
+        list(generator.lines(0.05))
+    generator.kill()

@@ -1,0 +1,35 @@
+"""Puts figures and ratios into words, for the tables and the chart."""
+
+import math
+
+from loads import Metric
+from results import Figure
+
+MEANINGS: dict[Metric, str] = {
+    "rate": "messages a second",
+    "cpu": "CPU per message",
+    "p50": "median confirm",
+    "p99": "p99 of confirms",
+    "memory": "three nodes",
+    "gap": "gap in confirms",
+}
+UNITS: dict[Metric, str] = {"rate": "/s", "cpu": " µs", "p50": " ms", "p99": " ms", "memory": " MiB", "gap": " ms"}
+
+
+def number(value: float, digits: int = 3) -> str:
+    """Rounds to significant digits."""
+    rounded = float(f"{value:.{digits}g}")
+    return f"{rounded:,.{max(0, digits - 1 - math.floor(math.log10(rounded)))}f}" if rounded else "0"
+
+
+def amount(figure: Figure, metric: Metric, has_unit: bool = True) -> str:
+    if figure.median is None:
+        return figure.missing[0]
+    text = number(figure.median) + (UNITS[metric] if has_unit else "")
+    count = len(figure.values) + len(figure.missing)
+    return f"{text} ({len(figure.missing)} of {count} {figure.missing[0]})" if figure.missing else text
+
+
+def times(ratio: float) -> str:
+    # Rounding must not turn a loss into a draw.
+    return number(min(ratio, 0.99) if ratio < 1 else ratio, 2) + "×"
