@@ -215,9 +215,8 @@ impl PeerClient {
             } {
                 Ok(answers) => {
                     self.calls_failed = 0;
-                    let pacer = self.pacer.clone();
                     let answers = until_abandoned(answers, target, abandoned);
-                    answers.inspect_ok(move |answer| pacer.note_answer(target, answer)).boxed()
+                    answers.inspect_ok(self.pacer.note_answers(target)).boxed()
                 }
                 Err(error) => {
                     // openraft pauses only before it hands out a request, and none was taken from it here.

@@ -72,7 +72,7 @@ pub(crate) struct Paced<S> {
 }
 
 impl Pacer {
-    /// Paces a stream of requests. Its answers must be [noted](Self::note_answer).
+    /// Paces a stream of requests. Its answers must be [noted](Self::note_answers).
     pub(crate) fn pace<S: Stream>(&self, follower: NodeId, requests: S) -> Paced<S> {
         Paced {
             requests: requests.fuse(),
@@ -91,8 +91,21 @@ impl Pacer {
         self.lock().is_traffic = is_traffic;
     }
 
+    /// Returns a function that notes the answers of one stream. Those to commit notices are left out: they repeat the
+    /// previous answer, and come after the commit even from a follower that every quorum needs.
+    pub(crate) fn note_answers(&self, follower: NodeId) -> impl FnMut(&AppendResult) + Send + use<> {
+        let (pacer, mut previous) = (self.clone(), None::<u64>);
+        move |answer: &AppendResult| {
+            if let AppendResult::Matched(Some(matched)) = answer
+                && previous.replace(matched.index) != Some(matched.index)
+            {
+                pacer.note_answer(follower, answer);
+            }
+        }
+    }
+
     /// Learns from a follower's answer whether the quorum needed it.
-    pub(crate) fn note_answer(&self, follower: NodeId, answer: &AppendResult) {
+    fn note_answer(&self, follower: NodeId, answer: &AppendResult) {
         let AppendResult::Matched(Some(matched)) = answer else { return };
         let mut followers = self.lock();
         let is_late = followers.committed >= Some(matched.index);

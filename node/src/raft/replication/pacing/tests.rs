@@ -139,6 +139,22 @@ async fn only_a_follower_that_answers_after_the_commit_is_spare_and_only_one() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_answer_to_a_commit_notice_does_not_make_the_only_follower_spare() {
+    let pacer = Pacer::default();
+    let (mut link, mut note) = (Link::new(&pacer, FAST), pacer.note_answers(FAST));
+    for index in 2..6 {
+        assert_eq!(link.offer(index..index + 1, index - 1), [(index..index + 1, index - 1)]);
+        note(&AppendResult::Matched(id(index)));
+        time::advance(NOTICE_WAIT_MAX).await;
+        assert_eq!(link.offer(index + 1..index + 1, index), [(index + 1..index + 1, index)]);
+        note(&AppendResult::Matched(id(index)));
+    }
+    assert_eq!(link.offer(6..7, 6), [(6..7, 6)]);
+    note(&AppendResult::Matched(id(6)));
+    assert_eq!(link.offer(7..8, 6), []);
+}
+
+#[tokio::test(start_paused = true)]
 async fn a_spare_that_the_quorum_needs_three_times_in_a_row_is_recalled() {
     let pacer = Pacer::default();
     let mut link = Link::spare(&pacer);
