@@ -84,6 +84,15 @@ impl Admission {
         }
     }
 
+    /// Like [`Self::admit`], for batches that share a permit and have these bytes in all.
+    pub(crate) async fn admit_all(
+        &self,
+        batch_count: usize,
+        bytes: usize,
+    ) -> Result<OwnedSemaphorePermit, OverBudget> {
+        self.admit(bytes + batch_count.saturating_sub(1) * BATCH_OVERHEAD_BYTES).await
+    }
+
     /// Returns the budget, in bytes.
     #[must_use]
     pub const fn budget_bytes(&self) -> u32 {
@@ -100,6 +109,14 @@ impl Admission {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test]
+    async fn batches_that_share_a_permit_cost_as_much_as_each_alone() {
+        let admission = Admission::new(1 << 20, WriteBacklog::default());
+        let alone = admission.admit(10).await.unwrap();
+        let together = admission.admit_all(100, 100 * 10).await.unwrap();
+        assert_eq!(together.num_permits(), 100 * alone.num_permits());
+    }
 
     #[tokio::test]
     async fn a_full_budget_refuses_after_a_while_and_takes_again_when_bytes_leave() {

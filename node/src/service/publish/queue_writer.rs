@@ -171,7 +171,8 @@ impl QueueWriter {
             self.admit_to_quota(queue, submission.source)?;
             bytes += submission.bytes();
         }
-        let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
+        let permit =
+            self.admission.admit_all(submissions.len(), bytes).await.map_err(errors::from_over_budget)?;
         let mut commands = Vec::with_capacity(submissions.len());
         for (queue, submission) in submissions {
             match self.command(&permit, group, &queue, submission) {
