@@ -27,6 +27,9 @@ use crate::{
 /// The most queues that a writer remembers as open. Beyond that some were unbound, and it forgets them all.
 const OPEN_QUEUES_MAX: usize = limits::TOPIC_BINDINGS_MAX + 1;
 
+/// The fewest remembered queues among which a writer looks for deleted ones.
+const SWEEP_AT_MIN: usize = 16;
+
 /// Writes for one producer to a shard that this node leads.
 pub(super) struct ShardWriter {
     handles: Arc<NodeHandles>,
@@ -34,6 +37,8 @@ pub(super) struct ShardWriter {
     group: Arc<RaftGroup>,
     producer: u64,
     open_queues: BTreeMap<QueueId, Arc<QueueRef>>,
+    /// The size of `open_queues` at which deleted queues are next removed from it.
+    sweep_at: usize,
 }
 
 impl ShardWriter {
@@ -47,7 +52,7 @@ impl ShardWriter {
         let group = Arc::clone(handles.groups.get(shard).ok_or_else(|| errors::no_leader(shard))?);
         writer.watermark.admit(&group)?;
         let (handles, writer) = (Arc::clone(handles), Arc::clone(writer));
-        Ok(Self { handles, writer, group, producer, open_queues: BTreeMap::new() })
+        Ok(Self { handles, writer, group, producer, open_queues: BTreeMap::new(), sweep_at: SWEEP_AT_MIN })
     }
 
     /// Serves the requests of another node, and answers them in order. The first response is empty.
@@ -148,6 +153,12 @@ impl ShardWriter {
         }
         let writer: &QueueWriter = &self.writer;
         retry_while_count_pending(|| writer.prepare(&queue, 0)).await?;
+        // A publisher may outlive any number of temporary queues.
+        if self.open_queues.len() >= self.sweep_at {
+            let open_queues = &mut self.open_queues;
+            resolver.with_catalog(|catalog| open_queues.retain(|&id, _| catalog.queue_name(id).is_some()));
+            self.sweep_at = (2 * open_queues.len()).clamp(SWEEP_AT_MIN, OPEN_QUEUES_MAX);
+        }
         if self.open_queues.len() >= OPEN_QUEUES_MAX {
             self.open_queues.clear();
         }
