@@ -1,6 +1,7 @@
 """Runs a load generator, and reads its lines within a time limit."""
 
 import contextlib
+import os
 import queue
 import subprocess
 import threading
@@ -11,8 +12,11 @@ from collections.abc import Iterator, Sequence
 
 class Generator:
     def __init__(self, command: Sequence[str]) -> None:
-        pipe = subprocess.PIPE
-        self.process = subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True)
+        # A backtrace would push the reason out of the last lines.
+        pipe, variables = subprocess.PIPE, os.environ | {"RUST_BACKTRACE": "0"}
+        self.process = subprocess.Popen(
+            command, stdin=pipe, stdout=pipe, stderr=subprocess.STDOUT, text=True, env=variables
+        )
         # Generators print a line a second at most, unless they fail.
         self.output: queue.SimpleQueue[str | None] = queue.SimpleQueue()
         self.last_lines: deque[str] = deque(maxlen=3)
