@@ -33,7 +33,7 @@ pub(crate) const MAILBOX_MAX: usize = 4_096;
 /// An entry takes no more commands once it has this many bytes of them.
 const ENTRY_BYTES_MAX: usize = 1 << 20;
 
-/// The most commands in one entry, so that many tiny ones do not make an entry that takes long to apply.
+/// An entry takes no more proposals once it has this many commands, or many tiny ones would take long to apply.
 const ENTRY_COMMANDS_MAX: usize = 4_096;
 
 /// Commands that come while an entry is in flight wait for its outcome, and share the next one. Once this many bytes
