@@ -1,12 +1,15 @@
 //! The program `skein-node`: reads the arguments, runs the subcommand, and sets the exit code.
 
-use std::process::ExitCode;
+use std::{process::ExitCode, thread, time::Duration};
 
 use clap::{Parser, Subcommand};
-use skein_node::{program, telemetry};
+use skein_node::{program, tasks, telemetry};
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
+/// How often the allocator is asked to return what has been free for long enough.
+const PURGE_EVERY: Duration = Duration::from_secs(1);
 
 /// A node of Skein, a replicated message queue.
 #[derive(Parser)]
@@ -47,9 +50,7 @@ fn main() -> ExitCode {
     let result = match Arguments::parse().command {
         Command::Init(options) => program::init(&options),
         Command::Certificate(options) => program::certificate(&options),
-        Command::Run(options) => {
-            telemetry::start().map_err(anyhow::Error::from).and_then(|()| program::run(&options))
-        }
+        Command::Run(options) => run(&options),
         Command::Health(options) => program::health(&options),
         Command::Dev(options) => program::dev(&options),
         Command::Demo(options) => program::demo(&options),
@@ -69,4 +70,16 @@ fn main() -> ExitCode {
             program::exit_code(&error)
         }
     }
+}
+
+fn run(options: &program::RunOptions) -> anyhow::Result<()> {
+    telemetry::start()?;
+    // mimalloc purges only while it frees pages, so a node that falls idle would keep the memory of its last peak.
+    tasks::spawn_thread("purge", || {
+        loop {
+            thread::sleep(PURGE_EVERY);
+            mimalloc::collect(false);
+        }
+    })?;
+    program::run(options)
 }
