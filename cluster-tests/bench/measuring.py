@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from drivers import Driver, Span
 from harness import cpu_seconds, resident_kib
 from loads import LARGE, LOADS, MANY, SINGLE, SMALL, Load
-from results import FAILED, KILL, MEMORY, NO_COUNTERPART, TIMED_OUT, Report, System, value
+from results import FAILED, KILL, MEMORY, MEMORY_AT_ONCE, NO_COUNTERPART, TIMED_OUT, Report, System, value
 
 # The span in which a leader is killed, and the time from its first line to the kill. `skein bench` prints its first
 # line after a second.
@@ -19,6 +19,9 @@ KILL_SPAN_S, KILL_AFTER_S = 3, 0.3
 
 # How many times longer each load's warm-up is with a JVM, which compiles anew when the work changes.
 JVM_FACTOR = 3
+
+# Allocators and garbage collectors return memory some seconds after it was freed.
+MEMORY_PAUSE_S = 6
 
 ERRORS = (OSError, RuntimeError, subprocess.SubprocessError)
 
@@ -77,8 +80,10 @@ class Measurement:
             if work not in done:
                 done[work] = self.attempt(system, load, Span(self.name(), warm_up, self.options.seconds * load.spans))
             self.record(system, load.key, done[work], lambda report: f"{value(report, 'rate'):,.0f}/s", begun)
-        memory = {"rss_mib": round(resident_kib(self.driver.cluster.process_ids()) / 1024)}
-        self.record(system, MEMORY, memory, lambda report: f"{report['rss_mib']} MiB", time.monotonic())
+        for key, pause_s in ((MEMORY_AT_ONCE, 0), (MEMORY, MEMORY_PAUSE_S)):
+            time.sleep(pause_s)
+            memory = {"rss_mib": round(resident_kib(self.driver.cluster.process_ids()) / 1024)}
+            self.record(system, key, memory, lambda report: f"{report['rss_mib']} MiB", time.monotonic())
 
     def run_kills(self, system: str) -> None:
         deadline = time.monotonic() + self.options.kills_limit

@@ -11,6 +11,7 @@ from loads import FIRST_RELEASE, LOADS, SYSTEMS, TOPIC_400, TOPIC_4000, Metric
 from results import (
     CLUSTER_ROWS,
     HEADLINES,
+    MEMORY_AT_ONCE,
     Figure,
     Loss,
     Results,
@@ -162,12 +163,15 @@ def load_table(results: Results, metric: Metric) -> str:
 
 def cluster_table(results: Results) -> str:
     memory, kill = CLUSTER_ROWS
-    rows = []
-    for system in columns(results):
+    memories, rows = (Row(MEMORY_AT_ONCE, "", "memory"), memory), []
+    for system in (system for system in SYSTEMS if system in results["systems"]):
         gaps = figure(results, system, kill)
         each = ", ".join(number(gap) for gap in sorted(gaps.values))
-        rows.append([SYSTEMS[system], amount(figure(results, system, memory), "memory"), amount(gaps, "gap"), each])
-    return table(["", "memory after all loads", "gap in confirms, median", "each kill, ms"], rows)
+        sizes = [amount(figure(results, system, row), "memory") for row in memories]
+        rows.append([SYSTEMS[system], *sizes, amount(gaps, "gap"), each])
+    return table(
+        ["", "memory as the last load ends", "after a pause", "gap in confirms, median", "each kill, ms"], rows
+    )
 
 
 def first_release(results: Results) -> str:

@@ -12,7 +12,7 @@ Report = dict[str, Any]
 FAILED, TIMED_OUT, NO_COUNTERPART, NOT_RUN = "failed", "timed out", "no counterpart", "not run"
 
 # What is reported beside those of the loads.
-MEMORY, KILL = "memory", "kill"
+MEMORY, MEMORY_AT_ONCE, KILL = "memory", "memory-now", "kill"
 
 
 class System(TypedDict):
