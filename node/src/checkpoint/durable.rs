@@ -7,6 +7,10 @@
 //!
 //! We [override](sync_file_range) `sync_file_range` to return `ENOSYS`, which makes sled fall back to fsync.
 //!
+//! Large pages of sled's trees are separate files too. Its recovery skips a record whose file is missing, and applies
+//! the later ones, which can leave a tree that points to a freed page (`pagecache/iterator.rs`). So with glibc we also
+//! override `pwrite64`, to fsync those files before anything that refers to them can reach the disk.
+//!
 //! Other systems have no such function, and sled fsyncs there anyway. Large values are then fsynced before each flush,
 //! but not when sled writes a full buffer by itself. A power cut can thus damage the store, which is then rebuilt from
 //! the other replicas.
@@ -107,6 +111,8 @@ impl LargeValues {
         if are_new && let Some(dir) = unless_gone(File::open(&dir))? {
             dir.sync_all()?;
         }
+        #[cfg(test)]
+        super::testing::power_loss::after_large_values(&self.store_dir, &found);
         *synced = found;
         Ok(())
     }
@@ -134,16 +140,45 @@ extern "C" fn sync_file_range(
 ) -> libc::c_int {
     #[cfg(test)]
     super::testing::power_loss::before_sync(file);
+    if sync_large_values() {
+        errno::set_errno(errno::Errno(rustix::io::Errno::NOSYS.raw_os_error()));
+    }
+    -1
+}
+
+/// Takes the place of the C library's function, with which only sled writes in this process. Syncs the large values
+/// first.
+///
+/// # Safety
+/// As for the C library's function: `bytes` must point to `count` readable bytes.
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[expect(unsafe_code, reason = "no other function here has this name, and it has the C library's signature")]
+#[unsafe(no_mangle)]
+unsafe extern "C" fn pwrite64(
+    file: libc::c_int,
+    bytes: *const libc::c_void,
+    count: libc::size_t,
+    offset: libc::off64_t,
+) -> libc::ssize_t {
+    if !sync_large_values() {
+        return -1;
+    }
+    let part = libc::iovec { iov_base: bytes.cast_mut(), iov_len: count };
+    // SAFETY: the one part is what the caller vouches for, and it is only read.
+    unsafe { libc::pwritev64(file, &raw const part, 1, offset) }
+}
+
+/// Fsyncs the new large values of all stores. If that fails, it sets `errno` and returns false.
+#[cfg(target_os = "linux")]
+fn sync_large_values() -> bool {
     let open: Vec<_> = {
         let all = LARGE_VALUES.lock().unwrap_or_else(PoisonError::into_inner);
         all.iter().filter_map(Weak::upgrade).collect()
     };
     let synced = open.iter().try_for_each(|values| values.sync());
     drop(open);
-    let unknown_call = rustix::io::Errno::NOSYS.raw_os_error();
     let failure = |error: io::Error| error.raw_os_error().unwrap_or(rustix::io::Errno::IO.raw_os_error());
-    errno::set_errno(errno::Errno(synced.map_or_else(failure, |()| unknown_call)));
-    -1
+    synced.map_err(|error| errno::set_errno(errno::Errno(failure(error)))).is_ok()
 }
 
 /// Removes the file that sled was writing when it was cut off while it opened the store, by a full disk for example. It

@@ -146,8 +146,15 @@ impl DiskFile for RealFile {
         self.file.read_exact_at(buffer, offset)
     }
 
-    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        self.file.write_all_at(bytes, offset)
+    /// Not by the C library's `pwrite64`, which `checkpoint` overrides for sled.
+    fn write_at(&self, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
+        while !bytes.is_empty() {
+            match rustix::io::retry_on_intr(|| rustix::io::pwrite(&self.file, bytes, offset))? {
+                0 => return Err(io::ErrorKind::WriteZero.into()),
+                count => (bytes, offset) = (&bytes[count..], offset + count as u64),
+            }
+        }
+        Ok(())
     }
 
     fn write_cached(&self, bytes: &[u8]) -> io::Result<()> {

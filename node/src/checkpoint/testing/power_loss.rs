@@ -6,6 +6,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    ffi::OsString,
     fs,
     hash::{DefaultHasher, Hash, Hasher as _},
     os::fd::RawFd,
@@ -54,6 +55,24 @@ pub(in crate::checkpoint) fn before_sync(file: RawFd) {
     let mut disk = disk();
     if path.starts_with(&disk.dir) && disk.dir != Path::new("") {
         disk.before_sync();
+    }
+}
+
+/// Every store calls this when it has fsynced these large values, up to these sizes.
+#[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
+pub(in crate::checkpoint) fn after_large_values(store_dir: &Path, sizes: &BTreeMap<OsString, u64>) {
+    let mut disk = disk();
+    if disk.dir != store_dir {
+        return;
+    }
+    for (name, &size) in sizes {
+        let (name, size) = (Path::new("blobs").join(name), usize::try_from(size).unwrap());
+        if disk.synced.get(&name).is_none_or(|known| known.len() < size)
+            && let Ok(mut bytes) = fs::read(store_dir.join(&name))
+        {
+            bytes.truncate(size);
+            disk.synced.insert(name, bytes);
+        }
     }
 }
 
