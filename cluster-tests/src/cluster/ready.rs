@@ -56,6 +56,24 @@ impl Cluster {
         .await
     }
 
+    /// Waits until every follower has all entries on disk. A confirm means only that a quorum has them.
+    ///
+    /// # Errors
+    /// When they do not within [`READY_LIMIT`].
+    pub async fn wait_replicated(&self) -> Result<()> {
+        wait::until("all followers to have every entry", READY_LIMIT, async || {
+            for node_id in self.running() {
+                let metrics = self.metrics(node_id).await?;
+                let mut lags =
+                    metrics.lines().filter(|line| line.starts_with("skein_shard_follower_lag_entries"));
+                let behind = lags.find(|line| !line.ends_with(" 0"));
+                ensure!(behind.is_none(), "node {node_id} reports {behind:?}");
+            }
+            Ok(())
+        })
+        .await
+    }
+
     /// Whether a running node reports that it is ready.
     ///
     /// # Errors

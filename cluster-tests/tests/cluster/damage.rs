@@ -206,7 +206,7 @@ async fn receive(scenario: &Scenario, group: &str, messages_max: u32) -> Result<
     bodies.map(|body| Ok(String::from_utf8(body.into())?)).collect()
 }
 
-/// Creates the queue, sends some messages one after the other, and returns them.
+/// Creates the queue, sends some messages one after the other, and returns them once all replicas have them.
 async fn send_some(scenario: &Scenario) -> Result<Vec<String>> {
     scenario.client().await?.create_queue(QUEUE, QueueSettings::default()).await?;
     let bodies: Vec<_> = (10..30).map(|number| format!("message {number}")).collect();
@@ -216,6 +216,7 @@ async fn send_some(scenario: &Scenario) -> Result<Vec<String>> {
         let send = SendRequest { queue, batch, ..SendRequest::default() };
         BrokerClient::new(scenario.cluster.channel(1)?).send(send).await?;
     }
+    scenario.cluster.wait_replicated().await?;
     Ok(bodies)
 }
 

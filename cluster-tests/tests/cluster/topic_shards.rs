@@ -87,7 +87,9 @@ async fn a_publisher_has_a_stream_for_each_shard_and_each_queue_stores_its_share
         for node_id in scenario.cluster.node_ids() {
             streams += scenario.cluster.metric(node_id, "skein_streams").await?;
         }
-        ensure!((1..=1 + u64::from(SHARDS)).contains(&streams), "{streams} streams are open");
+        // The publisher's own, one for each shard, and the client's watch of the topology on each node.
+        let streams_max = 1 + u64::from(SHARDS) + scenario.cluster.node_ids().len() as u64;
+        ensure!((1..=streams_max).contains(&streams), "{streams} streams are open");
 
         // Through another node, the same batches are duplicates, except where a queue has been bound since.
         let again = confirms(&mut publish(scenario, 2, 7, (0..3).map(batch).collect()).await?, 3).await?;
