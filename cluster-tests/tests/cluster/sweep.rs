@@ -66,6 +66,10 @@ impl Start {
         let last = format!("message {}", confirmed.len());
         send(&client, QUEUE, &[&last]).await?;
         confirmed.push(last);
+        // With the third node away, the confirm says that the victim has it. Otherwise either follower may lack it.
+        if !is_third_behind {
+            cluster.wait_replicated().await?;
+        }
         let mut running = cluster.running();
         running.sort_by_key(|node_id| *node_id != VICTIM);
         running.iter().try_for_each(|node_id| cluster.process(*node_id)?.pause())?;
