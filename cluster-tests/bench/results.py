@@ -106,8 +106,10 @@ def compared(results: Results) -> list[Row]:
 
 def losses(results: Results, rows: list[Row]) -> Iterator[Loss]:
     for row in rows:
+        # Where the load sets the rate, systems that keep up differ only by where the span ends.
+        is_set = row.metric == "rate" and any(load.key == row.key and load.rate for load in LOADS)
         for ours, theirs in pairs(results):
             ratio = advantage(results, ours, theirs, row)
             only_we_failed = figure(results, ours, row).has_failed and figure(results, theirs, row).values
-            if only_we_failed if ratio is None else ratio < 1:
+            if only_we_failed if ratio is None else ratio < (0.99 if is_set else 1):
                 yield Loss(row, ours, theirs, ratio)
