@@ -22,9 +22,6 @@ use crate::{
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 
-/// How long a list waits for this node's replicas to catch up. Clients wait longer for its answer.
-const REPLICAS_CATCH_UP_MAX: Duration = Duration::from_millis(500);
-
 /// A queue as the catalog knows it.
 #[derive(Debug, Clone)]
 pub(super) struct QueueRef {
@@ -193,22 +190,6 @@ impl Resolver {
         };
         // Without a leader to ask, what this node knows is the best answer there is.
         matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))
-    }
-
-    /// Waits for a while until the message shards that this node follows have everything that was confirmed before the
-    /// call. Leaders hold back what no confirm waits for.
-    pub(super) async fn catch_up_followers(&self) {
-        let follows = |group: &&Arc<raft::RaftGroup>| {
-            group.shard() != ShardId::CATALOG && group.is_here() && !group.is_leader()
-        };
-        let followers: Vec<_> = self.groups.iter().filter(follows).cloned().collect();
-        let caught_up = followers.into_iter().map(|group| async move {
-            if let Some(index) = self.read_index(&group).await {
-                group.replica().wait_applied(index).await;
-            }
-        });
-        // Without a leader that answers, what this node knows is the best answer there is.
-        let _ = tokio::time::timeout(REPLICAS_CATCH_UP_MAX, futures::future::join_all(caught_up)).await;
     }
 
     /// Returns how far a replica here must have applied its log to have everything that was confirmed before the call,
