@@ -57,6 +57,7 @@ mod power_loss;
 mod queue_partitions;
 mod quotas;
 mod reaching;
+mod read_index;
 mod ready_messages;
 mod rebuilding;
 mod recovery;

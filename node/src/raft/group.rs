@@ -120,6 +120,7 @@ impl RaftGroup {
             clock: clock.clone(),
             lease,
             leadership,
+            heartbeat_acks: network.heartbeat_acks(),
             failures: failures.clone(),
         };
         let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), &deps);

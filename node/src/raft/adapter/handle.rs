@@ -2,11 +2,20 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal};
+use openraft::{
+    RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal,
+    raft::linearizable_read::Linearizer,
+};
 use skein_proto::ids::{NodeId, ShardId};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time,
+};
 
-use super::state_machine::Raft;
+use super::{
+    heartbeat_acks::{HeartbeatAcks, Stamp},
+    state_machine::Raft,
+};
 use crate::{
     clock::Clock,
     log::EntryId,
@@ -19,6 +28,10 @@ use crate::{
     },
 };
 
+/// How long a read waits for the answers to its heartbeats before it has them sent again. openraft gives up on a
+/// heartbeat that is answered late.
+const HEARTBEAT_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
 /// One shard's openraft instance on this node.
 pub(crate) struct RaftHandle {
     pub node: NodeId,
@@ -29,6 +42,7 @@ pub(crate) struct RaftHandle {
     /// The leader lease: how long followers that answered a leader elect no other.
     pub lease: Duration,
     pub leadership: watch::Receiver<Leadership>,
+    pub heartbeat_acks: HeartbeatAcks,
     pub failures: mpsc::UnboundedSender<GroupFailure>,
 }
 
@@ -88,15 +102,36 @@ impl RaftHandle {
 
     /// Confirms leadership with a quorum, and waits until the read index is applied. False if this node does not lead.
     pub(crate) async fn confirm_leadership(&self) -> bool {
-        // openraft logs an error for each call after it has stopped.
-        let is_running = self.raft.metrics().borrow_watched().running_state.is_ok();
-        is_running && self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
+        let Some(linearizer) = self.linearizer().await else { return false };
+        linearizer.await_ready(&self.raft).await.is_ok()
     }
 
     /// Raft's read index. `None` if this node does not lead.
     pub(crate) async fn read_index(&self) -> Option<u64> {
-        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
-        Some(linearizer.read_log_id().index())
+        Some(self.linearizer().await?.read_log_id().index())
+    }
+
+    /// Returns the read index once a quorum has acknowledged a heartbeat that was sent after the call. `None` if that
+    /// does not happen within a lease.
+    async fn linearizer(&self) -> Option<Linearizer<TypeConfig>> {
+        // openraft logs an error for each call after it has stopped.
+        if self.raft.metrics().borrow_watched().running_state.is_err() {
+            return None;
+        }
+        let round = self.heartbeat_acks.start_round();
+        let confirm = async {
+            loop {
+                // This sends the heartbeats.
+                let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+                let since = Stamp { term: entry_id(linearizer.read_log_id().log_id()).term, round };
+                let replicas = self.replica_set();
+                let quorum = self.heartbeat_acks.wait_for_quorum(self.node, &replicas, since);
+                if time::timeout(HEARTBEAT_AGAIN_AFTER, quorum).await.is_ok() {
+                    return Some(linearizer);
+                }
+            }
+        };
+        time::timeout(self.lease, Box::pin(confirm)).await.ok()?
     }
 
     /// If this node has just been elected, waits until a quorum has acknowledged it. openraft refuses proposals until
