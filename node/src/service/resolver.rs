@@ -22,6 +22,9 @@ use crate::{
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
 
+/// How long a list waits for this node's replicas to catch up. Clients and peers wait longer for its answer.
+const REPLICAS_CATCH_UP_MAX: Duration = Duration::from_millis(500);
+
 /// A queue as the catalog knows it.
 #[derive(Debug, Clone)]
 pub(super) struct QueueRef {
@@ -190,6 +193,19 @@ impl Resolver {
         };
         // Without a leader to ask, what this node knows is the best answer there is.
         matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))
+    }
+
+    /// Waits for a while until all of this node's replicas have everything that was confirmed before the call. A
+    /// follower usually lags, because its leader holds back what no confirm waits for.
+    pub(super) async fn catch_up_replicas(&self) {
+        let replicas: Vec<_> = self.groups.iter().filter(|group| group.is_here()).cloned().collect();
+        let caught_up = replicas.into_iter().map(|group| async move {
+            if let Some(index) = self.read_index(&group).await {
+                group.replica().wait_applied(index).await;
+            }
+        });
+        // Without a leader that answers, what this node knows is the best answer there is.
+        let _ = tokio::time::timeout(REPLICAS_CATCH_UP_MAX, futures::future::join_all(caught_up)).await;
     }
 
     /// Returns how far a replica here must have applied its log to have everything that was confirmed before the call,

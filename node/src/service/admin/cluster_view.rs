@@ -14,7 +14,10 @@ use tokio::time;
 
 use super::LocalView;
 use crate::service::{
-    NodeHandles, Origin, RequestContext, resolver::QueueRef, response_size, router::Router,
+    NodeHandles, Origin, RequestContext,
+    resolver::{QueueRef, Resolver},
+    response_size,
+    router::Router,
     shards::LocalShards,
 };
 
@@ -27,11 +30,17 @@ pub(super) struct ClusterView {
     pub local: LocalView,
     shards: LocalShards,
     router: Router,
+    resolver: Resolver,
 }
 
 impl ClusterView {
     pub(super) fn new(handles: &NodeHandles, router: &Router) -> Self {
-        Self { local: LocalView::new(handles), shards: LocalShards::new(handles), router: router.clone() }
+        Self {
+            local: LocalView::new(handles),
+            shards: LocalShards::new(handles),
+            router: router.clone(),
+            resolver: Resolver::new(handles),
+        }
     }
 
     /// Lists queues. Unless another node forwarded the call, asks other nodes for the counts that this one lacks.
@@ -40,6 +49,7 @@ impl ClusterView {
         context: &RequestContext,
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
+        Box::pin(self.resolver.catch_up_replicas()).await;
         let mut response = self.local.list(&context.principal, request);
         if context.origin != Origin::Peer {
             self.add_counts(context, request, &mut response).await;
