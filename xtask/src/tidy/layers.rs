@@ -20,7 +20,7 @@ const AMBIENT: [&str; 7] = ["clock", "env", "planted", "platform", "random", "ta
 
 /// All modules, from the top down. Dependencies point down only.
 const LAYERS: [Layer; 36] = [
-    layer("main", &["program"]),
+    layer("main", &["program", "checkpoint"]),
     // One file for each subcommand.
     layer(
         "program",
