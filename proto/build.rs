@@ -34,7 +34,7 @@ const FILES: [&str; 17] = [
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 19] = [
+const WITH_SECRETS: [&str; 21] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
     ".skein.broker.v1.ImportedHash",
@@ -50,6 +50,8 @@ const WITH_SECRETS: [&str; 19] = [
     ".skein.storage.v1.KeyedRecord",
     ".skein.storage.v1.ScramVerifier",
     ".skein.storage.v1.SaltedHash",
+    ".skein.storage.v1.DecoySecret",
+    ".skein.storage.v1.FormerPassword",
     ".skein.storage.v1.ApiToken",
     ".skein.storage.v1.CatalogInviteNode",
     ".skein.storage.v1.CatalogJoinNode",

@@ -19,5 +19,5 @@ macro_rules! redact {
 redact!(CreateUserRequest, SetPasswordRequest, CreateTokenResponse, EnrollNodeRequest, EnrollNodeResponse);
 redact!(AddNodeResponse, JoinNodeRequest, ImportedHash, ReadShardResponse, RestorePieceRequest);
 redact!(@ peer ProposeAccessRequest, ProposeRestoreRequest);
-redact!(@ storage KeyedRecord);
+redact!(@ storage KeyedRecord, DecoySecret, FormerPassword);
 redact!(@ storage ScramVerifier, SaltedHash, ApiToken, CatalogInviteNode, CatalogJoinNode, CatalogNodeRecord);

@@ -1,6 +1,7 @@
 //! Who may do what: the users and namespaces of the catalog. Secrets are kept only as verifiers.
 
 mod command;
+mod logins;
 mod record;
 mod store;
 
@@ -11,9 +12,12 @@ use skein_proto::{
     names::DEFAULT_NAMESPACE,
 };
 
+pub(crate) use self::logins::INITIAL_ADMIN;
+use self::logins::Logins;
 pub(super) use self::store::AccessStore;
 pub use self::{
     command::{AccessCommand, AccessOutcome},
+    logins::FormerPassword,
     record::{AccessKey, AccessRecord},
 };
 
@@ -25,6 +29,7 @@ pub struct Access {
     user_names: BTreeMap<UserId, String>,
     namespaces: BTreeMap<String, Namespace>,
     is_authentication_required: bool,
+    logins: Arc<Logins>,
 }
 
 /// A user.
@@ -218,6 +223,7 @@ impl Default for Access {
             user_names: BTreeMap::new(),
             namespaces: [(name, default)].into(),
             is_authentication_required: false,
+            logins: Arc::default(),
         }
     }
 }

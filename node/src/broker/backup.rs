@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
-    Block, CommittedOffset, GroupRecord, KafkaKey, KafkaStateRecord, LogTime, QueuePart, QueueRecord, Record,
-    RecordKey, Settings,
+    AccessKey, Block, CommittedOffset, GroupRecord, KafkaKey, KafkaStateRecord, LogTime, QueuePart,
+    QueueRecord, Record, RecordKey, Settings,
 };
 
 /// The most ranges of each kind in one record of a group: together less than 1 MiB.
@@ -128,6 +128,7 @@ impl Exporter {
             (
                 RecordKey::Catalog
                 | RecordKey::CatalogNode { .. }
+                | RecordKey::Access(AccessKey::DecoySecret | AccessKey::FormerPasswords(_))
                 | RecordKey::Kafka(KafkaKey::Coordinator)
                 | RecordKey::Restore(_),
                 _,

@@ -483,7 +483,7 @@ impl Catalog {
             AccessCommand::DeleteUser { name } => self.access().user(name).map(|user| user.id),
             _ => None,
         };
-        let outcome = self.access.apply(command, now_ms);
+        let outcome = self.access.apply_at(self.nodes.feature_level(), command, now_ms);
         if outcome == AccessOutcome::Changed {
             self.revision += 1;
             if let Some(user) = to_delete {

@@ -39,9 +39,10 @@ mod topics;
 mod topology;
 mod traffic;
 
+pub(crate) use access::INITIAL_ADMIN;
 pub use access::{
-    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
-    Permission, Quota, Role, ScramVerifier, SecretBytes, User,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, Namespace,
+    PasswordVerifier, Permission, Quota, Role, ScramVerifier, SecretBytes, User,
 };
 pub(crate) use backup::Exporter;
 pub use backup::{BackupItem, BackupTotals};

@@ -8,6 +8,7 @@ mod coordination;
 mod holes;
 mod kafka;
 mod limits;
+mod logins;
 mod model;
 mod parking;
 mod ready;

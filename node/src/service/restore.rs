@@ -261,8 +261,8 @@ fn notes(head: &RestoreHead) -> Vec<String> {
     };
     let tokens = (!users.is_empty()).then(|| {
         format!(
-            "the API tokens of {}{others} are not restored: a token contains its user's id, which differs in this \
-             cluster; create new ones with skein user token create",
+            "the API tokens of {}{others} are not restored: in this cluster, their user has another id or a higher \
+             role; create new ones with skein user token create",
             named.join(", ")
         )
     });

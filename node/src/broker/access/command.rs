@@ -1,8 +1,10 @@
 //! The replicated commands that change users and namespaces, and what becomes of them.
 
+use std::collections::BTreeSet;
+
 use skein_proto::ids::UserId;
 
-use super::{ApiToken, PasswordVerifier, Permission, Quota, Role};
+use super::{ApiToken, PasswordVerifier, Permission, Quota, Role, SecretBytes};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +81,18 @@ pub enum AccessCommand {
         /// The name of the token.
         name: String,
     },
+    /// Replaces the subjects of the JWTs that log in as a user.
+    SetJwtSubjects {
+        /// The name of the user.
+        user: String,
+        /// Without any, no JWT does.
+        subjects: BTreeSet<String>,
+    },
+    /// Sets the key for the SCRAM salts of unknown users, unless there is one.
+    SetDecoySecret {
+        /// Random bytes.
+        secret: SecretBytes,
+    },
     /// Creates a namespace, unless one of that name exists.
     CreateNamespace {
         /// Its name.
@@ -125,6 +139,13 @@ pub enum AccessOutcome {
     TokenExists,
     /// The user has as many tokens as allowed.
     TooManyTokens,
+    /// Another user has been given this JWT subject.
+    JwtSubjectTaken {
+        /// The subject.
+        subject: String,
+        /// The name of that user.
+        user: String,
+    },
     /// The user's permissions would be larger than allowed.
     PermissionsTooLarge,
     /// There is no such namespace.

@@ -1,10 +1,10 @@
 //! Users, namespaces and the owners of queues as keyed records. A catalog that has never had any has no such record.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
 use skein_proto::ids::{NamespaceId, QueueId, UserId};
 
-use super::{Quota, User};
+use super::{FormerPassword, Quota, SecretBytes, User};
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,6 +12,12 @@ use super::{Quota, User};
 pub enum AccessKey {
     /// The one [`AccessRecord::Head`].
     Head,
+    /// The one [`AccessRecord::DecoySecret`].
+    DecoySecret,
+    /// The [`AccessRecord::JwtSubjects`] of a user.
+    JwtSubjects(UserId),
+    /// The [`AccessRecord::FormerPasswords`] of a user.
+    FormerPasswords(UserId),
     /// An [`AccessRecord::User`].
     User(UserId),
     /// An [`AccessRecord::Namespace`].
@@ -33,6 +39,12 @@ pub enum AccessRecord {
         /// Whether every node refuses anonymous clients.
         is_authentication_required: bool,
     },
+    /// The key for the SCRAM salts of unknown users. This and the next two need feature level 7.
+    DecoySecret(SecretBytes),
+    /// The subjects of the JWTs that log in as a user, once they have been set.
+    JwtSubjects(BTreeSet<String>),
+    /// The replaced passwords of a user, the newest first.
+    FormerPasswords(Vec<FormerPassword>),
     /// A user.
     User(Arc<User>),
     /// A namespace. The default one has a record only while it has a quota.

@@ -1,5 +1,6 @@
 //! Applies changes to the users and namespaces, and notes them for the next checkpoint.
 
+mod logins;
 mod merge;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -51,7 +52,7 @@ impl AccessStore {
     }
 
     /// Applies a command at the time of its entry. The caller has checked that a namespace to delete is empty.
-    pub(in crate::broker) fn apply(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
+    fn apply(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
         let head = self.head();
         let applied = match command {
             AccessCommand::CreateUser { name, role, password, quota } => {
@@ -92,6 +93,8 @@ impl AccessStore {
             AccessCommand::RevokeToken { user, name } => self.change_user(user, now_ms, |user| {
                 user.tokens.remove(name).map(drop).ok_or(AccessOutcome::TokenNotFound)
             }),
+            AccessCommand::SetJwtSubjects { user, subjects } => self.set_jwt_subjects(user, subjects, now_ms),
+            AccessCommand::SetDecoySecret { secret } => Ok(self.set_decoy_secret(secret)),
             AccessCommand::CreateNamespace { name, quota } => self.create_namespace(name, *quota),
             AccessCommand::UpdateNamespace { name, quota } => self.update_namespace(name, *quota),
             AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
@@ -111,7 +114,8 @@ impl AccessStore {
             .access
             .namespaces()
             .filter_map(|namespace| Some((AccessKey::Namespace(namespace.id), namespace_record(namespace)?)));
-        self.head().map(|head| (AccessKey::Head, head)).into_iter().chain(users).chain(namespaces)
+        let head = self.head().map(|head| (AccessKey::Head, head));
+        head.into_iter().chain(self.login_records()).chain(users).chain(namespaces)
     }
 
     /// Takes the records that changed since the last call; `None` for those that are gone.
@@ -146,7 +150,7 @@ impl AccessStore {
                     return Err("another namespace has the same name");
                 }
             }
-            _ => return Err("it belongs under another key"),
+            (key, record) => return self.restore_login(key, record),
         }
         Ok(())
     }
@@ -213,6 +217,7 @@ impl AccessStore {
         access.users.remove(name);
         access.user_names.remove(&id);
         self.changed.insert(AccessKey::User(id), None);
+        self.delete_logins(id);
         Ok(AccessOutcome::Changed)
     }
 

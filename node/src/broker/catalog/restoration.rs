@@ -235,7 +235,7 @@ impl Catalog {
     ) -> Result<RestoreOutcome, String> {
         let backup = definitions::read(self.restoration.pieces.iter().flatten())?;
         self.revision += 1;
-        let merged = self.access.merge(&backup.access, is_logged_in);
+        let merged = self.access.merge(&backup.access, is_logged_in, self.nodes.feature_level());
         for (name, defined) in backup.queues() {
             let restored = CatalogQueue {
                 queue: self.shifted(defined.queue),

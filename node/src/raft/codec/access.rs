@@ -11,8 +11,8 @@ use skein_proto::{
 
 use super::DecodeError;
 use crate::broker::{
-    AccessCommand, AccessKey, AccessRecord, ApiToken, PasswordVerifier, Permission, Quota, Role,
-    ScramVerifier, SecretBytes, User,
+    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission, Quota,
+    Role, ScramVerifier, SecretBytes, User,
 };
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
@@ -66,6 +66,12 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::RevokeToken { user, name } => {
             WireCommand::RevokeToken(wire::RevokeToken { user, name })
         }
+        AccessCommand::SetJwtSubjects { user, subjects } => {
+            WireCommand::SetJwtSubjects(wire::SetJwtSubjects { user, subjects: Vec::from_iter(subjects) })
+        }
+        AccessCommand::SetDecoySecret { secret } => {
+            WireCommand::SetDecoySecret(wire::DecoySecret { secret: secret.0.into() })
+        }
         AccessCommand::CreateNamespace { name, quota } => {
             WireCommand::CreateNamespace(namespace_to_wire(name, quota))
         }
@@ -118,6 +124,12 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::RevokeToken(wire::RevokeToken { user, name }) => {
             AccessCommand::RevokeToken { user, name }
         }
+        WireCommand::SetJwtSubjects(wire::SetJwtSubjects { user, subjects }) => {
+            AccessCommand::SetJwtSubjects { user, subjects: subjects.into_iter().collect() }
+        }
+        WireCommand::SetDecoySecret(wire::DecoySecret { secret }) => {
+            AccessCommand::SetDecoySecret { secret: SecretBytes(secret.to_vec()) }
+        }
         WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota }) => {
             AccessCommand::CreateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
@@ -140,6 +152,18 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
             authentication_required: *is_authentication_required,
         }
         .encode_to_vec(),
+        AccessRecord::DecoySecret(secret) => {
+            wire::DecoySecret { secret: secret.0.clone().into() }.encode_to_vec()
+        }
+        AccessRecord::JwtSubjects(subjects) => {
+            wire::JwtSubjectsRecord { subjects: subjects.iter().cloned().collect() }.encode_to_vec()
+        }
+        AccessRecord::FormerPasswords(passwords) => {
+            let passwords = passwords.iter().cloned().map(|FormerPassword { sha256, sha512 }| {
+                wire::FormerPassword { sha256: sha256.0.into(), sha512: sha512.0.into() }
+            });
+            wire::FormerPasswordsRecord { passwords: passwords.collect() }.encode_to_vec()
+        }
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
@@ -155,6 +179,20 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
                 next_namespace: NamespaceId::new(record.next_namespace_id),
                 is_authentication_required: record.authentication_required,
             }
+        }
+        AccessKey::DecoySecret => {
+            AccessRecord::DecoySecret(SecretBytes(wire::DecoySecret::decode(value)?.secret.to_vec()))
+        }
+        AccessKey::JwtSubjects(_) => {
+            AccessRecord::JwtSubjects(wire::JwtSubjectsRecord::decode(value)?.subjects.into_iter().collect())
+        }
+        AccessKey::FormerPasswords(_) => {
+            let passwords = wire::FormerPasswordsRecord::decode(value)?.passwords.into_iter();
+            let passwords = passwords.map(|wire::FormerPassword { sha256, sha512 }| FormerPassword {
+                sha256: SecretBytes(sha256.to_vec()),
+                sha512: SecretBytes(sha512.to_vec()),
+            });
+            AccessRecord::FormerPasswords(passwords.collect())
         }
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {

@@ -8,16 +8,20 @@ use skein_proto::{
     limits::PARTITIONS_MAX,
     names, partitions,
     storage::{
-        CatalogAccess, ChangeQueue, Settings, catalog_access::Command as AccessCommand, change_queue::Change,
+        CatalogAccess, CatalogRestore, ChangeQueue, Settings, backup_item::Item,
+        catalog_access::Command as AccessCommand, catalog_restore::Step, change_queue::Change,
         command::Command,
     },
 };
+
+use super::record;
 
 /// Returns the lowest level at which every replica applies this command in the same way.
 pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
+        Command::CatalogRestore(restore) if defines_logins(restore) => FeatureLevel::SEVENTH,
         Command::Restore(_) | Command::CatalogRestore(_) => FeatureLevel::SIXTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
@@ -79,10 +83,19 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     }
 }
 
+fn defines_logins(restore: &CatalogRestore) -> bool {
+    let Some(Step::Define(piece)) = &restore.step else { return false };
+    let mut items = piece.items.iter().filter_map(|item| item.item.as_ref());
+    items.any(|item| matches!(item, Item::Record(keyed) if record::is_login_key(&keyed.key)))
+}
+
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
     let password = match &access.command {
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
             return FeatureLevel::FOURTH;
+        }
+        Some(AccessCommand::SetJwtSubjects(_) | AccessCommand::SetDecoySecret(_)) => {
+            return FeatureLevel::SEVENTH;
         }
         Some(AccessCommand::CreateUser(create)) => create.password.as_ref(),
         Some(

@@ -4,6 +4,7 @@ mod access;
 mod catalog;
 mod change;
 mod kafka;
+mod logins;
 mod restore;
 
 use bytes::Bytes;

@@ -30,6 +30,7 @@ impl<'a> Subject<'a> {
             | AccessCommand::ResetAdmin { name: user, .. }
             | AccessCommand::UpdateUser { name: user, .. }
             | AccessCommand::DeleteUser { name: user }
+            | AccessCommand::SetJwtSubjects { user, .. }
             | AccessCommand::SetPassword { user, .. } => Self { user, ..none },
             AccessCommand::SetPermission { user, namespace, .. } => Self { user, namespace, ..none },
             AccessCommand::CreateToken { name: token, .. } => Self { token, ..none },
@@ -37,7 +38,7 @@ impl<'a> Subject<'a> {
             AccessCommand::CreateNamespace { name: namespace, .. }
             | AccessCommand::UpdateNamespace { name: namespace, .. }
             | AccessCommand::DeleteNamespace { name: namespace } => Self { namespace, ..none },
-            AccessCommand::RequireAuthentication { .. } => none,
+            AccessCommand::RequireAuthentication { .. } | AccessCommand::SetDecoySecret { .. } => none,
         }
     }
 }
@@ -72,6 +73,7 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
         AccessOutcome::TooManyTokens => too_many(format!(
             "user {user:?} has {USER_TOKENS_MAX} API tokens, as many as it may; revoke one first"
         )),
+        AccessOutcome::JwtSubjectTaken { subject, user } => jwt_subject_taken(subject, user),
         AccessOutcome::PermissionsTooLarge => too_many(format!(
             "the permissions of user {user:?} would have more than {USER_PERMISSION_BYTES_MAX} bytes; use fewer or \
              shorter patterns"
@@ -155,6 +157,13 @@ pub(super) fn explain_unknown(error: Error) -> Error {
     let message = "the catalog's leader was lost while the call was in flight: the change may have been made or not; \
                    making it again is safe";
     Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
+}
+
+fn jwt_subject_taken(subject: &str, user: &str) -> Error {
+    let message = format!(
+        "user {user:?} has the JWT subject {subject:?}; take it away there first (skein user jwt remove)"
+    );
+    Error::new(ErrorKind::FailedPrecondition, Reason::InvalidSetting, message)
 }
 
 fn no_admin(mut message: String) -> Error {
