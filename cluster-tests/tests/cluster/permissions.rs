@@ -229,6 +229,8 @@ fn cluster_rows() -> Vec<Row> {
         "Access/SetPermission" SetPermissionRequest { user: "gone", permission: all } => ADMIN, UserNotFound;
         "Access/CreateToken" CreateTokenRequest { user: "cpr", name: "main" } => ADMIN, ApiTokenExists;
         "Access/RevokeToken" RevokeTokenRequest { user: "cpr", name: "gone" } => "cpr admin", ApiTokenNotFound;
+        "JwtSubjects/GetJwtSubjects" GetJwtSubjectsRequest { user: "cpr" } => "cpr admin";
+        "JwtSubjects/SetJwtSubjects" SetJwtSubjectsRequest { user: "cpr" } => ADMIN;
         "Access/CreateNamespace" CreateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/UpdateNamespace" UpdateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/DeleteNamespace" DeleteNamespaceRequest { name: "shop" } => ADMIN, NamespaceInUse;

@@ -103,6 +103,8 @@ unary_calls! {
     set_permission(SetPermissionRequest) -> SetPermissionResponse = access.set_permission;
     create_token(CreateTokenRequest) -> CreateTokenResponse = access.create_token;
     revoke_token(RevokeTokenRequest) -> RevokeTokenResponse = access.revoke_token;
+    get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse = access.get_jwt_subjects;
+    set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse = access.set_jwt_subjects;
     create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse = access.create_namespace;
     update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse = access.update_namespace;
     delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse = access.delete_namespace;

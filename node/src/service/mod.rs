@@ -132,7 +132,7 @@ impl Service {
             nodes: NodeAdmin::new(&handles, &router),
             enrollment: EnrollmentAdmin::new(&handles, auth),
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
-            security: SecurityAdmin::new(&handles, &router, auth),
+            security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
             backups: BackupReads::new(&handles, &router, &streams),
             kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),

@@ -1,4 +1,5 @@
-//! The gRPC services `Queues`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access` and `Enrollment`.
+//! The gRPC services `Queues`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access`, `JwtSubjects` and
+//! `Enrollment`.
 
 use futures::stream::BoxStream;
 use skein_proto::{
@@ -6,8 +7,8 @@ use skein_proto::{
     ids::NodeId,
     node::{
         self, access_server::Access, cluster_server::Cluster, declarations_server::Declarations,
-        enrollment_server::Enrollment, kafka_groups_server::KafkaGroups, queues_server::Queues,
-        topics_server::Topics,
+        enrollment_server::Enrollment, jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups,
+        queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -35,6 +36,9 @@ pub(super) struct KafkaGroupsService(pub ServiceSlot);
 
 /// Users and namespaces.
 pub(super) struct AccessService(pub ServiceSlot);
+
+/// Which JWTs log in as which user.
+pub(super) struct JwtSubjectsService(pub ServiceSlot);
 
 /// Certificates for nodes that join.
 pub(super) struct EnrollmentService(pub ServiceSlot);
@@ -171,6 +175,13 @@ unary_calls! {
         update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse;
         delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse;
         list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse;
+    }
+}
+
+unary_calls! {
+    JwtSubjects for JwtSubjectsService {
+        get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse;
+        set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse;
     }
 }
 

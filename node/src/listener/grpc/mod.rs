@@ -16,8 +16,8 @@ use skein_proto::{
     node::{
         Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
         cluster_server::ClusterServer, declarations_server::DeclarationsServer,
-        enrollment_server::EnrollmentServer, kafka_groups_server::KafkaGroupsServer,
-        queues_server::QueuesServer, topics_server::TopicsServer,
+        enrollment_server::EnrollmentServer, jwt_subjects_server::JwtSubjectsServer,
+        kafka_groups_server::KafkaGroupsServer, queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -29,7 +29,7 @@ use tonic::{
 pub(crate) use self::in_process::InProcess;
 pub(crate) use self::listing::Listing;
 use self::{
-    admin::{AccessService, DeclarationsService, EnrollmentService, KafkaGroupsService},
+    admin::{AccessService, DeclarationsService, EnrollmentService, JwtSubjectsService, KafkaGroupsService},
     backups::BackupsService,
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
@@ -67,6 +67,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
+        .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))
         .add_service(checked!(backups))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }

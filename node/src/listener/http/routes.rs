@@ -95,6 +95,8 @@ pub(super) const ROUTES: &[Route] = &[
     call("PUT", "/users/{user}/permissions/{permission.namespace}", "Access/SetPermission"),
     call("POST", "/users/{user}/tokens", "Access/CreateToken"),
     call("DELETE", "/users/{user}/tokens/{name}", "Access/RevokeToken"),
+    call("GET", "/users/{user}/jwt-subjects", "JwtSubjects/GetJwtSubjects"),
+    call("PUT", "/users/{user}/jwt-subjects", "JwtSubjects/SetJwtSubjects"),
     call("GET", "/namespaces", "Access/ListNamespaces"),
     call("POST", "/namespaces", "Access/CreateNamespace"),
     call("PATCH", "/namespaces/{name}", "Access/UpdateNamespace"),

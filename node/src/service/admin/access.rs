@@ -8,13 +8,15 @@ mod writer;
 use std::{path::PathBuf, sync::Arc};
 
 use skein_proto::{
+    features::FeatureLevel,
     names::DEFAULT_NAMESPACE,
     node::{
         CreateNamespaceRequest, CreateNamespaceResponse, CreateTokenRequest, CreateTokenResponse,
         CreateUserRequest, CreateUserResponse, DeleteNamespaceRequest, DeleteNamespaceResponse,
-        DeleteUserRequest, DeleteUserResponse, GetUserRequest, GetUserResponse, ListNamespacesRequest,
-        ListNamespacesResponse, ListUsersRequest, ListUsersResponse, Namespace as NamespaceInfo,
-        RequireAuthenticationRequest, RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse,
+        DeleteUserRequest, DeleteUserResponse, GetJwtSubjectsRequest, GetJwtSubjectsResponse, GetUserRequest,
+        GetUserResponse, ListNamespacesRequest, ListNamespacesResponse, ListUsersRequest, ListUsersResponse,
+        Namespace as NamespaceInfo, RequireAuthenticationRequest, RequireAuthenticationResponse,
+        RevokeTokenRequest, RevokeTokenResponse, SetJwtSubjectsRequest, SetJwtSubjectsResponse,
         SetPasswordRequest, SetPasswordResponse, SetPermissionRequest, SetPermissionResponse,
         UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest, UpdateUserResponse,
         User as UserInfo,
@@ -29,7 +31,9 @@ use crate::{
     broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User},
     config::AuthConfig,
     peer::forward::{ProposeAccessRequest, ProposeAccessResponse},
-    service::{Error, NodeHandles, RequestContext, response_size, router::Router},
+    service::{
+        Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
+    },
 };
 
 /// The most users in one page of the list.
@@ -81,7 +85,7 @@ impl AccessAdmin {
         convert::check_password(&request.password)?;
         let (role, quota) = (convert::role(request.role)?, convert::quota(request.quota));
         let local = |CreateUserRequest { name, password: secret, .. }| async move {
-            let password = self.hash(&secret).await?;
+            let password = self.hash(&name, &secret).await?;
             let command = AccessCommand::CreateUser { name: name.clone(), role, password, quota };
             if let Err(refused) = self.writer.change(&command).await {
                 if !refusals::is_user_exists(&refused)
@@ -168,7 +172,7 @@ impl AccessAdmin {
         let local = |SetPasswordRequest { user, password, imported_hash }| async move {
             let password = match imported_hash {
                 Some(hash) => Some(convert::imported_hash(&hash, &password)?),
-                None => self.hash(&password).await?,
+                None => self.hash(&user, &password).await?,
             };
             self.writer.change(&AccessCommand::SetPassword { user, password }).await?;
             Ok(SetPasswordResponse {})
@@ -228,6 +232,37 @@ impl AccessAdmin {
                 .change(&AccessCommand::RevokeToken { user, name })
                 .await
                 .map(|_| RevokeTokenResponse {})
+        };
+        self.writer.on_leader(context, request, local).await
+    }
+
+    /// Returns the subjects of the JWTs that log in as a user.
+    pub(in crate::service) async fn get_jwt_subjects(
+        &self,
+        context: &RequestContext,
+        GetJwtSubjectsRequest { user }: GetJwtSubjectsRequest,
+    ) -> Result<GetJwtSubjectsResponse, Error> {
+        convert::check_user_name(&user)?;
+        let describe = |user: &User| {
+            let access = self.writer.access();
+            let subjects = access.jwt_subjects(user).into_iter().collect();
+            GetJwtSubjectsResponse { subjects, is_default: access.has_default_jwt_subject(user) }
+        };
+        context.until_deadline(self.writer.find_user(&user, describe)).await
+    }
+
+    /// Replaces the subjects of the JWTs that log in as a user.
+    pub(in crate::service) async fn set_jwt_subjects(
+        &self,
+        context: &RequestContext,
+        request: SetJwtSubjectsRequest,
+    ) -> Result<SetJwtSubjectsResponse, Error> {
+        convert::check_user_name(&request.user)?;
+        let subjects = convert::jwt_subjects(&request.subjects)?;
+        require_level(&self.handles, FeatureLevel::SEVENTH, "setting JWT subjects").await?;
+        let local = |SetJwtSubjectsRequest { user, .. }| async move {
+            self.writer.change(&AccessCommand::SetJwtSubjects { user, subjects }).await?;
+            Ok(SetJwtSubjectsResponse {})
         };
         self.writer.on_leader(context, request, local).await
     }
@@ -321,17 +356,19 @@ impl AccessAdmin {
         AccessReconciler::new(&self.handles, self.writer.clone(), &self.config, &self.passwords)
     }
 
-    /// An empty password stands for none.
     /// Checked before a call is forwarded: an older leader would skip the field.
     async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
         crate::service::connections::require_fourth_level(&self.handles, what).await
     }
 
-    async fn hash(&self, password: &str) -> Result<Option<PasswordVerifier>, Error> {
+    /// Hashes the next password of a user. An empty one stands for none.
+    async fn hash(&self, user: &str, password: &str) -> Result<Option<PasswordVerifier>, Error> {
         if password.is_empty() {
             return Ok(None);
         }
-        self.passwords.hash(password).await.map(Some).map_err(|_| refusals::hashing_busy())
+        let current = self.writer.access().user(user).and_then(|user| user.password.clone());
+        let hashed = self.passwords.hash_replacing(password, current.as_ref()).await;
+        hashed.map(Some).map_err(|_| refusals::hashing_busy())
     }
 
     /// Whether a user has these and nothing else. One with tokens or permissions is in use, and must not pass for new.

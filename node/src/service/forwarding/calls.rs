@@ -96,6 +96,7 @@ calls! {
     "Access/SetPermission": SetPermissionRequest => SetPermissionResponse;
     "Access/CreateToken": CreateTokenRequest => CreateTokenResponse;
     "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;
+    "JwtSubjects/SetJwtSubjects": SetJwtSubjectsRequest => SetJwtSubjectsResponse;
     "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
     "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;
     "Access/ShardUsage": ShardUsageRequest => ShardUsageResponse;

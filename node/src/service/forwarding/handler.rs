@@ -181,6 +181,7 @@ impl<'a> Forwarded<'a> {
             SetPermissionRequest => access.set_permission,
             CreateTokenRequest => access.create_token,
             RevokeTokenRequest => access.revoke_token,
+            SetJwtSubjectsRequest => access.set_jwt_subjects,
             CreateNamespaceRequest => access.create_namespace,
             UpdateNamespaceRequest => access.update_namespace,
             DeleteNamespaceRequest => access.delete_namespace,

@@ -58,6 +58,7 @@ pub(super) struct Guard {
     view: AccessView,
     authenticator: Authenticator,
     quotas: Arc<Quotas>,
+    cluster_id: String,
     clock: Clock,
     audit: Audit,
     open_calls: OpenCalls,
@@ -85,6 +86,7 @@ impl Guard {
             view: AccessView::new(handles, config.required),
             authenticator,
             quotas,
+            cluster_id: handles.cluster_id.clone(),
             clock: handles.clock.clone(),
             audit: Audit::default(),
             open_calls: OpenCalls::default(),
@@ -98,6 +100,9 @@ impl Guard {
         metrics.register("skein_logins_failed_total", failed, self.logins_failed.clone());
         let denied = "Calls refused for lack of a permission or a role.";
         metrics.register("skein_access_denied_total", denied, self.denied.clone());
+        let faulty =
+            "1 while the file auth.jwt.keys is no key set, or has a key that is skipped, or no usable one.";
+        metrics.register("skein_jwt_key_set_faulty", faulty, self.authenticator.key_set_faulty());
     }
 
     pub(super) fn access(&self) -> Arc<Access> {
@@ -176,7 +181,7 @@ impl Guard {
     /// Begins a SCRAM exchange, with a password that may have been set through another node a moment ago.
     pub(super) async fn challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
         let access = Box::pin(self.view.catch_up()).await.unwrap_or_else(|_| self.view.current());
-        self.authenticator.challenge(user, mechanism, &access)
+        self.authenticator.challenge(user, mechanism, &access, &self.cluster_id)
     }
 
     /// Lets the login of a connection, and all its open calls, rest on a new password or token of the same user.

@@ -131,6 +131,8 @@ rules! {
     SetPermissionRequest changes |_set| [ADMIN];
     CreateTokenRequest changes |create| [Use::Other(Need::Secrets(create.user.clone()))];
     RevokeTokenRequest changes |revoke| [Use::Other(Need::Account(revoke.user.clone()))];
+    GetJwtSubjectsRequest |get| [Use::Other(Need::Account(get.user.clone()))];
+    SetJwtSubjectsRequest changes |_set| [ADMIN];
     CreateNamespaceRequest changes |_create| [ADMIN];
     UpdateNamespaceRequest changes |_update| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];

@@ -1,7 +1,9 @@
 //! Checks the users, permissions and quotas that clients write, and describes them without their secrets.
 
+use std::collections::BTreeSet;
+
 use skein_proto::{
-    limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PERMISSION_PATTERNS_MAX},
+    limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PERMISSION_PATTERNS_MAX, USER_JWT_SUBJECTS_MAX},
     node::{self, Reason},
 };
 
@@ -46,6 +48,16 @@ pub(super) fn imported_hash(hash: &node::ImportedHash, password: &str) -> Result
         )));
     }
     Ok(PasswordVerifier::imported(hash.salt.to_vec(), hash.digest.to_vec()))
+}
+
+pub(super) fn jwt_subjects(given: &[String]) -> Result<BTreeSet<String>, Error> {
+    if given.len() > USER_JWT_SUBJECTS_MAX || !given.iter().all(|subject| limits::is_valid_name(subject)) {
+        return Err(errors::invalid_setting(format!(
+            "a user has up to {USER_JWT_SUBJECTS_MAX} JWT subjects, each of 1 to {NAME_BYTES_MAX} bytes without \
+             control characters"
+        )));
+    }
+    Ok(given.iter().cloned().collect())
 }
 
 pub(super) fn role(role: i32) -> Result<Role, Error> {
