@@ -1,5 +1,6 @@
 //! Manages users, their tokens and permissions, and namespaces.
 
+mod jwt_subjects;
 mod types;
 
 use std::time::Duration;
@@ -10,6 +11,7 @@ use skein_proto::{
 };
 use tonic::{Code, Response, Status};
 
+pub use self::jwt_subjects::JwtSubjects;
 pub use self::types::{
     Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
 };

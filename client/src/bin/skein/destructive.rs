@@ -12,7 +12,7 @@ use crate::{
     policy::PolicyCommand,
     queue::QueueCommand,
     topic::TopicCommand,
-    user::{TokenCommand, UserCommand},
+    user::{JwtCommand, TokenCommand, UserCommand},
 };
 
 /// Returns `None` if the command destroys nothing.
@@ -50,6 +50,9 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         }
         Command::User(UserCommand::Token(TokenCommand::Revoke { user, name })) => {
             format!("Revoke token {name:?} of {user:?}, and end the streams that use it?")
+        }
+        Command::User(UserCommand::Jwt(JwtCommand::Remove { user, subject })) => {
+            format!("Take the JWT subject {subject:?} from {user:?}, and end the streams that use it?")
         }
         Command::Permission(PermissionCommand::Clear { user }) => {
             format!("Take away all that {user:?} may do in this namespace?")

@@ -102,6 +102,7 @@ async fn put(
             client.create_user(NewUser::new(name).role(role).quota(quota)).await?;
         }
         Definition::User(role, quota) => client.update_user(name, Some(role), Some(quota)).await.map(drop)?,
+        Definition::JwtSubjects(subjects) => client.set_jwt_subjects(name, &Vec::from_iter(subjects)).await?,
         Definition::Permission(permission) => client.set_permission(parent, permission).await?,
     }
     Ok(())
@@ -126,6 +127,7 @@ async fn delete(client: &Client, key: &Key, before: &Definition) -> Result<(), E
         Definition::Binding { queue, filter } => client.unbind(parent, &queue, filter).await.map(drop),
         Definition::DeclaredBinding(binding) => client.remove_binding(binding).await.map(drop),
         Definition::User(..) => client.delete_user(name).await,
+        Definition::JwtSubjects(_) => client.set_jwt_subjects(name, &[] as &[&str]).await,
         Definition::Permission(_) => client.set_permission(parent, Permission::new(name)).await,
     };
     // Queues expire, and an auto-delete topic goes with its last binding.

@@ -1,12 +1,17 @@
 //! Finds what nodes would refuse of a definition, before anything is changed.
 
+use std::collections::BTreeMap;
+
 use skein_client::{Permission, limits};
 use skein_proto::{
     arguments::{UNSUPPORTED_QUEUE_ARGUMENTS, is_supported_policy_key},
     names::RESERVED_PREFIX,
 };
 
-use super::model::{Definition, Definitions, Key, Kind};
+use super::{
+    live::Live,
+    model::{Definition, Definitions, Key, Kind},
+};
 use crate::{
     import::predict::{self, Contents, IMPLICIT_EXCHANGES},
     queue,
@@ -86,6 +91,45 @@ pub(super) fn change(before: &Definition, after: &Definition) -> Result<(), Stri
             Err("it was created without partitions, and cannot get any".to_owned())
         }
         None => Ok(()),
+    }
+}
+
+/// Returns the JWT subjects of the file that nodes would refuse, each with the reason.
+pub(super) fn jwt_subjects<'a>(wanted: &'a Definitions, live: &Live) -> Vec<(&'a Key, String)> {
+    let mut holders: BTreeMap<&String, &String> = BTreeMap::new();
+    for (key, definition) in &live.definitions {
+        let Definition::JwtSubjects(subjects) = definition else { continue };
+        holders.extend(subjects.iter().map(|subject| (subject, &key.name)));
+    }
+    let mut faults = Vec::new();
+    for (key, definition) in wanted {
+        let Definition::JwtSubjects(subjects) = definition else { continue };
+        let (count_max, bytes_max) = (limits::USER_JWT_SUBJECTS_MAX, limits::NAME_BYTES_MAX);
+        if live.has_users && !live.has_jwt_subjects {
+            faults.push((key, "they need feature level 7".to_owned()));
+        } else if subjects.len() > count_max || !subjects.iter().all(|subject| limits::is_valid_name(subject))
+        {
+            faults.push((
+                key,
+                format!("give up to {count_max}, of 1 to {bytes_max} bytes without control characters"),
+            ));
+        }
+        for subject in subjects {
+            let holder = *holders.entry(subject).or_insert(&key.name);
+            if *holder != key.name {
+                faults.push((key, format!("user {holder:?} has {subject:?}; take it away there first")));
+            }
+        }
+    }
+    faults
+}
+
+/// Whether a change of a user's JWT subjects takes one away. Until they are set, that is the user's name.
+pub(super) fn takes_a_subject(key: &Key, before: Option<&Definition>, after: Option<&Definition>) -> bool {
+    let Some(Definition::JwtSubjects(after)) = after else { return true };
+    match before {
+        Some(Definition::JwtSubjects(before)) => !before.is_subset(after),
+        _ => !after.contains(&key.name),
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
 use skein_client::{Client, ClientBuilder, Error, Queue, REDRIVE_GROUP, Reason};
 use skein_proto::{features::FeatureLevel, names::RESERVED_PREFIX, partitions};
 
@@ -12,16 +13,23 @@ use crate::{import::predict::IMPLICIT_EXCHANGES, output::Output, queue::written}
 /// How the queues of requesters begin.
 const REPLY_PREFIX: &str = "reply.";
 
+/// How many users are asked for their JWT subjects at a time.
+const USERS_AT_ONCE: usize = 16;
+
 #[derive(Debug, Default)]
 pub(super) struct Live {
     pub(super) definitions: Definitions,
     /// Whether the users were read.
     pub(super) has_users: bool,
+    /// Whether the feature level allows JWT subjects.
+    pub(super) has_jwt_subjects: bool,
     /// All namespaces, also those that were not read.
     pub(super) namespaces: BTreeSet<String>,
     pub(super) message_counts: BTreeMap<Key, u64>,
     /// The user who is logged in.
     pub(super) caller: Option<String>,
+    /// Whether that user has logged in with a JWT.
+    pub(super) is_caller_by_jwt: bool,
 }
 
 impl Live {
@@ -36,8 +44,10 @@ impl Live {
             level >= FeatureLevel::FOURTH.get(),
             "definitions need feature level 4, and the cluster is at {level}; upgrade every node"
         );
-        let mut live =
-            Self { caller: client.who_am_i().await?.user.map(|user| user.name), ..Self::default() };
+        let identity = client.who_am_i().await?;
+        let (caller, is_caller_by_jwt) =
+            (identity.user.map(|user| user.name), identity.method.as_deref() == Some("jwt"));
+        let mut live = Self { caller, is_caller_by_jwt, ..Self::default() };
         for namespace in client.list_namespaces().await? {
             let (name, scope) = (&namespace.name, Scope::Namespace(namespace.name.clone()));
             live.namespaces.insert(name.clone());
@@ -51,6 +61,10 @@ impl Live {
         }
         if is_wanted(&Scope::Users) {
             live.add_users(&client, output).await?;
+            live.has_jwt_subjects = level >= FeatureLevel::SEVENTH.get();
+            if live.has_jwt_subjects {
+                live.add_jwt_subjects(&client).await?;
+            }
         }
         Ok(live)
     }
@@ -135,6 +149,18 @@ impl Live {
                 let key = Scope::Users.key_in(Kind::Permission, &user.name, &permission.namespace);
                 self.definitions.insert(key, Definition::Permission(permission));
             }
+        }
+        Ok(())
+    }
+
+    async fn add_jwt_subjects(&mut self, client: &Client) -> Result<(), Error> {
+        let users = self.definitions.keys().filter(|key| key.kind == Kind::User);
+        let users: Vec<_> = users.map(|key| key.name.clone()).collect();
+        let asked = stream::iter(&users).map(|user| client.jwt_subjects(user)).buffered(USERS_AT_ONCE);
+        let answers: Vec<_> = asked.try_collect().await?;
+        for (user, found) in users.iter().zip(answers).filter(|(_, found)| !found.is_default) {
+            let subjects = Definition::JwtSubjects(found.subjects.into_iter().collect());
+            self.definitions.insert(Scope::Users.key(Kind::JwtSubjects, user), subjects);
         }
         Ok(())
     }

@@ -1,6 +1,9 @@
 //! Definitions as a sorted set, whether they come from a file or from a cluster.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde_json::{Map, Value};
 use skein_client::{
@@ -44,6 +47,7 @@ pub(super) enum Kind {
     Topic,
     Binding,
     User,
+    JwtSubjects,
     Permission,
 }
 
@@ -54,10 +58,18 @@ pub(super) enum Definition {
     Queue(Box<CreateArgs>),
     DeclaredQueue(QueueDeclaration),
     Group(Option<Filter>),
-    Topic { alternate: Option<String>, declaration: Option<TopicDeclaration> },
-    Binding { queue: String, filter: Option<Filter> },
+    Topic {
+        alternate: Option<String>,
+        declaration: Option<TopicDeclaration>,
+    },
+    Binding {
+        queue: String,
+        filter: Option<Filter>,
+    },
     DeclaredBinding(DeclaredBinding),
     User(Role, Quota),
+    /// Those of the user of this name, if they have been set.
+    JwtSubjects(BTreeSet<String>),
     Permission(Permission),
 }
 
@@ -103,6 +115,7 @@ impl Kind {
             Self::Topic => "topic",
             Self::Binding => "binding",
             Self::User => "user",
+            Self::JwtSubjects => "jwt-subjects",
             Self::Permission => "permission",
         }
     }
@@ -115,6 +128,7 @@ impl fmt::Display for Key {
             Kind::Namespace => return write!(f, "namespace {name:?}"),
             Kind::Group => write!(f, "group {name:?} of {parent:?}"),
             Kind::Binding => write!(f, "binding of {parent:?} ({name})"),
+            Kind::JwtSubjects => write!(f, "JWT subjects of {name:?}"),
             Kind::Permission => write!(f, "permission of {parent:?} in {name:?}"),
             _ => write!(f, "{} {name:?}", kind.name()),
         }?;
@@ -164,6 +178,7 @@ impl Definition {
                 let role = object(vec![("role", (*role != Role::None).then_some(role.name()).into())]);
                 role.into_iter().chain(quota::options(limits)).collect()
             }
+            Self::JwtSubjects(subjects) => object(vec![("jwt-subjects", subjects.iter().cloned().collect())]),
             Self::Permission(permission) => object(vec![
                 ("configure", list(&permission.configure)),
                 ("publish", list(&permission.publish)),

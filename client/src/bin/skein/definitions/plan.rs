@@ -66,6 +66,7 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
         }
         faults.extend(checked.err().map(|why| fault(key, &why)));
     }
+    faults.extend(check::jwt_subjects(wanted, live).into_iter().map(|(key, why)| fault(key, &why)));
     plan.steps.sort_by_key(Step::order);
     let mut deletions = deletions(wanted, live);
     if prune {
@@ -148,6 +149,10 @@ fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), 
     if is_admin(step.before) && !is_admin(step.after) && live.caller.as_ref() == Some(&key.name) {
         return Err("you are this user, and would lose your role halfway; log in as another one".to_owned());
     }
+    let is_own_login = live.is_caller_by_jwt && live.caller.as_ref() == Some(&key.name);
+    if key.kind == Kind::JwtSubjects && is_own_login && check::takes_a_subject(key, step.before, step.after) {
+        return Err("you are this user, and could lose your login halfway; use skein user jwt".to_owned());
+    }
     let Some(after) = step.after else { return Ok(()) };
     if key.kind == Kind::Permission && !live.namespaces.contains(&key.name) {
         let namespace = Scope::Namespace(key.name.clone()).key(Kind::Namespace, &key.name);
@@ -168,6 +173,11 @@ fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
         Kind::Permission => !wanted.contains_key(&key.scope.key(Kind::User, &key.parent)),
         _ => false,
     };
+    // To delete JWT subjects is to leave a user without any, which some already are.
+    let has_nothing_to_delete = |key: &Key, definition: &Definition| {
+        matches!(definition, Definition::JwtSubjects(subjects) if subjects.is_empty()
+            || !wanted.contains_key(&key.scope.key(Kind::User, &key.name)))
+    };
     let ranks = ranks(&live.definitions);
     let step = |(key, before): (&'a Key, &'a Definition)| Step {
         key,
@@ -178,6 +188,7 @@ fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
     };
     let extra =
         live.definitions.iter().filter(|(key, _)| !wanted.contains_key(*key) && !goes_with_parent(key));
+    let extra = extra.filter(|(key, definition)| !has_nothing_to_delete(key, definition));
     let mut steps: Vec<_> = extra.map(step).collect();
     steps.sort_by(|step, other| other.order().cmp(&step.order()));
     steps

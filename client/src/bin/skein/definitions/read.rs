@@ -117,16 +117,22 @@ impl Reader {
 
     fn user(&mut self, name: &str, value: Value) -> anyhow::Result<()> {
         let key = Scope::Users.key(Kind::User, name);
-        let (user, permissions) = within(&key, value, |mut fields| {
+        let (user, subjects, permissions) = within(&key, value, |mut fields| {
             ensure!(limits::is_valid_user_name(name), "the name of a user has no colon");
             let (role, permissions) = (fields.text("role")?, fields.object("permissions")?);
             let role = role.as_deref().unwrap_or(Role::None.name());
             let role =
                 [Role::None, Role::Monitor, Role::Admin].into_iter().find(|known| known.name() == role);
             let role = role.context("\"role\" must be none, monitor or admin")?;
-            Ok((Definition::User(role, quota(fields, &mut self.quota)?), permissions.unwrap_or_default()))
+            let subjects = fields.take("jwt-subjects").map(serde_json::from_value).transpose();
+            let subjects = subjects.ok().context("\"jwt-subjects\" must be a list of strings")?;
+            let user = Definition::User(role, quota(fields, &mut self.quota)?);
+            Ok((user, subjects.map(Definition::JwtSubjects), permissions.unwrap_or_default()))
         })?;
         self.file.definitions.insert(key, user);
+        self.file
+            .definitions
+            .extend(subjects.map(|subjects| (Scope::Users.key(Kind::JwtSubjects, name), subjects)));
         permissions.into_iter().try_for_each(|(namespace, value)| {
             self.add(Scope::Users.key_in(Kind::Permission, name, &namespace), value, |fields| {
                 let permission = Permission::new(&namespace).regex(fields.flag("regex")?);

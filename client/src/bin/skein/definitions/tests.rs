@@ -28,7 +28,7 @@ const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
     {"topic": "x", "to-topic": "t", "key": "", "arguments": {"a": 1}},
     {"topic": "x", "queue": "c", "key": {"hex": "ff"}}]}},
   "users": {"ann": {"role": "monitor", "max-connections": 1, "max-queues": 2, "max-stored-bytes": 3,
-    "max-publish-rate": 4, "max-publish-byte-rate": 5,
+    "max-publish-rate": 4, "max-publish-byte-rate": 5, "jwt-subjects": ["a:b", "c"],
     "permissions": {"shop": {"configure": ["a"], "publish": ["b"], "consume": ["c"], "regex": true}}}}}"#;
 
 /// Returns the diff between two namespaces, or why there is none.
@@ -140,6 +140,33 @@ fn the_caller_stays_an_administrator() {
     for wanted in [users(""), users(r#""ann": {}"#)] {
         assert!(plan::plan(&wanted, &live, true).unwrap_err().to_string().contains("you are this user"));
     }
+}
+
+#[test]
+fn jwt_subjects_are_checked_first_and_pruning_never_gives_a_user_its_default_back() {
+    let users =
+        |body: &str| read::file(format!(r#"{{"users": {{{body}}}}}"#).into_bytes()).unwrap().definitions;
+    let definitions = users(r#""ann": {"jwt-subjects": ["a"]}, "ops": {"jwt-subjects": []}"#);
+    let mut live = Live { definitions, has_users: true, has_jwt_subjects: true, ..Live::default() };
+    let diff = |live: &Live, wanted: &str| {
+        let wanted = users(wanted);
+        let planned = plan::plan(&wanted, live, true).map_err(|error| error.to_string());
+        planned.map(|plan| plan.steps.iter().map(plan::Step::text).collect::<Vec<_>>())
+    };
+    assert_eq!(diff(&live, r#""ann": {}, "ops": {}"#).unwrap(), [r#"- JWT subjects of "ann""#]);
+    assert_eq!(diff(&live, r#""ops": {}"#).unwrap(), [r#"- user "ann""#]);
+    for (wanted, why) in [
+        (r#""ops": {"jwt-subjects": ["a"]}"#, r#"user "ann" has "a""#),
+        (r#""x": {"jwt-subjects": ["b"]}, "y": {"jwt-subjects": ["b"]}"#, r#"user "x" has "b""#),
+        (r#""ops": {"jwt-subjects": [""]}"#, "1 to 255 bytes"),
+    ] {
+        assert!(diff(&live, wanted).unwrap_err().contains(why), "{wanted}");
+    }
+    (live.caller, live.is_caller_by_jwt) = (Some("ann".to_owned()), true);
+    assert!(diff(&live, r#""ann": {}"#).unwrap_err().contains("lose your login"));
+    assert!(diff(&live, r#""ann": {"jwt-subjects": ["a", "b"]}"#).is_ok());
+    live.has_jwt_subjects = false;
+    assert!(diff(&live, r#""x": {"jwt-subjects": []}"#).unwrap_err().contains("feature level 7"));
 }
 
 #[test]
