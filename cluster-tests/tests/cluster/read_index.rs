@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Context as _, Result, bail, ensure};
 use skein_client::{Message, QueueSettings};
 use skein_cluster_tests::{
     by_hand::send,
@@ -17,6 +17,9 @@ const LIMIT: Duration = Duration::from_secs(90);
 
 /// The least time between two steps on the leader that cannot be observed from outside.
 const STEP: Duration = Duration::from_millis(100);
+
+/// The default of `raft.heartbeat_ms`.
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(200);
 
 const QUEUE: &str = "orders";
 const SHARD: u32 = 1;
@@ -74,6 +77,30 @@ async fn answers_to_what_was_sent_before_a_read_do_not_confirm_it() {
             Ok(())
         })
         .await
+    })
+    .await;
+}
+
+/// The answers to entries keep such a leader in office, although every heartbeat is answered late.
+#[tokio::test]
+async fn a_busy_leader_whose_round_trip_is_longer_than_a_heartbeat_confirms_reads() {
+    scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        let producer = client.producer(QUEUE).build().await?;
+        producer.send(Message::new("first")).await?.await?;
+        let leader = cluster.leader_of(QUEUE).await?;
+        cluster.links()?.set_to(leader, Flow::slow(HEARTBEAT_EVERY));
+        cluster.links()?.set_from(leader, Flow::slow(HEARTBEAT_EVERY));
+        let mut peer = PeerClient::new(cluster.peer_channel(leader)?);
+        let publish = async {
+            while producer.send(Message::new("next")).await?.await.is_ok() {}
+            bail!("a publish has failed")
+        };
+        tokio::select! {
+            read = peer.read_index(ReadIndexRequest { shard_id: SHARD }) => Ok(read.map(drop)?),
+            failed = publish => failed,
+        }
     })
     .await;
 }

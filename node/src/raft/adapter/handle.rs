@@ -28,10 +28,6 @@ use crate::{
     },
 };
 
-/// How long a read waits for the answers to its heartbeats before it has them sent again. openraft gives up on a
-/// heartbeat that is answered late.
-const HEARTBEAT_AGAIN_AFTER: Duration = Duration::from_millis(100);
-
 /// One shard's openraft instance on this node.
 pub(crate) struct RaftHandle {
     pub node: NodeId,
@@ -120,16 +116,11 @@ impl RaftHandle {
         }
         let round = self.heartbeat_acks.start_round();
         let confirm = async {
-            loop {
-                // This sends the heartbeats.
-                let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
-                let since = Stamp { term: entry_id(linearizer.read_log_id().log_id()).term, round };
-                let replicas = self.replica_set();
-                let quorum = self.heartbeat_acks.wait_for_quorum(self.node, &replicas, since);
-                if time::timeout(HEARTBEAT_AGAIN_AFTER, quorum).await.is_ok() {
-                    return Some(linearizer);
-                }
-            }
+            // This sends heartbeats. If they are lost, the ticker sends the next ones.
+            let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+            let since = Stamp { term: entry_id(linearizer.read_log_id().log_id()).term, round };
+            self.heartbeat_acks.wait_for_quorum(self.node, &self.replica_set(), since).await;
+            Some(linearizer)
         };
         time::timeout(self.lease, Box::pin(confirm)).await.ok()?
     }

@@ -34,12 +34,12 @@ use crate::raft::{
     types::TypeConfig,
     wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
 };
+use crate::tasks;
 #[cfg(feature = "planted-bugs")]
 use crate::{
     log::EntryId,
     planted::{Bug, is_planted},
     raft::transport::AppendResults,
-    tasks,
 };
 
 /// How long a leader that keeps quiet delays openraft's attempts to send. Otherwise it would try again at once.
@@ -235,13 +235,9 @@ impl PeerClient {
             },
             AppendMode::OneByOne => {
                 let acks = self.heartbeat_acks.clone();
-                let send = move |request: AppendRequest| {
-                    let (acks, sent) = (acks.clone(), acks.stamp(request.vote.term));
-                    transport
-                        .append_one(target, request)
-                        .inspect_ok(move |answer| acks.record(target, sent, *answer))
-                };
-                requests.then(send).boxed()
+                requests
+                    .then(move |request| send_heartbeat(transport.as_ref(), target, request, &acks))
+                    .boxed()
             }
         };
         let answers = answers.map(move |answer| {
@@ -253,6 +249,21 @@ impl PeerClient {
         let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
         Ok(answers.take_until(falls_quiet.boxed()).boxed())
     }
+}
+
+/// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and a
+/// later answer still counts for a read.
+fn send_heartbeat(
+    transport: &dyn Transport,
+    target: NodeId,
+    request: AppendRequest,
+    acks: &HeartbeatAcks,
+) -> BoxFuture<'static, Result<AppendResult, TransportError>> {
+    let (acks, sent) = (acks.clone(), acks.stamp(request.vote.term));
+    let answer = transport.append_one(target, request);
+    let recorded = tasks::spawn(answer.inspect_ok(move |answer| acks.record(target, sent, *answer)));
+    let stopped = move |_| Err(TransportError::Broken { node: target, reason: "this node stops".to_owned() });
+    recorded.unwrap_or_else(stopped).boxed()
 }
 
 impl NetVote<TypeConfig> for PeerClient {
