@@ -73,6 +73,7 @@ async fn a_list_from_a_follower_counts_what_was_just_confirmed() {
         let client = scenario.client().await?;
         client.create_queue(QUEUE, QueueSettings::default()).await?;
         let producer = client.producer(QUEUE).build().await?;
+        let mut current_count = 0;
         for (round, node_id) in (1..).zip(scenario.cluster.node_ids()) {
             let mut queues = QueuesClient::new(scenario.cluster.channel(node_id)?);
             queues.list_queues(ListQueuesRequest::default()).await?;
@@ -82,7 +83,9 @@ async fn a_list_from_a_follower_counts_what_was_just_confirmed() {
             let messages = listed.first().and_then(|queue| Some(queue.counts.as_ref()?.messages));
             let has_waited = asked_at.elapsed() >= CATCH_UP_WAIT;
             ensure!(messages == Some(round * MESSAGES) || has_waited, "node {node_id} counts {messages:?}");
+            current_count += u32::from(messages == Some(round * MESSAGES));
         }
+        ensure!(current_count > 1, "no follower has caught up");
         Ok(())
     })
     .await;

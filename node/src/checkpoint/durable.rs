@@ -69,8 +69,8 @@ impl Store {
         if !has_copies {
             copies.create(&store)?;
         }
-        tracing::info!(
-            "sled's flushes are not durable in this build, so each checkpoint is also written to a file"
+        tracing::warn!(
+            "sled's flushes are not durable in this build, so each checkpoint is also written whole, which is slower"
         );
         store.copies = Some(copies);
         Ok(store)

@@ -1,6 +1,6 @@
 //! Turns names into ids by this node's catalog, which first catches up with its leader if it does not know a name.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
@@ -195,10 +195,15 @@ impl Resolver {
         matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))
     }
 
-    /// Waits for a while until all of this node's replicas have everything that was confirmed before the call. A
-    /// follower usually lags, because its leader holds back what no confirm waits for.
-    pub(super) async fn catch_up_replicas(&self) {
-        let replicas: Vec<_> = self.groups.iter().filter(|group| group.is_here()).cloned().collect();
+    /// Waits for a while until this node's replicas of these shards have everything that was confirmed before the call.
+    /// A follower usually lags, because its leader holds back what no confirm waits for.
+    pub(super) async fn catch_up_replicas(&self, shards: BTreeSet<ShardId>) {
+        let replicas: Vec<_> = self
+            .groups
+            .iter()
+            .filter(|group| shards.contains(&group.shard()) && group.is_here())
+            .cloned()
+            .collect();
         let caught_up = replicas.into_iter().map(|group| async move {
             if let Some(index) = self.read_index(&group).await {
                 group.replica().wait_applied(index).await;

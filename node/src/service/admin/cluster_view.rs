@@ -49,8 +49,10 @@ impl ClusterView {
         context: &RequestContext,
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
-        Box::pin(self.resolver.catch_up_replicas()).await;
-        let mut response = self.local.list(&context.principal, request);
+        Box::pin(self.resolver.catch_up_replicas(BTreeSet::from([ShardId::CATALOG]))).await;
+        let (page, more) = self.local.page(&context.principal, request);
+        Box::pin(self.resolver.catch_up_replicas(page.iter().map(|queue| queue.shard).collect())).await;
+        let mut response = self.local.list(&page, more);
         if context.origin != Origin::Peer {
             self.add_counts(context, request, &mut response).await;
             response.more |= response_size::page(&mut response.queues);

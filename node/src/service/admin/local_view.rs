@@ -92,8 +92,16 @@ impl LocalView {
         }
     }
 
-    /// Lists the queues that a caller may see: without counts for those whose shard has no replica here.
-    pub(super) fn list(&self, principal: &Principal, request: &ListQueuesRequest) -> ListQueuesResponse {
+    /// Describes a page of queues: without counts for those whose shard has no replica here.
+    pub(super) fn list(&self, page: &[QueueRef], more: bool) -> ListQueuesResponse {
+        let mut queues: Vec<_> = page.iter().map(|queue| self.describe_replica(queue)).collect();
+        queues.iter_mut().for_each(response_size::queue);
+        let is_cut = response_size::page(&mut queues);
+        ListQueuesResponse { queues, more: more || is_cut }
+    }
+
+    /// Returns the queues of a list's page that the caller may see, and whether more follow.
+    pub(super) fn page(&self, principal: &Principal, request: &ListQueuesRequest) -> (Vec<QueueRef>, bool) {
         let asked = if request.page_size == 0 { PAGE_MAX } else { request.page_size.min(PAGE_MAX) };
         let mut page: Vec<QueueRef> = self.groups.catalog().replica().with_catalog(|catalog| {
             let rights = Rights::of(principal, catalog.access());
@@ -108,10 +116,7 @@ impl LocalView {
         });
         let more = page.len() > asked as usize;
         page.truncate(asked as usize);
-        let mut queues: Vec<_> = page.iter().map(|queue| self.describe_replica(queue)).collect();
-        queues.iter_mut().for_each(response_size::queue);
-        let is_cut = response_size::page(&mut queues);
-        ListQueuesResponse { queues, more: more || is_cut }
+        (page, more)
     }
 }
 
