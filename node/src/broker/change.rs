@@ -58,6 +58,9 @@ pub enum QueueChange {
         /// Compaction has seen the keys of all messages before this offset. Never lowers what the queue has noted.
         cleaned_below: Offset,
     },
+    /// Makes this sequence the next of a Kafka producer that the queue does not know, or knows only from a backup. Does
+    /// nothing for any other. Needs the seventh feature level.
+    ResumeProducer(RecordProducer),
 }
 
 /// A batch of a Kafka producer. Each record takes an offset.

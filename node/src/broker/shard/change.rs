@@ -40,6 +40,12 @@ impl Shard {
             QueueChange::PublishRecords(ref records) => self.publish_records(index, id, records),
             QueueChange::TrimBefore { offset } => self.trim_before(id, offset),
             QueueChange::Compact { ref dead, cleaned_below } => self.compact(id, dead, cleaned_below),
+            QueueChange::ResumeProducer(producer) => {
+                let elapsed_ms = self.time.elapsed_ms;
+                let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+                queue.resume_producer(producer, elapsed_ms);
+                Outcome::Settled
+            }
         }
     }
 

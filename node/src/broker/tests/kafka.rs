@@ -171,6 +171,24 @@ fn forgotten_producers_continue_anywhere_and_sequences_wrap() {
 }
 
 #[test]
+fn only_a_producer_that_has_stored_nothing_is_resumed() {
+    let resume = |epoch, first_sequence| {
+        change(QueueChange::ResumeProducer(RecordProducer { id: 7, epoch, first_sequence }))
+    };
+    let mut core = Core::new(topic());
+    core.apply(resume(1, 20));
+    // Neither back, nor into a fenced epoch.
+    core.apply_all(&[resume(1, 10), resume(0, 30)]);
+    assert_eq!(core.apply(sent_by(7, 1, 10, 2)), gap(20));
+    core.apply(resume(1, 30));
+    assert_eq!(core.apply(sent_by(7, 1, 30, 2)), published(0, 2, false));
+    core.apply_all(&[resume(1, 40), resume(2, 40)]);
+    assert_eq!(core.apply(sent_by(7, 1, 40, 2)), gap(32));
+    assert_eq!(core.apply(sent_by(7, 1, 30, 2)), published(0, 2, true));
+    assert_eq!(core.apply(sent_by(7, 1, 28, 2)), gap(32), "it is not known to be stored");
+}
+
+#[test]
 fn the_producer_that_was_idle_longest_makes_room() {
     let mut core = Core::new(Settings { max_messages: Some(1), ..topic() });
     core.apply(sent_by(20_000, 0, 0, 1));

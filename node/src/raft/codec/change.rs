@@ -5,7 +5,7 @@ use skein_proto::{
     storage::{self as wire, change_queue::Change},
 };
 
-use super::{DecodeError, range_from_wire, range_to_wire, required_range};
+use super::{DecodeError, kafka, range_from_wire, range_to_wire, required_range};
 use crate::broker::{Command, ConsumerSummary, QueueChange, ReadyRecord};
 
 /// # Panics
@@ -37,6 +37,7 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
             dead: dead.iter().copied().map(range_to_wire).collect(),
             cleaned_below: cleaned_below.get(),
         }),
+        QueueChange::ResumeProducer(producer) => Change::ResumeProducer(kafka::producer_to_wire(*producer)),
     };
     wire::ChangeQueue { queue_id: queue.get(), change: Some(change) }
 }
@@ -64,6 +65,7 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
             dead: compact.dead.into_iter().map(range_from_wire).collect(),
             cleaned_below: Offset::new(compact.cleaned_below),
         },
+        Change::ResumeProducer(producer) => QueueChange::ResumeProducer(kafka::producer_from_wire(producer)?),
     };
     Ok(Command::Change { queue: QueueId::new(command.queue_id), change })
 }

@@ -31,6 +31,9 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
             change: Some(Change::TrimBeforeOffset(_) | Change::Compact(_)),
             ..
         }) => FeatureLevel::FIFTH,
+        Command::ChangeQueue(ChangeQueue { change: Some(Change::ResumeProducer(_)), .. }) => {
+            FeatureLevel::SEVENTH
+        }
         Command::ChangeQueue(_) => FeatureLevel::FOURTH,
         Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::FOURTH,
         Command::CatalogAccess(access) => needed_by_access(access),
