@@ -32,6 +32,7 @@ mod isolation;
 mod jwt_logins;
 mod kafka_admin;
 mod kafka_bridge;
+mod kafka_changes;
 mod kafka_connections;
 mod kafka_data;
 mod kafka_groups;

@@ -89,6 +89,16 @@ impl Shard {
         self.queues.get(&id).filter(|_| !self.staging.has(id)).map(Box::as_ref)
     }
 
+    /// Like [`Shard::queue`], and also returns a queue that a restore has staged in full and that is not open yet.
+    pub(crate) fn whole_queue(&self, id: QueueId) -> Option<&Queue> {
+        self.queues.get(&id).filter(|_| !self.staging.is_partial(id)).map(Box::as_ref)
+    }
+
+    /// Whether a queue was closed, which follows its deletion from the catalog.
+    pub(crate) fn has_closed(&self, id: QueueId) -> bool {
+        self.closed_queues.contains(id)
+    }
+
     /// Returns all queues, by id.
     pub fn queues(&self) -> impl Iterator<Item = &Queue> {
         self.stored_queues().filter(|queue| !self.staging.has(queue.id()))

@@ -85,6 +85,25 @@ impl LocalShards {
         }
     }
 
+    /// Like [`Self::open`], for a call that only reads: a retired queue is no error. A queue that the shard lacks need
+    /// not be empty, since it may be a restored one.
+    pub(super) async fn open_if_absent(&self, queue: &QueueRef) -> Result<(), Error> {
+        let replica = self.group(queue.shard)?.replica();
+        if replica.with_messages(|shard| shard.queue(queue.id).is_some()) {
+            Ok(())
+        } else if self.has_closed(queue) {
+            Err(errors::queue_not_found(&queue.name))
+        } else {
+            Box::pin(self.open(queue)).await
+        }
+    }
+
+    /// Whether this node's replica of a queue's shard knows that it was deleted. The catalog here may not know yet.
+    pub(super) fn has_closed(&self, queue: &QueueRef) -> bool {
+        self.replica_of(queue.shard)
+            .is_some_and(|group| group.replica().with_messages(|shard| shard.has_closed(queue.id)))
+    }
+
     /// Proposes a command to a queue's shard, which this node leads.
     pub(super) async fn propose(&self, queue: &QueueRef, command: Command) -> Result<Outcome, Error> {
         let outcome = self.group(queue.shard)?.propose(Proposed::shard(&command)).await;

@@ -70,7 +70,7 @@ impl LocalView {
     pub(in crate::service) fn describe_replica(&self, queue: &QueueRef) -> QueueInfo {
         let here = self.shards.replica_of(queue.shard);
         let counts = here.map(|group| {
-            group.replica().with_messages(|shard| shard.queue(queue.id).map(counts)).unwrap_or_default()
+            group.replica().with_messages(|shard| shard.whole_queue(queue.id).map(counts)).unwrap_or_default()
         });
         let mut settings = settings::to_wire(&queue.settings);
         if self.groups.catalog().feature_level() < FeatureLevel::SECOND {

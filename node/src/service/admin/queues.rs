@@ -284,16 +284,12 @@ impl QueueAdmin {
     async fn delete_queue(&self, request: DeleteQueueRequest) -> Result<DeleteQueueResponse, Error> {
         resolver::check_queue_name(&request.name)?;
         let queue = (request.queue_id != 0).then(|| QueueId::new(request.queue_id));
-        let catalog = self.handles.groups.catalog().replica();
-        let was_bound = catalog.with_catalog(|catalog| catalog.is_bound(&request.name));
         let parts = known_parts(&self.resolver, &request.name);
         let command = CatalogCommand::DeleteQueue { name: request.name.clone(), queue };
         match self.catalog.propose(&command).await? {
             CatalogOutcome::Deleted { .. } => {
-                // Every node routes to a declared queue, through the default exchange.
-                if was_bound || parts.iter().any(|part| part.settings.declaration.is_some()) {
-                    self.catalog.propagate().await;
-                }
+                // Any node may route to the queue, or commit Kafka offsets under its id.
+                self.catalog.propagate().await;
                 // A queue of the same name may be created next, in another shard. Until this one is closed, publishers
                 // that do not know that would still publish here.
                 let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
@@ -331,6 +327,7 @@ impl QueueAdmin {
     async fn get_queue(&self, queue: &QueueRef) -> Result<GetQueueResponse, Error> {
         // Once a quorum has confirmed that this node leads, its state has everything that was confirmed before.
         self.shards.delivery(queue.shard).await?;
+        self.shards.open_if_absent(queue).await?;
         let mut described = self.view.local.describe(queue).await;
         response_size::queue(&mut described);
         Ok(GetQueueResponse { queue: Some(described) })

@@ -19,6 +19,7 @@ use tokio::{
     time::{self, Instant},
 };
 
+use super::Placement;
 use crate::service::{
     Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
     router::LEADER_WAIT_MAX,
@@ -38,7 +39,7 @@ pub(crate) struct Broker {
     pub port: u16,
 }
 
-/// The leader of a shard. Its epoch is its Raft term.
+/// The leader of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub broker: i32,
@@ -53,7 +54,15 @@ pub(crate) struct ClusterView {
     pub this: i32,
     /// The live nodes that have a Kafka address, by id.
     pub brokers: Vec<Broker>,
-    shards: BTreeMap<ShardId, (Option<Leader>, Vec<i32>)>,
+    shards: BTreeMap<ShardId, ShardView>,
+}
+
+#[derive(Debug, Clone)]
+struct ShardView {
+    /// `None` unless it is among the brokers.
+    leader: Option<i32>,
+    term: u64,
+    replicas: Vec<i32>,
 }
 
 /// Finds out which leaders are dead, with few probes for many callers.
@@ -95,6 +104,7 @@ impl Service {
         let (mut leaders, mut health) =
             (self.handles.groups.leader_changes(), self.handles.sightings.clone());
         loop {
+            self.kafka.records.note_terms(&self.handles);
             tokio::select! {
                 Ok(()) = leaders.changed() => {}
                 Ok(()) = health.changed() => {}
@@ -117,24 +127,29 @@ impl ClusterView {
         };
         let shards = handles.groups.iter().map(|group| {
             let leadership = *group.leadership().borrow();
-            let epoch = i32::try_from(leadership.term).unwrap_or(i32::MAX);
             let broker =
                 leadership.leader.map(broker_id).filter(|id| brokers.iter().any(|live| live.id == *id));
             let replicas = group.known_replicas().voters.into_iter().map(broker_id).chain(broker);
             let replicas = replicas.collect::<BTreeSet<_>>().into_iter().collect();
-            (group.shard(), (broker.map(|broker| Leader { broker, epoch }), replicas))
+            (group.shard(), ShardView { leader: broker, term: leadership.term, replicas })
         });
         let shards = shards.collect();
         Self { cluster_id: handles.cluster_id.clone(), this: broker_id(handles.node), brokers, shards }
     }
 
     /// Returns the leader of a shard, if it is among the brokers.
-    pub(crate) fn leader(&self, shard: ShardId) -> Option<Leader> {
-        self.shards.get(&shard)?.0
+    pub(crate) fn leader(&self, shard: ShardId) -> Option<i32> {
+        self.shards.get(&shard)?.leader
+    }
+
+    /// Returns the leader of a partition, if it is among the brokers.
+    pub(crate) fn partition_leader(&self, placement: Placement) -> Option<Leader> {
+        let shard = self.shards.get(&placement.shard)?;
+        Some(Leader { broker: shard.leader?, epoch: placement.epoch(shard.term) })
     }
 
     pub(crate) fn replicas(&self, shard: ShardId) -> &[i32] {
-        self.shards.get(&shard).map_or(&[], |(_, replicas)| replicas)
+        self.shards.get(&shard).map_or(&[], |shard| &shard.replicas)
     }
 
     /// Returns the replicas that are alive.

@@ -82,7 +82,7 @@ struct Cursor<'a> {
     place: usize,
     led: Led<'a>,
     from: FetchFrom,
-    /// As of the last round; `None` if its shard does not have the queue.
+    /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
     share: Share,
     failure: Option<PartitionError>,
@@ -100,7 +100,7 @@ impl Service {
         let (state, access, mut changes) =
             (&self.kafka.records.fetches, self.guard.access(), self.leader_changes());
         let mut wait = limits.wait.min(state.wait_max(*changes.borrow_and_update(), false));
-        let found = self.find_partitions(context, ("Fetch", Action::Consume), keys).await;
+        let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for (place, (found, &from)) in found.into_iter().zip(froms).enumerate() {
             results.push(found.map(|led| {
@@ -127,7 +127,7 @@ impl Service {
         let bytes_max =
             limits.bytes_max.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS);
         let mut plan = Plan::new(bytes_max);
-        self.await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
+        Self::await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
             .await;
         // The caller may have lost its rights meanwhile. It asks again at once.
         let may_read = plan.bytes > 0 && Arc::ptr_eq(&access, &self.guard.access());
@@ -152,7 +152,6 @@ impl Service {
 
     /// Plans again whenever a partition has grown, until the plan is large enough, one fails, or the wait has `ended`.
     async fn await_records(
-        &self,
         cursors: &mut [Cursor<'_>],
         plan: &mut Plan,
         bytes_min: usize,
@@ -161,7 +160,7 @@ impl Service {
         let (mut waiter, mut watches) = (None, Vec::new());
         let (mut is_confirmed, mut has_ended) = (false, false);
         loop {
-            self.plan_round(cursors, plan);
+            Self::plan_round(cursors, plan);
             if cursors.iter().any(Cursor::is_out_of_range) {
                 if !is_confirmed {
                     // A client takes this error for lost records, so a leader that is behind must not give it.
@@ -196,7 +195,7 @@ impl Service {
     }
 
     /// Looks at all partitions, with one lock of each shard's state.
-    fn plan_round(&self, cursors: &mut [Cursor<'_>], plan: &mut Plan) {
+    fn plan_round(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
         plan.clear();
         for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
             let group = of_shard[0].led.server.group();
@@ -208,9 +207,9 @@ impl Service {
             let is_deposed = !group.is_leader() || group.replica().is_hollow();
             for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
                 if is_deposed {
-                    cursor.failure = Some(PartitionError::NotLeader(group.shard()));
+                    cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
                 } else if cursor.bounds.is_none() {
-                    cursor.failure = self.bounds_of_absent(&cursor.led).err();
+                    cursor.failure = Some(PartitionError::UnknownPartition);
                 }
             }
         }
@@ -293,7 +292,7 @@ async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
         cursors.iter().filter(|cursor| cursor.is_out_of_range()).map(|cursor| cursor.led.server).collect();
     let deposed = deposed_among(servers).await;
     for cursor in cursors.iter_mut().filter(|cursor| deposed.contains(&cursor.led.queue.shard)) {
-        cursor.failure = Some(PartitionError::NotLeader(cursor.led.queue.shard));
+        cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
     }
 }
 
