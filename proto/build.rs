@@ -9,7 +9,7 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 17] = [
+const FILES: [&str; 19] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -18,11 +18,13 @@ const FILES: [&str; 17] = [
     "skein/broker/v1/kafka.proto",
     "skein/broker/v1/cluster.proto",
     "skein/broker/v1/access.proto",
+    "skein/broker/v1/redrive.proto",
     "skein/broker/v1/http.proto",
     "skein/broker/v1/backup.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",
+    "skein/peer/v1/redrive.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",

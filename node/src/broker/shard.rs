@@ -29,6 +29,7 @@ use super::{
     settings::CommonSettings,
     traffic::ShardTraffic,
 };
+use crate::offsets::OffsetRange;
 
 /// The queues, groups and producers that result from the entries of one log.
 #[derive(Debug, Default)]
@@ -66,6 +67,8 @@ pub struct Shard {
 struct Observed {
     events: Vec<Event>,
     appended: BTreeMap<QueueId, Offset>,
+    /// Messages that were appended for one group, and acked for the others.
+    reserved: Vec<(QueueId, OffsetRange)>,
 }
 
 impl Shard {
@@ -197,10 +200,16 @@ impl Shard {
         let Some(observer) = &mut self.observer else {
             return Vec::new();
         };
-        let Observed { mut events, appended } = std::mem::take(observer);
+        let (mut events, appended) =
+            (std::mem::take(&mut observer.events), std::mem::take(&mut observer.appended));
         events
             .extend(appended.into_iter().map(|(queue, next_offset)| Event::Appended { queue, next_offset }));
         events
+    }
+
+    /// Takes the messages that were appended for only one group since the last call. Comes after the events.
+    pub(crate) fn take_reserved(&mut self) -> Vec<(QueueId, OffsetRange)> {
+        self.observer.as_mut().map(|observer| std::mem::take(&mut observer.reserved)).unwrap_or_default()
     }
 
     fn apply_command(&mut self, index: u64, command: &Command) -> Outcome {

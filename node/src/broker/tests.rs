@@ -12,6 +12,7 @@ mod logins;
 mod model;
 mod parking;
 mod ready;
+mod redrive;
 mod restore;
 mod scenarios;
 

@@ -43,6 +43,8 @@ pub(super) struct Group {
     pub(super) paused_until_ms: u64,
     /// Whether nothing is delivered or expired until the caller says so.
     pub(super) is_held: bool,
+    /// The same, for all groups of its queue.
+    pub(super) is_suspended: bool,
     /// Whether the caller wants to know when its ready messages may have changed.
     pub(super) is_watched: bool,
     /// Messages from here on have just arrived, and do not expire before the consumers have had a turn.
@@ -105,6 +107,7 @@ impl Group {
             grace_until_ms: start.held_back_until_ms,
             paused_until_ms: 0,
             is_held: false,
+            is_suspended: false,
             is_watched: false,
             arrived_from: None,
             suspects: Suspects::default(),
@@ -151,7 +154,7 @@ impl Group {
 
     /// Whether it waits for its former consumers, or for the caller.
     pub(super) const fn is_waiting(&self) -> bool {
-        self.grace_until_ms > 0 || self.is_held
+        self.grace_until_ms > 0 || self.is_held || self.is_suspended
     }
 
     /// Notes how many messages a consumer may hold from now on; a polling one, with its next message.
@@ -380,6 +383,13 @@ impl Group {
     pub(super) fn pass_over(&mut self, range: OffsetRange) -> Vec<OffsetRange> {
         let range = self.reach(range);
         self.expire(range)
+    }
+
+    /// Like [`Group::pass_over`], also for messages that lie beyond those that are sorted by key.
+    pub(super) fn skip(&mut self, queue: QueueId, range: OffsetRange, stored: &dyn Stored) -> NewTimers {
+        let timers = self.sort_ahead(queue, range.end().get().saturating_sub(self.fresh_from.get()), stored);
+        self.pass_over(range);
+        timers
     }
 
     /// Makes messages deliverable again, as far as they were delivered.

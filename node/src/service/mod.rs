@@ -28,6 +28,7 @@ mod partition;
 mod position;
 mod publish;
 mod quota;
+mod redrive;
 pub(crate) mod regex;
 mod resolver;
 mod response_size;
@@ -53,6 +54,7 @@ use self::{
     partition::Expansion,
     publish::Publishing,
     quota::Quotas,
+    redrive::Rounds,
     router::Router,
 };
 pub use self::{
@@ -77,6 +79,7 @@ pub struct Service {
     quotas: Arc<Quotas>,
     publishing: Publishing,
     consuming: Consuming,
+    rounds: Rounds,
     queues: QueueAdmin,
     declarations: QueueDeclarations,
     policies: PolicyAdmin,
@@ -118,8 +121,10 @@ impl Service {
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
+        let publishing = Publishing::new(&handles, &router, &expansion, &streams, &quotas);
         Self {
-            publishing: Publishing::new(&handles, &router, &expansion, &streams, &quotas),
+            rounds: Rounds::new(&handles, &publishing),
+            publishing,
             consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
             queues: QueueAdmin::new(&handles, &router, &expansion),
             declarations: QueueDeclarations::new(&handles, &router),

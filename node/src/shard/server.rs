@@ -13,7 +13,7 @@ use super::{
     handle::DeliveryHandle,
     internal_client::InternalClient,
     key_compaction::{self, Cleaner},
-    parking, queue_expiry,
+    parking, queue_expiry, redrive,
 };
 use crate::{
     broker::{Command, Outcome, Position, Shard},
@@ -146,6 +146,7 @@ impl ShardServer {
         drop(self.group.replica().with_messages(Shard::take_losses));
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
         let cleaner = tasks::spawn(self.cleaner().run());
+        let sweeper = tasks::spawn(redrive::sweep(Arc::clone(&self.group), handle.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
@@ -159,6 +160,7 @@ impl ShardServer {
         scanner.abort();
         parking_timer.abort();
         cleaner.abort();
+        sweeper.abort();
         parking::report(&self.group);
         if is_deposed {
             // Fails if the task has ended by itself.

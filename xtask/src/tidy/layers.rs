@@ -166,7 +166,7 @@ const DOORS: [Door; 7] = [
             "program/http_client.rs",
         ],
     },
-    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms and its redrive rules.
+    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms.
     Door { path: "skein_client", open_to: &["program/", "listener/http/"] },
 ];
 

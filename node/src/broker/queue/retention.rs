@@ -266,7 +266,26 @@ impl Queue {
     /// Frees everything that no group needs, wherever it lies.
     pub(super) fn free_all_acked(&mut self) {
         self.free_acked();
-        self.free_holes([OffsetRange::between(self.first_offset, self.next_offset)]);
+        let kept = OffsetRange::between(self.first_offset, self.next_offset);
+        self.free_holes([kept]);
+        self.free_redriven([kept]);
+    }
+
+    /// Frees redriven messages of a queue without groups, among the blocks that these ranges touch.
+    pub(super) fn free_redriven(&mut self, touched: impl IntoIterator<Item = OffsetRange>) {
+        if self.redriven.is_empty() || !self.groups.is_empty() || self.settings.retention == Retention::Limits
+        {
+            return;
+        }
+        for range in touched.into_iter().filter(|range| !range.is_empty()) {
+            for redriven in self.redriven.overlapping(self.whole_blocks(range)) {
+                self.blocks.drop_inside(redriven);
+            }
+        }
+        self.first_offset =
+            self.next_listed(self.first_offset).map_or(self.next_offset, |listed| listed.first);
+        self.length_floor = self.length_floor.max(self.first_offset);
+        self.blocks.drop_below(self.first_offset);
     }
 
     /// Frees what lies below all groups' floors. Without groups, everything is kept for the first one that is created.

@@ -1,14 +1,14 @@
-//! The gRPC services `Queues`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access`, `JwtSubjects` and
-//! `Enrollment`.
+//! The gRPC services `Queues`, `DeadLetters`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access`,
+//! `JwtSubjects` and `Enrollment`.
 
 use futures::stream::BoxStream;
 use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
     node::{
-        self, access_server::Access, cluster_server::Cluster, declarations_server::Declarations,
-        enrollment_server::Enrollment, jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups,
-        queues_server::Queues, topics_server::Topics,
+        self, access_server::Access, cluster_server::Cluster, dead_letters_server::DeadLetters,
+        declarations_server::Declarations, enrollment_server::Enrollment, jwt_subjects_server::JwtSubjects,
+        kafka_groups_server::KafkaGroups, queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -27,6 +27,9 @@ pub struct TopicsService(pub ServiceSlot);
 /// Nodes and shards.
 #[derive(Clone)]
 pub struct ClusterService(pub ServiceSlot);
+
+/// Redrives.
+pub(super) struct DeadLettersService(pub ServiceSlot);
 
 /// Declared queues, topics and bindings, and policies.
 pub(super) struct DeclarationsService(pub ServiceSlot);
@@ -106,6 +109,12 @@ unary_calls! {
         list_kafka_groups(ListKafkaGroupsRequest) -> ListKafkaGroupsResponse;
         get_kafka_group(GetKafkaGroupRequest) -> GetKafkaGroupResponse;
         delete_kafka_group(DeleteKafkaGroupRequest) -> DeleteKafkaGroupResponse;
+    }
+}
+
+unary_calls! {
+    DeadLetters for DeadLettersService {
+        redrive(RedriveRequest) -> RedriveResult;
     }
 }
 

@@ -15,9 +15,10 @@ use skein_proto::{
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     node::{
         Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
-        cluster_server::ClusterServer, declarations_server::DeclarationsServer,
-        enrollment_server::EnrollmentServer, jwt_subjects_server::JwtSubjectsServer,
-        kafka_groups_server::KafkaGroupsServer, queues_server::QueuesServer, topics_server::TopicsServer,
+        cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
+        declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
+        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
+        queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -29,7 +30,10 @@ use tonic::{
 pub(crate) use self::in_process::InProcess;
 pub(crate) use self::listing::Listing;
 use self::{
-    admin::{AccessService, DeclarationsService, EnrollmentService, JwtSubjectsService, KafkaGroupsService},
+    admin::{
+        AccessService, DeadLettersService, DeclarationsService, EnrollmentService, JwtSubjectsService,
+        KafkaGroupsService,
+    },
     backups::BackupsService,
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
@@ -62,6 +66,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
     }
     Routes::new(checked!(WithDeliveryBodies(broker)))
         .add_service(checked!(QueuesServer::new(QueuesService(slot.clone()))))
+        .add_service(checked!(DeadLettersServer::new(DeadLettersService(slot.clone()))))
         .add_service(checked!(TopicsServer::new(TopicsService(slot.clone()))))
         .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))

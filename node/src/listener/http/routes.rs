@@ -130,7 +130,7 @@ pub(super) fn find(method: &str, path: &str) -> Result<(&'static Route, PathFiel
 }
 
 impl Route {
-    /// Returns the RPC that the route stands for. `None` if it makes several calls.
+    /// Returns the RPC that the route stands for. `None` if its answer is not that of one call.
     pub(super) fn rpc(&self) -> Option<MethodDescriptor> {
         match self.action {
             Action::Call(rpc) => Some(schema::method(rpc)),

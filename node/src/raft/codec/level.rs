@@ -8,7 +8,7 @@ use skein_proto::{
     limits::PARTITIONS_MAX,
     names, partitions,
     storage::{
-        CatalogAccess, CatalogRestore, ChangeQueue, Settings, backup_item::Item,
+        CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings, backup_item::Item,
         catalog_access::Command as AccessCommand, catalog_restore::Step, change_queue::Change,
         command::Command,
     },
@@ -22,6 +22,11 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
         Command::CatalogRestore(restore) if defines_logins(restore) => FeatureLevel::SEVENTH,
+        Command::ChangeQueue(ChangeQueue { change: Some(Change::Redriven(_)), .. }) => FeatureLevel::SEVENTH,
+        Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
+        Command::Restore(Restore { piece: Some(piece), .. }) => {
+            FeatureLevel::new(piece.feature_level).max(FeatureLevel::SIXTH)
+        }
         Command::Restore(_) | Command::CatalogRestore(_) => FeatureLevel::SIXTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)

@@ -3,7 +3,9 @@
 use prost::Message;
 use skein_proto::node;
 
-use crate::peer::forward::{NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse};
+use crate::peer::forward::{
+    NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, SendToGroupRequest,
+};
 
 pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
 pub(in crate::service) const PUBLISH_SHARES: &str = "Topics/PublishShares";
@@ -107,6 +109,12 @@ calls! {
 impl Call for ProposeAccessRequest {
     const METHOD: &'static str = "Access/Propose";
     type Response = ProposeAccessResponse;
+}
+
+/// Only nodes make this call.
+impl Call for SendToGroupRequest {
+    const METHOD: &'static str = "DeadLetters/SendToGroup";
+    type Response = node::SendResponse;
 }
 
 /// Only nodes make this call.

@@ -13,7 +13,7 @@ use crate::{
     peer::forward::{
         AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
         ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
-        UseQueueRequest,
+        RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
     },
     service::{
         Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
@@ -99,6 +99,12 @@ impl<'a> Forwarded<'a> {
             node::ReceiveRequest::METHOD => self.answer(service.consuming.receive(context, decode(first)?)),
             node::SendRequest::METHOD if header.dead_letter => {
                 self.unary(service.publishing.send_dead_letters(context, decode(first)?))
+            }
+            RedriveRoundRequest::METHOD => self.unary(service.rounds.run(context, decode(first)?)),
+            SendToGroupRequest::METHOD => {
+                let SendToGroupRequest { send, group } = decode(first)?;
+                let send = decode(send)?;
+                self.unary(async move { service.publishing.send_to_group(context, send, &group).await })
             }
             ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
             NodeOverviewRequest::METHOD => self.unary(service.overview.of_node(context, decode(first)?)),

@@ -18,14 +18,13 @@ use self::{
     access_view::AccessView,
     audit::Audit,
     declarations::{Only, Route},
-    local_names::localize_error,
     open_calls::{OpenCall, OpenCalls},
     permissions::subject,
     rules::Use,
 };
 pub(super) use self::{
     declarations::Enter,
-    local_names::Localize,
+    local_names::{Localize, localize_error},
     permissions::{Action, Need, Rights},
     rules::{DeleteOffsets, Rule, Scrape},
 };

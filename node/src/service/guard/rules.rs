@@ -180,6 +180,24 @@ diagnostics! {
     Scrape => Monitor;
 }
 
+/// The queues that messages came from are authorised one by one, as a redrive meets them.
+impl Rule for node::RedriveRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        [Use::Queue(&[Consume], &mut self.queue)]
+            .into_iter()
+            .chain(optional(&[Publish], &mut self.to))
+            .collect()
+    }
+
+    fn change(&self) -> Option<String> {
+        // The values of headers are parts of messages.
+        let (Self { queue, to, reason, offset, .. }, headers) = (self, self.headers.keys());
+        Some(format!(
+            "queue: {queue:?}, to: {to:?}, reason: {reason:?}, offset: {offset:?}, headers: {headers:?}"
+        ))
+    }
+}
+
 impl Rule for node::CreateUserRequest {
     fn uses(&mut self) -> Vec<Use<'_>> {
         vec![ADMIN]
