@@ -63,6 +63,7 @@ mod read_index;
 mod ready_messages;
 mod rebuilding;
 mod recovery;
+mod redrive;
 mod relays;
 mod replay;
 mod requests;
