@@ -4,6 +4,7 @@
 //! replica. Message bodies are never here; a queue refers to the place in the log where a batch lies.
 
 mod access;
+mod active_segment;
 mod backup;
 mod blocks;
 mod catalog;
@@ -44,6 +45,7 @@ pub use access::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, Namespace,
     PasswordVerifier, Permission, Quota, Role, ScramVerifier, SecretBytes, User,
 };
+pub(crate) use active_segment::ActiveSegment;
 pub(crate) use backup::Exporter;
 pub use backup::{BackupItem, BackupTotals};
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};

@@ -493,6 +493,12 @@ impl Queue {
         self.blocks.first_published_from(time_ms).map_or(self.next_offset, |block| block.first)
     }
 
+    /// Returns the offset of the first kept message from which the blocks have at most so many bytes or, if there is
+    /// none, of the next message.
+    pub(crate) fn start_of_newest(&self, bytes_max: u64) -> Offset {
+        self.next_kept(self.blocks.start_of_newest(bytes_max)).unwrap_or(self.next_offset)
+    }
+
     /// Acks the messages that are gone or redriven, so that the group does not wait for them.
     fn ack_holes(&self, group: &mut Group) {
         for hole in self.blocks.gaps(OffsetRange::between(group.acked_floor(), self.next_offset)) {

@@ -501,6 +501,7 @@ impl Shard {
             // A declared queue has a timer of its own for this.
             let expires_ms = expires_ms.filter(|_| settings.declaration.is_none());
             max_age_ms.or(*message_ttl_ms).or(expires_ms).or(*dedup_window_ms).is_some()
+                || super::ActiveSegment::for_max_bytes(settings).is_some()
         };
         if settings.is_some_and(ages) {
             self.aging_queues.insert(id);
