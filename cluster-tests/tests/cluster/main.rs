@@ -36,6 +36,7 @@ mod kafka_changes;
 mod kafka_connections;
 mod kafka_data;
 mod kafka_groups;
+mod kafka_segment;
 mod keys;
 mod large_messages;
 mod levels;

@@ -49,6 +49,8 @@ pub(crate) struct FetchLimits {
     pub(crate) wait: Duration,
     pub(crate) bytes_min: usize,
     pub(crate) bytes_max: usize,
+    /// Whether the client may be one that does not get past a batch without records.
+    pub(crate) is_old_client: bool,
 }
 
 /// What a Fetch has read of one partition.
@@ -139,7 +141,7 @@ impl Service {
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
                 let room = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
                 let writer = RecordWriter::new(&mut out, room, bytes == 0);
-                cursor.failure = cursor.write(&plan.blocks, writer).await.err();
+                cursor.failure = cursor.write(&plan.blocks, writer, limits.is_old_client).await.err();
             }
             let (Bounds { start, end }, batches) = (cursor.bounds.unwrap_or_default(), out.split().freeze());
             bytes += batches.len();
@@ -241,11 +243,16 @@ impl Cursor<'_> {
         }
     }
 
-    async fn write(&self, blocks: &[BlockSlice], mut writer: RecordWriter<'_>) -> Result<(), PartitionError> {
+    async fn write(
+        &self,
+        blocks: &[BlockSlice],
+        mut writer: RecordWriter<'_>,
+        is_old_client: bool,
+    ) -> Result<(), PartitionError> {
         let mut result = Ok(());
         match &self.share {
             Share::Nothing => {}
-            Share::Hole(hole) => writer.cover(hole),
+            Share::Hole(hole) => writer.cover(hole, is_old_client, &self.led.queue.settings),
             Share::Blocks(places) => {
                 let (mut reader, settings) = (self.led.server.bodies().reader(), &*self.led.queue.settings);
                 for slice in &blocks[places.clone()] {
