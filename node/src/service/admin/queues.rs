@@ -92,9 +92,9 @@ impl QueueAdmin {
         request: UpdateQueueRequest,
     ) -> Result<UpdateQueueResponse, Error> {
         let given = request.settings.as_ref();
-        let newest = given.and_then(|given| settings::updated_of_fifth_level(given, &request.update_fields));
-        if let Some(setting) = newest {
-            context.until_deadline(require_level(&self.handles, FeatureLevel::FIFTH, setting)).await?;
+        let newest = given.and_then(|given| settings::newest_updated(given, &request.update_fields));
+        if let Some((setting, level)) = newest {
+            context.until_deadline(require_level(&self.handles, level, setting)).await?;
         }
         self.router.on_catalog(context, request, |request| self.update_queue(context, request)).await
     }
