@@ -4,9 +4,11 @@ mod administration;
 mod coordinators;
 mod expiry;
 mod lag;
+mod matcher;
 mod membership;
 mod offsets;
 mod pending;
+mod re2;
 mod term;
 mod view;
 

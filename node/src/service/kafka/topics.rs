@@ -8,7 +8,7 @@ use super::Placement;
 use crate::{broker::Catalog, service::resolver::QueueRef};
 
 /// Kafka's limit, which leaves room for the suffix of a partition.
-const NAME_BYTES_MAX: usize = 249;
+pub(super) const NAME_BYTES_MAX: usize = 249;
 
 /// How a request names a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

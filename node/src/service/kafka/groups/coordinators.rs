@@ -7,7 +7,7 @@ use skein_kafka::ResponseError;
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};
 
-use super::term::Term;
+use super::{matcher::Matcher, term::Term};
 use crate::{
     service::{
         NodeHandles,
@@ -25,6 +25,7 @@ pub(in crate::service::kafka) struct Coordinators {
     slots: BTreeMap<ShardId, Arc<Slot>>,
     rebalances: Counter,
     router: Router,
+    pub(super) matcher: Matcher,
 }
 
 /// The place of one shard's coordinator.
@@ -50,7 +51,12 @@ impl Coordinators {
             };
             (server.group().shard(), Arc::new(slot))
         });
-        Self { slots: slots.collect(), rebalances: Counter::default(), router: Router::new(handles) }
+        Self {
+            slots: slots.collect(),
+            rebalances: Counter::default(),
+            router: Router::new(handles),
+            matcher: Matcher::new(handles.clock.clone()),
+        }
     }
 
     pub(super) fn start(&self, tasks: &TaskGroup) {
