@@ -18,18 +18,19 @@ QUICK = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m")
 
 
 class Java:
-    """The class path with Kafka and our applications."""
+    """The class path of a Maven project: by default, Kafka and our applications."""
 
-    def __init__(self, tools: Path) -> None:
-        self.out = tools / "java"
+    def __init__(self, tools: Path, project: str = "java") -> None:
+        self.project = HERE / project
+        self.out = tools / project
 
     def build(self) -> None:
         self.out.mkdir(parents=True, exist_ok=True)
         with (self.out / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            built, sources = self.out / "built", (HERE / "java").rglob("*")
+            built, sources = self.out / "built", self.project.rglob("*")
             if not built.exists() or built.stat().st_mtime < max(source.stat().st_mtime for source in sources):
-                command = ["mvn", "-B", "-q", "-f", str(HERE / "java" / "pom.xml"), f"-Dout={self.out}"]
+                command = ["mvn", "-B", "-q", "-f", str(self.project / "pom.xml"), f"-Dout={self.out}"]
                 subprocess.run([*command, "compile", "dependency:copy-dependencies"], check=True)
                 built.touch()
 
@@ -88,15 +89,16 @@ class Kafka(Processes):
 
 
 class SingleKafka(Processes):
-    """One broker that starts quickly, on Skein's first port."""
+    """One broker that starts quickly, by default on Skein's first port."""
 
-    def __init__(self, java: Java, directory: Path, settings: dict[str, str]) -> None:
+    def __init__(self, java: Java, directory: Path, settings: dict[str, str], port: int = Skein.kafka_ports[0]) -> None:
         super().__init__(directory)
         self.java = java
         self.settings = settings
+        self.port = port
 
     def __enter__(self) -> Self:
-        port, config = Skein.kafka_ports[0], self.directory / "node.properties"
+        port, config = self.port, self.directory / "node.properties"
         settings = {
             "process.roles": "broker,controller",
             "node.id": 1,
