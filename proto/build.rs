@@ -36,7 +36,7 @@ const FILES: [&str; 19] = [
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 21] = [
+const WITH_SECRETS: [&str; 23] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
     ".skein.broker.v1.ImportedHash",
@@ -58,6 +58,8 @@ const WITH_SECRETS: [&str; 21] = [
     ".skein.storage.v1.CatalogInviteNode",
     ".skein.storage.v1.CatalogJoinNode",
     ".skein.storage.v1.CatalogNodeRecord",
+    ".skein.storage.v1.CatalogInvitation",
+    ".skein.peer.v1.RecordEnrollmentRequest",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -133,7 +133,7 @@ async fn enroll_and_join(
     request: &JoinNodeRequest,
 ) -> Result<JoinNodeResponse, JoinError> {
     let members = others(&config.base, &token.members);
-    Enrollment::ensure(env, config, token, &members).await?;
+    Enrollment::ensure(env, config, token, &request.directory, &members).await?;
     let ask = |address: String| async move {
         trust::call_member(env, &address, token, |channel| ask(channel, request.clone())).await
     };

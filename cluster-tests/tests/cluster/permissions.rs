@@ -203,6 +203,10 @@ fn cluster_rows() -> Vec<Row> {
         "Cluster/ListConnections" ListConnectionsRequest {} => "monitor admin";
         "Cluster/TransferLeader" TransferLeaderRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
         "Cluster/AddNode" AddNodeRequest { replaces_node_id: 99_u64 } => ADMIN, NodeNotFound;
+        "Invitations/InviteNode" InviteNodeRequest { replaces_node_id: 99_u64, with_ca_key: true }
+            => ADMIN, NodeNotFound;
+        "Invitations/RenewInvitation" RenewInvitationRequest { node_id: 99_u64 } => ADMIN, NodeNotFound;
+        "Invitations/ListInvitations" ListInvitationsRequest {} => "monitor admin";
         "Cluster/RemoveNode" RemoveNodeRequest { node_id: 99_u64 } => ADMIN, NodeNotFound;
         "Cluster/DrainNode" DrainNodeRequest { node_id: 1_u64 } => ADMIN;
         "Cluster/SetReplicas" SetReplicasRequest { replicas: 3_u32 } => ADMIN;

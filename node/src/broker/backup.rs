@@ -133,7 +133,9 @@ impl Exporter {
             (
                 RecordKey::Catalog
                 | RecordKey::CatalogNode { .. }
-                | RecordKey::Access(AccessKey::DecoySecret | AccessKey::FormerPasswords(_))
+                | RecordKey::Access(
+                    AccessKey::DecoySecret | AccessKey::FormerPasswords(_) | AccessKey::Invitation(_),
+                )
                 | RecordKey::Kafka(KafkaKey::Coordinator)
                 | RecordKey::Restore(_),
                 _,

@@ -16,6 +16,7 @@ mod dedup_window;
 mod drops;
 mod event;
 mod group;
+mod invitations;
 mod kafka_producers;
 mod kafka_record;
 mod live;
@@ -64,6 +65,7 @@ pub use event::Event;
 pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
+pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
 pub use live::{Live, LivePart};

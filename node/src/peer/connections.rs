@@ -134,6 +134,17 @@ impl Connections {
         probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::Probed::Gone
     }
 
+    /// Returns a peer's certificate, as DER, if it completes a handshake in time. That works with any version.
+    pub(crate) async fn certificate_of(&self, node: NodeId, within: Duration) -> Option<Vec<u8>> {
+        let (tls, address) = (self.tls()?, self.address(node)?);
+        let (host, _) = address.rsplit_once(':')?;
+        let handshake = async {
+            let socket = self.env.network().connect(&address, within).await?;
+            tls.certificate_of(node, host, socket).await
+        };
+        tokio::time::timeout(within, Box::pin(handshake)).await.ok()?.ok()
+    }
+
     /// Whether a call to a node fails within this time. One that takes longer has not failed.
     pub(crate) async fn refuses_calls(&self, node: NodeId, within: Duration) -> bool {
         let Some(mut client) = self.peer(node) else { return true };

@@ -55,7 +55,7 @@ pub struct RunOptions {
     #[arg(long, value_name = "ID", env = "SKEIN_NODE_ID", value_parser = node_id)]
     node_id: Option<NodeId>,
     /// The token with which this node joins a running cluster when it starts for the first time; skein cluster add
-    /// prints one. Ignored if the node has a data directory already.
+    /// prints one, which is valid for an hour. Ignored if the node has a data directory already.
     #[arg(long, value_name = "TOKEN", env = "SKEIN_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<String>,
     /// Overrides cluster.auto_raise_feature_level. With false, the cluster keeps its feature level after an upgrade,

@@ -6,6 +6,7 @@ mod catalog;
 mod change;
 pub(super) mod digest;
 mod entry;
+mod invitations;
 mod kafka;
 mod level;
 pub(super) mod metadata;

@@ -83,7 +83,10 @@ unary_calls! {
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
     list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
-    add_node(AddNodeRequest) -> AddNodeResponse = nodes.add;
+    add_node(AddNodeRequest) -> AddNodeResponse = invitations.add;
+    invite_node(InviteNodeRequest) -> AddNodeResponse = invitations.invite;
+    renew_invitation(RenewInvitationRequest) -> AddNodeResponse = invitations.renew;
+    list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
     join_node(JoinNodeRequest) -> JoinNodeResponse = nodes.join;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse = nodes.remove;
     drain_node(DrainNodeRequest) -> DrainNodeResponse = nodes.drain;

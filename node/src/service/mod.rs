@@ -45,8 +45,8 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
 use self::{
     admin::{
-        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, OverviewAdmin,
-        PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
+        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, InvitationAdmin, NodeAdmin,
+        OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
     backup::BackupReads,
     consume::Consuming,
@@ -89,6 +89,7 @@ pub struct Service {
     overview: OverviewAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
+    invitations: InvitationAdmin,
     enrollment: EnrollmentAdmin,
     access: AccessAdmin,
     security: SecurityAdmin,
@@ -135,7 +136,8 @@ impl Service {
             overview: OverviewAdmin::new(&handles, &router),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
-            enrollment: EnrollmentAdmin::new(&handles, auth),
+            invitations: InvitationAdmin::new(&handles, &router),
+            enrollment: EnrollmentAdmin::new(&handles, &router, auth),
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
             security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
             backups: BackupReads::new(&handles, &router, &streams),

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use skein_proto::ids::UserId;
 
 use super::{ApiToken, PasswordVerifier, Permission, Quota, Role, SecretBytes};
+use crate::broker::{InvitationCommand, InvitationOutcome};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -117,6 +118,8 @@ pub enum AccessCommand {
         /// Whether they are refused.
         is_required: bool,
     },
+    /// Changes the invitation of a node.
+    Invitation(InvitationCommand),
 }
 
 /// What became of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
@@ -158,6 +161,8 @@ pub enum AccessOutcome {
     NoAdmin,
     /// Authentication is required, and the only administrator would lose its last password or token.
     LastCredential,
+    /// The outcome of an [`InvitationCommand`], or the refusal of a node that joins.
+    Invitation(InvitationOutcome),
     /// The new queues do not fit a quota.
     QueueQuotaExceeded {
         /// The user whose quota it is; `None` if it is that of the namespace.

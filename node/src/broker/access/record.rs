@@ -2,9 +2,10 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use skein_proto::ids::{NamespaceId, QueueId, UserId};
+use skein_proto::ids::{NamespaceId, NodeId, QueueId, UserId};
 
 use super::{FormerPassword, Quota, SecretBytes, User};
+use crate::broker::Invitation;
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -18,6 +19,8 @@ pub enum AccessKey {
     JwtSubjects(UserId),
     /// The [`AccessRecord::FormerPasswords`] of a user.
     FormerPasswords(UserId),
+    /// The [`AccessRecord::Invitation`] of a node.
+    Invitation(NodeId),
     /// An [`AccessRecord::User`].
     User(UserId),
     /// An [`AccessRecord::Namespace`].
@@ -56,4 +59,6 @@ pub enum AccessRecord {
     },
     /// The user that created a queue.
     Owner(UserId),
+    /// The terms of a node's join token. Needs the seventh feature level.
+    Invitation(Invitation),
 }

@@ -99,6 +99,8 @@ impl AccessStore {
             AccessCommand::UpdateNamespace { name, quota } => self.update_namespace(name, *quota),
             AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
             AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
+            // The catalog applies these to its nodes.
+            AccessCommand::Invitation(_) => Ok(AccessOutcome::Unchanged),
         };
         if self.head() != head {
             self.changed.insert(AccessKey::Head, self.head());

@@ -1,5 +1,5 @@
 //! The gRPC services `Queues`, `DeadLetters`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access`,
-//! `JwtSubjects` and `Enrollment`.
+//! `JwtSubjects`, `Invitations` and `Enrollment`.
 
 use futures::stream::BoxStream;
 use skein_proto::{
@@ -7,8 +7,9 @@ use skein_proto::{
     ids::NodeId,
     node::{
         self, access_server::Access, cluster_server::Cluster, dead_letters_server::DeadLetters,
-        declarations_server::Declarations, enrollment_server::Enrollment, jwt_subjects_server::JwtSubjects,
-        kafka_groups_server::KafkaGroups, queues_server::Queues, topics_server::Topics,
+        declarations_server::Declarations, enrollment_server::Enrollment, invitations_server::Invitations,
+        jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups, queues_server::Queues,
+        topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -42,6 +43,9 @@ pub(super) struct AccessService(pub ServiceSlot);
 
 /// Which JWTs log in as which user.
 pub(super) struct JwtSubjectsService(pub ServiceSlot);
+
+/// Join tokens.
+pub(super) struct InvitationsService(pub ServiceSlot);
 
 /// Certificates for nodes that join.
 pub(super) struct EnrollmentService(pub ServiceSlot);
@@ -191,6 +195,14 @@ unary_calls! {
     JwtSubjects for JwtSubjectsService {
         get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse;
         set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse;
+    }
+}
+
+unary_calls! {
+    Invitations for InvitationsService {
+        invite_node(InviteNodeRequest) -> AddNodeResponse;
+        renew_invitation(RenewInvitationRequest) -> AddNodeResponse;
+        list_invitations(ListInvitationsRequest) -> ListInvitationsResponse;
     }
 }
 

@@ -17,8 +17,8 @@ use skein_proto::{
         Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
         cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
         declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
-        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
-        queues_server::QueuesServer, topics_server::TopicsServer,
+        invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
+        kafka_groups_server::KafkaGroupsServer, queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -31,8 +31,8 @@ pub(crate) use self::in_process::InProcess;
 pub(crate) use self::listing::Listing;
 use self::{
     admin::{
-        AccessService, DeadLettersService, DeclarationsService, EnrollmentService, JwtSubjectsService,
-        KafkaGroupsService,
+        AccessService, DeadLettersService, DeclarationsService, EnrollmentService, InvitationsService,
+        JwtSubjectsService, KafkaGroupsService,
     },
     backups::BackupsService,
     delivery_body::WithDeliveryBodies,
@@ -71,6 +71,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
+        .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
         .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))
         .add_service(checked!(backups))

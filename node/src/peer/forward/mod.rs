@@ -25,7 +25,8 @@ pub use skein_proto::peer::{
     ProposeRestoreResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
 };
 pub(crate) use skein_proto::peer::{
-    PublishSharesRequest, QueueShare, RedriveRoundRequest, RedriveRoundResponse, SendToGroupRequest,
+    CheckCaKeyRequest, CheckCaKeyResponse, PublishSharesRequest, QueueShare, RecordEnrollmentRequest,
+    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, SendToGroupRequest,
 };
 
 /// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.

@@ -9,7 +9,7 @@ use skein_proto::{
     storage::{self as wire, catalog_access::Command as WireCommand},
 };
 
-use super::DecodeError;
+use super::{DecodeError, invitations};
 use crate::broker::{
     AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission, Quota,
     Role, ScramVerifier, SecretBytes, User,
@@ -82,6 +82,7 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::RequireAuthentication { is_required } => {
             WireCommand::RequireAuthentication(is_required)
         }
+        AccessCommand::Invitation(command) => WireCommand::Invitation(invitations::command_to_wire(command)),
     };
     wire::CatalogAccess { command: Some(command) }
 }
@@ -140,6 +141,9 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::RequireAuthentication(is_required) => {
             AccessCommand::RequireAuthentication { is_required }
         }
+        WireCommand::Invitation(command) => {
+            AccessCommand::Invitation(invitations::command_from_wire(command)?)
+        }
     })
 }
 
@@ -167,6 +171,9 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
+        AccessRecord::Invitation(invitation) => {
+            invitations::record_to_wire(invitation.clone()).encode_to_vec()
+        }
     }
 }
 
@@ -200,6 +207,9 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
             AccessRecord::Namespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
         AccessKey::Owner(_) => AccessRecord::Owner(UserId::new(wire::OwnerRecord::decode(value)?.user_id)),
+        AccessKey::Invitation(_) => {
+            AccessRecord::Invitation(invitations::record_from_wire(Message::decode(value)?))
+        }
     })
 }
 

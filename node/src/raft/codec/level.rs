@@ -102,7 +102,11 @@ fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
             return FeatureLevel::FOURTH;
         }
-        Some(AccessCommand::SetJwtSubjects(_) | AccessCommand::SetDecoySecret(_)) => {
+        Some(
+            AccessCommand::SetJwtSubjects(_)
+            | AccessCommand::SetDecoySecret(_)
+            | AccessCommand::Invitation(_),
+        ) => {
             return FeatureLevel::SEVENTH;
         }
         Some(AccessCommand::CreateUser(create)) => create.password.as_ref(),

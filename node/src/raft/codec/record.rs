@@ -62,11 +62,12 @@ mod part {
     pub(super) const IDS: u8 = 5;
 }
 
-/// The byte after [`kind::ACCESS`] in the keys of what logins need.
+/// The byte after [`kind::ACCESS`] in the keys of what users need to log in, and nodes to join.
 mod login {
     pub(super) const DECOY_SECRET: u8 = 1;
     pub(super) const JWT_SUBJECTS: u8 = 2;
     pub(super) const FORMER_PASSWORDS: u8 = 3;
+    pub(super) const INVITATION: u8 = 4;
 }
 
 /// Encodes a key. The bytes sort as the keys do.
@@ -136,6 +137,7 @@ fn encode_access_key(key: AccessKey, bytes: &mut Vec<u8>) {
         AccessKey::DecoySecret => (kind::ACCESS, Some(login::DECOY_SECRET), None),
         AccessKey::JwtSubjects(user) => (kind::ACCESS, Some(login::JWT_SUBJECTS), Some(user.get())),
         AccessKey::FormerPasswords(user) => (kind::ACCESS, Some(login::FORMER_PASSWORDS), Some(user.get())),
+        AccessKey::Invitation(node) => (kind::ACCESS, Some(login::INVITATION), Some(node.get())),
         AccessKey::User(user) => (kind::USER, None, Some(user.get())),
         AccessKey::Namespace(namespace) => (kind::NAMESPACE, None, Some(namespace.get())),
         AccessKey::Owner(queue) => (kind::OWNER, None, Some(queue.get())),
@@ -153,6 +155,9 @@ fn decode_access_key(rest: &[u8]) -> Option<AccessKey> {
         [login::DECOY_SECRET] => Some(AccessKey::DecoySecret),
         [login::JWT_SUBJECTS, id @ ..] => user(id).map(AccessKey::JwtSubjects),
         [login::FORMER_PASSWORDS, id @ ..] => user(id).map(AccessKey::FormerPasswords),
+        [login::INVITATION, id @ ..] => {
+            Some(AccessKey::Invitation(NodeId::new(u64::from_be_bytes(id.try_into().ok()?))))
+        }
         _ => None,
     }
 }

@@ -11,7 +11,9 @@ mod enrollment;
 mod every_node;
 mod group_waits;
 mod groups;
+mod invitations;
 mod local_view;
+mod member_hosts;
 mod nodes;
 mod overview;
 pub(super) mod policies;
@@ -19,6 +21,7 @@ mod queues;
 pub(super) mod retry;
 mod security;
 pub(super) mod settings;
+mod tls_files;
 mod topics;
 
 pub(crate) use self::client_connections::ListedConnection;
@@ -29,6 +32,7 @@ pub(super) use self::{
     declarations::QueueDeclarations,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
+    invitations::InvitationAdmin,
     local_view::LocalView,
     nodes::NodeAdmin,
     overview::OverviewAdmin,

@@ -4,7 +4,8 @@ use prost::Message;
 use skein_proto::node;
 
 use crate::peer::forward::{
-    NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, SendToGroupRequest,
+    CheckCaKeyRequest, CheckCaKeyResponse, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse,
+    RecordEnrollmentRequest, RecordEnrollmentResponse, SendToGroupRequest,
 };
 
 pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
@@ -84,6 +85,9 @@ calls! {
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
     "Cluster/ListConnections": ListConnectionsRequest => ListConnectionsResponse;
     "Cluster/AddNode": AddNodeRequest => AddNodeResponse;
+    "Invitations/InviteNode": InviteNodeRequest => AddNodeResponse;
+    "Invitations/RenewInvitation": RenewInvitationRequest => AddNodeResponse;
+    "Enrollment/EnrollNode": EnrollNodeRequest => EnrollNodeResponse;
     "Cluster/JoinNode": JoinNodeRequest => JoinNodeResponse;
     "Cluster/RemoveNode": RemoveNodeRequest => RemoveNodeResponse;
     "Cluster/DrainNode": DrainNodeRequest => DrainNodeResponse;
@@ -115,6 +119,18 @@ impl Call for ProposeAccessRequest {
 impl Call for SendToGroupRequest {
     const METHOD: &'static str = "DeadLetters/SendToGroup";
     type Response = node::SendResponse;
+}
+
+/// Only nodes make this call.
+impl Call for RecordEnrollmentRequest {
+    const METHOD: &'static str = "Enrollment/Record";
+    type Response = RecordEnrollmentResponse;
+}
+
+/// Only nodes make this call.
+impl Call for CheckCaKeyRequest {
+    const METHOD: &'static str = "Enrollment/CheckCaKey";
+    type Response = CheckCaKeyResponse;
 }
 
 /// Only nodes make this call.

@@ -110,6 +110,8 @@ rules! {
     GetOverviewRequest |_get| [Use::Other(Need::Namespace)];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
+    InviteNodeRequest changes |_invite| [ADMIN];
+    RenewInvitationRequest changes |_renew| [ADMIN];
     RemoveNodeRequest changes |_remove| [ADMIN];
     DrainNodeRequest changes |_drain| [ADMIN];
     SetReplicasRequest changes |_set| [ADMIN];
@@ -177,6 +179,7 @@ diagnostics! {
     node::WatchClusterRequest => None;
     node::GetSecurityRequest => Monitor;
     node::ListConnectionsRequest => Monitor;
+    node::ListInvitationsRequest => Monitor;
     Scrape => Monitor;
 }
 

@@ -10,7 +10,7 @@ use skein_proto::{
 
 use crate::{
     broker::{AccessCommand, AccessOutcome},
-    service::{Error, ErrorKind},
+    service::{Error, ErrorKind, admin::invitations},
 };
 
 /// The names in a command. Empty where it has none.
@@ -38,7 +38,9 @@ impl<'a> Subject<'a> {
             AccessCommand::CreateNamespace { name: namespace, .. }
             | AccessCommand::UpdateNamespace { name: namespace, .. }
             | AccessCommand::DeleteNamespace { name: namespace } => Self { namespace, ..none },
-            AccessCommand::RequireAuthentication { .. } | AccessCommand::SetDecoySecret { .. } => none,
+            AccessCommand::RequireAuthentication { .. }
+            | AccessCommand::SetDecoySecret { .. }
+            | AccessCommand::Invitation(_) => none,
         }
     }
 }
@@ -93,6 +95,7 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
         AccessOutcome::LastCredential => no_admin(format!(
             "user {user:?} is the only administrator, and would have no password or API token left"
         )),
+        AccessOutcome::Invitation(outcome) => invitations::refused(*outcome, 0),
         AccessOutcome::QueueQuotaExceeded { user, used, quota } => {
             queue_quota_exceeded(user.as_deref(), namespace, *used, *quota)
         }
