@@ -49,6 +49,7 @@ mod error;
 mod filter;
 #[doc(hidden)]
 pub mod gateway;
+mod invitations;
 mod kafka_groups;
 mod long_poll;
 mod message;
@@ -105,6 +106,7 @@ pub use crate::{
         SendError, ServeError, SettleError,
     },
     filter::{Filter, ParseFilterError},
+    invitations::{CaKeyHolders, InvitationList, InvitationState, InvitationStatus, JoinTokenOptions},
     kafka_groups::{KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset},
     message::{AmqpProperties, Death, KafkaRecord, Message, Provenance},
     nodes::JoinTicket,

@@ -242,6 +242,27 @@ test("a long list comes in pages, with one row for all partitions of a queue", a
   await tab.sees("many.00");
 });
 
+test("a node is invited, and its token is renewed", async () => {
+  await tab.open("/cluster", "Cluster");
+  const takeToken = async () => {
+    const command = await page.getByText("skein-node run").innerText();
+    await page.keyboard.press("Escape");
+    await page.getByText("skein-node run").waitFor({ state: "hidden" });
+    return command.split(" ").at(-1);
+  };
+  await tab.press("Add node");
+  await tab.submit();
+  const first = await takeToken();
+  await tab.row("New token").getByText("open").waitFor();
+  await tab.press("New token");
+  await tab.submit();
+  assert.notEqual(await takeToken(), first);
+  const { invitations } = await api("GET", "/invitations");
+  assert.deepEqual(invitations.map(({ node_id, state }) => [node_id, state]), [[4, "INVITATION_STATE_OPEN"]]);
+  await api("DELETE", "/nodes/4");
+  await tab.row("New token").waitFor({ state: "detached" });
+});
+
 test("the map shows a failover, and the console outlives its node", async () => {
   await tab.open("/cluster", "Cluster");
   const { topology } = await api("GET", "/cluster");

@@ -32,6 +32,18 @@ interface Security {
   warnings: { node_id: number; text: string }[];
 }
 
+interface Invitation extends Counts<"node_id" | "expires_at_ms" | "used_at_ms"> {
+  state: string;
+  used_from: string;
+  with_ca_key: boolean;
+  ca_key_sent: boolean;
+}
+
+interface Invitations {
+  invitations: Invitation[];
+  ca_key: { node_ids: number[]; unknown_node_ids: number[] } | null;
+}
+
 interface Overview
   extends Counts<"queues" | "groups" | "consumers" | "messages" | "bytes" | "unacked_messages" | "parked_messages"> {
   rates: Counts<"published" | "delivered" | "acked" | "dropped"> | null;

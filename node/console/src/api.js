@@ -51,6 +51,9 @@ export const getKafkaGroup = (name) => read(path`/kafka-groups/${name}`);
 /** @type {(query: Query) => Promise<{ connections: Connection[], more: boolean, missing_node_ids: number[] }>} */
 export const listConnections = (query) => call("GET", "/connections", { query });
 
+/** @type {() => Promise<Invitations>} */
+export const listInvitations = () => call("GET", "/invitations");
+
 /** @type {() => Promise<Security>} */
 export const getSecurity = () => call("GET", "/security");
 

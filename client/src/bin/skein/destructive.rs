@@ -4,7 +4,7 @@ use skein_client::{Client, NodeId, Queue, Reason};
 
 use crate::{
     Command,
-    cluster::{ClusterCommand, tolerance},
+    cluster::{ClusterCommand, last_holder_warning, tolerance},
     group::GroupCommand,
     kafka_group::KafkaGroupCommand,
     namespace::NamespaceCommand,
@@ -108,9 +108,11 @@ fn consumer_count(queue: &Queue) -> u32 {
 async fn about_cluster(client: &Client, command: &ClusterCommand) -> Option<String> {
     match *command {
         ClusterCommand::Remove { node, undo: false } => {
-            Some(format!("Remove {} for good?", named(client, node).await?))
+            let warning = last_holder_warning(client, NodeId::new(node)).await;
+            let warning = warning.map(|warning| format!(" Warning: {warning}.")).unwrap_or_default();
+            Some(format!("Remove {} for good?{warning}", named(client, node).await?))
         }
-        ClusterCommand::Replace { node } => {
+        ClusterCommand::Replace { node, .. } => {
             Some(format!("Invite a node that replaces {} for good?", named(client, node).await?))
         }
         ClusterCommand::Replicas { count } if count % 2 == 1 => {

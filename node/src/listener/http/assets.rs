@@ -23,6 +23,7 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "icon.svg",
     "icons.js",
     "index.html",
+    "invitations.js",
     "kafka-group.js",
     "layout.css",
     "login.js",
