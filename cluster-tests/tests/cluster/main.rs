@@ -29,6 +29,7 @@ mod http_api;
 mod init;
 mod insight;
 mod isolation;
+mod joining;
 mod jwt_logins;
 mod kafka_admin;
 mod kafka_bridge;

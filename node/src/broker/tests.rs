@@ -6,6 +6,7 @@ mod catalog;
 mod clocks;
 mod coordination;
 mod holes;
+mod invitations;
 mod kafka;
 mod limits;
 mod logins;

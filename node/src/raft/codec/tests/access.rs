@@ -9,15 +9,15 @@ use proptest::{
 };
 use skein_proto::{
     features::FeatureLevel,
-    ids::{NamespaceId, QueueId, UserId},
+    ids::{NamespaceId, NodeId, QueueId, UserId},
     names,
 };
 
 use crate::{
     broker::{
-        AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, NodeCommand,
-        PasswordVerifier, Permission, Position, Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes,
-        Settings, User,
+        AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, Enrollment, Invitation,
+        InvitationChange, InvitationCommand, NodeCommand, PasswordVerifier, Permission, Position, Quota,
+        Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
     },
     raft::codec::{Proposed, decode_access_command, encode_access_command},
 };
@@ -70,8 +70,22 @@ pub(super) fn keyed_access_record() -> BoxedStrategy<(RecordKey, Record)> {
     let owner = any::<(u64, u64)>().prop_map(|(queue, user)| {
         (AccessKey::Owner(QueueId::new(queue)), AccessRecord::Owner(UserId::new(user)))
     });
-    let keyed = prop_oneof![head, user, namespace, owner];
+    let invitation = (any::<(u64, u64, bool)>(), option::of((enrollment(), any::<u64>()))).prop_map(
+        |((node, expires_at_ms, with_ca_key), enrolled)| {
+            let invitation = Invitation { expires_at_ms, with_ca_key, enrolled };
+            (AccessKey::Invitation(NodeId::new(node)), AccessRecord::Invitation(invitation))
+        },
+    );
+    let keyed = prop_oneof![head, user, namespace, owner, invitation];
     keyed.prop_map(|(key, record)| (RecordKey::Access(key), Record::Access(record))).boxed()
+}
+
+fn enrollment() -> impl Strategy<Value = Enrollment> {
+    (any::<Vec<u8>>(), NAME, NAME).prop_map(|(key_digest, directory, address)| Enrollment {
+        key_digest,
+        directory,
+        address,
+    })
 }
 
 fn role() -> impl Strategy<Value = Role> {
@@ -124,6 +138,24 @@ proptest! {
         prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
         let proposed = Proposed::catalog(&CatalogCommand::Access(command));
         prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::THIRD);
+    }
+
+    #[test]
+    fn invitation_commands_round_trip_hide_their_token_and_need_the_seventh_level(
+        enrollment in enrollment(), node in (1..u64::MAX).prop_map(NodeId::new), with_ca_key in any::<bool>()
+    ) {
+        for change in [
+            InvitationChange::InviteWithCaKey { replaces: with_ca_key.then_some(node) },
+            InvitationChange::Renew { node, with_ca_key },
+            InvitationChange::Enroll(enrollment),
+        ] {
+            let command = AccessCommand::Invitation(InvitationCommand { token: "hidden token".into(), change });
+            let shown = format!("{command:?}");
+            prop_assert!(!shown.contains("hidden token"));
+            prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
+            let proposed = Proposed::catalog(&CatalogCommand::Access(command));
+            prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+        }
     }
 }
 
