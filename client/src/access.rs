@@ -6,14 +6,16 @@ mod types;
 use std::time::Duration;
 
 use skein_proto::{
-    broker::{self, Reason, access_client::AccessClient},
+    broker::{self, Reason, access_client::AccessClient, namespaces_client::NamespacesClient},
+    features::FeatureLevel,
     limits,
 };
 use tonic::{Code, Response, Status};
 
 pub use self::jwt_subjects::JwtSubjects;
 pub use self::types::{
-    Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
+    Identity, Namespace, NewUser, Permission, QueueType, Quota, Role, SecurityStatus, SecurityWarning, Token,
+    User,
 };
 use crate::{
     client::{Client, Repeat},
@@ -247,6 +249,26 @@ impl Client {
         let request = broker::UpdateNamespaceRequest { name: name.to_owned(), quota: Some(quota.into()) };
         let answer = self.access(Repeat::Always, request, |mut to, request| async move {
             to.update_namespace(request).await
+        });
+        Ok(answer.await?.namespace.unwrap_or_default().into())
+    }
+
+    /// Sets the type of the queues that are declared in a namespace without `x-queue-type`. Queues that exist keep
+    /// their type, so a classic one must be declared as such once the default is quorum.
+    ///
+    /// # Errors
+    /// When there is no such namespace, the caller is no administrator, or the cluster is below feature level 7.
+    pub async fn set_default_queue_type(
+        &self,
+        namespace: &str,
+        queue_type: QueueType,
+    ) -> Result<Namespace, Error> {
+        self.require_level(FeatureLevel::SEVENTH, "default queue types").await?;
+        let answer = self.call(Repeat::Always, None, |channel| {
+            let default_queue_type = broker::QueueType::from(queue_type).into();
+            let request =
+                broker::SetDefaultQueueTypeRequest { name: namespace.to_owned(), default_queue_type };
+            async move { NamespacesClient::new(channel).set_default_queue_type(request).await }
         });
         Ok(answer.await?.namespace.unwrap_or_default().into())
     }

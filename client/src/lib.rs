@@ -87,8 +87,8 @@ pub use tonic::Code;
 
 pub use crate::{
     access::{
-        Identity, JwtSubjects, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning,
-        Token, User,
+        Identity, JwtSubjects, Namespace, NewUser, Permission, QueueType, Quota, Role, SecurityStatus,
+        SecurityWarning, Token, User,
     },
     backup::{BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, Restored},
     browse::{BrowseOptions, Browsed},

@@ -298,6 +298,9 @@ test("an administrator manages users, and logs in and out", async () => {
   await tab.press("Set quota", tab.row("shop"));
   await tab.submit({ "Stored size": "1GiB" });
   await tab.sees("Stored size: 1 GiB");
+  await tab.press("Set queue type", tab.row("shop"));
+  await tab.submit({ Type: { option: "QUEUE_TYPE_QUORUM" } });
+  await eventually(async () => assert.equal((await tab.cells("shop"))[2], "quorum"));
   for (const [name, role] of [["root", "ROLE_ADMIN"], ["ann", "ROLE_NONE"]]) {
     await tab.press("Users");
     await tab.press("Create user");

@@ -162,4 +162,5 @@ interface Namespace {
   name: string;
   quota: Quota | null;
   queues: number;
+  default_queue_type: string;
 }

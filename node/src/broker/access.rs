@@ -5,7 +5,11 @@ mod logins;
 mod record;
 mod store;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
 use skein_proto::{
     ids::{NamespaceId, UserId},
@@ -28,6 +32,8 @@ pub struct Access {
     /// Derived from `users`.
     user_names: BTreeMap<UserId, String>,
     namespaces: BTreeMap<String, Namespace>,
+    /// The namespaces whose default queue type is quorum.
+    quorum_namespaces: BTreeSet<String>,
     is_authentication_required: bool,
     logins: Arc<Logins>,
 }
@@ -142,6 +148,16 @@ pub struct Namespace {
     pub quota: Quota,
 }
 
+/// The types of declared queue. Both are replicated; they differ in their arguments and defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QueueType {
+    /// Like RabbitMQ's classic queue.
+    Classic,
+    /// Like RabbitMQ's quorum queue.
+    Quorum,
+}
+
 /// Limits of a user or a namespace. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Quota {
@@ -198,6 +214,12 @@ impl Access {
         self.namespaces.values()
     }
 
+    /// Returns the type of the queues that are declared in a namespace without naming one.
+    #[must_use]
+    pub fn default_queue_type(&self, namespace: &str) -> QueueType {
+        if self.quorum_namespaces.contains(namespace) { QueueType::Quorum } else { QueueType::Classic }
+    }
+
     /// Whether every node refuses anonymous clients, whatever its configuration says.
     #[must_use]
     pub const fn is_authentication_required(&self) -> bool {
@@ -222,6 +244,7 @@ impl Default for Access {
             users: BTreeMap::new(),
             user_names: BTreeMap::new(),
             namespaces: [(name, default)].into(),
+            quorum_namespaces: BTreeSet::new(),
             is_authentication_required: false,
             logins: Arc::default(),
         }

@@ -44,7 +44,7 @@ mod traffic;
 pub(crate) use access::INITIAL_ADMIN;
 pub use access::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, Namespace,
-    PasswordVerifier, Permission, Quota, Role, ScramVerifier, SecretBytes, User,
+    PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
 };
 pub(crate) use active_segment::ActiveSegment;
 pub(crate) use backup::Exporter;

@@ -110,6 +110,8 @@ unary_calls! {
     set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse = access.set_jwt_subjects;
     create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse = access.create_namespace;
     update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse = access.update_namespace;
+    set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse
+        = access.set_default_queue_type;
     delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse = access.delete_namespace;
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use skein_proto::ids::UserId;
 
-use super::{ApiToken, PasswordVerifier, Permission, Quota, Role, SecretBytes};
+use super::{ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, SecretBytes};
 use crate::broker::{InvitationCommand, InvitationOutcome};
 
 /// One change of the users or namespaces.
@@ -107,6 +107,13 @@ pub enum AccessCommand {
         name: String,
         /// Its limits.
         quota: Quota,
+    },
+    /// Sets the type of the queues that are declared in a namespace without naming one.
+    SetDefaultQueueType {
+        /// The name of the namespace.
+        namespace: String,
+        /// The new default.
+        queue_type: QueueType,
     },
     /// Deletes an empty namespace, and all permissions in it.
     DeleteNamespace {

@@ -23,7 +23,7 @@ pub enum AccessKey {
     Invitation(NodeId),
     /// An [`AccessRecord::User`].
     User(UserId),
-    /// An [`AccessRecord::Namespace`].
+    /// An [`AccessRecord::Namespace`] or an [`AccessRecord::QuorumNamespace`].
     Namespace(NamespaceId),
     /// The [`AccessRecord::Owner`] of a queue.
     Owner(QueueId),
@@ -52,6 +52,13 @@ pub enum AccessRecord {
     User(Arc<User>),
     /// A namespace. The default one has a record only while it has a quota.
     Namespace {
+        /// Its name.
+        name: String,
+        /// Its limits.
+        quota: Quota,
+    },
+    /// A namespace whose default queue type is quorum. Needs the seventh feature level.
+    QuorumNamespace {
         /// Its name.
         name: String,
         /// Its limits.

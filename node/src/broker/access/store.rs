@@ -13,7 +13,7 @@ use skein_proto::{
 
 use super::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
-    Permission, Quota, Role, User,
+    Permission, QueueType, Quota, Role, User,
 };
 
 const FIRST_USER: UserId = UserId::new(1);
@@ -97,6 +97,9 @@ impl AccessStore {
             AccessCommand::SetDecoySecret { secret } => Ok(self.set_decoy_secret(secret)),
             AccessCommand::CreateNamespace { name, quota } => self.create_namespace(name, *quota),
             AccessCommand::UpdateNamespace { name, quota } => self.update_namespace(name, *quota),
+            AccessCommand::SetDefaultQueueType { namespace, queue_type } => {
+                self.set_default_queue_type(namespace, *queue_type)
+            }
             AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
             AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
             // The catalog applies these to its nodes.
@@ -112,10 +115,9 @@ impl AccessStore {
     pub(in crate::broker) fn records(&self) -> impl Iterator<Item = (AccessKey, AccessRecord)> {
         let users = self.access.users.values();
         let users = users.map(|user| (AccessKey::User(user.id), AccessRecord::User(Arc::clone(user))));
-        let namespaces = self
-            .access
-            .namespaces()
-            .filter_map(|namespace| Some((AccessKey::Namespace(namespace.id), namespace_record(namespace)?)));
+        let namespaces = self.access.namespaces().filter_map(|namespace| {
+            Some((AccessKey::Namespace(namespace.id), self.namespace_record(namespace)?))
+        });
         let head = self.head().map(|head| (AccessKey::Head, head));
         head.into_iter().chain(self.login_records()).chain(users).chain(namespaces)
     }
@@ -132,6 +134,9 @@ impl AccessStore {
         record: AccessRecord,
     ) -> Result<(), &'static str> {
         let access = Arc::make_mut(&mut self.access);
+        if let AccessRecord::QuorumNamespace { name, .. } = &record {
+            access.quorum_namespaces.insert(name.clone());
+        }
         match (key, record) {
             (
                 AccessKey::Head,
@@ -146,7 +151,10 @@ impl AccessStore {
                     return Err("another user has the same name");
                 }
             }
-            (AccessKey::Namespace(id), AccessRecord::Namespace { name, quota }) => {
+            (
+                AccessKey::Namespace(id),
+                AccessRecord::Namespace { name, quota } | AccessRecord::QuorumNamespace { name, quota },
+            ) => {
                 let replaced = access.namespaces.insert(name.clone(), Namespace { id, name, quota });
                 if replaced.is_some_and(|other| other.id != id) {
                     return Err("another namespace has the same name");
@@ -263,12 +271,28 @@ impl AccessStore {
         Ok(AccessOutcome::Changed)
     }
 
+    fn set_default_queue_type(&mut self, name: &str, queue_type: QueueType) -> Applied {
+        let namespace = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?.clone();
+        if self.access.default_queue_type(name) == queue_type {
+            return Ok(AccessOutcome::Unchanged);
+        }
+        let quorum_namespaces = &mut Arc::make_mut(&mut self.access).quorum_namespaces;
+        match queue_type {
+            QueueType::Classic => quorum_namespaces.remove(name),
+            QueueType::Quorum => quorum_namespaces.insert(name.to_owned()),
+        };
+        self.put_namespace(namespace);
+        Ok(AccessOutcome::Changed)
+    }
+
     fn delete_namespace(&mut self, name: &str) -> Applied {
         if name == DEFAULT_NAMESPACE {
             return Err(AccessOutcome::NamespaceInUse);
         }
         let id = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?.id;
-        Arc::make_mut(&mut self.access).namespaces.remove(name);
+        let access = Arc::make_mut(&mut self.access);
+        access.namespaces.remove(name);
+        access.quorum_namespaces.remove(name);
         self.changed.insert(AccessKey::Namespace(id), None);
         let permitted: Vec<_> =
             self.access.users().filter(|user| user.permissions.contains_key(name)).cloned().collect();
@@ -280,8 +304,18 @@ impl AccessStore {
     }
 
     fn put_namespace(&mut self, namespace: Namespace) {
-        self.changed.insert(AccessKey::Namespace(namespace.id), namespace_record(&namespace));
+        let record = self.namespace_record(&namespace);
+        self.changed.insert(AccessKey::Namespace(namespace.id), record);
         Arc::make_mut(&mut self.access).namespaces.insert(namespace.name.clone(), namespace);
+    }
+
+    fn namespace_record(&self, namespace: &Namespace) -> Option<AccessRecord> {
+        let (name, quota) = (namespace.name.clone(), namespace.quota);
+        match self.access.default_queue_type(&name) {
+            QueueType::Classic if name == DEFAULT_NAMESPACE && quota == Quota::default() => None,
+            QueueType::Classic => Some(AccessRecord::Namespace { name, quota }),
+            QueueType::Quorum => Some(AccessRecord::QuorumNamespace { name, quota }),
+        }
     }
 
     fn require_authentication(&mut self, is_required: bool) -> Applied {
@@ -294,11 +328,6 @@ impl AccessStore {
         Arc::make_mut(&mut self.access).is_authentication_required = is_required;
         Ok(AccessOutcome::Changed)
     }
-}
-
-fn namespace_record(Namespace { name, quota, .. }: &Namespace) -> Option<AccessRecord> {
-    let is_implied = name == DEFAULT_NAMESPACE && *quota == Quota::default();
-    (!is_implied).then(|| AccessRecord::Namespace { name: name.clone(), quota: *quota })
 }
 
 fn set_permission(user: &mut User, namespace: &str, permission: &Permission) -> Result<(), AccessOutcome> {

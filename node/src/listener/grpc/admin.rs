@@ -1,5 +1,4 @@
-//! The gRPC services `Queues`, `DeadLetters`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access`,
-//! `JwtSubjects`, `Invitations` and `Enrollment`.
+//! The gRPC services that manage queues, topics, declarations, Kafka's groups, nodes, users and namespaces.
 
 use futures::stream::BoxStream;
 use skein_proto::{
@@ -8,8 +7,8 @@ use skein_proto::{
     node::{
         self, access_server::Access, cluster_server::Cluster, dead_letters_server::DeadLetters,
         declarations_server::Declarations, enrollment_server::Enrollment, invitations_server::Invitations,
-        jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups, queues_server::Queues,
-        topics_server::Topics,
+        jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups, namespaces_server::Namespaces,
+        queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -46,6 +45,9 @@ pub(super) struct JwtSubjectsService(pub ServiceSlot);
 
 /// Join tokens.
 pub(super) struct InvitationsService(pub ServiceSlot);
+
+/// The settings of namespaces.
+pub(super) struct NamespacesService(pub ServiceSlot);
 
 /// Certificates for nodes that join.
 pub(super) struct EnrollmentService(pub ServiceSlot);
@@ -203,6 +205,12 @@ unary_calls! {
         invite_node(InviteNodeRequest) -> AddNodeResponse;
         renew_invitation(RenewInvitationRequest) -> AddNodeResponse;
         list_invitations(ListInvitationsRequest) -> ListInvitationsResponse;
+    }
+}
+
+unary_calls! {
+    Namespaces for NamespacesService {
+        set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse;
     }
 }
 

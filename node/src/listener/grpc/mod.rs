@@ -18,7 +18,8 @@ use skein_proto::{
         cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
         declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
         invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
-        kafka_groups_server::KafkaGroupsServer, queues_server::QueuesServer, topics_server::TopicsServer,
+        kafka_groups_server::KafkaGroupsServer, namespaces_server::NamespacesServer,
+        queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -32,7 +33,7 @@ pub(crate) use self::listing::Listing;
 use self::{
     admin::{
         AccessService, DeadLettersService, DeclarationsService, EnrollmentService, InvitationsService,
-        JwtSubjectsService, KafkaGroupsService,
+        JwtSubjectsService, KafkaGroupsService, NamespacesService,
     },
     backups::BackupsService,
     delivery_body::WithDeliveryBodies,
@@ -74,6 +75,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
         .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))
+        .add_service(checked!(NamespacesServer::new(NamespacesService(slot.clone()))))
         .add_service(checked!(backups))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }

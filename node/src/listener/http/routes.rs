@@ -103,6 +103,7 @@ pub(super) const ROUTES: &[Route] = &[
     call("GET", "/namespaces", "Access/ListNamespaces"),
     call("POST", "/namespaces", "Access/CreateNamespace"),
     call("PATCH", "/namespaces/{name}", "Access/UpdateNamespace"),
+    call("PUT", "/namespaces/{name}/default-queue-type", "Namespaces/SetDefaultQueueType"),
     call("DELETE", "/namespaces/{name}", "Access/DeleteNamespace"),
 ];
 

@@ -11,8 +11,8 @@ use skein_proto::{
 
 use super::{DecodeError, invitations};
 use crate::broker::{
-    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission, Quota,
-    Role, ScramVerifier, SecretBytes, User,
+    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission,
+    QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
 };
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
@@ -78,6 +78,10 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::UpdateNamespace { name, quota } => {
             WireCommand::UpdateNamespace(namespace_to_wire(name, quota))
         }
+        AccessCommand::SetDefaultQueueType { namespace, queue_type } => {
+            let is_quorum = queue_type == QueueType::Quorum;
+            WireCommand::SetDefaultQueueType(wire::SetDefaultQueueType { namespace, is_quorum })
+        }
         AccessCommand::DeleteNamespace { name } => WireCommand::DeleteNamespace(name),
         AccessCommand::RequireAuthentication { is_required } => {
             WireCommand::RequireAuthentication(is_required)
@@ -131,11 +135,15 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::SetDecoySecret(wire::DecoySecret { secret }) => {
             AccessCommand::SetDecoySecret { secret: SecretBytes(secret.to_vec()) }
         }
-        WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota }) => {
+        WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota, .. }) => {
             AccessCommand::CreateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
-        WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota }) => {
+        WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota, .. }) => {
             AccessCommand::UpdateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+        }
+        WireCommand::SetDefaultQueueType(wire::SetDefaultQueueType { namespace, is_quorum }) => {
+            let queue_type = if is_quorum { QueueType::Quorum } else { QueueType::Classic };
+            AccessCommand::SetDefaultQueueType { namespace, queue_type }
         }
         WireCommand::DeleteNamespace(name) => AccessCommand::DeleteNamespace { name },
         WireCommand::RequireAuthentication(is_required) => {
@@ -170,6 +178,10 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
         }
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
+        AccessRecord::QuorumNamespace { name, quota } => {
+            let classic = namespace_to_wire(name.clone(), *quota);
+            wire::NamespaceRecord { defaults_to_quorum: true, ..classic }.encode_to_vec()
+        }
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
         AccessRecord::Invitation(invitation) => {
             invitations::record_to_wire(invitation.clone()).encode_to_vec()
@@ -203,8 +215,12 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
         }
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {
-            let wire::NamespaceRecord { name, quota } = Message::decode(value)?;
-            AccessRecord::Namespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+            let wire::NamespaceRecord { name, quota, defaults_to_quorum } = Message::decode(value)?;
+            let quota = quota_from_wire(quota.unwrap_or_default());
+            match defaults_to_quorum {
+                true => AccessRecord::QuorumNamespace { name, quota },
+                false => AccessRecord::Namespace { name, quota },
+            }
         }
         AccessKey::Owner(_) => AccessRecord::Owner(UserId::new(wire::OwnerRecord::decode(value)?.user_id)),
         AccessKey::Invitation(_) => {
@@ -304,7 +320,7 @@ fn permission_from_wire(permission: wire::Permission) -> (String, Permission) {
 }
 
 const fn namespace_to_wire(name: String, quota: Quota) -> wire::NamespaceRecord {
-    wire::NamespaceRecord { name, quota: Some(quota_to_wire(quota)) }
+    wire::NamespaceRecord { name, quota: Some(quota_to_wire(quota)), defaults_to_quorum: false }
 }
 
 const fn quota_to_wire(quota: Quota) -> wire::Quota {

@@ -8,20 +8,23 @@ use skein_proto::{
     limits::PARTITIONS_MAX,
     names, partitions,
     storage::{
-        CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings, backup_item::Item,
+        BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings, backup_item::Item,
         catalog_access::Command as AccessCommand, catalog_restore::Step, change_queue::Change,
         command::Command,
     },
 };
 
 use super::record;
+use crate::broker::{AccessRecord, Record};
 
 /// Returns the lowest level at which every replica applies this command in the same way.
 pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
-        Command::CatalogRestore(restore) if defines_logins(restore) => FeatureLevel::SEVENTH,
+        Command::CatalogRestore(CatalogRestore { step: Some(Step::Define(piece)), .. }) => {
+            piece.items.iter().map(needed_by_definition).fold(FeatureLevel::SIXTH, Ord::max)
+        }
         Command::ChangeQueue(ChangeQueue { change: Some(Change::Redriven(_)), .. }) => FeatureLevel::SEVENTH,
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
         Command::Restore(Restore { piece: Some(piece), .. }) => {
@@ -91,14 +94,21 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     }
 }
 
-fn defines_logins(restore: &CatalogRestore) -> bool {
-    let Some(Step::Define(piece)) = &restore.step else { return false };
-    let mut items = piece.items.iter().filter_map(|item| item.item.as_ref());
-    items.any(|item| matches!(item, Item::Record(keyed) if record::is_login_key(&keyed.key)))
+/// A backup may come from a cluster with a higher level than the one that it is restored into.
+fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
+    let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::SIXTH };
+    if record::is_login_key(&keyed.key) {
+        return FeatureLevel::SEVENTH;
+    }
+    match record::keyed_from_wire(keyed) {
+        Ok((_, Record::Access(AccessRecord::QuorumNamespace { .. }))) => FeatureLevel::SEVENTH,
+        _ => FeatureLevel::SIXTH,
+    }
 }
 
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
     let password = match &access.command {
+        Some(AccessCommand::SetDefaultQueueType(_)) => return FeatureLevel::SEVENTH,
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
             return FeatureLevel::FOURTH;
         }

@@ -16,10 +16,10 @@ use skein_proto::{
         DeleteUserRequest, DeleteUserResponse, GetJwtSubjectsRequest, GetJwtSubjectsResponse, GetUserRequest,
         GetUserResponse, ListNamespacesRequest, ListNamespacesResponse, ListUsersRequest, ListUsersResponse,
         Namespace as NamespaceInfo, RequireAuthenticationRequest, RequireAuthenticationResponse,
-        RevokeTokenRequest, RevokeTokenResponse, SetJwtSubjectsRequest, SetJwtSubjectsResponse,
-        SetPasswordRequest, SetPasswordResponse, SetPermissionRequest, SetPermissionResponse,
-        UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest, UpdateUserResponse,
-        User as UserInfo,
+        RevokeTokenRequest, RevokeTokenResponse, SetDefaultQueueTypeRequest, SetDefaultQueueTypeResponse,
+        SetJwtSubjectsRequest, SetJwtSubjectsResponse, SetPasswordRequest, SetPasswordResponse,
+        SetPermissionRequest, SetPermissionResponse, UpdateNamespaceRequest, UpdateNamespaceResponse,
+        UpdateUserRequest, UpdateUserResponse, User as UserInfo,
     },
 };
 
@@ -293,6 +293,23 @@ impl AccessAdmin {
             let command = AccessCommand::UpdateNamespace { name: name.clone(), quota: convert::quota(quota) };
             self.writer.change(&command).await?;
             Ok(UpdateNamespaceResponse { namespace: Some(self.known_namespace(&name)?) })
+        };
+        self.writer.on_leader(context, request, local).await
+    }
+
+    /// Changes the default queue type of a namespace.
+    pub(in crate::service) async fn set_default_queue_type(
+        &self,
+        context: &RequestContext,
+        request: SetDefaultQueueTypeRequest,
+    ) -> Result<SetDefaultQueueTypeResponse, Error> {
+        convert::check_name("namespace", &request.name)?;
+        let queue_type = convert::queue_type(request.default_queue_type)?;
+        require_level(&self.handles, FeatureLevel::SEVENTH, "a default queue type").await?;
+        let local = |SetDefaultQueueTypeRequest { name, .. }| async move {
+            let command = AccessCommand::SetDefaultQueueType { namespace: name.clone(), queue_type };
+            self.writer.change(&command).await?;
+            Ok(SetDefaultQueueTypeResponse { namespace: Some(self.known_namespace(&name)?) })
         };
         self.writer.on_leader(context, request, local).await
     }

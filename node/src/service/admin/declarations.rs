@@ -31,13 +31,10 @@ use self::{
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
-pub(super) use self::{
-    effective::with_policy,
-    queue_arguments::{QueueType, check_policy_value},
-};
+pub(super) use self::{effective::with_policy, queue_arguments::check_policy_value};
 use super::{arguments, policies, queues::known_parts, retry};
 use crate::{
-    broker::QueueDeclaration,
+    broker::{Catalog, QueueDeclaration, QueueType},
     peer::forward::{
         ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
     },
@@ -78,8 +75,10 @@ impl QueueDeclarations {
         context: &RequestContext,
         DeclareQueueRequest { name, declaration }: DeclareQueueRequest,
     ) -> Result<DeclareQueueResponse, Error> {
-        let found = match &declaration {
-            Some(declaration) => {
+        let found = match declaration {
+            Some(given) => {
+                let default = self.resolver.with_catalog(|catalog| default_type(catalog, &name));
+                let declaration = &queue_arguments::with_default_type(given, default);
                 let arguments = arguments::encode(declaration.arguments.as_ref())?;
                 let attempt = || self.try_declare(context, &name, declaration, &arguments);
                 retry::across_leaders(&self.handles, context, attempt).await?
@@ -294,6 +293,11 @@ impl QueueDeclarations {
     }
 }
 
+/// Returns the default queue type in the namespace of a qualified name.
+fn default_type(catalog: &Catalog, name: &str) -> QueueType {
+    catalog.access().default_queue_type(names::split(name).0)
+}
+
 impl Found {
     fn first(&self) -> &QueueRef {
         &self.0[0].0
@@ -321,6 +325,11 @@ impl Service {
     #[must_use]
     pub fn is_quorum_queue(&self, context: &RequestContext, queue: &str) -> bool {
         self.type_of(&names::qualify(&context.namespace, queue)) == Some(QueueType::Quorum)
+    }
+
+    /// Whether the default queue type of the caller's namespace is `quorum`.
+    pub(crate) fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
+        self.guard.access().default_queue_type(&context.namespace) == QueueType::Quorum
     }
 
     /// Returns the policy that applies to the declared queue of this qualified name.

@@ -105,6 +105,7 @@ calls! {
     "JwtSubjects/SetJwtSubjects": SetJwtSubjectsRequest => SetJwtSubjectsResponse;
     "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
     "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;
+    "Namespaces/SetDefaultQueueType": SetDefaultQueueTypeRequest => SetDefaultQueueTypeResponse;
     "Access/ShardUsage": ShardUsageRequest => ShardUsageResponse;
     "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
 }

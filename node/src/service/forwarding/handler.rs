@@ -200,6 +200,7 @@ impl<'a> Forwarded<'a> {
             SetJwtSubjectsRequest => access.set_jwt_subjects,
             CreateNamespaceRequest => access.create_namespace,
             UpdateNamespaceRequest => access.update_namespace,
+            SetDefaultQueueTypeRequest => access.set_default_queue_type,
             DeleteNamespaceRequest => access.delete_namespace,
         }
     }

@@ -137,6 +137,7 @@ rules! {
     SetJwtSubjectsRequest changes |_set| [ADMIN];
     CreateNamespaceRequest changes |_create| [ADMIN];
     UpdateNamespaceRequest changes |_update| [ADMIN];
+    SetDefaultQueueTypeRequest changes |_set| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
 }

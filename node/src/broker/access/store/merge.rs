@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use skein_proto::{features::FeatureLevel, ids::UserId, limits::USER_JWT_SUBJECTS_MAX};
 
-use super::{Access, AccessKey, AccessStore, Quota, User};
+use super::{Access, AccessKey, AccessStore, QueueType, Quota, User};
 
 /// What a merge has done.
 #[derive(Debug, Default)]
@@ -32,6 +32,9 @@ impl AccessStore {
             } else if namespace.quota != Quota::default() {
                 let _ = self.update_namespace(&namespace.name, namespace.quota);
             }
+        }
+        for name in &backup.access.quorum_namespaces {
+            let _ = self.set_default_queue_type(name, QueueType::Quorum);
         }
         let after_backup = backup.access.users().map(|user| UserId::new(user.id.get() + 1)).max();
         self.next_user = self.next_user.max(after_backup.unwrap_or(self.next_user));

@@ -16,8 +16,8 @@ use skein_proto::{
 use crate::{
     broker::{
         AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, Enrollment, Invitation,
-        InvitationChange, InvitationCommand, NodeCommand, PasswordVerifier, Permission, Position, Quota,
-        Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
+        InvitationChange, InvitationCommand, NodeCommand, PasswordVerifier, Permission, Position, QueueType,
+        Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
     },
     raft::codec::{Proposed, decode_access_command, encode_access_command},
 };
@@ -45,6 +45,10 @@ pub(super) fn access_command() -> BoxedStrategy<AccessCommand> {
             AccessCommand::RevokeToken { user: name(), name: other },
             AccessCommand::CreateNamespace { name: name(), quota },
             AccessCommand::UpdateNamespace { name: name(), quota },
+            AccessCommand::SetDefaultQueueType {
+                namespace: name(),
+                queue_type: if has_one { QueueType::Quorum } else { QueueType::Classic },
+            },
             AccessCommand::DeleteNamespace { name: name() },
             AccessCommand::RequireAuthentication { is_required: has_one },
         ]
@@ -64,8 +68,12 @@ pub(super) fn keyed_access_record() -> BoxedStrategy<(RecordKey, Record)> {
             (AccessKey::User(user.id), AccessRecord::User(Arc::new(user)))
         },
     );
-    let namespace = (any::<u64>(), NAME, quota()).prop_map(|(id, name, quota)| {
-        (AccessKey::Namespace(NamespaceId::new(id)), AccessRecord::Namespace { name, quota })
+    let namespace = (any::<(u64, bool)>(), NAME, quota()).prop_map(|((id, is_quorum), name, quota)| {
+        let record = match is_quorum {
+            true => AccessRecord::QuorumNamespace { name, quota },
+            false => AccessRecord::Namespace { name, quota },
+        };
+        (AccessKey::Namespace(NamespaceId::new(id)), record)
     });
     let owner = any::<(u64, u64)>().prop_map(|(queue, user)| {
         (AccessKey::Owner(QueueId::new(queue)), AccessRecord::Owner(UserId::new(user)))
@@ -134,10 +142,12 @@ fn quota() -> impl Strategy<Value = Quota> {
 
 proptest! {
     #[test]
-    fn access_commands_round_trip_by_themselves_and_need_the_third_level(command in access_command()) {
+    fn access_commands_round_trip_by_themselves_and_need_their_level(command in access_command()) {
+        let is_newer = matches!(command, AccessCommand::SetDefaultQueueType { .. });
         prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
         let proposed = Proposed::catalog(&CatalogCommand::Access(command));
-        prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::THIRD);
+        let level = if is_newer { FeatureLevel::SEVENTH } else { FeatureLevel::THIRD };
+        prop_assert_eq!(proposed.cluster_level_needed(), level);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::{ApiToken, Catalog, Namespace, PasswordVerifier, Permission, Quota, Role, User},
+    broker::{ApiToken, Catalog, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, User},
     service::{Error, ErrorKind, errors, regex},
 };
 
@@ -68,6 +68,16 @@ pub(super) fn role(role: i32) -> Result<Role, Error> {
         Err(_) => {
             Err(errors::invalid_setting(format!("role is {role}; use ROLE_NONE, ROLE_MONITOR or ROLE_ADMIN")))
         }
+    }
+}
+
+pub(super) fn queue_type(queue_type: i32) -> Result<QueueType, Error> {
+    match node::QueueType::try_from(queue_type) {
+        Ok(node::QueueType::Classic) => Ok(QueueType::Classic),
+        Ok(node::QueueType::Quorum) => Ok(QueueType::Quorum),
+        Err(_) => Err(errors::invalid_setting(format!(
+            "default_queue_type is {queue_type}; use QUEUE_TYPE_CLASSIC or QUEUE_TYPE_QUORUM"
+        ))),
     }
 }
 
@@ -143,7 +153,11 @@ pub(super) fn describe_token(name: &str, token: &ApiToken) -> node::Token {
 
 pub(super) fn describe_namespace(catalog: &Catalog, namespace: &Namespace) -> node::Namespace {
     let (quota, queues) = (Some(describe_quota(namespace.quota)), catalog.queue_count_in(&namespace.name));
-    node::Namespace { name: namespace.name.clone(), quota, queues }
+    let default_queue_type = i32::from(match catalog.access().default_queue_type(&namespace.name) {
+        QueueType::Classic => node::QueueType::Classic,
+        QueueType::Quorum => node::QueueType::Quorum,
+    });
+    node::Namespace { name: namespace.name.clone(), quota, queues, default_queue_type }
 }
 
 const fn describe_quota(quota: Quota) -> node::Quota {

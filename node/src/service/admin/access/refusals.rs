@@ -38,6 +38,7 @@ impl<'a> Subject<'a> {
             AccessCommand::CreateNamespace { name: namespace, .. }
             | AccessCommand::UpdateNamespace { name: namespace, .. }
             | AccessCommand::DeleteNamespace { name: namespace } => Self { namespace, ..none },
+            AccessCommand::SetDefaultQueueType { namespace, .. } => Self { namespace, ..none },
             AccessCommand::RequireAuthentication { .. }
             | AccessCommand::SetDecoySecret { .. }
             | AccessCommand::Invitation(_) => none,

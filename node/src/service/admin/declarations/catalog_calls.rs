@@ -6,9 +6,11 @@ use futures::future;
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
-use super::{effective, locality::Locality, queue_arguments::QueueType, refusals};
+use super::{effective, locality::Locality, refusals};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand},
+    broker::{
+        CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, QueueType, Settings, TopologyCommand,
+    },
     peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
     service::{
         Error, ErrorKind, NodeHandles, Principal, RequestContext,
