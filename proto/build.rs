@@ -9,7 +9,7 @@ use prost_types::{
 };
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 19] = [
+const FILES: [&str; 20] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -21,6 +21,7 @@ const FILES: [&str; 19] = [
     "skein/broker/v1/redrive.proto",
     "skein/broker/v1/http.proto",
     "skein/broker/v1/backup.proto",
+    "skein/broker/v1/definitions.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",

@@ -242,6 +242,7 @@ fn cluster_rows() -> Vec<Row> {
         "Access/UpdateNamespace" UpdateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/DeleteNamespace" DeleteNamespaceRequest { name: "shop" } => ADMIN, NamespaceInUse;
         "Access/ListNamespaces" ListNamespacesRequest {} => USERS;
+        "Definitions/CheckChanges" CheckChangesRequest {} => USERS;
         "Namespaces/SetDefaultQueueType" SetDefaultQueueTypeRequest { name: "shop" } => ADMIN;
     }
 }

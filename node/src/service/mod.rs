@@ -14,6 +14,7 @@ mod connections;
 mod consume;
 mod context;
 mod declarations;
+mod dry_run;
 mod error;
 mod errors;
 mod failover;
@@ -41,6 +42,8 @@ mod stopping;
 mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
+
+use tokio::sync::Semaphore;
 
 pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
 use self::{
@@ -94,6 +97,7 @@ pub struct Service {
     access: AccessAdmin,
     security: SecurityAdmin,
     backups: BackupReads,
+    dry_runs: Semaphore,
     kafka: kafka::Kafka,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
@@ -141,6 +145,7 @@ impl Service {
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
             security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
             backups: BackupReads::new(&handles, &router, &streams),
+            dry_runs: Semaphore::new(dry_run::RUNS_MAX),
             kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
             quotas,

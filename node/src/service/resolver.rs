@@ -171,11 +171,6 @@ impl Resolver {
         self.groups.catalog().replica().with_catalog(read)
     }
 
-    /// Whether this name means a topic, according to this node's catalog.
-    pub(super) fn is_topic_here(&self, name: &str) -> bool {
-        matches!(self.known_destination(name), Some(Destination::Topic))
-    }
-
     /// Looks up a queue in this node's catalog.
     pub(super) fn known_queue(&self, name: &str) -> Option<QueueRef> {
         let catalog = self.groups.catalog().replica();

@@ -3,6 +3,7 @@
 mod admin;
 mod backups;
 mod broker;
+mod definitions;
 mod delivery_body;
 mod in_process;
 mod listing;
@@ -16,10 +17,10 @@ use skein_proto::{
     node::{
         Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
         cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
-        declarations_server::DeclarationsServer, enrollment_server::EnrollmentServer,
-        invitations_server::InvitationsServer, jwt_subjects_server::JwtSubjectsServer,
-        kafka_groups_server::KafkaGroupsServer, namespaces_server::NamespacesServer,
-        queues_server::QueuesServer, topics_server::TopicsServer,
+        declarations_server::DeclarationsServer, definitions_server::DefinitionsServer,
+        enrollment_server::EnrollmentServer, invitations_server::InvitationsServer,
+        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
+        namespaces_server::NamespacesServer, queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -36,6 +37,7 @@ use self::{
         JwtSubjectsService, KafkaGroupsService, NamespacesService,
     },
     backups::BackupsService,
+    definitions::DefinitionsService,
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
 };
@@ -70,6 +72,7 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
         .add_service(checked!(DeadLettersServer::new(DeadLettersService(slot.clone()))))
         .add_service(checked!(TopicsServer::new(TopicsService(slot.clone()))))
         .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
+        .add_service(checked!(DefinitionsServer::new(DefinitionsService(slot.clone()))))
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
         .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))

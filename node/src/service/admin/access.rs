@@ -1,6 +1,7 @@
 //! Manages users, their permissions and tokens, and namespaces. Callers have been authorised before.
 
 mod convert;
+pub(in crate::service) mod dry_run;
 mod reconciler;
 mod refusals;
 mod writer;

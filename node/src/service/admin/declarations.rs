@@ -32,9 +32,9 @@ use self::{
     shard_calls::{ShardCalls, request},
 };
 pub(super) use self::{effective::with_policy, queue_arguments::check_policy_value};
-use super::{arguments, policies, queues::known_parts, retry};
+use super::{ScratchCatalog, arguments, policies, queues::known_parts, retry};
 use crate::{
-    broker::{Catalog, QueueDeclaration, QueueType},
+    broker::{Catalog, CatalogCommand, QueueDeclaration, QueueType, Settings, TopologyCommand},
     peer::forward::{
         ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
     },
@@ -91,6 +91,37 @@ impl QueueDeclarations {
         let (ready_messages, consumers) =
             found.as_ref().map_or((0, 0), |found| (found.ready(), found.consumers()));
         Ok(DeclareQueueResponse { name, created: found.is_none(), ready_messages, consumers })
+    }
+
+    /// Makes a declaration in a dry run.
+    pub(in crate::service) fn dry_run(
+        &self,
+        scratch: &mut ScratchCatalog,
+        context: &RequestContext,
+        DeclareQueueRequest { name, declaration }: DeclareQueueRequest,
+    ) -> Result<(), Error> {
+        let existing = scratch.catalog.queue_or_first_partition(&name);
+        let Some(given) = declaration else {
+            return existing.map(drop).ok_or_else(|| refusals::not_found(&name));
+        };
+        let declaration = queue_arguments::with_default_type(given, default_type(&scratch.catalog, &name));
+        let arguments = arguments::encode(declaration.arguments.as_ref())?;
+        if let Some(existing) = existing {
+            let is_locked = self.exclusive.check_owner(context, &name, &existing.settings).is_err();
+            return check_agrees(&name, &declaration, &existing.settings, is_locked);
+        }
+        queue_arguments::check(&name, &declaration)?;
+        // A policy changes settings, but never whether the queue is accepted.
+        let Declaration { durable, auto_delete, .. } = declaration;
+        let settings = effective::settings(QueueDeclaration {
+            durable,
+            auto_delete,
+            arguments,
+            ..QueueDeclaration::default()
+        });
+        let (shard_count, owner) = (scratch.shard_count, catalog_calls::owner_of(context));
+        let command = TopologyCommand::DeclareQueue { name: name.clone(), settings, shard_count, owner };
+        catalog_calls::created(scratch.apply(CatalogCommand::Topology(command))?, &name).map(drop)
     }
 
     /// Deletes the queue that has the name when the call begins, and never a later one.
@@ -188,11 +219,7 @@ impl QueueDeclarations {
         resolver::check_queue_name(name)?;
         if let Some(first) = known_parts(&self.resolver, name).first() {
             let is_locked = self.exclusive.check_owner(context, name, &first.settings).is_err();
-            let agrees =
-                match is_locked || declaration.exclusive != exclusive::owner(&first.settings).is_some() {
-                    true => Err(refusals::locked(name)),
-                    false => queue_arguments::check_equivalent(name, declaration, &first.settings),
-                };
+            let agrees = check_agrees(name, declaration, &first.settings, is_locked);
             let action = if agrees.is_ok() { QueueUse::Renew } else { QueueUse::Count };
             match self.count(context, name, action).await? {
                 Some(found) if found.first().id != first.id => return Err(refusals::changing(name)),
@@ -291,6 +318,19 @@ impl QueueDeclarations {
     fn is_needed(&self, name: &str) -> bool {
         self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.is_needed(name))
     }
+}
+
+/// Refuses a declaration of a queue that exists with other settings, or is locked by another connection.
+fn check_agrees(
+    name: &str,
+    declaration: &Declaration,
+    settings: &Settings,
+    is_locked: bool,
+) -> Result<(), Error> {
+    if is_locked || declaration.exclusive != exclusive::owner(settings).is_some() {
+        return Err(refusals::locked(name));
+    }
+    queue_arguments::check_equivalent(name, declaration, settings)
 }
 
 /// Returns the default queue type in the namespace of a qualified name.

@@ -270,6 +270,18 @@ impl Guard {
         answer
     }
 
+    /// Allows a call of a dry run by the run's own catalog, and returns the request with qualified names.
+    pub(super) async fn allow_in<R: Rule>(
+        &self,
+        catalog: &Catalog,
+        context: &RequestContext,
+        mut request: R,
+    ) -> Result<R, Error> {
+        let needs = self.qualify(context, catalog.access(), Some(catalog), request.uses()).await?;
+        self.decide(context, &needs, catalog.access())?;
+        Ok(request)
+    }
+
     /// Allows a stream or a long poll for as long as the caller keeps its rights, and qualifies the request's names.
     pub(super) async fn open(
         &self,
@@ -357,7 +369,7 @@ impl Guard {
         if !R::IS_DIAGNOSTIC && !self.view.has_caught_up() && self.view.is_in_use(&access) {
             access = Box::pin(self.view.catch_up()).await?;
         }
-        let needs = self.qualify(context, &access, request.uses()).await?;
+        let needs = self.qualify(context, &access, None, request.uses()).await?;
         let mut decision = self.decide(context, &needs, &access);
         if decision.is_err() {
             access = Box::pin(self.view.catch_up()).await?;
@@ -374,11 +386,12 @@ impl Guard {
         Ok(Grant { context: context.clone(), call, needs, access })
     }
 
-    /// Checks and qualifies the names that a request uses, and returns what it needs.
+    /// Checks and qualifies the names that a request uses, and returns what it needs. `catalog` replaces this node's.
     async fn qualify(
         &self,
         context: &RequestContext,
         access: &Access,
+        catalog: Option<&Catalog>,
         uses: Vec<Use<'_>>,
     ) -> Result<Vec<Need>, Error> {
         let has_patterns = !Rights::of(&context.principal, access).has(Role::Admin);
@@ -398,8 +411,12 @@ impl Guard {
                 return Err(errors::invalid_name(kind, name));
             }
             *name = names::qualify(&context.namespace, name);
-            // A group is no partition, whatever its name.
-            let whole = if has_patterns && kind != "group" { self.subject_of(name).await? } else { name };
+            let whole = match catalog {
+                // A group is no partition, whatever its name.
+                _ if !has_patterns || kind == "group" => name.as_str(),
+                Some(catalog) => subject(catalog, name),
+                None => self.subject_of(name).await?,
+            };
             needs.extend(actions.iter().map(|action| Need::On(*action, names::local(whole).to_owned())));
         }
         Ok(needs)
