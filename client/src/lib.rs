@@ -39,6 +39,7 @@ mod backup;
 mod browse;
 mod builder;
 mod cause;
+mod changes;
 mod client;
 mod client_connections;
 mod config;
@@ -93,6 +94,7 @@ pub use crate::{
     backup::{BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, Restored},
     browse::{BrowseOptions, Browsed},
     builder::ClientBuilder,
+    changes::Change,
     client::Client,
     client_connections::{ClientConnection, ClientConnections},
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},

@@ -9,7 +9,10 @@ use skein_proto::{
     names::DEFAULT_NAMESPACE,
     node::{CheckChangesRequest, CheckChangesResponse, Reason, RefusedChange, check_changes_request::Change},
 };
-use tokio::time::{self, Instant};
+use tokio::{
+    sync::{Semaphore, SemaphorePermit},
+    time::{self, Instant},
+};
 
 use super::{
     Error, ErrorKind, RequestContext, Requests, Service,
@@ -22,15 +25,37 @@ use super::{
 use crate::broker::Role;
 
 /// The most dry runs of a node at a time, since each holds a copy of the catalog. Others wait.
-pub(super) const RUNS_MAX: usize = 2;
+const RUNS_MAX: usize = 2;
 
-/// The most changes of a run, and their size: twice the largest file of definitions.
+/// The most changes of a run, or queues that it creates, and the size of the changes: twice the largest file of definitions.
 const CHANGES_MAX: u32 = 1_000_000;
 const CHANGE_BYTES_MAX: usize = 256 << 20;
 
 /// How long a run may wait for its client, and what each change adds to that. So a slow client cannot keep its permit.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const WAIT_PER_CHANGE: Duration = Duration::from_millis(1);
+
+/// Limits the dry runs of a node. Other users cannot take all permits from administrators.
+#[derive(Debug)]
+pub(super) struct RunLimit {
+    all: Semaphore,
+    without_admin: Semaphore,
+}
+
+impl RunLimit {
+    pub(super) fn new() -> Self {
+        Self { all: Semaphore::new(RUNS_MAX), without_admin: Semaphore::new(RUNS_MAX - 1) }
+    }
+
+    async fn acquire(&self, is_admin: bool) -> Result<Vec<SemaphorePermit<'_>>, Error> {
+        let mut permits = Vec::new();
+        if !is_admin {
+            permits.push(self.without_admin.acquire().await.map_err(|_| errors::shutting_down())?);
+        }
+        permits.push(self.all.acquire().await.map_err(|_| errors::shutting_down())?);
+        Ok(permits)
+    }
+}
 
 impl Service {
     /// Serves `Definitions.CheckChanges`.
@@ -40,18 +65,20 @@ impl Service {
         mut changes: Requests<Result<CheckChangesRequest, Error>>,
     ) -> Result<CheckChangesResponse, Error> {
         self.guard.require(context, "CheckChanges", Need::Role(Role::None)).await?;
-        let _permit = self.dry_runs.acquire().await.map_err(|_| errors::shutting_down())?;
+        let _permits = context.until_deadline(self.dry_runs.acquire(self.guard.is_admin(context))).await?;
         let mut scratch = Box::new(ScratchCatalog::copy(&self.handles).await?);
+        let queue_id_max = scratch.catalog.next_queue().get() + u64::from(CHANGES_MAX);
         let (mut context, mut deadline) = (context.clone(), Instant::now() + WAIT_MAX);
         let mut refused: Vec<RefusedChange> = Vec::new();
         let (mut index, mut change_bytes, mut refused_bytes) = (0, 0, 0);
         while let Some(request) = time::timeout_at(deadline, changes.next()).await.map_err(|_| too_slow())? {
             let (request, began) = (request?, Instant::now());
             change_bytes += request.encoded_len();
-            if index == CHANGES_MAX || change_bytes > CHANGE_BYTES_MAX {
+            let has_too_many_queues = scratch.catalog.next_queue().get() > queue_id_max;
+            if index == CHANGES_MAX || has_too_many_queues || change_bytes > CHANGE_BYTES_MAX {
                 let mebibytes = CHANGE_BYTES_MAX >> 20;
                 return Err(too_many(format!(
-                    "at most {CHANGES_MAX} changes and {mebibytes} MiB are checked at once"
+                    "at most {CHANGES_MAX} changes or partitions, and {mebibytes} MiB are checked at once"
                 )));
             }
             if let Err(error) = Box::pin(self.try_request(&mut scratch, &mut context, request)).await {
@@ -139,6 +166,7 @@ impl Service {
             CreateUser(create) => access::create_user(scratch, create),
             UpdateUser(update) => access::update_user(scratch, update),
             DeleteUser(delete) => access::delete_user(scratch, delete),
+            SetJwtSubjects(set) => access::set_jwt_subjects(scratch, set),
             SetPermission(set) => access::set_permission(scratch, set),
         }
     }

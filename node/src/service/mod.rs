@@ -43,8 +43,6 @@ mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-use tokio::sync::Semaphore;
-
 pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
 use self::{
     admin::{
@@ -97,7 +95,7 @@ pub struct Service {
     access: AccessAdmin,
     security: SecurityAdmin,
     backups: BackupReads,
-    dry_runs: Semaphore,
+    dry_runs: dry_run::RunLimit,
     kafka: kafka::Kafka,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
@@ -145,7 +143,7 @@ impl Service {
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
             security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
             backups: BackupReads::new(&handles, &router, &streams),
-            dry_runs: Semaphore::new(dry_run::RUNS_MAX),
+            dry_runs: dry_run::RunLimit::new(),
             kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
             quotas,

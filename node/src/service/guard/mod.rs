@@ -108,6 +108,10 @@ impl Guard {
         self.view.current()
     }
 
+    pub(super) fn is_admin(&self, context: &RequestContext) -> bool {
+        Rights::of(&context.principal, &self.view.current()).has(Role::Admin)
+    }
+
     pub(super) fn requires_authentication(&self) -> bool {
         self.view.requires_authentication(&self.view.current())
     }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
-use skein_client::{Client, ClientBuilder, Error, Queue, REDRIVE_GROUP, Reason};
+use skein_client::{Client, ClientBuilder, Error, Queue, QueueType, REDRIVE_GROUP, Reason};
 use skein_proto::{features::FeatureLevel, names::RESERVED_PREFIX, partitions};
 
-use super::model::{Definition, Definitions, Key, Kind, Scope};
-use crate::{import::predict::IMPLICIT_EXCHANGES, output::Output, queue::written};
+use super::model::{Definition, Definitions, Key, Kind, QUEUE_TYPE, Scope, default_type, given_type};
+use crate::{import::IMPLICIT_EXCHANGES, output::Output, queue::written};
 
 /// How the queues of requesters begin.
 const REPLY_PREFIX: &str = "reply.";
@@ -52,8 +52,8 @@ impl Live {
             let (name, scope) = (&namespace.name, Scope::Namespace(namespace.name.clone()));
             live.namespaces.insert(name.clone());
             if is_wanted(&scope) {
-                live.definitions
-                    .insert(scope.key(Kind::Namespace, name), Definition::Namespace(namespace.quota));
+                let definition = Definition::Namespace(namespace.quota, namespace.default_queue_type);
+                live.definitions.insert(scope.key(Kind::Namespace, name), definition);
                 let client = builder.clone().namespace(name).connect().await?;
                 let read = Box::pin(live.add_contents(&client, &scope, output)).await;
                 read.with_context(|| format!("cannot read namespace {name:?}"))?;
@@ -119,9 +119,16 @@ impl Live {
                 "the dead-letter key of {key} is not text, and a file cannot hold it exactly"
             ));
         }
-        let created = || Definition::Queue(Box::new(written::args_of(queue)));
-        self.definitions
-            .insert(key, queue.declaration.clone().map_or_else(created, Definition::DeclaredQueue));
+        let has_other_default = default_type(&self.definitions, scope) != QueueType::Classic;
+        let definition = match queue.declaration.clone() {
+            // Applied to another cluster, it would get the default type.
+            Some(declaration) if has_other_default && given_type(&declaration).is_none() => {
+                Definition::DeclaredQueue(declaration.argument(QUEUE_TYPE, QueueType::Classic.name()))
+            }
+            Some(declaration) => Definition::DeclaredQueue(declaration),
+            None => Definition::Queue(Box::new(written::args_of(queue))),
+        };
+        self.definitions.insert(key, definition);
         for group in queue.groups.iter().filter(|group| group.name != REDRIVE_GROUP) {
             let filter = match group.is_filter_omitted {
                 true => client.get_group(&queue.name, &group.name).await?.filter,

@@ -1,6 +1,7 @@
 //! `skein definitions`: exports what a cluster is set up with, and makes a cluster match such a file.
 
 mod apply;
+mod changes;
 mod check;
 mod json;
 mod live;
@@ -111,6 +112,7 @@ async fn apply_file(
     );
     let live = Live::load(builder, &|scope| file.scopes.contains(scope), output).await?;
     let plan = plan::plan(&file.definitions, &live, prune).context(UNCHANGED)?;
+    Box::pin(apply::check(builder, &plan.steps, output)).await.context(UNCHANGED)?;
     let shown = plan.steps.iter().try_for_each(|step| output.result(&step.value(), || step.text()));
     let count = |is_one: fn(&Step<'_>) -> bool| plan.steps.iter().filter(|step| is_one(step)).count();
     let (created, deleted) = (count(|step| step.before.is_none()), count(|step| step.after.is_none()));

@@ -7,7 +7,8 @@ use std::{
 
 use serde_json::{Map, Value};
 use skein_client::{
-    Arguments, DeclaredBinding, Filter, Permission, Policy, QueueDeclaration, Quota, Role, TopicDeclaration,
+    Argument, Arguments, DeclaredBinding, Filter, Permission, Policy, QueueDeclaration, QueueType, Quota,
+    Role, TopicDeclaration,
 };
 use skein_proto::{names::DEFAULT_NAMESPACE, partitions};
 
@@ -17,6 +18,9 @@ use crate::{
     queue::{CreateArgs, written},
     quota,
 };
+
+/// The argument that names the type of a declared queue.
+pub(super) const QUEUE_TYPE: &str = "x-queue-type";
 
 /// Sorted so that each kind comes after those that it refers to.
 pub(super) type Definitions = BTreeMap<Key, Definition>;
@@ -53,7 +57,8 @@ pub(super) enum Kind {
 
 #[derive(Debug, Clone)]
 pub(super) enum Definition {
-    Namespace(Quota),
+    /// With its default queue type.
+    Namespace(Quota, QueueType),
     Policy(Policy),
     Queue(Box<CreateArgs>),
     DeclaredQueue(QueueDeclaration),
@@ -145,7 +150,13 @@ impl Definition {
         let text = |filter: &Option<Filter>| Value::from(filter.as_ref().map(ToString::to_string));
         let list = |patterns: &[String]| Value::from((!patterns.is_empty()).then(|| patterns.to_vec()));
         match self {
-            Self::Namespace(limits) => quota::options(limits),
+            Self::Namespace(limits, queue_type) => {
+                let name = (*queue_type != QueueType::default()).then_some(queue_type.name());
+                object(vec![("default-queue-type", name.into())])
+                    .into_iter()
+                    .chain(quota::options(limits))
+                    .collect()
+            }
             Self::Policy(policy) => object(vec![
                 ("pattern", policy.pattern.as_str().into()),
                 ("apply-to", (policy.apply_to != "all").then_some(policy.apply_to.as_str()).into()),
@@ -198,6 +209,19 @@ impl Definition {
             _ => [None, None],
         };
         queues.into_iter().flatten().collect()
+    }
+}
+
+/// Returns the type that a declaration names. RabbitMQ has exported the type `undefined`, which names none.
+pub(super) fn given_type(declaration: &QueueDeclaration) -> Option<&Argument> {
+    declaration.arguments.get(QUEUE_TYPE).filter(|given| **given != Argument::from("undefined"))
+}
+
+/// Returns the default queue type of a namespace.
+pub(super) fn default_type(all: &Definitions, scope: &Scope) -> QueueType {
+    match scope.namespace().and_then(|name| all.get(&scope.key(Kind::Namespace, name))) {
+        Some(Definition::Namespace(_, queue_type)) => *queue_type,
+        _ => QueueType::default(),
     }
 }
 

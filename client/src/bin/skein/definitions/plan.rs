@@ -10,7 +10,7 @@ use super::{
     check,
     json::short,
     live::Live,
-    model::{Definition, Definitions, Key, Kind, Scope},
+    model::{Definition, Definitions, Key, Kind, Scope, default_type},
 };
 use crate::text::visible;
 
@@ -55,7 +55,7 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
             checked =
                 checked.and(Err("its dead-letter-queue or colocated-with leads in a circle".to_owned()));
         }
-        if before.is_some_and(|before| before.fields() == after.fields()) {
+        if before.is_some_and(|before| check::is_met(before, after, default_type(wanted, &key.scope))) {
             plan.unchanged_count += 1;
         } else {
             // A filtered group acks what it skips, and a queue deletes what all its groups have acked.
@@ -67,6 +67,7 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
         faults.extend(checked.err().map(|why| fault(key, &why)));
     }
     faults.extend(check::jwt_subjects(wanted, live).into_iter().map(|(key, why)| fault(key, &why)));
+    faults.extend(check::group_counts(wanted, &live.definitions).iter().map(|(key, why)| fault(key, why)));
     plan.steps.sort_by_key(Step::order);
     let mut deletions = deletions(wanted, live);
     if prune {
@@ -78,10 +79,19 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
     if faults.is_empty() {
         return Ok(plan);
     }
+    bail!("{}", summary(faults))
+}
+
+/// Joins the first of a file's faults into one sentence.
+pub(super) fn summary(mut faults: Vec<String>) -> String {
     let more = faults.len().saturating_sub(FAULTS_SHOWN_MAX);
     faults.truncate(FAULTS_SHOWN_MAX);
     faults.extend((more > 0).then(|| format!("and {more} more")));
-    bail!("{}", faults.join(". Also, "))
+    faults.join(". Also, ")
+}
+
+pub(super) fn fault(key: &Key, why: &str) -> String {
+    format!("{}: {}", short(&key.to_string()), short(why))
 }
 
 impl<'a> Step<'a> {
@@ -160,10 +170,6 @@ fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), 
     }
     check::alone(key, after)?;
     step.before.map_or(Ok(()), |before| check::change(before, after))
-}
-
-fn fault(key: &Key, why: &str) -> String {
-    format!("{}: {}", short(&key.to_string()), short(why))
 }
 
 /// Returns the steps that delete what the file lacks, each before those that it depends on.

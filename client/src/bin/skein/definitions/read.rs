@@ -16,7 +16,7 @@ use super::{
     model::{Definition, Definitions, Key, Kind, Scope},
     write::VERSION,
 };
-use crate::{arguments, import, queue::CreateArgs, quota::QuotaArgs, topic};
+use crate::{arguments, import, namespace::NamespaceArgs, queue::CreateArgs, quota::QuotaArgs, topic};
 
 #[derive(Debug, Default)]
 pub(super) struct File {
@@ -42,7 +42,8 @@ pub(super) fn file(bytes: Vec<u8>) -> anyhow::Result<File> {
     fields.finish()?;
     let command = || Command::new("skein").no_binary_name(true).disable_help_flag(true);
     let (queue, quota) = (CreateArgs::augment_args(command()), QuotaArgs::augment_args(command()));
-    let mut reader = Reader { file: File::default(), queue, quota };
+    let namespace = NamespaceArgs::augment_args(command());
+    let mut reader = Reader { file: File::default(), namespace, queue, quota };
     for (name, value) in namespaces.unwrap_or_default() {
         let scope = Scope::Namespace(name.clone());
         reader.file.scopes.insert(scope.clone());
@@ -63,6 +64,7 @@ type Children = Map<String, Value>;
 struct Reader {
     file: File,
     /// Parsers of options, which are slow to build.
+    namespace: Command,
     queue: Command,
     quota: Command,
 }
@@ -70,12 +72,15 @@ struct Reader {
 impl Reader {
     fn namespace(&mut self, scope: &Scope, name: &str, value: Value) -> anyhow::Result<()> {
         let key = scope.key(Kind::Namespace, name);
-        let (quota, [policies, queues, topics], bindings) = within(&key, value, |mut fields| {
+        let (args, [policies, queues, topics], bindings) = within(&key, value, |mut fields| {
             let named = [fields.object("policies")?, fields.object("queues")?, fields.object("topics")?];
             let bindings = fields.list("bindings")?;
-            Ok((quota(fields, &mut self.quota)?, named.map(Option::unwrap_or_default), bindings))
+            let args: NamespaceArgs = fields.options(&mut self.namespace)?;
+            Ok((args, named.map(Option::unwrap_or_default), bindings))
         })?;
-        self.file.definitions.insert(key, Definition::Namespace(quota));
+        let (quota, queue_type) =
+            (args.quota.apply_to(Quota::default()), args.default_queue_type.unwrap_or_default());
+        self.file.definitions.insert(key, Definition::Namespace(quota, queue_type));
         for (name, value) in policies {
             self.add(scope.key(Kind::Policy, &name), value, |fields| policy(&name, fields))?;
         }

@@ -8,7 +8,7 @@ use crate::queue::CreateArgs;
 
 /// Has every key. No queue could have all these settings, but reading does not ask.
 const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
-  "max-queues": 9,
+  "max-queues": 9, "default-queue-type": "quorum",
   "policies": {"p": {"pattern": "^a", "apply-to": "queues", "priority": -1, "definition": {"max-length": 5}}},
   "queues": {
     "a": {"max-deliveries": 3, "dead-letter-queue": "b", "lease": "1500ms", "redelivery-delay": "1s",
@@ -123,12 +123,43 @@ fn faults_are_found_before_any_step() {
         (r#""queues": {"p": {"partitions": 1}}"#, "fewer partitions"),
         (r#""queues": {"q": {}}, "topics": {"q": {}}"#, "same name"),
         (r#""queues": {"q": {}}, "bindings": [{"topic": "t", "queue": "q"}]"#, r#"needs the topic "t""#),
-        (r#""policies": {"p": {"pattern": "(", "definition": {"max-length": 1}}}"#, "regular expression"),
+        (r#""default-queue-type": "stream""#, "use classic or quorum"),
     ] {
         let refused = diff(has, wants, true).unwrap_err();
         assert!(refused.contains(why), "{wants}: {refused}");
     }
     assert!(diff(has, r#""queues": {"q": {"dead-letter-queue": "old"}}"#, false).is_ok());
+}
+
+#[test]
+fn a_queue_has_a_bounded_number_of_groups() {
+    let groups = |range: std::ops::Range<usize>| {
+        let groups: Vec<_> = range.map(|number| format!(r#""g{number}": {{}}"#)).collect();
+        format!(r#""queues": {{"q": {{"groups": {{{}}}}}}}"#, groups.join(", "))
+    };
+    let max = skein_client::limits::QUEUE_GROUPS_MAX;
+    assert!(diff(&groups(0..1), &groups(0..max), true).is_ok());
+    assert!(diff(&groups(0..1), &groups(1..max + 1), true).unwrap_err().contains("is the most"));
+}
+
+#[test]
+fn a_declaration_without_a_type_fits_a_classic_queue_and_one_of_the_default_type() {
+    let namespace = |default: &str, given: &str| {
+        let arguments =
+            if given.is_empty() { String::new() } else { format!(r#""x-queue-type": "{given}""#) };
+        let queues = format!(r#"{{"q": {{"declared": {{"arguments": {{{arguments}}}}}}}}}"#);
+        format!(r#""default-queue-type": "{default}", "queues": {queues}"#)
+    };
+    for (default, has, wants, fits) in [
+        ("quorum", "quorum", "", true),
+        ("quorum", "classic", "", true),
+        ("quorum", "classic", "quorum", false),
+        ("classic", "", "classic", true),
+        ("classic", "quorum", "", false),
+    ] {
+        let steps = diff(&namespace(default, has), &namespace(default, wants), true);
+        assert_eq!(steps.ok(), fits.then(Vec::new), "{default} {has} {wants}");
+    }
 }
 
 #[test]
@@ -158,7 +189,6 @@ fn jwt_subjects_are_checked_first_and_pruning_never_gives_a_user_its_default_bac
     for (wanted, why) in [
         (r#""ops": {"jwt-subjects": ["a"]}"#, r#"user "ann" has "a""#),
         (r#""x": {"jwt-subjects": ["b"]}, "y": {"jwt-subjects": ["b"]}"#, r#"user "x" has "b""#),
-        (r#""ops": {"jwt-subjects": [""]}"#, "1 to 255 bytes"),
     ] {
         assert!(diff(&live, wanted).unwrap_err().contains(why), "{wanted}");
     }

@@ -2,7 +2,7 @@
 
 use skein_proto::node::{
     CreateNamespaceRequest, CreateUserRequest, DeleteUserRequest, SetDefaultQueueTypeRequest,
-    SetPermissionRequest, UpdateNamespaceRequest, UpdateUserRequest,
+    SetJwtSubjectsRequest, SetPermissionRequest, UpdateNamespaceRequest, UpdateUserRequest,
 };
 
 use super::{
@@ -50,6 +50,15 @@ pub(in crate::service) fn set_permission(
     convert::check_user_name(&request.user)?;
     let (namespace, permission) = convert::permission(request.permission.as_ref())?;
     apply(scratch, &AccessCommand::SetPermission { user: request.user, namespace, permission })
+}
+
+pub(in crate::service) fn set_jwt_subjects(
+    scratch: &mut ScratchCatalog,
+    SetJwtSubjectsRequest { user, subjects }: SetJwtSubjectsRequest,
+) -> Result<(), Error> {
+    convert::check_user_name(&user)?;
+    let subjects = convert::jwt_subjects(&subjects)?;
+    apply(scratch, &AccessCommand::SetJwtSubjects { user, subjects })
 }
 
 pub(in crate::service) fn create_namespace(
