@@ -47,6 +47,21 @@ pub(crate) enum PolicyCommand {
     },
 }
 
+/// Whether setting a policy may delete messages: it limits queues, or may displace a policy that protects them.
+pub(crate) fn may_delete<'a>(
+    apply_to: &str,
+    definition: &Arguments,
+    existing: impl IntoIterator<Item = &'a Policy>,
+) -> bool {
+    const LIMITING: [&str; 6] =
+        ["message-ttl", "expires", "max-length", "max-length-bytes", "overflow", "delivery-limit"];
+    const PROTECTING: [&str; 3] = ["overflow", "dead-letter-exchange", "dead-letter-strategy"];
+    let has_any =
+        |definition: &Arguments, keys: &[&str]| keys.iter().any(|key| definition.contains_key(*key));
+    (apply_to != "exchanges" && has_any(definition, &LIMITING))
+        || existing.into_iter().any(|policy| has_any(&policy.definition, &PROTECTING))
+}
+
 pub(crate) async fn run(client: &Client, command: PolicyCommand, output: &Output) -> anyhow::Result<()> {
     match command {
         PolicyCommand::Set { name, pattern, definition, apply_to, priority } => {

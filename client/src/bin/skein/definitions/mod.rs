@@ -118,7 +118,7 @@ async fn apply_file(
     let (created, deleted) = (count(|step| step.before.is_none()), count(|step| step.after.is_none()));
     let updated = plan.steps.len() - created - deleted;
     if !dry_run {
-        if updated + deleted > 0 {
+        if plan.steps.iter().any(|step| step.may_destroy(&live)) {
             output.confirm("Apply these changes?")?;
         }
         // A reader that stops must not keep the changes from being made, since that counts as success.

@@ -12,7 +12,7 @@ use super::{
     live::Live,
     model::{Definition, Definitions, Key, Kind, Scope, default_type},
 };
-use crate::text::visible;
+use crate::{policy, text::visible};
 
 /// How many faults of a file one error names.
 const FAULTS_SHOWN_MAX: usize = 5;
@@ -102,6 +102,26 @@ impl<'a> Step<'a> {
 
     pub(super) fn adds_user(&self) -> bool {
         self.key.kind == Kind::User && self.before.is_none()
+    }
+
+    /// Whether it changes or deletes a definition, or adds one that may delete messages.
+    pub(super) fn may_destroy(&self, live: &Live) -> bool {
+        let Key { scope, parent, .. } = self.key;
+        match (self.before, self.after) {
+            (None, Some(Definition::Group(Some(_)))) => {
+                live.message_counts.get(&scope.key(Kind::Queue, parent)).is_some_and(|count| *count > 0)
+            }
+            (None, Some(Definition::Policy(new))) => {
+                let beside = || live.definitions.iter().filter(|(key, _)| key.scope == *scope);
+                let existing = beside().filter_map(|(_, definition)| match definition {
+                    Definition::Policy(policy) => Some(policy),
+                    _ => None,
+                });
+                beside().any(|(key, _)| key.kind == Kind::Queue)
+                    && policy::may_delete(&new.apply_to, &new.definition, existing)
+            }
+            (before, _) => before.is_some(),
+        }
     }
 
     pub(super) fn action(&self) -> &'static str {

@@ -15,7 +15,7 @@ use skein_proto::partitions;
 
 pub(crate) use self::{
     create::CreateArgs,
-    settings::{Cleared, limits, setting, written},
+    settings::{Cleared, deletion, limits, setting, written},
     view::{group_table, group_value, parked_note},
 };
 use self::{
