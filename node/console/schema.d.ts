@@ -76,7 +76,7 @@ interface Queue extends Counts<"queue_id" | "shard_id" | "leader_node_id"> {
 interface Group
   extends Counts<"unacked_messages" | "leased_messages" | "ready_messages" | "delayed_messages" | "parked_messages">,
     Counts<"consumers" | "oldest_unacked_at_ms" | "dead_lettered_total" | "dropped_total">,
-    Counts<"delivered_total" | "acked_total"> {
+    Counts<"delivered_total" | "acked_total" | "dead_letters_waiting"> {
   name: string;
   filter: string | null;
 }

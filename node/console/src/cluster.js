@@ -109,5 +109,6 @@ function setReplicas({ shard_replicas: replicas }) {
   const hint = "With 1, a node's death stops its shards, and the loss of its disk loses their messages.";
   ask("Set replicas", "Save",
     select("Replicas of each shard", "replicas", [["1"], ["3"], ["5"], ["7"]], String(replicas), { hint }),
-    (entered) => change("PATCH", "/cluster", { replicas: Number(entered.text("replicas")) }));
+    (entered) => change("PATCH", "/cluster", { replicas: Number(entered.text("replicas")) }),
+    (entered) => Number(entered.text("replicas")) < replicas && "Replicas are deleted, so fewer nodes may fail.");
 }

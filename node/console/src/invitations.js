@@ -61,7 +61,8 @@ export function addNode(nodes, holders) {
   ask("Add node", "Invite", content, async (entered) => showToken(await change("POST", "/invitations", {
     replaces_node_id: Number(entered.text("replaces")),
     with_ca_key: entered.checked("with_ca_key"),
-  })));
+  })), (entered) =>
+    entered.text("replaces") !== "0" && `Node ${entered.text("replaces")} leaves the cluster for good.`);
 }
 
 /** @type {(id: number, holders: KeyHolders) => void} */

@@ -11,6 +11,7 @@ pub(super) const ASSETS: &[(&str, &[u8])] = assets![
     "cluster.js",
     "connections.js",
     "controls.css",
+    "deletion.js",
     "dialog.js",
     "dom.js",
     "drawings.css",
