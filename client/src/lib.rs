@@ -91,7 +91,10 @@ pub use crate::{
         Identity, JwtSubjects, Namespace, NewUser, Permission, QueueType, Quota, Role, SecurityStatus,
         SecurityWarning, Token, User,
     },
-    backup::{BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, Restored},
+    backup::{
+        BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, ExpiredMessages,
+        Restored,
+    },
     browse::{BrowseOptions, Browsed},
     builder::ClientBuilder,
     changes::Change,
