@@ -117,6 +117,11 @@ async fn the_rights_and_the_quota_of_the_caller_count(skein: &Skein) -> Result<(
         .succeed(&format!("definitions apply -{login}"), &file(json!({ "mine": {} })).to_string())
         .await?;
     ensure!(said.contains("1 created"), "{said}");
+
+    skein.succeed("user update ann --role monitor", "").await?;
+    let reviewed = file(json!({ "other": { "groups": { "g": {} } } })).to_string();
+    let said = skein.succeed(&format!("definitions apply - --dry-run{login}"), &reviewed).await?;
+    ensure!(said.contains("2 created") && said.contains("changes that you may not make"), "{said}");
     Ok(())
 }
 

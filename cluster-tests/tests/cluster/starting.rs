@@ -74,8 +74,9 @@ async fn a_check_reads_every_file_that_is_named() -> Result<()> {
         fs::write(path(name), "\n")?;
         let empty = run(check).await?;
         fs::remove_file(path(name))?;
-        for (is_valid, said) in [empty, run(check).await?] {
-            assert!(!is_valid && said.contains(name), "{name}: {said}");
+        // Nodes may share a configuration while only one has the CA's key, so its absence is a warning.
+        for ((is_valid, said), may_pass) in [(empty, false), (run(check).await?, name == "ca.key")] {
+            assert!(is_valid == may_pass && said.contains(name), "{name}: {said}");
         }
         fs::write(path(name), good)?;
     }

@@ -22,7 +22,7 @@ pub(super) fn report(config: NodeConfig, join_token: Option<&str>) -> anyhow::Re
         Err(DataDirError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => None,
         owner => owner?,
     };
-    check_auth(&env, &config.auth, owner.is_none())?;
+    check_auth(&env, &config.auth, owner.is_none() && join_token.is_none())?;
     let named = config.tls.clone();
     match &owner {
         Some(owner) => check_tls_of_member(&env, config, owner)?,
@@ -33,11 +33,11 @@ pub(super) fn report(config: NodeConfig, join_token: Option<&str>) -> anyhow::Re
     Ok(())
 }
 
-fn check_auth(env: &Env, config: &AuthConfig, is_first_start: bool) -> anyhow::Result<()> {
+fn check_auth(env: &Env, config: &AuthConfig, founds_cluster: bool) -> anyhow::Result<()> {
     if let Some(file) = &config.initial_admin_password_file {
         match recovery::read_password(env, file) {
             Ok(_) => {}
-            Err(error) if error.kind() == io::ErrorKind::NotFound && !is_first_start => {
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !founds_cluster => {
                 tracing::warn!(
                     ?file,
                     "auth.initial_admin_password_file is missing; a cluster without users needs it"
@@ -90,8 +90,15 @@ fn check_authorities(env: &Env, files: &TlsConfig) -> anyhow::Result<()> {
         certificates("tls.client_ca", path)?;
     }
     if let Some(path) = &files.ca_key {
-        let key = pki::files::read(env, path).with_context(|| unusable("tls.ca_key", path))?;
-        Authority::load(&ca, &key).with_context(|| unusable("tls.ca_key", path))?;
+        match pki::files::read(env, path) {
+            Err(_) if matches!(path.try_exists(), Ok(false)) => {
+                tracing::warn!(file = ?path, "tls.ca_key is missing; this node cannot sign for a node that joins");
+            }
+            key => {
+                let key = key.with_context(|| unusable("tls.ca_key", path))?;
+                Authority::load(&ca, &key).with_context(|| unusable("tls.ca_key", path))?;
+            }
+        }
     }
     Ok(())
 }

@@ -8,7 +8,7 @@ use std::{
 
 use anyhow::Context as _;
 use futures::{StreamExt as _, stream};
-use skein_client::{Client, ClientBuilder, Reason};
+use skein_client::{Cause, Client, ClientBuilder, Reason, Role};
 
 use super::{
     changes,
@@ -26,6 +26,7 @@ const AT_ONCE: usize = 16;
 pub(super) async fn check(
     builder: &ClientBuilder,
     steps: &[Step<'_>],
+    dry_run: bool,
     output: &Output,
 ) -> anyhow::Result<()> {
     let (mut owners, mut calls) = (Vec::new(), Vec::new());
@@ -39,12 +40,21 @@ pub(super) async fn check(
     let refused = match client.check_changes(calls).await {
         Err(error) if error.reason() == Reason::NodeTooOld => {
             output.note(&format!("only the file itself was checked: {error}"));
+            if !dry_run {
+                output.confirm("Go on, although the node may refuse a change halfway?")?;
+            }
             BTreeMap::new()
         }
         refused => refused?,
     };
     let mut faults: Vec<_> = refused.into_iter().map(|(position, cause)| (owners[position], cause)).collect();
     faults.retain(|(step, cause)| !changes::is_harmless(step, cause.reason));
+    let is_denied = |cause: &Cause| cause.reason == Reason::AccessDenied;
+    // A monitor reviews changes that somebody else will make.
+    if dry_run && faults.iter().any(|(_, cause)| is_denied(cause)) && is_monitor(&client).await? {
+        output.note("the node has not checked the changes that you may not make");
+        faults.retain(|(_, cause)| !is_denied(cause) && !changes::is_not_found(cause.reason));
+    }
     faults.dedup_by(|(step, _), (previous, _)| step.key == previous.key);
     let Some(reason) = faults.first().map(|(_, cause)| cause.reason) else { return Ok(()) };
     // What needs a refused definition is refused too, which is no fault of its own.
@@ -53,6 +63,10 @@ pub(super) async fn check(
     let sentence =
         plan::summary(own.map(|(_, (step, cause))| plan::fault(step.key, &cause.message)).collect());
     Err(Reworded::new(sentence, reason).into())
+}
+
+async fn is_monitor(client: &Client) -> anyhow::Result<bool> {
+    Ok(client.who_am_i().await?.user.is_some_and(|user| user.role == Role::Monitor))
 }
 
 /// Begins no step after one has failed: later ones may depend on it.

@@ -112,7 +112,7 @@ async fn apply_file(
     );
     let live = Live::load(builder, &|scope| file.scopes.contains(scope), output).await?;
     let plan = plan::plan(&file.definitions, &live, prune).context(UNCHANGED)?;
-    Box::pin(apply::check(builder, &plan.steps, output)).await.context(UNCHANGED)?;
+    Box::pin(apply::check(builder, &plan.steps, dry_run, output)).await.context(UNCHANGED)?;
     let shown = plan.steps.iter().try_for_each(|step| output.result(&step.value(), || step.text()));
     let count = |is_one: fn(&Step<'_>) -> bool| plan.steps.iter().filter(|step| is_one(step)).count();
     let (created, deleted) = (count(|step| step.before.is_none()), count(|step| step.after.is_none()));
