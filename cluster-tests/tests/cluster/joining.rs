@@ -21,6 +21,7 @@ use skein_proto::{
         access_client::AccessClient, cluster_client::ClusterClient, enrollment_client::EnrollmentClient,
     },
     features::FeatureLevel,
+    peer::{HelloRequest, peer_client::PeerClient},
 };
 use tokio::process::Command;
 use tonic::{Code, Status};
@@ -194,13 +195,25 @@ async fn a_token_expires_for_a_new_node_and_not_for_one_that_has_joined() {
         let (unused, used) = (cluster.invite(None).await?, cluster.invite(None).await?);
         let applicant = Applicant::plain(&used.token)?;
         cluster.machine(1)?.set_clock(0)?;
-        applicant.enroll(cluster, 1).await??;
+        let cert = applicant.enroll(cluster, 1).await??.certificate;
+        let as_peer =
+            cluster.channel_with(1, Some(&Identity { cert, key: applicant.key.serialize_pem() }))?;
+        PeerClient::new(as_peer.clone()).hello(HelloRequest::default()).await?;
         wait_status(cluster, &["invitation of node 2: open; expires in ", "invitation of node 3: used"])
             .await?;
 
         cluster.machine(1)?.set_clock(6 * MINUTE_MS)?;
         wait_status(cluster, &["node 2: expired; get a new token with", "node 3: expired; used"]).await?;
         ensure!(refused(applicant.enroll(cluster, 1).await?, Reason::TokenInvalid)?.contains("has expired"));
+        wait::until("the refusal of the certificate", STEP_LIMIT, async || {
+            let answer = PeerClient::new(as_peer.clone()).hello(HelloRequest::default()).await;
+            ensure!(
+                answer.is_err_and(|status| status.code() == Code::PermissionDenied),
+                "it is still a peer"
+            );
+            Ok(())
+        })
+        .await?;
         for token in [&unused.token, &used.token] {
             ensure!(join_refusal(cluster, token, "mine").await?.contains("has expired"));
         }
@@ -353,11 +366,16 @@ async fn a_replacement_gets_the_names_that_clients_use_under_a_foreign_ca() -> R
 #[tokio::test(flavor = "multi_thread")]
 async fn the_second_node_gets_the_shared_names_of_the_first() -> Result<()> {
     let mut cluster = start_with_foreign_ca(1).await?;
+    // One balancer for Kafka clients, with a port for each node.
+    let kafka = "advertise = 'kafka.example:909{node_id}'";
+    cluster.terminate(1).await?;
+    cluster.set_section(1, "kafka", Some(kafka))?;
+    cluster.heal().await?;
     let two = cluster.invite(None).await?;
-    cluster.join(&two, "")?;
+    cluster.join(&two, &format!("[kafka]\n{kafka}"))?;
     cluster.wait_settled(STEP_LIMIT).await?;
     cluster.wait_ready().await?;
-    check_names(&cluster, 2, "localhost").await?;
+    check_names(&cluster, 2, "kafka.example").await?;
 
     // A signing request that names a user gets no certificate that logs in.
     let mut params = CertificateParams::default();

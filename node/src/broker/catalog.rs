@@ -497,7 +497,8 @@ impl Catalog {
 
     fn change_invitation(&mut self, command: &InvitationCommand, now_ms: u64) -> CatalogOutcome {
         let outcome = self.invitations.apply(&mut self.nodes, command, now_ms);
-        if let InvitationOutcome::Enrolled { .. } | InvitationOutcome::Node(NodeOutcome::Invited(_)) = outcome
+        if let InvitationOutcome::Enrolled { .. }
+        | InvitationOutcome::Node(NodeOutcome::Invited(_) | NodeOutcome::Changed) = outcome
         {
             self.revision += 1;
         }

@@ -27,6 +27,8 @@ pub struct Invitation {
     pub with_ca_key: bool,
     /// The first enrollment, and its leader time.
     pub enrolled: Option<(Enrollment, u64)>,
+    /// Whether the token has expired for good, whatever a clock says, so that peers refuse its certificate.
+    pub is_revoked: bool,
 }
 
 /// Who uses a join token in a cluster with TLS.
@@ -45,7 +47,7 @@ pub struct Enrollment {
 #[derive(Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct InvitationCommand {
-    /// The secret of the join token: a new one, except for an enrollment.
+    /// The secret of the join token: a new one, except for an enrollment. Empty for a revocation.
     pub token: String,
     /// What happens.
     pub change: InvitationChange,
@@ -69,6 +71,11 @@ pub enum InvitationChange {
     },
     /// Binds the token to a node, unless it is bound to another one.
     Enroll(Enrollment),
+    /// Revokes the certificate of an invited node, if its token has expired.
+    Revoke {
+        /// The node.
+        node: NodeId,
+    },
 }
 
 /// What became of an [`InvitationCommand`], or why an invitation does not allow a [`NodeCommand::Join`].
@@ -101,7 +108,12 @@ pub(super) struct Invitations {
 impl Invitation {
     /// Whether the token has expired at this time.
     pub(crate) const fn has_expired(&self, now_ms: u64) -> bool {
-        now_ms >= self.expires_at_ms
+        self.is_revoked || now_ms >= self.expires_at_ms
+    }
+
+    /// Whether the token has expired after it obtained a certificate, and that is not revoked yet.
+    pub(crate) fn needs_revoking(&self, now_ms: u64) -> bool {
+        !self.is_revoked && self.has_expired(now_ms) && self.has_issued_certificate()
     }
 
     /// Whether the token is bound to another key than this one.
@@ -129,7 +141,12 @@ impl Invitation {
     }
 
     const fn new(now_ms: u64, with_ca_key: bool) -> Self {
-        Self { expires_at_ms: now_ms.saturating_add(TOKEN_LIFETIME_MS), with_ca_key, enrolled: None }
+        Self {
+            expires_at_ms: now_ms.saturating_add(TOKEN_LIFETIME_MS),
+            with_ca_key,
+            enrolled: None,
+            is_revoked: false,
+        }
     }
 
     fn has_issued_certificate(&self) -> bool {
@@ -155,6 +172,9 @@ impl Invitations {
     ) -> InvitationOutcome {
         let (outcome, with_ca_key) = match *change {
             InvitationChange::Enroll(ref enrollment) => return self.enroll(nodes, token, enrollment, now_ms),
+            InvitationChange::Revoke { node } => {
+                return InvitationOutcome::Node(self.revoke(nodes, node, now_ms));
+            }
             InvitationChange::InviteWithCaKey { replaces } => {
                 (nodes.apply(&NodeCommand::Invite { token: token.clone(), replaces }), true)
             }
@@ -238,6 +258,15 @@ impl Invitations {
         invitation.enrolled.get_or_insert_with(|| (enrollment.clone(), now_ms));
         self.changed.insert(id);
         InvitationOutcome::Enrolled { with_ca_key: invitation.with_ca_key }
+    }
+
+    fn revoke(&mut self, nodes: &Nodes, node: NodeId, now_ms: u64) -> NodeOutcome {
+        let is_invited = nodes.get(node).is_some_and(|known| known.standing == MemberState::Invited);
+        let due = self.invitations.get_mut(&node).filter(|invitation| invitation.needs_revoking(now_ms));
+        let Some(invitation) = due.filter(|_| is_invited) else { return NodeOutcome::Unchanged };
+        invitation.is_revoked = true;
+        self.changed.insert(node);
+        NodeOutcome::Changed
     }
 
     fn set(&mut self, node: NodeId, invitation: Invitation) {

@@ -10,7 +10,7 @@ use crate::broker::{
     InvitationChange, InvitationCommand,
     InvitationOutcome::{self, AlreadyJoined, Enrolled, Expired, Node, UsedByOther},
     NodeAddresses, NodeCommand,
-    NodeOutcome::{Changed, Invited, Joined, NotFound, TokenUnknown, TokenUsed},
+    NodeOutcome::{Changed, Invited, Joined, NotFound, TokenUnknown, TokenUsed, Unchanged},
     Record, RecordKey,
 };
 
@@ -125,6 +125,23 @@ fn a_token_expires_by_the_time_of_the_entry_unless_its_node_has_joined() {
     catalog.now_ms += 1;
     assert_eq!([catalog.enroll("a", "key"), catalog.join("a", "key")], [Expired(FOUR); 2]);
     assert_eq!(catalog.join("b", "dir"), Node(Joined(FIVE)), "it did not get the first answer");
+}
+
+#[test]
+fn only_an_expired_token_is_revoked_and_no_clock_brings_it_back() {
+    let mut catalog = Restarting::at_level(FeatureLevel::SEVENTH);
+    for token in ["a", "b"] {
+        catalog.invite(token, None);
+        catalog.enroll(token, "key");
+    }
+    catalog.join("b", "key");
+    assert_eq!(catalog.change("", InvitationChange::Revoke { node: FOUR }), Node(Unchanged));
+    catalog.now_ms += HOUR_MS;
+    assert_eq!(catalog.change("", InvitationChange::Revoke { node: FIVE }), Node(Unchanged));
+    assert_eq!(catalog.change("", InvitationChange::Revoke { node: FOUR }), Node(Changed));
+    catalog.now_ms -= HOUR_MS;
+    assert_eq!(catalog.join("a", "key"), Expired(FOUR));
+    assert_eq!(catalog.renew("c", FOUR, false), Node(Invited(NodeId::new(6))));
 }
 
 #[test]

@@ -18,6 +18,7 @@ pub(super) fn command_to_wire(command: InvitationCommand) -> wire::CatalogInvita
             WireChange::Renew(wire::RenewInvitation { node_id: node.get(), with_ca_key })
         }
         InvitationChange::Enroll(enrollment) => WireChange::Enroll(enrollment_to_wire(enrollment)),
+        InvitationChange::Revoke { node } => WireChange::RevokeNodeId(node.get()),
     };
     wire::CatalogInvitation { token: command.token, change: Some(change) }
 }
@@ -31,25 +32,27 @@ pub(super) fn command_from_wire(command: wire::CatalogInvitation) -> Result<Invi
             InvitationChange::Renew { node: NodeId::new(node_id), with_ca_key }
         }
         WireChange::Enroll(enrollment) => InvitationChange::Enroll(enrollment_from_wire(enrollment)),
+        WireChange::RevokeNodeId(node_id) => InvitationChange::Revoke { node: NodeId::new(node_id) },
     };
     Ok(InvitationCommand { token: command.token, change })
 }
 
 pub(super) fn record_to_wire(invitation: Invitation) -> wire::InvitationRecord {
-    let Invitation { expires_at_ms, with_ca_key, enrolled } = invitation;
+    let Invitation { expires_at_ms, with_ca_key, enrolled, is_revoked } = invitation;
     let (enrollment, enrolled_at_ms) = enrolled.unzip();
     wire::InvitationRecord {
         expires_at_ms,
         with_ca_key,
         enrollment: enrollment.map(enrollment_to_wire),
         enrolled_at_ms: enrolled_at_ms.unwrap_or_default(),
+        revoked: is_revoked,
     }
 }
 
 pub(super) fn record_from_wire(record: wire::InvitationRecord) -> Invitation {
-    let wire::InvitationRecord { expires_at_ms, with_ca_key, enrollment, enrolled_at_ms } = record;
+    let wire::InvitationRecord { expires_at_ms, with_ca_key, enrollment, enrolled_at_ms, revoked } = record;
     let enrolled = enrollment.map(|enrollment| (enrollment_from_wire(enrollment), enrolled_at_ms));
-    Invitation { expires_at_ms, with_ca_key, enrolled }
+    Invitation { expires_at_ms, with_ca_key, enrolled, is_revoked: revoked }
 }
 
 fn enrollment_to_wire(enrollment: Enrollment) -> wire::Enrollment {

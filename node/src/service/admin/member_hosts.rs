@@ -50,11 +50,14 @@ impl MemberHosts {
         let known: BTreeMap<NodeId, (NodeId, bool)> = catalog.replica().with_catalog(|catalog| {
             catalog.nodes().map(|(id, node)| (id, (node.seat, node.token.is_empty()))).collect()
         });
+        // The Kafka host of a single node is usually that of a balancer, with a port for each node.
+        let has_several = members.len() > 1;
         let mut seats = BTreeMap::new();
         for ((id, addresses), certificate) in members.into_iter().zip(certificates) {
             let Some(&(seat, is_founder)) = known.get(&id) else { continue };
             let seat = seats.entry(seat).or_insert_with(|| Seat::new(id));
-            let kafka = versions.get(&id).and_then(|report| report.kafka_address.as_ref());
+            let kafka =
+                versions.get(&id).and_then(|report| report.kafka_address.as_ref()).filter(|_| has_several);
             let all = [&addresses.grpc, &addresses.http, &addresses.clients].into_iter().chain(kafka);
             seat.node = id;
             seat.peer.extend(Host::of_address(&addresses.grpc));
@@ -117,11 +120,15 @@ impl MemberHosts {
 
     /// Returns the hosts in the members' certificates that stand for the whole cluster.
     fn shared(&self) -> BTreeSet<Host> {
-        let seen: Vec<_> =
+        let mut seen: Vec<_> =
             self.0.iter().filter_map(|(id, seat)| Some((*id, seat, seat.certified.as_ref()?))).collect();
+        // Older versions gave a node that joined only its own hosts, so such a certificate tells nothing.
+        seen.retain(|(_, seat, certified)| {
+            seat.is_founder
+                || certified.iter().any(|host| !host.is_loopback() && !seat.advertised.contains(host))
+        });
         let is_shared = |host: &Host| match seen[..] {
             [(id, only, _)] => !only.is_alias(host, id),
-            // Older versions gave a node that joined only its own hosts, so such a node may lack a shared one.
             _ => {
                 seen.iter().filter(|(_, _, certified)| certified.contains(host)).count() > 1
                     && seen.iter().all(|(_, seat, certified)| !seat.is_founder || certified.contains(host))
@@ -245,6 +252,8 @@ mod tests {
         assert_eq!(granted(&members, NEW_SEAT, "").unwrap(), "");
         members.0.get_mut(&NodeId::new(3)).unwrap().is_founder = false;
         assert_eq!(granted(&members, NEW_SEAT, "").unwrap(), "lb");
+        members.0.get_mut(&NodeId::new(2)).unwrap().certified = None;
+        assert_eq!(granted(&members, 2, "").unwrap(), "lb", "only one certificate has it now");
     }
 
     #[test]

@@ -78,9 +78,9 @@ pub(super) fn keyed_access_record() -> BoxedStrategy<(RecordKey, Record)> {
     let owner = any::<(u64, u64)>().prop_map(|(queue, user)| {
         (AccessKey::Owner(QueueId::new(queue)), AccessRecord::Owner(UserId::new(user)))
     });
-    let invitation = (any::<(u64, u64, bool)>(), option::of((enrollment(), any::<u64>()))).prop_map(
-        |((node, expires_at_ms, with_ca_key), enrolled)| {
-            let invitation = Invitation { expires_at_ms, with_ca_key, enrolled };
+    let invitation = (any::<(u64, u64, bool, bool)>(), option::of((enrollment(), any::<u64>()))).prop_map(
+        |((node, expires_at_ms, with_ca_key, is_revoked), enrolled)| {
+            let invitation = Invitation { expires_at_ms, with_ca_key, enrolled, is_revoked };
             (AccessKey::Invitation(NodeId::new(node)), AccessRecord::Invitation(invitation))
         },
     );
@@ -157,6 +157,7 @@ proptest! {
         for change in [
             InvitationChange::InviteWithCaKey { replaces: with_ca_key.then_some(node) },
             InvitationChange::Renew { node, with_ca_key },
+            InvitationChange::Revoke { node },
             InvitationChange::Enroll(enrollment),
         ] {
             let command = AccessCommand::Invitation(InvitationCommand { token: "hidden token".into(), change });
