@@ -63,6 +63,7 @@ test("patterns match whole names, as on nodes", () => {
 test("every way to keep fewer messages gets a warning", () => {
   const log = { retention: "RETENTION_LIMITS", overflow: "OVERFLOW_DROP_OLDEST" };
   const spared = { overflow: "OVERFLOW_DROP_OLDEST", max_messages: 10, limits_spare_leased: true };
+  const topic = { ...log, max_age_ms: 1, partitioner: "PARTITIONER_MURMUR2", kafka_config: { "retention.ms": "1" } };
   const cases = [
     [log, { max_age_ms: 60_000 }, true],
     [{ ...log, max_age_ms: 1 }, { max_age_ms: 60_000 }, false],
@@ -88,6 +89,10 @@ test("every way to keep fewer messages gets a warning", () => {
     [{ dead_letter_queue: "dead" }, { dead_letter_queue: null }, true],
     [{ dead_letter_queue: "dead" }, { dead_letter_queue: "other" }, false],
     [{ dead_letter_route: { topic: "t", hold_unroutable: true } }, { dead_letter_route: { topic: "t" } }, true],
+    [topic, { kafka_config: { ...topic.kafka_config, "segment.ms": "1" } }, true],
+    [topic, { max_age_ms: 2 }, true],
+    [topic, { max_age_ms: null }, false],
+    [topic, { lease_ms: 60_000 }, false],
   ];
   const groups = [{ name: "mail", unacked_messages: 100, parked_messages: 1, dead_letters_waiting: 1 }];
   const counts = { messages: 100, bytes: 1000, groups };

@@ -1,5 +1,7 @@
 //! Counts the messages of a backup whose time has run out, from its pieces and without a cluster.
 
+mod segment;
+
 use std::{collections::BTreeMap, ops::Range, time::SystemTime};
 
 use bytes::Buf;
@@ -15,6 +17,7 @@ use skein_proto::{
     },
 };
 
+use self::segment::ActiveSegment;
 use crate::wire_time::unix_ms;
 
 /// The key of a queue's record is this byte, the queue's id, and a byte for the part. Backups never change that.
@@ -57,6 +60,8 @@ struct CurrentQueue {
     waiting: RangeSet<u64>,
     /// The messages whose parking has ended.
     unparked: RangeSet<u64>,
+    segment: Option<ActiveSegment>,
+    expired_count: u64,
 }
 
 impl ExpiryCounter {
@@ -73,9 +78,10 @@ impl ExpiryCounter {
                 Item::Block(block) => {
                     let Some(queue) = self.current.get_mut(&shard) else { continue };
                     let expired = queue.expired_in(&block, self.now_ms);
-                    if expired > 0 {
-                        *self.counts.entry(queue.name.clone()).or_default() += expired;
-                    }
+                    queue.expired_count += match &mut queue.segment {
+                        Some(segment) => segment.add(&block, expired, self.now_ms),
+                        None => expired,
+                    };
                 }
                 _ => {}
             }
@@ -83,7 +89,10 @@ impl ExpiryCounter {
     }
 
     /// Returns the queues with expired messages, sorted by namespace and name.
-    pub(super) fn finish(self) -> Vec<ExpiredMessages> {
+    pub(super) fn finish(mut self) -> Vec<ExpiredMessages> {
+        while let Some((_, queue)) = self.current.pop_first() {
+            self.end_queue(queue);
+        }
         let describe = |(qualified, count): (String, u64)| {
             let (namespace, queue) = names::split(&qualified);
             ExpiredMessages { namespace: namespace.to_owned(), queue: queue.to_owned(), count }
@@ -93,12 +102,22 @@ impl ExpiryCounter {
         expired
     }
 
+    fn end_queue(&mut self, queue: CurrentQueue) {
+        let count = queue.expired_count + queue.segment.map_or(0, ActiveSegment::finish);
+        if count > 0 {
+            *self.counts.entry(queue.name).or_default() += count;
+        }
+    }
+
     fn add_record(&mut self, shard: ShardId, KeyedRecord { key, value }: &KeyedRecord) {
         // The value begins with its version.
         let value = value.get(1..).unwrap_or_default();
         match (key.first(), key.get(1 + size_of::<u64>())) {
             (Some(&QUEUE_KEY), Some(&HEAD_PART)) => {
-                self.current.insert(shard, CurrentQueue::new(QueueRecord::decode(value).unwrap_or_default()));
+                let next = CurrentQueue::new(QueueRecord::decode(value).unwrap_or_default());
+                if let Some(previous) = self.current.insert(shard, next) {
+                    self.end_queue(previous);
+                }
             }
             (Some(&QUEUE_KEY), Some(&GROUP_PART)) => {
                 if let (Some(queue), Ok(group)) = (self.current.get_mut(&shard), GroupRecord::decode(value)) {
@@ -116,6 +135,8 @@ impl CurrentQueue {
         let partition = partitions::parse(&head.name).filter(|_| settings.partitions > 0);
         Self {
             name: partition.map_or(head.name.as_str(), |(whole, _)| whole).to_owned(),
+            segment: ActiveSegment::of(&settings),
+            expired_count: 0,
             settings,
             kept: head.first_offset..head.next_offset,
             group: None,

@@ -28,6 +28,7 @@ export function settingsWarning({ settings, counts }, changed) {
   const deletes = (before.keepsAcked && !after.keepsAcked)
     || (after.dropsOldest && isOverLimit && after.limits !== before.limits)
     || after.timesMs.some((timeMs, at) => timeMs < before.timesMs[at])
+    || (before.hasActiveSegment && after.isLimited && after.segment !== before.segment)
     || (after.parkMs < before.parkMs && some((group) => group.parked_messages))
     || (after.target !== before.target && !after.holdsDeadLetters && some((group) => group.dead_letters_waiting))
     || after.deliveriesUntilDropped < before.deliveriesUntilDropped;
@@ -73,7 +74,13 @@ function keeping(settings) {
     settings.overflow === "OVERFLOW_DROP_OLDEST" || (keepsAcked && settings.overflow !== "OVERFLOW_REJECT_PUBLISH");
   const [maxMessages, maxBytes] = [number("max_messages"), number("max_bytes")];
   const dropsExhausted = settings.drop_exhausted && !settings.dead_letter_queue && !route;
+  const topicConfig = Object.entries(settings.kafka_config ?? {}).sort();
+  const maxAgeMs = number("max_age_ms");
   return {
+    // A Kafka topic's active segment is spared only as long as its limits are those of its configuration.
+    hasActiveSegment: settings.partitioner === "PARTITIONER_MURMUR2" && topicConfig.length > 0,
+    segment: JSON.stringify([topicConfig, maxAgeMs, maxBytes, dropsOldest, Boolean(settings.limits_spare_leased)]),
+    isLimited: maxAgeMs < Infinity || maxBytes < Infinity || Boolean(compaction),
     keepsAcked,
     dropsOldest,
     maxMessages,

@@ -1,8 +1,8 @@
 //! Tells whether new settings may delete messages that a queue has. The console's `deletion.js` has the same rules.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
-use skein_client::{Compaction, Overflow, Parking, Queue, Retention, Setting};
+use skein_client::{Compaction, KeyHash, Overflow, Parking, Queue, Retention, Setting};
 
 use super::{Cleared, SettingsArgs, written::MAX_DELIVERIES_DEFAULT};
 
@@ -23,6 +23,8 @@ struct Keeping {
     has_dead_letter_queue: bool,
     /// The topic and the key of its dead-letter route, and whether that holds what it leads nowhere.
     route: Option<(String, Option<Vec<u8>>, bool)>,
+    /// Of a queue that may have an active segment, which its limits and compaction spare.
+    topic_config: Option<BTreeMap<String, String>>,
 }
 
 /// What a queue holds.
@@ -58,6 +60,8 @@ impl Keeping {
             has_dead_letter_queue: has.dead_letter_queue.is_some(),
             route: route
                 .map(|to| (to.topic.clone(), to.key.as_deref().map(<[u8]>::to_vec), to.hold_unroutable)),
+            topic_config: (queue.partitioner == KeyHash::Murmur2 && !queue.kafka_config.is_empty())
+                .then(|| queue.kafka_config.clone()),
         }
     }
 
@@ -95,6 +99,10 @@ impl Keeping {
                 None => self.has_dead_letter_queue && stays(Setting::DeadLetterQueue),
             },
             route: route.or_else(|| self.route.clone().filter(|_| keeps(Cleared::DeadLetterRoute))),
+            topic_config: self.topic_config.clone().map(|config| {
+                let kept = config.into_iter().filter(|_| keeps(Cleared::KafkaConfig));
+                kept.chain(extra.kafka_config.iter().cloned()).collect()
+            }),
         }
     }
 
@@ -117,9 +125,18 @@ impl Keeping {
             && ((before.retention, self.retention) == (Retention::Limits, Retention::UntilAcked)
                 || (self.drops_oldest && is_over_limit && limits(self) != limits(before))
                 || times(self).into_iter().zip(times(before)).any(|(new, old)| shortens(new, old))
+                || self.may_spare_less_than(before)
                 || (held.parked > 0 && shortens(self.parking_time(), before.parking_time()))
                 || (held.dead_letters > 0 && reroutes && !holds_dead_letters)
                 || self.deliveries_until_dropped() < before.deliveries_until_dropped())
+    }
+
+    /// A Kafka topic's active segment is spared only as long as its limits are those of its configuration.
+    fn may_spare_less_than(&self, before: &Self) -> bool {
+        let limits = |of: &Self| (of.max_age, of.max_bytes, of.drops_oldest, of.spares_leased);
+        let is_limited = self.max_age.is_some() || self.max_bytes.is_some() || self.compaction.is_some();
+        let has_changed = self.topic_config != before.topic_config || limits(self) != limits(before);
+        before.topic_config.is_some() && is_limited && has_changed
     }
 
     const fn parking_time(&self) -> Option<Duration> {
@@ -205,6 +222,17 @@ mod tests {
             let after = updated(&before, update);
             assert_eq!(after.deletes_more_than(&before, held), deletes, "{has}; {update}");
             assert!(!after.deletes_more_than(&before, Held { messages: 0, ..held }));
+        }
+        let topic = Keeping { topic_config: Some(BTreeMap::new()), ..new };
+        let topic = updated(&topic, "--retention limits --max-age 1m --kafka-config retention.ms=60000");
+        for (update, deletes) in [
+            ("--kafka-config segment.ms=1", true),
+            ("--clear kafka-config", true),
+            ("--max-age 1h", true),
+            ("--clear max-age", false),
+            ("--lease 1m", false),
+        ] {
+            assert_eq!(updated(&topic, update).deletes_more_than(&topic, held), deletes, "{update}");
         }
     }
 }
