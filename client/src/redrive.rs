@@ -100,13 +100,13 @@ impl RedriveOptions {
     }
 
     /// Returns `None` if no message can match, because a header is to have two values.
-    fn into_wire(self, queue: &str) -> Option<broker::RedriveRequest> {
-        let request = broker::RedriveRequest {
+    fn into_wire(self, queue: &str) -> Option<broker::RedriveCall> {
+        let request = broker::RedriveCall {
             queue: queue.to_owned(),
             to: self.to.unwrap_or_default(),
             reason: self.reason.map_or("", DeadLetterReason::as_str).to_owned(),
             headers: self.headers.iter().cloned().collect(),
-            ..broker::RedriveRequest::default()
+            ..broker::RedriveCall::default()
         };
         self.headers.iter().all(|(name, value)| request.headers[name] == value).then_some(request)
     }
@@ -156,16 +156,16 @@ impl Client {
         let messages_max = options.messages_max.unwrap_or(u64::MAX);
         let selection = options.into_wire(dead_letter_queue);
         let mut room = if selection.is_some() { messages_max } else { 0 };
-        let request = selection.unwrap_or_else(|| broker::RedriveRequest {
+        let request = selection.unwrap_or_else(|| broker::RedriveCall {
             queue: dead_letter_queue.to_owned(),
             ..Default::default()
         });
-        let prepared = self.redrive_some(broker::RedriveRequest { prepare: true, ..request.clone() }).await?;
+        let prepared = self.redrive_some(broker::RedriveCall { prepare: true, ..request.clone() }).await?;
         let (mut last, mut done) = (prepared.progress.unwrap_or_default(), RedriveProgress::default());
         while last.more && room > 0 {
             let (cursor, messages_max) = (last.cursor, u32::try_from(room).unwrap_or(u32::MAX));
             let result =
-                self.redrive_some(broker::RedriveRequest { cursor, messages_max, ..request.clone() }).await?;
+                self.redrive_some(broker::RedriveCall { cursor, messages_max, ..request.clone() }).await?;
             last = result.progress.unwrap_or_default();
             done.moved_count += u64::from(last.moved);
             done.duplicate_count += u64::from(last.duplicates);
@@ -182,13 +182,11 @@ impl Client {
         Ok(RedriveProgress { left_count: done.left_count + last.remaining, ..done })
     }
 
-    async fn redrive_some(&self, request: broker::RedriveRequest) -> Result<broker::RedriveResult, Error> {
+    async fn redrive_some(&self, request: broker::RedriveCall) -> Result<broker::RedriveResult, Error> {
         let was_sent = AtomicBool::new(false);
         let answer = self.call(Repeat::Always, self.router().shard_of(&request.queue), |channel| {
-            let request = broker::RedriveRequest {
-                is_retry: was_sent.swap(true, Ordering::Relaxed),
-                ..request.clone()
-            };
+            let request =
+                broker::RedriveCall { is_retry: was_sent.swap(true, Ordering::Relaxed), ..request.clone() };
             async move { DeadLettersClient::new(channel).redrive(request).await }
         });
         answer.await.map_err(|error| {

@@ -106,9 +106,9 @@ fn queue_rows() -> Vec<Row> {
         "Queues/GetGroup" GetGroupRequest { queue: "q", group: "g" } => DESCRIBERS;
         "Queues/Unpark" UnparkRequest { queue: "q" } => MOVERS;
         "Queues/Unpark" UnparkRequest { queue: "q", discard: true } => CONSUMERS;
-        "DeadLetters/Redrive" RedriveRequest { queue: "parts" } => CONSUMERS;
-        "DeadLetters/Redrive" RedriveRequest { queue: "dead", to: "q" } => MOVERS;
-        "DeadLetters/Redrive" RedriveRequest { queue: "dead", to: "other" } => ADMIN;
+        "DeadLetters/Redrive" RedriveCall { queue: "parts" } => CONSUMERS;
+        "DeadLetters/Redrive" RedriveCall { queue: "dead", to: "q" } => MOVERS;
+        "DeadLetters/Redrive" RedriveCall { queue: "dead", to: "other" } => ADMIN;
         "KafkaGroups/ListKafkaGroups" ListKafkaGroupsRequest {} => IN_NAMESPACE;
         "KafkaGroups/ListKafkaGroups" ListKafkaGroupsRequest { queue: "parts" } => DESCRIBERS;
         "KafkaGroups/GetKafkaGroup" GetKafkaGroupRequest { name: "gone" } => DESCRIBERS, GroupNotFound;

@@ -42,6 +42,7 @@ async fn a_message_goes_back_only_to_the_group_that_failed_it() {
         ] {
             Box::pin(each_failure_is_redriven_to_its_group(&client, queue, settings)).await.context(queue)?;
         }
+        Box::pin(a_long_backlog_by_key_skips_it(&client)).await.context("backlog")?;
         Box::pin(a_group_that_is_gone_or_filters_loses_nothing(&client)).await.context("gone")?;
         Box::pin(what_expired_or_overflowed_goes_to_who_missed_it(&client)).await.context("missed")
     })
@@ -76,6 +77,29 @@ async fn each_failure_is_redriven_to_its_group(
     }
     let dead = client.get_queue(&dead).await?;
     ensure!(dead.message_count == 0 && dead.groups.is_empty(), "{dead:?}");
+    Ok(())
+}
+
+/// The other group is further behind than the leader sorts ahead.
+async fn a_long_backlog_by_key_skips_it(client: &Client) -> Result<()> {
+    const BACKLOG: u64 = 110_000;
+    let settings = QueueSettings { order_by_key: true, ..QueueSettings::default() };
+    let dead = create_with_groups(client, "lagging", settings).await?;
+    for _ in 0..BACKLOG / 10_000 {
+        client.send("lagging", vec![Message::new("").key("k"); 10_000]).await?;
+    }
+    client.send(&dead, vec![letter("again", "lagging", "receipt")]).await?;
+    ensure!(redrive(client, &dead, RedriveOptions::new()).await? == (1, 0));
+    send(client, "lagging", &["last"]).await?;
+    let charge = client.get_group("lagging", "charge").await?;
+    ensure!([charge.unacked_count, charge.ready_count] == [BACKLOG + 1; 2], "{charge:?}");
+    // This makes the leader sort all of them, and lets them be consumed quickly.
+    client.update_queue("lagging", QueueUpdate::new().order_by_key(false).message_ttl(10 * LIMIT)).await?;
+    let mut consumer = client.consumer("lagging", "charge").build().await?;
+    for _ in 0..BACKLOG {
+        drop(next(&mut consumer).await?.ack());
+    }
+    ensure!(take_bodies(&mut consumer, 1).await? == ["last"]);
     Ok(())
 }
 
@@ -163,6 +187,7 @@ async fn without_groups(cluster: &Cluster, client: &Client) -> Result<()> {
     ensure!(skein_redrive(cluster, &["bare", "--count", "1"])?.await?["left_count"] == 2);
     ensure!(stored_bodies(client, "bare").await? == ["c", "d"]);
     ensure!(redrive(client, "bare", RedriveOptions::new().header("name", "d")).await? == (1, 1));
+    wait_stored(client, "bare", 1).await?;
     client.create_group("bare", "later", Position::First).await?;
     ensure!(drain(client, "bare", "later").await? == ["c"]);
     ensure!(drain(client, "work", "g").await? == ["b", "a", "d"]);
@@ -211,6 +236,12 @@ async fn while_they_expire(client: &Client) -> Result<()> {
     let settings = QueueSettings { dead_letter_queue: Some("onward".to_owned()), ..QueueSettings::default() };
     client.create_queue("brief", settings).await?;
     client.create_group("brief", "idle", Position::First).await?;
+    client.send("brief", vec![letter("held", "back", "charge")]).await?;
+    let mut worker = client.consumer("brief", "idle").build().await?;
+    let held = next(&mut worker).await?;
+    ensure!(redrive(client, "brief", RedriveOptions::new()).await? == (0, 1), "it is taken from its worker");
+    held.ack().await?;
+    worker.close().await;
     // The last ones expire first, and so meet the redrive.
     let letters = (0..COUNT).zip(slow_letters("back", 0..COUNT));
     let letters = letters.map(|(number, letter)| letter.ttl(Duration::from_millis(3 * (COUNT - number))));

@@ -391,7 +391,7 @@ impl Queue {
 
     /// Deletes all messages, and returns how many there were.
     pub(super) fn purge(&mut self) -> u64 {
-        let messages = self.message_count();
+        let messages = self.listed_count();
         for group in self.groups.values_mut() {
             group.skip_to(self.next_offset);
             self.changed_groups.insert(group.id());

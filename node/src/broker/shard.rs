@@ -14,7 +14,7 @@ use std::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
-    names::DEFAULT_GROUP,
+    names::{DEFAULT_GROUP, REDRIVE_GROUP},
 };
 
 use self::staging::Staging;
@@ -45,6 +45,8 @@ pub struct Shard {
     aging_queues: BTreeSet<QueueId>,
     /// The queues that have parked messages, and some that had. Derived from `queues`.
     parking_queues: BTreeSet<QueueId>,
+    /// The queues that have the group of earlier redrives, and some that had. Derived from `queues`.
+    legacy_queues: BTreeSet<QueueId>,
     /// Its feature level; `None` stands for the first.
     raised_to: Option<FeatureLevel>,
     drops: DropCounts,
@@ -133,6 +135,15 @@ impl Shard {
     /// Returns the queues that age: those that drop messages after some time, or are deleted when they are unused.
     pub fn aging_queues(&self) -> impl Iterator<Item = &Queue> {
         self.aging_queues.iter().filter_map(|id| self.queue(*id))
+    }
+
+    /// Returns the groups of earlier redrives that do harm, and can be deleted.
+    pub(crate) fn harmful_legacy_groups(&mut self) -> Vec<(QueueId, GroupId)> {
+        self.legacy_queues
+            .retain(|id| self.queues.get(id).is_some_and(|queue| queue.legacy_group().is_some()));
+        let queues = self.legacy_queues.iter().filter_map(|id| self.queue(*id));
+        let harmed = queues.filter(|queue| queue.has_harmful_legacy_group());
+        harmed.filter_map(|queue| Some((queue.id(), queue.legacy_group()?.id()))).collect()
     }
 
     /// Returns the queues that keep something longer than allowed.
@@ -415,6 +426,7 @@ impl Shard {
         };
         let outcome = queue.create_group(name, start, filter);
         if let Outcome::GroupCreated { group, created: true } = outcome {
+            self.legacy_queues.extend((name == REDRIVE_GROUP).then_some(id));
             self.note(Event::GroupCreated { queue: id, group });
         }
         outcome

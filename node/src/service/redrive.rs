@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, time::Duration};
 use skein_proto::{
     dead_letter::REASONS,
     names,
-    node::{Reason, RedriveRefusal, RedriveRequest, RedriveResponse, RedriveResult, SendRequest},
+    node::{Reason, RedriveCall, RedriveProgress, RedriveRefusal, RedriveResult, SendRequest},
 };
 use tokio::time::{self, Instant};
 
@@ -42,24 +42,24 @@ const ROUND_WAIT_MAX: Duration = Duration::from_secs(10);
 struct Redrive<'a> {
     service: &'a Service,
     context: &'a RequestContext,
-    request: RedriveRequest,
+    request: RedriveCall,
     /// The qualified names of the queue's partitions, or its own.
     sources: Vec<String>,
     /// As in [`RedriveRoundRequest::targets`].
     targets: BTreeMap<String, bool>,
     failover: Failover,
-    progress: RedriveResponse,
+    progress: RedriveProgress,
 }
 
 impl Service {
-    /// Serves a [`RedriveRequest`].
+    /// Serves a [`RedriveCall`].
     ///
     /// # Errors
     /// See [`Error`]. A message that its target refuses is no error: the result names it.
     pub async fn redrive(
         &self,
         context: &RequestContext,
-        request: RedriveRequest,
+        request: RedriveCall,
     ) -> Result<RedriveResult, Error> {
         let serve = |request| context.until_deadline(Box::pin(run(self, context, request)));
         self.guard.unary(context, "Redrive", request, serve).await
@@ -69,7 +69,7 @@ impl Service {
 async fn run(
     service: &Service,
     context: &RequestContext,
-    request: RedriveRequest,
+    request: RedriveCall,
 ) -> Result<RedriveResult, Error> {
     let began = Instant::now();
     let call_time = context.deadline.map(|deadline| deadline.saturating_duration_since(began) / 3);
@@ -81,7 +81,7 @@ async fn run(
     let mut cursor = redrive.cursor().await?;
     let refusal = if redrive.request.prepare { None } else { redrive.move_some(&mut cursor, until).await? };
     cursor.drop_finished();
-    let progress = RedriveResponse {
+    let progress = RedriveProgress {
         more: !cursor.spans.is_empty(),
         remaining: cursor.spans.iter().fold(0, |sum, span| span.remaining.saturating_add(sum)),
         cursor: cursor.to_string(),
@@ -94,9 +94,9 @@ async fn run(
 async fn check(
     service: &Service,
     context: &RequestContext,
-    request: &RedriveRequest,
+    request: &RedriveCall,
 ) -> Result<Vec<String>, Error> {
-    let RedriveRequest { queue, to, reason, .. } = request;
+    let RedriveCall { queue, to, reason, .. } = request;
     if to == queue {
         return Err(errors::invalid_setting("\"to\" must be another queue than the dead-letter queue"));
     }
@@ -268,9 +268,17 @@ impl Redrive<'_> {
             targets: self.targets.clone(),
         };
         let round = time::timeout(ROUND_WAIT_MAX, Box::pin(self.service.rounds.run(self.context, request)));
-        round
-            .await
-            .unwrap_or_else(|_| Err(interrupted("the leader of the dead-letter queue does not answer")))
+        match round.await {
+            Ok(Err(error)) if error.kind() == ErrorKind::Unimplemented => {
+                let message = format!(
+                    "the node that leads {:?} is too old to redrive, and moved nothing; upgrade every node",
+                    self.sources[span.source]
+                );
+                Err(Error::new(ErrorKind::Unimplemented, Reason::NodeTooOld, message))
+            }
+            Ok(answer) => answer,
+            Err(_) => Err(interrupted("the leader of the dead-letter queue does not answer")),
+        }
     }
 }
 

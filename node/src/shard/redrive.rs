@@ -1,20 +1,23 @@
 //! Removes redriven messages from their dead-letter queue, and deletes the legacy groups that earlier redrives left.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_proto::{
     features::FeatureLevel,
-    ids::QueueId,
+    ids::{GroupId, QueueId},
     names::{self, REDRIVE_GROUP},
 };
-use tokio::{sync::oneshot, time};
+use tokio::{
+    sync::oneshot,
+    time::{self, Instant},
+};
 
 use super::{
     handle::DeliveryHandle,
     pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements},
 };
 use crate::{
-    broker::{Command, Outcome, Position, Queue, QueueChange},
+    broker::{Command, Outcome, Position, Queue, QueueChange, Shard},
     dispatch::GroupKey,
     offsets::{OffsetRange, OffsetSet},
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
@@ -24,15 +27,18 @@ use crate::{
 /// creates the group a moment before it subscribes.
 const SWEEP_EVERY: Duration = Duration::from_secs(2);
 
-/// A group cannot be deleted until its dead letters are moved, which takes two commits. Half a second in all.
-const DELETE_ATTEMPTS: u32 = 25;
-const DELETE_AGAIN_AFTER: Duration = Duration::from_millis(20);
+/// How long a queue is left alone whose legacy group could not be deleted: each attempt pauses its deliveries.
+const STUCK_PAUSE: Duration = Duration::from_secs(60);
+
+/// A group cannot be deleted until its dead letters are moved, which takes two commits.
+const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_millis(500);
+const DEAD_LETTERS_WAIT_STEP: Duration = Duration::from_millis(20);
 
 /// While this exists, a queue neither delivers nor expires messages, and no other redrive takes any.
 pub(crate) struct Suspension {
     group: Arc<RaftGroup>,
     queue: QueueId,
-    /// What connected consumers of the default group held when it began.
+    /// What connected consumers held when it began, in the groups that a redrive takes messages from.
     held: OffsetSet,
     /// Whether an older client is redriving the queue.
     is_legacy_group_in_use: bool,
@@ -43,19 +49,22 @@ pub(crate) struct Suspension {
 
 /// Deletes legacy groups that do harm even if nobody redrives again. Runs until aborted.
 pub(super) async fn sweep(group: Arc<RaftGroup>, delivery: DeliveryHandle) {
-    let mut found_before = BTreeSet::new();
+    let mut due: BTreeMap<(QueueId, GroupId), Instant> = BTreeMap::new();
     loop {
         time::sleep(SWEEP_EVERY).await;
-        let found: BTreeSet<_> = group.replica().with_messages(|shard| {
-            let queues = shard.queues().filter(|queue| queue.has_harmful_legacy_group());
-            queues.filter_map(|queue| Some((queue.id(), queue.legacy_group()?.id()))).collect()
-        });
-        for &(queue, _) in found.intersection(&found_before) {
-            let Some(mut suspension) = delivery.suspend(queue).await else { return };
-            // After an error, this node stops leading, and the next leader finds the group.
-            let _ = suspension.clear_legacy_group().await;
+        let due_before = std::mem::take(&mut due);
+        for found in group.replica().with_messages(Shard::harmful_legacy_groups) {
+            let mut due_at = due_before.get(&found).copied();
+            if due_at.is_some_and(|due_at| due_at <= Instant::now()) {
+                let Some(mut suspension) = delivery.suspend(found.0).await else { return };
+                if !suspension.is_legacy_group_in_use {
+                    // After an error, this node stops leading, and the next leader finds the group.
+                    let _ = suspension.clear_legacy_group(true).await;
+                    due_at = Some(Instant::now() + STUCK_PAUSE);
+                }
+            }
+            due.insert(found, due_at.unwrap_or_else(Instant::now));
         }
-        found_before = found;
     }
 }
 
@@ -99,9 +108,9 @@ impl Suspension {
         Ok(())
     }
 
-    /// Removes the messages that the legacy group has moved, and deletes it unless it is still needed. Must not be
-    /// cancelled either.
-    pub(crate) async fn clear_legacy_group(&mut self) -> Result<(), ProposeError> {
+    /// Removes the messages that the legacy group has moved, and deletes it unless it is still needed. If `waits`,
+    /// its own dead letters get a moment to be moved. Must not be cancelled either.
+    pub(crate) async fn clear_legacy_group(&mut self, waits: bool) -> Result<(), ProposeError> {
         let found = self
             .read(|queue| Some((queue.legacy_group()?.id(), queue.legacy_moves(), queue.name().to_owned())));
         let Some((group, moved, name)) = found.filter(|_| !self.is_legacy_group_in_use) else {
@@ -116,20 +125,17 @@ impl Suspension {
         if self.read(is_needed) {
             return Ok(());
         }
-        for _ in 0..DELETE_ATTEMPTS {
-            match self.propose(&Command::DeleteGroup { queue: self.queue, group }).await? {
-                Outcome::DeadLettersPending => time::sleep(DELETE_AGAIN_AFTER).await,
-                Outcome::GroupDeleted if can_mark => {
-                    let (namespace, queue) = (names::namespace(&name), names::local(&name));
-                    tracing::info!(
-                        namespace,
-                        queue,
-                        "deleted the group {REDRIVE_GROUP} of an earlier redrive"
-                    );
-                    break;
-                }
-                _ => break,
+        let deadline = Instant::now() + if waits { DEAD_LETTERS_WAIT_MAX } else { Duration::ZERO };
+        while self.read(|queue| queue.group(group).is_some_and(|group| group.dead_letter_count() > 0)) {
+            if Instant::now() >= deadline {
+                return Ok(());
             }
+            time::sleep(DEAD_LETTERS_WAIT_STEP).await;
+        }
+        let outcome = self.propose(&Command::DeleteGroup { queue: self.queue, group }).await?;
+        if outcome == Outcome::GroupDeleted && can_mark {
+            let (namespace, queue) = (names::namespace(&name), names::local(&name));
+            tracing::info!(namespace, queue, "deleted the group {REDRIVE_GROUP} of an earlier redrive");
         }
         Ok(())
     }

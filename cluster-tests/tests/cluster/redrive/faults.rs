@@ -3,7 +3,7 @@
 use anyhow::{Context as _, Result, ensure};
 use skein_client::{Client, QueueSettings, RedriveOptions};
 use skein_cluster_tests::{by_hand::stored_bodies, process::command_line_binary, scenario::Scenario, wait};
-use skein_proto::broker::{RedriveRequest, dead_letters_client::DeadLettersClient};
+use skein_proto::broker::{RedriveCall, dead_letters_client::DeadLettersClient};
 
 use super::{SOON, create_with_groups, numbers, run, skein_redrive, slow_letters};
 
@@ -79,7 +79,7 @@ async fn without_retries(channel: tonic::transport::Channel) -> Result<()> {
     let (mut dead_letters, mut cursor, mut room) = (DeadLettersClient::new(channel), String::new(), STAGE);
     while room > 0 {
         let messages_max = u32::try_from(room)?;
-        let request = RedriveRequest { queue: DEAD.to_owned(), messages_max, cursor, ..Default::default() };
+        let request = RedriveCall { queue: DEAD.to_owned(), messages_max, cursor, ..Default::default() };
         let progress = dead_letters.redrive(request).await?.into_inner().progress.context("no progress")?;
         room =
             room.checked_sub((progress.moved + progress.duplicates).into()).context("too many were moved")?;

@@ -41,13 +41,29 @@ impl Queue {
     /// first of them is kept.
     pub(crate) fn next_listed(&self, from: Offset) -> Option<OffsetRange> {
         let mut first = self.next_kept(from)?;
-        if self.settings.retention == Retention::Limits || !self.groups().all(|it| self.is_redriven_for(it)) {
+        if !self.hides_redriven() {
             return Some(OffsetRange::between(first, self.next_offset));
         }
         while self.redriven.contains(first) {
             first = self.next_kept(self.redriven.first_gap(first))?;
         }
         self.redriven.gaps(OffsetRange::between(first, self.next_offset)).next()
+    }
+
+    /// Returns how many messages are kept and have not left the queue by a redrive: those that people are shown.
+    pub(crate) fn listed_count(&self) -> u64 {
+        let count_in = |range| self.redriven.overlapping(range).map(|part| part.count).sum::<u64>();
+        let marked = count_in(self.stored_range());
+        if marked == 0 || !self.hides_redriven() {
+            return self.message_count();
+        }
+        let freed: u64 = self.blocks.gaps(self.stored_range()).map(count_in).sum();
+        self.message_count() - (marked - freed)
+    }
+
+    /// Returns the groups, other than the legacy group, that a redrive takes messages away from.
+    pub(crate) fn groups_losing_redriven(&self) -> impl Iterator<Item = &Group> {
+        self.own_groups().filter(|group| self.is_redriven_for(group))
     }
 
     /// Returns what each group has to ack of messages that were redriven.
@@ -172,6 +188,12 @@ impl Queue {
     /// they could dead-letter them, which would make a second copy.
     fn is_redriven_for(&self, group: &Group) -> bool {
         group.name() == DEFAULT_GROUP || is_legacy(group) || self.settings.moves_dead_letters()
+    }
+
+    /// Whether a redriven message is kept only because it shares a block with others.
+    fn hides_redriven(&self) -> bool {
+        self.settings.retention == Retention::UntilAcked
+            && self.groups().all(|group| self.is_redriven_for(group))
     }
 
     /// Returns the groups for one of which a message has to wait in order to be redriven; none if every kept one is.

@@ -88,7 +88,7 @@ impl Core {
 fn a_queue_without_groups_frees_what_is_redriven_and_keeps_it_from_later_groups() {
     let mut core = Core::new(Settings::default(), &[]);
     core.mark(2, 5);
-    assert_eq!((core.redrivable(), core.queue().message_count()), (vec![range_of(0, 2), range_of(7, 2)], 6));
+    assert_eq!((core.redrivable(), core.queue().listed_count()), (vec![range_of(0, 2), range_of(7, 2)], 4));
     assert_eq!(core.queue().next_listed(Offset::new(2)), Some(range_of(7, 2)));
     core.mark(0, 2);
     core.mark(8, u64::MAX);

@@ -5,7 +5,7 @@ use skein_proto::ids::QueueId;
 use super::Dispatcher;
 use crate::{
     dispatch::{GroupKey, Stored},
-    offsets::{OffsetRange, OffsetSet},
+    offsets::OffsetRange,
 };
 
 impl Dispatcher {
@@ -28,13 +28,13 @@ impl Dispatcher {
     /// Forgets messages that the core has acked for a group without a delivery. Leases on them continue.
     pub(crate) fn skip(&mut self, key: GroupKey, range: OffsetRange, stored: &dyn Stored) {
         let Some(group) = self.groups.get_mut(&key) else { return };
-        self.timers.set(key, group.skip(key.queue, range, stored), stored);
+        group.skip(range);
         self.timers.set(key, group.sort(key.queue, stored), stored);
         self.work.insert(key);
     }
 
     /// Returns the messages that a group's connected consumers hold. Those under a lease token are not among them.
-    pub(crate) fn held_by_connected(&self, key: GroupKey) -> OffsetSet {
+    pub(crate) fn held_by_connected(&self, key: GroupKey) -> Vec<OffsetRange> {
         let ids = self.groups.get(&key).into_iter().flat_map(|group| &group.consumers);
         let consumers = ids.filter_map(|id| self.consumers.get(id));
         let connected = consumers.filter(|consumer| !consumer.detached || consumer.options.counts_prefetched);

@@ -120,7 +120,7 @@ unary_calls! {
 
 unary_calls! {
     DeadLetters for DeadLettersService {
-        redrive(RedriveRequest) -> RedriveResult;
+        redrive(RedriveCall) -> RedriveResult;
     }
 }
 

@@ -8,7 +8,7 @@ use prost::Message as _;
 use prost_reflect::DynamicMessage;
 use skein_proto::{
     limits::RESPONSE_BYTES_MAX,
-    node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveRequest, RedriveResponse, RedriveResult},
+    node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult},
 };
 use tokio::time;
 
@@ -71,7 +71,7 @@ impl Call<'_> {
                     .await;
             }
             Action::Redrive => {
-                let result = Box::pin(service.redrive(&context, RedriveRequest::decode(request)?)).await?;
+                let result = Box::pin(service.redrive(&context, RedriveCall::decode(request)?)).await?;
                 (progress_of(result)?.encode_to_vec().into(), Charge::default())
             }
             // Not through gRPC, so that the messages count against the delivery budget until they are written.
@@ -94,7 +94,7 @@ impl Call<'_> {
 }
 
 /// Turns the refusal of a message into an error, so that a script that only checks the status notices it.
-fn progress_of(result: RedriveResult) -> Result<RedriveResponse, Failure> {
+fn progress_of(result: RedriveResult) -> Result<RedriveProgress, Failure> {
     let progress = result.progress.unwrap_or_default();
     let Some(refusal) = result.refusal else { return Ok(progress) };
     let message = format!(

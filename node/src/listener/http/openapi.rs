@@ -60,7 +60,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Json {
             comment(&rpc.parent_file(), rpc.path()),
         ),
         None => {
-            let id = request.name().trim_end_matches("Request").to_owned();
+            let id = request.name().trim_end_matches("Request").trim_end_matches("Call").to_owned();
             ("Broker".to_owned(), id, comment(&request.parent_file(), request.path()))
         }
     };

@@ -151,7 +151,7 @@ impl Route {
             (None, Action::Browse) => {
                 (schema::message("BrowsePageRequest"), schema::message("BrowsePageResponse"))
             }
-            (None, _) => (schema::message("RedriveRequest"), schema::message("RedriveResponse")),
+            (None, _) => (schema::message("RedriveCall"), schema::message("RedriveProgress")),
         }
     }
 

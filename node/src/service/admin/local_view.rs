@@ -124,7 +124,7 @@ fn counts(queue: &Queue) -> QueueCounts {
     QueueCounts {
         first_offset: queue.first_offset().get(),
         next_offset: queue.next_offset().get(),
-        messages: queue.message_count(),
+        messages: queue.listed_count(),
         bytes: queue.kept_bytes(),
         published_total: queue.next_offset().get(),
         groups: queue.groups().map(|group| describe_group(queue, group)).collect(),

@@ -185,7 +185,7 @@ diagnostics! {
 }
 
 /// The queues that messages came from are authorised one by one, as a redrive meets them.
-impl Rule for node::RedriveRequest {
+impl Rule for node::RedriveCall {
     fn uses(&mut self) -> Vec<Use<'_>> {
         [Use::Queue(&[Consume], &mut self.queue)]
             .into_iter()

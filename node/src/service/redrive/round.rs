@@ -13,9 +13,12 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{Offset, ProducerId, Sequence},
     limits, names,
-    node::{Reason, Routed, SendRequest},
+    node::{Reason, Routed, SendRequest, SendResponse},
 };
-use tokio::{sync::Semaphore, time::Instant};
+use tokio::{
+    sync::Semaphore,
+    time::{self, Instant},
+};
 
 use super::{interrupted, letter, saturated};
 use crate::{
@@ -51,6 +54,7 @@ const SUSPEND_FOR: Duration = Duration::from_millis(250);
 
 /// How long a target has to store a batch: time for a failover and a large message.
 const SEND_WAIT_MAX: Duration = Duration::from_secs(5);
+const SEND_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
 /// The most rounds at once on a node. Each holds the block that it reads, and what it moves.
 const ROUNDS_AT_ONCE: usize = 16;
@@ -251,7 +255,8 @@ impl Round {
             .retain(|letter| waiting.contains(letter.offset) && !suspension.held().contains(letter.offset));
         let (moved, failure) = self.send_all(&letters).await;
         suspension.remove(&moved).await.map_err(errors::from_propose)?;
-        suspension.clear_legacy_group().await.map_err(errors::from_propose)?;
+        // Only the count at the beginning waits for that group's dead letters.
+        suspension.clear_legacy_group(self.request.messages_max == 0).await.map_err(errors::from_propose)?;
         match failure {
             // Otherwise the next round meets the failure, and this one's counts are not lost.
             Some(error) if moved.is_empty() => Err(interrupted(error.message())),
@@ -338,22 +343,39 @@ impl Round {
             ignore_message_ids: true,
             ..SendRequest::default()
         };
+        // The target may have stored the batch before it failed, so the queue stays suspended until that is known.
+        let deadline = Instant::now() + SEND_WAIT_MAX;
+        let context = self.context.clone().with_timeout(Some(SEND_WAIT_MAX));
+        loop {
+            let attempt = Box::pin(self.publish(&context, request.clone(), group.as_deref(), letters.len()));
+            match context.until_deadline(attempt).await {
+                Ok(sent) => return Ok(sent.confirm.filter(|it| !it.duplicate).map_or(0, |it| it.count)),
+                Err(error) if error.kind() != ErrorKind::Unavailable => return Err(error),
+                Err(error) if Instant::now() + SEND_AGAIN_AFTER >= deadline => return Err(error),
+                Err(_) => time::sleep(SEND_AGAIN_AFTER).await,
+            }
+        }
+    }
+
+    /// Makes one attempt to publish a batch of `count` messages: for their group, where that is possible.
+    async fn publish(
+        &self,
+        context: &RequestContext,
+        request: SendRequest,
+        group: Option<&str>,
+        count: usize,
+    ) -> Result<SendResponse, Error> {
         let Rounds { publishing, resolver, .. } = &self.rounds;
         let has_level = resolver.with_catalog(|catalog| catalog.feature_level() >= FeatureLevel::SEVENTH);
-        let context = self.context.clone().with_timeout(Some(SEND_WAIT_MAX));
-        let sending = async {
-            if let Some(group) = group.as_deref().filter(|_| has_level) {
-                let sent = Box::pin(publishing.send_to_group(&context, request.clone(), group)).await;
-                let lacks_group = sent.as_ref().is_err_and(|it| it.reason() == Some(Reason::GroupNotFound));
-                // Whoever names the queue wants the message there, even if its group is gone.
-                if !lacks_group || self.request.to.is_empty() || letters.len() > 1 {
-                    return sent;
-                }
+        if let Some(group) = group.filter(|_| has_level) {
+            let sent = Box::pin(publishing.send_to_group(context, request.clone(), group)).await;
+            let lacks_group = sent.as_ref().is_err_and(|it| it.reason() == Some(Reason::GroupNotFound));
+            // Whoever names the queue wants the message there, even if its group is gone.
+            if !lacks_group || self.request.to.is_empty() || count > 1 {
+                return sent;
             }
-            Box::pin(publishing.send(&context, request.clone())).await
-        };
-        let confirm = context.until_deadline(Box::pin(sending)).await?.confirm;
-        Ok(confirm.filter(|confirm| !confirm.duplicate).map_or(0, |confirm| confirm.count))
+        }
+        Box::pin(publishing.send(context, request)).await
     }
 
     /// Counts the messages that were looked at and stay.

@@ -141,7 +141,7 @@ impl Deliverer {
                 }
                 // The group would begin at the first message.
                 None => {
-                    let counts = ReadyCounts { ready_messages: queue.message_count(), consumers: 0 };
+                    let counts = ReadyCounts { ready_messages: queue.listed_count(), consumers: 0 };
                     Described { key: None, counts, end: queue.next_offset() }
                 }
             })

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use futures::{FutureExt as _, future};
-use skein_proto::{ids::QueueId, names::DEFAULT_GROUP};
+use skein_proto::ids::QueueId;
 use tokio::sync::oneshot;
 
 use super::{
@@ -19,15 +19,12 @@ use crate::{
 impl Deliverer {
     /// Suspends a queue. The caller learns of it once all earlier acks and expiries are applied.
     pub(super) fn suspend(&mut self, queue: QueueId, reply: oneshot::Sender<Suspension>) {
-        let [default, legacy] = self.group.replica().with_messages(|shard| {
-            let stored = shard.queue(queue);
-            let groups = [
-                stored.and_then(|it| it.group_by_name(DEFAULT_GROUP)),
-                stored.and_then(|it| it.legacy_group()),
-            ];
-            groups.map(|group| group.map(Group::id).map(|group| GroupKey { queue, group }))
+        let (owners, legacy): (Vec<_>, _) = self.group.replica().with_messages(|shard| {
+            let Some(stored) = shard.queue(queue) else { return (Vec::new(), None) };
+            let key = |group: &Group| GroupKey { queue, group: group.id() };
+            (stored.groups_losing_redriven().map(key).collect(), stored.legacy_group().map(key))
         });
-        let held = default.map(|key| self.dispatcher.held_by_connected(key)).unwrap_or_default();
+        let held = owners.into_iter().flat_map(|key| self.dispatcher.held_by_connected(key)).collect();
         let legacy = legacy.map(|key| self.dispatcher.counts(key));
         let is_legacy_group_in_use = legacy.is_some_and(|counts| counts.consumers > 0 || counts.leased > 0);
         let (suspension, ended) =
