@@ -34,7 +34,7 @@ async fn nothing_is_lost_or_stored_twice_when_nodes_die_and_callers_leave() {
         kill_during(scenario, 3, DEAD, without_retries(channel)).await.context("through a follower")?;
 
         tokio::select! {
-            done = client.redrive(DEAD, RedriveOptions::new(), drop) => _ = done?,
+            done = client.redrive(DEAD, RedriveOptions::new(), drop) => { done?; }
             begun = wait_beyond(&client, 4 * STAGE) => begun?,
         }
         let both = [(); 2].map(|()| client.redrive(DEAD, RedriveOptions::new(), drop));
