@@ -162,5 +162,9 @@ interface Namespace {
   name: string;
   quota: Quota | null;
   queues: number;
+}
+
+interface DefaultQueueType {
+  name: string;
   default_queue_type: string;
 }

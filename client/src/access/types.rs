@@ -326,14 +326,20 @@ impl From<Quota> for broker::Quota {
     }
 }
 
+/// The message lacks the default queue type, which becomes classic.
 impl From<broker::Namespace> for Namespace {
     fn from(wire: broker::Namespace) -> Self {
-        let default_queue_type = match wire.default_queue_type() {
-            broker::QueueType::Classic => QueueType::Classic,
-            broker::QueueType::Quorum => QueueType::Quorum,
-        };
-        let quota = wire.quota.unwrap_or_default().into();
+        let (quota, default_queue_type) = (wire.quota.unwrap_or_default().into(), QueueType::Classic);
         Self { name: wire.name, quota, queue_count: wire.queues, default_queue_type }
+    }
+}
+
+impl From<broker::QueueType> for QueueType {
+    fn from(wire: broker::QueueType) -> Self {
+        match wire {
+            broker::QueueType::Classic => Self::Classic,
+            broker::QueueType::Quorum => Self::Quorum,
+        }
     }
 }
 

@@ -243,6 +243,7 @@ fn cluster_rows() -> Vec<Row> {
         "Access/DeleteNamespace" DeleteNamespaceRequest { name: "shop" } => ADMIN, NamespaceInUse;
         "Access/ListNamespaces" ListNamespacesRequest {} => USERS;
         "Definitions/CheckChanges" CheckChangesRequest {} => USERS;
+        "Namespaces/ListDefaultQueueTypes" ListDefaultQueueTypesRequest {} => USERS;
         "Namespaces/SetDefaultQueueType" SetDefaultQueueTypeRequest { name: "shop" } => ADMIN;
     }
 }

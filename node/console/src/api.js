@@ -57,6 +57,9 @@ export const listInvitations = () => call("GET", "/invitations");
 /** @type {() => Promise<Security>} */
 export const getSecurity = () => call("GET", "/security");
 
+/** @type {() => Promise<{ namespaces: DefaultQueueType[] }>} */
+export const listDefaultQueueTypes = () => call("GET", "/default-queue-types");
+
 /** @type {(query: Query) => Promise<{ users: User[], more: boolean }>} */
 export const listUsers = (query) => call("GET", "/users", { query });
 

@@ -294,6 +294,24 @@ impl Service {
         self.guard.unary(context, "WhoAmI", request, describe).await
     }
 
+    /// Lists the default queue types of the namespaces that the caller may know of.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn list_default_queue_types(
+        &self,
+        context: &RequestContext,
+        request: node::ListDefaultQueueTypesRequest,
+    ) -> Result<node::ListDefaultQueueTypesResponse, Error> {
+        let serve = |request| self.access.list_default_queue_types(context, request);
+        let mut listed = self.guard.unary(context, "ListDefaultQueueTypes", request, serve).await?;
+        let access = self.guard.access();
+        listed
+            .namespaces
+            .retain(|namespace| Rights::of(&context.principal, &access).may_enter(&namespace.name));
+        Ok(listed)
+    }
+
     /// Lists the namespaces that the caller may know of.
     ///
     /// # Errors

@@ -211,6 +211,7 @@ unary_calls! {
 unary_calls! {
     Namespaces for NamespacesService {
         set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse;
+        list_default_queue_types(ListDefaultQueueTypesRequest) -> ListDefaultQueueTypesResponse;
     }
 }
 

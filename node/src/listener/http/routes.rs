@@ -104,6 +104,7 @@ pub(super) const ROUTES: &[Route] = &[
     call("POST", "/namespaces", "Access/CreateNamespace"),
     call("PATCH", "/namespaces/{name}", "Access/UpdateNamespace"),
     call("PUT", "/namespaces/{name}/default-queue-type", "Namespaces/SetDefaultQueueType"),
+    call("GET", "/default-queue-types", "Namespaces/ListDefaultQueueTypes"),
     call("DELETE", "/namespaces/{name}", "Access/DeleteNamespace"),
 ];
 

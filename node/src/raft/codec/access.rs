@@ -135,10 +135,10 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::SetDecoySecret(wire::DecoySecret { secret }) => {
             AccessCommand::SetDecoySecret { secret: SecretBytes(secret.to_vec()) }
         }
-        WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota, .. }) => {
+        WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota }) => {
             AccessCommand::CreateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
-        WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota, .. }) => {
+        WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota }) => {
             AccessCommand::UpdateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
         WireCommand::SetDefaultQueueType(wire::SetDefaultQueueType { namespace, is_quorum }) => {
@@ -179,8 +179,8 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
         AccessRecord::QuorumNamespace { name, quota } => {
-            let classic = namespace_to_wire(name.clone(), *quota);
-            wire::NamespaceRecord { defaults_to_quorum: true, ..classic }.encode_to_vec()
+            let (name, quota) = (name.clone(), Some(quota_to_wire(*quota)));
+            wire::StoredNamespace { name, quota, defaults_to_quorum: true }.encode_to_vec()
         }
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
         AccessRecord::Invitation(invitation) => {
@@ -215,7 +215,7 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
         }
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {
-            let wire::NamespaceRecord { name, quota, defaults_to_quorum } = Message::decode(value)?;
+            let wire::StoredNamespace { name, quota, defaults_to_quorum } = Message::decode(value)?;
             let quota = quota_from_wire(quota.unwrap_or_default());
             match defaults_to_quorum {
                 true => AccessRecord::QuorumNamespace { name, quota },
@@ -320,7 +320,7 @@ fn permission_from_wire(permission: wire::Permission) -> (String, Permission) {
 }
 
 const fn namespace_to_wire(name: String, quota: Quota) -> wire::NamespaceRecord {
-    wire::NamespaceRecord { name, quota: Some(quota_to_wire(quota)), defaults_to_quorum: false }
+    wire::NamespaceRecord { name, quota: Some(quota_to_wire(quota)) }
 }
 
 const fn quota_to_wire(quota: Quota) -> wire::Quota {

@@ -15,12 +15,13 @@ use skein_proto::{
         CreateNamespaceRequest, CreateNamespaceResponse, CreateTokenRequest, CreateTokenResponse,
         CreateUserRequest, CreateUserResponse, DeleteNamespaceRequest, DeleteNamespaceResponse,
         DeleteUserRequest, DeleteUserResponse, GetJwtSubjectsRequest, GetJwtSubjectsResponse, GetUserRequest,
-        GetUserResponse, ListNamespacesRequest, ListNamespacesResponse, ListUsersRequest, ListUsersResponse,
-        Namespace as NamespaceInfo, RequireAuthenticationRequest, RequireAuthenticationResponse,
-        RevokeTokenRequest, RevokeTokenResponse, SetDefaultQueueTypeRequest, SetDefaultQueueTypeResponse,
-        SetJwtSubjectsRequest, SetJwtSubjectsResponse, SetPasswordRequest, SetPasswordResponse,
-        SetPermissionRequest, SetPermissionResponse, UpdateNamespaceRequest, UpdateNamespaceResponse,
-        UpdateUserRequest, UpdateUserResponse, User as UserInfo,
+        GetUserResponse, ListDefaultQueueTypesRequest, ListDefaultQueueTypesResponse, ListNamespacesRequest,
+        ListNamespacesResponse, ListUsersRequest, ListUsersResponse, Namespace as NamespaceInfo,
+        RequireAuthenticationRequest, RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse,
+        SetDefaultQueueTypeRequest, SetDefaultQueueTypeResponse, SetJwtSubjectsRequest,
+        SetJwtSubjectsResponse, SetPasswordRequest, SetPasswordResponse, SetPermissionRequest,
+        SetPermissionResponse, UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest,
+        UpdateUserResponse, User as UserInfo,
     },
 };
 
@@ -348,6 +349,22 @@ impl AccessAdmin {
                 .collect()
         });
         context.until_deadline(async { Ok(ListNamespacesResponse { namespaces }) }).await
+    }
+
+    /// Lists the default queue types of all namespaces, as this node knows them.
+    pub(in crate::service) async fn list_default_queue_types(
+        &self,
+        context: &RequestContext,
+        ListDefaultQueueTypesRequest {}: ListDefaultQueueTypesRequest,
+    ) -> Result<ListDefaultQueueTypesResponse, Error> {
+        let namespaces = self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            catalog
+                .access()
+                .namespaces()
+                .map(|namespace| convert::describe_default_queue_type(catalog, namespace))
+                .collect()
+        });
+        context.until_deadline(async { Ok(ListDefaultQueueTypesResponse { namespaces }) }).await
     }
 
     /// Brings into the catalog what this node's files demand: the first administrator, `auth.required`, and the

@@ -6,7 +6,6 @@ use std::{sync::Arc, time::Duration};
 
 use futures::future;
 use skein_proto::{
-    features::FeatureLevel,
     node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
         GetQueueResponse, ListQueuesRequest, ListQueuesResponse, PurgeQueueRequest, PurgeQueueResponse,

@@ -140,6 +140,7 @@ rules! {
     SetDefaultQueueTypeRequest changes |_set| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
+    ListDefaultQueueTypesRequest |_list| [];
 }
 
 /// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.

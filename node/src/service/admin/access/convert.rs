@@ -153,11 +153,18 @@ pub(super) fn describe_token(name: &str, token: &ApiToken) -> node::Token {
 
 pub(super) fn describe_namespace(catalog: &Catalog, namespace: &Namespace) -> node::Namespace {
     let (quota, queues) = (Some(describe_quota(namespace.quota)), catalog.queue_count_in(&namespace.name));
+    node::Namespace { name: namespace.name.clone(), quota, queues }
+}
+
+pub(super) fn describe_default_queue_type(
+    catalog: &Catalog,
+    namespace: &Namespace,
+) -> node::DefaultQueueType {
     let default_queue_type = i32::from(match catalog.access().default_queue_type(&namespace.name) {
         QueueType::Classic => node::QueueType::Classic,
         QueueType::Quorum => node::QueueType::Quorum,
     });
-    node::Namespace { name: namespace.name.clone(), quota, queues, default_queue_type }
+    node::DefaultQueueType { name: namespace.name.clone(), default_queue_type }
 }
 
 const fn describe_quota(quota: Quota) -> node::Quota {
