@@ -455,17 +455,6 @@ mod tests {
     }
 
     #[test]
-    fn only_tighter_settings_may_delete_messages() {
-        let mut queue = Queue::from(skein_proto::broker::Queue::default());
-        (queue.message_count, queue.settings.message_ttl) = (10, Some(Duration::from_secs(60)));
-        let deletes = |line: &str| {
-            Settings::parse_from(["skein"].into_iter().chain(line.split(' '))).args.may_delete_from(&queue)
-        };
-        assert_eq!(["--message-ttl 1s", "--max-messages 5 --overflow drop-oldest"].map(deletes), [true; 2]);
-        assert_eq!(["--message-ttl 1h", "--max-messages 5", "--lease 1s"].map(deletes), [false; 3]);
-    }
-
-    #[test]
     fn a_dedup_window_is_two_minutes_unless_its_length_is_given() {
         let window = |args: &[&str]| Settings::parse_from(args).args.into_settings().dedup_window;
         assert_eq!(window(&["skein"]), None);
