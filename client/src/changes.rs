@@ -4,7 +4,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::stream;
 use skein_proto::broker::{
-    self, Reason, check_changes_request::Change as Request, definitions_client::DefinitionsClient,
+    self, BindRequest, CreateGroupRequest, CreateNamespaceRequest, CreateTopicRequest, DeclareBindingRequest,
+    DeclareQueueRequest, DeclareTopicRequest, DeleteGroupRequest, DeletePolicyRequest, DeleteQueueRequest,
+    DeleteTopicRequest, DeleteUserRequest, Reason, RemoveBindingRequest, SetDefaultQueueTypeRequest,
+    SetJwtSubjectsRequest, SetPermissionRequest, SetPolicyRequest, UnbindRequest, UpdateGroupRequest,
+    UpdateNamespaceRequest, UpdateTopicRequest, UpdateUserRequest, check_changes_request::Change as Request,
+    definitions_client::DefinitionsClient,
 };
 use tonic::Code;
 
@@ -175,84 +180,70 @@ impl Change {
     fn try_into_wire(self) -> Result<Option<Request>, Error> {
         Ok(Some(match self {
             Self::CreateNamespace(name, quota) => {
-                Request::CreateNamespace(broker::CreateNamespaceRequest { name, quota: Some(quota.into()) })
+                Request::CreateNamespace(CreateNamespaceRequest { name, quota: Some(quota.into()) })
             }
             Self::UpdateNamespace(name, quota) => {
-                Request::UpdateNamespace(broker::UpdateNamespaceRequest { name, quota: Some(quota.into()) })
+                Request::UpdateNamespace(UpdateNamespaceRequest { name, quota: Some(quota.into()) })
             }
             Self::SetDefaultQueueType(name, queue_type) => {
                 let default_queue_type = broker::QueueType::from(queue_type).into();
-                Request::SetDefaultQueueType(broker::SetDefaultQueueTypeRequest { name, default_queue_type })
+                Request::SetDefaultQueueType(SetDefaultQueueTypeRequest { name, default_queue_type })
             }
-            Self::SetPolicy(policy) => {
-                Request::SetPolicy(broker::SetPolicyRequest { policy: Some(policy.into()) })
-            }
-            Self::DeletePolicy(name) => Request::DeletePolicy(broker::DeletePolicyRequest { name }),
+            Self::SetPolicy(policy) => Request::SetPolicy(SetPolicyRequest { policy: Some(policy.into()) }),
+            Self::DeletePolicy(name) => Request::DeletePolicy(DeletePolicyRequest { name }),
             Self::CreateQueue(name, settings, options) => {
                 Request::CreateQueue(options.try_into_wire(&name, *settings)?)
             }
             Self::UpdateQueue(_, update) if update.is_empty() => return Ok(None),
             Self::UpdateQueue(name, update) => Request::UpdateQueue(update.try_into_wire(&name)?),
-            Self::DeclareQueue(name, declared) => Request::DeclareQueue(broker::DeclareQueueRequest {
-                name,
-                declaration: Some(declared.into()),
-            }),
-            Self::DeleteQueue(name) => Request::DeleteQueue(broker::DeleteQueueRequest { name, queue_id: 0 }),
+            Self::DeclareQueue(name, declared) => {
+                Request::DeclareQueue(DeclareQueueRequest { name, declaration: Some(declared.into()) })
+            }
+            Self::DeleteQueue(name) => Request::DeleteQueue(DeleteQueueRequest { name, queue_id: 0 }),
             Self::CreateGroup(queue, group, filter) => {
                 let filter = filter.map(Filter::into_wire);
-                Request::CreateGroup(broker::CreateGroupRequest {
-                    queue,
-                    group,
-                    filter,
-                    ..Default::default()
-                })
+                Request::CreateGroup(CreateGroupRequest { queue, group, filter, ..Default::default() })
             }
-            Self::SetFilter(queue, group, filter) => Request::UpdateGroup(broker::UpdateGroupRequest {
+            Self::SetFilter(queue, group, filter) => Request::UpdateGroup(UpdateGroupRequest {
                 queue,
                 group,
                 filter: filter.map(Filter::into_wire),
             }),
-            Self::DeleteGroup(queue, group) => {
-                Request::DeleteGroup(broker::DeleteGroupRequest { queue, group })
+            Self::DeleteGroup(queue, group) => Request::DeleteGroup(DeleteGroupRequest { queue, group }),
+            Self::CreateTopic(name, to) => {
+                Request::CreateTopic(CreateTopicRequest { name, alternate_queue: to.unwrap_or_default() })
             }
-            Self::CreateTopic(name, to) => Request::CreateTopic(broker::CreateTopicRequest {
-                name,
-                alternate_queue: to.unwrap_or_default(),
-            }),
-            Self::UpdateTopic(name, to) => Request::UpdateTopic(broker::UpdateTopicRequest {
-                name,
-                alternate_queue: to.unwrap_or_default(),
-            }),
-            Self::DeclareTopic(name, declared) => Request::DeclareTopic(broker::DeclareTopicRequest {
-                name,
-                declaration: Some(declared.into()),
-            }),
-            Self::DeleteTopic(name) => Request::DeleteTopic(broker::DeleteTopicRequest { name }),
+            Self::UpdateTopic(name, to) => {
+                Request::UpdateTopic(UpdateTopicRequest { name, alternate_queue: to.unwrap_or_default() })
+            }
+            Self::DeclareTopic(name, declared) => {
+                Request::DeclareTopic(DeclareTopicRequest { name, declaration: Some(declared.into()) })
+            }
+            Self::DeleteTopic(name) => Request::DeleteTopic(DeleteTopicRequest { name }),
             Self::Bind(topic, queue, filter) => {
-                Request::Bind(broker::BindRequest { topic, queue, filter: filter.map(Filter::into_wire) })
+                Request::Bind(BindRequest { topic, queue, filter: filter.map(Filter::into_wire) })
             }
             Self::Unbind(topic, queue, filter) => {
-                Request::Unbind(broker::UnbindRequest { topic, queue, filter: filter.map(Filter::into_wire) })
+                Request::Unbind(UnbindRequest { topic, queue, filter: filter.map(Filter::into_wire) })
             }
             Self::DeclareBinding(binding) => {
-                Request::DeclareBinding(broker::DeclareBindingRequest { binding: Some(binding.into()) })
+                Request::DeclareBinding(DeclareBindingRequest { binding: Some(binding.into()) })
             }
             Self::RemoveBinding(binding) => {
-                Request::RemoveBinding(broker::RemoveBindingRequest { binding: Some(binding.into()) })
+                Request::RemoveBinding(RemoveBindingRequest { binding: Some(binding.into()) })
             }
             Self::CreateUser(user) => Request::CreateUser(user.into()),
             Self::UpdateUser(name, role, quota) => {
                 let role = role.map(|role| broker::Role::from(role).into());
-                Request::UpdateUser(broker::UpdateUserRequest { name, role, quota: quota.map(Into::into) })
+                Request::UpdateUser(UpdateUserRequest { name, role, quota: quota.map(Into::into) })
             }
-            Self::DeleteUser(name) => Request::DeleteUser(broker::DeleteUserRequest { name }),
+            Self::DeleteUser(name) => Request::DeleteUser(DeleteUserRequest { name }),
             Self::SetJwtSubjects(user, subjects) => {
-                Request::SetJwtSubjects(broker::SetJwtSubjectsRequest { user, subjects })
+                Request::SetJwtSubjects(SetJwtSubjectsRequest { user, subjects })
             }
-            Self::SetPermission(user, permission) => Request::SetPermission(broker::SetPermissionRequest {
-                user,
-                permission: Some(permission.into()),
-            }),
+            Self::SetPermission(user, permission) => {
+                Request::SetPermission(SetPermissionRequest { user, permission: Some(permission.into()) })
+            }
         }))
     }
 }

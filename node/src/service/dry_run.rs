@@ -27,7 +27,7 @@ use crate::broker::Role;
 /// The most dry runs of a node at a time, since each holds a copy of the catalog. Others wait.
 const RUNS_MAX: usize = 2;
 
-/// The most changes of a run, or queues that it creates, and the size of the changes: twice the largest file of definitions.
+/// The most changes or new queues of a run, and the size of its changes: twice the largest file of definitions.
 const CHANGES_MAX: u32 = 1_000_000;
 const CHANGE_BYTES_MAX: usize = 256 << 20;
 

@@ -22,15 +22,12 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
-        Command::CatalogRestore(CatalogRestore { step: Some(Step::Define(piece)), .. }) => {
-            piece.items.iter().map(needed_by_definition).fold(FeatureLevel::SIXTH, Ord::max)
-        }
-        Command::ChangeQueue(ChangeQueue { change: Some(Change::Redriven(_)), .. }) => FeatureLevel::SEVENTH,
+        Command::CatalogRestore(restore) => needed_by_definitions(restore),
         Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
         Command::Restore(Restore { piece: Some(piece), .. }) => {
             FeatureLevel::new(piece.feature_level).max(FeatureLevel::SIXTH)
         }
-        Command::Restore(_) | Command::CatalogRestore(_) => FeatureLevel::SIXTH,
+        Command::Restore(_) => FeatureLevel::SIXTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
         | Command::Coordinate(_)
@@ -39,9 +36,7 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
             change: Some(Change::TrimBeforeOffset(_) | Change::Compact(_)),
             ..
         }) => FeatureLevel::FIFTH,
-        Command::ChangeQueue(ChangeQueue { change: Some(Change::ResumeProducer(_)), .. }) => {
-            FeatureLevel::SEVENTH
-        }
+        Command::ChangeQueue(change) if needs_seventh(change) => FeatureLevel::SEVENTH,
         Command::ChangeQueue(_) => FeatureLevel::FOURTH,
         Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::FOURTH,
         Command::CatalogAccess(access) => needed_by_access(access),
@@ -94,7 +89,16 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     }
 }
 
+const fn needs_seventh(change: &ChangeQueue) -> bool {
+    matches!(change.change, Some(Change::Redriven(_) | Change::ResumeProducer(_)))
+}
+
 /// A backup may come from a cluster with a higher level than the one that it is restored into.
+fn needed_by_definitions(restore: &CatalogRestore) -> FeatureLevel {
+    let Some(Step::Define(piece)) = &restore.step else { return FeatureLevel::SIXTH };
+    piece.items.iter().map(needed_by_definition).fold(FeatureLevel::SIXTH, Ord::max)
+}
+
 fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
     let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::SIXTH };
     if record::is_login_key(&keyed.key) {
