@@ -1,7 +1,7 @@
 //! Kafka's active segment: the newest messages of a topic's partition, which compaction and retention spare.
 //!
-//! Kafka's clients rely on it without knowing. Here it is a sliding window, as large as a segment of Kafka can get, so it
-//! needs no state. It only limits what a topic's own configuration has set: native settings apply to all messages.
+//! Kafka's clients rely on it without knowing. Here it is a sliding window, as large as a segment of Kafka can get, so
+//! it needs no state. It only limits what a topic's own configuration has set: native settings apply to all messages.
 
 use super::{Block, Settings};
 

@@ -251,8 +251,8 @@ impl PeerClient {
     }
 }
 
-/// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and a
-/// later answer still counts for a read.
+/// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and
+/// a later answer still counts for a read.
 fn send_heartbeat(
     transport: &dyn Transport,
     target: NodeId,

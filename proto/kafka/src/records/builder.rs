@@ -118,8 +118,8 @@ pub fn write_empty(out: &mut BytesMut, first: u64, last: u64) {
     out.extend_from_slice(&batch);
 }
 
-/// Appends a batch with a control record at `offset`, which consumers skip. It moves them past the offsets up to `last`,
-/// or as far as one batch can.
+/// Appends a batch with a control record at `offset`, which consumers skip. It moves them past the offsets up to
+/// `last`, or as far as one batch can.
 pub fn write_marker(out: &mut BytesMut, offset: u64, last: u64) {
     let last_offset_delta = last.saturating_sub(offset).min(OFFSET_DELTA_MAX) as i32;
     let mut batch = vec![0; HEAD_BYTES];

@@ -422,7 +422,8 @@ mod tests {
 
     #[test]
     fn what_kafka_refuses_is_refused() {
-        let invalid = r"(?=a)a (?!a)b (?<=a)b (?<!a)b (a)\1 \8 (?P=a) (?>a) (?x)a (?i-)a (?#a) a)|(b (a [a [] [b-a] [a-\d]
+        let invalid = r"(?=a)a (?!a)b (?<=a)b (?<!a)b (a)\1 \8 (?P=a) (?>a) (?x)a (?i-)a (?#a) a)|(b (a [a []
+            [b-a] [a-\d]
             [\b] [\Qa\E] [[:word]:]] [[:Alpha:]] \p{Alpha} \p{latin} \p{L *a a|* a** a++ a{2}{3} {* a{1001} a{2,1}
             a{99999999999} \C \Z \E \e \h \u0061 \x6 \x{} \x{+61} \x{110000} a\ (?P<a>a)(?<a>b) (?P<>a) (?<a-b>a)";
         for pattern in invalid.split_whitespace() {
