@@ -145,7 +145,13 @@ async fn what_expired_or_overflowed_goes_to_who_missed_it(client: &Client) -> Re
         .await?;
     wait_stored(client, &dead, 1).await?;
     client
-        .update_queue("news", QueueUpdate::new().no_max_messages().message_ttl(Duration::from_millis(2)))
+        .update_queue(
+            "news",
+            QueueUpdate::new()
+                .no_max_messages()
+                .overflow(skein_client::Overflow::RejectPublish)
+                .message_ttl(Duration::from_millis(2)),
+        )
         .await?;
     wait_stored(client, &dead, 2).await?;
     client.update_queue("news", QueueUpdate::new().no_message_ttl()).await?;
