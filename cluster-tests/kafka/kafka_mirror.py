@@ -19,13 +19,14 @@ SETTINGS = {
     "new.bootstrap.servers": SERVERS,
     "old->new.enabled": "true",
     "replication.policy.class": "org.apache.kafka.connect.mirror.IdentityReplicationPolicy",
-    "plugin.discovery": "service_load",
+    # Most settings of the worker reach it only with the name of its target before them.
+    "new.plugin.discovery": "service_load",
     # Heartbeats would start a second worker, for the other direction.
     "emit.heartbeats.enabled": "false",
     "sync.group.offsets.enabled": "true",
     # With these, the offset of a group that has read everything is translated exactly, and soon.
     "offset.lag.max": 0,
-    "offset.flush.interval.ms": 500,
+    "new.offset.flush.interval.ms": 500,
     "offset.storage.partitions": 1,
     "status.storage.partitions": 1,
     **{f"{topic}.replication.factor": 1 for topic in INTERNAL_TOPICS},
