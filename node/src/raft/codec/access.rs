@@ -6,7 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     ids::{NamespaceId, UserId},
-    storage::{self as wire, catalog_access::Command as WireCommand},
+    storage::current::{self as wire, catalog_access::Command as WireCommand},
 };
 
 use super::{DecodeError, invitations};

@@ -2,7 +2,7 @@
 
 use skein_proto::{
     ids::{GroupId, Offset, QueueId, Sequence},
-    storage::{self as wire, change_queue::Change},
+    storage::current::{self as wire, change_queue::Change},
 };
 
 use super::{DecodeError, kafka, range_from_wire, range_to_wire, required_range};

@@ -10,7 +10,7 @@ use prost::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
-    storage::{self as wire, command::Command as WireCommand},
+    storage::current::{self as wire, command::Command as WireCommand},
 };
 
 use super::{

@@ -2,7 +2,7 @@
 
 use skein_proto::{
     ids::NodeId,
-    storage::{self as wire, catalog_invitation::Change as WireChange},
+    storage::current::{self as wire, catalog_invitation::Change as WireChange},
 };
 
 use super::{DecodeError, nodes::optional_node};

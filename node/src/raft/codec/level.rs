@@ -7,7 +7,7 @@ use skein_proto::{
     features::FeatureLevel,
     limits::PARTITIONS_MAX,
     names, partitions,
-    storage::{
+    storage::current::{
         BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings, backup_item::Item,
         catalog_access::Command as AccessCommand, catalog_restore::Step, change_queue::Change,
         command::Command,

@@ -3,7 +3,7 @@
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    storage::{self as wire, command::Command as WireCommand},
+    storage::current::{self as wire, command::Command as WireCommand},
 };
 
 use super::DecodeError;

@@ -8,7 +8,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NamespaceId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId, UserId},
     limits::SHARD_REPLICAS_DEFAULT,
-    storage as wire,
+    storage::current as wire,
 };
 
 pub(super) use self::restore::{keyed_from_wire, keyed_to_wire};

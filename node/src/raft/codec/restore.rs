@@ -7,7 +7,7 @@ use prost::{Message, encoding};
 use skein_proto::{
     features::FeatureLevel,
     ids::{Offset, QueueId, ShardId},
-    storage::{self as wire, backup_item::Item, catalog_restore::Step},
+    storage::current::{self as wire, backup_item::Item, catalog_restore::Step},
 };
 
 use super::{
