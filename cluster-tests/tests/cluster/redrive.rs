@@ -42,7 +42,11 @@ async fn a_message_goes_back_only_to_the_group_that_failed_it() {
         ] {
             Box::pin(each_failure_is_redriven_to_its_group(&client, queue, settings)).await.context(queue)?;
         }
-        Box::pin(a_long_backlog_by_key_skips_it(&client)).await.context("backlog")?;
+        // Both updates let the backlog be consumed quickly. A time to live makes the leader sort all of it.
+        let unordered = || QueueUpdate::new().order_by_key(false);
+        for (queue, update) in [("unsorted", unordered()), ("sorted", unordered().message_ttl(10 * LIMIT))] {
+            Box::pin(a_long_backlog_by_key_skips_it(&client, queue, update)).await.context(queue)?;
+        }
         Box::pin(a_group_that_is_gone_or_filters_loses_nothing(&client)).await.context("gone")?;
         Box::pin(what_expired_or_overflowed_goes_to_who_missed_it(&client)).await.context("missed")
     })
@@ -81,21 +85,20 @@ async fn each_failure_is_redriven_to_its_group(
 }
 
 /// The other group is further behind than the leader sorts ahead.
-async fn a_long_backlog_by_key_skips_it(client: &Client) -> Result<()> {
+async fn a_long_backlog_by_key_skips_it(client: &Client, queue: &str, update: QueueUpdate) -> Result<()> {
     const BACKLOG: u64 = 110_000;
     let settings = QueueSettings { order_by_key: true, ..QueueSettings::default() };
-    let dead = create_with_groups(client, "lagging", settings).await?;
+    let dead = create_with_groups(client, queue, settings).await?;
     for _ in 0..BACKLOG / 10_000 {
-        client.send("lagging", vec![Message::new("").key("k"); 10_000]).await?;
+        client.send(queue, vec![Message::new("").key("k"); 10_000]).await?;
     }
-    client.send(&dead, vec![letter("again", "lagging", "receipt")]).await?;
+    client.send(&dead, vec![letter("again", queue, "receipt")]).await?;
     ensure!(redrive(client, &dead, RedriveOptions::new()).await? == (1, 0));
-    send(client, "lagging", &["last"]).await?;
-    let charge = client.get_group("lagging", "charge").await?;
+    send(client, queue, &["last"]).await?;
+    let charge = client.get_group(queue, "charge").await?;
     ensure!([charge.unacked_count, charge.ready_count] == [BACKLOG + 1; 2], "{charge:?}");
-    // This makes the leader sort all of them, and lets them be consumed quickly.
-    client.update_queue("lagging", QueueUpdate::new().order_by_key(false).message_ttl(10 * LIMIT)).await?;
-    let mut consumer = client.consumer("lagging", "charge").build().await?;
+    client.update_queue(queue, update).await?;
+    let mut consumer = client.consumer(queue, "charge").build().await?;
     for _ in 0..BACKLOG {
         drop(next(&mut consumer).await?.ack());
     }

@@ -23,7 +23,7 @@ async fn nothing_is_lost_or_stored_twice_when_nodes_die_and_callers_leave() {
 
         // Clients call the leader of the dead-letter queue, so the node that serves them dies with it.
         for (stage, victim) in [(0, DEAD), (1, QUEUE)] {
-            let moving = client.redrive(DEAD, RedriveOptions::new().messages_max(STAGE), drop);
+            let moving = Box::pin(client.redrive(DEAD, RedriveOptions::new().messages_max(STAGE), drop));
             let done = kill_during(scenario, stage, victim, async { Ok(moving.await?) }).await?;
             let counts = (done.moved_count + done.duplicate_count, done.left_count);
             ensure!(counts == (STAGE, (4 - stage) * STAGE), "the leader of {victim} died: {done:?}");

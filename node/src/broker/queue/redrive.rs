@@ -149,10 +149,14 @@ impl Queue {
     }
 
     /// Acks messages that were just appended, for all groups but one. The legacy group keeps them too: its ack would
-    /// say that they were moved on.
+    /// say that they were moved on. So does a group that lags in a compacted queue, where they replace what it lacks.
     pub(in crate::broker) fn reserve_for(&mut self, recipient: GroupId, range: OffsetRange) {
-        let others: Vec<_> = self.own_groups().map(Group::id).filter(|id| *id != recipient).collect();
         let next_offset = self.next_offset;
+        let needs_them = |group: &Group| {
+            let lags = group.unacked_count(next_offset) > range.count;
+            group.id() == recipient || (self.settings.compaction.is_some() && lags)
+        };
+        let others: Vec<_> = self.own_groups().filter(|group| !needs_them(group)).map(Group::id).collect();
         for id in others {
             self.change_group(id, |group| group.ack(range, next_offset));
         }
@@ -205,10 +209,11 @@ impl Queue {
         if settings.retention == Retention::Limits {
             return Vec::new();
         }
-        // There the legacy group keeps handled messages only to dead-letter them later.
+        // The legacy group keeps handled messages: those of `default`, and those that it would only dead-letter later.
         let sheds =
             settings.moves_dead_letters() && (settings.message_ttl_ms.is_some() || settings.has_limits());
-        if sheds && self.own_groups().next().is_some() {
+        let has_default = self.group_by_name(DEFAULT_GROUP).is_some();
+        if has_default || (sheds && self.own_groups().next().is_some()) {
             return self.own_groups().collect();
         }
         self.groups().collect()

@@ -171,6 +171,9 @@ impl Queue {
             return None;
         }
         let drops = self.settings.overflow == Overflow::DropOldest;
+        if self.groups.is_empty() && !drops && !self.redriven.is_empty() {
+            return Some(self.listed_count());
+        }
         let mut groups = self.groups();
         match (groups.next()?, groups.len()) {
             (only, 0) if drops => Some(only.droppable_count(self.next_offset)),

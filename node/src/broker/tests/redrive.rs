@@ -3,7 +3,7 @@
 use skein_proto::names::{DEFAULT_GROUP, REDRIVE_GROUP};
 
 use super::*;
-use crate::broker::{FittedPublish, Queue, QueueChange};
+use crate::broker::{Compaction, FittedPublish, Queue, QueueChange};
 
 const QUEUE: QueueId = QueueId::new(1);
 
@@ -129,4 +129,31 @@ fn a_legacy_group_that_was_moved_proves_nothing() {
     assert_eq!(core.queue().legacy_moves().len(), 1);
     core.apply(Command::SeekGroup { queue: QUEUE, group, to: Position::Next });
     assert_eq!((core.queue().legacy_moves().len(), core.redrivable()), (0, vec![range_of(0, 9)]));
+}
+
+#[test]
+fn a_group_that_lags_in_a_compacted_queue_gets_the_message_that_replaces_what_it_lacks() {
+    let compaction = Some(Compaction { tombstone_ms: 1, min_lag_ms: 0 });
+    let settings = Settings { retention: Retention::Limits, compaction, ..Settings::default() };
+    let mut core = Core::new(settings, &["current", "lagging", "receipt"]);
+    core.apply(acks_of(QUEUE, GroupId::new(1), vec![range_of(0, 9)]));
+    core.publish_to("receipt");
+    assert_eq!(core.unacked(), [0, 10, 10]);
+}
+
+#[test]
+fn what_the_default_group_has_handled_stays_although_the_legacy_group_keeps_it() {
+    let mut core = Core::new(Settings::default(), &[DEFAULT_GROUP, REDRIVE_GROUP]);
+    core.apply(acks_of(QUEUE, GroupId::new(1), vec![range_of(0, 2)]));
+    assert_eq!(core.redrivable(), [range_of(2, 7)]);
+}
+
+#[test]
+fn a_redriven_message_makes_room_although_its_block_is_kept() {
+    let mut core = Core::new(Settings { max_messages: Some(9), ..Settings::default() }, &[]);
+    core.mark(1, 1);
+    for _ in 0..2 {
+        core.publish_to("any");
+        assert_eq!(core.queue().next_offset(), Offset::new(10));
+    }
 }

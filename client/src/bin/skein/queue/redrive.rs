@@ -20,6 +20,7 @@ Examples:
   skein queue redrive dead --header skein-dead-letter-queue=orders
 
 A message goes back only to the consumer group that failed it, with its first exchange and routing key.
+The dead-letter queue's own groups, other than default, still get it.
 Messages that are not moved stay as they are. An interrupted redrive can be run again.";
 
 #[derive(Debug, Args)]
