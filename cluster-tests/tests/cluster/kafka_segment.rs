@@ -60,17 +60,22 @@ async fn only_what_has_left_it_is_compacted(cluster: &Cluster, client: &Client) 
     }
     let settings = QueueSettings { retention: Retention::Limits, ..QueueSettings::default() };
     let compaction = Compaction::new().tombstone_retention(Duration::from_millis(1));
-    client.create_queue_with("native", settings, CreateOptions::new().compaction(compaction)).await?;
+    for name in ["adopted", "native"] {
+        client.create_queue_with(name, settings.clone(), CreateOptions::new().compaction(compaction)).await?;
+    }
+    let policy = QueueUpdate::new().kafka_config("cleanup.policy", Some("compact".to_owned()));
+    client.update_queue("adopted", policy).await?;
     let (_, mut leader) = kafka::leader(cluster, "native", 0).await?;
     let value = |key: &[u8]| record(Some(key), Some(&[7; 1_000]));
     let changes = [value(b"a"), value(b"a"), value(b"b"), value(b"b"), record(Some(b"b"), None)];
-    for name in ["default", "brief", "small", "native"] {
+    for name in ["default", "brief", "small", "adopted", "native"] {
         produce(&mut leader, name, &changes).await?;
     }
     // The native queue comes last, and takes two passes. So the cleaner has had its chance with the others.
     for (name, expected) in [
         ("native", vec![1]),
         ("brief", vec![1, 4]),
+        ("adopted", vec![1, 4]),
         ("small", vec![1, 2, 3, 4]),
         ("default", vec![0, 1, 2, 3, 4]),
     ] {

@@ -19,8 +19,12 @@ pub(crate) struct ActiveSegment {
 impl ActiveSegment {
     /// Returns what compaction spares, if it is from `cleanup.policy`.
     pub(crate) fn for_compaction(settings: &Settings) -> Option<Self> {
-        let policy = settings.kafka_config.get("cleanup.policy")?;
-        Self::of(settings).filter(|_| policy.contains("compact"))
+        Self::of(settings).filter(|_| Self::spares_last_record(settings))
+    }
+
+    /// Whether compaction is from `cleanup.policy`. It then keeps the last record, also of a queue that was made natively.
+    pub(crate) fn spares_last_record(settings: &Settings) -> bool {
+        settings.kafka_config.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"))
     }
 
     /// Returns what `max_age_ms` spares, if it is from `retention.ms`.

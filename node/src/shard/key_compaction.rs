@@ -177,7 +177,7 @@ fn view_of(queue: &Queue, wall_ms: u64) -> Option<QueueView> {
         next,
         next_old_in_ms,
         // Some Kafka clients read until they get the offset before the end, and wait for ever if it has no record.
-        spared_from: if segment.is_some() { queue.newest() } else { next },
+        spared_from: if ActiveSegment::spares_last_record(queue.settings()) { queue.newest() } else { next },
         message_count: queue.message_count(),
         bytes: queue.kept_bytes(),
         tombstone_ms: compaction.tombstone_ms,

@@ -70,7 +70,7 @@ impl<'a> RecordWriter<'a> {
             // kafka-go and kafkajs move on only after a record. kafka-go would deliver a control record, unless that
             // lies before the offset that it has asked for.
             Some(before) if is_old_client && (is_compacted || is_short) => {
-                records::write_marker(self.out, before, last)
+                records::write_marker(self.out, before, last);
             }
             // A reader of a changelog waits for its position to reach the end. In librdkafka, only records move that.
             _ if !is_old_client && is_compacted => records::write_marker(self.out, last, last),
