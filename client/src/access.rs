@@ -256,7 +256,7 @@ impl Client {
     }
 
     /// Sets the type of the queues that are declared in a namespace without `x-queue-type`. Queues that exist keep
-    /// their type, so a classic one must be declared as such once the default is quorum.
+    /// their type.
     ///
     /// # Errors
     /// When there is no such namespace, the caller is no administrator, or the cluster is below feature level 7.

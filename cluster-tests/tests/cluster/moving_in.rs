@@ -111,12 +111,12 @@ async fn an_imported_default_queue_type_serves_unchanged_applications() {
             ("exclusive", QueueDeclareOptions { exclusive: true, ..durable }, Ok("classic")),
             ("auto-delete", QueueDeclareOptions { auto_delete: true, ..durable }, Ok("classic")),
             ("", durable, Err("server-named")),
-            ("older", durable, Err("received 'quorum' but current is 'classic'")),
+            ("older", durable, Ok("classic")),
         ] {
             let channel = connection.create_channel().await?;
             match (channel.queue_declare(name.into(), options, FieldTable::default()).await, expected) {
                 (Ok(_), Ok(kind)) => {
-                    ensure!(get(&format!("queues/%2F/{name}")).await?["type"] == kind, "{name}")
+                    ensure!(get(&format!("queues/%2F/{name}")).await?["type"] == kind, "{name}");
                 }
                 (Err(error), Err(why)) => ensure!(error.to_string().contains(why), "{name}: {error}"),
                 (declared, _) => anyhow::bail!("{name:?}: {declared:?}"),

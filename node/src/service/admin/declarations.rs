@@ -78,9 +78,9 @@ impl QueueDeclarations {
         let found = match declaration {
             Some(given) => {
                 let default = self.resolver.with_catalog(|catalog| default_type(catalog, &name));
-                let declaration = &queue_arguments::with_default_type(given, default);
-                let arguments = arguments::encode(declaration.arguments.as_ref())?;
-                let attempt = || self.try_declare(context, &name, declaration, &arguments);
+                let typed = queue_arguments::with_default_type(given.clone(), default);
+                let arguments = arguments::encode(typed.arguments.as_ref())?;
+                let attempt = || self.try_declare(context, &name, &given, &typed, &arguments);
                 retry::across_leaders(&self.handles, context, attempt).await?
             }
             None => {
@@ -104,11 +104,12 @@ impl QueueDeclarations {
         let Some(given) = declaration else {
             return existing.map(drop).ok_or_else(|| refusals::not_found(&name));
         };
-        let declaration = queue_arguments::with_default_type(given, default_type(&scratch.catalog, &name));
+        let declaration =
+            queue_arguments::with_default_type(given.clone(), default_type(&scratch.catalog, &name));
         let arguments = arguments::encode(declaration.arguments.as_ref())?;
         if let Some(existing) = existing {
             let is_locked = self.exclusive.check_owner(context, &name, &existing.settings).is_err();
-            return check_agrees(&name, &declaration, &existing.settings, is_locked);
+            return check_agrees(&name, &given, &declaration, &existing.settings, is_locked);
         }
         queue_arguments::check(&name, &declaration)?;
         // A policy changes settings, but never whether the queue is accepted.
@@ -212,6 +213,7 @@ impl QueueDeclarations {
         &self,
         context: &RequestContext,
         name: &str,
+        given: &Declaration,
         declaration: &Declaration,
         arguments: &Bytes,
     ) -> Result<Option<Found>, Error> {
@@ -219,7 +221,7 @@ impl QueueDeclarations {
         resolver::check_queue_name(name)?;
         if let Some(first) = known_parts(&self.resolver, name).first() {
             let is_locked = self.exclusive.check_owner(context, name, &first.settings).is_err();
-            let agrees = check_agrees(name, declaration, &first.settings, is_locked);
+            let agrees = check_agrees(name, given, declaration, &first.settings, is_locked);
             let action = if agrees.is_ok() { QueueUse::Renew } else { QueueUse::Count };
             match self.count(context, name, action).await? {
                 Some(found) if found.first().id != first.id => return Err(refusals::changing(name)),
@@ -320,13 +322,18 @@ impl QueueDeclarations {
     }
 }
 
-/// Refuses a declaration of a queue that exists with other settings, or is locked by another connection.
+/// Refuses a declaration of a queue that exists with other settings, or is locked by another connection. `typed` is
+/// `given` with the namespace's default type, which does not apply to a classic queue: that may be older than the default.
 fn check_agrees(
     name: &str,
-    declaration: &Declaration,
+    given: &Declaration,
+    typed: &Declaration,
     settings: &Settings,
     is_locked: bool,
 ) -> Result<(), Error> {
+    let current = settings.declaration.as_ref().map(|current| arguments::decode(&current.arguments));
+    let is_classic = current.is_some_and(|current| QueueType::of(&current) == QueueType::Classic);
+    let declaration = if is_classic { given } else { typed };
     if is_locked || declaration.exclusive != exclusive::owner(settings).is_some() {
         return Err(refusals::locked(name));
     }
