@@ -157,7 +157,7 @@ impl Client {
                 return self.create_topic(&name, alternate.as_deref()).await;
             }
             Change::UpdateTopic(name, alternate) => {
-                drop(self.update_topic(&name, alternate.as_deref()).await?)
+                drop(self.update_topic(&name, alternate.as_deref()).await?);
             }
             Change::DeclareTopic(name, declared) => return self.declare_topic(&name, declared).await,
             Change::DeleteTopic(name) => self.delete_topic(&name).await?,

@@ -60,6 +60,8 @@ struct CurrentQueue {
     waiting: RangeSet<u64>,
     /// The messages whose parking has ended.
     unparked: RangeSet<u64>,
+    /// The messages that a redrive has moved, and that are still stored.
+    redriven: RangeSet<u64>,
     segment: Option<ActiveSegment>,
     expired_count: u64,
 }
@@ -143,10 +145,15 @@ impl CurrentQueue {
             has_groups: false,
             waiting: RangeSet::new(),
             unparked: RangeSet::new(),
+            redriven: RangeSet::new(),
         }
     }
 
     fn add_group(&mut self, key: &[u8], group: &GroupRecord, now_ms: u64) {
+        // The record without a name is no group: its acks are the redriven messages.
+        if group.name.is_empty() {
+            return self.redriven.extend(group.acked.iter().copied().filter_map(offsets));
+        }
         if self.group.as_ref().is_some_and(|(last, _)| last != key) {
             self.end_group();
         }
@@ -183,15 +190,16 @@ impl CurrentQueue {
         let is_over = |since_ms: u64, span_ms: u64| span_ms > 0 && since_ms.saturating_add(span_ms) <= now_ms;
         let due_ms = block.published_at_ms.max(block.deliver_at_ms);
         let is_past_ttl = is_over(due_ms, block.ttl_ms) || is_over(due_ms, self.settings.message_ttl_ms);
-        let is_wholly_expired = match self.settings.retention() {
-            Retention::Limits => is_over(block.published_at_ms, self.settings.max_age_ms),
-            Retention::UntilAcked => is_past_ttl && !self.has_groups,
+        let count_in = |set: &RangeSet<u64>| -> u64 {
+            set.overlapping(&range).map(|part| part.end.min(range.end) - part.start.max(range.start)).sum()
         };
-        if is_wholly_expired {
-            return range.end - range.start;
+        let count = range.end - range.start;
+        match self.settings.retention() {
+            Retention::Limits if is_over(block.published_at_ms, self.settings.max_age_ms) => count,
+            Retention::UntilAcked if is_past_ttl && !self.has_groups => count - count_in(&self.redriven),
+            _ if is_past_ttl => count_in(&self.waiting),
+            _ => count_in(&self.unparked),
         }
-        let lost = if is_past_ttl { &self.waiting } else { &self.unparked };
-        lost.overlapping(&range).map(|part| part.end.min(range.end) - part.start.max(range.start)).sum()
     }
 }
 

@@ -58,6 +58,7 @@ async fn a_file_that_a_node_would_refuse_changes_nothing() -> Result<()> {
     }
     ensure!(skein.succeed("definitions export", "").await? == before, "something was changed");
     Box::pin(the_rights_and_the_quota_of_the_caller_count(&skein)).await?;
+    Box::pin(a_group_with_waiting_dead_letters_is_refused_first(&skein)).await?;
     Box::pin(a_change_that_fails_after_all_is_counted_right(&skein)).await
 }
 
@@ -123,6 +124,20 @@ async fn the_rights_and_the_quota_of_the_caller_count(skein: &Skein) -> Result<(
     let said = skein.succeed(&format!("definitions apply - --dry-run{login}"), &reviewed).await?;
     ensure!(said.contains("2 created") && said.contains("changes that you may not make"), "{said}");
     Ok(())
+}
+
+async fn a_group_with_waiting_dead_letters_is_refused_first(skein: &Skein) -> Result<()> {
+    let file = |groups: Value| {
+        let jobs = json!({ "dead-letter-queue": "full", "groups": groups });
+        json!({ "namespaces": { "lab": { "queues": { "full": { "max-messages": 1 }, "jobs": jobs } } } })
+    };
+    skein.succeed("definitions apply -", &file(json!({ "g": {} })).to_string()).await?;
+    skein.succeed("publish full -n lab", "one\n").await?;
+    skein.succeed("publish jobs -n lab", "two\n").await?;
+    skein.succeed("consume jobs -n lab --group g --count 1 --settle reject", "").await?;
+    let why = "dead letters wait";
+    skein.refuses(" --prune", &file(json!({ "other": {} })), why).await?;
+    skein.refuses("", &file(json!({ "g": { "filter": "key = a" }, "other": {} })), why).await
 }
 
 /// Somebody else creates one of the queues while the command waits for its answer.

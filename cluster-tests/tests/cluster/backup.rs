@@ -287,7 +287,8 @@ for key in a b c; do skein publish log $key --key $key -n shop; done
 seq 1 3 | skein publish jobs && skein consume jobs --group workers --count 1
 skein publish mixed brief --ttl 1h && skein publish mixed lasting && skein publish mixed later --ttl 1h --delay 1d
 skein publish parks one && skein consume parks --count 1 --settle nack
-skein publish history kept
+skein publish history kept && skein publish history too
+skein queue create sink && skein queue redrive history --to sink --count 1
 skein backup old
 "#;
 
@@ -322,7 +323,7 @@ async fn a_restore_says_what_has_expired_and_keeps_default_queue_types() -> Resu
         ("skein browse jobs", ""),
         ("skein browse mixed", "lasting later"),
         ("skein browse parks", ""),
-        ("skein browse history", "kept"),
+        ("skein browse history", "kept too"),
         ("skein namespace list | grep -c 'shop.*quorum'", "1"),
     ];
     wait::until("just those to be gone", LIMIT, async || shell.expect(&target, &left).await).await

@@ -202,7 +202,7 @@ impl Service {
             catalog.queues().map(|(name, queue)| QueueRef::new(name, queue)).collect()
         });
         let opened = stream::iter(queues).for_each_concurrent(OPEN_WAITS_MAX, |queue: QueueRef| async move {
-            writer.wait_open(&queue).await
+            writer.wait_open(&queue).await;
         });
         time::timeout(OPEN_WAIT_MAX, Box::pin(opened)).await.map_err(|_| {
             let message = "the backup is restored, but a shard has not opened all its queues yet; it does so by itself \

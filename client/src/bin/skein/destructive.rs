@@ -37,7 +37,9 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         }
         Command::Group(GroupCommand::Update { queue, group, filter: Some(_), .. }) => {
             let found = deleting_acked(client, queue).await?;
-            found.groups.iter().find(|each| each.name == *group && each.unacked_count > 0)?;
+            if found.has_counts {
+                found.groups.iter().find(|each| each.name == *group && each.unacked_count > 0)?;
+            }
             format!("Filter group {group:?} of {queue:?}? {SKIPPED}")
         }
         Command::Group(GroupCommand::Create { queue, group, start, place, filter })
@@ -121,10 +123,11 @@ async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> 
     }
 }
 
-/// Returns a queue if it has messages, and deletes those that its groups have acked.
+/// Returns a queue if it may have messages, and deletes those that its groups have acked.
 async fn deleting_acked(client: &Client, name: &str) -> Option<Queue> {
     let queue = client.get_queue(name).await.ok()?;
-    (queue.settings.retention == Retention::UntilAcked && queue.message_count > 0).then_some(queue)
+    let may_have_messages = !queue.has_counts || queue.message_count > 0;
+    (queue.settings.retention == Retention::UntilAcked && may_have_messages).then_some(queue)
 }
 
 fn consumer_count(queue: &Queue) -> u32 {
