@@ -26,6 +26,7 @@ use crate::{
     env::Env,
     telemetry::LogLimit,
     tls::{self, NodeTls},
+    watches::ReadWatch as _,
 };
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
@@ -185,7 +186,7 @@ impl Connections {
     /// Returns when the last heartbeat of a node arrived, by the monotonic clock.
     #[must_use]
     pub fn heard_at(&self, node: NodeId) -> Option<Duration> {
-        self.heard_at.borrow().get(&node).copied()
+        self.heard_at.current().get(&node).copied()
     }
 
     /// Waits for a node's next heartbeat.
@@ -256,7 +257,7 @@ impl Connections {
 
     /// Returns who this node is.
     pub(super) fn identity(&self) -> Identity {
-        self.identity.borrow().clone()
+        self.identity.current().clone()
     }
 
     /// Returns the address at which a node is reached.

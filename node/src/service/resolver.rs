@@ -17,6 +17,7 @@ use super::{Error, NodeHandles, errors};
 use crate::{
     broker::{Catalog, CatalogQueue, Settings},
     raft::{self, RaftGroups, Transport},
+    watches::ReadWatch as _,
 };
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
@@ -211,7 +212,7 @@ impl Resolver {
     /// Returns how far a replica here must have applied its log to have everything that was confirmed before the call,
     /// according to its group's leader. `None` if there is no leader to ask.
     pub(super) async fn read_index(&self, group: &raft::RaftGroup) -> Option<u64> {
-        let leader = group.leadership().borrow().leader?;
+        let leader = group.leadership().current().leader?;
         if leader == self.node {
             return group.read_index().await;
         }

@@ -13,6 +13,7 @@ use crate::{
     broker::{Command, Outcome, Queue, Settings},
     raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups},
     shard::{DeliveryHandle, ShardServer, ShardServers},
+    watches::ReadWatch as _,
 };
 
 /// The shards on this node. Cheap to clone.
@@ -38,7 +39,7 @@ impl LocalShards {
 
     /// Returns the leader of a shard, as far as this node knows.
     pub(super) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
-        self.groups.get(shard)?.leadership().borrow().leader
+        self.groups.get(shard)?.leadership().current().leader
     }
 
     /// Returns the server of a shard that this node leads.
@@ -48,7 +49,7 @@ impl LocalShards {
 
     /// Returns the delivery task of a shard, if this node leads it and is ready.
     pub(super) fn current_delivery(&self, shard: ShardId) -> Option<DeliveryHandle> {
-        self.servers.get(shard)?.delivery().borrow().clone()
+        self.servers.get(shard)?.delivery().current().clone()
     }
 
     /// Returns the delivery task of a shard that this node leads, once it is ready.

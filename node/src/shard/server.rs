@@ -22,6 +22,7 @@ use crate::{
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
     random::Random,
     tasks,
+    watches::UpdateWatch as _,
 };
 
 /// The pause before asking again whether this node leads: a new leader needs one round trip to a majority.
@@ -100,7 +101,7 @@ impl ShardServer {
     async fn run(self: Arc<Self>, client: Arc<dyn InternalClient>) {
         let mut leadership = self.group.leadership();
         loop {
-            let held = *leadership.borrow_and_update();
+            let held = *leadership.current_and_update();
             if !self.group.is_leader() {
                 if leadership.changed().await.is_err() {
                     return;

@@ -16,10 +16,10 @@ struct Layer {
 }
 
 /// The modules that everything except the deterministic core may use.
-const AMBIENT: [&str; 7] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry"];
+const AMBIENT: [&str; 8] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry", "watches"];
 
 /// All modules, from the top down. Dependencies point down only.
-const LAYERS: [Layer; 36] = [
+const LAYERS: [Layer; 37] = [
     layer("main", &["program", "checkpoint"]),
     // One file for each subcommand.
     layer(
@@ -122,6 +122,7 @@ const LAYERS: [Layer; 36] = [
     Layer { module: "platform", below: &[], ambient: false },
     Layer { module: "random", below: &[], ambient: false },
     Layer { module: "tasks", below: &[], ambient: false },
+    Layer { module: "watches", below: &[], ambient: false },
 ];
 
 /// A path that only some files of the node may name.

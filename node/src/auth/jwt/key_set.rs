@@ -17,6 +17,7 @@ use crate::{
     disk::{Access, Disk},
     env::Env,
     tasks::{self, TaskGroup},
+    watches::ReadWatch as _,
 };
 
 /// How often the file is read. Comparing its bytes also notices a swapped symbolic link, as in a Kubernetes volume.
@@ -86,7 +87,7 @@ impl KeySet {
 
     /// Returns the keys that may have signed a JWT with this header, or the sentence for the client.
     pub(super) fn find(&self, id: Option<&str>, algorithm: Algorithm) -> Result<Keys, &'static str> {
-        let keys = &self.current.borrow().keys;
+        let keys = &self.current.current().keys;
         if id.is_none() && keys.len() > 1 {
             return Err("the JWT does not name its key (kid), and the node's key set has several");
         }
@@ -102,7 +103,7 @@ impl KeySet {
     }
 
     pub(in crate::auth) fn warning(&self) -> Option<String> {
-        self.current.borrow().fault.as_ref().map(|fault| format!("mend the file auth.jwt.keys: {fault}"))
+        self.current.current().fault.as_ref().map(|fault| format!("mend the file auth.jwt.keys: {fault}"))
     }
 
     pub(in crate::auth) fn faulty(&self) -> Gauge {
@@ -136,7 +137,10 @@ impl Reloader {
         let (keys, effect) = match self.failed_read_count < FAILED_READS_MAX {
             true => {
                 let grace_s = (READ_EVERY * FAILED_READS_MAX).as_secs();
-                (self.current.borrow().keys.clone(), format!("the old keys stay valid for up to {grace_s} s"))
+                (
+                    self.current.current().keys.clone(),
+                    format!("the old keys stay valid for up to {grace_s} s"),
+                )
             }
             false => (Keys::new(), "no JWT is accepted".to_owned()),
         };
@@ -145,7 +149,7 @@ impl Reloader {
 
     /// An empty set is taken too: the only key may be the one that has leaked.
     fn replace(&self, Loaded { keys, fault }: Loaded) {
-        let old = self.current.borrow().keys.clone();
+        let old = self.current.current().keys.clone();
         // Logins refer to their keys, so a key that stays must remain the same object.
         let keep = |key: Arc<Key>| old.iter().find(|old| **old == key).cloned().unwrap_or(key);
         let keys: Keys = keys.into_iter().map(keep).collect();

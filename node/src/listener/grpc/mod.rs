@@ -48,6 +48,7 @@ pub use self::{
 use crate::{
     peer::Identity,
     service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit},
+    watches::ReadWatch as _,
 };
 
 /// The HTTP/2 streams of a connection that are kept for short calls.
@@ -97,7 +98,7 @@ struct SameCluster(watch::Receiver<Identity>);
 
 impl Interceptor for SameCluster {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let identity = self.0.borrow();
+        let identity = self.0.current();
         // A node without a cluster serves no call anyway.
         let Some(ours) = identity.cluster_id.as_deref() else { return Ok(request) };
         if request.metadata().get_all(CLUSTER_ID_METADATA).iter().all(|theirs| theirs == ours) {

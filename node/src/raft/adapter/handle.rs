@@ -26,6 +26,7 @@ use crate::{
         types::TypeConfig,
         wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
     },
+    watches::ReadWatch as _,
 };
 
 /// One shard's openraft instance on this node.
@@ -49,7 +50,7 @@ impl RaftHandle {
 
     /// Whether this node leads, as far as it knows.
     pub(crate) fn is_leader(&self) -> bool {
-        self.leadership.borrow().leader == Some(self.node)
+        self.leadership.current().leader == Some(self.node)
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {

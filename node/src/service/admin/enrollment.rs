@@ -23,6 +23,7 @@ use crate::{
     peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest},
     pki::{self, Authority, Host, NodeName, PkiError, SigningRequest},
     service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, router::Router},
+    watches::ReadWatch as _,
 };
 
 /// The largest signing request: one for an RSA key of 4096 bits has some 1,200 bytes.
@@ -98,7 +99,7 @@ impl EnrollmentAdmin {
         let hosts: Vec<_> = hosts.iter().map(Host::to_string).collect();
         tracing::info!(target: "audit", event = "node_enrolled", %node, ?hosts, ca_key_sent, remote);
         answer.auth_required = self.is_auth_required;
-        answer.members = connections.members().borrow().clone().into_iter().map(describe).collect();
+        answer.members = connections.members().current().clone().into_iter().map(describe).collect();
         Ok(answer)
     }
 

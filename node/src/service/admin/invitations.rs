@@ -24,6 +24,7 @@ use crate::{
     peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse},
     pki::{Certificate, JoinToken, PkiError},
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, resolver::Resolver, router::Router},
+    watches::ReadWatch as _,
 };
 
 /// How long a list waits for the catalog to catch up. `skein cluster status` waits for it, also without a quorum.
@@ -259,10 +260,10 @@ fn draft_token(
     let ca = tls_files::certificates(env, "tls.ca", &tls.config().ca)?.into_iter().find(signs);
     let ca = ca.ok_or_else(|| tls_files::unreadable("tls.ca", &"none of its CAs has signed tls.cert"))?;
     // The node that is replaced may be gone, and the new one would wait for it.
-    let mut members: Vec<_> = connections.members().borrow().clone().into_iter().collect();
+    let mut members: Vec<_> = connections.members().current().clone().into_iter().collect();
     members.retain(|(id, _)| Some(*id) != replaces || *id == handles.node);
     // The new node asks in this order, and older versions send it the CA's key unasked.
-    let versions = handles.sightings.borrow().versions.clone();
+    let versions = handles.sightings.current().versions.clone();
     members
         .sort_by_key(|(id, _)| versions.get(id).is_none_or(|report| report.supports < FeatureLevel::SEVENTH));
     let members = members.into_iter().map(|(_, member)| member.grpc).collect();

@@ -13,6 +13,7 @@ use super::tls_files;
 use crate::{
     pki::{Certificate, Host},
     service::{Error, ErrorKind, NodeHandles, errors},
+    watches::ReadWatch as _,
 };
 
 /// The most hosts that a node may ask for: those for peers, HTTP, gRPC clients and Kafka clients.
@@ -43,8 +44,8 @@ struct Seat {
 impl MemberHosts {
     /// Reads the addresses of all members, and the certificates of those that are up.
     pub(super) async fn gather(handles: &NodeHandles) -> Result<Self, Error> {
-        let members = handles.connections.members().borrow().clone();
-        let versions = handles.sightings.borrow().versions.clone();
+        let members = handles.connections.members().current().clone();
+        let versions = handles.sightings.current().versions.clone();
         let certificates = future::join_all(members.keys().map(|id| certificate_of(handles, *id))).await;
         let catalog = handles.groups.catalog();
         let known: BTreeMap<NodeId, (NodeId, bool)> = catalog.replica().with_catalog(|catalog| {
@@ -187,7 +188,7 @@ async fn certificate_of(handles: &NodeHandles, node: NodeId) -> Option<Certifica
         return tls_files::certificates(connections.env(), "tls.cert", path).ok()?.into_iter().next();
     }
     // The new node may already listen where a dead one did, and it answers no handshake yet.
-    let is_up = handles.sightings.borrow().reachable.contains(&node);
+    let is_up = handles.sightings.current().reachable.contains(&node);
     if !is_up {
         return None;
     }

@@ -19,6 +19,7 @@ use crate::{
     config::{AuthConfig, TlsMode},
     service::{Error, NodeHandles, Origin, RequestContext, router::Router},
     tls::NodeTls,
+    watches::ReadWatch as _,
 };
 
 /// How long to wait for another node's warnings. `skein cluster status` waits for them, also while a node freezes.
@@ -86,7 +87,7 @@ impl SecurityAdmin {
         let own = posture.warnings().into_iter().chain(expiring).chain(self.jwt_warnings());
         let mut warnings: Vec<_> = own.map(|text| SecurityWarning { node_id: node.get(), text }).collect();
         if context.origin != Origin::Peer {
-            let reachable = self.handles.sightings.borrow().reachable.clone();
+            let reachable = self.handles.sightings.current().reachable.clone();
             let asked =
                 reachable.into_iter().filter(|other| *other != node).map(|other| self.ask(context, other));
             let answers = context.until_deadline(async { Ok(future::join_all(asked).await) }).await?;

@@ -20,9 +20,12 @@ use tokio::{
 };
 
 use super::Placement;
-use crate::service::{
-    Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
-    router::LEADER_WAIT_MAX,
+use crate::{
+    service::{
+        Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
+        router::LEADER_WAIT_MAX,
+    },
+    watches::ReadWatch as _,
 };
 
 /// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
@@ -118,7 +121,7 @@ impl Service {
 impl ClusterView {
     fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
         let brokers: Vec<_> = {
-            let health = handles.sightings.borrow();
+            let health = handles.sightings.current();
             let live = health
                 .versions
                 .iter()
@@ -126,7 +129,7 @@ impl ClusterView {
             live.filter_map(|(node, report)| Broker::at(*node, report.kafka_address.as_deref()?)).collect()
         };
         let shards = handles.groups.iter().map(|group| {
-            let leadership = *group.leadership().borrow();
+            let leadership = *group.leadership().current();
             let broker =
                 leadership.leader.map(broker_id).filter(|id| brokers.iter().any(|live| live.id == *id));
             let replicas = group.known_replicas().voters.into_iter().map(broker_id).chain(broker);
@@ -189,7 +192,7 @@ impl LeaderProbes {
             let dead = self.probe().await;
             changes.mark_unchanged();
             let is_alive =
-                |node| !dead.contains(&node) && self.handles.sightings.borrow().reachable.contains(&node);
+                |node| !dead.contains(&node) && self.handles.sightings.current().reachable.contains(&node);
             if self.leaders().all(|leader| leader.is_some_and(is_alive)) || Instant::now() >= deadline {
                 return dead;
             }
@@ -214,6 +217,6 @@ impl LeaderProbes {
 
     fn leaders(&self) -> impl Iterator<Item = Option<NodeId>> {
         let shards = self.handles.groups.iter().filter(|group| group.shard() != ShardId::CATALOG);
-        shards.map(|group| group.leadership().borrow().leader)
+        shards.map(|group| group.leadership().current().leader)
     }
 }

@@ -30,6 +30,7 @@ use self::{fetch::FetchState, producer_ids::ProducerIds, resumption::Resumptions
 use crate::{
     service::{NodeHandles, admission::DiskWatermark, partition::Expansion},
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// The most batches that are inflated or converted at once. Each takes a thread, and up to some 50 MiB.
@@ -66,7 +67,7 @@ impl Records {
     pub(super) fn note_terms(&self, handles: &NodeHandles) {
         let next_queue = handles.groups.catalog().replica().with_catalog(|catalog| catalog.next_queue());
         for group in handles.groups.iter() {
-            let term = group.leadership().borrow().term;
+            let term = group.leadership().current().term;
             self.resumptions.note_term(group.shard(), term, next_queue);
         }
     }

@@ -20,6 +20,7 @@ use crate::{
         resolver::{QueueRef, Resolver},
         router::Router,
     },
+    watches::ReadWatch as _,
 };
 
 /// The most queues that one call deletes.
@@ -98,7 +99,7 @@ impl CatalogCalls {
                 Some(queue) => self.create_here(context, queue).await?,
                 None => false,
             };
-            let applied_index = *self.resolver.catalog_changes().borrow();
+            let applied_index = *self.resolver.catalog_changes().current();
             Ok(ChangeQueuesResponse { created, applied_index })
         };
         self.router.on_catalog(context, request, local).await

@@ -15,6 +15,7 @@ use crate::{
     },
     shard::ShardServer,
     tasks::TaskGroup,
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The pause before a coordinator that could not replicate begins again in the same term.
@@ -117,7 +118,7 @@ impl Slot {
     async fn run(self: Arc<Self>, rebalances: Counter) {
         let mut leadership = self.server.group().leadership();
         loop {
-            let held = *leadership.borrow_and_update();
+            let held = *leadership.current_and_update();
             let coordinating = async {
                 if held.leader != Some(self.handles.node) {
                     return std::future::pending().await;
@@ -166,11 +167,11 @@ impl Slot {
         let raft = self.server.group();
         let (mut leadership, mut term) = (raft.leadership(), self.term.subscribe());
         loop {
-            let leader = leadership.borrow_and_update().leader;
+            let leader = leadership.current_and_update().leader;
             if !raft.is_here() || leader.is_some_and(|leader| leader != self.handles.node) {
                 return None;
             }
-            let current = term.borrow_and_update().clone();
+            let current = term.current_and_update().clone();
             if current.is_some() {
                 return current;
             }
@@ -183,7 +184,7 @@ impl Slot {
     }
 
     fn current(&self) -> Option<Arc<Term>> {
-        self.term.borrow().clone()
+        self.term.current().clone()
     }
 
     fn refusal(&self) -> ResponseError {

@@ -27,6 +27,7 @@ use crate::{
     broker::{BlockSlice, Queue},
     service::{Charge, RequestContext, Service, errors, guard::Action},
     shard::BodyError,
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
@@ -101,7 +102,7 @@ impl Service {
     ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
         let (state, access, mut changes) =
             (&self.kafka.records.fetches, self.guard.access(), self.leader_changes());
-        let mut wait = limits.wait.min(state.wait_max(*changes.borrow_and_update(), false));
+        let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
         let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for (place, (found, &from)) in found.into_iter().zip(froms).enumerate() {
@@ -122,7 +123,7 @@ impl Service {
                 () = time::sleep(wait) => {}
                 () = hurried => {}
                 Ok(()) = changes.changed() => {
-                    state.wait_max(*changes.borrow(), true);
+                    state.wait_max(*changes.current(), true);
                 }
             }
         });
@@ -306,7 +307,7 @@ async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.
 fn renew(led: &Led<'_>) -> Duration {
     let Some(expires_ms) = led.queue.settings.expires_ms else { return Duration::MAX };
-    let delivery = led.server.delivery().borrow().clone();
+    let delivery = led.server.delivery().current().clone();
     if let Some(delivery) = delivery {
         // The first poll sends the question, whose answer does not matter.
         let _ = tokio::task::unconstrained(delivery.ready_counts(led.queue.id, true)).now_or_never();

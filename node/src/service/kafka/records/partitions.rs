@@ -22,6 +22,7 @@ use crate::{
         shards::LocalShards,
     },
     shard::{DeliveryHandle, ShardServer},
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// How a request names a partition.
@@ -224,13 +225,13 @@ impl Service {
     ) -> Result<u64, PartitionError> {
         let (mut leadership, mut delivery) = (server.group().leadership(), server.delivery());
         loop {
-            let Leadership { term, leader } = *leadership.borrow_and_update();
+            let Leadership { term, leader } = *leadership.current_and_update();
             delivery.mark_unchanged();
             if let Some(serving) = serving_term(server).filter(|serving| epoch <= placement.epoch(*serving)) {
                 return Ok(serving);
             }
             let is_led_elsewhere = leader.is_some_and(|leader| {
-                leader != self.handles.node && self.handles.sightings.borrow().reachable.contains(&leader)
+                leader != self.handles.node && self.handles.sightings.current().reachable.contains(&leader)
             });
             let is_settled = is_led_elsewhere && epoch <= placement.epoch(term);
             let has_changed = !is_settled
@@ -288,7 +289,7 @@ pub(super) fn refuse_repeated(found: &mut [Found<'_>]) {
 /// Returns the term in which this node leads a shard, once it has applied all that earlier leaders have stored.
 fn serving_term(server: &ShardServer) -> Option<u64> {
     let delivery = server.delivery();
-    let term = delivery.borrow().as_ref().map(DeliveryHandle::term);
+    let term = delivery.current().as_ref().map(DeliveryHandle::term);
     term.filter(|_| server.group().is_leader())
 }
 
