@@ -72,7 +72,8 @@ impl Recovery {
         loop {
             let Some(own) = self.handle.status().await else { return false };
             let is_made_up_for = |lost: EntryId| own.last >= Some(lost) || self.has_no_part(own);
-            match *self.eligibility.lost.current() {
+            let still_lost = *self.eligibility.lost.current();
+            match still_lost {
                 None => break,
                 Some(Lost::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}
