@@ -2,7 +2,6 @@
 
 mod records;
 mod routing;
-mod scram;
 
 use std::net::SocketAddr;
 
@@ -31,7 +30,6 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// A connection to one node.
 pub struct Connection {
     stream: Box<dyn Stream>,
-    client_id: StrBytes,
     sent: i32,
     received: i32,
 }
@@ -71,13 +69,7 @@ impl Connection {
                 Box::new(stream)
             }
         };
-        Ok(Self { stream, client_id: text("cluster-tests"), sent: 0, received: 0 })
-    }
-
-    /// Sets what the client calls itself in its requests.
-    #[must_use]
-    pub fn with_client_id(self, client_id: &str) -> Self {
-        Self { client_id: text(client_id), ..self }
+        Ok(Self { stream, sent: 0, received: 0 })
     }
 
     /// Logs in by SASL PLAIN.
@@ -116,7 +108,7 @@ impl Connection {
     pub async fn send<R: Request>(&mut self, version: i16, request: &R) -> Result<()> {
         self.sent += 1;
         let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
-        let header = header.with_correlation_id(self.sent).with_client_id(Some(self.client_id.clone()));
+        let header = header.with_correlation_id(self.sent).with_client_id(Some(text("cluster-tests")));
         let mut frame = BytesMut::new();
         header.encode(&mut frame, R::header_version(version))?;
         request.encode(&mut frame, version)?;

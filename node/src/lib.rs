@@ -45,4 +45,3 @@ pub mod shard;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;
-mod watches;

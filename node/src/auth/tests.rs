@@ -2,7 +2,6 @@
 
 mod jwts;
 mod passwords;
-mod scram_logins;
 
 use std::time::Duration;
 

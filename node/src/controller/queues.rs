@@ -22,7 +22,6 @@ use crate::{
     clock::Clock,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups},
     shard::raise_of,
-    watches::ReadWatch as _,
 };
 
 /// The pause after a proposal failed, for leadership to settle. Also how soon the settings follow that were changed
@@ -120,7 +119,7 @@ async fn reconcile_shard(
     before: Option<Reached>,
     now: Duration,
 ) -> Option<Reached> {
-    let term = group.leadership().current().term;
+    let term = group.leadership().borrow().term;
     let before = before.filter(|before| before.term == term && now < before.all_at + LOOK_AT_ALL_EVERY);
     let (changed, revision) = catalog.replica().with_catalog(|catalog| {
         let changed_since = |before: &Reached| {

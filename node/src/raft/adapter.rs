@@ -2,7 +2,6 @@
 
 mod convert;
 pub(super) mod handle;
-pub(super) mod heartbeat_acks;
 pub(super) mod log_store;
 pub(super) mod self_vote;
 pub(super) mod state_machine;

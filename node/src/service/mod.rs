@@ -14,7 +14,6 @@ mod connections;
 mod consume;
 mod context;
 mod declarations;
-mod dry_run;
 mod error;
 mod errors;
 mod failover;
@@ -29,7 +28,6 @@ mod partition;
 mod position;
 mod publish;
 mod quota;
-mod redrive;
 pub(crate) mod regex;
 mod resolver;
 mod response_size;
@@ -46,8 +44,8 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
 use self::{
     admin::{
-        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, InvitationAdmin, NodeAdmin,
-        OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
+        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, OverviewAdmin,
+        PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
     backup::BackupReads,
     consume::Consuming,
@@ -55,7 +53,6 @@ use self::{
     partition::Expansion,
     publish::Publishing,
     quota::Quotas,
-    redrive::Rounds,
     router::Router,
 };
 pub use self::{
@@ -80,7 +77,6 @@ pub struct Service {
     quotas: Arc<Quotas>,
     publishing: Publishing,
     consuming: Consuming,
-    rounds: Rounds,
     queues: QueueAdmin,
     declarations: QueueDeclarations,
     policies: PolicyAdmin,
@@ -90,12 +86,10 @@ pub struct Service {
     overview: OverviewAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
-    invitations: InvitationAdmin,
     enrollment: EnrollmentAdmin,
     access: AccessAdmin,
     security: SecurityAdmin,
     backups: BackupReads,
-    dry_runs: dry_run::RunLimit,
     kafka: kafka::Kafka,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
@@ -124,10 +118,8 @@ impl Service {
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
-        let publishing = Publishing::new(&handles, &router, &expansion, &streams, &quotas);
         Self {
-            rounds: Rounds::new(&handles, &publishing),
-            publishing,
+            publishing: Publishing::new(&handles, &router, &expansion, &streams, &quotas),
             consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
             queues: QueueAdmin::new(&handles, &router, &expansion),
             declarations: QueueDeclarations::new(&handles, &router),
@@ -138,12 +130,10 @@ impl Service {
             overview: OverviewAdmin::new(&handles, &router),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
-            invitations: InvitationAdmin::new(&handles, &router),
-            enrollment: EnrollmentAdmin::new(&handles, &router, auth),
+            enrollment: EnrollmentAdmin::new(&handles, auth),
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
-            security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
+            security: SecurityAdmin::new(&handles, &router, auth),
             backups: BackupReads::new(&handles, &router, &streams),
-            dry_runs: dry_run::RunLimit::new(),
             kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
             quotas,

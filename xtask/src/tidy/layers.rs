@@ -16,11 +16,11 @@ struct Layer {
 }
 
 /// The modules that everything except the deterministic core may use.
-const AMBIENT: [&str; 8] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry", "watches"];
+const AMBIENT: [&str; 7] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry"];
 
 /// All modules, from the top down. Dependencies point down only.
-const LAYERS: [Layer; 37] = [
-    layer("main", &["program", "checkpoint"]),
+const LAYERS: [Layer; 36] = [
+    layer("main", &["program"]),
     // One file for each subcommand.
     layer(
         "program",
@@ -122,7 +122,6 @@ const LAYERS: [Layer; 37] = [
     Layer { module: "platform", below: &[], ambient: false },
     Layer { module: "random", below: &[], ambient: false },
     Layer { module: "tasks", below: &[], ambient: false },
-    Layer { module: "watches", below: &[], ambient: false },
 ];
 
 /// A path that only some files of the node may name.
@@ -167,7 +166,7 @@ const DOORS: [Door; 7] = [
             "program/http_client.rs",
         ],
     },
-    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms.
+    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms and its redrive rules.
     Door { path: "skein_client", open_to: &["program/", "listener/http/"] },
 ];
 

@@ -87,13 +87,17 @@ pub(super) async fn page(
     Ok(page)
 }
 
-async fn describe(service: &Service, context: &RequestContext, name: &str) -> Result<Queue, Error> {
+pub(super) async fn describe(
+    service: &Service,
+    context: &RequestContext,
+    name: &str,
+) -> Result<Queue, Error> {
     let request = GetQueueRequest { name: name.to_owned() };
     Ok(Box::pin(service.get_queue(context, request)).await?.queue.unwrap_or_default())
 }
 
 /// Returns the number and the name of each partition, or the queue itself if it has none.
-fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
+pub(super) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
     match &queue.settings {
         Some(settings) if queue.queue_id == 0 => (0..settings.partitions)
             .map(|number| (Some(number), partitions::name(&queue.name, number)))
@@ -103,14 +107,14 @@ fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
 }
 
 /// Returns the offset that the next message of a queue without partitions gets.
-fn end_of(queue: &Queue) -> Result<u64, Failure> {
+pub(super) fn end_of(queue: &Queue) -> Result<u64, Failure> {
     queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
         Failure::new(ErrorKind::Unavailable, Reason::NoLeader, message)
     })
 }
 
-fn needs_partition(queue: &str) -> Failure {
+pub(super) fn needs_partition(queue: &str) -> Failure {
     let message =
         format!("the partitions of {queue:?} have offsets of their own; add one to its name, such as %2F0");
     Failure::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message)

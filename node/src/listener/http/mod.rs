@@ -16,6 +16,7 @@ mod messages;
 mod openapi;
 mod origin;
 mod publish;
+mod redrive;
 mod request;
 mod routes;
 mod schema;

@@ -2,20 +2,11 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{
-    RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal,
-    raft::linearizable_read::Linearizer,
-};
+use openraft::{RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal};
 use skein_proto::ids::{NodeId, ShardId};
-use tokio::{
-    sync::{mpsc, oneshot, watch},
-    time,
-};
+use tokio::sync::{mpsc, oneshot, watch};
 
-use super::{
-    heartbeat_acks::{HeartbeatAcks, Stamp},
-    state_machine::Raft,
-};
+use super::state_machine::Raft;
 use crate::{
     clock::Clock,
     log::EntryId,
@@ -26,7 +17,6 @@ use crate::{
         types::TypeConfig,
         wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
     },
-    watches::ReadWatch as _,
 };
 
 /// One shard's openraft instance on this node.
@@ -39,7 +29,6 @@ pub(crate) struct RaftHandle {
     /// The leader lease: how long followers that answered a leader elect no other.
     pub lease: Duration,
     pub leadership: watch::Receiver<Leadership>,
-    pub heartbeat_acks: HeartbeatAcks,
     pub failures: mpsc::UnboundedSender<GroupFailure>,
 }
 
@@ -50,7 +39,7 @@ impl RaftHandle {
 
     /// Whether this node leads, as far as it knows.
     pub(crate) fn is_leader(&self) -> bool {
-        self.leadership.current().leader == Some(self.node)
+        self.leadership.borrow().leader == Some(self.node)
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
@@ -99,31 +88,15 @@ impl RaftHandle {
 
     /// Confirms leadership with a quorum, and waits until the read index is applied. False if this node does not lead.
     pub(crate) async fn confirm_leadership(&self) -> bool {
-        let Some(linearizer) = self.linearizer().await else { return false };
-        linearizer.await_ready(&self.raft).await.is_ok()
+        // openraft logs an error for each call after it has stopped.
+        let is_running = self.raft.metrics().borrow_watched().running_state.is_ok();
+        is_running && self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
     }
 
     /// Raft's read index. `None` if this node does not lead.
     pub(crate) async fn read_index(&self) -> Option<u64> {
-        Some(self.linearizer().await?.read_log_id().index())
-    }
-
-    /// Returns the read index once a quorum has acknowledged a heartbeat that was sent after the call. `None` if that
-    /// does not happen within a lease.
-    async fn linearizer(&self) -> Option<Linearizer<TypeConfig>> {
-        // openraft logs an error for each call after it has stopped.
-        if self.raft.metrics().borrow_watched().running_state.is_err() {
-            return None;
-        }
-        let round = self.heartbeat_acks.start_round();
-        let confirm = async {
-            // This sends heartbeats. If they are lost, the ticker sends the next ones.
-            let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
-            let since = Stamp { term: entry_id(linearizer.read_log_id().log_id()).term, round };
-            self.heartbeat_acks.wait_for_quorum(self.node, &self.replica_set(), since).await;
-            Some(linearizer)
-        };
-        time::timeout(self.lease, Box::pin(confirm)).await.ok()?
+        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+        Some(linearizer.read_log_id().index())
     }
 
     /// If this node has just been elected, waits until a quorum has acknowledged it. openraft refuses proposals until

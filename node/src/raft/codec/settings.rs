@@ -3,7 +3,7 @@
 use skein_proto::{
     ids::NodeId,
     limits::{PARK_MS_DEFAULT, PARTITIONS_MAX},
-    storage::current as wire,
+    storage as wire,
 };
 
 use super::DecodeError;

@@ -6,9 +6,7 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     ids::{QueueId, TopicId},
-    storage::current::{
-        self as wire, catalog_topology::Command as WireCommand, command::Command as AnyCommand,
-    },
+    storage::{self as wire, catalog_topology::Command as WireCommand, command::Command as AnyCommand},
 };
 
 use super::{

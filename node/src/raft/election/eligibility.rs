@@ -11,7 +11,6 @@ use crate::{
         adapter::handle::RaftHandle,
         wire::{ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
     },
-    watches::ReadWatch as _,
 };
 
 /// One replica's part in elections.
@@ -36,12 +35,12 @@ impl Eligibility {
     }
 
     pub(crate) fn is_recovering(&self) -> bool {
-        self.lost.current().is_some()
+        self.lost.borrow().is_some()
     }
 
     /// Whether the replica may have promised a later leader to take no entries from this one.
     pub(crate) fn may_have_lost_vote(&self) -> bool {
-        *self.lost.current() == Some(Lost::Unknown)
+        *self.lost.borrow() == Some(Lost::Unknown)
     }
 
     /// Lets the replica stand for election whenever it is intact.
@@ -106,7 +105,7 @@ impl Eligibility {
 
     /// Whether a vote for this candidate could undo what the replica acknowledged before it lost a write.
     fn must_withhold(&self, request: &VoteRequest) -> bool {
-        match *self.lost.current() {
+        match *self.lost.borrow() {
             None => false,
             Some(Lost::EntriesUpTo(lost)) => request.last < Some(lost),
             Some(Lost::Unknown) => true,
@@ -120,6 +119,6 @@ impl Eligibility {
     /// Whether the replica has all that it has acknowledged, and a state that can be trusted.
     fn is_intact(&self) -> bool {
         let replica = self.handle.replica();
-        !self.is_recovering() && !replica.is_rebuilding() && !*replica.is_wrong().current()
+        !self.is_recovering() && !replica.is_rebuilding() && !*replica.is_wrong().borrow()
     }
 }

@@ -25,7 +25,6 @@ use crate::{
         wire::{ReplicaStatus, Vote, VoteRequest},
     },
     tasks,
-    watches::ReadWatch as _,
 };
 
 /// How often a recovering replica checks whether it has recovered, and asks the peers that have not answered yet.
@@ -56,7 +55,7 @@ pub(crate) async fn recover_all(replicas: Vec<Recovery>, log: Log, transport: Ar
 impl Recovery {
     /// Returns true once the replica has recovered, and false if the group stops before.
     async fn recover(&self, transport: &dyn Transport, was_durable: bool) -> bool {
-        let Some(lost) = *self.eligibility.lost.current() else { return true };
+        let Some(lost) = *self.eligibility.lost.borrow() else { return true };
         let Some(voter_sets) = self.voter_sets().await else { return false };
         let is_only_voter = voter_sets == [BTreeSet::from([self.handle.node])];
         if is_only_voter && was_durable {
@@ -72,8 +71,7 @@ impl Recovery {
         loop {
             let Some(own) = self.handle.status().await else { return false };
             let is_made_up_for = |lost: EntryId| own.last >= Some(lost) || self.has_no_part(own);
-            let still_lost = *self.eligibility.lost.current();
-            match still_lost {
+            match *self.eligibility.lost.borrow() {
                 None => break,
                 Some(Lost::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}

@@ -14,10 +14,7 @@ use tokio::time;
 
 use super::LocalView;
 use crate::service::{
-    NodeHandles, Origin, RequestContext,
-    resolver::{QueueRef, Resolver},
-    response_size,
-    router::Router,
+    NodeHandles, Origin, RequestContext, resolver::QueueRef, response_size, router::Router,
     shards::LocalShards,
 };
 
@@ -30,17 +27,11 @@ pub(super) struct ClusterView {
     pub local: LocalView,
     shards: LocalShards,
     router: Router,
-    resolver: Resolver,
 }
 
 impl ClusterView {
     pub(super) fn new(handles: &NodeHandles, router: &Router) -> Self {
-        Self {
-            local: LocalView::new(handles),
-            shards: LocalShards::new(handles),
-            router: router.clone(),
-            resolver: Resolver::new(handles),
-        }
+        Self { local: LocalView::new(handles), shards: LocalShards::new(handles), router: router.clone() }
     }
 
     /// Lists queues. Unless another node forwarded the call, asks other nodes for the counts that this one lacks.
@@ -49,10 +40,7 @@ impl ClusterView {
         context: &RequestContext,
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
-        Box::pin(self.resolver.catch_up_replicas(BTreeSet::from([ShardId::CATALOG]))).await;
-        let (page, more) = self.local.page(&context.principal, request);
-        Box::pin(self.resolver.catch_up_replicas(page.iter().map(|queue| queue.shard).collect())).await;
-        let mut response = self.local.list(&page, more);
+        let mut response = self.local.list(&context.principal, request);
         if context.origin != Origin::Peer {
             self.add_counts(context, request, &mut response).await;
             response.more |= response_size::page(&mut response.queues);

@@ -21,7 +21,6 @@ use crate::{
         stream::Responder,
     },
     tasks,
-    watches::ReadWatch as _,
 };
 
 /// The most requests queued for the leader.
@@ -143,7 +142,7 @@ impl Subscriber {
             return future::pending().boxed();
         };
         let mut leadership = group.leadership();
-        let then = *leadership.current();
+        let then = *leadership.borrow();
         async move { drop(leadership.wait_for(|now| now.leader.is_some() && *now != then).await) }.boxed()
     }
 

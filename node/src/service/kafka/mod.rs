@@ -2,7 +2,6 @@
 
 mod admin;
 mod cluster;
-mod epochs;
 mod groups;
 mod records;
 mod topics;
@@ -14,7 +13,6 @@ use self::topics::{ClusterTag, Topics};
 pub(crate) use self::{
     admin::*,
     cluster::*,
-    epochs::Placement,
     groups::*,
     records::*,
     topics::{TopicKey, is_topic_name},

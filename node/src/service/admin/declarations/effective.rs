@@ -8,8 +8,9 @@ use skein_proto::{
     node::{Arguments, value::Kind},
 };
 
+use super::queue_arguments::QueueType;
 use crate::{
-    broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Settings},
+    broker::{DeadLetterRoute, Overflow, QueueDeclaration, Settings},
     service::admin::arguments,
 };
 

@@ -11,10 +11,10 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::{Catalog, Policy, QueueType},
+    broker::{Catalog, Policy},
     service::{
         NodeHandles,
-        admin::arguments,
+        admin::{arguments, declarations::QueueType},
         regex::{self, Regex},
     },
 };

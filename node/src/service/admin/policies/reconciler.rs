@@ -11,10 +11,14 @@ use tokio::time;
 
 use super::Matcher;
 use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, QueueType, Settings},
+    broker::{Catalog, CatalogCommand, CatalogOutcome, Settings},
     service::{
         Error, NodeHandles,
-        admin::{arguments, catalog_writer::CatalogWriter, declarations::with_policy},
+        admin::{
+            arguments,
+            catalog_writer::CatalogWriter,
+            declarations::{QueueType, with_policy},
+        },
         resolver::Resolver,
     },
 };
