@@ -1,15 +1,16 @@
-//! Compiles the schema twice: as clients see it, and for nodes with message batches left as bytes.
+//! Compiles the schema as clients see it, and for nodes with message batches left as bytes.
 
 use std::{env, error::Error, fs, path::PathBuf};
 
 use prost::Message as _;
 use prost_types::{
-    FileDescriptorSet,
+    DescriptorProto, EnumDescriptorProto, FileDescriptorSet,
     field_descriptor_proto::{Label, Type},
 };
+use tonic_prost_build::{Builder, configure};
 
 const SCHEMA: &str = "schema";
-const FILES: [&str; 17] = [
+const FILES: [&str; 20] = [
     "skein/broker/v1/message.proto",
     "skein/broker/v1/broker.proto",
     "skein/broker/v1/queues.proto",
@@ -18,11 +19,14 @@ const FILES: [&str; 17] = [
     "skein/broker/v1/kafka.proto",
     "skein/broker/v1/cluster.proto",
     "skein/broker/v1/access.proto",
+    "skein/broker/v1/redrive.proto",
     "skein/broker/v1/http.proto",
     "skein/broker/v1/backup.proto",
+    "skein/broker/v1/definitions.proto",
     "skein/peer/v1/peer.proto",
     "skein/peer/v1/forwarding.proto",
     "skein/peer/v1/declarations.proto",
+    "skein/peer/v1/redrive.proto",
     "skein/storage/v1/consensus.proto",
     "skein/storage/v1/storage.proto",
     "skein/storage/v1/topology.proto",
@@ -34,7 +38,7 @@ const FILES: [&str; 17] = [
 const OPAQUE_TO_NODES: [&str; 2] = [".skein.broker.v1.Message", ".skein.broker.v1.MessageBatch"];
 
 /// Messages that carry secrets. `src/secrets.rs` gives them a `Debug` that prints no field.
-const WITH_SECRETS: [&str; 19] = [
+const WITH_SECRETS: [&str; 23] = [
     ".skein.broker.v1.CreateUserRequest",
     ".skein.broker.v1.SetPasswordRequest",
     ".skein.broker.v1.ImportedHash",
@@ -50,11 +54,22 @@ const WITH_SECRETS: [&str; 19] = [
     ".skein.storage.v1.KeyedRecord",
     ".skein.storage.v1.ScramVerifier",
     ".skein.storage.v1.SaltedHash",
+    ".skein.storage.v1.DecoySecret",
+    ".skein.storage.v1.FormerPassword",
     ".skein.storage.v1.ApiToken",
     ".skein.storage.v1.CatalogInviteNode",
     ".skein.storage.v1.CatalogJoinNode",
     ".skein.storage.v1.CatalogNodeRecord",
+    ".skein.storage.v1.CatalogInvitation",
+    ".skein.peer.v1.RecordEnrollmentRequest",
 ];
+
+const STORAGE: &str = "skein.storage.v1";
+
+/// Released messages of [`STORAGE`] that have gained fields, or contain one that has, with the number of their last
+/// released field. A new field or variant would break literals and matches, so only `storage::current` has them.
+const EXTENDED: [(&str, i32); 5] =
+    [("EntryBody", 4), ("Command", 54), ("PublishEach", 8), ("ChangeQueue", 7), ("CatalogAccess", 13)];
 
 fn main() -> Result<(), Box<dyn Error>> {
     println!("cargo:rerun-if-changed={SCHEMA}");
@@ -62,14 +77,39 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var("OUT_DIR")?);
     fs::write(out.join("descriptors.bin"), descriptors.encode_to_vec())?;
 
-    for (folder, descriptors) in [("client", descriptors.clone()), ("node", with_opaque_batches(descriptors))]
-    {
+    let generate = |folder: &str, builder: Builder, descriptors| {
         let out = out.join(folder);
         fs::create_dir_all(&out)?;
-        let builder = tonic_prost_build::configure().bytes(".").btree_map(".").skip_debug(WITH_SECRETS);
-        builder.out_dir(&out).compile_fds(descriptors)?;
-    }
+        builder.bytes(".").btree_map(".").skip_debug(WITH_SECRETS).out_dir(&out).compile_fds(descriptors)
+    };
+    let for_nodes = with_opaque_batches(descriptors.clone());
+    generate("client", configure(), descriptors)?;
+    generate("node", configure(), with_released_storage(for_nodes.clone()))?;
+    generate("current", for_extended_storage(&for_nodes), for_nodes)?;
     Ok(())
+}
+
+fn with_released_storage(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {
+    let files = descriptors.file.iter_mut().filter(|file| file.package() == STORAGE);
+    for message in files.flat_map(|file| &mut file.message_type) {
+        if let Some((_, last)) = EXTENDED.iter().find(|(name, _)| *name == message.name()) {
+            message.field.retain(|field| field.number() <= *last);
+        }
+    }
+    descriptors
+}
+
+/// Returns a builder that generates the [`EXTENDED`] messages, and takes the package's other types from `storage`.
+fn for_extended_storage(descriptors: &FileDescriptorSet) -> Builder {
+    let files = descriptors.file.iter().filter(|file| file.package() == STORAGE);
+    let names = files.flat_map(|file| {
+        let messages = file.message_type.iter().map(DescriptorProto::name);
+        messages.chain(file.enum_type.iter().map(EnumDescriptorProto::name))
+    });
+    let shared = names.filter(|name| EXTENDED.iter().all(|(extended, _)| extended != name));
+    shared.fold(configure(), |builder, name| {
+        builder.extern_path(format!(".{STORAGE}.{name}"), format!("crate::storage::{name}"))
+    })
 }
 
 fn with_opaque_batches(mut descriptors: FileDescriptorSet) -> FileDescriptorSet {

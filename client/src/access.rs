@@ -1,17 +1,21 @@
 //! Manages users, their tokens and permissions, and namespaces.
 
+mod jwt_subjects;
 mod types;
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use skein_proto::{
-    broker::{self, Reason, access_client::AccessClient},
+    broker::{self, Reason, access_client::AccessClient, namespaces_client::NamespacesClient},
+    features::FeatureLevel,
     limits,
 };
 use tonic::{Code, Response, Status};
 
+pub use self::jwt_subjects::JwtSubjects;
 pub use self::types::{
-    Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
+    Identity, Namespace, NewUser, Permission, QueueType, Quota, Role, SecurityStatus, SecurityWarning, Token,
+    User,
 };
 use crate::{
     client::{Client, Repeat},
@@ -234,7 +238,8 @@ impl Client {
             to.create_namespace(request).await
         });
         let answer = answer.await?;
-        Ok((answer.namespace.unwrap_or_default().into(), answer.created))
+        let types = if answer.created { BTreeMap::new() } else { self.default_queue_types().await? };
+        Ok((with_type(answer.namespace.unwrap_or_default(), &types), answer.created))
     }
 
     /// Replaces all limits of a namespace.
@@ -242,11 +247,33 @@ impl Client {
     /// # Errors
     /// When there is no such namespace, or the caller is no administrator.
     pub async fn update_namespace(&self, name: &str, quota: Quota) -> Result<Namespace, Error> {
+        let types = self.default_queue_types().await?;
         let request = broker::UpdateNamespaceRequest { name: name.to_owned(), quota: Some(quota.into()) };
         let answer = self.access(Repeat::Always, request, |mut to, request| async move {
             to.update_namespace(request).await
         });
-        Ok(answer.await?.namespace.unwrap_or_default().into())
+        Ok(with_type(answer.await?.namespace.unwrap_or_default(), &types))
+    }
+
+    /// Sets the type of the queues that are declared in a namespace without `x-queue-type`. Queues that exist keep
+    /// their type.
+    ///
+    /// # Errors
+    /// When there is no such namespace, the caller is no administrator, or the cluster is below feature level 7.
+    pub async fn set_default_queue_type(
+        &self,
+        namespace: &str,
+        queue_type: QueueType,
+    ) -> Result<Namespace, Error> {
+        self.require_level(FeatureLevel::SEVENTH, "default queue types").await?;
+        let answer = self.call(Repeat::Always, None, |channel| {
+            let default_queue_type = broker::QueueType::from(queue_type).into();
+            let request =
+                broker::SetDefaultQueueTypeRequest { name: namespace.to_owned(), default_queue_type };
+            async move { NamespacesClient::new(channel).set_default_queue_type(request).await }
+        });
+        let changed = Namespace::from(answer.await?.namespace.unwrap_or_default());
+        Ok(Namespace { default_queue_type: queue_type, ..changed })
     }
 
     /// Deletes a namespace, and all permissions in it.
@@ -266,11 +293,30 @@ impl Client {
     /// # Errors
     /// When the cluster does not answer.
     pub async fn list_namespaces(&self) -> Result<Vec<Namespace>, Error> {
+        let (namespaces, types) = (self.namespaces_without_types().await?, self.default_queue_types().await?);
+        Ok(namespaces.into_iter().map(|namespace| with_type(namespace, &types)).collect())
+    }
+
+    pub(crate) async fn namespaces_without_types(&self) -> Result<Vec<broker::Namespace>, Error> {
         let request = broker::ListNamespacesRequest {};
         let answer = self.access(Repeat::Reads, request, |mut to, request| async move {
             to.list_namespaces(request).await
         });
-        Ok(answer.await?.namespaces.into_iter().map(Namespace::from).collect())
+        Ok(answer.await?.namespaces)
+    }
+
+    /// By the name of the namespace. A node of a version without them has only classic ones.
+    async fn default_queue_types(&self) -> Result<BTreeMap<String, QueueType>, Error> {
+        let answer = self.call(Repeat::Reads, None, |channel| async move {
+            NamespacesClient::new(channel)
+                .list_default_queue_types(broker::ListDefaultQueueTypesRequest {})
+                .await
+        });
+        let listed = match answer.await {
+            Err(error) if error.cause().code == Code::Unimplemented => Vec::new(),
+            answer => answer?.namespaces,
+        };
+        Ok(listed.iter().map(|each| (each.name.clone(), each.default_queue_type().into())).collect())
     }
 
     async fn access<R: Clone, T, F: Future<Output = Result<Response<T>, Status>>>(
@@ -293,4 +339,9 @@ impl Client {
             _ => error,
         })
     }
+}
+
+fn with_type(wire: broker::Namespace, types: &BTreeMap<String, QueueType>) -> Namespace {
+    let default_queue_type = types.get(&wire.name).copied().unwrap_or_default();
+    Namespace { default_queue_type, ..Namespace::from(wire) }
 }

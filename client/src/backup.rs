@@ -1,6 +1,7 @@
 //! Backups: their files, taking one of a running cluster, and restoring one into an empty cluster.
 
 mod error;
+mod expiry;
 mod file;
 mod restore;
 mod summary;
@@ -12,6 +13,7 @@ mod tests;
 
 pub use self::{
     error::BackupError,
+    expiry::ExpiredMessages,
     file::BackupFile,
     restore::Restored,
     summary::{BackupShard, BackupSummary},

@@ -235,10 +235,10 @@ pub enum RedriveError {
         /// The dead-letter queue.
         queue: String,
     },
-    /// A queue could not be looked up.
+    /// A queue could not be looked up, or the cluster did not carry out the call.
     #[error(transparent)]
     NotSeen(#[from] Error),
-    /// The dead-letter queue could not be consumed.
+    /// No longer occurs: a redrive does not consume the dead-letter queue.
     #[error(transparent)]
     NotConsumed(#[from] ConsumeError),
     /// The target queue did not confirm a message.

@@ -39,6 +39,7 @@ mod backup;
 mod browse;
 mod builder;
 mod cause;
+mod changes;
 mod client;
 mod client_connections;
 mod config;
@@ -49,6 +50,7 @@ mod error;
 mod filter;
 #[doc(hidden)]
 pub mod gateway;
+mod invitations;
 mod kafka_groups;
 mod long_poll;
 mod message;
@@ -86,11 +88,16 @@ pub use tonic::Code;
 
 pub use crate::{
     access::{
-        Identity, Namespace, NewUser, Permission, Quota, Role, SecurityStatus, SecurityWarning, Token, User,
+        Identity, JwtSubjects, Namespace, NewUser, Permission, QueueType, Quota, Role, SecurityStatus,
+        SecurityWarning, Token, User,
     },
-    backup::{BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, Restored},
+    backup::{
+        BackupError, BackupFile, BackupProgress, BackupShard, BackupSummary, BackupWriter, ExpiredMessages,
+        Restored,
+    },
     browse::{BrowseOptions, Browsed},
     builder::ClientBuilder,
+    changes::Change,
     client::Client,
     client_connections::{ClientConnection, ClientConnections},
     consumer::{BatchMessages, Consumer, ConsumerBuilder, Delivery, DeliveryBatch, Settled},
@@ -104,6 +111,7 @@ pub use crate::{
         SendError, ServeError, SettleError,
     },
     filter::{Filter, ParseFilterError},
+    invitations::{CaKeyHolders, InvitationList, InvitationState, InvitationStatus, JoinTokenOptions},
     kafka_groups::{KafkaGroup, KafkaGroupDetails, KafkaMember, KafkaOffset},
     message::{AmqpProperties, Death, KafkaRecord, Message, Provenance},
     nodes::JoinTicket,

@@ -24,8 +24,14 @@ use crate::{
 pub struct JoinTicket {
     /// The id that the node will have.
     pub node: NodeId,
-    /// The token to join with, valid once: `skein-node run --join-token`.
+    /// The token to join with, valid for one node and for an hour: `skein-node run --join-token`.
     pub join_token: String,
+}
+
+impl JoinTicket {
+    pub(crate) fn from_wire(answer: broker::AddNodeResponse) -> Self {
+        Self { node: NodeId::new(answer.node_id), join_token: answer.join_token }
+    }
 }
 
 impl fmt::Debug for JoinTicket {
@@ -41,20 +47,15 @@ impl Client {
     /// # Errors
     /// When the node to replace does not exist or is being replaced already, the cluster has the maximum number of
     /// nodes, or the cluster does not answer. After [`Error::OutcomeUnknown`] a node may be invited whose token is
-    /// lost; [`Client::remove_node`] withdraws that invitation.
+    /// lost; [`Client::renew_invitation`] makes another one, and [`Client::remove_node`] withdraws the invitation.
     pub async fn add_node(&self, replaces: Option<NodeId>) -> Result<JoinTicket, Error> {
-        if replaces.is_some_and(|node| node.get() == 0) {
-            // On the wire, 0 means that no node is replaced.
-            let message = "the cluster has no node 0; skein cluster status lists those that it has";
-            return Err(Error::NotAccepted(Cause::new(Code::NotFound, Reason::NodeNotFound, message)));
-        }
-        let request = broker::AddNodeRequest { replaces_node_id: replaces.map_or(0, NodeId::get) };
+        let request = broker::AddNodeRequest { replaces_node_id: replaced_node_id(replaces)? };
         let answer = self
             .call(Repeat::IfNotDone, None, |channel| async move {
                 ClusterClient::new(channel).add_node(request).await
             })
             .await?;
-        Ok(JoinTicket { node: NodeId::new(answer.node_id), join_token: answer.join_token })
+        Ok(JoinTicket::from_wire(answer))
     }
 
     /// Removes a node from the cluster, or withdraws its invitation. Returns once that is decided. The node then loses
@@ -265,6 +266,15 @@ impl Topology {
         let is_moving = self.nodes.iter().any(|node| node.standing != MemberState::Member);
         !is_moving && self.shards.iter().all(Shard::is_settled)
     }
+}
+
+/// Returns the node to replace as the wire has it, where 0 means none.
+pub(crate) fn replaced_node_id(replaces: Option<NodeId>) -> Result<u64, Error> {
+    if replaces.is_some_and(|node| node.get() == 0) {
+        let message = "the cluster has no node 0; skein cluster status lists those that it has";
+        return Err(Error::NotAccepted(Cause::new(Code::NotFound, Reason::NodeNotFound, message)));
+    }
+    Ok(replaces.map_or(0, NodeId::get))
 }
 
 /// Makes a statement about one id or several; `None` if there are no ids.

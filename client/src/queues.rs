@@ -212,6 +212,20 @@ impl CreateOptions {
         self.extra.kafka_config.insert(name.into(), Some(value.into()));
         self
     }
+
+    pub(crate) fn try_into_wire(
+        self,
+        name: &str,
+        settings: QueueSettings,
+    ) -> Result<broker::CreateQueueRequest, Error> {
+        let Self { colocated_with, parking, extra } = self;
+        let mut settings = settings.try_into_wire()?;
+        extra.add_to(&mut settings);
+        if let Some(parking) = parking {
+            parking.add_to(&mut settings);
+        }
+        Ok(broker::CreateQueueRequest { name: name.to_owned(), settings: Some(settings), colocated_with })
+    }
 }
 
 impl Client {
@@ -251,17 +265,11 @@ impl Client {
         settings: QueueSettings,
         options: CreateOptions,
     ) -> Result<bool, Error> {
-        let CreateOptions { colocated_with, parking, extra } = options;
-        let mut settings = settings.try_into_wire()?;
-        if let Some((level, names)) = extra.level() {
+        let (parking, level) = (options.parking, options.extra.level());
+        let request = options.try_into_wire(name, settings)?;
+        if let Some((level, names)) = level {
             self.require_level(level, names).await?;
-            extra.add_to(&mut settings);
         }
-        if let Some(parking) = parking {
-            parking.add_to(&mut settings);
-        }
-        let request =
-            broker::CreateQueueRequest { name: name.to_owned(), settings: Some(settings), colocated_with };
         let answer = self
             .call(Repeat::Always, None, |channel| {
                 let request = request.clone();

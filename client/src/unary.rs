@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 use bytes::{Bytes, BytesMut};
 use skein_proto::{
     broker::Reason,
-    ids::{Offset, ProducerId, QueueId, Sequence},
+    ids::{Offset, Sequence},
     limits,
     node::{self, broker_client::BrokerClient},
     partitions::{self, KeyHash},
@@ -69,21 +69,12 @@ pub struct NotSettled {
 /// How a batch is sent with a single call.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Sending {
-    /// The producer that the batch belongs to. Default: a new one.
-    pub(crate) producer_id: Option<ProducerId>,
     /// Whether to refuse the batch if no queue of the topic gets one of its messages.
     pub(crate) mandatory: bool,
     /// Whether the destination is the topic, even if an older queue has its name.
     pub(crate) to_topic: bool,
-    /// The id of the destination, which is a queue even if an older topic has its name.
-    pub(crate) queue_id: Option<QueueId>,
-    /// Whether the messages come from another queue. Their ids are then ignored.
-    pub(crate) is_moved: bool,
     /// The number of partitions that the destination was chosen from; 0 if it is not a partition.
     pub(crate) partitions: u32,
-    /// The place of each message among all that the producer moves, in rising order. Each message is stored once,
-    /// whichever others are sent with it.
-    pub(crate) places: Option<Vec<u32>>,
 }
 
 impl Client {
@@ -199,33 +190,6 @@ impl Client {
         }
     }
 
-    /// Moves messages to a queue as the first batch of the producer with this id. However often the batch is sent, it
-    /// is stored once, whatever ids its messages have. Returns how many messages were new.
-    pub(crate) async fn send_as(
-        &self,
-        producer_id: ProducerId,
-        (queue, queue_id): (&str, Option<QueueId>),
-        messages: Vec<EncodableMessage>,
-    ) -> Result<u32, Error> {
-        let sending =
-            Sending { producer_id: Some(producer_id), queue_id, is_moved: true, ..Sending::default() };
-        self.send_batch(queue, messages, sending).await.map(new_count)
-    }
-
-    /// Moves messages to a queue without partitions. Each comes with its place among all that this producer moves, and
-    /// is stored once, whichever others are sent with it. Returns how many messages were new.
-    pub(crate) async fn send_to_places(
-        &self,
-        producer_id: ProducerId,
-        (queue, queue_id): (&str, Option<QueueId>),
-        messages: Vec<(u32, EncodableMessage)>,
-    ) -> Result<u32, Error> {
-        let (places, messages): (Vec<_>, Vec<_>) = messages.into_iter().unzip();
-        let (producer_id, places) = (Some(producer_id), Some(places));
-        let sending = Sending { producer_id, queue_id, is_moved: true, places, ..Sending::default() };
-        self.send_batch(queue, messages, sending).await.map(new_count)
-    }
-
     /// Publishes the first batch of a producer to a queue or a topic.
     pub(crate) async fn send_batch(
         &self,
@@ -239,15 +203,12 @@ impl Client {
         let batch = encode_batch(messages, bytes_max)?;
         let request = node::SendRequest {
             queue: destination.to_owned(),
-            producer_id: sending.producer_id.map_or_else(random_producer_id, ProducerId::get),
+            producer_id: random_producer_id(),
             sequence: Sequence::FIRST.get(),
             batch,
             mandatory: sending.mandatory,
             to_topic: sending.to_topic,
-            queue_id: sending.queue_id.map_or(0, QueueId::get),
-            ignore_message_ids: sending.is_moved,
             partitions: sending.partitions,
-            routed: sending.places.map(|places| node::Routed { follows: 0, places }),
             ..node::SendRequest::default()
         };
         let shard = self.shard_to_publish_to(destination).await?;
@@ -441,10 +402,6 @@ fn received(wire: node::ReceivedMessage) -> Result<Received, Error> {
 
 pub(crate) fn malformed(error: MalformedMessage) -> Error {
     Error::NotAccepted(Cause::new(Code::DataLoss, Reason::MalformedMessage, error.to_string()))
-}
-
-fn new_count(confirm: node::Confirm) -> u32 {
-    if confirm.duplicate { 0 } else { confirm.count }
 }
 
 /// Returns the one partition that all of these messages belong to, or a random one if they have neither key nor id.

@@ -72,6 +72,20 @@ export class Tab {
     });
   }
 
+  /** Submits the open dialog, and returns the warning that follows. Another Enter must decline that. */
+  async submitWarned(values, isAccepted = true) {
+    const form = await this.dialog.elementHandle();
+    await this.fill(values, this.dialog);
+    await this.dialog.locator("footer .primary").press("Enter");
+    const warning = this.page.getByRole("dialog", { name: "This cannot be undone" });
+    const text = await warning.locator("p").innerText();
+    if (isAccepted) await warning.locator("footer .primary").press("Enter");
+    else await this.page.keyboard.press("Enter");
+    await warning.waitFor({ state: "detached" });
+    if (isAccepted) await form.waitForElementState("hidden", { timeout: WAIT_MS_MAX });
+    return text;
+  }
+
   row(text) {
     return this.main.locator("tbody tr", { hasText: text }).first();
   }

@@ -73,7 +73,7 @@ test("a queue is created, published to, browsed and changed", async () => {
   await tab.press("Settings");
   await tab.press("Edit settings");
   await api("PATCH", "/queues/orders", { settings: { max_deliveries: 7 } });
-  await tab.submit({ "Message TTL": "1d" });
+  await tab.submitWarned({ "Message TTL": "1d" });
   const { settings } = (await api("GET", "/queues/orders")).queue;
   assert.deepEqual([settings.lease_ms, settings.max_deliveries, settings.message_ttl_ms], [90_000, 7, 86_400_000]);
   await tab.screenshot("settings");
@@ -82,14 +82,14 @@ test("a queue is created, published to, browsed and changed", async () => {
 test("a stuck group says why", async () => {
   await tab.open("/queues/orders", "orders");
   await tab.press("Create group");
-  await tab.submit({ Name: "billing", "Start at": "1" });
+  await tab.submitWarned({ Name: "billing", "Start at": "1" });
   await publish("orders", { body: "later", delay_ms: 3_600_000 });
   await tab.press("billing");
   await tab.sees("No consumer: 60 messages wait");
   await tab.sees("Scheduled: 1 message waits");
   await tab.screenshot("group");
   await tab.press("Seek");
-  await tab.submit({ "Continue from": "51" });
+  await tab.submitWarned({ "Continue from": "51" });
   await tab.sees("No consumer: 10 messages wait");
   await tab.press("Groups");
   await tab.titled("Consumer groups");
@@ -186,7 +186,7 @@ test("a topic's bindings are drawn and changed", async () => {
 
   await tab.press("Policies");
   await tab.press("Set policy");
-  await tab.submit({ Name: "short", Pattern: "^tmp", Definition: '{"max-length": 5}' });
+  await tab.submitWarned({ Name: "short", Pattern: "^tmp", Definition: '{"max-length": 5}' });
   assert.deepEqual((await tab.cells("short")).slice(0, 4), ["short", "^tmp", "all", '{"max-length":5}']);
 });
 
@@ -227,6 +227,34 @@ test("names and bodies stay text, and deleting asks first", async () => {
   await tab.open("/queues/..", "Not found");
 });
 
+test("a change that may delete messages asks first", async () => {
+  await api("POST", "/queues", { name: "history", settings: { retention: "RETENTION_LIMITS" } });
+  await publish("history", ...Array(12).fill({ body: "kept" }));
+  await tab.open("/queues/history?tab=settings", "history");
+  await tab.press("Edit settings");
+  await tab.submit({ Lease: "1m" });
+  await tab.row("1m").waitFor();
+  await tab.press("Edit settings");
+  await tab.dialog.getByText("More settings").press("Enter");
+  assert.match(await tab.submitWarned({ "Maximum age": "1ms" }, false), /of its 12 messages/);
+  assert.equal(await tab.dialog.getByLabel("Maximum age").inputValue(), "1ms");
+  assert.equal((await api("GET", "/queues/history")).queue.settings.max_age_ms, 0);
+  await tab.submitWarned({ "Maximum age": "", "Maximum messages": "10" });
+  await eventually(async () => assert.equal((await stored("history")).length, 10));
+
+  await tab.open("/queues/orders/billing", "billing");
+  await tab.press("Set filter");
+  assert.match(await tab.submitWarned({ Filter: "key = none" }, false), /count as acked/);
+  await page.keyboard.press("Escape");
+  assert.ok(!(await api("GET", "/queues/orders/groups/billing")).group.filter);
+
+  await tab.open("/cluster", "Cluster");
+  await tab.press("Set replicas");
+  await tab.submitWarned({ "Replicas of each shard": { option: "1" } }, false);
+  await page.keyboard.press("Escape");
+  assert.equal((await api("GET", "/cluster")).topology.shard_replicas, 3);
+});
+
 test("a long list comes in pages, with one row for all partitions of a queue", async () => {
   const names = Array.from({ length: 55 }, (_, at) => `many.${String(at).padStart(2, "0")}`);
   const settings = (name) => ({ partitions: name === "many.49" ? 3 : 0 });
@@ -240,6 +268,27 @@ test("a long list comes in pages, with one row for all partitions of a queue", a
   assert.deepEqual(await tab.main.locator("tbody a").allInnerTexts(), names.slice(50));
   await tab.press("Previous");
   await tab.sees("many.00");
+});
+
+test("a node is invited, and its token is renewed", async () => {
+  await tab.open("/cluster", "Cluster");
+  const takeToken = async () => {
+    const command = await page.getByText("skein-node run").innerText();
+    await page.keyboard.press("Escape");
+    await page.getByText("skein-node run").waitFor({ state: "hidden" });
+    return command.split(" ").at(-1);
+  };
+  await tab.press("Add node");
+  await tab.submit();
+  const first = await takeToken();
+  await tab.row("New token").getByText("open").waitFor();
+  await tab.press("New token");
+  await tab.submit();
+  assert.notEqual(await takeToken(), first);
+  const { invitations } = await api("GET", "/invitations");
+  assert.deepEqual(invitations.map(({ node_id, state }) => [node_id, state]), [[4, "INVITATION_STATE_OPEN"]]);
+  await api("DELETE", "/nodes/4");
+  await tab.row("New token").waitFor({ state: "detached" });
 });
 
 test("the map shows a failover, and the console outlives its node", async () => {
@@ -277,6 +326,9 @@ test("an administrator manages users, and logs in and out", async () => {
   await tab.press("Set quota", tab.row("shop"));
   await tab.submit({ "Stored size": "1GiB" });
   await tab.sees("Stored size: 1 GiB");
+  await tab.press("Set queue type", tab.row("shop"));
+  await tab.submit({ Type: { option: "QUEUE_TYPE_QUORUM" } });
+  await eventually(async () => assert.equal((await tab.cells("shop"))[2], "quorum"));
   for (const [name, role] of [["root", "ROLE_ADMIN"], ["ann", "ROLE_NONE"]]) {
     await tab.press("Users");
     await tab.press("Create user");

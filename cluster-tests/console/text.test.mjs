@@ -3,6 +3,7 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
+import { policyWarning, settingsWarning, skippingWarning } from "../../node/console/src/deletion.js";
 import * as format from "../../node/console/src/format.js";
 import { GAP_MS, counter } from "../../node/console/src/history.js";
 import { path } from "../../node/console/src/http.js";
@@ -57,4 +58,54 @@ test("patterns match whole names, as on nodes", () => {
   };
   assert.ok(may("*", "a") && may("a*b*c", "abc") && may("orders", "orders/3") && may("*.dead", "a.dead"));
   assert.ok(!may("orders", "orders.dead") && !may("ab*ba", "aba") && !may("a.c", "abc"));
+});
+
+test("every way to keep fewer messages gets a warning", () => {
+  const log = { retention: "RETENTION_LIMITS", overflow: "OVERFLOW_DROP_OLDEST" };
+  const spared = { overflow: "OVERFLOW_DROP_OLDEST", max_messages: 10, limits_spare_leased: true };
+  const topic = { ...log, max_age_ms: 1, partitioner: "PARTITIONER_MURMUR2", kafka_config: { "retention.ms": "1" } };
+  const cases = [
+    [log, { max_age_ms: 60_000 }, true],
+    [{ ...log, max_age_ms: 1 }, { max_age_ms: 60_000 }, false],
+    [log, { max_messages: 10 }, true],
+    [log, { max_messages: 100, max_bytes: 1000 }, false],
+    [{}, { max_messages: 10 }, false],
+    [{ max_bytes: 10, overflow: "OVERFLOW_REJECT_PUBLISH" }, { retention: "RETENTION_LIMITS" }, true],
+    [log, { retention: "RETENTION_UNTIL_ACKED" }, true],
+    [{ ...log, max_messages: 10, overflow: "OVERFLOW_REJECT_PUBLISH" }, { overflow: "OVERFLOW_DEFAULT" }, true],
+    [spared, { limits_spare_leased: null }, true],
+    [spared, { lease_ms: 60_000 }, false],
+    [{}, { message_ttl_ms: 1 }, true],
+    [{ message_ttl_ms: 1 }, { message_ttl_ms: null }, false],
+    [{}, { expires_ms: 5000 }, true],
+    [log, { compaction: {} }, true],
+    [{ ...log, compaction: { min_lag_ms: 5 } }, { compaction: {} }, true],
+    [{ ...log, compaction: {} }, { compaction: { tombstone_ms: 0 } }, true],
+    [{}, { park_ms: 1000 }, true],
+    [{ park_ms: 30 * 86_400_000 }, { park_ms: null }, true],
+    [{}, { drop_exhausted: true }, true],
+    [{ drop_exhausted: true }, { max_deliveries: 2 }, true],
+    [{}, { max_deliveries: 2 }, false],
+    [{ dead_letter_queue: "dead" }, { dead_letter_queue: null }, true],
+    [{ dead_letter_queue: "dead" }, { dead_letter_queue: "other" }, false],
+    [{ dead_letter_route: { topic: "t", hold_unroutable: true } }, { dead_letter_route: { topic: "t" } }, true],
+    [topic, { kafka_config: { ...topic.kafka_config, "segment.ms": "1" } }, true],
+    [topic, { max_age_ms: 2 }, true],
+    [topic, { max_age_ms: null }, false],
+    [topic, { lease_ms: 60_000 }, false],
+  ];
+  const groups = [{ name: "mail", unacked_messages: 100, parked_messages: 1, dead_letters_waiting: 1 }];
+  const counts = { messages: 100, bytes: 1000, groups };
+  for (const [settings, changed, deletes] of cases) {
+    const name = JSON.stringify([settings, changed]);
+    assert.equal(Boolean(settingsWarning({ settings, counts }, changed)), deletes, name);
+    assert.ok(settingsWarning({ settings, counts: null }, changed) || !deletes, name);
+    assert.ok(!settingsWarning({ settings, counts: { ...counts, messages: 0 } }, changed), name);
+  }
+
+  const skips = (settings, groups, name) => Boolean(skippingWarning({ settings, counts: { ...counts, groups } }, name));
+  assert.ok(skips({}, groups, "mail") && skips({}, [], "new") && !skips({}, groups, "new") && !skips(log, [], "new"));
+  const sets = (definition, ...existing) => Boolean(policyWarning({ apply_to: "all", definition }, existing));
+  assert.ok(sets({ expires: 1 }) && !sets({ "queue-mode": "lazy" }));
+  assert.ok(sets({ "queue-mode": "lazy" }, { definition: { overflow: "reject-publish" } }));
 });

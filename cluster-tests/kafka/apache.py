@@ -1,6 +1,9 @@
 """Runs Apache Kafka's brokers and tools, and our Java applications. Maven fetches them."""
 
+import base64
 import fcntl
+import os
+import shutil
 import subprocess
 from pathlib import Path
 from typing import Self
@@ -15,18 +18,19 @@ QUICK = ("-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx512m")
 
 
 class Java:
-    """The class path with Kafka and our applications."""
+    """The class path of a Maven project: by default, Kafka and our applications."""
 
-    def __init__(self, tools: Path) -> None:
-        self.out = tools / "java"
+    def __init__(self, tools: Path, project: str = "java") -> None:
+        self.project = HERE / project
+        self.out = tools / project
 
     def build(self) -> None:
         self.out.mkdir(parents=True, exist_ok=True)
         with (self.out / "lock").open("w") as lock:
             fcntl.flock(lock, fcntl.LOCK_EX)
-            built, sources = self.out / "built", (HERE / "java").rglob("*")
+            built, sources = self.out / "built", self.project.rglob("*")
             if not built.exists() or built.stat().st_mtime < max(source.stat().st_mtime for source in sources):
-                command = ["mvn", "-B", "-q", "-f", str(HERE / "java" / "pom.xml"), f"-Dout={self.out}"]
+                command = ["mvn", "-B", "-q", "-f", str(self.project / "pom.xml"), f"-Dout={self.out}"]
                 subprocess.run([*command, "compile", "dependency:copy-dependencies"], check=True)
                 built.touch()
 
@@ -82,3 +86,40 @@ class Kafka(Processes):
     def wait_ready(self) -> None:
         wait_until("Kafka to listen", lambda: all(map(is_listening, Skein.kafka_ports)))
         wait_until("all brokers", lambda: self.java.tool("BrokerApiVersionsCommand").count("(id: ") == 3)
+
+
+class SingleKafka(Processes):
+    """One broker that starts quickly, by default on Skein's first port."""
+
+    def __init__(self, java: Java, directory: Path, settings: dict[str, str], port: int = Skein.kafka_ports[0]) -> None:
+        super().__init__(directory)
+        self.java = java
+        self.settings = settings
+        self.port = port
+
+    def __enter__(self) -> Self:
+        port, config = self.port, self.directory / "node.properties"
+        settings = {
+            "process.roles": "broker,controller",
+            "node.id": 1,
+            "log.dirs": self.directory / "data",
+            "listeners": f"PLAINTEXT://127.0.0.1:{port},CONTROLLER://127.0.0.1:9191",
+            "controller.listener.names": "CONTROLLER",
+            "controller.quorum.voters": "1@127.0.0.1:9191",
+            "offsets.topic.replication.factor": 1,
+            "offsets.topic.num.partitions": 1,
+            **self.settings,
+        }
+        config.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
+        cluster_id = base64.urlsafe_b64encode(b"kafka" + os.urandom(11)).decode().rstrip("=")
+        arguments = ["format", "-t", cluster_id, "-c", str(config)]
+        subprocess.run([*self.java.command("kafka.tools.StorageTool"), *arguments], check=True, capture_output=True)
+        self.spawn("node", [*self.java.command("kafka.Kafka"), config])
+        wait_until("Kafka to listen", lambda: is_listening(port))
+        return self
+
+    def replace(self) -> None:
+        """Kills the broker, and starts an empty one with another cluster id."""
+        self.kill("node")
+        shutil.rmtree(self.directory / "data")
+        self.__enter__()

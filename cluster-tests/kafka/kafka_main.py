@@ -9,8 +9,10 @@ from pathlib import Path
 
 import kafka_applications
 import kafka_bench
+import kafka_mirror
 import librdkafka
-from apache import Java, Kafka
+import topic_changes
+from apache import Java, Kafka, SingleKafka
 from harness import ISOLATED, Skein, isolate
 
 
@@ -26,6 +28,9 @@ def parse() -> argparse.Namespace:
     suite.add_argument("--protocol", choices=("classic", "consumer"), default="classic", help="of consumer groups")
     suite.add_argument("--jobs", type=int, default=10, help="how many tests run at once")
     commands.add_parser("applications", help="the Java client and tools, kcat, Streams and Connect, under kills")
+    changes = commands.add_parser("changes", help="running clients whose topics grow, are created again and restored")
+    changes.add_argument("--kafka", action="store_true", help="against Kafka, with the same expectations")
+    commands.add_parser("mirror", help="MirrorMaker 2, from a Kafka broker into Skein")
     measured = commands.add_parser("bench", help="Skein's release build beside Kafka, with Kafka's own tools")
     measured.add_argument("--seconds", type=int, default=10, help="for each load, after its warm-up")
     measured.add_argument("--warm-up", type=int, default=20, help="seconds for each client; Kafka's brokers get 90")
@@ -37,6 +42,16 @@ def run_command(options: argparse.Namespace, java: Java, scratch: Path) -> bool:
     if options.command == "applications":
         with Skein(options.node, scratch / "skein") as skein:
             return kafka_applications.run(skein, options.programs / "skein", java)
+    if options.command == "changes" and options.kafka:
+        with SingleKafka(java, scratch / "kafka", topic_changes.KAFKA_SETTINGS) as single:
+            return topic_changes.run(topic_changes.KafkaBrokers(single), java, scratch)
+    if options.command == "changes":
+        with Skein(options.node, scratch / "skein", sections=topic_changes.SKEIN_SETTINGS) as skein:
+            return topic_changes.run(topic_changes.SkeinBrokers(skein, options.programs / "skein"), java, scratch)
+    if options.command == "mirror":
+        source = SingleKafka(java, scratch / "kafka", kafka_mirror.SOURCE_SETTINGS, kafka_mirror.SOURCE_PORT)
+        with source, Skein(options.node, scratch / "skein") as skein:
+            return kafka_mirror.run(skein, java, Java(options.tools, "mirror"))
     if options.command == "bench":
         kafka = None if options.only_skein else Kafka(java, scratch / "kafka")
         return kafka_bench.run(Skein(options.node, scratch / "skein"), kafka, java, options.warm_up, options.seconds)
@@ -60,6 +75,8 @@ def main() -> None:
         java.build()
         if options.command == "librdkafka":
             librdkafka.build(options.tools)
+        if options.command == "mirror":
+            Java(options.tools, "mirror").build()
         isolate()
     scratch = Path(tempfile.mkdtemp(prefix="skein-kafka-"))
     print(f"logs are in {scratch}, which stays after a failure", flush=True)

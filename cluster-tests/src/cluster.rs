@@ -6,6 +6,7 @@ pub mod membership;
 mod ready;
 mod secure;
 mod setup;
+mod threads;
 
 use std::{
     collections::BTreeMap,
@@ -40,6 +41,7 @@ use crate::{
     mount::Mount,
     network::{Host, Network},
     process::{Process, Surroundings, log_tail},
+    scenario,
     security::Security,
     wait,
 };
@@ -67,6 +69,8 @@ pub struct Cluster {
     network: Option<Network>,
     security: Option<Security>,
     dir: TempDir,
+    /// Decides how many threads each node has.
+    seed: u64,
     _permit: SemaphorePermit<'static>,
 }
 
@@ -120,7 +124,11 @@ impl Cluster {
     /// # Errors
     /// When a node's disk cannot be mounted, a node cannot be started, or the cluster does not become ready.
     pub async fn start_with(setup: &Setup) -> Result<Self> {
-        let mut cluster = Self::prepare(setup).await?;
+        Self::start_seeded(setup, scenario::seed()).await
+    }
+
+    pub(crate) async fn start_seeded(setup: &Setup, seed: u64) -> Result<Self> {
+        let mut cluster = Self::prepare_seeded(setup, seed).await?;
         for node_id in cluster.node_ids() {
             cluster.restart(node_id)?;
         }
@@ -138,6 +146,10 @@ impl Cluster {
     /// # Errors
     /// When a node's disk cannot be mounted, or the like.
     pub async fn prepare(setup: &Setup) -> Result<Self> {
+        Self::prepare_seeded(setup, scenario::seed()).await
+    }
+
+    async fn prepare_seeded(setup: &Setup, seed: u64) -> Result<Self> {
         let permit = CLUSTERS.acquire().await.context("the semaphore is never closed")?;
         let dir = tempfile::Builder::new().prefix("skein-").tempdir().context("cannot make a directory")?;
         let node_ids: Vec<_> = (1..=setup.node_count).collect();
@@ -177,7 +189,7 @@ impl Cluster {
             nodes.insert(node_id, node);
         }
         let links = setup.links.then(|| links(&nodes)).transpose()?;
-        let mut cluster = Self { nodes, links, network, security: None, dir, _permit: permit };
+        let mut cluster = Self { nodes, links, network, security: None, dir, seed, _permit: permit };
         for node_id in cluster.node_ids() {
             fs::write(&cluster.node(node_id)?.config, cluster.config_of(node_id, setup)?)
                 .context("cannot configure")?;
@@ -530,7 +542,7 @@ impl Cluster {
     fn config_of(&self, node_id: u64, Setup { shards, settings, .. }: &Setup) -> Result<String> {
         let members = self.members(node_id);
         let Node { grpc, http, amqp, kafka, config, .. } = self.node(node_id)?;
-        let data_dir = data_dir(config);
+        let (data_dir, settings) = (data_dir(config), threads::configure(settings, self.seed, node_id));
         Ok(format!(
             "node_id = {node_id}\ndata_dir = {data_dir:?}\n\n\
              [listen]\ngrpc = \"{grpc}\"\nhttp = \"{http}\"\namqp = \"{amqp}\"\nkafka = \"{kafka}\"\n\n\

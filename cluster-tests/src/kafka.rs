@@ -2,6 +2,7 @@
 
 mod records;
 mod routing;
+mod scram;
 
 use std::net::SocketAddr;
 
@@ -30,6 +31,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
 /// A connection to one node.
 pub struct Connection {
     stream: Box<dyn Stream>,
+    client_id: StrBytes,
     sent: i32,
     received: i32,
 }
@@ -69,7 +71,13 @@ impl Connection {
                 Box::new(stream)
             }
         };
-        Ok(Self { stream, sent: 0, received: 0 })
+        Ok(Self { stream, client_id: text("cluster-tests"), sent: 0, received: 0 })
+    }
+
+    /// Sets what the client calls itself in its requests.
+    #[must_use]
+    pub fn with_client_id(self, client_id: &str) -> Self {
+        Self { client_id: text(client_id), ..self }
     }
 
     /// Logs in by SASL PLAIN.
@@ -108,7 +116,7 @@ impl Connection {
     pub async fn send<R: Request>(&mut self, version: i16, request: &R) -> Result<()> {
         self.sent += 1;
         let header = RequestHeader::default().with_request_api_key(R::KEY).with_request_api_version(version);
-        let header = header.with_correlation_id(self.sent).with_client_id(Some(text("cluster-tests")));
+        let header = header.with_correlation_id(self.sent).with_client_id(Some(self.client_id.clone()));
         let mut frame = BytesMut::new();
         header.encode(&mut frame, R::header_version(version))?;
         request.encode(&mut frame, version)?;

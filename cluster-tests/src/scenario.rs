@@ -115,7 +115,7 @@ pub async fn attempt(
     limit: Duration,
     test: impl AsyncFnOnce(&mut Scenario) -> Result<()>,
 ) -> Result<(), String> {
-    let cluster = Cluster::start_with(setup).await;
+    let cluster = Cluster::start_seeded(setup, seed).await;
     let cluster = cluster.map_err(|error| format!("the cluster did not start: {error:#}"))?;
     let mut scenario =
         Scenario { cluster, recorder: Recorder::start(), seed, suspect: None, asks_every_replica: false };

@@ -19,7 +19,7 @@ use rustls::{
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
-    net::TcpStream,
+    net::{TcpStream, ToSocketAddrs},
 };
 use tokio_rustls::{TlsConnector, client::TlsStream};
 use tonic::codegen::{Service, http::Uri};
@@ -76,9 +76,17 @@ impl Connector {
     /// # Errors
     /// When nothing listens there, or the handshake fails.
     pub async fn connect(&self, host: &str, port: u16) -> Result<TlsStream<TcpStream>> {
-        let stream = TcpStream::connect((host, port)).await?;
+        self.connect_as(host, (host, port)).await
+    }
+
+    /// Connects to an address as if `name` had resolved to it.
+    ///
+    /// # Errors
+    /// When nothing listens there, or the handshake fails.
+    pub async fn connect_as(&self, name: &str, address: impl ToSocketAddrs) -> Result<TlsStream<TcpStream>> {
+        let stream = TcpStream::connect(address).await?;
         stream.set_nodelay(true)?;
-        let name = ServerName::try_from(host.to_owned())?;
+        let name = ServerName::try_from(name.to_owned())?;
         Ok(TlsConnector::from(Arc::clone(&self.config)).connect(name, stream).await?)
     }
 }

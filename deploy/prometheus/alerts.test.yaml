@@ -92,3 +92,16 @@ tests:
         exp_alerts:
           - exp_labels: {job: skein, severity: warning}
             exp_annotations: {summary: "Many logins fail: a client has outdated credentials, or somebody is guessing passwords."}
+
+  - name: a JWT key set that stays faulty is reported
+    interval: 1m
+    input_series:
+      - series: skein_jwt_key_set_faulty{job="skein", instance="1"}
+        values: 0x4 1x10
+    alert_rule_test:
+      - {alertname: SkeinJwtKeysFaulty, eval_time: 4m, exp_alerts: []}
+      - alertname: SkeinJwtKeysFaulty
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: skein, instance: "1", severity: warning}
+            exp_annotations: {summary: Node 1 cannot use all or part of its JWT key set; JWTs that need those keys are refused.}

@@ -172,6 +172,13 @@ groups:
         annotations:
           summary: "Node {{ $labels.instance }} refused changed certificate files and keeps the old ones; it may not start again."
 
+      - alert: SkeinJwtKeysFaulty
+        expr: skein_jwt_key_set_faulty == 1
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} cannot use all or part of its JWT key set; JWTs that need those keys are refused."
+
       - alert: SkeinLoginsFail
         # More than people mistype.
         expr: sum by (job) (increase(skein_logins_failed_total[10m])) > 50

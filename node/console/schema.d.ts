@@ -32,6 +32,18 @@ interface Security {
   warnings: { node_id: number; text: string }[];
 }
 
+interface Invitation extends Counts<"node_id" | "expires_at_ms" | "used_at_ms"> {
+  state: string;
+  used_from: string;
+  with_ca_key: boolean;
+  ca_key_sent: boolean;
+}
+
+interface Invitations {
+  invitations: Invitation[];
+  ca_key: { node_ids: number[]; unknown_node_ids: number[] } | null;
+}
+
 interface Overview
   extends Counts<"queues" | "groups" | "consumers" | "messages" | "bytes" | "unacked_messages" | "parked_messages"> {
   rates: Counts<"published" | "delivered" | "acked" | "dropped"> | null;
@@ -64,7 +76,7 @@ interface Queue extends Counts<"queue_id" | "shard_id" | "leader_node_id"> {
 interface Group
   extends Counts<"unacked_messages" | "leased_messages" | "ready_messages" | "delayed_messages" | "parked_messages">,
     Counts<"consumers" | "oldest_unacked_at_ms" | "dead_lettered_total" | "dropped_total">,
-    Counts<"delivered_total" | "acked_total"> {
+    Counts<"delivered_total" | "acked_total" | "dead_letters_waiting"> {
   name: string;
   filter: string | null;
 }
@@ -150,4 +162,9 @@ interface Namespace {
   name: string;
   quota: Quota | null;
   queues: number;
+}
+
+interface DefaultQueueType {
+  name: string;
+  default_queue_type: string;
 }

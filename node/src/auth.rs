@@ -20,6 +20,8 @@ mod tokens;
 
 use std::{net::SocketAddr, sync::Arc};
 
+use prometheus_client::metrics::gauge::Gauge;
+
 pub use self::{
     credentials::Credentials,
     error::{AuthConfigError, Busy, LoginError},
@@ -68,14 +70,25 @@ impl Authenticator {
         self.jwts.is_some()
     }
 
+    /// Returns what is wrong with the file `auth.jwt.keys`, and what to do about it.
+    pub(crate) fn key_set_warning(&self) -> Option<String> {
+        self.jwts.as_ref()?.keys().warning()
+    }
+
+    /// Returns the gauge that is 1 while there is a [warning](Self::key_set_warning).
+    pub(crate) fn key_set_faulty(&self) -> Gauge {
+        self.jwts.as_ref().map(|jwts| jwts.keys().faulty()).unwrap_or_default()
+    }
+
     /// Begins a SCRAM exchange. It does not show whether the user exists.
     pub(crate) fn challenge(
         &self,
         user: &str,
         mechanism: scram::Mechanism,
         access: &Access,
+        cluster_id: &str,
     ) -> scram::Challenge {
-        self.passwords.challenge(user, mechanism, access)
+        self.passwords.challenge(user, mechanism, access, cluster_id)
     }
 
     /// Finds out whose credentials these are. Only the first login with a password or a JWT is slow, so this may be

@@ -7,6 +7,7 @@ use tokio::sync::watch;
 use crate::{
     disk::{Disk, FreeSpace},
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// How often to ask the disk. A fast disk takes a segment or two in that time, which the mark leaves room for.
@@ -82,7 +83,7 @@ impl Watched {
     }
 
     fn note(&self, found: FreeSpace, spare_bytes: u64, state: &watch::Sender<DiskState>) {
-        let before = *state.borrow();
+        let before = *state.current();
         let now =
             before.next(found.free_bytes.saturating_add(spare_bytes), self.mark_bytes(found.total_bytes));
         tell(self, before, now);
@@ -146,7 +147,7 @@ fn tell(watched: &Watched, before: DiskState, now: DiskState) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::disk::faulty::FaultyDisk;
+    use crate::{disk::faulty::FaultyDisk, watches::UpdateWatch as _};
 
     const MIB: u64 = 1 << 20;
 
@@ -190,7 +191,7 @@ mod tests {
             disk.set_free_space(Some(FreeSpace { free_bytes: free_mib * MIB, total_bytes: 2_000 * MIB }));
             watched.note(watched.look().await.unwrap(), spare_mib * MIB, &sender);
             let changed = state.has_changed().unwrap();
-            (changed, state.borrow_and_update().is_low)
+            (changed, state.current_and_update().is_low)
         };
         assert_eq!(hears(256, 0).await, (false, false));
         assert_eq!(hears(255, 1).await, (false, false));

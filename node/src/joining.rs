@@ -85,12 +85,24 @@ pub async fn join_node(
     dir: &DataDir,
 ) -> Result<Option<NodeIdentity>, JoinError> {
     let owner = find_owner(env, config, token, dir).await?;
-    if let Some(owner) = owner.as_ref().filter(|owner| owner.has_joined())
+    if let Some(owner) = &owner {
+        add_enrollment(env, config, owner)?;
+    }
+    Ok(owner)
+}
+
+/// Adds to the configuration what the node got from its cluster, if it has joined one. Only reads.
+pub(crate) fn add_enrollment(
+    env: &Env,
+    config: &mut NodeConfig,
+    owner: &NodeIdentity,
+) -> Result<(), DataDirError> {
+    if owner.has_joined()
         && let Some(enrollment) = Enrollment::load(env, &config.base.data_dir)?
     {
         enrollment.apply(env, owner.node(), config);
     }
-    Ok(owner)
+    Ok(())
 }
 
 async fn find_owner(
@@ -133,7 +145,7 @@ async fn enroll_and_join(
     request: &JoinNodeRequest,
 ) -> Result<JoinNodeResponse, JoinError> {
     let members = others(&config.base, &token.members);
-    Enrollment::ensure(env, config, token, &members).await?;
+    Enrollment::ensure(env, config, token, &request.directory, &members).await?;
     let ask = |address: String| async move {
         trust::call_member(env, &address, token, |channel| ask(channel, request.clone())).await
     };

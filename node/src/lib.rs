@@ -45,3 +45,4 @@ pub mod shard;
 pub mod tasks;
 pub mod telemetry;
 pub mod tls;
+mod watches;

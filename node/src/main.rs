@@ -1,8 +1,14 @@
 //! The program `skein-node`: reads the arguments, runs the subcommand, and sets the exit code.
 
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+#[path = "checkpoint/overrides.rs"]
+mod overrides;
+
 use std::{process::ExitCode, thread, time::Duration};
 
 use clap::{Parser, Subcommand};
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+use skein_node::checkpoint::hooks;
 use skein_node::{program, tasks, telemetry};
 
 #[global_allocator]

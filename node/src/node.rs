@@ -54,6 +54,7 @@ use crate::{
     shard::ShardServers,
     tasks::{self, TaskGroup},
     tls::TlsError,
+    watches::ReadWatch as _,
 };
 
 /// What a leader may have sent to a follower before the first of it is on disk there: 64 requests of 1 MiB.
@@ -292,7 +293,7 @@ impl Node {
         drop(serving);
         // Streams are to end because the node stops, not because their leader moves. An error means the same as true.
         let _ = handles.stopping.clone().wait_for(|stopping| *stopping).await;
-        let health = handles.sightings.borrow().clone();
+        let health = handles.sightings.current().clone();
         hand_over(&groups, &health, drain).await;
         listeners.close().await;
         groups.shutdown().await;

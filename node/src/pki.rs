@@ -8,6 +8,7 @@ mod key;
 mod names;
 mod token;
 
+pub(crate) use self::key::SigningRequest;
 pub use self::{
     authority::{Authority, CA_DAYS, CLIENT_DAYS, NODE_DAYS},
     certificate::{Certificate, Fingerprint},

@@ -4,7 +4,7 @@
 //! |---|---|---|
 //! | writing the log | `O_DIRECT` and `O_DSYNC` | a buffered write and an fsync |
 //! | reserving a segment | `fallocate` | setting the file's length |
-//! | fsyncing sled's large values | in place of `sync_file_range`, and before `pwrite64` | before each flush |
+//! | durable checkpoints | hooks in sled's writes, if the program has them | a copy of each checkpoint |
 //! | dropping pages that a failed fsync left | `posix_fadvise` | nothing |
 //! | deferred teardown | `clone` | nothing |
 

@@ -165,6 +165,17 @@ impl NodeTls {
         (self.config().mode != TlsMode::Allow).then(|| self.current().peer_config(target, self.0.env.clock()))
     }
 
+    /// Returns the certificate, as DER, with which the server at `host` proves that it is this node of the cluster.
+    pub(crate) async fn certificate_of(
+        &self,
+        node: NodeId,
+        host: &str,
+        socket: Box<dyn Socket>,
+    ) -> io::Result<Vec<u8>> {
+        let config = self.current().peer_config(Some(node), self.0.env.clock());
+        stream::server_certificate(config, host, socket).await
+    }
+
     /// Makes the server's side of a handshake, of which `received` has been read already.
     pub(crate) async fn accept(
         &self,

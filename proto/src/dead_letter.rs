@@ -61,6 +61,9 @@ pub const REASON_REJECTED: &str = "rejected";
 /// The queue was full and dropped its oldest messages.
 pub const REASON_OVERFLOW: &str = "overflow";
 
+/// All reasons.
+pub const REASONS: [&str; 4] = [REASON_MAX_DELIVERIES, REASON_EXPIRED, REASON_OVERFLOW, REASON_REJECTED];
+
 /// The most entries in `Message.deaths`. Beyond it the oldest is forgotten, unless it is the first.
 pub const DEATHS_MAX: usize = 256;
 

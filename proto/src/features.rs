@@ -22,8 +22,10 @@ impl FeatureLevel {
     pub const FIFTH: Self = Self(5);
     /// Restores backups.
     pub const SIXTH: Self = Self(6);
+    /// Redrives to one group, and has expiring join tokens, users for JWTs and default queue types.
+    pub const SEVENTH: Self = Self(7);
     /// The highest level that this version supports.
-    pub const NEWEST: Self = Self::SIXTH;
+    pub const NEWEST: Self = Self::SEVENTH;
 
     /// Reads the number that is used on the wire and on disk, where an absent field means the first level.
     #[must_use]

@@ -64,6 +64,13 @@ pub mod peer {
 )]
 pub mod storage {
     include!(concat!(env!("OUT_DIR"), "/node/skein.storage.v1.rs"));
+
+    /// The package with the fields that feature levels from 7 on added. The types above keep their released fields.
+    #[doc(hidden)]
+    pub mod current {
+        pub use super::*;
+        include!(concat!(env!("OUT_DIR"), "/current/skein.storage.v1.rs"));
+    }
 }
 
 /// The compiled schema, for gRPC server reflection.
@@ -83,3 +90,31 @@ pub const ASKED_NODE_METADATA: &str = "skein-asked-node-id";
 
 /// The metadata in which a call names its namespace, percent-encoded. Nodes below feature level 3 ignore it.
 pub const NAMESPACE_METADATA: &str = "skein-namespace";
+
+#[cfg(test)]
+mod tests {
+    use prost::Message as _;
+
+    use super::storage;
+
+    #[test]
+    fn a_released_storage_type_keeps_its_fields_and_skips_later_ones() {
+        let current = storage::current::PublishEach {
+            queue_id: 7,
+            only_group: Some("receipt".to_owned()),
+            ..Default::default()
+        };
+        // A full literal, as a program for the release may have it.
+        let released = storage::PublishEach {
+            queue_id: 7,
+            producer: None,
+            batch: bytes::Bytes::new(),
+            messages: Vec::new(),
+            routed: None,
+            partitions: 0,
+            partial: false,
+            body_lengths: Vec::new(),
+        };
+        assert_eq!(storage::PublishEach::decode(current.encode_to_vec().as_slice()).unwrap(), released);
+    }
+}

@@ -145,6 +145,9 @@ pub const NAMESPACES_MAX: usize = 1_000;
 /// The most API tokens of one user that have not expired. A login compares its token with each.
 pub const USER_TOKENS_MAX: usize = 100;
 
+/// The most JWT subjects of one user: enough for one service in each of many namespaces of Kubernetes.
+pub const USER_JWT_SUBJECTS_MAX: usize = 100;
+
 /// The most patterns in each list of one permission. A call is checked against each.
 pub const PERMISSION_PATTERNS_MAX: usize = 100;
 

@@ -10,6 +10,9 @@ pub const DEFAULT_NAMESPACE: &str = "default";
 /// The consumer group that a declared queue is created with, and in which AMQP clients consume.
 pub const DEFAULT_GROUP: &str = "default";
 
+/// The consumer group in which earlier versions redrove a dead-letter queue.
+pub const REDRIVE_GROUP: &str = "skein-redrive";
+
 /// The beginning of the names that only nodes give to declared queues and topics.
 pub const RESERVED_PREFIX: &str = "amq.";
 

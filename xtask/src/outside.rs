@@ -37,7 +37,7 @@ const NATIVE_PROBE: &str =
     "make -v && g++ -E -include zlib.h -include zstd.h -include openssl/ssl.h - </dev/null";
 
 /// The jobs of `cargo xtask test`, and their arguments.
-const JOBS: [(&str, &str); 7] = [
+const JOBS: [(&str, &str); 9] = [
     ("python/bench", "python pages"),
     ("python/client", "python client"),
     ("amqp/aiormq", "amqp suites --part aiormq"),
@@ -45,6 +45,8 @@ const JOBS: [(&str, &str); 7] = [
     ("amqp/celery", "amqp celery"),
     ("amqp/spring", "amqp spring"),
     ("kafka/applications", "kafka applications"),
+    ("kafka/changes", "kafka changes"),
+    ("kafka/mirror", "kafka mirror"),
 ];
 
 /// Builds the programs, and runs a check or the benchmark of a protocol.
@@ -136,7 +138,11 @@ fn is_skipped(command: &str) -> Result<bool> {
         ("Python 3.11 with venv", &python, true),
         ("a network namespace", &network, !["lint", "client", "pages"].contains(&command)),
         ("micromamba", &["micromamba", "--version"], command == "differential"),
-        ("Maven", &["mvn", "--version"], ["spring", "applications", "librdkafka"].contains(&command)),
+        (
+            "Maven",
+            &["mvn", "--version"],
+            ["spring", "applications", "changes", "mirror", "librdkafka"].contains(&command),
+        ),
         ("kcat", &["kcat", "-V"], command == "applications"),
         ("make and g++, with zlib, zstd and OpenSSL", &["sh", "-c", NATIVE_PROBE], command == "librdkafka"),
     ];

@@ -111,6 +111,19 @@ pub struct Namespace {
     pub quota: Quota,
     /// The number of its queues, counting each partition.
     pub queue_count: u64,
+    /// The type of the queues that are declared without `x-queue-type`.
+    pub default_queue_type: QueueType,
+}
+
+/// The type of a declared queue. Both are replicated; they differ in their arguments and defaults.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QueueType {
+    /// Like RabbitMQ's classic queue.
+    #[default]
+    Classic,
+    /// Like RabbitMQ's quorum queue. As a default, it does not apply to exclusive, auto-delete or transient queues.
+    Quorum,
 }
 
 /// Whom the cluster takes a client for.
@@ -141,6 +154,17 @@ pub struct SecurityWarning {
     pub node: NodeId,
     /// What is wrong and what to do.
     pub text: String,
+}
+
+impl QueueType {
+    /// Returns the name used in `x-queue-type` and on the command line.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Classic => "classic",
+            Self::Quorum => "quorum",
+        }
+    }
 }
 
 impl Role {
@@ -302,9 +326,29 @@ impl From<Quota> for broker::Quota {
     }
 }
 
+/// The message lacks the default queue type, which becomes classic.
 impl From<broker::Namespace> for Namespace {
     fn from(wire: broker::Namespace) -> Self {
-        Self { name: wire.name, quota: wire.quota.unwrap_or_default().into(), queue_count: wire.queues }
+        let (quota, default_queue_type) = (wire.quota.unwrap_or_default().into(), QueueType::Classic);
+        Self { name: wire.name, quota, queue_count: wire.queues, default_queue_type }
+    }
+}
+
+impl From<broker::QueueType> for QueueType {
+    fn from(wire: broker::QueueType) -> Self {
+        match wire {
+            broker::QueueType::Classic => Self::Classic,
+            broker::QueueType::Quorum => Self::Quorum,
+        }
+    }
+}
+
+impl From<QueueType> for broker::QueueType {
+    fn from(queue_type: QueueType) -> Self {
+        match queue_type {
+            QueueType::Classic => Self::Classic,
+            QueueType::Quorum => Self::Quorum,
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::{
     io::{self, BufReader, Read, Seek as _, SeekFrom},
     path::Path,
     sync::{Arc, Mutex, PoisonError},
+    time::SystemTime,
 };
 
 use bytes::Bytes;
@@ -16,7 +17,7 @@ use skein_proto::{
     ids::ShardId,
 };
 
-use super::{error::BackupError, summary::BackupSummary};
+use super::{error::BackupError, expiry::ExpiryCounter, summary::BackupSummary};
 
 /// The most pieces of a backup. Their places then take 256 MiB, and the pieces themselves 16 TiB.
 const PIECES_MAX: usize = 1 << 24;
@@ -49,7 +50,7 @@ struct Place {
 struct Frame {
     kind: u8,
     shard: ShardId,
-    payload: Vec<u8>,
+    payload: Bytes,
     place: Place,
 }
 
@@ -109,7 +110,7 @@ impl BackupFile {
         let Place { offset, checksum, .. } = self.places(shard)[number];
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         file.seek(SeekFrom::Start(offset))?;
-        Ok(Frames { reader: &mut *file, offset, checksum }.next()?.payload.into())
+        Ok(Frames { reader: &mut *file, offset, checksum }.next()?.payload)
     }
 
     fn places(&self, shard: ShardId) -> &[Place] {
@@ -120,6 +121,7 @@ impl BackupFile {
 fn scan(reader: &mut dyn Read, on_progress: &mut dyn FnMut(u64)) -> Result<Contents, BackupError> {
     let mut frames = Frames::open(reader)?;
     let mut found: Option<Contents> = None;
+    let mut expiry = ExpiryCounter::at(SystemTime::now());
     loop {
         let frame = frames.next()?;
         on_progress(frames.offset);
@@ -127,11 +129,15 @@ fn scan(reader: &mut dyn Read, on_progress: &mut dyn FnMut(u64)) -> Result<Conte
         let damaged = |what| BackupError::Damaged { offset, what };
         if frame.kind == kind::HEAD {
             found = Some(Contents::new(&frame.payload).map_err(damaged)?);
+            expiry = ExpiryCounter::at(SystemTime::now());
             continue;
         }
         let mut contents = found.take().ok_or_else(|| damaged("it has no head"))?;
         if frame.kind != kind::TRAILER {
             contents.add(&frame).map_err(damaged)?;
+            if frame.kind == kind::PIECE {
+                expiry.add(frame.shard, frame.payload);
+            }
             found = Some(contents);
             continue;
         }
@@ -142,7 +148,7 @@ fn scan(reader: &mut dyn Read, on_progress: &mut dyn FnMut(u64)) -> Result<Conte
         if io::copy(&mut frames.reader.take(1), &mut io::sink())? > 0 {
             return Err(BackupError::Damaged { offset: frames.offset, what: "more bytes follow its end" });
         }
-        contents.summary.file_bytes = frames.offset;
+        (contents.summary.file_bytes, contents.summary.expired) = (frames.offset, expiry.finish());
         return Ok(contents);
     }
 }
@@ -214,6 +220,6 @@ impl<R: Read> Frames<R> {
             return Err(damaged("a checksum is wrong"));
         }
         self.offset += (head.len() + payload.len() + checksum.len()) as u64;
-        Ok(Frame { kind, shard: ShardId::new(shard_id), payload, place })
+        Ok(Frame { kind, shard: ShardId::new(shard_id), payload: payload.into(), place })
     }
 }

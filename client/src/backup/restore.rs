@@ -48,6 +48,7 @@ pub struct Restored {
 impl Client {
     /// Restores a backup into a cluster without queues, topics and policies, of any size. Only for administrators.
     /// Nothing is visible before the end. After a failure, the same call continues where this one stopped.
+    /// [`BackupFile::summary`] tells beforehand which messages have expired, and will not be delivered.
     /// `on_progress` gets how many of the [`BackupFile::piece_bytes`] the cluster has.
     ///
     /// # Errors

@@ -7,6 +7,7 @@ use skein_proto::{
     ids::{NodeId, ShardId},
 };
 
+use super::expiry::ExpiredMessages;
 use crate::wire_time::wall_time;
 
 /// What a backup holds.
@@ -27,6 +28,8 @@ pub struct BackupSummary {
     pub shards: Vec<BackupShard>,
     /// The size of the file.
     pub file_bytes: u64,
+    /// The queues with messages that had expired when the file was read or written, by this machine's clock.
+    pub expired: Vec<ExpiredMessages>,
 }
 
 /// What a backup holds of one shard.
@@ -74,6 +77,12 @@ impl BackupSummary {
         self.sum(|shard| shard.damaged_count)
     }
 
+    /// Returns how many of its messages have [expired](Self::expired).
+    #[must_use]
+    pub fn expired_count(&self) -> u64 {
+        self.expired.iter().map(|expired| expired.count).fold(0, u64::saturating_add)
+    }
+
     /// Returns the shards that a stopped node had no replica of. Their queues are restored without messages and groups.
     #[must_use]
     pub fn missing_shards(&self) -> Vec<ShardId> {
@@ -89,6 +98,7 @@ impl BackupSummary {
             shard_count: head.shard_count,
             shards: Vec::new(),
             file_bytes: 0,
+            expired: Vec::new(),
         }
     }
 

@@ -5,6 +5,7 @@ use std::{
     fs::{self, File, OpenOptions},
     io::{self, BufWriter, Read as _, Seek as _, Write},
     path::{Path, PathBuf},
+    time::SystemTime,
 };
 
 use prost::Message as _;
@@ -14,7 +15,7 @@ use skein_proto::{
     ids::ShardId,
 };
 
-use super::summary::BackupSummary;
+use super::{expiry::ExpiryCounter, summary::BackupSummary};
 
 /// Where a backup goes; see [`Client::backup`](crate::Client::backup). All methods block.
 pub struct BackupWriter {
@@ -22,7 +23,8 @@ pub struct BackupWriter {
     partial: Option<Partial>,
     checksum: u32,
     written_bytes: u64,
-    summary: Option<BackupSummary>,
+    /// `None` until the backup is begun.
+    contents: Option<(BackupSummary, ExpiryCounter)>,
 }
 
 /// A file under its temporary name, which is removed when this is dropped.
@@ -65,7 +67,7 @@ impl BackupWriter {
             partial: None,
             checksum: 0,
             written_bytes: 0,
-            summary: None,
+            contents: None,
         }
     }
 
@@ -85,7 +87,7 @@ impl BackupWriter {
             self.write(&[MAGIC, &VERSION.to_le_bytes()])?;
         }
         self.frame(kind::HEAD, ShardId::CATALOG, &head.encode_to_vec())?;
-        self.summary = Some(BackupSummary::new(head));
+        self.contents = Some((BackupSummary::new(head), ExpiryCounter::at(SystemTime::now())));
         Ok(())
     }
 
@@ -94,6 +96,9 @@ impl BackupWriter {
     /// # Errors
     /// See [`Self::begin`].
     pub fn add_piece(&mut self, shard: ShardId, piece: &[u8]) -> io::Result<()> {
+        if let Some((_, expiry)) = &mut self.contents {
+            expiry.add(shard, piece);
+        }
         self.frame(kind::PIECE, shard, piece)
     }
 
@@ -102,7 +107,7 @@ impl BackupWriter {
     /// # Errors
     /// See [`Self::begin`].
     pub fn end_shard(&mut self, shard: ShardId, end: &ShardSummary) -> io::Result<()> {
-        self.summary.as_mut().ok_or_else(not_begun)?.add(shard, end);
+        self.contents.as_mut().ok_or_else(not_begun)?.0.add(shard, end);
         self.frame(kind::SHARD_END, shard, &end.encode_to_vec())
     }
 
@@ -111,7 +116,7 @@ impl BackupWriter {
     /// # Errors
     /// See [`Self::begin`].
     pub fn finish(mut self) -> io::Result<BackupSummary> {
-        let summary = self.summary.take().ok_or_else(not_begun)?;
+        let (summary, expiry) = self.contents.take().ok_or_else(not_begun)?;
         self.frame(kind::TRAILER, ShardId::CATALOG, &[])?;
         self.out.flush()?;
         if let Some(Partial { file, path, target }) = &self.partial {
@@ -120,7 +125,7 @@ impl BackupWriter {
             #[cfg(unix)]
             target.parent().map_or(Ok(()), |dir| File::open(dir)?.sync_all())?;
         }
-        Ok(BackupSummary { file_bytes: self.written_bytes, ..summary })
+        Ok(BackupSummary { file_bytes: self.written_bytes, expired: expiry.finish(), ..summary })
     }
 
     fn frame(&mut self, kind: u8, shard: ShardId, payload: &[u8]) -> io::Result<()> {

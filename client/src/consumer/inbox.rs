@@ -290,11 +290,6 @@ impl Inbox {
         self.sender.take()
     }
 
-    /// Makes everything that is held go back in the end as if it had not been looked at.
-    pub(super) fn unsee(&mut self) {
-        self.unseen = self.held.clone();
-    }
-
     /// Whether the consumer is closed and all its settlements are answered.
     pub(super) fn is_over(&self) -> bool {
         self.is_closed && self.settlements.is_idle()

@@ -243,14 +243,6 @@ impl Consumer {
         future::join_all(self.streams.iter_mut().map(PartitionStream::ended)).await;
     }
 
-    /// Like [`Consumer::close`], but nothing that is given back counts as delivered, not even messages that were taken:
-    /// the caller has not tried to handle them.
-    pub(crate) async fn close_untried(self) {
-        // This must come before closing, which may tell the node at once. No message is taken after this.
-        self.streams.iter().for_each(PartitionStream::unsee);
-        self.close().await;
-    }
-
     fn poll_delivery(&mut self, cx: &Context<'_>) -> Poll<Option<Result<Delivery, ConsumeError>>> {
         self.poll_streams(cx, PartitionStream::poll_delivery)
     }

@@ -115,11 +115,6 @@ impl PartitionStream {
         self.shared.closing.notify_one();
     }
 
-    /// Makes everything that is held not count as delivered.
-    pub(super) fn unsee(&self) {
-        self.shared.lock().unsee();
-    }
-
     /// Waits for the end of the session, at most for `CLOSE_TIMEOUT`.
     pub(super) async fn ended(&mut self) {
         if let Some(session) = self.session.take() {

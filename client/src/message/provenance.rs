@@ -92,11 +92,6 @@ impl Provenance {
         }
     }
 
-    /// Returns what a dead letter keeps when it is redriven.
-    pub(crate) fn revived(&self) -> Self {
-        Self { deaths: Vec::new(), ..self.clone() }
-    }
-
     /// Returns the AMQP properties, unless they contradict the message: AMQP consumers would not see its changes.
     pub(crate) fn properties_for(&self, message: &Message) -> Option<&Bytes> {
         let properties = self.amqp_properties.as_ref()?;
@@ -205,9 +200,8 @@ mod tests {
         let wire = dead_amqp_message();
         let (message, provenance) = Provenance::split(wire.clone());
         assert_eq!(sent(message.clone(), &provenance), wire);
-        let revived = broker::Message { deaths: Vec::new(), ..wire };
-        assert_eq!(sent(message.clone(), &provenance.revived()), revived);
-        let anew = broker::Message { topic: String::new(), extra_keys: Vec::new(), ..revived };
+        let anew =
+            broker::Message { topic: String::new(), extra_keys: Vec::new(), deaths: Vec::new(), ..wire };
         assert_eq!(sent(message, &provenance.republished()), anew);
     }
 
@@ -232,7 +226,7 @@ mod tests {
     }
 
     #[test]
-    fn a_kafka_record_outlasts_a_redrive_but_no_change_of_key_or_headers() {
+    fn a_kafka_record_outlasts_republishing_but_no_change_of_key_or_headers() {
         let headers = vec![broker::KafkaHeader { name: "n".into(), value: None }];
         let kafka = Some(broker::KafkaRecord { timestamp_ms: 7, has_empty_key: true, headers });
         let wire = broker::Message { body: Bytes::new(), tombstone: true, kafka, ..dead_amqp_message() };
@@ -243,10 +237,8 @@ mod tests {
 
         let mut revived = message.clone();
         revived.headers.remove(HEADER_QUEUE);
-        for provenance in [provenance.revived(), provenance.republished()] {
-            let again = sent(revived.clone(), &provenance);
-            assert_eq!((&again.kafka, again.tombstone), (&wire.kafka, true));
-        }
+        let again = sent(revived, &provenance.republished());
+        assert_eq!((&again.kafka, again.tombstone), (&wire.kafka, true));
         assert_eq!(sent(message.clone().key("k"), &provenance).kafka, None);
         assert_eq!(sent(message.clone().header("m", ""), &provenance).kafka, None);
         assert!(!sent(Message { body: "back".into(), ..message }, &provenance).tombstone);

@@ -25,8 +25,9 @@ pub(super) async fn wait_out(client: Client, shared: &Shared, timeout: Duration)
 
 async fn has_rate_quota(client: &Client) -> bool {
     let has_rate = |quota: Quota| quota.publish_messages_per_s.or(quota.publish_bytes_per_s).is_some();
-    let (identity, namespaces) = tokio::join!(client.who_am_i(), client.list_namespaces());
+    let (identity, namespaces) = tokio::join!(client.who_am_i(), client.namespaces_without_types());
     let own = namespaces.into_iter().flatten().find(|namespace| namespace.name == client.namespace());
     let user = identity.ok().and_then(|identity| identity.user);
-    user.is_some_and(|user| has_rate(user.quota)) || own.is_some_and(|namespace| has_rate(namespace.quota))
+    user.is_some_and(|user| has_rate(user.quota))
+        || own.is_some_and(|namespace| has_rate(namespace.quota.unwrap_or_default().into()))
 }

@@ -131,33 +131,6 @@ async fn settings_are_changed_and_shown() {
 }
 
 #[tokio::test]
-async fn dead_letters_are_moved_back() {
-    let cluster = Cluster::start().await;
-    skein(&cluster, &["queue", "create", "dead"]).await;
-    for reason in ["expired", "overflow", "expired"] {
-        let reason = format!("skein-dead-letter-reason={reason}");
-        let publish = ["publish", "dead", "hello", "--header", "skein-dead-letter-queue=orders"];
-        skein(&cluster, &[&publish[..], &["--header", &reason]].concat()).await;
-    }
-    let redrive = ["queue", "redrive", "dead", "--reason", "expired", "--count", "1"];
-    assert!(skein(&cluster, &redrive).await.starts_with("moved 1, left "));
-    let redrive = ["queue", "redrive", "dead", "--reason", "expired"];
-    let expected = json!({
-        "queue": "dead",
-        "moved_count": 1,
-        "duplicate_count": 0,
-        "left_count": 1,
-        "gone_count": 0,
-        "stopped_early": false
-    });
-    assert_eq!(skein_json(&cluster, &redrive).await, [expected]);
-    assert_eq!(skein(&cluster, &["browse", "orders"]).await, "hello\nhello\n");
-    let to_nothing = skein_with_input(&cluster, &["queue", "redrive", "dead", "--to", "nothing"], "").await;
-    let sentence = String::from_utf8(to_nothing.stderr).unwrap();
-    assert!(sentence.contains("there is no queue nothing") && sentence.contains("skein queue list"));
-}
-
-#[tokio::test]
 async fn groups_begin_and_go_on_anywhere() {
     let cluster = Cluster::start().await;
     skein_with_input(&cluster, &["publish", "orders"], "one\ntwo\nthree\n").await;

@@ -75,7 +75,7 @@ const KAFKA_OFFSETS: (&str, &str) =
 struct Shell(TempDir);
 
 impl Shell {
-    /// Runs a script, with `skein` pointed at the cluster, and returns what it prints.
+    /// Runs a script, with `skein` pointed at the cluster and on the clock of its first node. Returns what it prints.
     async fn run(&self, cluster: &Cluster, script: &str) -> Result<String> {
         let Programs { node, command_line } = Programs::of_this_build()?;
         let folders =
@@ -86,6 +86,9 @@ impl Shell {
         shell.env("PATH", env::join_paths(folders.chain(env::split_paths(&path)))?);
         shell.env("SKEIN_SERVERS", cluster.addresses().join(","));
         shell.envs(cluster.security().into_iter().flat_map(|security| security.admin_variables()));
+        if let Ok(machine) = cluster.machine(1) {
+            machine.run(shell.as_std_mut());
+        }
         let output = time::timeout(LIMIT, shell.output()).await.with_context(|| format!("`{script}`"))??;
         let said = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`{script}` says: {said}\n{}", cluster.log_tails());
@@ -270,6 +273,60 @@ async fn a_survivor_names_the_queues_that_it_has_no_replica_of() -> Result<()> {
     let target = start(1, 1).await?;
     shell.expect(&target, &[("skein restore survivor 2>&1 | grep -c 'backup lacks shards'", "1")]).await?;
     shell.expect(&target, &[("skein browse a", "kept"), ("skein browse b", "")]).await
+}
+
+/// Seven of its messages expire an hour after they were published or parked.
+const EXPIRING: &str = r#"
+skein namespace create shop --default-queue-type quorum
+skein queue create log --retention limits --max-age 1h --partitions 2 -n shop
+skein queue create jobs --message-ttl 1h && skein group create jobs workers
+skein queue create mixed && skein group create mixed workers
+skein queue create parks --max-deliveries 1 --parking 1h
+skein queue create history --retention limits --message-ttl 1h
+for key in a b c; do skein publish log $key --key $key -n shop; done
+seq 1 3 | skein publish jobs && skein consume jobs --group workers --count 1
+skein publish mixed brief --ttl 1h && skein publish mixed lasting && skein publish mixed later --ttl 1h --delay 1d
+skein publish parks one && skein consume parks --count 1 --settle nack
+skein publish history kept && skein publish history too
+skein queue create sink && skein queue redrive history --to sink --count 1
+skein backup old
+"#;
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_restore_says_what_has_expired_and_keeps_default_queue_types() -> Result<()> {
+    let (shell, source) = (Shell(tempfile::tempdir()?), start(1, 2).await?);
+    shell.run(&source, EXPIRING).await?;
+    drop(source);
+    let target =
+        Cluster::start_with(&Setup { node_count: 1, shards: 1, machines: true, ..Setup::default() }).await?;
+    let verify = "skein --json backup --verify old";
+    ensure!(shell.json(&target, verify).await?["expired"] == json!([]));
+    target.machine(1)?.set_clock(2 * 3_600_000)?;
+    let verified = shell.json(&target, verify).await?;
+    let of =
+        |namespace, queue, count| json!({ "namespace": namespace, "queue": queue, "expired_count": count });
+    let expected = [
+        of("default", "jobs", 2),
+        of("default", "mixed", 1),
+        of("default", "parks", 1),
+        of("shop", "log", 3),
+    ];
+    ensure!(verified["expired"] == json!(expected) && verified["expired_count"] == 7, "{verified}");
+    let said = shell.run(&target, "skein restore old 2>&1").await?;
+    ensure!(
+        said.starts_with("skein: 7 messages will expire") && said.contains("  3 of \"log\" in \"shop\"\n"),
+        "{said}"
+    );
+    ensure!(said.ends_with(", of which 7 had expired\n"), "{said}");
+    let left = [
+        ("skein browse log -n shop", ""),
+        ("skein browse jobs", ""),
+        ("skein browse mixed", "lasting later"),
+        ("skein browse parks", ""),
+        ("skein browse history", "kept too"),
+        ("skein namespace list | grep -c 'shop.*quorum'", "1"),
+    ];
+    wait::until("just those to be gone", LIMIT, async || shell.expect(&target, &left).await).await
 }
 
 #[tokio::test(flavor = "multi_thread")]

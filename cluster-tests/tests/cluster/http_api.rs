@@ -125,21 +125,23 @@ async fn check_messages_and_redrive(cluster: &Cluster, api: &Api) -> Result<()> 
     })
     .await?;
 
-    // This group keeps the dead letters, so that they can be moved again.
+    // This group keeps the dead letters, and yet they are not moved again.
     api.call("POST /queues/dead/groups", r#"{"group": "keeper"}"#).await?;
     let redrive = "POST /queues/dead/redrive";
     let done = api.call(redrive, r#"{"headers": {"kind": "goose"}}"#).await?;
     ensure!(done["moved"] == 1 && done["left"] == 2 && done["more"] == false, "{done}");
     let done = api.call(redrive, r#"{"messages_max": 1}"#).await?;
     ensure!(done["moved"] == 1 && done["more"] == true, "{done}");
-    let done = api.call(redrive, "").await?;
+    api.refused(&format!("{redrive}?cursor=x"), 400, "INVALID_SETTING").await?;
+    api.call("POST /queues", r#"{"name": "full", "settings": {"max_messages": 1}}"#).await?;
+    api.call("POST /queues/full/messages", "a heron").await?;
+    api.refused(&format!("{redrive}?to=full"), 429, "QUEUE_FULL").await?;
+    api.call("DELETE /queues/full", "").await?;
+    let done = api.call(redrive, &format!(r#"{{"cursor": {}}}"#, done["cursor"])).await?;
     ensure!(done["moved"] == 1 && done["more"] == false, "{done}");
-    api.call("DELETE /queues/dead/groups/skein-redrive", "").await?;
-    let done = api.call(redrive, r#"{"messages_max": 1}"#).await?;
-    ensure!(done["moved"] == 0 && done["duplicates"] == 3 && done["more"] == false, "{done}");
-    api.call("DELETE /queues/dead/groups/skein-redrive", "").await?;
+    api.refused("GET /queues/dead/groups/skein-redrive", 404, "GROUP_NOT_FOUND").await?;
     let again = cluster.admin_client().await?.redrive("dead", RedriveOptions::new(), drop).await?;
-    ensure!((again.moved_count, again.duplicate_count) == (0, 3), "{again:?}");
+    ensure!((again.moved_count, again.duplicate_count) == (0, 0), "{again:?}");
     let back = api.call("GET /queues/birds/messages?from_offset=3&filter=header.kind+%3D+goose", "").await?;
     ensure!(column(&back, "body") == ["two geese"], "{back}");
     ensure!(back["messages"][0]["headers"].as_object().is_some_and(|headers| headers.len() == 1), "{back}");

@@ -11,7 +11,7 @@ use std::{
 
 use anyhow::{Context as _, Result, bail, ensure};
 use serde::Deserialize;
-use skein_client::{Client, ClientBuilder, NodeId, QueueSettings, Tls};
+use skein_client::{Client, ClientBuilder, JoinTokenOptions, NodeId, QueueSettings, Tls};
 use skein_cluster_tests::{
     cluster::channel,
     process::{Process, command_line_binary, log_tail, node_binary},
@@ -286,7 +286,8 @@ async fn check_no_call_back(file: &ClusterFile, host: Ipv4Addr) -> Result<()> {
 }
 
 async fn join_two(place: &Place, file: &ClusterFile, admin: &Client, host: Ipv4Addr) -> Result<()> {
-    let (four, port) = (admin.add_node(None).await?, free_ports()?);
+    let four = admin.invite_node(None, JoinTokenOptions::default().with_ca_key(true)).await?;
+    let port = free_ports()?;
     let (token, address) = (&four.join_token, format!("127.0.0.1:{port}"));
     let ports = format!("--port {port} --http-port {} --peer-port {}", port + 1, port + 2);
     let join = format!("run {ports} --join-token {token}");
@@ -319,8 +320,30 @@ async fn join_two(place: &Place, file: &ClusterFile, admin: &Client, host: Ipv4A
         .start("five", &format!("run --data-dir five --advertise {host} --join-token {}", five.join_token))?;
     let address = wait_joined(admin, five.node).await?;
     assert_eq!(address, format!("{host}:7104"));
+    renew_without_ca_key(place, file, &address, five.node).await?;
     file.check_closed(&address).await?;
     look_at_queue(file.admin(&address)?).await
+}
+
+/// Renews the certificate of a node that has no CA's key, as the guide describes it.
+async fn renew_without_ca_key(place: &Place, file: &ClusterFile, address: &str, node: NodeId) -> Result<()> {
+    let refused = place.node(&format!("certificate --ca five/tls --node {node}"));
+    assert!(refused.is_err_and(|error| error.to_string().contains("has only on request")));
+    fs::create_dir(place.path("renewal"))?;
+    fs::copy(place.path("five/tls/node.crt"), place.path("renewal/node.crt"))?;
+    place.node(&format!("certificate --ca out --node {node} --out renewal"))?;
+    for name in ["node.key", "node.crt"] {
+        fs::rename(place.path("renewal").join(name), place.path("five/tls").join(name))?;
+    }
+    wait::until("the renewed certificate", LIMIT, async || {
+        ensure!(
+            fs::read_to_string(place.path("five.log"))?.contains("the TLS files have changed"),
+            "not read yet"
+        );
+        Ok(())
+    })
+    .await?;
+    look_at_queue(file.admin(address)?.tls(file.tls()?.server_name("balancer.example"))).await
 }
 
 #[tokio::test]

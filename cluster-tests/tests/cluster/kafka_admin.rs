@@ -40,6 +40,7 @@ const GROUP: i8 = 32;
 
 // The operations on configurations.
 const SET: i8 = 0;
+const DELETE: i8 = 1;
 const APPEND: i8 = 2;
 
 // Where a value comes from.
@@ -198,6 +199,12 @@ async fn configurations_are_settings(connection: &mut Connection, client: &Clien
     let queue = client.get_queue(name).await?;
     ensure!(queue.compaction.is_some() && queue.settings.max_age.is_none(), "{queue:?}");
     ensure!(config(connection, resource, "segment.bytes").await? == ("52428800".to_owned(), OWN));
+
+    // What MirrorMaker sends from Kafka 3, or from another vendor's broker.
+    for change in [("confluent.tier.enable", DELETE, ""), ("message.format.version", SET, "2.8-IV1")] {
+        ensure!(alter(connection, resource, change, false).await?.is_none(), "{change:?}");
+    }
+    ensure!(config(connection, resource, "message.format.version").await? == ("2.8-IV1".to_owned(), OWN));
 
     for (validate_only, policy) in [(true, "compact"), (false, "compact,delete")] {
         ensure!(

@@ -1,10 +1,8 @@
 //! Kafka connections: order, bad requests, logins and namespaces.
 
-use std::{num::NonZeroU32, time::Duration};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use base64::{Engine as _, engine::general_purpose::STANDARD};
-use ring::{digest, hmac, pbkdf2};
 use skein_client::{Permission, Quota};
 use skein_cluster_tests::{
     cluster::{Cluster, Setup},
@@ -82,26 +80,6 @@ async fn bad_requests_end_only_their_connection_and_a_node_without_quorum_ends_a
     Ok(())
 }
 
-/// The client's side of SCRAM-SHA-512.
-async fn scram(connection: &mut Connection, user: &str, password: &str) -> Result<()> {
-    connection.call(1, &SaslHandshakeRequest::default().with_mechanism(text("SCRAM-SHA-512"))).await?;
-    let first = format!("n={user},r=client");
-    let challenge = String::from_utf8(connection.authenticate(format!("n,,{first}")).await?.into())?;
-    let parts: Vec<_> = challenge.split(',').map(|part| &part[2..]).collect();
-    let (mut salted, iterations) = ([0; 64], parts[2].parse::<NonZeroU32>()?);
-    let salt = STANDARD.decode(parts[1])?;
-    pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA512, iterations, &salt, password.as_bytes(), &mut salted);
-    let sign = |key: &[u8], text: &str| hmac::sign(&hmac::Key::new(hmac::HMAC_SHA512, key), text.as_bytes());
-    let (last, key) = (format!("c=biws,r={}", parts[0]), sign(&salted, "Client Key"));
-    let all = format!("{first},{challenge},{last}");
-    let signature = sign(digest::digest(&digest::SHA512, key.as_ref()).as_ref(), &all);
-    let proof: Vec<_> =
-        key.as_ref().iter().zip(signature.as_ref()).map(|(left, right)| left ^ right).collect();
-    let verifier = connection.authenticate(format!("{last},p={}", STANDARD.encode(proof))).await?;
-    assert_eq!(verifier, format!("v={}", STANDARD.encode(sign(sign(&salted, "Server Key").as_ref(), &all))));
-    Ok(())
-}
-
 async fn visible_topics(connection: &mut Connection) -> Result<Vec<String>> {
     let topics = connection.call(12, &all_topics()).await?.topics;
     Ok(topics.into_iter().filter_map(|topic| Some(topic.name?.to_string())).collect())
@@ -128,8 +106,8 @@ async fn users_log_in_over_tls_choose_a_namespace_and_are_closed_when_they_lose_
     );
     let refusals = [
         connect().await.log_in("ann:shop", "wrong").await,
-        scram(&mut connect().await, "ann:shop", "wrong").await,
-        scram(&mut connect().await, "nobody", "wrong").await,
+        connect().await.log_in_by_scram("ann:shop", "wrong").await,
+        connect().await.log_in_by_scram("nobody", "wrong").await,
     ];
     for refusal in refusals {
         assert_eq!(refusal.unwrap_err().to_string(), "the user name or the password is wrong");
@@ -138,7 +116,7 @@ async fn users_log_in_over_tls_choose_a_namespace_and_are_closed_when_they_lose_
     assert!(elsewhere.contains("has no permission in namespace \"default\""), "{elsewhere}");
 
     let mut ann = connect().await;
-    scram(&mut ann, "ann:shop", PASSWORD).await?;
+    ann.log_in_by_scram("ann:shop", PASSWORD).await?;
     let wanted =
         ["orders", "payroll"].map(|name| MetadataRequestTopic::default().with_name(Some(topic(name))));
     let asked = ann.call(12, &MetadataRequest::default().with_topics(Some(wanted.to_vec()))).await?;

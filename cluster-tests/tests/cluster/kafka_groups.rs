@@ -201,6 +201,37 @@ async fn groups_and_their_topics_each_need_a_permission() {
     .await;
 }
 
+#[tokio::test]
+async fn subscriptions_are_re2_and_a_costly_one_delays_no_other_group() {
+    scenario::run_with(&Setup { shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let cluster = &scenario.cluster;
+        let long = (0..40).map(|number| format!("{number:a>240}"));
+        for name in long.chain(["prod.eu", "prod-us"].map(str::to_owned)) {
+            kafka::create_topic(cluster, &name, 1, &[]).await?;
+        }
+        let (_, mut at) = kafka::coordinator(cluster, "quoted").await?;
+        let refused = at.call(1, &Member::joining("ahead", "(?!prod).*")).await?;
+        ensure!(refused.error_code == ResponseError::InvalidRegularExpression.code(), "{refused:?}");
+
+        let (_, mut costly) = kafka::coordinator(cluster, "costly").await?;
+        costly.send(1, &Member::joining("costly", "((.?){200}a?){100}x")).await?;
+        let (member, assigned) = tokio::select! {
+            biased;
+            first = costly.receive::<ConsumerGroupHeartbeatRequest>(1) => anyhow::bail!("it came first: {first:?}"),
+            joined = Member::join_modern(&mut at, "quoted", r"\Qprod.\E[\w.-]{1,100}") => joined?,
+        };
+        ensure!(assigned == 1, "{assigned} partitions");
+        kafka::create_topic(cluster, "prod.asia", 1, &[]).await?;
+        wait::until("the new topic to be assigned", LIMIT, async || {
+            let beat = at.call(1, &member.modern_heartbeat()).await?;
+            ensure!(partitions_in(&beat) == 2, "{beat:?}");
+            Ok(())
+        })
+        .await
+    })
+    .await;
+}
+
 /// `mail` is 7 behind in `orders` and 2 in `plain`. `a`, `b` and `c` are 3 behind in `plain`.
 async fn check_native_view(cluster: &Cluster, client: &Client) -> Result<()> {
     for node_id in cluster.node_ids() {
@@ -296,10 +327,7 @@ impl Member {
     /// Joins by KIP-848 as the only member. Returns how many partitions it gets.
     async fn join_modern(at: &mut Connection, group: &'static str, regex: &str) -> Result<(Self, usize)> {
         let mut member = Self { group, id: "only".to_owned(), epoch: 0 };
-        let join = member.modern_heartbeat().with_rebalance_timeout_ms(60_000);
-        let join =
-            join.with_subscribed_topic_regex(Some(text(regex))).with_topic_partitions(Some(Vec::new()));
-        let mut beat = at.call(1, &join).await?;
+        let mut beat = at.call(1, &Self::joining(group, regex)).await?;
         wait::until("an assignment", LIMIT, async || {
             if partitions_in(&beat) == 0 {
                 member.epoch = beat.member_epoch;
@@ -310,6 +338,12 @@ impl Member {
         })
         .await?;
         Ok((Self { epoch: beat.member_epoch, ..member }, partitions_in(&beat)))
+    }
+
+    fn joining(group: &'static str, regex: &str) -> ConsumerGroupHeartbeatRequest {
+        let join = Self { group, id: "only".to_owned(), epoch: 0 }.modern_heartbeat();
+        let join = join.with_rebalance_timeout_ms(60_000).with_topic_partitions(Some(Vec::new()));
+        join.with_subscribed_topic_regex(Some(text(regex)))
     }
 
     fn modern_heartbeat(&self) -> ConsumerGroupHeartbeatRequest {

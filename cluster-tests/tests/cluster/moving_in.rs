@@ -79,6 +79,65 @@ async fn imported_definitions_serve_amqp_clients_and_the_management_api() {
 }
 
 #[tokio::test]
+async fn an_imported_default_queue_type_serves_unchanged_applications() {
+    LazyLock::force(&SKEIN);
+    let setup = Setup { shards: 1, variables: Vec::new(), ..Setup::patient() };
+    scenario::run_with(&setup, LIMIT, async |scenario| {
+        let cluster = &scenario.cluster;
+        let queue =
+            |name: &str, arguments: Value| json!({ "name": name, "vhost": "/", "arguments": arguments });
+        let file = json!({
+            "vhosts": [{ "name": "/", "metadata": { "default_queue_type": "quorum" } }],
+            "queues": [
+                queue("orders", json!({ "x-queue-type": "quorum" })),
+                queue("untyped", json!({ "x-delivery-limit": 3 })),
+                queue("bad", json!({ "x-queue-leader-locator": "nearest" })),
+            ],
+        });
+        scenario.client().await?.declare_queue("older", QueueDeclaration::new()).await?;
+        let foreseen = import(cluster, &file, true).await?;
+        ensure!(foreseen == import(cluster, &file, false).await?, "{foreseen:?}");
+        let created = ["created default queue type quorum", "created queue orders", "created queue untyped"];
+        ensure!(foreseen.1[1..4] == created && foreseen.1[4] == "failed queue bad", "{foreseen:?}");
+
+        let node_id = cluster.follower_of("orders").await?;
+        let connection = amqp::connect(cluster, node_id).await?;
+        let get = async |path: &str| anyhow::Ok(api(cluster, node_id, ("guest", "guest"), path).await?.1);
+        let durable = QueueDeclareOptions::durable();
+        for (name, options, expected) in [
+            ("orders", durable, Ok("quorum")),
+            ("new", durable, Ok("quorum")),
+            ("transient", QueueDeclareOptions::default(), Ok("classic")),
+            ("exclusive", QueueDeclareOptions { exclusive: true, ..durable }, Ok("classic")),
+            ("auto-delete", QueueDeclareOptions { auto_delete: true, ..durable }, Ok("classic")),
+            ("", durable, Err("server-named")),
+            ("older", durable, Ok("classic")),
+        ] {
+            let channel = connection.create_channel().await?;
+            match (channel.queue_declare(name.into(), options, FieldTable::default()).await, expected) {
+                (Ok(_), Ok(kind)) => {
+                    ensure!(get(&format!("queues/%2F/{name}")).await?["type"] == kind, "{name}");
+                }
+                (Err(error), Err(why)) => ensure!(error.to_string().contains(why), "{name}: {error}"),
+                (declared, _) => anyhow::bail!("{name:?}: {declared:?}"),
+            }
+        }
+        ensure!(get("vhosts").await?[0]["default_queue_type"] == "quorum");
+
+        // The queue that is older than the default stays classic in a copy of the definitions.
+        let (_, exported) = skein(cluster, &["definitions", "export"], "").await?;
+        let older = &serde_json::from_str::<Value>(&exported)?["namespaces"]["default"]["queues"]["older"];
+        ensure!(older["declared"]["arguments"]["x-queue-type"] == "classic", "{exported}");
+        let (has_succeeded, said) =
+            skein(cluster, &["namespace", "update", "default", "--default-queue-type", "classic"], "")
+                .await?;
+        ensure!(has_succeeded && get("vhosts/%2F").await?["default_queue_type"] == "classic", "{said}");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
 async fn native_clients_use_what_amqp_has_brought() {
     LazyLock::force(&SKEIN);
     let settings = "[limits]\nmessage_bytes_max = 16777216\n".to_owned();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use skein_client::{Message, Producer, QueueSettings};
 use skein_cluster_tests::{cluster::Setup, faults::kill, scenario, wait};
-use skein_proto::broker::{GetQueueRequest, queues_client::QueuesClient};
+use skein_proto::broker::{GetQueueRequest, ListQueuesRequest, queues_client::QueuesClient};
 use tokio::time::{self, Instant};
 
 const LIMIT: Duration = Duration::from_secs(90);
@@ -15,6 +15,9 @@ const CONFIRM_LIMIT: Duration = Duration::from_secs(6);
 
 /// A node waits this long for a failover before it describes a queue from its own replica.
 const FAILOVER_WAIT: Duration = Duration::from_millis(300);
+
+/// A node waits this long for its replicas to catch up before it lists queues.
+const CATCH_UP_WAIT: Duration = Duration::from_millis(500);
 
 const QUEUE: &str = "orders";
 
@@ -59,6 +62,30 @@ async fn confirms_go_on_whichever_follower_freezes_and_are_all_counted_just_afte
         .await?;
         let messages = queue.counts.as_ref().map(|counts| counts.messages);
         ensure!(queue.leader_node_id != 0 && messages == Some(5 * MESSAGES), "after {took:?}: {queue:?}");
+        Ok(())
+    })
+    .await;
+}
+
+#[tokio::test]
+async fn a_list_from_a_follower_counts_what_was_just_confirmed() {
+    scenario::run_with(&Setup::patient(), LIMIT, async |scenario| {
+        let client = scenario.client().await?;
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        let producer = client.producer(QUEUE).build().await?;
+        let mut current_count = 0;
+        for (round, node_id) in (1..).zip(scenario.cluster.node_ids()) {
+            let mut queues = QueuesClient::new(scenario.cluster.channel(node_id)?);
+            queues.list_queues(ListQueuesRequest::default()).await?;
+            publish_one_at_a_time(&producer).await?;
+            let asked_at = Instant::now();
+            let listed = queues.list_queues(ListQueuesRequest::default()).await?.into_inner().queues;
+            let messages = listed.first().and_then(|queue| Some(queue.counts.as_ref()?.messages));
+            let has_waited = asked_at.elapsed() >= CATCH_UP_WAIT;
+            ensure!(messages == Some(round * MESSAGES) || has_waited, "node {node_id} counts {messages:?}");
+            current_count += u32::from(messages == Some(round * MESSAGES));
+        }
+        ensure!(current_count > 1, "no follower has caught up");
         Ok(())
     })
     .await;

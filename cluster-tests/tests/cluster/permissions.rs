@@ -106,6 +106,9 @@ fn queue_rows() -> Vec<Row> {
         "Queues/GetGroup" GetGroupRequest { queue: "q", group: "g" } => DESCRIBERS;
         "Queues/Unpark" UnparkRequest { queue: "q" } => MOVERS;
         "Queues/Unpark" UnparkRequest { queue: "q", discard: true } => CONSUMERS;
+        "DeadLetters/Redrive" RedriveCall { queue: "parts" } => CONSUMERS;
+        "DeadLetters/Redrive" RedriveCall { queue: "dead", to: "q" } => MOVERS;
+        "DeadLetters/Redrive" RedriveCall { queue: "dead", to: "other" } => ADMIN;
         "KafkaGroups/ListKafkaGroups" ListKafkaGroupsRequest {} => IN_NAMESPACE;
         "KafkaGroups/ListKafkaGroups" ListKafkaGroupsRequest { queue: "parts" } => DESCRIBERS;
         "KafkaGroups/GetKafkaGroup" GetKafkaGroupRequest { name: "gone" } => DESCRIBERS, GroupNotFound;
@@ -200,6 +203,10 @@ fn cluster_rows() -> Vec<Row> {
         "Cluster/ListConnections" ListConnectionsRequest {} => "monitor admin";
         "Cluster/TransferLeader" TransferLeaderRequest { shard_id: 99_u32 } => ADMIN, ShardNotFound;
         "Cluster/AddNode" AddNodeRequest { replaces_node_id: 99_u64 } => ADMIN, NodeNotFound;
+        "Invitations/InviteNode" InviteNodeRequest { replaces_node_id: 99_u64, with_ca_key: true }
+            => ADMIN, NodeNotFound;
+        "Invitations/RenewInvitation" RenewInvitationRequest { node_id: 99_u64 } => ADMIN, NodeNotFound;
+        "Invitations/ListInvitations" ListInvitationsRequest {} => "monitor admin";
         "Cluster/RemoveNode" RemoveNodeRequest { node_id: 99_u64 } => ADMIN, NodeNotFound;
         "Cluster/DrainNode" DrainNodeRequest { node_id: 1_u64 } => ADMIN;
         "Cluster/SetReplicas" SetReplicasRequest { replicas: 3_u32 } => ADMIN;
@@ -229,10 +236,15 @@ fn cluster_rows() -> Vec<Row> {
         "Access/SetPermission" SetPermissionRequest { user: "gone", permission: all } => ADMIN, UserNotFound;
         "Access/CreateToken" CreateTokenRequest { user: "cpr", name: "main" } => ADMIN, ApiTokenExists;
         "Access/RevokeToken" RevokeTokenRequest { user: "cpr", name: "gone" } => "cpr admin", ApiTokenNotFound;
+        "JwtSubjects/GetJwtSubjects" GetJwtSubjectsRequest { user: "cpr" } => "cpr admin";
+        "JwtSubjects/SetJwtSubjects" SetJwtSubjectsRequest { user: "cpr" } => ADMIN;
         "Access/CreateNamespace" CreateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/UpdateNamespace" UpdateNamespaceRequest { name: "shop" } => ADMIN;
         "Access/DeleteNamespace" DeleteNamespaceRequest { name: "shop" } => ADMIN, NamespaceInUse;
         "Access/ListNamespaces" ListNamespacesRequest {} => USERS;
+        "Definitions/CheckChanges" CheckChangesRequest {} => USERS;
+        "Namespaces/ListDefaultQueueTypes" ListDefaultQueueTypesRequest {} => USERS;
+        "Namespaces/SetDefaultQueueType" SetDefaultQueueTypeRequest { name: "shop" } => ADMIN;
     }
 }
 

@@ -50,6 +50,7 @@ async fn fill(scenario: &Scenario) -> Result<()> {
 fn tamper(data_dir: &Path, shard_id: u32, change: impl FnOnce(&sled::Tree) -> Result<()>) -> Result<()> {
     // In a copy, since sled's threads hold on to its lock for a while.
     let (store, copy) = (data_dir.join("checkpoint"), tempfile::tempdir()?);
+    ensure!(!store.join("copies").exists(), "sled's writes do not call the hooks in this program");
     copy_files(&store, copy.path())?;
     let db = sled::Config::new().path(copy.path()).flush_every_ms(None).open()?;
     change(&db.open_tree(format!("shard-{shard_id}-a"))?)?;

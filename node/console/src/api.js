@@ -51,8 +51,14 @@ export const getKafkaGroup = (name) => read(path`/kafka-groups/${name}`);
 /** @type {(query: Query) => Promise<{ connections: Connection[], more: boolean, missing_node_ids: number[] }>} */
 export const listConnections = (query) => call("GET", "/connections", { query });
 
+/** @type {() => Promise<Invitations>} */
+export const listInvitations = () => call("GET", "/invitations");
+
 /** @type {() => Promise<Security>} */
 export const getSecurity = () => call("GET", "/security");
+
+/** @type {() => Promise<{ namespaces: DefaultQueueType[] }>} */
+export const listDefaultQueueTypes = () => call("GET", "/default-queue-types");
 
 /** @type {(query: Query) => Promise<{ users: User[], more: boolean }>} */
 export const listUsers = (query) => call("GET", "/users", { query });

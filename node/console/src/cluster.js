@@ -1,25 +1,27 @@
 // The cluster's page: its map, its nodes, and what can be done with them.
 
-import { change, getSecurity } from "./api.js";
-import { ask, confirm, show } from "./dialog.js";
+import { change, getSecurity, listInvitations } from "./api.js";
+import { ask, confirm } from "./dialog.js";
 import { h } from "./dom.js";
 import { select } from "./fields.js";
 import { plural } from "./format.js";
 import { ApiError, attempt, path } from "./http.js";
+import { addNode, invitationCards, lastHolderWarning } from "./invitations.js";
 import { clusterMap, eventLog, nodeBadges } from "./map.js";
 import { isAdmin, isMonitor } from "./session.js";
 import { cluster, health, members } from "./topology.js";
 import { badge, button, card, code, heading, muted, notice, row, stats, table } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
-
-/** The join token of a secure cluster says where that cluster is, so the new node needs no configuration. */
-const SELF_CONTAINED_TOKEN_PREFIX = "skein1_";
+/** @import { KeyHolders } from "./invitations.js" */
 
 /** @type {import("./page.js").View} */
 export async function clusterView(page) {
   const security = isMonitor() ? await page.once(() => attempt(getSecurity())) : undefined;
   const warnings = security instanceof ApiError ? [] : (security?.warnings ?? []);
+  // The nodes are shown even if this call fails.
+  const invitations = isMonitor() ? await listInvitations().catch(() => undefined) : undefined;
+  const holders = invitations?.ca_key;
   return () => {
     const { topology } = cluster;
     if (!topology) return [heading("Cluster"), clusterMap()];
@@ -32,7 +34,7 @@ export async function clusterView(page) {
         actions: isAdmin() && [
           nodes.every((node) => node.feature_level > topology.feature_level) && button("Raise feature level", raise),
           button("Set replicas", () => setReplicas(topology)),
-          button("Add node", () => addNode(nodes), "primary"),
+          button("Add node", () => addNode(nodes, holders), "primary"),
         ],
       }),
       stats([
@@ -43,7 +45,8 @@ export async function clusterView(page) {
       ]),
       clusterMap(true),
       busy.map((shard) => notice("accent", `Shard ${shard.shard_id}: ${shard.activity}`)),
-      nodeTable(topology),
+      nodeTable(topology, holders),
+      invitations && invitationCards(invitations),
       eventLog(Infinity),
       warnings.length > 0 && card("Security warnings", false, table(warnings, (w) => w.node_id + w.text, "", [
         ["Node", (warning) => warning.node_id],
@@ -53,11 +56,12 @@ export async function clusterView(page) {
   };
 }
 
-/** @type {(topology: Topology) => Child} */
-const nodeTable = (topology) =>
+/** @type {(topology: Topology, holders: KeyHolders) => Child} */
+const nodeTable = (topology, holders) =>
   card("Nodes", false, table(topology.nodes, (node) => node.node_id, "", [
     ["Node", (node) => h("strong", {}, `Node ${node.node_id}`)],
-    ["State", (node) => row(node.reachable && badge("up", "good"), nodeBadges(node))],
+    ["State", (node) => row(node.reachable && badge("up", "good"), nodeBadges(node),
+      holders?.node_ids.includes(node.node_id) && badge("CA's key"))],
     ["Clients", (node) => code(node.grpc_address)],
     ["HTTP", (node) => code(node.http_address)],
     ["Version", (node) => node.version || muted("–")],
@@ -65,7 +69,7 @@ const nodeTable = (topology) =>
       node.standing === "NODE_STANDING_MEMBER" && button(node.drained ? "Undrain" : "Drain", () => drain(node)),
       node.standing === "NODE_STANDING_LEAVING"
         ? button("Keep", () => keep(node.node_id))
-        : button("Remove", () => remove(topology, node), "danger"))],
+        : button("Remove", () => remove(topology, node, holders), "danger"))],
   ]));
 
 /** @type {(node: ClusterNode) => void} */
@@ -75,8 +79,9 @@ function drain({ node_id: id, drained }) {
   ask(`${verb} node ${id}`, verb, h("p", {}, effect), () => change("PATCH", path`/nodes/${id}`, { drained: !drained }));
 }
 
-/** @type {(topology: Topology, node: ClusterNode) => void} */
-function remove({ nodes, shard_replicas: replicas, answering_node_id: answering }, { node_id: id, standing }) {
+/** @type {(topology: Topology, node: ClusterNode, holders: KeyHolders) => void} */
+function remove(topology, { node_id: id, standing }, holders) {
+  const { nodes, shard_replicas: replicas, answering_node_id: answering } = topology;
   const others = nodes.filter((node) => node.node_id !== id && node.standing === "NODE_STANDING_MEMBER").length;
   const consequence = standing === "NODE_STANDING_INVITED" ? "It has not joined yet. Its join token stops working." : [
     others < replicas
@@ -85,6 +90,7 @@ function remove({ nodes, shard_replicas: replicas, answering_node_id: answering 
     others < Math.min(replicas, 3) && "One more node's failure would then stop the cluster. ",
     "Once it has left, it cannot rejoin with its id or its data.",
     id === answering && " It serves this page: continue on another node.",
+    lastHolderWarning(holders, id),
   ];
   confirm(`Remove node ${id}?`, "Remove", consequence, () => change("DELETE", path`/nodes/${id}`));
 }
@@ -103,27 +109,6 @@ function setReplicas({ shard_replicas: replicas }) {
   const hint = "With 1, a node's death stops its shards, and the loss of its disk loses their messages.";
   ask("Set replicas", "Save",
     select("Replicas of each shard", "replicas", [["1"], ["3"], ["5"], ["7"]], String(replicas), { hint }),
-    (entered) => change("PATCH", "/cluster", { replicas: Number(entered.text("replicas")) }));
-}
-
-/** @type {(nodes: ClusterNode[]) => void} */
-function addNode(nodes) {
-  const choices = [["0", "No node"], ...nodes.map(({ node_id: id }) => [String(id), `Node ${id}`])];
-  const hint = "A node that is replaced leaves the cluster as the new one takes over its replicas.";
-  const content = [
-    h("p", {}, "You get a command with a join token, which starts the new node."),
-    select("Replaces", "replaces", choices, "0", { hint }),
-  ];
-  ask("Add node", "Invite", content, async (entered) => {
-    /** @type {{ node_id: number, join_token: string }} */
-    const invited = await change("POST", "/nodes", { replaces_node_id: Number(entered.text("replaces")) });
-    const needsConfig = !invited.join_token.startsWith(SELF_CONTAINED_TOKEN_PREFIX);
-    const option = needsConfig ? "--config FILE" : "--data-dir DIR";
-    show(`Node ${invited.node_id} is invited`, [
-      h("p", {}, "Start it with an empty data directory. The token is shown only now."),
-      h("pre", {}, `skein-node run ${option} --join-token ${invited.join_token}`),
-      needsConfig && h("p", {}, "Its configuration has no ", code("node_id"), ", lists running nodes in ",
-        code("cluster.members"), ", and gives its own addresses in ", code("[advertise]"), "."),
-    ]);
-  });
+    (entered) => change("PATCH", "/cluster", { replicas: Number(entered.text("replicas")) }),
+    (entered) => Number(entered.text("replicas")) < replicas && "Replicas are deleted, so fewer nodes may fail.");
 }

@@ -6,6 +6,8 @@ import { button, notice, row } from "./widgets.js";
 
 /** @import { Child } from "./dom.js" */
 /** @typedef {(entered: Entered) => Promise<unknown>} Action A string that it returns is shown as a note. */
+/** @typedef {(entered: Entered) => Promise<string | false> | string | false} Warning What an action may destroy. */
+/** @typedef {{ verb: string, action: Action, isDestructive: boolean, warning?: Warning, onclose?(): void }} Form */
 
 const TOAST_MS = 5000;
 
@@ -21,10 +23,11 @@ let opener = null;
 export const toastArea = () => toasts;
 
 /**
- * Shows a form. It stays open, with what was typed, if its action fails.
- * @type {(title: string, verb: string, content: Child, action: Action) => void}
+ * Shows a form. It stays open, with what was typed, if its action fails or a warning about it is not accepted.
+ * @type {(title: string, verb: string, content: Child, action: Action, warning?: Warning) => void}
  */
-export const ask = (title, verb, content, action) => open(title, content, { verb, action, isDestructive: false });
+export const ask = (title, verb, content, action, warning) =>
+  open(title, content, { verb, action, isDestructive: false, warning });
 
 /**
  * Asks before something that cannot be undone. The focus starts on Cancel, so that Enter does no harm.
@@ -46,7 +49,19 @@ export function explain(error) {
   return text.charAt(0).toUpperCase() + text.slice(1);
 }
 
-/** @type {(title: string, content: Child, form?: { verb: string, action: Action, isDestructive: boolean }) => void} */
+/**
+ * Shows a warning above the form that it is about.
+ * @type {(verb: string, warning: string) => Promise<boolean>}
+ */
+const isAccepted = (verb, warning) =>
+  new Promise((resolve) => {
+    const action = async () => resolve(true);
+    const onclose = () => resolve(false);
+    const content = h("p", {}, warning);
+    open("This cannot be undone", content, { verb: `${verb} anyway`, action, isDestructive: true, onclose });
+  });
+
+/** @type {(title: string, content: Child, form?: Form) => void} */
 function open(title, content, form) {
   // A dialog that follows another returns the focus to what opened the first.
   if (!document.querySelector("dialog[open]")) opener = document.activeElement;
@@ -60,9 +75,13 @@ function open(title, content, form) {
     dialog.ariaBusy = "true";
     patch(problem, []);
     try {
-      const done = await form.action(new Entered(event));
-      dialog.close();
-      if (typeof done === "string") toast(notice("good", done));
+      const entered = new Entered(event);
+      const warning = await form.warning?.(entered);
+      if (!warning || (dialog.open && (await isAccepted(form.verb, warning)))) {
+        const done = await form.action(entered);
+        dialog.close();
+        if (typeof done === "string") toast(notice("good", done));
+      }
     } catch (error) {
       if (dialog.open) patch(problem, notice("bad", explain(error)));
       else toast(notice("bad", explain(error)));
@@ -73,6 +92,7 @@ function open(title, content, form) {
   const submit = form && h("button", { class: `button primary ${form.isDestructive ? "danger" : ""}` }, form.verb);
   const onclose = () => {
     dialog.remove();
+    form?.onclose?.();
     if (document.activeElement !== document.body) return;
     const target = opener instanceof HTMLElement && opener.isConnected ? opener : document.querySelector("main");
     target?.focus({ preventScroll: true });

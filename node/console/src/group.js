@@ -1,7 +1,8 @@
 // A consumer group's page: why it waits, its lag, and its consumers.
 
-import { change, getGroup } from "./api.js";
+import { change, getGroup, getQueue } from "./api.js";
 import { chart } from "./chart.js";
+import { skippingWarning } from "./deletion.js";
 import { ask, confirm } from "./dialog.js";
 import { input } from "./fields.js";
 import { age, count, plural, size } from "./format.js";
@@ -86,8 +87,12 @@ export function createGroup(queue) {
     const { created } = await change("POST", path`/queues/${queue}/groups`, body);
     if (!created) throw new Error(`a group named "${group}" exists already`);
     return `Created ${group}`;
-  });
+  }, (entered) =>
+    (entered.text("filter") !== "" || entered.text("position") !== "oldest") && skipping(queue, entered.text("group")));
 }
+
+/** @type {(queue: string, group: string) => Promise<string | false>} */
+const skipping = async (queue, group) => skippingWarning((await getQueue(queue)).queue, group);
 
 /** @type {(consumers: Consumer[]) => Child} */
 function consumerTable(consumers) {
@@ -108,7 +113,8 @@ function consumerTable(consumers) {
 const setFilter = (queue, { name, filter }) =>
   ask(`Filter of ${name}`, "Save",
     [filterField(filter), notice("warn", "Messages that do not match count as acked, and may then be deleted.")],
-    (entered) => change("PATCH", path`/queues/${queue}/groups/${name}`, { filter: entered.text("filter") }));
+    (entered) => change("PATCH", path`/queues/${queue}/groups/${name}`, { filter: entered.text("filter") }),
+    (entered) => entered.text("filter") !== "" && skipping(queue, name));
 
 /** @type {(queue: string, name: string) => void} */
 function seek(queue, name) {
@@ -117,7 +123,7 @@ function seek(queue, name) {
     const position = parsePosition(entered.text("position"));
     await change("POST", path`/queues/${queue}/groups/${name}/seek`, { position });
     return `Moved ${name}`;
-  });
+  }, (entered) => entered.text("position") !== "oldest" && skipping(queue, name));
 }
 
 /** @type {(queue: string, group: Group) => void} */

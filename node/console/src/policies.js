@@ -1,6 +1,7 @@
 // The policies of a namespace, which give settings to declared queues and topics by name.
 
 import { change, listPolicies } from "./api.js";
+import { policyWarning } from "./deletion.js";
 import { ask, confirm } from "./dialog.js";
 import { fields, input, select, textarea } from "./fields.js";
 import { path } from "./http.js";
@@ -41,18 +42,20 @@ function edit(policy) {
       input("Priority", "priority", { type: "number", value: policy?.priority ?? 0 })),
     textarea("Definition", "definition", definition, { rows: 5, required: true, hint }),
   ];
-  ask(policy ? `Edit ${policy.name}` : "Set policy", "Save", content, (entered) =>
-    change("PUT", path`/policies/${policy?.name ?? entered.text("name")}`, {
-      policy: {
-        pattern: entered.exact("pattern"),
-        apply_to: entered.text("apply_to"),
-        priority: entered.number("priority", Number),
-        definition: parseDefinition(entered.text("definition")),
-      },
-    }));
+  ask(policy ? `Edit ${policy.name}` : "Set policy", "Save", content,
+    (entered) => change("PUT", path`/policies/${policy?.name ?? entered.text("name")}`, { policy: read(entered) }),
+    async (entered) => policyWarning(read(entered), (await listPolicies()).policies));
 }
 
-/** @type {(text: string) => unknown} */
+/** @type {(entered: import("./fields.js").Entered) => Omit<Policy, "name">} */
+const read = (entered) => ({
+  pattern: entered.exact("pattern"),
+  apply_to: entered.text("apply_to"),
+  priority: entered.number("priority", Number),
+  definition: parseDefinition(entered.text("definition")),
+});
+
+/** @type {(text: string) => object | null} */
 function parseDefinition(text) {
   try {
     return JSON.parse(text);

@@ -7,10 +7,11 @@ import { fields, input, select } from "./fields.js";
 import { count, parseCount, plural } from "./format.js";
 import { path } from "./http.js";
 
-/** @typedef {{ moved: number, duplicates: number, left: number, gone: number, more: boolean }} Redriven */
+/** @typedef {{ moved: number, duplicates: number, gone: number, more: boolean, cursor: string }} Redriven */
 
 /** The most that a node moves in one call. */
 const CALL_MESSAGES_MAX = 1000;
+const WHO_GETS_IT = "A message goes back only to the group that failed it.";
 const REASONS = [["", "Any"], ["max_deliveries"], ["rejected"], ["expired"], ["overflow"]];
 
 /** @type {(queue: string, which: { group: string, offset?: number, discard?: boolean }) => void} */
@@ -30,27 +31,29 @@ export function unpark(queue, which) {
 
 /** @type {(queue: string, offset: number) => void} */
 export const redriveOne = (queue, offset) =>
-  ask(`Redrive message ${offset}`, "Redrive", targetField(), async (entered) =>
+  ask(`Redrive message ${offset}`, "Redrive", [h("p", {}, WHO_GETS_IT), targetField()], async (entered) =>
     summary(await change("POST", path`/queues/${queue}/redrive`, { offset, to: entered.text("to") || null })));
 
 /** @type {(queue: string) => void} */
 export function redriveAll(queue) {
-  const progress = h("p", { role: "status" }, "This moves dead letters out of the queue, whatever the filter shows.");
-  const limit = { value: CALL_MESSAGES_MAX, required: true, hint: "One that dies again counts again" };
+  const scope =
+    "This moves dead letters out of the queue, whatever the filter shows. Its groups other than default still get them.";
+  const progress = h("p", { role: "status" }, `${scope} ${WHO_GETS_IT}`);
+  const limit = { value: CALL_MESSAGES_MAX, required: true };
   const choice = fields(select("Reason", "reason", REASONS), input("At most", "max", limit));
   const content = [progress, targetField(), choice];
   ask(`Redrive the dead letters in ${queue}`, "Redrive", content, async (entered) => {
     const max = entered.number("max", parseCount);
     const which = { to: entered.text("to") || null, reason: entered.text("reason") || null };
-    let total = { moved: 0, duplicates: 0, left: 0, gone: 0, more: true };
+    let total = { moved: 0, duplicates: 0, gone: 0, more: true, cursor: "" };
     // Closing the dialog stops it, before the namespace can change.
-    while (total.more && total.moved < max && progress.closest("dialog")?.open) {
-      const body = { ...which, messages_max: Math.min(max - total.moved, CALL_MESSAGES_MAX) };
+    while (total.more && total.moved + total.duplicates < max && progress.closest("dialog")?.open) {
+      const { moved, duplicates, gone, cursor } = total;
+      const body = { ...which, cursor, messages_max: Math.min(max - moved - duplicates, CALL_MESSAGES_MAX) };
       /** @type {Redriven} */
       const step = await change("POST", path`/queues/${queue}/redrive`, body);
-      total = { ...step, moved: total.moved + step.moved, duplicates: total.duplicates + step.duplicates };
+      total = { ...step, moved: moved + step.moved, duplicates: duplicates + step.duplicates, gone: gone + step.gone };
       progress.textContent = `Moved ${plural(total.moved, "message")} so far.`;
-      if (step.moved + step.duplicates === 0) break;
     }
     return summary(total);
   });
@@ -63,6 +66,6 @@ const summary = ({ moved, duplicates, gone, more }) =>
   [
     `Moved ${plural(moved, "message")}`,
     duplicates > 0 && `${count(duplicates)} had been moved before`,
-    gone > 0 && `${count(gone)} stay because their queue is gone`,
+    gone > 0 && `${count(gone)} stay because their queue or group is gone`,
     more && "there may be more",
   ].filter(Boolean).join("; ");

@@ -1,6 +1,7 @@
 // Shows and edits the settings of a queue.
 
-import { change } from "./api.js";
+import { change, getQueue } from "./api.js";
+import { settingsWarning } from "./deletion.js";
 import { ask } from "./dialog.js";
 import { checkbox, fields, folded, input, select } from "./fields.js";
 import { duration, exactSize, parseCount, parseDuration, parseSize } from "./format.js";
@@ -62,7 +63,7 @@ export function settingsTab({ name, settings, declaration }) {
     // Unless it is named, kafka_config is merged with the old one, and no entry could be removed.
     await change("PATCH", path`/queues/${name}`, { settings: changed, update_fields: Object.keys(changed) });
     return "Saved the settings";
-  });
+  }, async (entered) => settingsWarning((await getQueue(name)).queue, changedSettings(entered, settings)));
   /** @type {(setting: Setting) => Child} */
   const value = (setting) => {
     const [[key, , kind], text] = [setting, written(setting, settings)];

@@ -15,8 +15,9 @@ use skein_kafka::{
 };
 
 use crate::{
-    Caller, Committer, Effect, GROUP_BYTES_MAX, MemberSummary, NAME_BYTES_MAX, Request, RestoreError,
-    Settings, Subscribed, Summary,
+    Caller, Committer, Effect, GROUP_BYTES_MAX, MemberSummary, NAME_BYTES_MAX, RegexToMatch, Request,
+    RestoreError, Settings, Subscribed, Summary,
+    consumer::ConsumerGroup,
     context::{Context, Random, text},
     group::Group,
     refusal,
@@ -80,6 +81,16 @@ impl Coordinator {
         })?;
         self.unstored.remove(group);
         Ok(())
+    }
+
+    /// Returns the only expression that [`Self::handle`] may match for this request, if its topics have this version.
+    /// Matching can take long, so a caller does it beforehand.
+    pub fn regex_to_match(&self, group: &str, request: &Request, version: u64) -> Option<RegexToMatch> {
+        let Request::ConsumerGroupHeartbeat(heartbeat) = request else { return None };
+        match self.group(group) {
+            Some(Group::Consumer(group)) => group.regex_to_match(heartbeat, version),
+            _ => ConsumerGroup::default().regex_to_match(heartbeat, version),
+        }
     }
 
     /// Takes a request. The reply to JoinGroup or SyncGroup may come with a later call.

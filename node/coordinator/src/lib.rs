@@ -61,6 +61,16 @@ pub trait Topics {
     fn matching(&self, regex: &str) -> Result<Vec<String>, String>;
 }
 
+/// A regular expression for which a request is about to call [`Topics::matching`].
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RegexToMatch {
+    /// As the member has sent it.
+    pub regex: String,
+    /// Whether a member of the group subscribes to it already.
+    pub is_in_use: bool,
+}
+
 /// What assignors need to know of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Topic {

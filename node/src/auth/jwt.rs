@@ -1,16 +1,16 @@
 //! Logins with a JWT (RFC 7519) of the configured issuer.
 
+mod advice;
 mod key;
 mod key_set;
 mod provider;
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use jsonwebtoken::{Validation, errors::ErrorKind};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
 
-pub(super) use self::key::Key;
-use self::key_set::KeySet;
+pub(super) use self::{key::Key, key_set::KeySet};
 use super::{
     cache::Cache,
     credentials::CREDENTIALS_BYTES_MAX,
@@ -55,6 +55,10 @@ impl JwtLogins {
         })
     }
 
+    pub(super) const fn keys(&self) -> &KeySet {
+        &self.keys
+    }
+
     pub(super) fn login(&self, token: &str, access: &Access, now_ms: u64) -> Result<Login, LoginError> {
         if token.len() > CREDENTIALS_BYTES_MAX {
             return Err(LoginError::Invalid(format!("the JWT is longer than {CREDENTIALS_BYTES_MAX} bytes")));
@@ -70,22 +74,7 @@ impl JwtLogins {
     }
 
     fn verify(&self, token: &str, access: &Access, now_ms: u64) -> Result<Login, LoginError> {
-        let header = jsonwebtoken::decode_header(token).map_err(|_| {
-            LoginError::invalid(
-                "the token is neither an API token nor a JWT that is signed with a known algorithm",
-            )
-        })?;
-        let key = self.keys.find(header.kid.as_deref(), header.alg).map_err(LoginError::invalid)?;
-        // The library would judge the claims by the system's clock, and accept a list of issuers.
-        let mut only_signature = Validation::new(header.alg);
-        only_signature.required_spec_claims.clear();
-        (only_signature.validate_exp, only_signature.validate_aud) = (false, false);
-        let decoded = jsonwebtoken::decode::<Claims>(token, key.public(), &only_signature);
-        let claims = decoded.map(|decoded| decoded.claims).map_err(|error| match error.kind() {
-            ErrorKind::InvalidSignature => LoginError::invalid("the signature of the JWT is wrong"),
-            _ => LoginError::invalid("the JWT is malformed"),
-        })?;
-
+        let (key, claims) = self.signed_claims(token)?;
         self.check_parties(&claims)?;
         if claims.contains_key("nbf") && time_ms(&claims, "nbf")? > now_ms.saturating_add(LEEWAY_MS) {
             return Err(LoginError::invalid(
@@ -93,11 +82,44 @@ impl JwtLogins {
             ));
         }
         let valid_until_ms = time_ms(&claims, "exp")?.saturating_add(LEEWAY_MS);
-        let name = text(&claims, &self.user_claim)?;
-        let user = access.user(name).ok_or_else(|| LoginError::no_such_user("the JWT", name))?;
-        let login = Login::new(user, Proof::Jwt { key, valid_until_ms });
+        let subject = text(&claims, &self.user_claim)?;
+        let user =
+            access.jwt_user(subject).ok_or_else(|| LoginError::Invalid(advice::no_user(subject, access)))?;
+        let login = Login::new(user, Proof::Jwt { key, subject: subject.to_owned(), valid_until_ms });
         login.check(access, now_ms)?;
         Ok(login)
+    }
+
+    /// Returns the key that has signed a JWT, and its claims. The library's own decoding would refuse the algorithm
+    /// `Ed25519`, judge the claims by the system's clock, and accept a list of issuers.
+    fn signed_claims(&self, token: &str) -> Result<(Arc<Key>, Claims), LoginError> {
+        let unknown = || {
+            LoginError::invalid(
+                "the token is neither an API token nor a JWT that is signed with a known algorithm",
+            )
+        };
+        let malformed = || LoginError::invalid("the JWT is malformed");
+        let (message, signature) = token.rsplit_once('.').ok_or_else(unknown)?;
+        let (header, claims) = message.split_once('.').ok_or_else(unknown)?;
+        let header = object(header).ok_or_else(unknown)?;
+        let field = |name: &str| header.get(name).and_then(Value::as_str);
+        let algorithm = field("alg").and_then(key::algorithm_named).ok_or_else(unknown)?;
+        // It names extensions that a reader must understand.
+        if header.contains_key("crit") {
+            return Err(malformed());
+        }
+        let has_signed = |key: &Arc<Key>| {
+            jsonwebtoken::crypto::verify(signature, message.as_bytes(), key.public(), algorithm)
+                .unwrap_or_default()
+        };
+        let key = self
+            .keys
+            .find(field("kid"), algorithm)
+            .map_err(LoginError::invalid)?
+            .into_iter()
+            .find(has_signed);
+        let key = key.ok_or_else(|| LoginError::invalid("the signature of the JWT is wrong"))?;
+        Ok((key, object(claims).ok_or_else(malformed)?))
     }
 
     fn check_parties(&self, claims: &Claims) -> Result<(), LoginError> {
@@ -118,6 +140,10 @@ impl JwtLogins {
     fn verified(&self) -> MutexGuard<'_, Cache<Fingerprint, Login>> {
         self.verified.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn object(encoded: &str) -> Option<Map<String, Value>> {
+    serde_json::from_slice(&URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
 }
 
 fn text<'a>(claims: &'a Claims, name: &str) -> Result<&'a str, LoginError> {

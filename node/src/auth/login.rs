@@ -24,7 +24,7 @@ struct Inner {
 /// What a login rests on.
 #[derive(Debug, PartialEq)]
 pub(super) enum Proof {
-    /// The stored key of SHA-256, which differs each time that a password is set.
+    /// The stored key of SHA-256, which differs for each password.
     Password(SecretBytes),
     Token {
         name: String,
@@ -32,6 +32,7 @@ pub(super) enum Proof {
     },
     Jwt {
         key: Arc<Key>,
+        subject: String,
         valid_until_ms: u64,
     },
     Certificate,
@@ -112,6 +113,9 @@ impl Login {
             }
             Proof::Jwt { key, .. } if key.is_removed() => {
                 Some("the key that signed the JWT has been removed from the key set; get a new JWT")
+            }
+            Proof::Jwt { subject, .. } if access.jwt_user(subject).is_none_or(|now| now.id != user.id) => {
+                Some("the subject of the JWT has been taken away from its user")
             }
             Proof::Jwt { valid_until_ms, .. } => {
                 (*valid_until_ms <= now_ms).then_some("the JWT has expired; get a new one")

@@ -2,6 +2,10 @@
 //!
 //! A cache answers faster than a hash, and also when the queue is full, so it tells right guesses from wrong ones by
 //! itself. That is why the throttle comes first, and why a miss counts as a failure before it is hashed.
+//!
+//! SCRAM proofs of one wrong password all differ, so a client that retries looks like a guesser. Two things keep it
+//! from locking others out: a replaced password is recognised and not counted, and a client that has not failed may
+//! take the next turn of the throttle at once.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +24,7 @@ use super::{
     login::{Login, Proof},
     passwords::{Passwords, Source},
     scram::{Answer, Challenge, Mechanism},
-    throttle::{Address, Throttle},
+    throttle::{Address, Throttle, Turn},
 };
 use crate::{
     broker::{Access, ScramVerifier, User},
@@ -41,6 +45,9 @@ const CREDENTIALS_MAX: usize = 32_768;
 /// The connections that are remembered as logged in. One that is forgotten merely passes the throttle again.
 const CONNECTIONS_MAX: usize = 65_536;
 
+/// How long a client counts as failing after it was last refused: longer than clients pause between retries.
+const FAILED_CLIENT_FOR: Duration = Duration::from_secs(600);
+
 pub(super) struct PasswordLogins {
     clock: Clock,
     passwords: Passwords,
@@ -58,6 +65,8 @@ struct State {
     by_user: Throttle<(Address, Fingerprint)>,
     /// What `by_user` has counted already, so that a client may retry while the queue is full.
     counted: Cache<(Address, Fingerprint), ()>,
+    /// The clients that have failed since their last login, and when each was last refused.
+    failed_clients: Cache<(Address, Fingerprint), Duration>,
     right: Cache<Fingerprint, Login>,
     wrong: Cache<Fingerprint, ()>,
     /// Bounded by the queue of `Passwords`.
@@ -71,6 +80,10 @@ struct Attempt {
     address: Address,
     name: Fingerprint,
     credentials: Fingerprint,
+    /// For SCRAM, the user's name and the client's id. All that send the password itself count as one client.
+    client: Fingerprint,
+    /// Decided by [`State::admit`].
+    turn: Turn,
 }
 
 impl PasswordLogins {
@@ -80,6 +93,7 @@ impl PasswordLogins {
             by_address: Throttle::new(ADDRESS_FAILURES),
             by_user: Throttle::new(USER_FAILURES),
             counted: Cache::new(CREDENTIALS_MAX),
+            failed_clients: Cache::new(CREDENTIALS_MAX),
             right: Cache::new(CREDENTIALS_MAX),
             wrong: Cache::new(CREDENTIALS_MAX),
             hashing: BTreeMap::new(),
@@ -108,14 +122,14 @@ impl PasswordLogins {
             return Ok(login);
         }
 
-        let attempt =
-            Attempt { address: Address::of(remote), name: self.key.of(&[name.as_bytes()]), credentials };
+        let attempt = self.attempt(remote, name, credentials, &[]);
         let mut pending = {
             let mut state = self.state();
-            state.admit(attempt, self.clock.monotonic())?;
+            let attempt = state.admit(attempt, self.clock.monotonic())?;
             if state.wrong.get(&credentials).is_some() {
                 return Err(wrong_password());
             } else if let Some(login) = state.right.get(&credentials).cloned() {
+                state.failed_clients.remove(&(attempt.address, attempt.client));
                 return Ok(state.remember(connection, credentials, login));
             }
             match state.hashing.get(&credentials) {
@@ -128,17 +142,23 @@ impl PasswordLogins {
         Ok(self.state().remember(connection, credentials, login))
     }
 
-    pub(super) fn challenge(&self, name: &str, mechanism: Mechanism, access: &Access) -> Challenge {
+    pub(super) fn challenge(
+        &self,
+        name: &str,
+        mechanism: Mechanism,
+        access: &Access,
+        cluster_id: &str,
+    ) -> Challenge {
         if let Some(verifier) =
             access.user(name).and_then(|user| mechanism.verifier_in(user.password.as_ref()?))
         {
             return Challenge::new(mechanism, verifier.clone());
         }
-        // Like a real salt, it is the same on every node and each time, and cannot be computed from the name.
-        let secret = access.users().find_map(|user| mechanism.verifier_in(user.password.as_ref()?));
+        // Like a real salt, it is the same on every node and each time. Below feature level 7, the only secrets that
+        // nodes share are verifiers, and a salt that came from one would let anybody test guesses at its password.
+        let key = access.decoy_secret().map_or(cluster_id.as_bytes(), |secret| secret.0.as_slice());
         let mut decoy = self.decoy.clone();
-        let salt =
-            mechanism.hmac(&secret.unwrap_or(&decoy).server_key.0, format!("\0salt of {name}").as_bytes());
+        let salt = mechanism.hmac(key, name.as_bytes());
         let length = decoy.salt.0.len();
         decoy.salt.0.copy_from_slice(&salt[..length]);
         Challenge::new(mechanism, decoy)
@@ -151,22 +171,38 @@ impl PasswordLogins {
         remote: Option<SocketAddr>,
         access: &Access,
     ) -> Result<Login, LoginError> {
-        let Answer { user: name, mechanism, auth_message, proof } = answer;
-        let credentials = self.key.of(&[name.as_bytes(), proof]);
-        let attempt =
-            Attempt { address: Address::of(remote), name: self.key.of(&[name.as_bytes()]), credentials };
+        let Answer { user: name, mechanism, auth_message, proof, client_id } = answer;
+        let credentials = self.key.of(&[name.as_bytes(), auth_message.as_bytes(), proof]);
+        let attempt = self.attempt(remote, name, credentials, &[name.as_bytes(), client_id.as_bytes()]);
         let known = access.user(name).and_then(|user| Some((user, user.password.as_ref()?)));
         let verifier = known.and_then(|(_, password)| mechanism.verifier_in(password));
         let is_right =
             mechanism.verify_proof(verifier.unwrap_or(&self.decoy), auth_message.as_bytes(), proof);
+        let former = known.map(|(user, _)| access.former_passwords(user)).unwrap_or_default();
+        let is_stale = former.iter().any(|former| answer.proves(former));
         let (mut state, now) = (self.state(), self.clock.monotonic());
-        state.admit(attempt, now)?;
-        let Some((user, password)) = known.filter(|_| is_right) else {
-            state.count_miss(attempt, now);
-            return state.record(attempt, None, now);
-        };
-        state.by_user.forgive(&(attempt.address, attempt.name));
-        Ok(Login::new(user, Proof::Password(password.sha256.stored_key.clone())))
+        let attempt = state.admit(attempt, now)?;
+        // A right login takes no failure off the count: clients connect often, and a guesser may share their address.
+        if let Some((user, password)) = known.filter(|_| is_right) {
+            state.failed_clients.remove(&(attempt.address, attempt.client));
+            return Ok(Login::new(user, Proof::Password(password.sha256.stored_key.clone())));
+        }
+        // The guard may present one answer several times, while its catalog catches up.
+        if !is_stale && state.count_miss(attempt, now) {
+            state.by_address.count_failure_in(attempt.turn, attempt.address, now);
+        }
+        Err(wrong_password())
+    }
+
+    fn attempt(
+        &self,
+        remote: Option<SocketAddr>,
+        name: &str,
+        credentials: Fingerprint,
+        client: &[&[u8]],
+    ) -> Attempt {
+        let (name, client) = (self.key.of(&[name.as_bytes()]), self.key.of(client));
+        Attempt { address: Address::of(remote), name, credentials, client, turn: Turn::Regular }
     }
 
     /// Verifies in a task of its own, so that the result counts even if the client leaves.
@@ -237,27 +273,42 @@ impl State {
         login
     }
 
-    fn admit(&mut self, attempt: Attempt, now: Duration) -> Result<(), LoginError> {
-        let of_user = self.by_user.wait(&(attempt.address, attempt.name), now);
-        let wait = self.by_address.wait(&attempt.address, now).max(of_user);
-        if wait.is_zero() { Ok(()) } else { Err(LoginError::Throttled { wait }) }
+    /// Returns the attempt with the turn in which it may be verified now.
+    fn admit(&mut self, attempt: Attempt, now: Duration) -> Result<Attempt, LoginError> {
+        let failed_at = self.failed_clients.get(&(attempt.address, attempt.client));
+        let has_failed = failed_at.is_some_and(|failed_at| now < *failed_at + FAILED_CLIENT_FOR);
+        let turn = if has_failed { Turn::Regular } else { Turn::Ahead };
+        let of_user = self.by_user.wait_for(turn, &(attempt.address, attempt.name), now);
+        let wait = self.by_address.wait_for(turn, &attempt.address, now).max(of_user);
+        if wait.is_zero() {
+            return Ok(Attempt { turn, ..attempt });
+        }
+        if has_failed {
+            self.failed_clients.insert((attempt.address, attempt.client), now);
+        }
+        Err(LoginError::Throttled { wait })
     }
 
-    fn count_miss(&mut self, attempt: Attempt, now: Duration) {
-        if self.counted.get(&(attempt.address, attempt.credentials)).is_none() {
+    /// Returns false if these credentials have been counted before.
+    fn count_miss(&mut self, attempt: Attempt, now: Duration) -> bool {
+        let is_new = self.counted.get(&(attempt.address, attempt.credentials)).is_none();
+        if is_new {
             self.counted.insert((attempt.address, attempt.credentials), ());
-            self.by_user.count_failure((attempt.address, attempt.name), now);
+            self.failed_clients.insert((attempt.address, attempt.client), now);
+            self.by_user.count_failure_in(attempt.turn, (attempt.address, attempt.name), now);
         }
+        is_new
     }
 
     /// Records the result of a hash. The address is charged only here: many good users may arrive from it at once.
     fn record(&mut self, attempt: Attempt, login: Option<Login>, now: Duration) -> Result<Login, LoginError> {
         let Some(login) = login else {
             self.wrong.insert(attempt.credentials, ());
-            self.by_address.count_failure(attempt.address, now);
+            self.by_address.count_failure_in(attempt.turn, attempt.address, now);
             return Err(wrong_password());
         };
         self.right.insert(attempt.credentials, login.clone());
+        self.failed_clients.remove(&(attempt.address, attempt.client));
         self.by_user.forgive(&(attempt.address, attempt.name));
         Ok(login)
     }

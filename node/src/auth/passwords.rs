@@ -22,6 +22,9 @@ const ITERATIONS: u32 = 100_000;
 /// 128 bits, as NIST SP 800-132 asks.
 const SALT_BYTES: usize = 16;
 
+/// A full key of HMAC-SHA-256.
+const DECOY_SECRET_BYTES: usize = 32;
+
 /// Hashes that wait or run. One thread works them off in a few seconds, before clients give up.
 pub(super) const QUEUED_MAX: usize = 128;
 
@@ -60,7 +63,7 @@ struct Queue {
 /// Returns the verifier of a password, with new salts. Blocks: a running node uses [`Passwords::hash`].
 #[must_use]
 pub fn hash_password(random: &Random, password: &str) -> PasswordVerifier {
-    derive(random, password, ITERATIONS)
+    derive(password, &new_salts(random), ITERATIONS)
 }
 
 impl Passwords {
@@ -83,9 +86,28 @@ impl Passwords {
     /// # Errors
     /// When too many passwords wait to be hashed.
     pub async fn hash(&self, password: &str) -> Result<PasswordVerifier, Busy> {
+        self.hash_replacing(password, None).await
+    }
+
+    /// Returns the verifier of a password that replaces `current`, with the same salts where those can serve. Only
+    /// then can the proof of a SCRAM client that still has the replaced password be recognised.
+    pub(crate) async fn hash_replacing(
+        &self,
+        password: &str,
+        current: Option<&PasswordVerifier>,
+    ) -> Result<PasswordVerifier, Busy> {
         let ticket = self.enqueue(Source::NewPassword)?;
-        let (random, password, iterations) = (self.random.clone(), password.to_owned(), self.iterations);
-        ticket.run(move || derive(&random, &password, iterations)).await
+        let (password, iterations) = (password.to_owned(), self.iterations);
+        let salts = match current.filter(|current| current.sha256.iterations == iterations) {
+            Some(current) => [&current.sha256, &current.sha512].map(|verifier| verifier.salt.0.clone()),
+            None => new_salts(&self.random),
+        };
+        ticket.run(move || derive(&password, &salts, iterations)).await
+    }
+
+    /// Returns a new key for the SCRAM salts of unknown users.
+    pub(crate) fn new_decoy_secret(&self) -> SecretBytes {
+        SecretBytes(random_bytes(&self.random, DECOY_SECRET_BYTES))
     }
 
     /// Whether a new password is the one that a verifier was made of. Not for logins: nothing throttles it.
@@ -140,7 +162,14 @@ impl Drop for Ticket {
     }
 }
 
-fn derive(random: &Random, password: &str, iterations: u32) -> PasswordVerifier {
-    let of = |mechanism: Mechanism| mechanism.derive(password, &random_bytes(random, SALT_BYTES), iterations);
-    PasswordVerifier { sha256: of(Mechanism::Sha256), sha512: of(Mechanism::Sha512) }
+/// Returns a salt for SHA-256, and one for SHA-512.
+fn new_salts(random: &Random) -> [Vec<u8>; 2] {
+    [(); 2].map(|()| random_bytes(random, SALT_BYTES))
+}
+
+fn derive(password: &str, [sha256, sha512]: &[Vec<u8>; 2], iterations: u32) -> PasswordVerifier {
+    PasswordVerifier {
+        sha256: Mechanism::Sha256.derive(password, sha256, iterations),
+        sha512: Mechanism::Sha512.derive(password, sha512, iterations),
+    }
 }

@@ -14,13 +14,13 @@ use serde::{Deserialize, Serialize};
 use skein_proto::limits::{self, PASSWORD_BYTES_MAX};
 
 use crate::{
-    broker::{PasswordVerifier, ScramVerifier, SecretBytes},
+    broker::{self, PasswordVerifier, ScramVerifier, SecretBytes},
     disk,
     env::Env,
 };
 
 /// The name of the first administrator.
-pub const INITIAL_ADMIN: &str = "admin";
+pub const INITIAL_ADMIN: &str = broker::INITIAL_ADMIN;
 
 const PREFIX: &str = "reset-password-";
 const WAITING: &str = "request";

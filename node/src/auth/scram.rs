@@ -5,7 +5,7 @@ use std::{borrow::Cow, num::NonZeroU32};
 use ring::{digest, hmac, pbkdf2};
 use subtle::ConstantTimeEq as _;
 
-use crate::broker::{PasswordVerifier, ScramVerifier, SecretBytes};
+use crate::broker::{FormerPassword, PasswordVerifier, ScramVerifier, SecretBytes};
 
 /// A SCRAM mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,6 +29,21 @@ pub struct Answer {
     pub(super) mechanism: Mechanism,
     pub(super) auth_message: String,
     pub(super) proof: Vec<u8>,
+    /// What the client calls itself; empty if that is not known.
+    pub(super) client_id: String,
+}
+
+impl Answer {
+    /// Notes what the client calls itself, by which the throttle tells it from others at its address.
+    pub(crate) fn set_client_id(&mut self, client_id: &str) {
+        client_id.clone_into(&mut self.client_id);
+    }
+
+    /// Whether the client has this replaced password.
+    pub(super) fn proves(&self, former: &FormerPassword) -> bool {
+        let stored_key = if self.mechanism == Mechanism::Sha256 { &former.sha256 } else { &former.sha512 };
+        self.mechanism.is_proof_of(stored_key, self.auth_message.as_bytes(), &self.proof)
+    }
 }
 
 impl Challenge {
@@ -49,7 +64,7 @@ impl Challenge {
     }
 
     pub(crate) const fn answered(&self, user: String, auth_message: String, proof: Vec<u8>) -> Answer {
-        Answer { user, mechanism: self.mechanism, auth_message, proof }
+        Answer { user, mechanism: self.mechanism, auth_message, proof, client_id: String::new() }
     }
 }
 
@@ -94,11 +109,7 @@ impl Mechanism {
     /// Whether a `ClientProof` for this `AuthMessage` shows that the client knows the verifier's password.
     #[must_use]
     pub fn verify_proof(self, verifier: &ScramVerifier, auth_message: &[u8], proof: &[u8]) -> bool {
-        let signature = self.hmac(&verifier.stored_key.0, auth_message);
-        let client_key: Vec<u8> = proof.iter().zip(&signature).map(|(left, right)| left ^ right).collect();
-        !verifier.is_imported()
-            && proof.len() == signature.len()
-            && bool::from(self.hash(&client_key).ct_eq(&verifier.stored_key.0))
+        self.is_proof_of(&verifier.stored_key, auth_message, proof) && !verifier.is_imported()
     }
 
     /// Returns the `ServerSignature` for this `AuthMessage`, which shows the client that the server has the verifier.
@@ -115,6 +126,12 @@ impl Mechanism {
 
     pub(super) fn hmac(self, key: &[u8], message: &[u8]) -> Vec<u8> {
         hmac::sign(&hmac::Key::new(self.algorithm(), key), message).as_ref().to_vec()
+    }
+
+    fn is_proof_of(self, stored_key: &SecretBytes, auth_message: &[u8], proof: &[u8]) -> bool {
+        let signature = self.hmac(&stored_key.0, auth_message);
+        let client_key: Vec<u8> = proof.iter().zip(&signature).map(|(left, right)| left ^ right).collect();
+        proof.len() == signature.len() && bool::from(self.hash(&client_key).ct_eq(&stored_key.0))
     }
 
     fn hash(self, bytes: &[u8]) -> Vec<u8> {

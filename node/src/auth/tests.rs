@@ -2,6 +2,7 @@
 
 mod jwts;
 mod passwords;
+mod scram_logins;
 
 use std::time::Duration;
 

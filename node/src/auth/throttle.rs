@@ -38,6 +38,17 @@ struct Failures {
     /// A leaky bucket: each failure moves this on by [`FORGIVE_EVERY`].
     all_forgiven_at: Duration,
     refused_until: Duration,
+    /// When the last failure counts as made. In the future if that attempt was made ahead of its turn.
+    counted_at: Duration,
+}
+
+/// When an attempt may be verified.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Turn {
+    /// Once the wait is over.
+    Regular,
+    /// During the wait. If it fails, it has used up the turn at the end of the wait, so guesses come no more often.
+    Ahead,
 }
 
 impl Address {
@@ -56,10 +67,29 @@ impl<K: Ord + Copy> Throttle<K> {
 
     /// Returns how long attempts are still refused; zero if they are not.
     pub(super) fn wait(&mut self, key: &K, now: Duration) -> Duration {
-        self.failures.get(key).map_or(Duration::ZERO, |failures| failures.refused_until.saturating_sub(now))
+        self.wait_for(Turn::Regular, key, now)
     }
 
-    pub(super) fn count_failure(&mut self, key: K, now: Duration) {
+    /// Like [`Self::wait`], for either kind of turn.
+    pub(super) fn wait_for(&mut self, turn: Turn, key: &K, now: Duration) -> Duration {
+        let until = self.failures.get(key).map(|failures| match turn {
+            Turn::Regular => failures.refused_until,
+            Turn::Ahead => failures.counted_at,
+        });
+        until.unwrap_or_default().saturating_sub(now)
+    }
+
+    /// Counts a failure at the time of the turn that it has used.
+    pub(super) fn count_failure_in(&mut self, turn: Turn, key: K, now: Duration) {
+        let ahead_by = match turn {
+            Turn::Ahead => self.wait(&key, now),
+            // A hash may end after another attempt has gone ahead.
+            Turn::Regular => self.wait_for(Turn::Ahead, &key, now),
+        };
+        self.count_failure(key, now + ahead_by);
+    }
+
+    fn count_failure(&mut self, key: K, now: Duration) {
         let earlier = self.failures.get(&key).map(|failures| failures.all_forgiven_at.saturating_sub(now));
         let level = earlier.unwrap_or_default() + FORGIVE_EVERY;
         let level = level.min(FORGIVE_EVERY * (self.threshold + DOUBLINGS_MAX));
@@ -68,7 +98,10 @@ impl<K: Ord + Copy> Throttle<K> {
             Some(doublings) => (WAIT_FIRST * (1 << doublings)).min(WAIT_MAX),
             None => Duration::ZERO,
         };
-        self.failures.insert(key, Failures { all_forgiven_at: now + level, refused_until: now + wait });
+        self.failures.insert(
+            key,
+            Failures { all_forgiven_at: now + level, refused_until: now + wait, counted_at: now },
+        );
     }
 
     pub(super) fn forgive(&mut self, key: &K) {
@@ -91,6 +124,21 @@ mod tests {
         assert_eq!(waits[..8], [0, 0, 1, 2, 4, 8, 16, 32]);
         assert_eq!(waits.iter().max(), Some(&60));
         assert!((60..=70).contains(&waits.len()), "{waits:?}");
+    }
+
+    #[test]
+    fn failing_ahead_of_each_turn_gains_one_guess_in_all() {
+        let guesses_in_an_hour = |turn| {
+            let (mut throttle, mut count) = (Throttle::new(3), 0);
+            for now in (0..3_600).map(Duration::from_secs) {
+                while throttle.wait_for(turn, &(), now).is_zero() {
+                    throttle.count_failure_in(turn, (), now);
+                    count += 1;
+                }
+            }
+            count
+        };
+        assert_eq!(guesses_in_an_hour(Turn::Ahead), guesses_in_an_hour(Turn::Regular) + 1);
     }
 
     #[test]

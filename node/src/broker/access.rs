@@ -1,19 +1,27 @@
 //! Who may do what: the users and namespaces of the catalog. Secrets are kept only as verifiers.
 
 mod command;
+mod logins;
 mod record;
 mod store;
 
-use std::{collections::BTreeMap, fmt, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+};
 
 use skein_proto::{
     ids::{NamespaceId, UserId},
     names::DEFAULT_NAMESPACE,
 };
 
+pub(crate) use self::logins::INITIAL_ADMIN;
+use self::logins::Logins;
 pub(super) use self::store::AccessStore;
 pub use self::{
     command::{AccessCommand, AccessOutcome},
+    logins::FormerPassword,
     record::{AccessKey, AccessRecord},
 };
 
@@ -24,7 +32,10 @@ pub struct Access {
     /// Derived from `users`.
     user_names: BTreeMap<UserId, String>,
     namespaces: BTreeMap<String, Namespace>,
+    /// The namespaces whose default queue type is quorum.
+    quorum_namespaces: BTreeSet<String>,
     is_authentication_required: bool,
+    logins: Arc<Logins>,
 }
 
 /// A user.
@@ -137,6 +148,16 @@ pub struct Namespace {
     pub quota: Quota,
 }
 
+/// The types of declared queue. Both are replicated; they differ in their arguments and defaults.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum QueueType {
+    /// Like RabbitMQ's classic queue.
+    Classic,
+    /// Like RabbitMQ's quorum queue.
+    Quorum,
+}
+
 /// Limits of a user or a namespace. 0 means no limit.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Quota {
@@ -193,6 +214,12 @@ impl Access {
         self.namespaces.values()
     }
 
+    /// Returns the type of the queues that are declared in a namespace without naming one.
+    #[must_use]
+    pub fn default_queue_type(&self, namespace: &str) -> QueueType {
+        if self.quorum_namespaces.contains(namespace) { QueueType::Quorum } else { QueueType::Classic }
+    }
+
     /// Whether every node refuses anonymous clients, whatever its configuration says.
     #[must_use]
     pub const fn is_authentication_required(&self) -> bool {
@@ -217,7 +244,9 @@ impl Default for Access {
             users: BTreeMap::new(),
             user_names: BTreeMap::new(),
             namespaces: [(name, default)].into(),
+            quorum_namespaces: BTreeSet::new(),
             is_authentication_required: false,
+            logins: Arc::default(),
         }
     }
 }

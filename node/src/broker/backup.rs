@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
-    Block, CommittedOffset, GroupRecord, KafkaKey, KafkaStateRecord, LogTime, QueuePart, QueueRecord, Record,
-    RecordKey, Settings,
+    AccessKey, Block, CommittedOffset, GroupRecord, KafkaKey, KafkaStateRecord, LogTime, QueuePart,
+    QueueRecord, Record, RecordKey, Settings, queue::REDRIVEN_RECORD,
 };
 
 /// The most ranges of each kind in one record of a group: together less than 1 MiB.
@@ -42,6 +42,11 @@ impl BackupItem {
             ) => Some(queue),
             _ => None,
         }
+    }
+
+    /// Whether it tells which messages were redriven, which needs the seventh feature level.
+    pub(crate) fn is_about_redrives(&self) -> bool {
+        matches!(self, Self::Record(RecordKey::Queue { part, .. }, _) if *part == QueuePart::Group(REDRIVEN_RECORD))
     }
 
     /// Makes a part of a queue belong to the queue with this id.
@@ -128,6 +133,9 @@ impl Exporter {
             (
                 RecordKey::Catalog
                 | RecordKey::CatalogNode { .. }
+                | RecordKey::Access(
+                    AccessKey::DecoySecret | AccessKey::FormerPasswords(_) | AccessKey::Invitation(_),
+                )
                 | RecordKey::Kafka(KafkaKey::Coordinator)
                 | RecordKey::Restore(_),
                 _,

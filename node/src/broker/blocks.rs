@@ -135,6 +135,23 @@ impl Blocks {
         self.pages.get(page)?.blocks_after(|place| place.published_at_ms < time_ms).next()
     }
 
+    /// Returns the offset from which the blocks have at most so many bytes. Looks at each page after it.
+    pub(super) fn start_of_newest(&self, bytes_max: u64) -> Offset {
+        if self.sums.bytes <= bytes_max {
+            return Offset::ZERO;
+        }
+        let mut bytes = 0;
+        let page = self.pages.iter().rev().find(|page| {
+            bytes += page.sums().bytes;
+            bytes > bytes_max
+        });
+        let last_older = page.into_iter().flat_map(Page::blocks).find(|block| {
+            bytes -= u64::from(block.span.length);
+            bytes <= bytes_max
+        });
+        last_older.map_or(Offset::ZERO, |block| block.end())
+    }
+
     /// Returns the sums of the blocks that hold messages from `offset` on. Looks at each page before them.
     pub(super) fn sums_from(&self, offset: Offset) -> Sums {
         let mut sums = self.sums;

@@ -23,8 +23,9 @@ use skein_proto::{
 use self::{recent::RecentChanges, restoration::Restoration, usage::Usage};
 use super::{
     Access, AccessCommand, AccessOutcome, CatalogCommand, CatalogOutcome, CatalogQueueRecord, ClusterNode,
-    ConnectionId, Destination, EntryMeta, NodeCommand, NodeOutcome, RestoreOutcome, Settings, Topic,
-    access::AccessStore, nodes::Nodes, settings::CommonSettings, topics::Topics, topology::Topology,
+    ConnectionId, Destination, EntryMeta, Invitation, InvitationCommand, InvitationOutcome, NodeCommand,
+    NodeOutcome, RestoreOutcome, Settings, Topic, access::AccessStore, invitations::Invitations,
+    nodes::Nodes, settings::CommonSettings, topics::Topics, topology::Topology,
 };
 
 /// The names, ids, places and settings of all queues; the topics; the nodes; the users and namespaces.
@@ -41,6 +42,7 @@ pub struct Catalog {
     /// The exclusive queues, by their connections. Derived from `queues`.
     exclusive: BTreeSet<(ConnectionId, QueueId)>,
     nodes: Nodes,
+    invitations: Invitations,
     access: AccessStore,
     usage: Usage,
     restoration: Restoration,
@@ -95,6 +97,7 @@ impl Catalog {
             policy_revision: 0,
             exclusive: BTreeSet::new(),
             nodes: Nodes::new(),
+            invitations: Invitations::default(),
             access: AccessStore::new(),
             usage: Usage::default(),
             restoration: Restoration::default(),
@@ -148,7 +151,10 @@ impl Catalog {
                     self.producer_id_count = self.producer_id_count.saturating_add((*count).into());
                     CatalogOutcome::ProducerIds { first }
                 }
-                CatalogCommand::Node(command) => self.change_nodes(command),
+                CatalogCommand::Node(command) => self.change_nodes(command, entry.leader_time_ms),
+                CatalogCommand::Access(AccessCommand::Invitation(command)) => {
+                    self.change_invitation(command, entry.leader_time_ms)
+                }
                 CatalogCommand::Access(command) => {
                     CatalogOutcome::Access(self.change_access(command, entry.leader_time_ms))
                 }
@@ -249,6 +255,16 @@ impl Catalog {
     /// formed the cluster are noted.
     pub fn nodes(&self) -> impl Iterator<Item = (NodeId, &ClusterNode)> {
         self.nodes.iter()
+    }
+
+    /// Returns the terms of a node's join token. `None` for a founder, and below the seventh feature level.
+    pub(crate) fn invitation(&self, node: NodeId) -> Option<&Invitation> {
+        self.invitations.get(node)
+    }
+
+    /// Returns all invitations, by node, including those of removed nodes that were sent the CA's key.
+    pub(crate) fn invitations(&self) -> impl Iterator<Item = (NodeId, &Invitation)> {
+        self.invitations.iter()
     }
 
     /// Returns the id that the next invited node gets: every node below it is known here, or was and is gone.
@@ -467,12 +483,26 @@ impl Catalog {
         Some(CatalogOutcome::InUseByTopic { by: topic.name.clone() })
     }
 
-    fn change_nodes(&mut self, command: &NodeCommand) -> CatalogOutcome {
+    fn change_nodes(&mut self, command: &NodeCommand, now_ms: u64) -> CatalogOutcome {
+        if let Some(refusal) = self.invitations.refuse(&self.nodes, command, now_ms) {
+            return CatalogOutcome::Access(AccessOutcome::Invitation(refusal));
+        }
         let outcome = self.nodes.apply(command);
         if matches!(outcome, NodeOutcome::Changed | NodeOutcome::Invited(_) | NodeOutcome::Joined(_)) {
             self.revision += 1;
+            self.invitations.reconcile(&self.nodes, now_ms);
         }
         CatalogOutcome::Node(outcome)
+    }
+
+    fn change_invitation(&mut self, command: &InvitationCommand, now_ms: u64) -> CatalogOutcome {
+        let outcome = self.invitations.apply(&mut self.nodes, command, now_ms);
+        if let InvitationOutcome::Enrolled { .. }
+        | InvitationOutcome::Node(NodeOutcome::Invited(_) | NodeOutcome::Changed) = outcome
+        {
+            self.revision += 1;
+        }
+        CatalogOutcome::Access(AccessOutcome::Invitation(outcome))
     }
 
     fn change_access(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
@@ -483,7 +513,7 @@ impl Catalog {
             AccessCommand::DeleteUser { name } => self.access().user(name).map(|user| user.id),
             _ => None,
         };
-        let outcome = self.access.apply(command, now_ms);
+        let outcome = self.access.apply_at(self.nodes.feature_level(), command, now_ms);
         if outcome == AccessOutcome::Changed {
             self.revision += 1;
             if let Some(user) = to_delete {

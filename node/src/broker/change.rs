@@ -58,6 +58,22 @@ pub enum QueueChange {
         /// Compaction has seen the keys of all messages before this offset. Never lowers what the queue has noted.
         cleaned_below: Offset,
     },
+    /// Makes this sequence the next of a Kafka producer that the queue does not know, or knows only from a backup. Does
+    /// nothing for any other. Needs the seventh feature level.
+    ResumeProducer(RecordProducer),
+    /// Appends messages like [`QueueChange::Publish`], and acks them for all groups but one. Nothing is appended if the
+    /// queue has only other groups. Needs the seventh feature level.
+    PublishToGroup {
+        /// The messages.
+        publish: FittedPublish,
+        /// The name of the group that gets them.
+        group: String,
+    },
+    /// Removes messages that a redrive has moved, so that no later one moves them. Needs the seventh feature level.
+    Redriven {
+        /// Which messages.
+        ranges: Vec<OffsetRange>,
+    },
 }
 
 /// A batch of a Kafka producer. Each record takes an offset.

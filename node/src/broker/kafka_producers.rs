@@ -63,9 +63,7 @@ impl KafkaProducers {
     pub(super) fn record(&mut self, batch: RecordProducer, published: PublishedBatch, now_ms: u64) {
         let RecordProducer { id, epoch, first_sequence } = batch;
         if !self.by_id.contains_key(&id) {
-            while self.by_id.len() >= QUEUE_PRODUCERS_MAX {
-                self.forget_longest_idle();
-            }
+            self.make_room();
             self.by_use.insert((now_ms, id));
             self.changed.insert(id);
         }
@@ -86,6 +84,37 @@ impl KafkaProducers {
             known.recent.remove(0);
         }
         known.recent.push(published);
+    }
+
+    /// Whether a batch is ahead of a producer that has stored nothing here since the queue was created or restored.
+    pub(super) fn has_missed_batches(&self, batch: RecordProducer) -> bool {
+        match self.by_id.get(&batch.id) {
+            Some(known) if known.stored_count > 0 || batch.epoch < known.epoch => false,
+            Some(known) if batch.epoch == known.epoch => {
+                let ahead = batch.first_sequence.wrapping_sub(known.next_sequence) & SEQUENCE_MASK;
+                (1..PAST_SEQUENCES_MAX).contains(&ahead)
+            }
+            _ => batch.first_sequence != 0,
+        }
+    }
+
+    /// Makes this batch the next of its producer, and forgets the earlier ones.
+    pub(super) fn resume(&mut self, batch: RecordProducer, now_ms: u64) {
+        let RecordProducer { id, epoch, first_sequence } = batch;
+        if let Some(known) = self.by_id.remove(&id) {
+            self.by_use.remove(&(known.used_at_ms, id));
+        }
+        self.make_room();
+        let next_sequence = first_sequence & SEQUENCE_MASK;
+        let record = KafkaProducerRecord {
+            epoch,
+            next_sequence,
+            stored_count: 0,
+            used_at_ms: now_ms,
+            recent: Vec::new(),
+        };
+        self.restore(id, record);
+        self.changed.insert(id);
     }
 
     pub(super) fn restore(&mut self, id: u64, record: KafkaProducerRecord) {
@@ -119,6 +148,12 @@ impl KafkaProducers {
     /// Returns every producer that a checkpoint may know.
     pub(super) fn ids(&self) -> impl Iterator<Item = u64> {
         self.by_id.keys().chain(&self.changed).copied()
+    }
+
+    fn make_room(&mut self) {
+        while self.by_id.len() >= QUEUE_PRODUCERS_MAX {
+            self.forget_longest_idle();
+        }
     }
 
     fn forget_longest_idle(&mut self) {

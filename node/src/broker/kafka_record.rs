@@ -83,7 +83,8 @@ pub struct KafkaProducerRecord {
     pub epoch: u16,
     /// The sequence of its next record.
     pub next_sequence: u32,
-    /// How many records before that are known to be stored.
+    /// How many records before that are known to be stored. With 0, as after a restore, the producer may be further
+    /// ahead.
     pub stored_count: u32,
     /// The shard's elapsed time when it last published.
     pub used_at_ms: u64,

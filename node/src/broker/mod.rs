@@ -4,6 +4,7 @@
 //! replica. Message bodies are never here; a queue refers to the place in the log where a batch lies.
 
 mod access;
+mod active_segment;
 mod backup;
 mod blocks;
 mod catalog;
@@ -15,6 +16,7 @@ mod dedup_window;
 mod drops;
 mod event;
 mod group;
+mod invitations;
 mod kafka_producers;
 mod kafka_record;
 mod live;
@@ -39,10 +41,12 @@ mod topics;
 mod topology;
 mod traffic;
 
+pub(crate) use access::INITIAL_ADMIN;
 pub use access::{
-    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
-    Permission, Quota, Role, ScramVerifier, SecretBytes, User,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, Namespace,
+    PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
 };
+pub(crate) use active_segment::ActiveSegment;
 pub(crate) use backup::Exporter;
 pub use backup::{BackupItem, BackupTotals};
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
@@ -61,6 +65,7 @@ pub use event::Event;
 pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
+pub use invitations::{Enrollment, Invitation, InvitationChange, InvitationCommand, InvitationOutcome};
 pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
 pub use live::{Live, LivePart};

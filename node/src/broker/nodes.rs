@@ -184,6 +184,15 @@ impl Nodes {
         self.nodes.iter().map(|(id, node)| (*id, node))
     }
 
+    pub(super) fn get(&self, id: NodeId) -> Option<&ClusterNode> {
+        self.nodes.get(&id)
+    }
+
+    /// Returns the node that was invited with this token. Founders have none.
+    pub(super) fn with_token(&self, token: &str) -> Option<(NodeId, &ClusterNode)> {
+        self.iter().find(|(_, node)| !node.token.is_empty() && node.token == token)
+    }
+
     pub(super) const fn next_id(&self) -> NodeId {
         self.next
     }
@@ -264,9 +273,18 @@ impl Nodes {
         NodeOutcome::Invited(id)
     }
 
+    /// Gives an invited node another token, and if asked another id. It still replaces the same node.
+    pub(super) fn reinvite(&mut self, id: NodeId, token: &str, needs_new_id: bool) -> NodeOutcome {
+        let Some(invited) = self.nodes.remove(&id) else { return NodeOutcome::NotFound };
+        self.changed.insert(id);
+        let new_id = if needs_new_id { self.next } else { id };
+        let seat = if invited.seat == id { new_id } else { invited.seat };
+        self.insert(new_id, ClusterNode { token: token.to_owned(), seat, ..invited });
+        NodeOutcome::Invited(new_id)
+    }
+
     fn join(&mut self, token: &str, directory: &str, addresses: &NodeAddresses) -> NodeOutcome {
-        let invited = self.iter().find(|(_, node)| !node.token.is_empty() && node.token == token);
-        let Some((id, node)) = invited else { return NodeOutcome::TokenUnknown };
+        let Some((id, node)) = self.with_token(token) else { return NodeOutcome::TokenUnknown };
         let seat = node.seat;
         if node.standing != MemberState::Invited {
             // The node asks again if it did not get the answer.

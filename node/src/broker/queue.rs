@@ -9,6 +9,7 @@ mod kafka;
 mod parked;
 mod partition_progress;
 mod ready;
+mod redrive;
 mod retention;
 
 use std::{
@@ -23,7 +24,10 @@ use skein_proto::{
     limits::QUEUE_GROUPS_MAX,
 };
 
-pub(super) use self::append::{Batch, Each};
+pub(super) use self::{
+    append::{Batch, Each},
+    redrive::REDRIVEN_RECORD,
+};
 pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
 use self::{kafka::KafkaState, ready::ReadyState};
 use super::{
@@ -32,7 +36,7 @@ use super::{
     live::LiveTally, producers::Producers,
 };
 use crate::{
-    offsets::OffsetRange,
+    offsets::{OffsetRange, OffsetSet},
     planted::{Bug, is_planted},
 };
 
@@ -73,6 +77,8 @@ pub struct Queue {
     ready: Option<Box<ReadyState>>,
     /// Likewise.
     kafka: Option<Box<KafkaState>>,
+    /// The messages that a redrive has moved, as far as they may still be kept.
+    redriven: OffsetSet,
     /// Groups that were created, changed or forgotten since the last checkpoint.
     changed_groups: BTreeSet<GroupId>,
 }
@@ -133,6 +139,7 @@ impl Queue {
             drops: DropCounts::default(),
             ready: None,
             kafka: None,
+            redriven: OffsetSet::new(),
             changed_groups: BTreeSet::new(),
         }
     }
@@ -384,7 +391,7 @@ impl Queue {
 
     /// Deletes all messages, and returns how many there were.
     pub(super) fn purge(&mut self) -> u64 {
-        let messages = self.message_count();
+        let messages = self.listed_count();
         for group in self.groups.values_mut() {
             group.skip_to(self.next_offset);
             self.changed_groups.insert(group.id());
@@ -486,11 +493,18 @@ impl Queue {
         self.blocks.first_published_from(time_ms).map_or(self.next_offset, |block| block.first)
     }
 
-    /// Acks the messages that are gone, so that the group does not wait for them.
+    /// Returns the offset of the first kept message from which the blocks have at most so many bytes or, if there is
+    /// none, of the next message.
+    pub(crate) fn start_of_newest(&self, bytes_max: u64) -> Offset {
+        self.next_kept(self.blocks.start_of_newest(bytes_max)).unwrap_or(self.next_offset)
+    }
+
+    /// Acks the messages that are gone or redriven, so that the group does not wait for them.
     fn ack_holes(&self, group: &mut Group) {
         for hole in self.blocks.gaps(OffsetRange::between(group.acked_floor(), self.next_offset)) {
             group.ack(hole, self.next_offset);
         }
+        self.ack_redriven(group);
     }
 
     pub(super) fn delete_group(&mut self, id: GroupId) -> Outcome {

@@ -61,7 +61,7 @@ pub enum RecordKey {
 pub enum QueuePart {
     /// The [`QueueRecord`].
     Head,
-    /// A [`GroupRecord`].
+    /// A [`GroupRecord`]. The one with the id 0 is no group: its acks are the messages that were redriven.
     Group(GroupId),
     /// A [`PageRecord`], by the number of the page.
     Page(u64),

@@ -56,7 +56,7 @@ pub struct Settings {
     pub compaction: Option<Compaction>,
     /// Whether publishers choose a key's partition as Kafka's Java client does.
     pub murmur2: bool,
-    /// The topic configuration that Kafka clients have set, which the core keeps and does not read.
+    /// The topic configuration that Kafka clients have set. The core reads only what bounds the active segment.
     pub kafka_config: BTreeMap<String, String>,
 }
 

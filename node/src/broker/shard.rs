@@ -14,7 +14,7 @@ use std::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
-    names::DEFAULT_GROUP,
+    names::{DEFAULT_GROUP, REDRIVE_GROUP},
 };
 
 use self::staging::Staging;
@@ -29,6 +29,7 @@ use super::{
     settings::CommonSettings,
     traffic::ShardTraffic,
 };
+use crate::offsets::OffsetRange;
 
 /// The queues, groups and producers that result from the entries of one log.
 #[derive(Debug, Default)]
@@ -44,6 +45,8 @@ pub struct Shard {
     aging_queues: BTreeSet<QueueId>,
     /// The queues that have parked messages, and some that had. Derived from `queues`.
     parking_queues: BTreeSet<QueueId>,
+    /// The queues that have the group of earlier redrives, and some that had. Derived from `queues`.
+    legacy_queues: BTreeSet<QueueId>,
     /// Its feature level; `None` stands for the first.
     raised_to: Option<FeatureLevel>,
     drops: DropCounts,
@@ -66,6 +69,8 @@ pub struct Shard {
 struct Observed {
     events: Vec<Event>,
     appended: BTreeMap<QueueId, Offset>,
+    /// Messages that were appended for one group, and acked for the others.
+    reserved: Vec<(QueueId, OffsetRange)>,
 }
 
 impl Shard {
@@ -87,6 +92,16 @@ impl Shard {
     #[must_use]
     pub fn queue(&self, id: QueueId) -> Option<&Queue> {
         self.queues.get(&id).filter(|_| !self.staging.has(id)).map(Box::as_ref)
+    }
+
+    /// Like [`Shard::queue`], and also returns a queue that a restore has staged in full and that is not open yet.
+    pub(crate) fn whole_queue(&self, id: QueueId) -> Option<&Queue> {
+        self.queues.get(&id).filter(|_| !self.staging.is_partial(id)).map(Box::as_ref)
+    }
+
+    /// Whether a queue was closed, which follows its deletion from the catalog.
+    pub(crate) fn has_closed(&self, id: QueueId) -> bool {
+        self.closed_queues.contains(id)
     }
 
     /// Returns all queues, by id.
@@ -120,6 +135,15 @@ impl Shard {
     /// Returns the queues that age: those that drop messages after some time, or are deleted when they are unused.
     pub fn aging_queues(&self) -> impl Iterator<Item = &Queue> {
         self.aging_queues.iter().filter_map(|id| self.queue(*id))
+    }
+
+    /// Returns the groups of earlier redrives that do harm, and can be deleted.
+    pub(crate) fn harmful_legacy_groups(&mut self) -> Vec<(QueueId, GroupId)> {
+        self.legacy_queues
+            .retain(|id| self.queues.get(id).is_some_and(|queue| queue.legacy_group().is_some()));
+        let queues = self.legacy_queues.iter().filter_map(|id| self.queue(*id));
+        let harmed = queues.filter(|queue| queue.has_harmful_legacy_group());
+        harmed.filter_map(|queue| Some((queue.id(), queue.legacy_group()?.id()))).collect()
     }
 
     /// Returns the queues that keep something longer than allowed.
@@ -187,10 +211,16 @@ impl Shard {
         let Some(observer) = &mut self.observer else {
             return Vec::new();
         };
-        let Observed { mut events, appended } = std::mem::take(observer);
+        let (mut events, appended) =
+            (std::mem::take(&mut observer.events), std::mem::take(&mut observer.appended));
         events
             .extend(appended.into_iter().map(|(queue, next_offset)| Event::Appended { queue, next_offset }));
         events
+    }
+
+    /// Takes the messages that were appended for only one group since the last call. Comes after the events.
+    pub(crate) fn take_reserved(&mut self) -> Vec<(QueueId, OffsetRange)> {
+        self.observer.as_mut().map(|observer| std::mem::take(&mut observer.reserved)).unwrap_or_default()
     }
 
     fn apply_command(&mut self, index: u64, command: &Command) -> Outcome {
@@ -396,6 +426,7 @@ impl Shard {
         };
         let outcome = queue.create_group(name, start, filter);
         if let Outcome::GroupCreated { group, created: true } = outcome {
+            self.legacy_queues.extend((name == REDRIVE_GROUP).then_some(id));
             self.note(Event::GroupCreated { queue: id, group });
         }
         outcome
@@ -482,6 +513,7 @@ impl Shard {
             // A declared queue has a timer of its own for this.
             let expires_ms = expires_ms.filter(|_| settings.declaration.is_none());
             max_age_ms.or(*message_ttl_ms).or(expires_ms).or(*dedup_window_ms).is_some()
+                || super::ActiveSegment::for_max_bytes(settings).is_some()
         };
         if settings.is_some_and(ages) {
             self.aging_queues.insert(id);

@@ -6,11 +6,14 @@ mod catalog;
 mod clocks;
 mod coordination;
 mod holes;
+mod invitations;
 mod kafka;
 mod limits;
+mod logins;
 mod model;
 mod parking;
 mod ready;
+mod redrive;
 mod restore;
 mod scenarios;
 

@@ -3,8 +3,13 @@
 //!
 //! Everything here can be rebuilt from the log or from peers, and nothing is confirmed to clients because of it.
 
+mod copies;
 mod damage;
 mod durable;
+#[doc(hidden)]
+pub mod hooks;
+#[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+mod overrides;
 mod staged;
 mod steps;
 #[cfg(test)]
@@ -250,7 +255,9 @@ impl Checkpoint {
         records: Vec<(Vec<u8>, Option<Vec<u8>>)>,
     ) -> Result<(), CheckpointError> {
         assert!(records.iter().all(|(key, _)| key != POSITION_KEY), "a record's key is never empty");
-        steps::change(&self.store, &self.tree(), self.shard, records, position)
+        let tree = self.tree();
+        steps::change(&self.store, &tree, self.shard, records, position)
+            .and_then(|()| self.store.copy_if_needed(self.shard, &tree))
             .map_err(self.store.save_error(self.shard))
     }
 

@@ -31,6 +31,12 @@ impl Slot {
         format!("shard-{shard}-{}", self.name())
     }
 
+    /// Returns the shard to which the tree with this name belongs.
+    pub(super) fn shard_of(tree_name: &[u8]) -> Option<ShardId> {
+        let (number, _) = str::from_utf8(tree_name).ok()?.strip_prefix("shard-")?.split_once('-')?;
+        number.parse().ok().map(ShardId::new)
+    }
+
     fn other(self) -> Self {
         match self {
             Self::A => Self::B,
@@ -111,6 +117,7 @@ impl Checkpoint {
     /// When the state belongs to another shard, or was staged before the last adoption.
     pub fn adopt(&self, staged: Staged, _: &Changing) -> Result<(), CheckpointError> {
         let Staged { store, tree, slot, shard } = staged;
+        store.copy_if_needed(shard, &tree).map_err(store.save_error(shard))?;
         let mut current = self.current();
         assert_eq!((shard, slot), (self.shard, current.0.other()), "a state is adopted where it was staged");
         let switch = || {

@@ -91,7 +91,7 @@ fn note(notes: &sled::Tree, changes: &[Change]) -> sled::Result<()> {
     notes.apply_batch(batch)
 }
 
-fn batch_of(changes: &[Change]) -> sled::Batch {
+pub(super) fn batch_of(changes: &[Change]) -> sled::Batch {
     let mut batch = sled::Batch::default();
     for (key, value) in changes {
         match value {
@@ -104,7 +104,7 @@ fn batch_of(changes: &[Change]) -> sled::Batch {
 
 /// Encodes each change as the lengths of key and value, the key, and the value. The length of the value is stored plus
 /// one; 0 stands for no value.
-fn encode(changes: &[Change]) -> Vec<u8> {
+pub(super) fn encode(changes: &[Change]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for (key, value) in changes {
         let value_mark = value.as_ref().map_or(0, |value| value.len() as u64 + 1);
@@ -116,7 +116,7 @@ fn encode(changes: &[Change]) -> Vec<u8> {
     bytes
 }
 
-fn decode(mut bytes: &[u8]) -> sled::Result<Vec<Change>> {
+pub(super) fn decode(mut bytes: &[u8]) -> sled::Result<Vec<Change>> {
     let mut changes = Vec::new();
     while !bytes.is_empty() {
         let change = take_change(&mut bytes);

@@ -22,6 +22,7 @@ use crate::{
     free_space::DiskState,
     peer::PeerHealth,
     raft::{RaftGroup, RaftGroups, Transport},
+    watches::ReadWatch as _,
 };
 
 /// How often to count leaders.
@@ -96,7 +97,7 @@ impl LeaderBalance {
     }
 
     fn led(&self) -> KnownLeaders {
-        self.groups.iter().map(|group| (group.shard(), group.leadership().borrow().leader)).collect()
+        self.groups.iter().map(|group| (group.shard(), group.leadership().current().leader)).collect()
     }
 
     fn candidates(&self) -> Candidates {
@@ -113,8 +114,8 @@ impl LeaderBalance {
         // A node serves no clients before it has the catalog.
         let informed = self.groups.catalog().replica_set().nodes().collect();
         candidates.may_lead = &candidates.may_lead & &informed;
-        candidates.low_on_disk.clone_from(&self.sightings.borrow().low_on_disk);
-        candidates.low_on_disk.extend(self.disk.borrow().is_low.then_some(self.node));
+        candidates.low_on_disk.clone_from(&self.sightings.current().low_on_disk);
+        candidates.low_on_disk.extend(self.disk.current().is_low.then_some(self.node));
         candidates
     }
 
@@ -160,7 +161,7 @@ impl LeaderBalance {
     /// shard has no leader. A node whose replica is about to go is none of them: it would hand leadership on at once.
     fn leaders(&self, placement: &Placement, may_lead: &BTreeSet<NodeId>) -> Option<Leaders> {
         let led = |group: &Arc<RaftGroup>| {
-            let leader = group.leadership().borrow().leader?;
+            let leader = group.leadership().current().leader?;
             let stay = placement.get(&group.shard())?;
             let mut successors = &(&group.known_replicas().voters & may_lead) & stay;
             successors.remove(&leader);

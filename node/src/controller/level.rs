@@ -8,6 +8,7 @@ use crate::{
     broker::{CatalogCommand, NodeCommand},
     peer::{Identity, LevelSurvey, PeerHealth},
     raft::{Proposed, RaftGroups},
+    watches::ReadWatch as _,
 };
 
 /// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.
@@ -47,7 +48,7 @@ impl LevelReconciler {
 
     async fn raise(&self) {
         let catalog = self.groups.catalog();
-        let reports = self.sightings.borrow().versions.clone();
+        let reports = self.sightings.current().versions.clone();
         let survey = catalog.replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports));
         let Some(level) = survey.automatic_raise() else { return };
         let raise = NodeCommand::RaiseFeatureLevel { level, nodes: survey.nodes() };

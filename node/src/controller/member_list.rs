@@ -1,7 +1,7 @@
 //! Reconciles this node's member list with the catalog.
 //!
 //! The node that leads the catalog also keeps the catalog's list as the cluster is: it adds the nodes that formed the
-//! cluster, and forgets those that have left.
+//! cluster, forgets those that have left, and revokes the certificates of those that did not join in time.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,7 +9,10 @@ use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use crate::{
-    broker::{Catalog, CatalogCommand, ClusterNode, MemberState, NodeCommand},
+    broker::{
+        AccessCommand, Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand,
+        MemberState, NodeCommand,
+    },
     peer::{Connections, Identity, MemberList, Members},
     raft::{Proposed, RaftGroups, Transport},
 };
@@ -68,8 +71,8 @@ impl MemberListReconciler {
         loop {
             // Most changes of the catalog concern queues, and are not worth a copy of the nodes.
             let changed = catalog.replica().with_catalog(|catalog| {
-                let is_known = catalog.nodes().eq(known.iter().map(|(id, node)| (*id, node)));
-                let nodes = || catalog.nodes().map(|(id, node)| (id, node.clone())).collect();
+                let is_known = accepted(catalog).eq(known.iter().map(|(id, node)| (*id, node)));
+                let nodes = || accepted(catalog).map(|(id, node)| (id, node.clone())).collect();
                 (!is_known).then(|| (nodes(), catalog.next_node()))
             });
             // A catalog that is being rebuilt lists no nodes, and needs them to get its snapshot.
@@ -104,13 +107,26 @@ impl MemberListReconciler {
         });
         if !is_founded && self.is_founder {
             let nodes = self.configured.clone().into_iter().collect();
-            self.propose(NodeCommand::Found { nodes }).await;
+            self.propose(CatalogCommand::Node(NodeCommand::Found { nodes })).await;
         }
         for node in leaving {
             if self.has_left(node).await {
                 tracing::info!(%node, "no shard has a replica on the node any more: it has left the cluster");
-                self.propose(NodeCommand::Forget { node }).await;
+                self.propose(CatalogCommand::Node(NodeCommand::Forget { node })).await;
             }
+        }
+        let now_ms = self.connections.env().clock().wall_ms();
+        let expired = catalog.replica().with_catalog(|catalog| {
+            let invited = catalog.nodes().filter(|(_, node)| node.standing == MemberState::Invited);
+            let is_due =
+                |id: &NodeId| catalog.invitation(*id).is_some_and(|terms| terms.needs_revoking(now_ms));
+            invited.map(|(id, _)| id).filter(is_due).collect::<Vec<NodeId>>()
+        });
+        for node in expired {
+            tracing::info!(%node, "the node has not joined before its token expired: its certificate is revoked");
+            let revoke =
+                InvitationCommand { token: String::new(), change: InvitationChange::Revoke { node } };
+            self.propose(CatalogCommand::Access(AccessCommand::Invitation(revoke))).await;
         }
     }
 
@@ -126,13 +142,18 @@ impl MemberListReconciler {
         true
     }
 
-    async fn propose(&self, command: NodeCommand) {
-        let proposed = Proposed::catalog(&CatalogCommand::Node(command));
+    async fn propose(&self, command: CatalogCommand) {
+        let proposed = Proposed::catalog(&command);
         if let Err(error) = self.groups.catalog().propose(proposed).await {
             // The next round proposes it again if the catalog still lacks it.
             tracing::debug!(%error, "the catalog's member list was not updated");
         }
     }
+}
+
+/// Returns the nodes whose calls are accepted. One with a revoked certificate is refused as if it were removed.
+fn accepted(catalog: &Catalog) -> impl Iterator<Item = (NodeId, &ClusterNode)> {
+    catalog.nodes().filter(move |(id, _)| !catalog.invitation(*id).is_some_and(|terms| terms.is_revoked))
 }
 
 #[cfg(test)]

@@ -22,6 +22,7 @@ use crate::{
     clock::Clock,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups},
     shard::raise_of,
+    watches::ReadWatch as _,
 };
 
 /// The pause after a proposal failed, for leadership to settle. Also how soon the settings follow that were changed
@@ -119,7 +120,7 @@ async fn reconcile_shard(
     before: Option<Reached>,
     now: Duration,
 ) -> Option<Reached> {
-    let term = group.leadership().borrow().term;
+    let term = group.leadership().current().term;
     let before = before.filter(|before| before.term == term && now < before.all_at + LOOK_AT_ALL_EVERY);
     let (changed, revision) = catalog.replica().with_catalog(|catalog| {
         let changed_since = |before: &Reached| {

@@ -9,7 +9,7 @@ use std::{
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
-use crate::{clock::Clock, peer::PeerHealth, tasks};
+use crate::{clock::Clock, peer::PeerHealth, tasks, watches::UpdateWatch as _};
 
 /// A node flaps if it was reachable for less than [`SHORT_STAY`] this many times in a row. It counts again once it has
 /// stayed for longer.
@@ -43,7 +43,7 @@ impl ReachableSince {
         let follower = steady.clone();
         tasks::spawn(async move {
             loop {
-                let reachable = sightings.borrow_and_update().reachable.clone();
+                let reachable = sightings.current_and_update().reachable.clone();
                 follower.note(&reachable);
                 // An error means that the node is stopping.
                 if sightings.changed().await.is_err() {

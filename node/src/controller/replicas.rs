@@ -21,6 +21,7 @@ use crate::{
     broker::{ClusterNode, MemberState, Placement, place},
     peer::PeerHealth,
     raft::{MembershipError, RaftGroup, RaftGroups, Transport},
+    watches::ReadWatch as _,
 };
 
 /// How often to look at the shards.
@@ -99,7 +100,7 @@ impl ReplicaReconciler {
     /// others.
     fn is_copied_now(&self, step: &Step) -> bool {
         let Step::Wait(Reason::CatchesUp(node)) = step else { return false };
-        !self.sightings.borrow().low_on_disk.contains(node)
+        !self.sightings.current().low_on_disk.contains(node)
     }
 
     fn tell(&self, activities: Activities) {
@@ -154,7 +155,7 @@ impl ReplicaReconciler {
         let fit: BTreeSet<_> = group.caught_up().intersection(&steady).copied().chain([self.node]).collect();
         let replaced = desired.replaced.iter().filter(|(_, by)| wanted.contains(by));
         let replaced: Vec<_> = replaced.copied().collect();
-        let low_on_disk = self.sightings.borrow().low_on_disk.clone();
+        let low_on_disk = self.sightings.current().low_on_disk.clone();
         let known = Known {
             leader: self.node,
             replicas: &replicas,

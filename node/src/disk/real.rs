@@ -146,7 +146,7 @@ impl DiskFile for RealFile {
         self.file.read_exact_at(buffer, offset)
     }
 
-    /// Not by the C library's `pwrite64`, which `checkpoint` overrides for sled.
+    /// Not by the C library's `pwrite64`, which the program overrides for sled.
     fn write_at(&self, mut bytes: &[u8], mut offset: u64) -> io::Result<()> {
         while !bytes.is_empty() {
             match rustix::io::retry_on_intr(|| rustix::io::pwrite(&self.file, bytes, offset))? {

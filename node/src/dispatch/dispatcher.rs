@@ -7,6 +7,7 @@ mod ready;
 mod resume;
 mod settle;
 mod stats;
+mod suspend;
 mod waits;
 
 use std::{
@@ -54,6 +55,8 @@ pub struct Dispatcher {
     lapsed: Vec<(ConsumerId, u64)>,
     /// Watched groups whose ready messages may have changed, until [`Dispatcher::take_changed`] returns them.
     changed: Vec<GroupKey>,
+    /// The queues whose groups neither deliver nor expire messages.
+    suspended: BTreeSet<QueueId>,
     key_queue_max: KeyQueueMax,
 }
 
@@ -77,6 +80,7 @@ impl Dispatcher {
             return;
         }
         let mut group = Group::new(&start, self.key_queue_max);
+        group.is_suspended = self.suspended.contains(&key.queue);
         for (range, &ready) in start.ready.iter() {
             let timers = group.take_back(key.queue, range, ready, stored);
             self.timers.set(key, timers, stored);

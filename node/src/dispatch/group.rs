@@ -37,12 +37,16 @@ pub(super) struct Group {
     /// Messages from here on were never delivered. They may be delivered in order, or must be sorted first.
     pub(super) fresh_from: Offset,
     pub(super) next_offset: Offset,
+    /// Fresh messages that are acked already, in a group that sorts by key. They are left out when their turn comes.
+    skipped: OffsetSet,
     /// The end of the grace period after a change of leader, by the steady clock; 0 once it is over.
     pub(super) grace_until_ms: u64,
     /// Nothing is delivered before this steady time, as a backoff.
     pub(super) paused_until_ms: u64,
     /// Whether nothing is delivered or expired until the caller says so.
     pub(super) is_held: bool,
+    /// The same, for all groups of its queue.
+    pub(super) is_suspended: bool,
     /// Whether the caller wants to know when its ready messages may have changed.
     pub(super) is_watched: bool,
     /// Messages from here on have just arrived, and do not expire before the consumers have had a turn.
@@ -102,9 +106,11 @@ impl Group {
             is_scan_scheduled: false,
             fresh_from: start.fresh_from,
             next_offset: start.next_offset.max(start.fresh_from),
+            skipped: OffsetSet::new(),
             grace_until_ms: start.held_back_until_ms,
             paused_until_ms: 0,
             is_held: false,
+            is_suspended: false,
             is_watched: false,
             arrived_from: None,
             suspects: Suspects::default(),
@@ -151,7 +157,7 @@ impl Group {
 
     /// Whether it waits for its former consumers, or for the caller.
     pub(super) const fn is_waiting(&self) -> bool {
-        self.grace_until_ms > 0 || self.is_held
+        self.grace_until_ms > 0 || self.is_held || self.is_suspended
     }
 
     /// Notes how many messages a consumer may hold from now on; a polling one, with its next message.
@@ -172,13 +178,13 @@ impl Group {
     /// Returns the messages that [`Group::ready_count`] counts: the highest priority first, and then the oldest.
     pub(super) fn ready_ranges(&self) -> impl Iterator<Item = OffsetRange> {
         let fresh = OffsetRange::between(self.fresh_from, self.next_offset);
-        self.ready.in_order().chain(self.keys.waiting()).chain((!fresh.is_empty()).then_some(fresh))
+        self.ready.in_order().chain(self.keys.waiting()).chain(self.skipped.gaps(fresh))
     }
 
     /// Removes the first messages of one of [`Group::ready_ranges`].
     pub(super) fn remove_ready(&mut self, range: OffsetRange) {
         if range.first == self.fresh_from {
-            self.fresh_from = range.end();
+            self.advance_fresh(range.end());
         } else {
             self.expire(range);
         }
@@ -230,7 +236,7 @@ impl Group {
     ) -> NewTimers {
         // There may be a long stretch without messages, such as those that were published twice.
         let kept = stored.next_kept(queue, self.fresh_from).unwrap_or(self.next_offset);
-        self.fresh_from = kept.clamp(self.fresh_from, self.next_offset);
+        self.advance_fresh(kept.clamp(self.fresh_from, self.next_offset));
         *budget = budget.saturating_sub(LOOKAHEAD_STEP);
         self.sort_ahead(queue, LOOKAHEAD_STEP, stored)
     }
@@ -244,7 +250,7 @@ impl Group {
 
     /// Returns how many messages are deliverable now, or will be once those before them are settled.
     pub(super) fn ready_count(&self) -> u64 {
-        self.ready.len() + self.keys.len() + self.next_offset.since(self.fresh_from)
+        self.ready.len() + self.keys.len() + self.next_offset.since(self.fresh_from) - self.skipped.len()
     }
 
     /// Returns how many entries the order of keys takes in memory.
@@ -382,6 +388,19 @@ impl Group {
         self.expire(range)
     }
 
+    /// Like [`Group::pass_over`], also for messages that lie beyond those that are sorted by key.
+    pub(super) fn skip(&mut self, range: OffsetRange) {
+        self.pass_over(range);
+        self.skipped.insert(range.intersect(OffsetRange::between(self.fresh_from, self.next_offset)));
+        self.advance_fresh(self.fresh_from);
+    }
+
+    /// Lets the fresh messages begin at the first one from an offset on that is not skipped.
+    fn advance_fresh(&mut self, from: Offset) {
+        self.fresh_from = self.skipped.first_gap(from);
+        self.skipped.remove(OffsetRange::between(Offset::ZERO, self.fresh_from));
+    }
+
     /// Makes messages deliverable again, as far as they were delivered.
     pub(super) fn take_back(
         &mut self,
@@ -438,8 +457,11 @@ impl Group {
         };
         let fresh = OffsetRange::between(self.fresh_from, end);
         if !fresh.is_empty() {
-            self.fresh_from = end;
-            self.place(queue, fresh, FRESH, stored, &mut timers);
+            let parts: Vec<_> = self.skipped.gaps(fresh).collect();
+            self.advance_fresh(end);
+            for part in parts {
+                self.place(queue, part, FRESH, stored, &mut timers);
+            }
         }
         timers
     }
@@ -475,6 +497,12 @@ impl Group {
         let NewTimers { delays, expiries } = self.sort(queue, stored);
         timers.delays.extend(delays);
         timers.expiries.extend(expiries);
+        if !rules.by_key {
+            // Fresh messages are delivered without being sorted from now on.
+            for range in std::mem::take(&mut self.skipped).iter() {
+                self.pass_over(range);
+            }
+        }
         timers
     }
 
@@ -531,7 +559,7 @@ impl Group {
         self.keys.remove(missing);
         self.finish(missing);
         if missing.contains(self.fresh_from) {
-            self.fresh_from = missing.end();
+            self.advance_fresh(missing.end());
             self.next_offset = self.next_offset.max(missing.end());
         }
     }

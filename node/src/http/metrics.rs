@@ -17,6 +17,7 @@ use super::{
 use crate::{
     raft::{FollowerLag, RaftGroup},
     telemetry::Metrics,
+    watches::ReadWatch as _,
 };
 
 /// Returns all metrics in the Prometheus text format. `?queues=` gives the number of queues to report, those with the
@@ -50,7 +51,7 @@ fn add_node(scrape: &mut Scrape, state: &HttpState) {
     let admission = &state.api.admission;
     let repairs = groups.repairs().counts();
     let installed = groups.iter().map(|group| group.snapshots_installed()).sum();
-    let moving = state.api.activities.borrow().len() as u64;
+    let moving = state.api.activities.current().len() as u64;
     let singles: [Single; 10] = [
         (
             "skein_admission_in_flight_bytes",
@@ -164,7 +165,7 @@ fn add_tls(scrape: &mut Scrape, state: &HttpState) {
 
 fn add_disk(scrape: &mut Scrape, state: &HttpState) {
     let log = state.log.stats();
-    let disk = *state.api.disk.borrow();
+    let disk = *state.api.disk.current();
     let singles: [Single; 10] = [
         ("skein_log_written_bytes_total", Counter, "Bytes written to the log.", log.bytes_written),
         (
@@ -266,14 +267,14 @@ fn add_shards(scrape: &mut Scrape, state: &HttpState) {
     by_shard("skein_shard_leader", "1 when this node leads the shard.", &|group| {
         u64::from(group.is_leader())
     });
-    by_shard("skein_shard_term", "The shard's raft term.", &|group| group.leadership().borrow().term);
+    by_shard("skein_shard_term", "The shard's raft term.", &|group| group.leadership().current().term);
     by_shard("skein_shard_applied_index", "The newest raft entry applied on this node.", &|group| {
-        *group.replica().applied_index().borrow()
+        *group.replica().applied_index().current()
     });
     by_shard("skein_shard_committed_index", "The newest raft entry known to be committed.", &|group| {
         group.committed_index().unwrap_or_default()
     });
-    let changes = state.api.groups.leader_changes().borrow().clone();
+    let changes = state.api.groups.leader_changes().current().clone();
     let changes = changes.into_iter().map(|(shard, count)| (vec![("shard", shard.to_string())], count));
     let help = "Times that this node saw another node, or none, come to lead the shard.";
     scrape.family("skein_shard_leader_changes_total", Counter, help, changes);

@@ -30,6 +30,7 @@ use crate::{
     raft::RaftGroup,
     service::{NodeHandles, ServiceSlot},
     telemetry::Metrics,
+    watches::ReadWatch as _,
 };
 
 /// The state that the handlers read.
@@ -114,11 +115,11 @@ async fn ready(State(state): State<HttpState>) -> (StatusCode, String) {
 }
 
 fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> Option<String> {
-    if *api.stopping.borrow() {
+    if *api.stopping.current() {
         return Some("the node is stopping".to_owned());
     }
-    let sightings = api.sightings.borrow();
-    let is_heard = |leader| !sightings.silent.contains(&leader);
+    let silent = api.sightings.current().silent.clone();
+    let is_heard = |leader| !silent.contains(&leader);
     let all_but = |is_well: &dyn Fn(&RaftGroup) -> bool| {
         let ill = api.groups.iter().filter(|group| !is_well(group));
         let ill = ill.map(|group| group.shard()).filter(|shard| api.is_wanted_here(*shard));
@@ -133,7 +134,7 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
     if let Some(shards) = all_but(&|group| !group.is_rebuilding()) {
         return Some(format!("rebuilding shard {shards} from its leader"));
     }
-    if let Some(shards) = all_but(&|group| group.leadership().borrow().leader.is_some_and(is_heard)) {
+    if let Some(shards) = all_but(&|group| group.leadership().current().leader.is_some_and(is_heard)) {
         return Some(format!("no leader in shard {shards}"));
     }
     if !has_caught_up.load(Ordering::Relaxed) {
@@ -146,7 +147,7 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
     if clients.as_ref().is_some_and(|clients| !clients.is_open()) {
         return Some("the node is starting".to_owned());
     }
-    let disk = *api.disk.borrow();
+    let disk = *api.disk.current();
     disk.is_low.then(|| {
         let (free, mark) = (disk.free_bytes, disk.resume_bytes());
         format!("the disk is nearly full: {free} bytes are free, and publishing resumes at {mark}")

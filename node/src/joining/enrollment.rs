@@ -1,10 +1,10 @@
 //! What a node gets from a cluster with TLS before it joins, and keeps in its data directory.
 //!
-//! The record is written after the files that it vouches for, and the node joins after that. So after a crash there is
-//! either no record, and the invitation is still open for another enrollment, or all is there.
+//! The cluster binds the token to the first key that it sees, so the key is on disk before it is sent. The record is
+//! written after the files that it vouches for, and the node joins after that. So after a crash there is either no
+//! record, and the node enrolls again with the same key, or all is there.
 
 use std::{
-    collections::BTreeSet,
     io,
     path::{Path, PathBuf},
 };
@@ -23,9 +23,9 @@ use super::{
 };
 use crate::{
     broker::NodeAddresses,
-    config::{Config, NodeConfig, TlsConfig, TlsMode},
+    config::{NodeConfig, TlsConfig, TlsMode},
     datadir::DataDirError,
-    disk,
+    disk::{self, Disk},
     env::Env,
     pki::{Certificate, Host, JoinToken, NodeName, PkiError, PrivateKey, files},
 };
@@ -35,6 +35,13 @@ const RECORD_FILE: &str = "enrollment.json";
 
 /// The directory of the certificates, in the data directory.
 const TLS_DIR: &str = "tls";
+
+/// The node's key until its enrollment is recorded, in the data directory.
+const PENDING_KEY_FILE: &str = "enrolling.key";
+
+/// The most hosts that a member below the seventh feature level accepts, and how it says so.
+const OLDER_HOSTS_MAX: usize = 3;
+const OLDER_HOSTS_REFUSAL: &str = "at most 3 hosts";
 
 /// The record of an enrollment.
 #[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -65,6 +72,7 @@ impl Enrollment {
         env: &Env,
         config: &NodeConfig,
         token: &JoinToken,
+        directory: &str,
         members: &[String],
     ) -> Result<(), JoinError> {
         let data_dir = &config.base.data_dir;
@@ -74,12 +82,15 @@ impl Enrollment {
             return Ok(());
         }
         let refused = |error: PkiError| JoinError::Refused(error.to_string());
-        let key = (!is_own).then(PrivateKey::generate).transpose().map_err(refused)?;
+        let key = (!is_own)
+            .then(|| pending_key(env, data_dir))
+            .transpose()
+            .map_err(failed(data_dir, "keep its key"))?;
         let mut request =
             EnrollNodeRequest { join_token: token.secret.clone(), ..EnrollNodeRequest::default() };
         if let Some(key) = &key {
-            request.signing_request = key.signing_request().map_err(refused)?.into();
-            request.hosts = hosts(&config.base).map_err(refused)?;
+            request.signing_request = key.signing_request_from(directory).map_err(refused)?.into();
+            request.hosts = hosts(config, token.name.node).map_err(refused)?;
         }
         let request = &request;
         let ask = |address: String| async move {
@@ -95,9 +106,15 @@ impl Enrollment {
                 )));
             }
         }
+        let has_ca_key = !answer.ca_key.is_empty();
         Self::save(env, data_dir, token, key.as_ref(), answer)
             .map_err(failed(data_dir, "keep the enrollment"))?;
-        tracing::info!(name = token.name.uri(), own_certificate = is_own, "enrolled in the cluster");
+        tracing::info!(
+            name = token.name.uri(),
+            own_certificate = is_own,
+            has_ca_key,
+            "enrolled in the cluster"
+        );
         Ok(())
     }
 
@@ -120,14 +137,16 @@ impl Enrollment {
         if self.has_certificate && !has_own_certificate(env, config, &name) {
             let dir = config.base.data_dir.join(TLS_DIR);
             let (cert, key) = (dir.join(files::NODE), dir.join(files::NODE_KEY));
+            // The file exists only if the cluster has sent the key, or an operator has put it there.
+            let ca_key = Some(dir.join(files::CA_KEY));
             config.tls = Some(match config.tls.take() {
                 // A file that nodes share has no certificate for this node, but its CAs hold for all.
-                Some(shared) => TlsConfig { cert, key, ..shared },
+                Some(shared) => TlsConfig { cert, key, ca_key: shared.ca_key.or(ca_key), ..shared },
                 None => TlsConfig {
                     cert,
                     key,
                     ca: dir.join(files::CA),
-                    ca_key: Some(dir.join(files::CA_KEY)),
+                    ca_key,
                     client_ca: self.has_client_ca.then(|| dir.join(files::CLIENT_CA)),
                     mode: TlsMode::Require,
                 },
@@ -151,10 +170,7 @@ impl Enrollment {
     ) -> io::Result<()> {
         let disk = env.disk().as_ref();
         // That of an earlier invitation must not vouch for these files.
-        match disk.remove(&data_dir.join(RECORD_FILE)) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-            _ => disk.sync_dir(data_dir)?,
-        }
+        remove_durably(disk, data_dir, RECORD_FILE)?;
         if let Some(key) = key {
             let dir = data_dir.join(TLS_DIR);
             disk.create_private_dir(&dir)?;
@@ -165,8 +181,11 @@ impl Enrollment {
                 (files::CA_KEY, &answer.ca_key),
                 (files::CLIENT_CA, &answer.client_ca),
             ];
-            for (name, text) in texts.into_iter().filter(|(_, text)| !text.is_empty()) {
-                disk::replace_secret(disk, &dir, name, text)?;
+            for (name, text) in texts {
+                match text.is_empty() {
+                    true => remove_durably(disk, &dir, name)?,
+                    false => disk::replace_secret(disk, &dir, name, text)?,
+                }
             }
         }
         let members = answer.members.into_iter().map(|member| Member {
@@ -184,7 +203,8 @@ impl Enrollment {
             auth_required: answer.auth_required,
             members: members.collect(),
         };
-        disk::replace_text(disk, data_dir, RECORD_FILE, &(serde_json::to_string_pretty(&record)? + "\n"))
+        disk::replace_text(disk, data_dir, RECORD_FILE, &(serde_json::to_string_pretty(&record)? + "\n"))?;
+        remove_durably(disk, data_dir, PENDING_KEY_FILE)
     }
 
     fn name(&self) -> NodeName {
@@ -196,8 +216,20 @@ impl Enrollment {
     }
 }
 
-async fn enroll(channel: Channel, request: EnrollNodeRequest) -> Result<EnrollNodeResponse, Failure> {
-    match EnrollmentClient::new(channel).enroll_node(request).await {
+async fn enroll(channel: Channel, mut request: EnrollNodeRequest) -> Result<EnrollNodeResponse, Failure> {
+    let mut member = EnrollmentClient::new(channel);
+    let mut answer = member.enroll_node(request.clone()).await;
+    if request.hosts.len() > OLDER_HOSTS_MAX
+        && answer.as_ref().is_err_and(|status| status.message().contains(OLDER_HOSTS_REFUSAL))
+    {
+        let left_out = request.hosts.split_off(OLDER_HOSTS_MAX);
+        tracing::warn!(
+            ?left_out,
+            "the member is too old to certify the Kafka host; add it with skein-node certificate"
+        );
+        answer = member.enroll_node(request).await;
+    }
+    match answer {
         Ok(answer) => Ok(answer.into_inner()),
         // This member has no key to sign with.
         Err(status) if status.code() == Code::FailedPrecondition => {
@@ -207,17 +239,43 @@ async fn enroll(channel: Channel, request: EnrollNodeRequest) -> Result<EnrollNo
     }
 }
 
+/// Returns the key of an enrollment that was begun before, or else stores a new one.
+fn pending_key(env: &Env, data_dir: &Path) -> io::Result<PrivateKey> {
+    match files::read(env, &data_dir.join(PENDING_KEY_FILE)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            let key = PrivateKey::generate().map_err(io::Error::other)?;
+            disk::replace_secret(env.disk().as_ref(), data_dir, PENDING_KEY_FILE, key.pem())?;
+            Ok(key)
+        }
+        read => PrivateKey::from_pem(&read?).map_err(io::Error::other),
+    }
+}
+
+fn remove_durably(disk: &dyn Disk, dir: &Path, name: &str) -> io::Result<()> {
+    match disk.remove(&dir.join(name)) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => disk.sync_dir(dir),
+    }
+}
+
 /// Whether `[tls]` has a certificate for this node.
 fn has_own_certificate(env: &Env, config: &NodeConfig, name: &NodeName) -> bool {
     let pem = config.tls.as_ref().and_then(|tls| files::read(env, &tls.cert).ok());
     pem.and_then(|pem| Certificate::from_pem(&pem).ok()?.node()).as_ref() == Some(name)
 }
 
-fn hosts(config: &Config) -> Result<Vec<String>, PkiError> {
-    let own = [&config.advertised.grpc, &config.advertised.http, &config.advertised.clients];
-    let hosts =
-        own.into_iter().map(|address| Host::of_address(address)).collect::<Result<BTreeSet<_>, _>>()?;
-    Ok(hosts.iter().map(Host::to_string).collect())
+/// Returns the hosts that the node advertises, that for Kafka last.
+fn hosts(config: &NodeConfig, node: NodeId) -> Result<Vec<String>, PkiError> {
+    let own = &config.base.advertised;
+    let kafka = config.kafka.advertised(node, &own.clients);
+    let mut hosts = Vec::new();
+    for address in [&own.grpc, &own.http, &own.clients].into_iter().chain(&kafka) {
+        let host = Host::of_address(address)?.to_string();
+        if !hosts.contains(&host) {
+            hosts.push(host);
+        }
+    }
+    Ok(hosts)
 }
 
 fn fingerprint(token: &JoinToken) -> String {
@@ -231,10 +289,36 @@ fn failed(dir: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> DataDirE
 
 #[cfg(test)]
 mod tests {
-    use std::sync::Arc;
+    use std::{collections::BTreeSet, sync::Arc};
 
     use super::*;
     use crate::disk::faulty::{Fault, FaultyDisk};
+
+    #[test]
+    fn a_key_that_may_have_been_sent_survives_a_loss_of_power_until_it_is_recorded() {
+        let (dir, real, disk) = (Path::new("data"), Env::real(), Arc::new(FaultyDisk::new(1)));
+        let (clock, random) = (real.clock().clone(), real.random().clone());
+        let env = Env::new(clock, random, disk.clone(), Arc::clone(real.network()));
+        let name = NodeName { cluster: "shop".to_owned(), node: NodeId::new(4) };
+        let token = JoinToken { secret: String::new(), ca: [0; 32], name, members: Vec::new() };
+        let save = |key: &PrivateKey, ca_key: &str| {
+            let answer = EnrollNodeResponse { ca_key: ca_key.to_owned(), ..EnrollNodeResponse::default() };
+            Enrollment::save(&env, dir, &token, Some(key), answer)
+        };
+        env.disk().create_private_dir(dir).unwrap();
+        let sent = pending_key(&env, dir).unwrap();
+        disk.inject(0, Fault::PowerLoss);
+        save(&sent, "key").unwrap_err();
+        disk.restart();
+        assert_eq!(pending_key(&env, dir).unwrap().public(), sent.public());
+
+        // Another invitation gets another key, and does not inherit the CA's.
+        save(&sent, "key").unwrap();
+        let next = pending_key(&env, dir).unwrap();
+        assert_ne!(next.public(), sent.public());
+        save(&next, "").unwrap();
+        files::read(&env, &dir.join(TLS_DIR).join(files::CA_KEY)).unwrap_err();
+    }
 
     #[test]
     fn after_a_loss_of_power_a_record_vouches_only_for_its_own_files() {

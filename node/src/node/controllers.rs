@@ -16,6 +16,7 @@ use crate::{
     peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth},
     raft::{FastFailover, RaftGroups, Transport},
     tasks::TaskGroup,
+    watches::ReadWatch as _,
 };
 
 /// The most dead nodes whose shards wait for new leaders.
@@ -105,7 +106,7 @@ fn start_failure_detector(
     clock: &Clock,
     failures: mpsc::UnboundedSender<NodeFailure>,
 ) -> watch::Receiver<PeerHealth> {
-    let Identity { node, version, .. } = identity.borrow().clone();
+    let Identity { node, version, .. } = identity.current().clone();
     let (sightings, health_watch) =
         watch::channel(PeerHealth { versions: [(node, version)].into(), ..PeerHealth::only(node) });
     let (deaths, dead) = mpsc::channel(DEATHS_MAX);

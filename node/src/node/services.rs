@@ -30,6 +30,7 @@ use crate::{
     },
     service::{NodeHandles, Service, ServiceLimits, ServiceSlot},
     telemetry::LogLimit,
+    watches::UpdateWatch as _,
 };
 
 /// How often to check that a silent connection is still alive.
@@ -102,7 +103,7 @@ async fn report_health(handles: &NodeHandles, reporter: &HealthReporter) {
     let mut leadership = handles.groups.catalog().leadership();
     let mut stopping = handles.stopping.clone();
     loop {
-        let serving = leadership.borrow_and_update().leader.is_some() && !*stopping.borrow_and_update();
+        let serving = leadership.current_and_update().leader.is_some() && !*stopping.current_and_update();
         set_health(reporter, if serving { ServingStatus::Serving } else { ServingStatus::NotServing }).await;
         tokio::select! {
             changed = leadership.changed() => if changed.is_err() { return },

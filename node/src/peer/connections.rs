@@ -26,6 +26,7 @@ use crate::{
     env::Env,
     telemetry::LogLimit,
     tls::{self, NodeTls},
+    watches::ReadWatch as _,
 };
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
@@ -134,6 +135,17 @@ impl Connections {
         probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::Probed::Gone
     }
 
+    /// Returns a peer's certificate, as DER, if it completes a handshake in time. That works with any version.
+    pub(crate) async fn certificate_of(&self, node: NodeId, within: Duration) -> Option<Vec<u8>> {
+        let (tls, address) = (self.tls()?, self.address(node)?);
+        let (host, _) = address.rsplit_once(':')?;
+        let handshake = async {
+            let socket = self.env.network().connect(&address, within).await?;
+            tls.certificate_of(node, host, socket).await
+        };
+        tokio::time::timeout(within, Box::pin(handshake)).await.ok()?.ok()
+    }
+
     /// Whether a call to a node fails within this time. One that takes longer has not failed.
     pub(crate) async fn refuses_calls(&self, node: NodeId, within: Duration) -> bool {
         let Some(mut client) = self.peer(node) else { return true };
@@ -174,7 +186,7 @@ impl Connections {
     /// Returns when the last heartbeat of a node arrived, by the monotonic clock.
     #[must_use]
     pub fn heard_at(&self, node: NodeId) -> Option<Duration> {
-        self.heard_at.borrow().get(&node).copied()
+        self.heard_at.current().get(&node).copied()
     }
 
     /// Waits for a node's next heartbeat.
@@ -245,7 +257,7 @@ impl Connections {
 
     /// Returns who this node is.
     pub(super) fn identity(&self) -> Identity {
-        self.identity.borrow().clone()
+        self.identity.current().clone()
     }
 
     /// Returns the address at which a node is reached.

@@ -25,7 +25,12 @@ use super::{
     Connections, Identity, NodeVersion, convert, identity_check,
     probe::{self, Probed},
 };
-use crate::{clock::Clock, raft::RaftGroups, tasks};
+use crate::{
+    clock::Clock,
+    raft::RaftGroups,
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 
 /// How often a node sends a heartbeat to its peers.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
@@ -144,7 +149,7 @@ impl FailureDetector {
         let mut monitors: BTreeMap<NodeId, AbortOnDropHandle<()>> = BTreeMap::new();
         loop {
             let others: BTreeSet<NodeId> =
-                members.borrow_and_update().keys().copied().filter(|node| *node != this.node).collect();
+                members.current_and_update().keys().copied().filter(|node| *node != this.node).collect();
             for (node, task) in monitors.extract_if(.., |node, _| !others.contains(node)) {
                 drop(task);
                 this.groups.note_announcements(node, &[]);
@@ -231,7 +236,7 @@ impl FailureDetector {
         }
         // This node may lead a shard with entries of the new level before its replica of the catalog has the raise.
         self.identity.send_if_modified(|identity| identity.learn_level(level));
-        if self.sightings.borrow().silent.contains(&node) {
+        if self.sightings.current().silent.contains(&node) {
             tracing::info!(%node, "heartbeats from the node have resumed");
         }
         self.connections.record_heartbeat(node, self.clock.monotonic());
@@ -250,7 +255,7 @@ impl FailureDetector {
         } else if refusal.code() == Code::PermissionDenied
             && let Some(version) = self.ask_version(node).await
         {
-            let (supports, cluster) = (version.supports, self.identity.borrow().cluster_level);
+            let (supports, cluster) = (version.supports, self.identity.current().cluster_level);
             if supports < cluster {
                 let is_new = |known: &mut PeerHealth| known.versions.insert(node, version).is_none();
                 if self.sightings.send_if_modified(is_new) {
@@ -314,7 +319,7 @@ impl FailureDetector {
             known.low_on_disk.remove(&node);
             known.versions.remove(&node);
             // A node that was removed meanwhile does not count as reachable.
-            let is_member = self.connections.members().borrow().contains_key(&node);
+            let is_member = self.connections.members().current().contains_key(&node);
             if report.is_some() || !is_member {
                 known.silent.remove(&node);
             }

@@ -10,7 +10,10 @@ use tokio::sync::watch;
 use tonic::{Request, Status, codegen::http::HeaderMap, metadata::MetadataValue, service::Interceptor};
 
 use super::Identity;
-use crate::planted::{Bug, is_planted};
+use crate::{
+    planted::{Bug, is_planted},
+    watches::ReadWatch as _,
+};
 
 const CLUSTER: &str = "skein-cluster-id";
 const TARGET: &str = "skein-target-node-id";
@@ -51,7 +54,7 @@ pub struct IdentityCheck {
 impl IdentityCheck {
     /// Whether a call names its sender, this node and, once there is one, this node's cluster, as calls of peers do.
     pub(crate) fn is_from_peer(&self, headers: &HeaderMap) -> bool {
-        let identity = self.identity.borrow();
+        let identity = self.identity.current();
         let text = |key| headers.get(key).and_then(|value| value.to_str().ok());
         let target = text(TARGET).map(|target| target.split_once(WITH_LEVEL).map_or(target, |(id, _)| id));
         text(SOURCE).is_some()
@@ -67,7 +70,7 @@ impl IdentityCheck {
                 "the call names another sender than node {node}, whose certificate its connection has"
             )));
         }
-        if self.identity.borrow().has_removed(node) && !is_planted(Bug::RemovedNodeHeard) {
+        if self.identity.current().has_removed(node) && !is_planted(Bug::RemovedNodeHeard) {
             return Err(removed(node));
         }
         Ok(())
@@ -76,13 +79,13 @@ impl IdentityCheck {
 
 impl Interceptor for IdentityStamp {
     fn call(&mut self, mut request: Request<()>) -> Result<Request<()>, Status> {
-        let cluster_id = self.identity.borrow().cluster_id.clone();
+        let cluster_id = self.identity.current().cluster_id.clone();
         if let Some(cluster_id) = cluster_id {
             let value = MetadataValue::try_from(cluster_id)
                 .map_err(|_| Status::internal("this node's cluster id is not plain text"))?;
             request.metadata_mut().insert(CLUSTER, value);
         }
-        let identity = self.identity.borrow();
+        let identity = self.identity.current();
         let target = match identity.cluster_level {
             level if level == FeatureLevel::FIRST || self.at_any_level => self.target.get().into(),
             level => MetadataValue::try_from(format!("{}{WITH_LEVEL}{level}", self.target))
@@ -97,7 +100,7 @@ impl Interceptor for IdentityStamp {
 
 impl Interceptor for IdentityCheck {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let identity = self.identity.borrow();
+        let identity = self.identity.current();
         let text = |key| request.metadata().get(key).and_then(|value| value.to_str().ok());
         if let (Some(ours), Some(theirs)) = (identity.cluster_id.as_deref(), text(CLUSTER))
             && ours != theirs
@@ -201,7 +204,7 @@ mod tests {
 
     /// Returns a node that supports one level, and knows that its cluster has another one.
     fn at_levels(node: u64, supports: u32, cluster: u32) -> watch::Receiver<Identity> {
-        let mut known = identity(node, Some("flock")).borrow().clone();
+        let mut known = identity(node, Some("flock")).current().clone();
         known.version.supports = FeatureLevel::new(supports);
         known.cluster_level = FeatureLevel::new(cluster);
         watch::Sender::new(known).subscribe()
@@ -263,7 +266,7 @@ mod tests {
 
     #[test]
     fn a_certificate_is_good_only_for_its_own_node_and_only_until_that_is_removed() {
-        let mut known = identity(2, Some("flock")).borrow().clone();
+        let mut known = identity(2, Some("flock")).current().clone();
         known.roster = Some(MemberList { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });
         let check = IdentityCheck { identity: watch::Sender::new(known).subscribe() };
         let call = |certified, sources: &[&'static str]| {
@@ -278,7 +281,7 @@ mod tests {
     #[test]
     fn who_was_removed_is_told_so_and_who_is_not_known_yet_is_not() {
         let flock = identity(2, Some("flock"));
-        let mut known = flock.borrow().clone();
+        let mut known = flock.current().clone();
         known.roster = Some(MemberList { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });
         let mut incoming = IdentityCheck { identity: watch::Sender::new(known).subscribe() };
         let mut call = |from: u64| {

@@ -33,6 +33,7 @@ use crate::{
         wire::{AppendResult, LeaderStatus, SnapshotPiece},
     },
     tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// Who this node is, as it tells its peers.
@@ -156,7 +157,7 @@ impl Peer for PeerService {
     type InstallSnapshotStream = BoxStream<'static, Result<peer::SnapshotAnswer, Status>>;
 
     async fn hello(&self, request: Request<HelloRequest>) -> Result<Response<HelloResponse>, Status> {
-        let identity = self.identity.borrow().clone();
+        let identity = self.identity.current().clone();
         let theirs = request.into_inner().cluster_id;
         if let Some(ours) = &identity.cluster_id
             && !theirs.is_empty()
@@ -199,14 +200,14 @@ impl Peer for PeerService {
                     // An error means that the disk is no longer watched: the node is stopping.
                     changed = disk.changed() => changed.ok()?,
                 }
-                let low_on_disk = disk.borrow_and_update().is_low;
+                let low_on_disk = disk.current_and_update().is_low;
                 let led = groups.announcements().into_iter().map(convert::led_to_proto).collect();
                 let heartbeat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
                 Some((heartbeat, (groups, (ticks, disk, leaders))))
             });
         let identity = self.identity.clone();
         let heartbeats = heartbeats.map(move |heartbeat| {
-            let identity = identity.borrow();
+            let identity = identity.current();
             let (version, level) = (Some(identity.version.to_proto()), identity.cluster_level);
             Ok(AttendResponse { version, cluster_feature_level: level.stored(), ..heartbeat })
         });

@@ -27,6 +27,7 @@ use crate::{
             VoteRequest, VoteResponse,
         },
     },
+    watches::ReadWatch as _,
 };
 
 /// How long to wait for the answer to a call. By default, followers wait about as long before they elect another
@@ -61,7 +62,7 @@ impl PeerTransport {
             return Some(way.clone());
         }
         let members = self.connections.members();
-        let members = members.borrow();
+        let members = members.current();
         ways.retain(|known, _| members.contains_key(known));
         let start = || Heartbeats::start(node, Arc::clone(&self.connections));
         members.contains_key(&node).then(|| ways.entry(node).or_insert_with(start).clone())
@@ -111,7 +112,7 @@ impl PeerTransport {
 
 impl Transport for PeerTransport {
     fn peers(&self) -> Vec<NodeId> {
-        self.connections.members().borrow().keys().copied().collect()
+        self.connections.members().current().keys().copied().collect()
     }
 
     fn heard_at(&self, node: NodeId) -> Option<Duration> {

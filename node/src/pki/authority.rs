@@ -96,7 +96,7 @@ impl Authority {
         key: &PublicKey,
         days: u32,
     ) -> Result<String, PkiError> {
-        let common = if self.certificate.cluster().is_some() { self.certificate.hosts() } else { &[] };
+        let common = self.certificate.common_hosts();
         let mut params = self.leaf(env, "nodes", &format!("node {}", name.node), days)?;
         params.subject_alt_names =
             alternative_names(name.uri(), &[hosts, common, &Host::loopback()].concat())?;

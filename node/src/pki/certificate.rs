@@ -117,6 +117,11 @@ impl Certificate {
         &self.hosts
     }
 
+    /// Returns the hosts that a generated CA records for all nodes. The hosts of another tool's CA mean nothing.
+    pub(crate) fn common_hosts(&self) -> &[Host] {
+        if self.cluster().is_some() { self.hosts() } else { &[] }
+    }
+
     /// Returns the common name of its subject.
     #[must_use]
     pub fn common_name(&self) -> Option<&str> {

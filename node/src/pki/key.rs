@@ -1,6 +1,7 @@
 //! Keys. rustls reads and uses them, since rcgen reads only PKCS #8, and openssl also writes PKCS #1 and SEC 1.
 
-use rcgen::{CertificateParams, PublicKeyData, SignatureAlgorithm, SubjectPublicKeyInfo};
+use rcgen::{CertificateParams, DnType, PublicKeyData, SignatureAlgorithm, SubjectPublicKeyInfo};
+use ring::digest;
 use rustls::{
     SignatureScheme,
     crypto::ring::sign::any_supported_type,
@@ -10,6 +11,9 @@ use rustls::{
 use x509_parser::{certification_request::X509CertificationRequest, prelude::FromDer as _};
 
 use super::PkiError;
+
+/// How the common name of a signing request begins if it names a data directory.
+const DIRECTORY_PREFIX: &str = "directory ";
 
 /// A private key.
 pub struct PrivateKey {
@@ -22,6 +26,13 @@ pub struct PrivateKey {
 /// The key that a certificate is issued for.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey(pub(super) SubjectPublicKeyInfo);
+
+/// What a signing request proves.
+pub(crate) struct SigningRequest {
+    pub key: PublicKey,
+    /// The data directory that the owner of the key will join from.
+    pub directory: Option<String>,
+}
 
 impl PrivateKey {
     /// Makes an ECDSA P-256 key.
@@ -72,6 +83,13 @@ impl PrivateKey {
     pub fn signing_request(&self) -> Result<Vec<u8>, PkiError> {
         Ok(CertificateParams::default().serialize_request(self)?.der().to_vec())
     }
+
+    /// Like [`signing_request`](Self::signing_request), and names the data directory of a node that joins.
+    pub(crate) fn signing_request_from(&self, directory: &str) -> Result<Vec<u8>, PkiError> {
+        let mut params = CertificateParams::default();
+        params.distinguished_name.push(DnType::CommonName, format!("{DIRECTORY_PREFIX}{directory}"));
+        Ok(params.serialize_request(self)?.der().to_vec())
+    }
 }
 
 impl PublicKeyData for PrivateKey {
@@ -96,10 +114,25 @@ impl PublicKey {
     /// # Errors
     /// If the request is malformed, or not signed by that key.
     pub fn from_signing_request(der: &[u8]) -> Result<Self, PkiError> {
+        Ok(SigningRequest::from_der(der)?.key)
+    }
+
+    /// Returns the SHA-256 of the key.
+    pub(crate) fn digest(&self) -> Vec<u8> {
+        digest::digest(&digest::SHA256, self.0.der_bytes()).as_ref().to_vec()
+    }
+}
+
+impl SigningRequest {
+    /// Reads a request, and checks that its key has signed it.
+    pub(crate) fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         let (_, request) = X509CertificationRequest::from_der(der).map_err(|_| PkiError::Request)?;
         request.verify_signature().map_err(|_| PkiError::Request)?;
-        let key = SubjectPublicKeyInfo::from_der(request.certification_request_info.subject_pki.raw);
-        key.map(Self).map_err(|_| PkiError::Request)
+        let info = &request.certification_request_info;
+        let key = SubjectPublicKeyInfo::from_der(info.subject_pki.raw).map_err(|_| PkiError::Request)?;
+        let common_name = info.subject.iter_common_name().next().and_then(|name| name.as_str().ok());
+        let directory = common_name.and_then(|name| name.strip_prefix(DIRECTORY_PREFIX)).map(str::to_owned);
+        Ok(Self { key: PublicKey(key), directory })
     }
 }
 
@@ -125,6 +158,9 @@ mod tests {
         let key = PrivateKey::generate().unwrap();
         let mut request = key.signing_request().unwrap();
         assert_eq!(PublicKey::from_signing_request(&request).unwrap(), *key.public());
+        assert_eq!(SigningRequest::from_der(&request).unwrap().directory, None);
+        let named = SigningRequest::from_der(&key.signing_request_from("c0ffee").unwrap()).unwrap();
+        assert_eq!((&named.key, named.directory.as_deref()), (key.public(), Some("c0ffee")));
         *request.last_mut().unwrap() ^= 1;
         assert!(PublicKey::from_signing_request(&request).is_err());
         assert!(PublicKey::from_signing_request(b"").is_err());

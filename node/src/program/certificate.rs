@@ -54,7 +54,13 @@ pub fn certificate(options: &CertificateOptions) -> anyhow::Result<()> {
     let env = Env::real();
     let of_ca = |name| {
         let path = options.ca.join(name);
-        read(&env, &path)?.with_context(|| format!("{} does not exist; check --ca", path.display()))
+        read(&env, &path)?.with_context(|| {
+            format!(
+                "{} does not exist; --ca must name a directory with the CA's key, which a node that \
+                 joined has only on request",
+                path.display()
+            )
+        })
     };
     let authority = Authority::load(&of_ca(files::CA)?, &of_ca(files::CA_KEY)?)
         .with_context(|| format!("the CA in {} is refused", options.ca.display()))?;

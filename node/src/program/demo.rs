@@ -18,7 +18,7 @@ use self::{
     screen::Screen,
 };
 use super::cluster::{LocalCluster, Ports};
-use crate::{clock::Clock, env::Env, tasks};
+use crate::{clock::Clock, env::Env, tasks, watches::UpdateWatch as _};
 
 const QUEUE: &str = "demo";
 const GROUP: &str = "demo";
@@ -265,7 +265,7 @@ async fn publish(
         Ok(())
     });
     let mut number = 0;
-    while !*stop.borrow_and_update() {
+    while !*stop.current_and_update() {
         ticks.tick().await;
         for _ in 0..per_tick {
             ledger.sent(number);

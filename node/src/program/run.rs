@@ -1,5 +1,6 @@
 //! `skein-node run`: runs one node until it is told to stop or fails.
 
+mod check;
 mod client_ports;
 mod collector;
 mod runtime;
@@ -24,7 +25,6 @@ use crate::{
     env::Env,
     node::{Node, NodeFailure, StartError},
     tasks,
-    tls::NodeTls,
 };
 
 /// The number of open files that the log of a large disk may need, with segments of the usual size.
@@ -55,7 +55,7 @@ pub struct RunOptions {
     #[arg(long, value_name = "ID", env = "SKEIN_NODE_ID", value_parser = node_id)]
     node_id: Option<NodeId>,
     /// The token with which this node joins a running cluster when it starts for the first time; skein cluster add
-    /// prints one. Ignored if the node has a data directory already.
+    /// prints one, which is valid for an hour. Ignored if the node has a data directory already.
     #[arg(long, value_name = "TOKEN", env = "SKEIN_JOIN_TOKEN", hide_env_values = true)]
     join_token: Option<String>,
     /// Overrides cluster.auto_raise_feature_level. With false, the cluster keeps its feature level after an upgrade,
@@ -85,7 +85,8 @@ pub struct RunOptions {
     #[arg(long, value_name = "BOOL", env = "SKEIN_HTTP_API")]
     #[arg(value_parser = ["true", "false", ""], hide_possible_values = true)]
     http_api: Option<String>,
-    /// Check the configuration with these options, and the TLS files that it names. Start and write nothing.
+    /// Check the configuration with these options, the files that it names, and the join token.
+    /// Start and write nothing.
     #[arg(long, requires = "config")]
     check: bool,
     #[command(flatten)]
@@ -105,8 +106,10 @@ fn node_id(text: &str) -> Result<NodeId, String> {
 pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     let config = configure(options)?;
     refuse_tilde(&config.base.data_dir)?;
+    // The token is empty where one file sets the environment of several nodes.
+    let join_token = options.join_token.as_deref().filter(|token| !token.is_empty());
     if options.check {
-        return report_checked(&config);
+        return check::report(config, join_token);
     }
     abort_on_panic();
     raise_file_limit();
@@ -116,8 +119,6 @@ pub fn run(options: &RunOptions) -> anyhow::Result<()> {
     let _traces = TraceExport::start(&config.base.advertised.grpc)
         .inspect_err(|error| tracing::warn!("traces are not exported: {error:#}"));
     let runtime = NodeRuntime::start(config.base.threads).context("the async runtime does not start")?;
-    // The token is empty where one file sets the environment of several nodes.
-    let join_token = options.join_token.as_deref().filter(|token| !token.is_empty());
     runtime.run(run_node(config, join_token))
 }
 
@@ -127,18 +128,6 @@ fn refuse_tilde(data_dir: &Path) -> anyhow::Result<()> {
         !data_dir.starts_with("~") || data_dir.exists(),
         "data_dir is {data_dir:?}, and ~ is not expanded in it; write the whole path"
     );
-    Ok(())
-}
-
-#[expect(clippy::print_stdout, reason = "this is what the program is asked to show")]
-fn report_checked(config: &NodeConfig) -> anyhow::Result<()> {
-    match (&config.tls, config.base.node) {
-        (Some(files), Some(node)) => drop(NodeTls::load(&Env::real(), files, node)?),
-        // A node that joins may get its certificate only then.
-        (Some(files), None) if files.cert.exists() => drop(NodeTls::load_for_any_node(&Env::real(), files)?),
-        _ => {}
-    }
-    println!("the configuration is valid");
     Ok(())
 }
 

@@ -2,6 +2,7 @@
 
 mod convert;
 pub(super) mod handle;
+pub(super) mod heartbeat_acks;
 pub(super) mod log_store;
 pub(super) mod self_vote;
 pub(super) mod state_machine;

@@ -16,7 +16,10 @@ use super::{
     error::GroupFailure,
     state::frozen::{FrozenError, FrozenState},
 };
-use crate::tasks;
+use crate::{
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 
 /// How long removals pause for a backup that does not go on. Saving the checkpoints of all shards takes far less.
 const PAUSE_MAX: Duration = Duration::from_secs(10);
@@ -67,7 +70,7 @@ impl Freezer {
 
     /// Pauses the removals of dead letters until the shard is frozen for this backup.
     pub(crate) fn prepare(&self, ticket: u64) -> Result<(), FreezeError> {
-        let leadership = *self.handle.leadership.borrow();
+        let leadership = *self.handle.leadership.current();
         if leadership.leader != Some(self.handle.node) {
             return Err(FreezeError::NotLeader);
         }
@@ -86,7 +89,7 @@ impl Freezer {
     pub(crate) async fn allow_removal(&self) {
         let mut pauses = self.pause.subscribe();
         // A pause that begins later begins after these letters were stored, and is no reason to wait longer.
-        let Some(pause) = *pauses.borrow_and_update() else { return };
+        let Some(pause) = *pauses.current_and_update() else { return };
         let _ = time::timeout_at(pause.until, pauses.changed()).await;
     }
 

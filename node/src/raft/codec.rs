@@ -6,6 +6,7 @@ mod catalog;
 mod change;
 pub(super) mod digest;
 mod entry;
+mod invitations;
 mod kafka;
 mod level;
 pub(super) mod metadata;
@@ -18,7 +19,7 @@ mod tests;
 mod topology;
 
 use bytes::Bytes;
-use skein_proto::{features::FeatureLevel, ids::Offset, storage as wire};
+use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
 
 pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;

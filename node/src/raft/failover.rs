@@ -17,7 +17,7 @@ use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::mpsc, time};
 
 use super::{group::RaftGroup, registry::RaftGroups, transport::Transport, wire::ReplicaStatus};
-use crate::{log::EntryId, tasks};
+use crate::{log::EntryId, tasks, watches::ReadWatch as _};
 
 /// How long to wait for a replica's status.
 const ASK_TIMEOUT: Duration = Duration::from_millis(25);
@@ -107,7 +107,7 @@ impl FastFailover {
     async fn orphans(&self, dead: NodeId) -> Vec<Orphan> {
         let mut orphans = Vec::new();
         for group in self.groups.iter() {
-            let current = *group.leadership().borrow();
+            let current = *group.leadership().current();
             // A learner has no vote yet, and a replica that is being removed cannot win.
             if current.leader != Some(dead) || !group.replica_set().voters.contains(&self.node) {
                 continue;

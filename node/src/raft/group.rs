@@ -56,6 +56,7 @@ use crate::{
     free_space::DiskState,
     tasks,
     telemetry::{Histogram, TraceId},
+    watches::ReadWatch as _,
 };
 
 /// How long a proposal waits for a quorum to acknowledge a new leader, for which it has just voted.
@@ -120,6 +121,7 @@ impl RaftGroup {
             clock: clock.clone(),
             lease,
             leadership,
+            heartbeat_acks: network.heartbeat_acks(),
             failures: failures.clone(),
         };
         let group = Self::assemble(Arc::new(handle), abandoned, network.pacer(), &deps);
@@ -295,7 +297,7 @@ impl RaftGroup {
     /// Whether this replica has discarded its state, or is about to, and waits for a snapshot.
     #[must_use]
     pub fn is_rebuilding(&self) -> bool {
-        *self.replica().is_wrong().borrow()
+        *self.replica().is_wrong().current()
             || (self.replica().is_rebuilding() && !self.hints.excludes_this_node())
     }
 }
@@ -376,7 +378,7 @@ impl RaftGroup {
     /// Waits until this replica has everything that was confirmed before the call, according to its leader. Returns
     /// false if the leader does not answer, or if this replica is far behind.
     pub async fn catch_up(&self, transport: &dyn Transport) -> bool {
-        let Some(leader) = self.handle.leadership.borrow().leader else { return false };
+        let Some(leader) = self.handle.leadership.current().leader else { return false };
         let index = match leader == self.node() {
             true => self.read_index().await,
             false => transport.read_index(leader, self.shard()).await.ok(),

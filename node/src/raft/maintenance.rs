@@ -20,6 +20,7 @@ use crate::{
     clock::{Clock, millis},
     free_space::DiskState,
     log::{Log, LogFailure},
+    watches::ReadWatch as _,
 };
 
 /// A checkpoint is saved after this many bytes of applied entries. A restart replays at most about that many.
@@ -125,7 +126,7 @@ impl Scheduler {
         let grown_bytes = now.log_bytes - self.last_compaction.log_bytes;
         let growth_max_bytes = COMPACT_EVERY_SEGMENTS * self.log.segment_bytes();
         let elapsed = now.at - self.last_compaction.at;
-        let disk = *self.disk.borrow();
+        let disk = *self.disk.current();
         let every = if disk.is_low { COMPACT_EVERY_WHEN_LOW } else { COMPACT_EVERY };
         let is_due = grown_bytes >= growth_max_bytes || self.compactor.has_more() || elapsed >= every;
         if !is_due {
@@ -160,7 +161,7 @@ impl Scheduler {
     /// While the disk is low, keeps none: a follower that lacks purged entries gets a snapshot, and publishers must not
     /// wait until its node is back.
     async fn purge(&self) -> Result<(), GroupFailure> {
-        let lag_bytes = if self.disk.borrow().is_low { 0 } else { self.lag_bytes_max };
+        let lag_bytes = if self.disk.current().is_low { 0 } else { self.lag_bytes_max };
         let kept = self.log.oldest_within(lag_bytes);
         for group in &self.groups {
             group.purger.purge(kept).await?;

@@ -44,6 +44,7 @@ use crate::{
     log::Log,
     tasks,
     telemetry::Histogram,
+    watches::ReadWatch as _,
 };
 
 /// If the groups take longer than this to start, one of them waits for other nodes to repair its log, and they may wait
@@ -280,11 +281,10 @@ impl RaftGroups {
     #[must_use]
     pub fn announcements(&self) -> Vec<LeaderAnnouncement> {
         let led = self.iter().filter(|group| group.is_leader());
-        led.map(|group| LeaderAnnouncement {
-            shard: group.shard(),
-            term: group.leadership().borrow().term,
-            replicas: group.replica_set(),
-            caught_up: group.caught_up().into_iter().chain([group.node()]).collect(),
+        led.map(|group| {
+            let term = group.leadership().current().term;
+            let caught_up = group.caught_up().into_iter().chain([group.node()]).collect();
+            LeaderAnnouncement { shard: group.shard(), term, replicas: group.replica_set(), caught_up }
         })
         .collect()
     }

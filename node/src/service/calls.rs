@@ -83,7 +83,10 @@ unary_calls! {
     get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
     list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
     transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
-    add_node(AddNodeRequest) -> AddNodeResponse = nodes.add;
+    add_node(AddNodeRequest) -> AddNodeResponse = invitations.add;
+    invite_node(InviteNodeRequest) -> AddNodeResponse = invitations.invite;
+    renew_invitation(RenewInvitationRequest) -> AddNodeResponse = invitations.renew;
+    list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
     join_node(JoinNodeRequest) -> JoinNodeResponse = nodes.join;
     remove_node(RemoveNodeRequest) -> RemoveNodeResponse = nodes.remove;
     drain_node(DrainNodeRequest) -> DrainNodeResponse = nodes.drain;
@@ -103,8 +106,12 @@ unary_calls! {
     set_permission(SetPermissionRequest) -> SetPermissionResponse = access.set_permission;
     create_token(CreateTokenRequest) -> CreateTokenResponse = access.create_token;
     revoke_token(RevokeTokenRequest) -> RevokeTokenResponse = access.revoke_token;
+    get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse = access.get_jwt_subjects;
+    set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse = access.set_jwt_subjects;
     create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse = access.create_namespace;
     update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse = access.update_namespace;
+    set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse
+        = access.set_default_queue_type;
     delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse = access.delete_namespace;
 }
 
@@ -285,6 +292,24 @@ impl Service {
             Ok(node::WhoAmIResponse { user, method: login.method().to_owned() })
         };
         self.guard.unary(context, "WhoAmI", request, describe).await
+    }
+
+    /// Lists the default queue types of the namespaces that the caller may know of.
+    ///
+    /// # Errors
+    /// See [`Error`].
+    pub async fn list_default_queue_types(
+        &self,
+        context: &RequestContext,
+        request: node::ListDefaultQueueTypesRequest,
+    ) -> Result<node::ListDefaultQueueTypesResponse, Error> {
+        let serve = |request| self.access.list_default_queue_types(context, request);
+        let mut listed = self.guard.unary(context, "ListDefaultQueueTypes", request, serve).await?;
+        let access = self.guard.access();
+        listed
+            .namespaces
+            .retain(|namespace| Rights::of(&context.principal, &access).may_enter(&namespace.name));
+        Ok(listed)
     }
 
     /// Lists the namespaces that the caller may know of.

@@ -14,9 +14,12 @@ use super::{
     Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::Enter,
     resolver::Resolver, shards::LocalShards,
 };
-use crate::auth::{
-    Credentials,
-    scram::{Challenge, Mechanism},
+use crate::{
+    auth::{
+        Credentials,
+        scram::{Challenge, Mechanism},
+    },
+    watches::ReadWatch as _,
 };
 
 /// A connection that has been admitted to its namespace.
@@ -100,17 +103,17 @@ impl Service {
     #[must_use]
     pub fn is_cut_off(&self) -> bool {
         let voters = self.handles.groups.catalog().voters();
-        let health = self.handles.sightings.borrow();
+        let health = self.handles.sightings.current();
         voters.iter().filter(|voter| health.reachable.contains(voter)).count() <= voters.len() / 2
     }
 
     /// Whether a shard's leader, or half of the reachable nodes, is below the disk watermark.
     fn is_short_of_disk(&self) -> bool {
         let (mut low, reachable) = {
-            let health = self.handles.sightings.borrow();
+            let health = self.handles.sightings.current();
             (health.low_on_disk.clone(), health.reachable.len())
         };
-        low.extend(self.handles.disk.borrow().is_low.then_some(self.handles.node));
+        low.extend(self.handles.disk.current().is_low.then_some(self.handles.node));
         if low.is_empty() {
             return false;
         }

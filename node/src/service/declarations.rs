@@ -148,23 +148,28 @@ impl Service {
         }
     }
 
-    /// Refuses to create a queue with a reserved name. One that exists may be declared again.
+    /// Refuses a reserved name only by a catalog that has caught up.
     async fn refuse_reserved(&self, qualified: &str) -> Result<(), Error> {
-        let exists = |catalog: &Catalog| catalog.queue(qualified).is_some();
-        let name = names::local(qualified);
-        if !name.starts_with(RESERVED_PREFIX) || self.with_catalog(exists) {
+        let check = |catalog: &Catalog| check_not_reserved(catalog, qualified);
+        if !names::local(qualified).starts_with(RESERVED_PREFIX) || self.with_catalog(check).is_ok() {
             return Ok(());
         }
         Box::pin(Resolver::new(&self.handles).catch_up_catalog()).await;
-        if self.with_catalog(exists) {
-            return Ok(());
-        }
-        Err(reserved(format!("queue name '{name}' contains reserved prefix '{RESERVED_PREFIX}*'")))
+        self.with_catalog(check)
     }
 
     fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         self.handles.groups.catalog().replica().with_catalog(read)
     }
+}
+
+/// Refuses to create a queue with a reserved name. One that exists may be declared again.
+pub(super) fn check_not_reserved(catalog: &Catalog, qualified: &str) -> Result<(), Error> {
+    let name = names::local(qualified);
+    if name.starts_with(RESERVED_PREFIX) && catalog.queue(qualified).is_none() {
+        return Err(reserved(format!("queue name '{name}' contains reserved prefix '{RESERVED_PREFIX}*'")));
+    }
+    Ok(())
 }
 
 fn check_ends(binding: Option<&node::DeclaredBinding>) -> Result<(), Error> {

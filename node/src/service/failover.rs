@@ -8,6 +8,7 @@ use tokio::{
 };
 
 use super::{Error, ErrorKind, errors};
+use crate::watches::ReadWatch as _;
 
 /// How long a session goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);
@@ -46,7 +47,7 @@ impl Failover {
             return Err(error);
         }
         time::sleep((outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
-        if *self.stopping.borrow() { Err(errors::shutting_down()) } else { Ok(()) }
+        if *self.stopping.current() { Err(errors::shutting_down()) } else { Ok(()) }
     }
 }
 

@@ -15,6 +15,7 @@ use crate::{
     peer::{Connections, LevelSurvey, PeerHealth},
     raft::{RaftGroups, Transport},
     shard::ShardServers,
+    watches::ReadWatch as _,
 };
 
 /// What is being done about the replicas of shards, in words.
@@ -71,7 +72,7 @@ impl NodeHandles {
 
     /// Returns the cluster's feature level, and what its nodes report to this one.
     pub(crate) fn level_survey(&self) -> LevelSurvey {
-        let reports = self.sightings.borrow().versions.clone();
+        let reports = self.sightings.current().versions.clone();
         self.groups.catalog().replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports))
     }
 

@@ -14,6 +14,7 @@ mod connections;
 mod consume;
 mod context;
 mod declarations;
+mod dry_run;
 mod error;
 mod errors;
 mod failover;
@@ -28,6 +29,7 @@ mod partition;
 mod position;
 mod publish;
 mod quota;
+mod redrive;
 pub(crate) mod regex;
 mod resolver;
 mod response_size;
@@ -44,8 +46,8 @@ use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
 use self::{
     admin::{
-        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, NodeAdmin, OverviewAdmin,
-        PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
+        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, InvitationAdmin, NodeAdmin,
+        OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
     backup::BackupReads,
     consume::Consuming,
@@ -53,6 +55,7 @@ use self::{
     partition::Expansion,
     publish::Publishing,
     quota::Quotas,
+    redrive::Rounds,
     router::Router,
 };
 pub use self::{
@@ -77,6 +80,7 @@ pub struct Service {
     quotas: Arc<Quotas>,
     publishing: Publishing,
     consuming: Consuming,
+    rounds: Rounds,
     queues: QueueAdmin,
     declarations: QueueDeclarations,
     policies: PolicyAdmin,
@@ -86,10 +90,12 @@ pub struct Service {
     overview: OverviewAdmin,
     clients: ConnectionAdmin,
     nodes: NodeAdmin,
+    invitations: InvitationAdmin,
     enrollment: EnrollmentAdmin,
     access: AccessAdmin,
     security: SecurityAdmin,
     backups: BackupReads,
+    dry_runs: dry_run::RunLimit,
     kafka: kafka::Kafka,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
@@ -118,8 +124,10 @@ impl Service {
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
+        let publishing = Publishing::new(&handles, &router, &expansion, &streams, &quotas);
         Self {
-            publishing: Publishing::new(&handles, &router, &expansion, &streams, &quotas),
+            rounds: Rounds::new(&handles, &publishing),
+            publishing,
             consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
             queues: QueueAdmin::new(&handles, &router, &expansion),
             declarations: QueueDeclarations::new(&handles, &router),
@@ -130,10 +138,12 @@ impl Service {
             overview: OverviewAdmin::new(&handles, &router),
             clients: ConnectionAdmin::new(&handles, &router),
             nodes: NodeAdmin::new(&handles, &router),
-            enrollment: EnrollmentAdmin::new(&handles, auth),
+            invitations: InvitationAdmin::new(&handles, &router),
+            enrollment: EnrollmentAdmin::new(&handles, &router, auth),
             access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
-            security: SecurityAdmin::new(&handles, &router, auth),
+            security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
             backups: BackupReads::new(&handles, &router, &streams),
+            dry_runs: dry_run::RunLimit::new(),
             kafka: kafka::Kafka::new(&handles),
             guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
             quotas,

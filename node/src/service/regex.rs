@@ -1,4 +1,4 @@
-//! Compiles the regular expressions of permissions, policies and subscriptions.
+//! Compiles the regular expressions of permissions and policies.
 
 use std::{
     collections::BTreeMap,
@@ -14,9 +14,6 @@ const PATTERN_BYTES_MAX: usize = 4_096;
 
 /// The most steps back in one match. Names are short, so only an expression that explodes gets there.
 const BACKTRACKS_MAX: usize = 100_000;
-
-/// The same for a subscription, which is matched against every topic. Kafka's syntax needs next to none.
-const SUBSCRIPTION_BACKTRACKS_MAX: usize = 2_000;
 
 /// The most memory of one compiled part of an expression.
 const COMPILED_BYTES_MAX: usize = 1 << 20;
@@ -37,7 +34,7 @@ pub(crate) fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
     if let Some(regex) = kept().get(pattern) {
         return Ok(Arc::clone(regex));
     }
-    let regex = Arc::new(build(pattern, BACKTRACKS_MAX)?);
+    let regex = Arc::new(build(pattern)?);
     let mut kept = kept();
     if kept.len() >= KEPT_MAX {
         kept.pop_first();
@@ -46,21 +43,14 @@ pub(crate) fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
     Ok(regex)
 }
 
-/// Compiles an expression that must match a whole name. It is not kept, since any consumer may send one.
-pub(crate) fn compile_whole(pattern: &str) -> Result<Regex, Error> {
-    // By itself first, or `a)|(b` would be valid.
-    build(pattern, SUBSCRIPTION_BACKTRACKS_MAX)?;
-    build(&format!("^(?:{pattern})$"), SUBSCRIPTION_BACKTRACKS_MAX)
-}
-
-fn build(pattern: &str, backtracks_max: usize) -> Result<Regex, Error> {
+fn build(pattern: &str) -> Result<Regex, Error> {
     if pattern.len() > PATTERN_BYTES_MAX || pattern.contains(char::is_control) {
         return Err(errors::invalid_setting(format!(
             "a regular expression has at most {PATTERN_BYTES_MAX} bytes, and no control characters"
         )));
     }
     let built = RegexBuilder::new(pattern)
-        .backtrack_limit(backtracks_max)
+        .backtrack_limit(BACKTRACKS_MAX)
         .delegate_size_limit(COMPILED_BYTES_MAX)
         .build();
     let invalid =
@@ -78,14 +68,6 @@ impl Regex {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn a_subscription_matches_whole_names() {
-        let regex = compile_whole(r"orders|mail\..*").unwrap();
-        assert!(regex.is_match("orders") && regex.is_match("mail.eu"));
-        assert!(!regex.is_match("orders.dead") && !regex.is_match("email.eu"));
-        assert!(compile_whole("a)|(b").is_err());
-    }
 
     #[test]
     fn an_expression_may_look_ahead_and_cannot_run_away() {

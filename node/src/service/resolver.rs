@@ -1,6 +1,6 @@
 //! Turns names into ids by this node's catalog, which first catches up with its leader if it does not know a name.
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
@@ -17,10 +17,14 @@ use super::{Error, NodeHandles, errors};
 use crate::{
     broker::{Catalog, CatalogQueue, Settings},
     raft::{self, RaftGroups, Transport},
+    watches::ReadWatch as _,
 };
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);
+
+/// How long a list waits for this node's replicas to catch up. Clients and peers wait longer for its answer.
+const REPLICAS_CATCH_UP_MAX: Duration = Duration::from_millis(500);
 
 /// A queue as the catalog knows it.
 #[derive(Debug, Clone)]
@@ -168,11 +172,6 @@ impl Resolver {
         self.groups.catalog().replica().with_catalog(read)
     }
 
-    /// Whether this name means a topic, according to this node's catalog.
-    pub(super) fn is_topic_here(&self, name: &str) -> bool {
-        matches!(self.known_destination(name), Some(Destination::Topic))
-    }
-
     /// Looks up a queue in this node's catalog.
     pub(super) fn known_queue(&self, name: &str) -> Option<QueueRef> {
         let catalog = self.groups.catalog().replica();
@@ -192,10 +191,28 @@ impl Resolver {
         matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))
     }
 
+    /// Waits for a while until this node's replicas of these shards have everything that was confirmed before the call.
+    /// A follower usually lags, because its leader holds back what no confirm waits for.
+    pub(super) async fn catch_up_replicas(&self, shards: BTreeSet<ShardId>) {
+        let replicas: Vec<_> = self
+            .groups
+            .iter()
+            .filter(|group| shards.contains(&group.shard()) && group.is_here())
+            .cloned()
+            .collect();
+        let caught_up = replicas.into_iter().map(|group| async move {
+            if let Some(index) = self.read_index(&group).await {
+                group.replica().wait_applied(index).await;
+            }
+        });
+        // Without a leader that answers, what this node knows is the best answer there is.
+        let _ = tokio::time::timeout(REPLICAS_CATCH_UP_MAX, futures::future::join_all(caught_up)).await;
+    }
+
     /// Returns how far a replica here must have applied its log to have everything that was confirmed before the call,
     /// according to its group's leader. `None` if there is no leader to ask.
     pub(super) async fn read_index(&self, group: &raft::RaftGroup) -> Option<u64> {
-        let leader = group.leadership().borrow().leader?;
+        let leader = group.leadership().current().leader?;
         if leader == self.node {
             return group.read_index().await;
         }

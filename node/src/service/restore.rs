@@ -4,13 +4,10 @@ mod offsets;
 mod piece;
 mod proposal;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
-use futures::future;
+use futures::{StreamExt as _, stream};
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -40,8 +37,11 @@ use crate::{
 /// The most sections that a restore is told of: more than a cluster has shards.
 const SECTIONS_MAX: usize = 4_096;
 
-/// How long the last call waits for the shards to open their queues. They do so in any case.
-const OPEN_WAIT_MAX: Duration = Duration::from_secs(5);
+/// How long the last call waits for the shards to open their queues. Its client has the time to repeat it.
+const OPEN_WAIT_MAX: Duration = Duration::from_secs(10);
+
+/// How many queues are waited for at once. Each takes a call if its shard has no replica here.
+const OPEN_WAITS_MAX: usize = 64;
 
 /// The most users that a note names.
 const USERS_NAMED_MAX: usize = 100;
@@ -190,21 +190,26 @@ impl Service {
             RestoreStep::Finish { attempt: head.attempt, shard_count, is_logged_in: context.login.is_some() };
         self.take_step(context, &backup, finish).await?;
         let head = self.current_restore(context, &backup).await?;
-        self.wait_for_restored_queues().await;
+        self.wait_for_restored_queues().await?;
         Ok(FinishRestoreResponse { notes: notes(&head) })
     }
 
-    /// Waits for a while until all nodes know the queues, and the shards have opened them, which they do by name.
-    async fn wait_for_restored_queues(&self) {
-        let writer = CatalogWriter::new(&self.handles);
+    /// Waits until all nodes know the queues, and the shards have opened them.
+    async fn wait_for_restored_queues(&self) -> Result<(), Error> {
+        let writer = &CatalogWriter::new(&self.handles);
         writer.propagate().await;
-        let last: Vec<_> = self.with_restoring_catalog(|catalog| {
-            let by_shard = catalog.queues().map(|(name, queue)| (queue.shard, (name, queue)));
-            let last: BTreeMap<_, _> = by_shard.collect();
-            last.into_values().map(|(name, queue)| QueueRef::new(name, queue)).collect()
+        let queues: Vec<_> = self.with_restoring_catalog(|catalog| {
+            catalog.queues().map(|(name, queue)| QueueRef::new(name, queue)).collect()
         });
-        let opened = future::join_all(last.iter().map(|queue| writer.wait_open(queue)));
-        let _ = time::timeout(OPEN_WAIT_MAX, opened).await;
+        let opened = stream::iter(queues).for_each_concurrent(OPEN_WAITS_MAX, |queue: QueueRef| async move {
+            writer.wait_open(&queue).await;
+        });
+        time::timeout(OPEN_WAIT_MAX, Box::pin(opened)).await.map_err(|_| {
+            let message = "the backup is restored, but a shard has not opened all its queues yet; it does so by itself \
+                           once it has a leader (skein cluster status), and skein restore waits for that if you run it \
+                           again";
+            Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
+        })
     }
 
     async fn check_restore(&self, backup: &str) -> Result<(), Error> {
@@ -261,8 +266,8 @@ fn notes(head: &RestoreHead) -> Vec<String> {
     };
     let tokens = (!users.is_empty()).then(|| {
         format!(
-            "the API tokens of {}{others} are not restored: a token contains its user's id, which differs in this \
-             cluster; create new ones with skein user token create",
+            "the API tokens of {}{others} are not restored: in this cluster, their user has another id or a higher \
+             role; create new ones with skein user token create",
             named.join(", ")
         )
     });

@@ -15,6 +15,7 @@ use super::{
 use crate::{
     peer::{PeerHealth, forward::Forwarder},
     raft::RaftGroups,
+    watches::ReadWatch as _,
 };
 
 /// How long a call waits for a shard to have a leader: longer than a failover takes. An election that relies on timers
@@ -64,7 +65,7 @@ impl Router {
         }
         // A caller that waits for a silent leader could have asked another node. A leader that died is not silent: its
         // death is detected at once, and another node may lead by now.
-        if self.health.borrow().silent.contains(&leader) {
+        if self.health.current().silent.contains(&leader) {
             return Err(errors::leader_unresponsive(self.node, leader));
         }
         Ok(Route::Remote(self.remote(leader, shard)))
@@ -87,8 +88,8 @@ impl Router {
     /// unreachable, another reachable node that should have a replica.
     pub(super) fn any_replica(&self, shard: ShardId) -> Option<NodeId> {
         let leader = self.shards.leader_of(shard);
-        let health = self.health.borrow();
-        let is_there = |node: &NodeId| *node != self.node && health.reachable.contains(node);
+        let reachable = self.health.current().reachable.clone();
+        let is_there = |node: &NodeId| *node != self.node && reachable.contains(node);
         let placed = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().find(is_there);
         leader.filter(is_there).or_else(|| placed(self.groups.placement().get(&shard)?))
     }

@@ -13,6 +13,7 @@ use crate::{
     broker::{Command, Outcome, Queue, Settings},
     raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups},
     shard::{DeliveryHandle, ShardServer, ShardServers},
+    watches::ReadWatch as _,
 };
 
 /// The shards on this node. Cheap to clone.
@@ -38,7 +39,7 @@ impl LocalShards {
 
     /// Returns the leader of a shard, as far as this node knows.
     pub(super) fn leader_of(&self, shard: ShardId) -> Option<NodeId> {
-        self.groups.get(shard)?.leadership().borrow().leader
+        self.groups.get(shard)?.leadership().current().leader
     }
 
     /// Returns the server of a shard that this node leads.
@@ -48,7 +49,7 @@ impl LocalShards {
 
     /// Returns the delivery task of a shard, if this node leads it and is ready.
     pub(super) fn current_delivery(&self, shard: ShardId) -> Option<DeliveryHandle> {
-        self.servers.get(shard)?.delivery().borrow().clone()
+        self.servers.get(shard)?.delivery().current().clone()
     }
 
     /// Returns the delivery task of a shard that this node leads, once it is ready.
@@ -83,6 +84,25 @@ impl LocalShards {
             Outcome::Opened => Ok(()),
             outcome => Err(errors::from_outcome(&outcome, &queue.name)),
         }
+    }
+
+    /// Like [`Self::open`], for a call that only reads: a retired queue is no error. A queue that the shard lacks need
+    /// not be empty, since it may be a restored one.
+    pub(super) async fn open_if_absent(&self, queue: &QueueRef) -> Result<(), Error> {
+        let replica = self.group(queue.shard)?.replica();
+        if replica.with_messages(|shard| shard.queue(queue.id).is_some()) {
+            Ok(())
+        } else if self.has_closed(queue) {
+            Err(errors::queue_not_found(&queue.name))
+        } else {
+            Box::pin(self.open(queue)).await
+        }
+    }
+
+    /// Whether this node's replica of a queue's shard knows that it was deleted. The catalog here may not know yet.
+    pub(super) fn has_closed(&self, queue: &QueueRef) -> bool {
+        self.replica_of(queue.shard)
+            .is_some_and(|group| group.replica().with_messages(|shard| shard.has_closed(queue.id)))
     }
 
     /// Proposes a command to a queue's shard, which this node leads.

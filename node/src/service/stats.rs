@@ -172,7 +172,7 @@ impl GroupStats {
 /// Returns how many messages the slowest group has not acked; without groups, how many are kept.
 pub(super) fn backlog(queue: &broker::Queue) -> u64 {
     let unacked = queue.groups().map(|group| group.backlog_count(queue.next_offset()));
-    unacked.max().unwrap_or_else(|| queue.message_count())
+    unacked.max().unwrap_or_else(|| queue.listed_count())
 }
 
 #[cfg(test)]

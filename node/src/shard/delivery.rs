@@ -10,6 +10,7 @@ mod filter_scan;
 mod lifetime;
 mod ready;
 mod settle;
+mod suspension;
 #[cfg(test)]
 mod tests;
 mod tracking;
@@ -23,8 +24,9 @@ use std::{
 };
 
 use futures::{
-    FutureExt as _,
+    FutureExt as _, StreamExt as _,
     future::{self, BoxFuture},
+    stream::FuturesUnordered,
 };
 use skein_proto::{
     ids::{Offset, QueueId},
@@ -56,6 +58,7 @@ use super::{
     pending_settlements::later,
     questions::Question,
     queue_expiry::{IdleQueues, Unused},
+    redrive::Suspension,
     stored::StoredMessages,
     tracked_group::TrackedGroup,
 };
@@ -65,7 +68,7 @@ use crate::{
     dispatch::{
         Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption,
     },
-    offsets::OffsetRange,
+    offsets::{OffsetRange, OffsetSet},
     raft::RaftGroup,
     random::Random,
     tasks,
@@ -106,6 +109,8 @@ enum Turn {
     Retired(Retiring),
     /// A consumer that has come back is told which of its settlements took effect.
     Resumes(Subscribe),
+    /// A redrive may take messages.
+    Suspended(Suspension, oneshot::Sender<Suspension>),
 }
 
 /// What all delivery tasks of a node share.
@@ -147,6 +152,8 @@ pub(super) struct Deliverer {
     /// In the order in which they came. Each has a caller that waits for it.
     questions: BTreeMap<QueueId, Vec<Question>>,
     deletions: Deletions,
+    /// The ends of suspensions, at most one for each queue, with the messages that were acked meanwhile.
+    suspensions: FuturesUnordered<BoxFuture<'static, (QueueId, OffsetSet)>>,
 }
 
 /// Starts delivering. The task ends when `deposed` says so or its sender is gone, when the returned handle and its
@@ -179,6 +186,7 @@ pub(super) fn start(
         joining: BTreeMap::new(),
         touched: BTreeSet::new(),
         questions: BTreeMap::new(),
+        suspensions: FuturesUnordered::new(),
         deletions: Deletions::new(Arc::clone(&group), client),
         group,
         clock,
@@ -212,6 +220,7 @@ impl Deliverer {
                     self.deletions.postpone(queue, self.now().steady_ms);
                     self.touched.insert(queue);
                 }
+                Some((queue, acked)) = self.suspensions.next() => self.end_suspension(queue, &acked),
                 count = mailbox.recv_many(&mut requests, REQUESTS_PER_TURN),
                     if self.settling.len() < SETTLES_IN_FLIGHT_MAX =>
                 {
@@ -259,6 +268,8 @@ impl Deliverer {
                     }
                 }
                 Turn::Retired(retiring) => return self.on_retired(retiring),
+                // If the caller is gone, the suspension is dropped, which ends it.
+                Turn::Suspended(suspension, reply) => _ = reply.send(suspension),
                 Turn::Resumes(subscribe) => {
                     self.on_events();
                     self.resuming.remove(&subscribe.mode.before());
@@ -290,7 +301,7 @@ impl Deliverer {
             match next_turn(&mut settling).await {
                 Turn::Settled(settling) => _ = answer(settling),
                 Turn::Retired(retiring) => _ = retiring.answer(),
-                Turn::Resumes(_) => {}
+                Turn::Resumes(_) | Turn::Suspended(..) => {}
             }
         }
     }
@@ -313,6 +324,9 @@ impl Deliverer {
         replica.with_messages(|shard| {
             for event in shard.take_events() {
                 self.on_event(shard, &event);
+            }
+            for (queue, range) in shard.take_reserved() {
+                self.skip_acked(shard, queue, range);
             }
         });
     }

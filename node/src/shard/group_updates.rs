@@ -9,7 +9,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::dispatch::{ConsumerId, GroupKey};
+use crate::{
+    dispatch::{ConsumerId, GroupKey},
+    watches::ReadWatch as _,
+};
 
 /// The shortest time between two updates of the size to one consumer.
 const SIZE_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -63,7 +66,7 @@ impl GroupMembers {
         members.consumers.extend([consumer]);
         members.publish_size(expected);
         members.publish_lease(lease_ms);
-        let told = *members.latest.borrow();
+        let told = *members.latest.current();
         GroupUpdates {
             latest: members.latest.subscribe(),
             lease_ms: members.lease_ms.subscribe(),
@@ -161,7 +164,7 @@ impl GroupUpdates {
         if time::timeout_at(self.next_size_at, new_lease).await.is_ok_and(|lease| lease.is_err()) {
             return std::future::pending().await;
         }
-        self.told = *self.latest.borrow();
+        self.told = *self.latest.current();
         let interval = SIZE_INTERVAL_MIN.max(SIZE_INTERVAL_PER_CONSUMER * self.told.consumers);
         self.next_size_at = Instant::now() + interval;
         self.told

@@ -8,6 +8,7 @@ use super::{
     group_updates::GroupUpdates,
     outbox::{Outbox, OutboxItem},
     questions::{Question, ReadyCounts, ReadyError, RetireIf},
+    redrive::Suspension,
 };
 use crate::{
     dispatch::{
@@ -398,6 +399,14 @@ impl DeliveryHandle {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Ask { queue, question: Question::Retire { condition, reply } }).await;
         answer.await.unwrap_or(Err(ReadyError::Ended))
+    }
+
+    /// Suspends a queue, once it is known who holds its messages and no other suspension lasts. Returns `None` if this
+    /// node stops leading.
+    pub(crate) async fn suspend(&self, queue: QueueId) -> Option<Suspension> {
+        let (reply, answer) = oneshot::channel();
+        self.send(Request::Ask { queue, question: Question::Suspend { reply } }).await;
+        answer.await.ok()
     }
 
     /// Returns how many messages of a group could be delivered now. Does not wait for the end of the grace period.

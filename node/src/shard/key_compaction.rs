@@ -2,7 +2,7 @@
 //!
 //! A queue is clean below its `cleaned_below`: no block there is made up of messages that later ones there replace. A
 //! [`pass`] extends the clean part, and the [`schedule`] decides when. A pass that is cut off has only dropped dead
-//! messages, and the next leader repeats it.
+//! messages, and the next leader repeats it. A Kafka topic is cleaned only up to its [`ActiveSegment`].
 
 mod pass;
 mod schedule;
@@ -29,7 +29,7 @@ use self::{
 use super::bodies::{Bodies, BodyError, BodyReader};
 use crate::{
     batch::{self, Fields},
-    broker::{BlockSlice, Command, Outcome, Queue, QueueChange},
+    broker::{ActiveSegment, BlockSlice, Command, Outcome, Queue, QueueChange},
     clock::{Clock, millis},
     offsets::OffsetRange,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
@@ -166,22 +166,44 @@ fn view_of(queue: &Queue, wall_ms: u64) -> Option<QueueView> {
     let compaction = queue.settings().compaction.as_ref().filter(|_| !queue.is_retired())?;
     let (cleaned_below, next) = (queue.cleaned_below(), queue.next_offset());
     let uncleaned_from = cleaned_below.max(queue.first_offset());
-    let (mut old_below, mut next_old_in_ms) = (next, None);
-    if compaction.min_lag_ms > 0 && uncleaned_from < next {
-        old_below = queue.published_from(wall_ms.saturating_sub(compaction.min_lag_ms) + 1);
-        let young = queue.locate(old_below.max(queue.first_offset()), 1);
-        next_old_in_ms = young
-            .map(|young| young.published_at_ms.saturating_add(compaction.min_lag_ms).saturating_sub(wall_ms));
-    }
+    let segment = ActiveSegment::for_compaction(queue.settings());
+    let (old_below, next_old_in_ms) = match uncleaned_from < next {
+        true => first_young(queue, compaction.min_lag_ms, segment, wall_ms),
+        false => (next, None),
+    };
     Some(QueueView {
         cleaned_below,
         old: OffsetRange::between(uncleaned_from, old_below.max(uncleaned_from)),
         next,
         next_old_in_ms,
+        // Some Kafka clients read until they get the offset before the end, and wait for ever if it has no record.
+        spared_from: if ActiveSegment::spares_last_record(queue.settings()) { queue.newest() } else { next },
         message_count: queue.message_count(),
         bytes: queue.kept_bytes(),
         tombstone_ms: compaction.tombstone_ms,
     })
+}
+
+/// Returns the first message that is within the lag or in the active segment, and how long it will be.
+fn first_young(
+    queue: &Queue,
+    min_lag_ms: u64,
+    segment: Option<ActiveSegment>,
+    wall_ms: u64,
+) -> (Offset, Option<u64>) {
+    let younger_than = |age_ms: u64| match age_ms {
+        0 => queue.next_offset(),
+        _ => queue.published_from(wall_ms.saturating_sub(age_ms) + 1).max(queue.first_offset()),
+    };
+    let (mut first, mut lag_ms) = (younger_than(min_lag_ms), min_lag_ms);
+    if let Some(segment) = segment {
+        let active_from = younger_than(segment.age_ms).max(queue.start_of_newest(segment.bytes));
+        if active_from <= first {
+            (first, lag_ms) = (active_from, min_lag_ms.max(segment.age_ms));
+        }
+    }
+    let old_at_ms = queue.locate(first, 1).map(|young| young.published_at_ms.saturating_add(lag_ms));
+    (first, old_at_ms.map(|at_ms| at_ms.saturating_sub(wall_ms)))
 }
 
 impl Scan<'_> {

@@ -3,9 +3,9 @@
 //! Every node has a [`ShardServer`] for each message shard. While its node leads, the server runs a delivery task
 //! ([`delivery`]) that owns the [`Dispatcher`](crate::dispatch::Dispatcher), one that moves dead letters
 //! ([`dead_letters`]), one that deletes unused queues ([`queue_expiry`]), one that applies the filters of groups
-//! without consumers ([`filter_scan`]), one that watches parked and dropped messages ([`parking`]) and one that
-//! compacts queues by key ([`key_compaction`]). All of them end with the leadership, and a new leader starts from the
-//! replicated state alone.
+//! without consumers ([`filter_scan`]), one that watches parked and dropped messages ([`parking`]), one that deletes
+//! the groups that earlier redrives left ([`redrive`]) and one that compacts queues by key ([`key_compaction`]). All of
+//! them end with the leadership, and a new leader starts from the replicated state alone.
 
 mod apply_events;
 mod bodies;
@@ -24,6 +24,7 @@ mod parking;
 mod pending_settlements;
 mod questions;
 mod queue_expiry;
+mod redrive;
 mod server;
 mod stored;
 #[cfg(test)]
@@ -42,6 +43,7 @@ pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, Inte
 pub use leases::{LeaseToken, MalformedToken};
 pub use outbox::{Outbox, OutboxItem};
 pub use questions::{ReadyCounts, ReadyError, RetireIf};
+pub(crate) use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};
 
 pub use crate::dispatch::ConsumerOptions;

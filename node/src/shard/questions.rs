@@ -4,7 +4,10 @@
 use skein_proto::ids::Offset;
 use tokio::sync::oneshot;
 
-use super::handle::{SettleError, Subscribe, Unsettled};
+use super::{
+    handle::{SettleError, Subscribe, Unsettled},
+    redrive::Suspension,
+};
 use crate::dispatch::ConsumerId;
 
 /// The default group of a queue, as AMQP describes it.
@@ -66,6 +69,9 @@ pub(super) enum Question {
     Poll {
         consumer: ConsumerId,
         reply: oneshot::Sender<u64>,
+    },
+    Suspend {
+        reply: oneshot::Sender<Suspension>,
     },
     /// Whether a consumer may join depends on who comes back, or on whether the queue stays.
     Subscribe(Subscribe),

@@ -9,6 +9,7 @@ use super::internal_client::{InternalClient, InternalClientError};
 use crate::{
     broker::{Command, Outcome, Queue},
     raft::{CommandOutcome, Proposed, RaftGroup},
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The queues that expire when they are unused, and since when they have been unused.
@@ -82,10 +83,10 @@ pub(super) async fn run(
     mut unused: watch::Receiver<Vec<Unused>>,
 ) {
     while unused.changed().await.is_ok() {
-        let named = unused.borrow_and_update().clone();
+        let named = unused.current_and_update().clone();
         for queue in named {
             // The queues before it took their time, and this one may be used by now.
-            if !unused.borrow().contains(&queue) {
+            if !unused.current().contains(&queue) {
                 continue;
             }
             let (namespace, name) = (names::namespace(&queue.name), names::local(&queue.name));

@@ -13,7 +13,7 @@ use super::{
     handle::DeliveryHandle,
     internal_client::InternalClient,
     key_compaction::{self, Cleaner},
-    parking, queue_expiry,
+    parking, queue_expiry, redrive,
 };
 use crate::{
     broker::{Command, Outcome, Position, Shard},
@@ -22,6 +22,7 @@ use crate::{
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
     random::Random,
     tasks,
+    watches::UpdateWatch as _,
 };
 
 /// The pause before asking again whether this node leads: a new leader needs one round trip to a majority.
@@ -100,7 +101,7 @@ impl ShardServer {
     async fn run(self: Arc<Self>, client: Arc<dyn InternalClient>) {
         let mut leadership = self.group.leadership();
         loop {
-            let held = *leadership.borrow_and_update();
+            let held = *leadership.current_and_update();
             if !self.group.is_leader() {
                 if leadership.changed().await.is_err() {
                     return;
@@ -146,6 +147,7 @@ impl ShardServer {
         drop(self.group.replica().with_messages(Shard::take_losses));
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
         let cleaner = tasks::spawn(self.cleaner().run());
+        let sweeper = tasks::spawn(redrive::sweep(Arc::clone(&self.group), handle.clone()));
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
@@ -159,6 +161,7 @@ impl ShardServer {
         scanner.abort();
         parking_timer.abort();
         cleaner.abort();
+        sweeper.abort();
         parking::report(&self.group);
         if is_deposed {
             // Fails if the task has ended by itself.

@@ -27,13 +27,32 @@ pub(crate) async fn connect(
     host: &str,
     socket: Box<dyn Socket>,
 ) -> io::Result<Box<dyn Socket>> {
+    Ok(Box::new(handshake(config, host, socket).await?))
+}
+
+/// Makes the client's side of a handshake, and returns only the server's certificate, as DER.
+pub(super) async fn server_certificate(
+    config: Arc<ClientConfig>,
+    host: &str,
+    socket: Box<dyn Socket>,
+) -> io::Result<Vec<u8>> {
+    let stream = handshake(config, host, socket).await?;
+    let leaf = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    leaf.map(|leaf| leaf.to_vec()).ok_or_else(|| io::ErrorKind::InvalidData.into())
+}
+
+async fn handshake(
+    config: Arc<ClientConfig>,
+    host: &str,
+    socket: Box<dyn Socket>,
+) -> io::Result<client::TlsStream<ReadAhead>> {
     let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned());
     // Nodes are not verified by their host, so one that is no valid DNS name is just not announced.
     let name = name.unwrap_or_else(|_| ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into()));
     let socket = ReadAhead::new(socket, BytesMut::new());
     let mut stream = TlsConnector::from(config).connect(name, socket).await?;
     stream.get_mut().1.set_buffer_limit(Some(CALLER_BUFFER_BYTES));
-    Ok(Box::new(stream))
+    Ok(stream)
 }
 
 pub(super) async fn accept(

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 
 use self::head::Head;
 pub use self::{
-    builder::{Builder, write_empty},
+    builder::{Builder, write_empty, write_marker},
     check::{Checked, Producer, check},
     inflate::Compression,
     native::view_message,

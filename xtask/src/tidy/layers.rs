@@ -16,11 +16,11 @@ struct Layer {
 }
 
 /// The modules that everything except the deterministic core may use.
-const AMBIENT: [&str; 7] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry"];
+const AMBIENT: [&str; 8] = ["clock", "env", "planted", "platform", "random", "tasks", "telemetry", "watches"];
 
 /// All modules, from the top down. Dependencies point down only.
-const LAYERS: [Layer; 36] = [
-    layer("main", &["program"]),
+const LAYERS: [Layer; 37] = [
+    layer("main", &["program", "checkpoint"]),
     // One file for each subcommand.
     layer(
         "program",
@@ -122,6 +122,7 @@ const LAYERS: [Layer; 36] = [
     Layer { module: "platform", below: &[], ambient: false },
     Layer { module: "random", below: &[], ambient: false },
     Layer { module: "tasks", below: &[], ambient: false },
+    Layer { module: "watches", below: &[], ambient: false },
 ];
 
 /// A path that only some files of the node may name.
@@ -166,7 +167,7 @@ const DOORS: [Door; 7] = [
             "program/http_client.rs",
         ],
     },
-    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms and its redrive rules.
+    // Only `dev` and `demo` drive nodes through the client. The HTTP API shares its text forms.
     Door { path: "skein_client", open_to: &["program/", "listener/http/"] },
 ];
 

@@ -10,7 +10,10 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use clap::Args;
 use indicatif::{HumanBytes, ProgressBar};
 use serde_json::{Value, json};
-use skein_client::{BackupError, BackupFile, BackupProgress, BackupSummary, BackupWriter, Client};
+use skein_client::{
+    BackupError, BackupFile, BackupProgress, BackupSummary, BackupWriter, Client, ExpiredMessages,
+};
+use skein_proto::names::DEFAULT_NAMESPACE;
 
 use crate::{
     interrupt::interrupted,
@@ -82,6 +85,7 @@ pub(crate) fn verify(args: &BackupArgs, output: &Output) -> anyhow::Result<()> {
         format!("the backup is intact: {}, taken of cluster {cluster} {age} ago", contents(&summary))
     })?;
     note_losses(&summary, output);
+    note_expired(&summary, output);
     Ok(())
 }
 
@@ -94,7 +98,6 @@ pub(crate) fn explain(error: BackupError) -> anyhow::Error {
 }
 
 pub(crate) fn contents(summary: &BackupSummary) -> String {
-    let counted = |count: u64, noun: &str| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
     format!(
         "{} with {}",
         counted(summary.queue_count(), "queue"),
@@ -115,6 +118,22 @@ pub(crate) fn note_losses(summary: &BackupSummary, output: &Output) {
     }
 }
 
+/// Names each queue whose messages would expire as soon as they are restored.
+pub(crate) fn note_expired(summary: &BackupSummary, output: &Output) {
+    if summary.expired.is_empty() || output.is_json() {
+        return;
+    }
+    let line = |ExpiredMessages { namespace, queue, count, .. }: &ExpiredMessages| match namespace.as_str() {
+        DEFAULT_NAMESPACE => format!("\n  {count} of {queue:?}"),
+        _ => format!("\n  {count} of {queue:?} in {namespace:?}"),
+    };
+    output.note(&format!(
+        "{} will expire at once in a restore, for max-age, a time to live or the end of parking:{}",
+        counted(summary.expired_count(), "message"),
+        summary.expired.iter().map(line).collect::<String>()
+    ));
+}
+
 pub(crate) fn value(summary: &BackupSummary) -> Value {
     let shards = summary.shards.iter().map(|shard| {
         json!({
@@ -125,6 +144,9 @@ pub(crate) fn value(summary: &BackupSummary) -> Value {
             "message_count": shard.message_count,
         })
     });
+    let expired = summary.expired.iter().map(|ExpiredMessages { namespace, queue, count, .. }| {
+        json!({ "namespace": namespace, "queue": queue, "expired_count": count })
+    });
     json!({
         "backup_id": summary.id,
         "cluster_id": summary.cluster_id,
@@ -134,10 +156,16 @@ pub(crate) fn value(summary: &BackupSummary) -> Value {
         "message_count": summary.message_count(),
         "message_bytes": summary.message_bytes(),
         "damaged_count": summary.damaged_count(),
+        "expired_count": summary.expired_count(),
+        "expired": expired.collect::<Value>(),
         "file_bytes": summary.file_bytes,
         "shards": shards.collect::<Value>(),
         "missing_shard_ids": summary.missing_shards().iter().map(|shard| shard.get()).collect::<Value>(),
     })
+}
+
+fn counted(count: u64, noun: &str) -> String {
+    format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
 pub(crate) fn file_bytes(path: &Path) -> Option<u64> {

@@ -1,19 +1,21 @@
 //! Words the question that a person is asked before a command destroys something.
 
-use skein_client::{Client, NodeId, Queue, Reason};
+use skein_client::{Client, NodeId, Position, Queue, Reason, Retention};
 
 use crate::{
     Command,
-    cluster::{ClusterCommand, tolerance},
+    cluster::{ClusterCommand, last_holder_warning, tolerance},
     group::GroupCommand,
     kafka_group::KafkaGroupCommand,
     namespace::NamespaceCommand,
     permission::PermissionCommand,
-    policy::PolicyCommand,
-    queue::QueueCommand,
+    policy::{self, PolicyCommand},
+    queue::{QueueCommand, deletion},
     topic::TopicCommand,
-    user::{TokenCommand, UserCommand},
+    user::{JwtCommand, TokenCommand, UserCommand},
 };
+
+const SKIPPED: &str = "Messages that it skips count as acked, and may be deleted.";
 
 /// Returns `None` if the command destroys nothing.
 pub(crate) async fn question(client: &Client, command: &Command) -> Option<String> {
@@ -33,11 +35,31 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         Command::Group(GroupCommand::Seek { queue, group, .. }) => {
             format!("Move group {group:?} of {queue:?}? Messages that it skips count as acked.")
         }
+        Command::Group(GroupCommand::Update { queue, group, filter: Some(_), .. }) => {
+            let found = deleting_acked(client, queue).await?;
+            if found.has_counts {
+                found.groups.iter().find(|each| each.name == *group && each.unacked_count > 0)?;
+            }
+            format!("Filter group {group:?} of {queue:?}? {SKIPPED}")
+        }
+        Command::Group(GroupCommand::Create { queue, group, start, place, filter })
+            if filter.is_some() || place.position_or(*start) != Position::First =>
+        {
+            // A queue keeps all its messages until it has a group. Later groups only make it keep more.
+            deleting_acked(client, queue).await.filter(|found| found.groups.is_empty())?;
+            format!("Create {group:?} as the first group of {queue:?}? {SKIPPED}")
+        }
         Command::KafkaGroup(KafkaGroupCommand::Delete { group }) => {
             format!("Delete Kafka group {group:?} with its committed offsets?")
         }
         Command::Topic(TopicCommand::Delete { topic }) => {
             format!("Delete topic {topic:?} with its bindings?")
+        }
+        Command::Policy(PolicyCommand::Set { name, definition, apply_to, .. }) => {
+            let existing = client.list_policies().await.unwrap_or_default();
+            policy::may_delete(apply_to, definition, &existing).then(|| {
+                format!("Set policy {name:?}? It may delete messages of the queues that it matches.")
+            })?
         }
         Command::Policy(PolicyCommand::Delete { name }) => {
             format!("Delete policy {name:?}, and take back what it has set?")
@@ -50,6 +72,9 @@ pub(crate) async fn question(client: &Client, command: &Command) -> Option<Strin
         }
         Command::User(UserCommand::Token(TokenCommand::Revoke { user, name })) => {
             format!("Revoke token {name:?} of {user:?}, and end the streams that use it?")
+        }
+        Command::User(UserCommand::Jwt(JwtCommand::Remove { user, subject })) => {
+            format!("Take the JWT subject {subject:?} from {user:?}, and end the streams that use it?")
         }
         Command::Permission(PermissionCommand::Clear { user }) => {
             format!("Take away all that {user:?} may do in this namespace?")
@@ -68,9 +93,9 @@ async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> 
     let queue = match client.get_queue(name).await {
         // The command will say so.
         Err(error) if error.reason() == Reason::QueueNotFound => return None,
-        found => found.ok().filter(|queue| queue.has_counts),
+        found => found.ok(),
     };
-    let count = queue.as_ref().map(|queue| queue.message_count);
+    let count = queue.as_ref().filter(|queue| queue.has_counts).map(|queue| queue.message_count);
     let messages = match count {
         None => "messages".to_owned(),
         Some(1) => "1 message".to_owned(),
@@ -89,13 +114,20 @@ async fn about_queue(client: &Client, command: &QueueCommand) -> Option<String> 
         QueueCommand::Purge { ready: true, .. } => Some(format!("Delete the ready messages of {name:?}?")),
         QueueCommand::Purge { .. } if count == Some(1) => Some(format!("Delete the {messages} of {name:?}?")),
         QueueCommand::Purge { .. } => Some(format!("Delete all {messages} of {name:?}?")),
-        QueueCommand::Update { settings, .. }
-            if queue.is_some_and(|queue| settings.may_delete_from(&queue)) =>
+        QueueCommand::Update { settings, clear, .. }
+            if queue.is_none_or(|queue| deletion::may_delete(&queue, settings, clear)) =>
         {
             Some(format!("Update {name:?}? The new settings may delete some of its {messages}."))
         }
         _ => None,
     }
+}
+
+/// Returns a queue if it may have messages, and deletes those that its groups have acked.
+async fn deleting_acked(client: &Client, name: &str) -> Option<Queue> {
+    let queue = client.get_queue(name).await.ok()?;
+    let may_have_messages = !queue.has_counts || queue.message_count > 0;
+    (queue.settings.retention == Retention::UntilAcked && may_have_messages).then_some(queue)
 }
 
 fn consumer_count(queue: &Queue) -> u32 {
@@ -105,9 +137,11 @@ fn consumer_count(queue: &Queue) -> u32 {
 async fn about_cluster(client: &Client, command: &ClusterCommand) -> Option<String> {
     match *command {
         ClusterCommand::Remove { node, undo: false } => {
-            Some(format!("Remove {} for good?", named(client, node).await?))
+            let warning = last_holder_warning(client, NodeId::new(node)).await;
+            let warning = warning.map(|warning| format!(" Warning: {warning}.")).unwrap_or_default();
+            Some(format!("Remove {} for good?{warning}", named(client, node).await?))
         }
-        ClusterCommand::Replace { node } => {
+        ClusterCommand::Replace { node, .. } => {
             Some(format!("Invite a node that replaces {} for good?", named(client, node).await?))
         }
         ClusterCommand::Replicas { count } if count % 2 == 1 => {

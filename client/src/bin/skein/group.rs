@@ -127,7 +127,7 @@ pub(crate) struct PlaceArgs {
 
 impl PlaceArgs {
     /// Returns the position that is given, or else the end.
-    fn position_or(&self, end: Option<Start>) -> Position {
+    pub(crate) fn position_or(&self, end: Option<Start>) -> Position {
         match (self.offset, self.time, end) {
             (Some(offset), _, _) => Position::Offset(Offset::new(offset)),
             (None, Some(time), _) => Position::Time(time),

@@ -1,9 +1,9 @@
 //! `skein namespace`: create, list, update and delete namespaces.
 
-use anyhow::ensure;
-use clap::Subcommand;
+use anyhow::{Context as _, ensure};
+use clap::{Args, Subcommand};
 use serde_json::{Value, json};
-use skein_client::{Client, Namespace, Quota};
+use skein_client::{Client, Namespace, QueueType, Quota};
 
 use crate::{
     output::{Output, table},
@@ -23,11 +23,11 @@ pub(crate) enum NamespaceCommand {
         /// Name of the namespace: up to 255 bytes, without control characters.
         name: String,
         #[command(flatten)]
-        quota: QuotaArgs,
+        args: NamespaceArgs,
     },
-    /// List the namespaces that you may use, with their quotas.
+    /// List the namespaces that you may use, with their settings.
     List,
-    /// Change the given limits of a namespace.
+    /// Change the given settings of a namespace.
     #[command(
         after_help = "Example:\n  skein namespace update shop --max-publish-rate 5000 --max-queues none"
     )]
@@ -35,7 +35,7 @@ pub(crate) enum NamespaceCommand {
         /// The namespace.
         name: String,
         #[command(flatten)]
-        quota: QuotaArgs,
+        args: NamespaceArgs,
     },
     /// Delete a namespace that has no queues or topics, and all permissions in it.
     Delete {
@@ -44,16 +44,20 @@ pub(crate) enum NamespaceCommand {
     },
 }
 
+/// The settings of a namespace, each as far as it is given.
+#[derive(Debug, Args)]
+pub(crate) struct NamespaceArgs {
+    /// The type of the queues that are declared without x-queue-type: classic or quorum [default: classic]
+    #[arg(long, value_name = "TYPE", value_parser = queue_type)]
+    pub(crate) default_queue_type: Option<QueueType>,
+    #[command(flatten)]
+    pub(crate) quota: QuotaArgs,
+}
+
 pub(crate) async fn run(client: &Client, command: NamespaceCommand, output: &Output) -> anyhow::Result<()> {
     match command {
-        NamespaceCommand::Create { name, quota } => {
-            let (namespace, created) =
-                client.create_namespace(&name, quota.apply_to(Quota::default())).await?;
-            ensure!(
-                quota.apply_to(namespace.quota) == namespace.quota,
-                "namespace {name} exists already with another quota ({}); change it with skein namespace update",
-                quota::text(&namespace.quota)
-            );
+        NamespaceCommand::Create { name, args } => {
+            let created = create(client, &name, &args).await?;
             output.result(&json!({ "namespace": name, "created": created }), || match created {
                 true => format!("created namespace {name}"),
                 false => format!("namespace {name} exists already"),
@@ -62,18 +66,19 @@ pub(crate) async fn run(client: &Client, command: NamespaceCommand, output: &Out
         NamespaceCommand::List => {
             let namespaces = client.list_namespaces().await?;
             output.list(&namespaces, value, || {
-                let mut rows = vec![["NAMESPACE", "QUEUES", "QUOTA"].map(str::to_owned).to_vec()];
-                rows.extend(namespaces.iter().map(|Namespace { name, queue_count, quota, .. }| {
-                    vec![name.clone(), queue_count.to_string(), quota::text(quota)]
-                }));
+                let mut rows =
+                    vec![["NAMESPACE", "QUEUES", "QUOTA", "DEFAULT QUEUE TYPE"].map(str::to_owned).to_vec()];
+                rows.extend(namespaces.iter().map(
+                    |Namespace { name, queue_count, quota, default_queue_type, .. }| {
+                        let queue_type = default_queue_type.name().to_owned();
+                        vec![name.clone(), queue_count.to_string(), quota::text(quota), queue_type]
+                    },
+                ));
                 table(&rows)
             })?;
         }
-        NamespaceCommand::Update { name, quota } => {
-            ensure!(!quota.is_empty(), "name a limit to change; `skein namespace update --help` lists them");
-            let known = client.list_namespaces().await?.into_iter().find(|namespace| namespace.name == name);
-            let before = known.map(|namespace| namespace.quota).unwrap_or_default();
-            let updated = client.update_namespace(&name, quota.apply_to(before)).await?;
+        NamespaceCommand::Update { name, args } => {
+            let updated = update(client, &name, &args).await?;
             output.result(&value(&updated), || format!("updated namespace {name}"))?;
         }
         NamespaceCommand::Delete { name } => {
@@ -85,7 +90,50 @@ pub(crate) async fn run(client: &Client, command: NamespaceCommand, output: &Out
     Ok(())
 }
 
+/// Returns whether the namespace is new.
+async fn create(client: &Client, name: &str, args: &NamespaceArgs) -> anyhow::Result<bool> {
+    let (namespace, created) = client.create_namespace(name, args.quota.apply_to(Quota::default())).await?;
+    ensure!(
+        args.quota.apply_to(namespace.quota) == namespace.quota,
+        "namespace {name} exists already with another quota ({}); change it with skein namespace update",
+        quota::text(&namespace.quota)
+    );
+    if let Some(wanted) = args.default_queue_type.filter(|wanted| *wanted != namespace.default_queue_type) {
+        ensure!(
+            created,
+            "namespace {name} exists already with the default queue type {}; change it with skein namespace update",
+            namespace.default_queue_type.name()
+        );
+        let set = client.set_default_queue_type(name, wanted).await;
+        set.with_context(|| format!("namespace {name} was created, but without its default queue type"))?;
+    }
+    Ok(created)
+}
+
+async fn update(client: &Client, name: &str, args: &NamespaceArgs) -> anyhow::Result<Namespace> {
+    let mut updated = None;
+    if let Some(queue_type) = args.default_queue_type {
+        updated = Some(client.set_default_queue_type(name, queue_type).await?);
+    }
+    if !args.quota.is_empty() {
+        let known = client.list_namespaces().await?.into_iter().find(|namespace| namespace.name == name);
+        let before = known.map(|namespace| namespace.quota).unwrap_or_default();
+        updated = Some(client.update_namespace(name, args.quota.apply_to(before)).await?);
+    }
+    updated.context(
+        "name a limit to change, or a default queue type; `skein namespace update --help` lists them",
+    )
+}
+
+fn queue_type(text: &str) -> Result<QueueType, &'static str> {
+    let known = [QueueType::Classic, QueueType::Quorum].into_iter().find(|known| known.name() == text);
+    known.ok_or("use classic or quorum")
+}
+
 fn value(namespace: &Namespace) -> Value {
-    let Namespace { name, queue_count, quota, .. } = namespace;
-    json!({ "namespace": name, "queue_count": queue_count, "quota": quota::value(quota) })
+    let Namespace { name, queue_count, quota, default_queue_type, .. } = namespace;
+    json!({
+        "namespace": name, "queue_count": queue_count, "quota": quota::value(quota),
+        "default_queue_type": default_queue_type.name(),
+    })
 }

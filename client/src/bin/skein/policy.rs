@@ -17,7 +17,7 @@ const SET_EXAMPLES: &str = r#"Examples:
 Policies apply to declared queues and topics, not to those made with `create`."#;
 
 /// What a policy can apply to.
-pub(crate) const APPLY_TO: [&str; 5] = ["all", "queues", "classic_queues", "quorum_queues", "exchanges"];
+const APPLY_TO: [&str; 5] = ["all", "queues", "classic_queues", "quorum_queues", "exchanges"];
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum PolicyCommand {
@@ -45,6 +45,21 @@ pub(crate) enum PolicyCommand {
         /// The policy.
         name: String,
     },
+}
+
+/// Whether setting a policy may delete messages: it limits queues, or may displace a policy that protects them.
+pub(crate) fn may_delete<'a>(
+    apply_to: &str,
+    definition: &Arguments,
+    existing: impl IntoIterator<Item = &'a Policy>,
+) -> bool {
+    const LIMITING: [&str; 6] =
+        ["message-ttl", "expires", "max-length", "max-length-bytes", "overflow", "delivery-limit"];
+    const PROTECTING: [&str; 3] = ["overflow", "dead-letter-exchange", "dead-letter-strategy"];
+    let has_any =
+        |definition: &Arguments, keys: &[&str]| keys.iter().any(|key| definition.contains_key(*key));
+    (apply_to != "exchanges" && has_any(definition, &LIMITING))
+        || existing.into_iter().any(|policy| has_any(&policy.definition, &PROTECTING))
 }
 
 pub(crate) async fn run(client: &Client, command: PolicyCommand, output: &Output) -> anyhow::Result<()> {

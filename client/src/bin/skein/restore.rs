@@ -44,6 +44,7 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs, output: &Output) -> 
     let file = BackupFile::open(&path, |bytes| bar.set_position(bytes));
     bar.finish_and_clear();
     let file = file.with_context(|| format!("cannot use {}", path.display()))?;
+    backup::note_expired(file.summary(), output);
     let bar = bytes_bar("restoring", Some(file.piece_bytes()));
     let restored = tokio::select! {
         restored = Box::pin(client.restore(&file, |bytes| bar.set_position(bytes))) => restored.map_err(explain),
@@ -55,9 +56,10 @@ pub(crate) async fn run(client: &Client, args: RestoreArgs, output: &Output) -> 
     value["was_finished"] = restored.was_finished.into();
     value["was_resumed"] = restored.was_resumed.into();
     value["notes"] = restored.notes.clone().into();
-    output.result(&value, || match restored.was_finished {
-        true => "this backup has been restored here before; nothing was changed".to_owned(),
-        false => format!("restored {}", backup::contents(summary)),
+    output.result(&value, || match (restored.was_finished, summary.expired_count()) {
+        (true, _) => "this backup has been restored here before; nothing was changed".to_owned(),
+        (false, 0) => format!("restored {}", backup::contents(summary)),
+        (false, expired) => format!("restored {}, of which {expired} had expired", backup::contents(summary)),
     })?;
     backup::note_losses(summary, output);
     restored.notes.iter().for_each(|note| output.note(note));

@@ -25,7 +25,7 @@ use self::{
     subscriptions::Subscriptions,
 };
 use crate::{
-    Caller, Committer, Response,
+    Caller, Committer, NAME_BYTES_MAX, RegexToMatch, Response,
     context::{Context, next_epoch, text},
     refusal,
     stored::Profile,
@@ -86,6 +86,25 @@ impl ConsumerGroup {
         let leftovers = self.held.iter().filter(|(topic, _)| !ids.contains(topic)).count();
         let members = self.members.iter().map(|(id, member)| member::weight(id, &member.profile));
         members.sum::<usize>() + subscriptions.weight() + leftovers * LEFTOVER_BYTES
+    }
+
+    pub(crate) fn regex_to_match(
+        &self,
+        request: &ConsumerGroupHeartbeatRequest,
+        version: u64,
+    ) -> Option<RegexToMatch> {
+        let earlier = || self.members.get(request.member_id.as_str())?.profile.regex.as_deref();
+        let regex = match request.member_epoch {
+            ..0 => None,
+            0 => request.subscribed_topic_regex.as_deref(),
+            1.. => request.subscribed_topic_regex.as_deref().or_else(earlier),
+        }?;
+        let is_wanted =
+            (1..=NAME_BYTES_MAX).contains(&regex.len()) && self.subscriptions.must_match(regex, version);
+        is_wanted.then(|| RegexToMatch {
+            regex: regex.to_owned(),
+            is_in_use: self.subscriptions.regexes.contains_key(regex),
+        })
     }
 
     pub(crate) fn heartbeat(

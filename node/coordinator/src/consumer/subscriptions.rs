@@ -38,6 +38,12 @@ impl Subscriptions {
         version >= self.newest_version && (version != self.seen_version || are_matches_stale)
     }
 
+    /// Whether an expression is new, or may match other topics in a view of this version.
+    pub(super) fn must_match(&self, regex: &str, version: u64) -> bool {
+        let matches = self.regexes.get(regex);
+        matches.is_none_or(|matches| version >= self.newest_version && matches.seen_version != version)
+    }
+
     /// Returns the subscriptions of a group of `caller` and `others`. Only the caller's own expression is matched
     /// again, because `view` has the caller's permissions.
     pub(super) fn look_up<'a>(
@@ -54,7 +60,7 @@ impl Subscriptions {
             ..Self::default()
         };
         if let Some(regex) = &caller.regex
-            && self.matches(caller).is_none_or(|matches| !is_behind && matches.seen_version != version)
+            && self.must_match(regex, version)
         {
             let topics =
                 view.matching(regex).map_err(|why| (ResponseError::InvalidRegularExpression, why))?;

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use skein_kafka::{ResponseError::*, messages::ConsumerGroupHeartbeatRequest};
 
 use super::rig::{GROUP, Owned, REBALANCE_MS, Rig, ack, assignment, beat, join, subscribe};
-use crate::{Settings, context::text};
+use crate::{Request, Settings, Topics as _, context::text};
 
 /// Members that follow the protocol at once: their epochs and partitions.
 #[derive(Default)]
@@ -152,6 +152,26 @@ fn topics_appear_grow_and_go_but_a_catalog_that_is_behind_changes_nothing() {
     rig.catalog.delete("named");
     rig.catalog.set("named", 1);
     assert_eq!((members.settle(&mut rig), members.counts()), (5, vec![1, 0]));
+}
+
+#[test]
+fn an_expression_is_to_be_matched_only_when_it_is_new_or_topics_have_changed() {
+    let to_match = |rig: &Rig, heartbeat: ConsumerGroupHeartbeatRequest| {
+        let request = Request::ConsumerGroupHeartbeat(heartbeat);
+        let wanted = rig.coordinator.regex_to_match(GROUP, &request, rig.catalog.version());
+        wanted.map(|wanted| (wanted.regex, wanted.is_in_use))
+    };
+    let joining = |id| subscribe(id, &[]).with_subscribed_topic_regex(Some("log.*".into()));
+    let mut rig = Rig::new();
+    assert_eq!(to_match(&rig, joining("a")), Some(("log.*".to_owned(), false)));
+    rig.beat(joining("a"));
+    assert_eq!([to_match(&rig, joining("b")), to_match(&rig, beat("a", 1))], [None, None]);
+    rig.catalog.set("log1", 2);
+    rig.fail_over();
+    assert_eq!(to_match(&rig, beat("a", 1)), Some(("log.*".to_owned(), true)));
+    assert_eq!([to_match(&rig, subscribe("a", &["t"])), to_match(&rig, beat("a", -1))], [None, None]);
+    rig.beat(beat("a", 1));
+    assert_eq!(to_match(&rig, beat("a", 2)), None);
 }
 
 #[test]

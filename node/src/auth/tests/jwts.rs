@@ -1,6 +1,6 @@
 //! Tests of logins with a JWT, and of the file with the key set.
 
-use std::{path::Path, time::Duration};
+use std::{path::Path, sync::Arc, time::Duration};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use ring::{
@@ -9,11 +9,13 @@ use ring::{
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _},
 };
 use serde_json::{Value, json};
+use skein_proto::features::FeatureLevel;
 use tokio::time::{advance, sleep};
 
 use super::{Fixture, START_S, assert_invalid, env};
 use crate::{
     auth::Authenticator,
+    broker::{AccessCommand, Catalog, Quota, Role},
     config::{AuthConfig, JwtConfig},
     disk::replace_text,
     env::Env,
@@ -260,4 +262,116 @@ async fn a_key_set_that_cannot_be_used_is_refused_at_the_start() {
         let sentence = refusal(config(None));
         assert!(sentence.contains(words), "{sentence}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_algorithm_may_be_called_ed25519_in_the_jwt_and_in_the_key() {
+    let signer = Signer::new(1);
+    for of_key in ["EdDSA", "Ed25519"] {
+        let fixture = trusting(&[with(signer.jwk(), "alg", of_key.into())]).await;
+        for of_jwt in ["EdDSA", "Ed25519"] {
+            assert!(fixture.token(&signer.sign_with(&json!({"alg": of_jwt}), &claims())).await.is_ok());
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn an_odd_key_is_skipped_and_reported_while_the_rest_of_the_set_takes_effect() {
+    let (old, new) = (Signer::new(1), Signer::new(2));
+    let short = encode([1; 31]);
+    for odd in [
+        json!({"kty": "EC", "crv": "P-256", "x": short, "y": short}),
+        json!({"kty": "EC", "crv": "P-521", "x": "AA", "y": "AA"}),
+        json!({"kty": "RSA", "n": "not base64!", "e": "AQAB"}),
+        json!({"kty": "RSA", "n": encode([0xff; 128]), "e": "AQAB"}),
+        json!({"kid": "no type"}),
+        json!("no object"),
+        with(old.jwk(), "x", 7.into()),
+        with(old.jwk(), "alg", "RS256".into()),
+    ] {
+        let fixture = trusting(&[odd.clone(), old.jwk()]).await;
+        let of_old = fixture.token(&old.sign(&claims())).await.unwrap();
+        let fault =
+            || (fixture.authenticator.key_set_warning(), fixture.authenticator.key_set_faulty().get());
+        assert!(matches!(fault(), (Some(warning), 1) if warning.contains("key 1 is")), "{odd}");
+
+        write(&fixture.env, &key_set(&[new.jwk(), odd.clone()]));
+        sleep(RELOAD).await;
+        assert_invalid(fixture.check(&of_old), "removed");
+        assert!(fixture.token(&new.sign(&claims())).await.is_ok(), "{odd}");
+        assert!(matches!(fault(), (Some(warning), 1) if warning.contains("key 2 is")), "{odd}");
+
+        write(&fixture.env, &key_set(&[odd]));
+        sleep(RELOAD).await;
+        assert!(fixture.token(&new.sign(&claims())).await.is_err());
+        assert!(fault().0.unwrap().contains("no JWT is accepted"));
+        write(&fixture.env, &key_set(&[new.jwk()]));
+        sleep(RELOAD).await;
+        assert_eq!(fault(), (None, 0));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn keys_that_share_an_id_all_verify() {
+    let (one, mut other) = (Signer::new(1), Signer::new(2));
+    other.1.clone_from(&one.1);
+    let fixture = trusting(&[one.jwk(), other.jwk()]).await;
+    for signer in [one, other] {
+        assert!(fixture.token(&signer.sign(&claims())).await.is_ok());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_file_that_stays_broken_keeps_no_key_valid() {
+    let signer = Signer::new(1);
+    let token = signer.sign(&with(claims(), "exp", json!(START_S + 3_600)));
+    for broken in [Some(""), Some("<html>"), Some(r#"{"error": 503}"#), Some("[]"), None] {
+        let fixture = trusting(&[signer.jwk()]).await;
+        let login = fixture.token(&token).await.unwrap();
+        match broken {
+            Some(text) => write(&fixture.env, text),
+            None => fixture.env.disk().remove(Path::new("auth/keys.json")).unwrap(),
+        }
+        sleep(Duration::from_secs(20)).await;
+        assert!(fixture.check(&login).is_ok() && fixture.authenticator.key_set_warning().is_some());
+        // Another broken content does not begin the time anew.
+        write(&fixture.env, "{");
+        sleep(Duration::from_secs(12)).await;
+        assert_invalid(fixture.check(&login), "removed");
+
+        write(&fixture.env, &key_set(&[signer.jwk()]));
+        sleep(RELOAD).await;
+        assert!(fixture.token(&token).await.is_ok() && fixture.authenticator.key_set_warning().is_none());
+        write(&fixture.env, r#"{"keys": null}"#);
+        sleep(RELOAD).await;
+        assert!(fixture.token(&token).await.is_err());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_login_ends_with_its_subject_and_a_refusal_has_the_command_that_allows_it() {
+    let (signer, mut catalog) = (Signer::new(1), Catalog::held_at(FeatureLevel::SEVENTH));
+    let mut fixture = trusting(&[signer.jwk()]).await;
+    let of = |subject: &str| signer.sign(&with(claims(), "sub", subject.into()));
+    let give = |subject: &str| AccessCommand::SetJwtSubjects {
+        user: "admin".into(),
+        subjects: [subject.to_owned()].into(),
+    };
+    let (name, role, quota) = ("admin".to_owned(), Role::Admin, Quota::default());
+    catalog.change_users([AccessCommand::CreateUser { name, role, password: None, quota }, give("id:1")]);
+    fixture.access = Arc::clone(catalog.access());
+    let login = fixture.token(&of("id:1")).await.unwrap();
+    for (subject, advice) in [
+        ("admin", "`skein user jwt add admin admin`"),
+        ("eve", "`skein user create --no-password eve`"),
+        ("system:serviceaccount:a:b", "--no-password --jwt-subject=system:serviceaccount:a:b a.b`"),
+        ("-x|it's:$y", r"--jwt-subject='-x|it'\''s:$y' -- '-x|it'\''s.$y'`"),
+        ("a\nb", "without control characters"),
+    ] {
+        assert_invalid(fixture.token(&of(subject)).await, advice);
+    }
+    catalog.change_users([give("id:2")]);
+    fixture.access = Arc::clone(catalog.access());
+    assert_invalid(fixture.check(&login), "taken away");
+    assert_invalid(fixture.token(&of("id:1")).await, "does not exist");
 }

@@ -1,8 +1,11 @@
 //! The replicated commands that change users and namespaces, and what becomes of them.
 
+use std::collections::BTreeSet;
+
 use skein_proto::ids::UserId;
 
-use super::{ApiToken, PasswordVerifier, Permission, Quota, Role};
+use super::{ApiToken, PasswordVerifier, Permission, QueueType, Quota, Role, SecretBytes};
+use crate::broker::{InvitationCommand, InvitationOutcome};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -79,6 +82,18 @@ pub enum AccessCommand {
         /// The name of the token.
         name: String,
     },
+    /// Replaces the subjects of the JWTs that log in as a user.
+    SetJwtSubjects {
+        /// The name of the user.
+        user: String,
+        /// Without any, no JWT does.
+        subjects: BTreeSet<String>,
+    },
+    /// Sets the key for the SCRAM salts of unknown users, unless there is one.
+    SetDecoySecret {
+        /// Random bytes.
+        secret: SecretBytes,
+    },
     /// Creates a namespace, unless one of that name exists.
     CreateNamespace {
         /// Its name.
@@ -93,6 +108,13 @@ pub enum AccessCommand {
         /// Its limits.
         quota: Quota,
     },
+    /// Sets the type of the queues that are declared in a namespace without naming one.
+    SetDefaultQueueType {
+        /// The name of the namespace.
+        namespace: String,
+        /// The new default.
+        queue_type: QueueType,
+    },
     /// Deletes an empty namespace, and all permissions in it.
     DeleteNamespace {
         /// Its name.
@@ -103,6 +125,8 @@ pub enum AccessCommand {
         /// Whether they are refused.
         is_required: bool,
     },
+    /// Changes the invitation of a node.
+    Invitation(InvitationCommand),
 }
 
 /// What became of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
@@ -125,6 +149,13 @@ pub enum AccessOutcome {
     TokenExists,
     /// The user has as many tokens as allowed.
     TooManyTokens,
+    /// Another user has been given this JWT subject.
+    JwtSubjectTaken {
+        /// The subject.
+        subject: String,
+        /// The name of that user.
+        user: String,
+    },
     /// The user's permissions would be larger than allowed.
     PermissionsTooLarge,
     /// There is no such namespace.
@@ -137,6 +168,8 @@ pub enum AccessOutcome {
     NoAdmin,
     /// Authentication is required, and the only administrator would lose its last password or token.
     LastCredential,
+    /// The outcome of an [`InvitationCommand`], or the refusal of a node that joins.
+    Invitation(InvitationOutcome),
     /// The new queues do not fit a quota.
     QueueQuotaExceeded {
         /// The user whose quota it is; `None` if it is that of the namespace.

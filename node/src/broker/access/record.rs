@@ -1,10 +1,11 @@
 //! Users, namespaces and the owners of queues as keyed records. A catalog that has never had any has no such record.
 
-use std::sync::Arc;
+use std::{collections::BTreeSet, sync::Arc};
 
-use skein_proto::ids::{NamespaceId, QueueId, UserId};
+use skein_proto::ids::{NamespaceId, NodeId, QueueId, UserId};
 
-use super::{Quota, User};
+use super::{FormerPassword, Quota, SecretBytes, User};
+use crate::broker::Invitation;
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -12,9 +13,17 @@ use super::{Quota, User};
 pub enum AccessKey {
     /// The one [`AccessRecord::Head`].
     Head,
+    /// The one [`AccessRecord::DecoySecret`].
+    DecoySecret,
+    /// The [`AccessRecord::JwtSubjects`] of a user.
+    JwtSubjects(UserId),
+    /// The [`AccessRecord::FormerPasswords`] of a user.
+    FormerPasswords(UserId),
+    /// The [`AccessRecord::Invitation`] of a node.
+    Invitation(NodeId),
     /// An [`AccessRecord::User`].
     User(UserId),
-    /// An [`AccessRecord::Namespace`].
+    /// An [`AccessRecord::Namespace`] or an [`AccessRecord::QuorumNamespace`].
     Namespace(NamespaceId),
     /// The [`AccessRecord::Owner`] of a queue.
     Owner(QueueId),
@@ -33,6 +42,12 @@ pub enum AccessRecord {
         /// Whether every node refuses anonymous clients.
         is_authentication_required: bool,
     },
+    /// The key for the SCRAM salts of unknown users. This and the next two need feature level 7.
+    DecoySecret(SecretBytes),
+    /// The subjects of the JWTs that log in as a user, once they have been set.
+    JwtSubjects(BTreeSet<String>),
+    /// The replaced passwords of a user, the newest first.
+    FormerPasswords(Vec<FormerPassword>),
     /// A user.
     User(Arc<User>),
     /// A namespace. The default one has a record only while it has a quota.
@@ -42,6 +57,15 @@ pub enum AccessRecord {
         /// Its limits.
         quota: Quota,
     },
+    /// A namespace whose default queue type is quorum. Needs the seventh feature level.
+    QuorumNamespace {
+        /// Its name.
+        name: String,
+        /// Its limits.
+        quota: Quota,
+    },
     /// The user that created a queue.
     Owner(UserId),
+    /// The terms of a node's join token. Needs the seventh feature level.
+    Invitation(Invitation),
 }

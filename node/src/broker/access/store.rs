@@ -1,5 +1,6 @@
 //! Applies changes to the users and namespaces, and notes them for the next checkpoint.
 
+mod logins;
 mod merge;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -12,7 +13,7 @@ use skein_proto::{
 
 use super::{
     Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Namespace, PasswordVerifier,
-    Permission, Quota, Role, User,
+    Permission, QueueType, Quota, Role, User,
 };
 
 const FIRST_USER: UserId = UserId::new(1);
@@ -51,7 +52,7 @@ impl AccessStore {
     }
 
     /// Applies a command at the time of its entry. The caller has checked that a namespace to delete is empty.
-    pub(in crate::broker) fn apply(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
+    fn apply(&mut self, command: &AccessCommand, now_ms: u64) -> AccessOutcome {
         let head = self.head();
         let applied = match command {
             AccessCommand::CreateUser { name, role, password, quota } => {
@@ -92,10 +93,17 @@ impl AccessStore {
             AccessCommand::RevokeToken { user, name } => self.change_user(user, now_ms, |user| {
                 user.tokens.remove(name).map(drop).ok_or(AccessOutcome::TokenNotFound)
             }),
+            AccessCommand::SetJwtSubjects { user, subjects } => self.set_jwt_subjects(user, subjects, now_ms),
+            AccessCommand::SetDecoySecret { secret } => Ok(self.set_decoy_secret(secret)),
             AccessCommand::CreateNamespace { name, quota } => self.create_namespace(name, *quota),
             AccessCommand::UpdateNamespace { name, quota } => self.update_namespace(name, *quota),
+            AccessCommand::SetDefaultQueueType { namespace, queue_type } => {
+                self.set_default_queue_type(namespace, *queue_type)
+            }
             AccessCommand::DeleteNamespace { name } => self.delete_namespace(name),
             AccessCommand::RequireAuthentication { is_required } => self.require_authentication(*is_required),
+            // The catalog applies these to its nodes.
+            AccessCommand::Invitation(_) => Ok(AccessOutcome::Unchanged),
         };
         if self.head() != head {
             self.changed.insert(AccessKey::Head, self.head());
@@ -107,11 +115,11 @@ impl AccessStore {
     pub(in crate::broker) fn records(&self) -> impl Iterator<Item = (AccessKey, AccessRecord)> {
         let users = self.access.users.values();
         let users = users.map(|user| (AccessKey::User(user.id), AccessRecord::User(Arc::clone(user))));
-        let namespaces = self
-            .access
-            .namespaces()
-            .filter_map(|namespace| Some((AccessKey::Namespace(namespace.id), namespace_record(namespace)?)));
-        self.head().map(|head| (AccessKey::Head, head)).into_iter().chain(users).chain(namespaces)
+        let namespaces = self.access.namespaces().filter_map(|namespace| {
+            Some((AccessKey::Namespace(namespace.id), self.namespace_record(namespace)?))
+        });
+        let head = self.head().map(|head| (AccessKey::Head, head));
+        head.into_iter().chain(self.login_records()).chain(users).chain(namespaces)
     }
 
     /// Takes the records that changed since the last call; `None` for those that are gone.
@@ -126,6 +134,9 @@ impl AccessStore {
         record: AccessRecord,
     ) -> Result<(), &'static str> {
         let access = Arc::make_mut(&mut self.access);
+        if let AccessRecord::QuorumNamespace { name, .. } = &record {
+            access.quorum_namespaces.insert(name.clone());
+        }
         match (key, record) {
             (
                 AccessKey::Head,
@@ -140,13 +151,16 @@ impl AccessStore {
                     return Err("another user has the same name");
                 }
             }
-            (AccessKey::Namespace(id), AccessRecord::Namespace { name, quota }) => {
+            (
+                AccessKey::Namespace(id),
+                AccessRecord::Namespace { name, quota } | AccessRecord::QuorumNamespace { name, quota },
+            ) => {
                 let replaced = access.namespaces.insert(name.clone(), Namespace { id, name, quota });
                 if replaced.is_some_and(|other| other.id != id) {
                     return Err("another namespace has the same name");
                 }
             }
-            _ => return Err("it belongs under another key"),
+            (key, record) => return self.restore_login(key, record),
         }
         Ok(())
     }
@@ -213,6 +227,7 @@ impl AccessStore {
         access.users.remove(name);
         access.user_names.remove(&id);
         self.changed.insert(AccessKey::User(id), None);
+        self.delete_logins(id);
         Ok(AccessOutcome::Changed)
     }
 
@@ -256,12 +271,28 @@ impl AccessStore {
         Ok(AccessOutcome::Changed)
     }
 
+    fn set_default_queue_type(&mut self, name: &str, queue_type: QueueType) -> Applied {
+        let namespace = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?.clone();
+        if self.access.default_queue_type(name) == queue_type {
+            return Ok(AccessOutcome::Unchanged);
+        }
+        let quorum_namespaces = &mut Arc::make_mut(&mut self.access).quorum_namespaces;
+        match queue_type {
+            QueueType::Classic => quorum_namespaces.remove(name),
+            QueueType::Quorum => quorum_namespaces.insert(name.to_owned()),
+        };
+        self.put_namespace(namespace);
+        Ok(AccessOutcome::Changed)
+    }
+
     fn delete_namespace(&mut self, name: &str) -> Applied {
         if name == DEFAULT_NAMESPACE {
             return Err(AccessOutcome::NamespaceInUse);
         }
         let id = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?.id;
-        Arc::make_mut(&mut self.access).namespaces.remove(name);
+        let access = Arc::make_mut(&mut self.access);
+        access.namespaces.remove(name);
+        access.quorum_namespaces.remove(name);
         self.changed.insert(AccessKey::Namespace(id), None);
         let permitted: Vec<_> =
             self.access.users().filter(|user| user.permissions.contains_key(name)).cloned().collect();
@@ -273,8 +304,18 @@ impl AccessStore {
     }
 
     fn put_namespace(&mut self, namespace: Namespace) {
-        self.changed.insert(AccessKey::Namespace(namespace.id), namespace_record(&namespace));
+        let record = self.namespace_record(&namespace);
+        self.changed.insert(AccessKey::Namespace(namespace.id), record);
         Arc::make_mut(&mut self.access).namespaces.insert(namespace.name.clone(), namespace);
+    }
+
+    fn namespace_record(&self, namespace: &Namespace) -> Option<AccessRecord> {
+        let (name, quota) = (namespace.name.clone(), namespace.quota);
+        match self.access.default_queue_type(&name) {
+            QueueType::Classic if name == DEFAULT_NAMESPACE && quota == Quota::default() => None,
+            QueueType::Classic => Some(AccessRecord::Namespace { name, quota }),
+            QueueType::Quorum => Some(AccessRecord::QuorumNamespace { name, quota }),
+        }
     }
 
     fn require_authentication(&mut self, is_required: bool) -> Applied {
@@ -287,11 +328,6 @@ impl AccessStore {
         Arc::make_mut(&mut self.access).is_authentication_required = is_required;
         Ok(AccessOutcome::Changed)
     }
-}
-
-fn namespace_record(Namespace { name, quota, .. }: &Namespace) -> Option<AccessRecord> {
-    let is_implied = name == DEFAULT_NAMESPACE && *quota == Quota::default();
-    (!is_implied).then(|| AccessRecord::Namespace { name: name.clone(), quota: *quota })
 }
 
 fn set_permission(user: &mut User, namespace: &str, permission: &Permission) -> Result<(), AccessOutcome> {

@@ -25,7 +25,10 @@ impl Catalog {
             .map(|(node, record)| (RecordKey::CatalogNode { node }, Record::CatalogNode(record.clone())));
         let owners =
             self.usage.owners().map(|(queue, user)| (AccessKey::Owner(queue), AccessRecord::Owner(user)));
-        let access = self.access.records().chain(owners);
+        let invitations = self.invitations.iter().map(|(node, invitation)| {
+            (AccessKey::Invitation(node), AccessRecord::Invitation(invitation.clone()))
+        });
+        let access = self.access.records().chain(owners).chain(invitations);
         let access = access.map(|(key, record)| (RecordKey::Access(key), Record::Access(record)));
         let topology = self.topology.records();
         let topology = topology.map(|(key, record)| (RecordKey::Topology(key), Record::Topology(record)));
@@ -54,7 +57,11 @@ impl Catalog {
             nodes.map(|(node, record)| (RecordKey::CatalogNode { node }, record.map(Record::CatalogNode)));
         let owners = self.usage.take_changes().into_iter();
         let owners = owners.map(|(queue, user)| (AccessKey::Owner(queue), user.map(AccessRecord::Owner)));
-        let access = self.access.take_changes().into_iter().chain(owners);
+        let mut access = self.access.take_changes();
+        for (node, invitation) in self.invitations.take_changes() {
+            access.insert(AccessKey::Invitation(node), invitation.map(AccessRecord::Invitation));
+        }
+        let access = access.into_iter().chain(owners);
         let access = access.map(|(key, record)| (RecordKey::Access(key), record.map(Record::Access)));
         let topology = self.topology.take_changes().into_iter();
         let topology = topology.map(|(key, record)| (RecordKey::Topology(key), record.map(Record::Topology)));
@@ -113,6 +120,10 @@ impl Catalog {
                 (RecordKey::Access(AccessKey::Owner(queue)), Record::Access(AccessRecord::Owner(user))) => {
                     catalog.usage.restore_owner(queue, user);
                 }
+                (
+                    RecordKey::Access(AccessKey::Invitation(node)),
+                    Record::Access(AccessRecord::Invitation(invitation)),
+                ) => catalog.invitations.restore(node, invitation),
                 (RecordKey::Access(part), Record::Access(record)) => {
                     let restored = catalog.access.restore(part, record);
                     restored.map_err(|what| RestoreError::Contradiction { key, what })?;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits::{
-        LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, NAMESPACES_MAX, TOPIC_BINDINGS_MAX, USERS_MAX,
-        is_valid_name, is_valid_user_name,
+        LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, NAMESPACES_MAX, TOPIC_BINDINGS_MAX,
+        USER_JWT_SUBJECTS_MAX, USERS_MAX, is_valid_name, is_valid_user_name,
     },
     names, partitions,
 };
@@ -63,7 +63,10 @@ fn check_access(backup: &Catalog) -> Result<(), &'static str> {
     require(access.namespaces().all(|namespace| is_valid_name(&namespace.name)), "a namespace is invalid")?;
     let is_sound = |user: &User| {
         let mut verifiers = user.password.iter().flat_map(|password| [&password.sha256, &password.sha512]);
+        let subjects = access.jwt_subjects(user);
         is_valid_user_name(&user.name)
+            && subjects.len() <= USER_JWT_SUBJECTS_MAX
+            && subjects.iter().all(|subject| is_valid_name(subject))
             && (1..=VALUE_MAX).contains(&user.id.get())
             && verifiers.all(|verifier| verifier.iterations <= ITERATIONS_MAX)
     };

@@ -13,7 +13,7 @@ impl Catalog {
     }
 
     /// Returns the queue of this name, or the first partition if the queue is partitioned.
-    pub(super) fn queue_or_first_partition(&self, name: &str) -> Option<&CatalogQueue> {
+    pub(crate) fn queue_or_first_partition(&self, name: &str) -> Option<&CatalogQueue> {
         self.queue(name).or_else(|| self.first_partition(name))
     }
 

@@ -111,6 +111,17 @@ impl Catalog {
         self.restoration.head.as_ref()
     }
 
+    /// Whether a restore has begun, and has neither finished nor been discarded.
+    pub(crate) fn is_restoring(&self) -> bool {
+        self.restoration.is_unfinished()
+    }
+
+    /// Returns how many restores have led to this catalog, in this cluster and in those that its backups came from.
+    /// Each has skipped producer ids, whose count backups carry.
+    pub(crate) const fn restore_count(&self) -> u64 {
+        self.producer_id_count / PRODUCER_IDS_SKIPPED
+    }
+
     /// Returns the id that a queue of the backup gets here, and its shard in the backup. `None` if it is not defined.
     pub(crate) fn restored_queue(&self, backed_up: QueueId) -> Option<(QueueId, ShardId)> {
         let source = self.restoration.sources.get(&backed_up)?;
@@ -235,7 +246,7 @@ impl Catalog {
     ) -> Result<RestoreOutcome, String> {
         let backup = definitions::read(self.restoration.pieces.iter().flatten())?;
         self.revision += 1;
-        let merged = self.access.merge(&backup.access, is_logged_in);
+        let merged = self.access.merge(&backup.access, is_logged_in, self.nodes.feature_level());
         for (name, defined) in backup.queues() {
             let restored = CatalogQueue {
                 queue: self.shifted(defined.queue),

@@ -8,7 +8,7 @@ use skein_proto::{
     limits::{PARTITIONS_MAX, QUEUE_GROUPS_MAX, is_valid_name},
 };
 
-use super::{Group, Growth, Queue, retention::BLOCK_MESSAGES_MAX};
+use super::{Group, Growth, Queue, REDRIVEN_RECORD, retention::BLOCK_MESSAGES_MAX};
 use crate::broker::{
     Block, GroupRecord, IdsRecord, LogTime, QueueRecord, Settings,
     restore::{COUNT_MAX, VALUE_MAX, require},
@@ -68,6 +68,10 @@ impl Queue {
         id: GroupId,
         record: &GroupRecord,
     ) -> Result<(), &'static str> {
+        if id == REDRIVEN_RECORD {
+            self.changed_groups.insert(id);
+            return self.restore_redriven(record);
+        }
         if !self.groups.contains_key(&id) {
             let is_inside = (self.first_offset..=self.next_offset).contains(&record.acked_floor);
             require(is_inside && id < self.next_group, "a group lies outside it")?;

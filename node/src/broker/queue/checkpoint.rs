@@ -2,20 +2,20 @@
 
 use std::sync::Arc;
 
-use skein_proto::features::FeatureLevel;
+use skein_proto::{features::FeatureLevel, ids::GroupId};
 
 use super::{
     super::{
         QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, Retention, Settings, Spill,
     },
-    Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, ReadyState,
+    Blocks, DedupWindow, Group, OffsetRange, Queue, QueueId, REDRIVEN_RECORD, ReadyState,
 };
 
 impl Queue {
     /// Returns the records of all parts, for a snapshot.
     pub(in crate::broker) fn records(&self) -> impl Iterator<Item = (RecordKey, Record)> {
         let groups =
-            self.groups.values().map(|group| (QueuePart::Group(group.id()), Record::Group(group.record())));
+            self.group_record_ids().filter_map(|id| Some((QueuePart::Group(id), self.group_record(id)?)));
         let pages = self.blocks.pages().map(|(number, page)| (QueuePart::Page(number), Record::Page(page)));
         let producers =
             self.producers.records().map(|(id, record)| (QueuePart::Producer(id), Record::Producer(record)));
@@ -38,8 +38,7 @@ impl Queue {
     pub(in crate::broker) fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
         let mut parts = vec![(QueuePart::Head, Some(self.head()))];
         for id in std::mem::take(&mut self.changed_groups) {
-            let record = self.groups.get(&id).map(|group| Record::Group(group.record()));
-            parts.push((QueuePart::Group(id), record));
+            parts.push((QueuePart::Group(id), self.group_record(id)));
         }
         let (gone, written) = self.blocks.take_changes();
         // These come first: a page that is gone may have been written again.
@@ -60,7 +59,7 @@ impl Queue {
 
     /// Returns the keys of all records that a checkpoint may have of this queue.
     pub(in crate::broker) fn saved_keys(&self) -> impl Iterator<Item = RecordKey> {
-        let groups = self.groups.keys().chain(&self.changed_groups).copied().map(QueuePart::Group);
+        let groups = self.group_record_ids().chain(self.changed_groups.iter().copied()).map(QueuePart::Group);
         let pages = self.blocks.saved_pages().map(QueuePart::Page);
         let producers = self.producers.ids().map(QueuePart::Producer);
         let ids = self.ids.saved_pages().map(QueuePart::Ids);
@@ -105,6 +104,9 @@ impl Queue {
         let key = self.key(part);
         let contradiction = |what| RestoreError::Contradiction { key, what };
         match (part, record) {
+            (QueuePart::Group(REDRIVEN_RECORD), Record::Group(record)) => {
+                self.restore_redriven(&record).map_err(contradiction)?;
+            }
             (QueuePart::Group(id), Record::Group(record)) => {
                 let group = Group::restore(id, record);
                 let acked_to = group.untouched_from();
@@ -181,6 +183,16 @@ impl Queue {
             return Err("a group needs a block that is missing");
         }
         Ok(())
+    }
+
+    fn group_record_ids(&self) -> impl Iterator<Item = GroupId> {
+        (!self.redriven.is_empty()).then_some(REDRIVEN_RECORD).into_iter().chain(self.groups.keys().copied())
+    }
+
+    fn group_record(&self, id: GroupId) -> Option<Record> {
+        let record =
+            if id == REDRIVEN_RECORD { self.redriven_record() } else { self.group(id).map(Group::record) };
+        record.map(Record::Group)
     }
 
     fn head(&self) -> Record {

@@ -6,7 +6,7 @@ use super::{Batch, Each, Queue};
 use crate::{
     broker::{
         KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord, LogTime, Outcome, PublishedBatch,
-        Record, RecordKey, RecordsPublish, RestoreError, TimeSpan,
+        Record, RecordKey, RecordProducer, RecordsPublish, RestoreError, TimeSpan,
         kafka_producers::KafkaProducers,
         restore::require,
         time_index::{SPANS_MAX, TimeIndex},
@@ -85,6 +85,20 @@ impl Queue {
             whole.iter().map(|span| span.max_timestamp_ms).max()
         };
         reached_ms.map_or(self.first_offset, |timestamp_ms| self.time_floor(timestamp_ms))
+    }
+
+    /// Whether a batch is ahead of what the queue knows of its producer, which may have sent the batches in between to
+    /// an earlier queue of this name.
+    pub(crate) fn has_missed_batches(&self, batch: RecordProducer) -> bool {
+        self.kafka
+            .as_ref()
+            .map_or(batch.first_sequence != 0, |kafka| kafka.producers.has_missed_batches(batch))
+    }
+
+    pub(in crate::broker) fn resume_producer(&mut self, batch: RecordProducer, elapsed_ms: u64) {
+        if self.has_missed_batches(batch) {
+            self.change_kafka().producers.resume(batch, elapsed_ms);
+        }
     }
 
     pub(in crate::broker) fn publish_records(

@@ -4,7 +4,7 @@ use skein_proto::features::FeatureLevel;
 
 use super::{
     super::{
-        Block, DropCounts, DropReason, Overflow, Retention,
+        ActiveSegment, Block, DropCounts, DropReason, Overflow, Retention,
         group::{DeadLetterPolicy, TakenBack},
         page::Sums,
     },
@@ -65,13 +65,14 @@ impl Queue {
     /// Whether anything is kept longer than allowed.
     pub(in crate::broker) fn is_trim_due(&self, now_ms: u64, passed_ms: u64) -> bool {
         let are_ids_due = |window_ms: u64| self.ids.is_long_due(window_ms, passed_ms);
-        self.too_old(now_ms) > self.length_floor || self.settings.dedup_window_ms.is_some_and(are_ids_due)
+        self.too_old(now_ms).max(self.too_large(now_ms)) > self.length_floor
+            || self.settings.dedup_window_ms.is_some_and(are_ids_due)
     }
 
     /// Drops what is too old or exceeds the limits.
     pub(in crate::broker) fn enforce_limits(&mut self, now_ms: u64) -> TakenBack {
         let too_old = self.too_old(now_ms);
-        let floor = too_old.max(self.too_much());
+        let floor = too_old.max(self.too_much()).max(self.too_large(now_ms));
         if floor <= self.length_floor {
             return TakenBack::default();
         }
@@ -170,6 +171,9 @@ impl Queue {
             return None;
         }
         let drops = self.settings.overflow == Overflow::DropOldest;
+        if self.groups.is_empty() && !drops && !self.redriven.is_empty() {
+            return Some(self.listed_count());
+        }
         let mut groups = self.groups();
         match (groups.next()?, groups.len()) {
             (only, 0) if drops => Some(only.droppable_count(self.next_offset)),
@@ -202,9 +206,18 @@ impl Queue {
     fn too_old(&self, now_ms: u64) -> Offset {
         if self.settings.retention == Retention::Limits {
             // However long messages may wait for a consumer, only their age counts here.
-            let oldest_ms = |max_age_ms| now_ms.saturating_sub(max_age_ms).saturating_add(1);
-            let max_age_ms = self.settings.max_age_ms;
-            return max_age_ms.map_or(self.length_floor, |age_ms| self.published_from(oldest_ms(age_ms)));
+            let Some(max_age_ms) = self.settings.max_age_ms else { return self.length_floor };
+            let oldest_ms = now_ms.saturating_sub(max_age_ms).saturating_add(1);
+            // As in Kafka, the active segment expires as a whole, with its newest message.
+            let has_young = self.blocks.back().is_some_and(|newest| newest.published_at_ms >= oldest_ms);
+            return match ActiveSegment::for_max_age(&self.settings)
+                .filter(|_| has_young && self.spares_segment())
+            {
+                Some(segment) => {
+                    self.end_of_due(segment, now_ms, |block, _| block.published_at_ms < oldest_ms)
+                }
+                None => self.published_from(oldest_ms),
+            };
         }
         // Groups declare expired messages dead themselves, unless a consumer holds them.
         let Some(ttl_ms) = self.settings.message_ttl_ms.filter(|_| self.groups.is_empty()) else {
@@ -230,6 +243,9 @@ impl Queue {
         let over = |kept: u64, max: Option<u64>| max.map_or(0, |max| kept.saturating_sub(max));
         let mut messages = over(messages, self.settings.max_messages);
         let mut bytes = over(bytes, self.settings.max_bytes);
+        if bytes > 0 && self.segment_for_max_bytes().is_some() {
+            bytes = 0;
+        }
         let exact_count = if messages > 0 { self.exact_count() } else { None };
         if let Some(exact_count) = exact_count {
             messages = over(exact_count, self.settings.max_messages);
@@ -263,10 +279,66 @@ impl Queue {
         floor
     }
 
+    /// Returns the offset below which a topic's `retention.bytes` drops everything. At least so many bytes remain.
+    fn too_large(&self, now_ms: u64) -> Offset {
+        let exceeded = self.settings.max_bytes.filter(|max_bytes| self.kept_bytes() > *max_bytes);
+        let floor = exceeded.and_then(|max_bytes| {
+            let segment = self.segment_for_max_bytes()?;
+            Some(self.end_of_due(segment, now_ms, |_, later_bytes| later_bytes >= max_bytes))
+        });
+        floor.unwrap_or(self.length_floor)
+    }
+
+    /// Returns the end of the oldest blocks that are due, given the bytes after each, and not in the active segment.
+    fn end_of_due(
+        &self,
+        segment: ActiveSegment,
+        now_ms: u64,
+        is_due: impl Fn(&Block, u64) -> bool,
+    ) -> Offset {
+        let mut later_bytes = self.counted().bytes;
+        let due = self.blocks.ending_after(self.length_floor).take_while(|block| {
+            later_bytes -= u64::from(block.span.length);
+            is_due(block, later_bytes) && !segment.contains(block, later_bytes, now_ms)
+        });
+        due.last().map_or(self.length_floor, |block| block.end())
+    }
+
+    fn segment_for_max_bytes(&self) -> Option<ActiveSegment> {
+        ActiveSegment::for_max_bytes(&self.settings).filter(|_| self.spares_segment())
+    }
+
+    /// Whether retention spares the active segment, if the queue has one.
+    fn spares_segment(&self) -> bool {
+        self.feature_level >= FeatureLevel::SEVENTH
+            && self.settings.retention == Retention::Limits
+            && self.settings.overflow == Overflow::DropOldest
+            && !self.settings.limits_spare_leased
+    }
+
     /// Frees everything that no group needs, wherever it lies.
     pub(super) fn free_all_acked(&mut self) {
         self.free_acked();
-        self.free_holes([OffsetRange::between(self.first_offset, self.next_offset)]);
+        let kept = OffsetRange::between(self.first_offset, self.next_offset);
+        self.free_holes([kept]);
+        self.free_redriven([kept]);
+    }
+
+    /// Frees redriven messages of a queue without groups, among the blocks that these ranges touch.
+    pub(super) fn free_redriven(&mut self, touched: impl IntoIterator<Item = OffsetRange>) {
+        if self.redriven.is_empty() || !self.groups.is_empty() || self.settings.retention == Retention::Limits
+        {
+            return;
+        }
+        for range in touched.into_iter().filter(|range| !range.is_empty()) {
+            for redriven in self.redriven.overlapping(self.whole_blocks(range)) {
+                self.blocks.drop_inside(redriven);
+            }
+        }
+        self.first_offset =
+            self.next_listed(self.first_offset).map_or(self.next_offset, |listed| listed.first);
+        self.length_floor = self.length_floor.max(self.first_offset);
+        self.blocks.drop_below(self.first_offset);
     }
 
     /// Frees what lies below all groups' floors. Without groups, everything is kept for the first one that is created.

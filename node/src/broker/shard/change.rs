@@ -1,10 +1,10 @@
 //! Applies the changes of a queue that were added from the fourth feature level on.
 
-use skein_proto::ids::{Offset, QueueId};
+use skein_proto::ids::{GroupId, Offset, QueueId};
 
 use super::{Batch, Each, Event, Outcome, Shard};
 use crate::{
-    broker::{FittedPublish, QueueChange, RecordsPublish},
+    broker::{FittedPublish, Group, QueueChange, RecordsPublish},
     offsets::OffsetRange,
 };
 
@@ -12,7 +12,19 @@ impl Shard {
     pub(super) fn apply_change(&mut self, index: u64, id: QueueId, change: &QueueChange) -> Outcome {
         let time_ms = self.time_ms();
         match *change {
-            QueueChange::Publish(ref publish) => self.publish_fitted(index, id, publish),
+            QueueChange::Publish(ref publish) => self.publish_fitted(index, id, publish, None),
+            QueueChange::PublishToGroup { ref publish, ref group } => {
+                let Some(queue) = self.queue(id) else { return self.refusal(id) };
+                match queue.redrive_recipient(group).map(|group| group.map(Group::id)) {
+                    Ok(recipient) => self.publish_fitted(index, id, publish, recipient),
+                    Err(refused) => refused,
+                }
+            }
+            QueueChange::Redriven { ref ranges } => {
+                let Some(queue) = self.change_queue(id) else { return Outcome::QueueNotFound };
+                queue.mark_redriven(ranges);
+                Outcome::Settled
+            }
             QueueChange::Summarize { group, summary } => {
                 match self.change_queue(id).map(|queue| queue.summarize(group, summary)) {
                     Some(true) => Outcome::Settled,
@@ -40,6 +52,12 @@ impl Shard {
             QueueChange::PublishRecords(ref records) => self.publish_records(index, id, records),
             QueueChange::TrimBefore { offset } => self.trim_before(id, offset),
             QueueChange::Compact { ref dead, cleaned_below } => self.compact(id, dead, cleaned_below),
+            QueueChange::ResumeProducer(producer) => {
+                let elapsed_ms = self.time.elapsed_ms;
+                let Some(queue) = self.change_queue(id) else { return self.refusal(id) };
+                queue.resume_producer(producer, elapsed_ms);
+                Outcome::Settled
+            }
         }
     }
 
@@ -70,16 +88,37 @@ impl Shard {
         Outcome::Trimmed
     }
 
-    fn publish_fitted(&mut self, index: u64, id: QueueId, publish: &FittedPublish) -> Outcome {
+    /// Appends messages for all groups, or only for `recipient`.
+    fn publish_fitted(
+        &mut self,
+        index: u64,
+        id: QueueId,
+        publish: &FittedPublish,
+        recipient: Option<GroupId>,
+    ) -> Outcome {
         let &FittedPublish { producer, block, ref messages, routed, partitions, partial, ref body_lengths } =
             publish;
         let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
         let batch = Batch { index, time: self.time, span: block, count, runs: &[], max_timestamp_ms: None };
         let each = Each { producer, routed, messages, partitions, body_lengths };
-        self.append(id, batch, |queue| match partial && routed.is_none() {
-            true => queue.publish_prefix(each, batch),
-            false => queue.publish_each(each, batch),
-        })
+        let mut reserved = None;
+        let outcome = self.append(id, batch, |queue| {
+            let first = queue.next_offset();
+            let outcome = match partial && routed.is_none() {
+                true => queue.publish_prefix(each, batch),
+                false => queue.publish_each(each, batch),
+            };
+            if let Some(recipient) = recipient {
+                let appended = OffsetRange::between(first, queue.next_offset());
+                queue.reserve_for(recipient, appended);
+                reserved = Some((id, appended));
+            }
+            outcome
+        });
+        if let Some(observer) = &mut self.observer {
+            observer.reserved.extend(reserved);
+        }
+        outcome
     }
 
     fn retire_at(&mut self, id: QueueId, end: Option<Offset>) -> Outcome {

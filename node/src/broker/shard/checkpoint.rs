@@ -117,6 +117,8 @@ impl Shard {
                 queue.finish_restore(message_count)?;
             }
         }
+        shard.legacy_queues =
+            shard.queues().filter(|it| it.legacy_group().is_some()).map(Queue::id).collect();
         shard.parking_queues = shard.queues().filter(|queue| queue.has_parked()).map(Queue::id).collect();
         if let Some(spill) = spill {
             // Drop the pages that were read for the checks.

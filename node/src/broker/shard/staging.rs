@@ -116,6 +116,9 @@ impl Shard {
 
     /// Notes the groups of a queue that has just been opened with them.
     pub(super) fn note_groups(&mut self, id: QueueId) {
+        if self.queue(id).is_some_and(|queue| queue.legacy_group().is_some()) {
+            self.legacy_queues.insert(id);
+        }
         let groups: Vec<_> =
             self.queue(id).into_iter().flat_map(Queue::groups).map(|group| group.id()).collect();
         for group in groups {

@@ -14,7 +14,8 @@ use crate::broker::{
     AccessCommand, AccessKey,
     AccessOutcome::{self, *},
     AccessRecord, ApiToken, Catalog, CatalogCommand, CatalogOutcome, NodeAddresses, NodeCommand,
-    PasswordVerifier, Permission, Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
+    PasswordVerifier, Permission, QueueType, Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes,
+    Settings, User,
 };
 
 /// The time of every entry.
@@ -129,6 +130,27 @@ fn a_catalog_without_users_or_namespaces_has_the_records_of_the_second_level() {
     assert!(!catalog.take_changes().iter().any(|(key, _)| matches!(key, RecordKey::Access(_))));
     check(&mut catalog, [(limit(DEFAULT_NAMESPACE, 1), Changed), (limit(DEFAULT_NAMESPACE, 0), Changed)]);
     assert!(!catalog.records().iter().any(|(key, _)| matches!(key, RecordKey::Access(_))));
+}
+
+#[test]
+fn a_default_queue_type_outlasts_a_new_quota_and_a_restart_but_not_its_namespace() {
+    let quorum = |name: &str| AccessCommand::SetDefaultQueueType {
+        namespace: name.into(),
+        queue_type: QueueType::Quorum,
+    };
+    let types =
+        |catalog: &Catalog| ["a", DEFAULT_NAMESPACE].map(|name| catalog.access().default_queue_type(name));
+    let catalog = catalog_after([namespace("a", 0), quorum("a"), limit("a", 1), quorum(DEFAULT_NAMESPACE)]);
+    let mut catalog = Catalog::restore(catalog.records().into_iter()).unwrap();
+    assert_eq!(types(&catalog), [QueueType::Quorum; 2]);
+    let steps = [
+        (quorum("a"), Unchanged),
+        (delete_namespace("a"), Changed),
+        (quorum("a"), NamespaceNotFound),
+        (namespace("a", 0), Changed),
+    ];
+    check(&mut catalog, steps);
+    assert_eq!(types(&catalog), [QueueType::Classic, QueueType::Quorum]);
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! Kafka's batches and producers, the time index, trimming, and compaction by key.
 
+use skein_proto::features::FeatureLevel;
+
 use super::*;
 use crate::broker::{
     Compaction, DropReason, Event, PAGE_BLOCKS, QUEUE_PRODUCERS_MAX, Queue, QueueChange, RecordProducer,
@@ -171,6 +173,24 @@ fn forgotten_producers_continue_anywhere_and_sequences_wrap() {
 }
 
 #[test]
+fn only_a_producer_that_has_stored_nothing_is_resumed() {
+    let resume = |epoch, first_sequence| {
+        change(QueueChange::ResumeProducer(RecordProducer { id: 7, epoch, first_sequence }))
+    };
+    let mut core = Core::new(topic());
+    core.apply(resume(1, 20));
+    // Neither back, nor into a fenced epoch.
+    core.apply_all(&[resume(1, 10), resume(0, 30)]);
+    assert_eq!(core.apply(sent_by(7, 1, 10, 2)), gap(20));
+    core.apply(resume(1, 30));
+    assert_eq!(core.apply(sent_by(7, 1, 30, 2)), published(0, 2, false));
+    core.apply_all(&[resume(1, 40), resume(2, 40)]);
+    assert_eq!(core.apply(sent_by(7, 1, 40, 2)), gap(32));
+    assert_eq!(core.apply(sent_by(7, 1, 30, 2)), published(0, 2, true));
+    assert_eq!(core.apply(sent_by(7, 1, 28, 2)), gap(32), "it is not known to be stored");
+}
+
+#[test]
 fn the_producer_that_was_idle_longest_makes_room() {
     let mut core = Core::new(Settings { max_messages: Some(1), ..topic() });
     core.apply(sent_by(20_000, 0, 0, 1));
@@ -275,7 +295,7 @@ fn only_what_deletes_a_readers_messages_raises_the_start_of_the_log() {
 fn dead_letters_and_parked_messages_that_are_compacted_count_as_dropped() {
     for dead_letter_queue in [None, Some("dead".to_owned())] {
         let mut core = Core::new(Settings { max_deliveries: 1, dead_letter_queue, ..compacted() });
-        core.apply(Command::RaiseFeatureLevel { level: skein_proto::features::FeatureLevel::FIFTH });
+        core.apply(Command::RaiseFeatureLevel { level: FeatureLevel::FIFTH });
         core.create_group("a", Position::First);
         core.publish(converted(4));
         let returns = vec![Return { range: range_of(1, 2), attempt: 1, not_before_ms: 0, rejected: false }];
@@ -427,4 +447,84 @@ proptest! {
             prop_assert!(shard.take_changes().iter().all(|(key, _)| !matches!(key, RecordKey::Kafka(_))));
         }
     }
+}
+
+/// Returns the settings of a topic that a Kafka client has configured.
+fn configured(config: &[(&str, u64)]) -> Settings {
+    let limit = |wanted: &str| config.iter().find(|(name, _)| *name == wanted).map(|(_, value)| *value);
+    Settings {
+        max_age_ms: limit("retention.ms"),
+        max_bytes: limit("retention.bytes"),
+        murmur2: true,
+        kafka_config: config.iter().map(|(name, value)| ((*name).to_owned(), value.to_string())).collect(),
+        ..topic()
+    }
+}
+
+/// Publishes ten batches of 100,000 bytes, one each second from 1,000 ms on.
+fn ten_batches(settings: Settings, level: FeatureLevel) -> Core {
+    let mut core = Core::new(settings);
+    core.apply(Command::RaiseFeatureLevel { level });
+    for second in 1..=10 {
+        core.time_ms = second * 1_000;
+        core.publish(as_sent(1, 0));
+    }
+    core
+}
+
+/// Lets the leader trim at a time, and returns the first offset.
+fn first_at(core: &mut Core, time_ms: u64) -> u64 {
+    core.time_ms = time_ms;
+    if core.saved.shard.trims_due(time_ms).next().is_some() {
+        core.apply(Command::Trim { queue: QUEUE });
+    }
+    assert_eq!(core.saved.shard.trims_due(time_ms).next(), None);
+    core.starts().1
+}
+
+#[test]
+fn retention_bytes_spares_the_active_segment_and_leaves_at_least_its_bytes() {
+    let limit = ("retention.bytes", 250_000);
+    let first = |settings, level| ten_batches(settings, level).starts().1;
+    assert_eq!(first(configured(&[limit]), FeatureLevel::SEVENTH), 0);
+    assert_eq!(first(configured(&[limit, ("segment.bytes", 600_000)]), FeatureLevel::SEVENTH), 4);
+    assert_eq!(first(configured(&[limit, ("segment.bytes", 1_000)]), FeatureLevel::SEVENTH), 7);
+
+    let mut core = ten_batches(configured(&[limit, ("segment.ms", 20_000)]), FeatureLevel::SEVENTH);
+    assert_eq!([20_999, 22_000, 99_000].map(|time_ms| first_at(&mut core, time_ms)), [0, 2, 7]);
+
+    assert_eq!(first(configured(&[limit]), FeatureLevel::SIXTH), 8, "as older nodes apply it");
+    for native in [
+        Settings { max_bytes: Some(200_000), ..configured(&[limit]) },
+        Settings { max_messages: Some(2), ..configured(&[limit]) },
+        Settings { murmur2: false, ..configured(&[limit]) },
+        Settings { max_bytes: Some(250_000), ..configured(&[]) },
+    ] {
+        assert_eq!(first(native, FeatureLevel::SEVENTH), 8);
+    }
+}
+
+#[test]
+fn retention_ms_drops_the_active_segment_only_with_its_newest_message() {
+    let limit = ("retention.ms", 2_500);
+    let mut core = ten_batches(configured(&[limit]), FeatureLevel::SEVENTH);
+    assert_eq!([12_499, 12_500].map(|time_ms| first_at(&mut core, time_ms)), [0, 10]);
+    for (settings, level, first) in [
+        (configured(&[limit, ("segment.ms", 5_000)]), FeatureLevel::SEVENTH, 5),
+        (configured(&[limit, ("segment.bytes", 1_000)]), FeatureLevel::SEVENTH, 7),
+        (Settings { max_age_ms: Some(1), ..configured(&[("retention.ms", 0)]) }, FeatureLevel::SEVENTH, 0),
+        (configured(&[limit]), FeatureLevel::SIXTH, 7),
+        (Settings { max_age_ms: Some(2_000), ..configured(&[limit]) }, FeatureLevel::SEVENTH, 8),
+    ] {
+        assert_eq!(ten_batches(settings, level).starts().1, first);
+    }
+}
+
+#[test]
+fn the_newest_bytes_are_found_across_pages_and_holes() {
+    let mut core = Core::new(compacted());
+    core.publish(converted(1_000));
+    core.compact(&[(500, 100)], 0);
+    let starts = [0, 19, 4_000, 4_010, 8_999, 9_000].map(|bytes| core.queue().start_of_newest(bytes).get());
+    assert_eq!(starts, [1_000, 999, 600, 499, 1, 0]);
 }

@@ -119,9 +119,9 @@ fn adapted(shard: &Shard, mut command: Command) -> Option<Command> {
     Some(command)
 }
 
-/// Returns what the fourth and the fifth feature level have added.
+/// Returns what the feature levels from the fourth on have added.
 fn later_command() -> impl Strategy<Value = Command> {
-    (0..6_u8, queue_id(), range(), 1..4_u32, 0..6_u32).prop_map(|(kind, queue, range, count, number)| {
+    (0..8_u8, queue_id(), range(), 1..4_u32, 0..6_u32).prop_map(|(kind, queue, range, count, number)| {
         let block = BlockSpan { position: 3, length: 10 * count };
         let message = |place| MessageMeta {
             place,
@@ -153,6 +153,7 @@ fn later_command() -> impl Strategy<Value = Command> {
             }),
             3 => QueueChange::TrimBefore { offset: Offset::new(range.count) },
             4 => QueueChange::Compact { dead: vec![range], cleaned_below: range.first },
+            5 | 6 => QueueChange::Redriven { ranges: vec![range] },
             _ => {
                 let compaction = Some(Compaction { tombstone_ms: 1, min_lag_ms: 0 });
                 let settings = Settings { retention: Retention::Limits, compaction, ..Settings::default() };

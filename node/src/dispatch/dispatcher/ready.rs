@@ -23,14 +23,15 @@ impl Dispatcher {
         }
     }
 
-    /// Whether a group is held, or in its grace period. It does not know then which of its messages are ready.
+    /// Whether a group is held, suspended or in its grace period. It does not know then which messages are ready.
     pub(crate) fn is_waiting(&self, key: GroupKey) -> bool {
         self.groups.get(&key).is_some_and(Group::is_waiting)
     }
 
-    /// Whether any group of a queue [waits](Self::is_waiting).
+    /// Whether a queue is suspended, or any of its groups [waits](Self::is_waiting).
     pub(crate) fn is_any_waiting(&self, queue: QueueId) -> bool {
-        self.groups.range(GroupKey::all_of(queue)).any(|(_, group)| group.is_waiting())
+        self.suspended.contains(&queue)
+            || self.groups.range(GroupKey::all_of(queue)).any(|(_, group)| group.is_waiting())
     }
 
     /// Sets whether [`Dispatcher::take_changed`] names a group.

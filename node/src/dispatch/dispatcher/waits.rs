@@ -66,7 +66,7 @@ impl Dispatcher {
             Some(Obstacle::Grace)
         } else if group.attached.is_empty() {
             Some(Obstacle::NoConsumer)
-        } else if group.is_held || group.round_robin.ready().any(takes) {
+        } else if group.is_held || group.is_suspended || group.round_robin.ready().any(takes) {
             None
         } else if group.round_robin.has_isolated() {
             Some(Obstacle::Isolation)

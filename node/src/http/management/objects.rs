@@ -100,8 +100,12 @@ pub(super) fn policy(vhost: &str, policy: &Policy) -> Value {
     })
 }
 
-pub(super) fn vhost(name: &str) -> Value {
-    json!({ "name": name, "description": "", "tags": [], "default_queue_type": "classic", "tracing": false })
+pub(super) fn vhost(name: &str, defaults_to_quorum: bool) -> Value {
+    let queue_type = if defaults_to_quorum { "quorum" } else { "classic" };
+    json!({
+        "name": name, "description": "", "tags": [], "default_queue_type": queue_type, "tracing": false,
+        "metadata": { "description": "", "tags": [], "default_queue_type": queue_type },
+    })
 }
 
 fn table(arguments: Option<&Arguments>) -> Value {

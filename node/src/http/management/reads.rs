@@ -78,8 +78,9 @@ impl Reads<'_> {
     pub(super) async fn vhost(&self, vhost: &str) -> Result<Value, Refusal> {
         // Every user of a namespace may list its topics, and no other.
         let request = ListTopicsRequest { page_size: 1, ..ListTopicsRequest::default() };
-        self.service.list_topics(&self.context_of(vhost), request).await?;
-        Ok(objects::vhost(vhost))
+        let context = self.context_of(vhost);
+        self.service.list_topics(&context, request).await?;
+        Ok(self.vhost_value(&context))
     }
 
     pub(super) async fn vhosts(&self, query: Query) -> Result<String, Refusal> {
@@ -89,7 +90,7 @@ impl Reads<'_> {
                 listing.items.push(context);
             }
         }
-        listing.to_json(listing.items.iter().map(|context| objects::vhost(vhost_of(context))))
+        listing.to_json(listing.items.iter().map(|context| self.vhost_value(context)))
     }
 
     pub(super) async fn queue(&self, vhost: &str, name: &str) -> Result<Value, Refusal> {
@@ -276,6 +277,10 @@ impl Reads<'_> {
         let mut context = self.context.clone();
         context.namespace = Cow::Owned(namespace);
         context
+    }
+
+    fn vhost_value(&self, context: &RequestContext) -> Value {
+        objects::vhost(vhost_of(context), self.service.defaults_to_quorum(context))
     }
 
     fn counter(&self) -> Counter<'_> {

@@ -1,13 +1,14 @@
-//! The gRPC services `Queues`, `Topics`, `Declarations`, `KafkaGroups`, `Cluster`, `Access` and `Enrollment`.
+//! The gRPC services that manage queues, topics, declarations, Kafka's groups, nodes, users and namespaces.
 
 use futures::stream::BoxStream;
 use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
     node::{
-        self, access_server::Access, cluster_server::Cluster, declarations_server::Declarations,
-        enrollment_server::Enrollment, kafka_groups_server::KafkaGroups, queues_server::Queues,
-        topics_server::Topics,
+        self, access_server::Access, cluster_server::Cluster, dead_letters_server::DeadLetters,
+        declarations_server::Declarations, enrollment_server::Enrollment, invitations_server::Invitations,
+        jwt_subjects_server::JwtSubjects, kafka_groups_server::KafkaGroups, namespaces_server::Namespaces,
+        queues_server::Queues, topics_server::Topics,
     },
 };
 use tonic::{Request, Response, Status};
@@ -27,6 +28,9 @@ pub struct TopicsService(pub ServiceSlot);
 #[derive(Clone)]
 pub struct ClusterService(pub ServiceSlot);
 
+/// Redrives.
+pub(super) struct DeadLettersService(pub ServiceSlot);
+
 /// Declared queues, topics and bindings, and policies.
 pub(super) struct DeclarationsService(pub ServiceSlot);
 
@@ -35,6 +39,15 @@ pub(super) struct KafkaGroupsService(pub ServiceSlot);
 
 /// Users and namespaces.
 pub(super) struct AccessService(pub ServiceSlot);
+
+/// Which JWTs log in as which user.
+pub(super) struct JwtSubjectsService(pub ServiceSlot);
+
+/// Join tokens.
+pub(super) struct InvitationsService(pub ServiceSlot);
+
+/// The settings of namespaces.
+pub(super) struct NamespacesService(pub ServiceSlot);
 
 /// Certificates for nodes that join.
 pub(super) struct EnrollmentService(pub ServiceSlot);
@@ -106,6 +119,12 @@ unary_calls! {
 }
 
 unary_calls! {
+    DeadLetters for DeadLettersService {
+        redrive(RedriveCall) -> RedriveResult;
+    }
+}
+
+unary_calls! {
     Topics for TopicsService {
         create_topic(CreateTopicRequest) -> CreateTopicResponse;
         update_topic(UpdateTopicRequest) -> UpdateTopicResponse;
@@ -171,6 +190,28 @@ unary_calls! {
         update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse;
         delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse;
         list_namespaces(ListNamespacesRequest) -> ListNamespacesResponse;
+    }
+}
+
+unary_calls! {
+    JwtSubjects for JwtSubjectsService {
+        get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse;
+        set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse;
+    }
+}
+
+unary_calls! {
+    Invitations for InvitationsService {
+        invite_node(InviteNodeRequest) -> AddNodeResponse;
+        renew_invitation(RenewInvitationRequest) -> AddNodeResponse;
+        list_invitations(ListInvitationsRequest) -> ListInvitationsResponse;
+    }
+}
+
+unary_calls! {
+    Namespaces for NamespacesService {
+        set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse;
+        list_default_queue_types(ListDefaultQueueTypesRequest) -> ListDefaultQueueTypesResponse;
     }
 }
 

@@ -3,6 +3,7 @@
 mod admin;
 mod backups;
 mod broker;
+mod definitions;
 mod delivery_body;
 mod in_process;
 mod listing;
@@ -15,9 +16,11 @@ use skein_proto::{
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
     node::{
         Reason, access_server::AccessServer, backups_server::BackupsServer, broker_server::BrokerServer,
-        cluster_server::ClusterServer, declarations_server::DeclarationsServer,
-        enrollment_server::EnrollmentServer, kafka_groups_server::KafkaGroupsServer,
-        queues_server::QueuesServer, topics_server::TopicsServer,
+        cluster_server::ClusterServer, dead_letters_server::DeadLettersServer,
+        declarations_server::DeclarationsServer, definitions_server::DefinitionsServer,
+        enrollment_server::EnrollmentServer, invitations_server::InvitationsServer,
+        jwt_subjects_server::JwtSubjectsServer, kafka_groups_server::KafkaGroupsServer,
+        namespaces_server::NamespacesServer, queues_server::QueuesServer, topics_server::TopicsServer,
     },
 };
 use tokio::sync::watch;
@@ -29,8 +32,12 @@ use tonic::{
 pub(crate) use self::in_process::InProcess;
 pub(crate) use self::listing::Listing;
 use self::{
-    admin::{AccessService, DeclarationsService, EnrollmentService, KafkaGroupsService},
+    admin::{
+        AccessService, DeadLettersService, DeclarationsService, EnrollmentService, InvitationsService,
+        JwtSubjectsService, KafkaGroupsService, NamespacesService,
+    },
     backups::BackupsService,
+    definitions::DefinitionsService,
     delivery_body::WithDeliveryBodies,
     login::WithLogin,
 };
@@ -41,6 +48,7 @@ pub use self::{
 use crate::{
     peer::Identity,
     service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit},
+    watches::ReadWatch as _,
 };
 
 /// The HTTP/2 streams of a connection that are kept for short calls.
@@ -62,11 +70,16 @@ pub fn routes(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Routes
     }
     Routes::new(checked!(WithDeliveryBodies(broker)))
         .add_service(checked!(QueuesServer::new(QueuesService(slot.clone()))))
+        .add_service(checked!(DeadLettersServer::new(DeadLettersService(slot.clone()))))
         .add_service(checked!(TopicsServer::new(TopicsService(slot.clone()))))
         .add_service(checked!(DeclarationsServer::new(DeclarationsService(slot.clone()))))
+        .add_service(checked!(DefinitionsServer::new(DefinitionsService(slot.clone()))))
         .add_service(checked!(KafkaGroupsServer::new(KafkaGroupsService(slot.clone()))))
         .add_service(checked!(ClusterServer::new(ClusterService(slot.clone()))))
+        .add_service(checked!(InvitationsServer::new(InvitationsService(slot.clone()))))
         .add_service(checked!(AccessServer::new(AccessService(slot.clone()))))
+        .add_service(checked!(JwtSubjectsServer::new(JwtSubjectsService(slot.clone()))))
+        .add_service(checked!(NamespacesServer::new(NamespacesService(slot.clone()))))
         .add_service(checked!(backups))
         .add_service(EnrollmentServer::new(EnrollmentService(slot.clone())))
 }
@@ -85,7 +98,7 @@ struct SameCluster(watch::Receiver<Identity>);
 
 impl Interceptor for SameCluster {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let identity = self.0.borrow();
+        let identity = self.0.current();
         // A node without a cluster serves no call anyway.
         let Some(ours) = identity.cluster_id.as_deref() else { return Ok(request) };
         if request.metadata().get_all(CLUSTER_ID_METADATA).iter().all(|theirs| theirs == ours) {

@@ -87,17 +87,13 @@ pub(super) async fn page(
     Ok(page)
 }
 
-pub(super) async fn describe(
-    service: &Service,
-    context: &RequestContext,
-    name: &str,
-) -> Result<Queue, Error> {
+async fn describe(service: &Service, context: &RequestContext, name: &str) -> Result<Queue, Error> {
     let request = GetQueueRequest { name: name.to_owned() };
     Ok(Box::pin(service.get_queue(context, request)).await?.queue.unwrap_or_default())
 }
 
 /// Returns the number and the name of each partition, or the queue itself if it has none.
-pub(super) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
+fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
     match &queue.settings {
         Some(settings) if queue.queue_id == 0 => (0..settings.partitions)
             .map(|number| (Some(number), partitions::name(&queue.name, number)))
@@ -107,14 +103,14 @@ pub(super) fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
 }
 
 /// Returns the offset that the next message of a queue without partitions gets.
-pub(super) fn end_of(queue: &Queue) -> Result<u64, Failure> {
+fn end_of(queue: &Queue) -> Result<u64, Failure> {
     queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
         Failure::new(ErrorKind::Unavailable, Reason::NoLeader, message)
     })
 }
 
-pub(super) fn needs_partition(queue: &str) -> Failure {
+fn needs_partition(queue: &str) -> Failure {
     let message =
         format!("the partitions of {queue:?} have offsets of their own; add one to its name, such as %2F0");
     Failure::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message)

@@ -90,13 +90,6 @@ impl Share {
         self.set(Used { bytes: self.used.bytes + bytes, ..self.used })
     }
 
-    /// Returns a share of the same client, for work that may outlive the request.
-    pub(super) fn another(&self, bytes: usize) -> Result<Self, Failure> {
-        let mut share = self.budget.admit(self.address)?;
-        share.grow(bytes)?;
-        Ok(share)
-    }
-
     /// Counts the answer in place of the request. It is never refused, since the call has taken effect; further
     /// requests are.
     pub(super) fn hold_answer(&mut self, bytes: usize) {

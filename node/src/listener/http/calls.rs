@@ -8,7 +8,7 @@ use prost::Message as _;
 use prost_reflect::DynamicMessage;
 use skein_proto::{
     limits::RESPONSE_BYTES_MAX,
-    node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveRequest},
+    node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult},
 };
 use tokio::time;
 
@@ -16,15 +16,11 @@ use super::{
     HttpApi, browse,
     budget::Share,
     failure::Failure,
-    redrive,
     request::Given,
     routes::{Action, Route},
     to_json,
 };
-use crate::{
-    service::{Charge, Charged, ErrorKind, RequestContext},
-    tasks,
-};
+use crate::service::{Charge, Charged, ErrorKind, RequestContext};
 
 /// The longest that a call takes, beside the wait of a long poll: time for several elections.
 const CALL_WITHIN: Duration = Duration::from_secs(30);
@@ -75,13 +71,8 @@ impl Call<'_> {
                     .await;
             }
             Action::Redrive => {
-                // It ends in order even if the client hangs up: otherwise what it holds would count as delivered.
-                let own_share = share.another(RESPONSE_BYTES_MAX)?;
-                let moving = Box::pin(redrive::run(service, context, RedriveRequest::decode(request)?));
-                let moved = tasks::spawn(async move { (moving.await, own_share).0 })
-                    .await
-                    .map_err(|error| Failure::internal(error.to_string()))?;
-                (moved?.encode_to_vec().into(), Charge::default())
+                let result = Box::pin(service.redrive(&context, RedriveCall::decode(request)?)).await?;
+                (progress_of(result)?.encode_to_vec().into(), Charge::default())
             }
             // Not through gRPC, so that the messages count against the delivery budget until they are written.
             Action::Receive => {
@@ -100,4 +91,19 @@ impl Call<'_> {
         let convert = move || Ok(to_json::text(&to_json::message(&DynamicMessage::decode(of, response)?)?));
         Ok(charge.attach(api.budget.convert(bytes, convert).await?))
     }
+}
+
+/// Turns the refusal of a message into an error, so that a script that only checks the status notices it.
+fn progress_of(result: RedriveResult) -> Result<RedriveProgress, Failure> {
+    let progress = result.progress.unwrap_or_default();
+    let Some(refusal) = result.refusal else { return Ok(progress) };
+    let message = format!(
+        "after {} moved messages, {:?} has not taken that at offset {}: {}",
+        progress.moved, refusal.to, refusal.offset, refusal.message
+    );
+    Err(Failure::new(
+        ErrorKind::from_code(refusal.code).unwrap_or(ErrorKind::Internal),
+        refusal.reason(),
+        message,
+    ))
 }

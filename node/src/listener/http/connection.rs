@@ -8,7 +8,7 @@ use std::{
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
 
-use crate::{env::net::ConnectionInfo, tasks};
+use crate::{env::net::ConnectionInfo, tasks, watches::UpdateWatch as _};
 
 /// How long a client has to read an answer and send its next request. Longer than common clients keep an idle
 /// connection, so that they close it first.
@@ -66,7 +66,7 @@ impl Drop for Busy {
 
 async fn close_when_idle(mut is_busy: watch::Receiver<bool>, closed: CancellationToken) {
     loop {
-        let was_busy = *is_busy.borrow_and_update();
+        let was_busy = *is_busy.current_and_update();
         match time::timeout(IDLE_MAX, is_busy.changed()).await {
             Ok(Err(_gone)) => return,
             Err(_) if !was_busy => return closed.cancel(),

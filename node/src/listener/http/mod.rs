@@ -16,7 +16,6 @@ mod messages;
 mod openapi;
 mod origin;
 mod publish;
-mod redrive;
 mod request;
 mod routes;
 mod schema;

@@ -60,7 +60,7 @@ fn operation(route: &Route, schemas: &mut Schemas) -> Json {
             comment(&rpc.parent_file(), rpc.path()),
         ),
         None => {
-            let id = request.name().trim_end_matches("Request").to_owned();
+            let id = schema_name(&request).trim_end_matches("Request").to_owned();
             ("Broker".to_owned(), id, comment(&request.parent_file(), request.path()))
         }
     };
@@ -130,7 +130,7 @@ fn parameters(route: &Route, request: &MessageDescriptor, schemas: &mut Schemas)
 
 impl Schemas {
     fn of_message(&mut self, message: &MessageDescriptor) -> Json {
-        let name = message.name();
+        let name = schema_name(message);
         if !self.0.contains_key(name) {
             let mut described = typed("object");
             described["description"] = comment(&message.parent_file(), message.path()).into();
@@ -187,6 +187,15 @@ impl Schemas {
             Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 | Kind::Uint32 | Kind::Fixed32 => integer("int64"),
             Kind::Uint64 | Kind::Fixed64 => integer("uint64"),
         }
+    }
+}
+
+/// Generated clients name their types after schemas, so a route's schemas keep their released names.
+fn schema_name(message: &MessageDescriptor) -> &str {
+    match message.name() {
+        "RedriveCall" => "RedriveRequest",
+        "RedriveProgress" => "RedriveResponse",
+        name => name,
     }
 }
 

@@ -82,6 +82,9 @@ pub(super) const ROUTES: &[Route] = &[
     call("POST", "/nodes", "Cluster/AddNode"),
     call("PATCH", "/nodes/{node_id}", "Cluster/DrainNode"),
     call("DELETE", "/nodes/{node_id}", "Cluster/RemoveNode"),
+    call("GET", "/invitations", "Invitations/ListInvitations"),
+    call("POST", "/invitations", "Invitations/InviteNode"),
+    call("POST", "/invitations/{node_id}/renew", "Invitations/RenewInvitation"),
     call("PUT", "/shards/{shard_id}/leader", "Cluster/TransferLeader"),
     call("GET", "/whoami", "Access/WhoAmI"),
     call("GET", "/security", "Access/GetSecurity"),
@@ -95,9 +98,13 @@ pub(super) const ROUTES: &[Route] = &[
     call("PUT", "/users/{user}/permissions/{permission.namespace}", "Access/SetPermission"),
     call("POST", "/users/{user}/tokens", "Access/CreateToken"),
     call("DELETE", "/users/{user}/tokens/{name}", "Access/RevokeToken"),
+    call("GET", "/users/{user}/jwt-subjects", "JwtSubjects/GetJwtSubjects"),
+    call("PUT", "/users/{user}/jwt-subjects", "JwtSubjects/SetJwtSubjects"),
     call("GET", "/namespaces", "Access/ListNamespaces"),
     call("POST", "/namespaces", "Access/CreateNamespace"),
     call("PATCH", "/namespaces/{name}", "Access/UpdateNamespace"),
+    call("PUT", "/namespaces/{name}/default-queue-type", "Namespaces/SetDefaultQueueType"),
+    call("GET", "/default-queue-types", "Namespaces/ListDefaultQueueTypes"),
     call("DELETE", "/namespaces/{name}", "Access/DeleteNamespace"),
 ];
 
@@ -128,7 +135,7 @@ pub(super) fn find(method: &str, path: &str) -> Result<(&'static Route, PathFiel
 }
 
 impl Route {
-    /// Returns the RPC that the route stands for. `None` if it makes several calls.
+    /// Returns the RPC that the route stands for. `None` if its answer is not that of one call.
     pub(super) fn rpc(&self) -> Option<MethodDescriptor> {
         match self.action {
             Action::Call(rpc) => Some(schema::method(rpc)),
@@ -145,7 +152,7 @@ impl Route {
             (None, Action::Browse) => {
                 (schema::message("BrowsePageRequest"), schema::message("BrowsePageResponse"))
             }
-            (None, _) => (schema::message("RedriveRequest"), schema::message("RedriveResponse")),
+            (None, _) => (schema::message("RedriveCall"), schema::message("RedriveProgress")),
         }
     }
 

@@ -17,12 +17,14 @@ use super::{
 };
 
 /// The RPCs that have no route of their own, by the beginning of their names, and why.
-const WITHOUT_ROUTE: [(&str, &str); 7] = [
+const WITHOUT_ROUTE: [(&str, &str); 9] = [
     ("Broker.Publish", "a stream; Send does the same"),
     ("Broker.Consume", "a stream; Receive and Settle do the same"),
     ("Broker.Browse", "a stream, which is read in pages"),
     ("Cluster.WatchCluster", "a stream of what GetCluster returns"),
     ("Cluster.JoinNode", "only for nodes"),
+    ("DeadLetters.Redrive", "its route answers with the progress alone, and with an error for a refusal"),
+    ("Definitions.CheckChanges", "a stream of changes, from a file that only the command line reads"),
     ("Enrollment.", "only for nodes"),
     ("Backups.", "moves the pieces of a file that only the command line writes"),
 ];

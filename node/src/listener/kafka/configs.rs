@@ -134,7 +134,7 @@ async fn describe(
     let name = resource.resource_name.as_str();
     let described: Result<Vec<_>, _> = if resource.resource_type == TOPIC {
         let overrides = call.service.kafka_topic_config(context, name).await;
-        overrides.map(|set| TOPIC_CONFIGS.iter().map(|definition| topic_entry(definition, &set)).collect())
+        overrides.map(|set| set.described().map(|definition| topic_entry(definition, &set)).collect())
     } else {
         let fixed = fixed_config(call, context, (resource.resource_type, name), false).await;
         fixed.map(|fixed| fixed.into_iter().map(fixed_entry).collect())

@@ -23,6 +23,9 @@ use crate::service::{
 const TOPIC_IDS_FROM: i16 = 13;
 const HINTS_FROM: i16 = 16;
 
+/// The last version that kafka-go and kafkajs know.
+const OLD_CLIENTS_UNTIL: i16 = 11;
+
 /// Returns the response, and what it takes of the delivery budget until it is written.
 pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchResponse, Vec<Charge>) {
     if request.session_epoch > 0 {
@@ -51,6 +54,7 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
         wait: Duration::from_millis(u64::try_from(request.max_wait_ms).unwrap_or_default()),
         bytes_min: size(request.min_bytes),
         bytes_max: size(request.max_bytes),
+        is_old_client: call.version <= OLD_CLIENTS_UNTIL,
     };
     let fetching =
         call.service.kafka_fetch(call.context, (keys.as_slice(), froms.as_slice()), limits, call.hurried());

@@ -157,7 +157,11 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                 let exchange =
                     exchange.challenge(challenge, &format!("{:016x}{:016x}", random.u64(), random.u64()));
                 self.send(exchange.server_first().to_owned()).await?;
-                exchange.finish(&self.receive(is_bare).await?)?
+                let (mut claim, last_word) = exchange.finish(&self.receive(is_bare).await?)?;
+                if let Credentials::Scram(answer) = &mut claim.credentials {
+                    answer.set_client_id(handshake.client_id.as_str());
+                }
+                (claim, last_word)
             }
         };
         let logged_in = self.enter(Some(claim)).await?;

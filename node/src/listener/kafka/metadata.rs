@@ -16,7 +16,7 @@ use skein_proto::ids::ShardId;
 use tokio::time::Instant;
 
 use super::{call::Call, topics::status_of};
-use crate::service::kafka::{ClusterView, TopicError, TopicKey, TopicView};
+use crate::service::kafka::{ClusterView, Placement, TopicError, TopicKey, TopicView};
 
 /// After a lookup that takes longer, such as one that creates a topic, the leaders are determined again.
 const VIEW_AGE_MAX: Duration = Duration::from_millis(20);
@@ -131,7 +131,7 @@ fn distinct_keys(topics: &[MetadataRequestTopic]) -> Vec<TopicKey<'_>> {
 fn described(topic: TopicView, cluster: &ClusterView, operations: Option<i32>) -> MetadataResponseTopic {
     let mut described = MetadataResponseTopic::default();
     described.partitions =
-        (0..).zip(topic.shards).map(|(index, shard)| partition(index, shard, cluster)).collect();
+        (0..).zip(topic.partitions).map(|(index, placement)| partition(index, placement, cluster)).collect();
     described.name = Some(TopicName(StrBytes::from_string(topic.name)));
     described.topic_id = topic.id;
     if let Some(operations) = operations {
@@ -140,7 +140,8 @@ fn described(topic: TopicView, cluster: &ClusterView, operations: Option<i32>) -
     described
 }
 
-fn partition(index: i32, shard: ShardId, cluster: &ClusterView) -> MetadataResponsePartition {
+fn partition(index: i32, placement: Placement, cluster: &ClusterView) -> MetadataResponsePartition {
+    let shard = placement.shard;
     let replicas = cluster.replicas(shard).iter().copied();
     let offline = replicas.clone().filter(|node| cluster.broker(*node).is_none());
     let partition = MetadataResponsePartition::default()
@@ -148,7 +149,7 @@ fn partition(index: i32, shard: ShardId, cluster: &ClusterView) -> MetadataRespo
         .with_replica_nodes(replicas.map(BrokerId).collect())
         .with_isr_nodes(cluster.in_sync(shard).into_iter().map(BrokerId).collect())
         .with_offline_replicas(offline.map(BrokerId).collect());
-    match cluster.leader(shard) {
+    match cluster.partition_leader(placement) {
         Some(leader) => partition.with_leader_id(BrokerId(leader.broker)).with_leader_epoch(leader.epoch),
         None => {
             partition.with_leader_id(BrokerId(-1)).with_error_code(ResponseError::LeaderNotAvailable.code())
@@ -175,7 +176,7 @@ fn refused(error: &TopicError, key: Option<TopicKey<'_>>, version: i16) -> Metad
 
 /// Every node takes administrative requests. The catalog's leader need not forward them.
 fn controller(cluster: &ClusterView) -> BrokerId {
-    BrokerId(cluster.leader(ShardId::CATALOG).map_or(cluster.this, |leader| leader.broker))
+    BrokerId(cluster.leader(ShardId::CATALOG).unwrap_or(cluster.this))
 }
 
 fn topic_operations(call: &Call<'_>, topic: &TopicView) -> i32 {

@@ -60,9 +60,9 @@ pub(super) async fn offset_for_leader_epoch(
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer = EpochEndOffset::default().with_partition(partition.partition);
             match result {
-                Ok((term, end)) => {
+                Ok((current, end)) => {
                     // Never -1, for which Java resets its position.
-                    let epoch = partition.leader_epoch.clamp(0, i32::try_from(term).unwrap_or(i32::MAX));
+                    let epoch = partition.leader_epoch.clamp(0, current);
                     answer.with_leader_epoch(epoch).with_end_offset(end.cast_signed())
                 }
                 Err(error) => answer.with_error_code(read_code_of(&error)),

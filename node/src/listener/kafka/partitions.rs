@@ -31,7 +31,7 @@ impl Hints {
         results: &[Result<T, PartitionError>],
     ) -> Self {
         let has_moved =
-            results.iter().any(|result| result.as_ref().is_err_and(|error| error.moved_shard().is_some()));
+            results.iter().any(|result| result.as_ref().is_err_and(|error| error.moved().is_some()));
         let cluster =
             if has_room && has_moved { Some(Box::pin(service.settled_kafka_cluster()).await) } else { None };
         Self { cluster, named: Vec::new() }
@@ -39,7 +39,7 @@ impl Hints {
 
     /// Returns the leader that the client should turn to after an error.
     pub(super) fn leader_after(&mut self, error: &PartitionError) -> Option<Leader> {
-        let leader = self.cluster.as_ref()?.leader(error.moved_shard()?)?;
+        let leader = self.cluster.as_ref()?.partition_leader(error.moved()?)?;
         if !self.named.contains(&leader.broker) {
             self.named.push(leader.broker);
         }
@@ -68,7 +68,8 @@ pub(super) fn code_of(error: &PartitionError) -> i16 {
     let error = match error {
         PartitionError::UnknownPartition => ResponseError::UnknownTopicOrPartition,
         PartitionError::UnknownTopicId => ResponseError::UnknownTopicId,
-        PartitionError::NotLeader(_) => ResponseError::NotLeaderOrFollower,
+        // Every client retries this one, with the same sequences. The errors about sequences are fatal in some.
+        PartitionError::NotLeader(_) | PartitionError::Overtaking => ResponseError::NotLeaderOrFollower,
         PartitionError::FencedEpoch(_) => ResponseError::FencedLeaderEpoch,
         PartitionError::UnknownEpoch => ResponseError::UnknownLeaderEpoch,
         PartitionError::Repeated => ResponseError::InvalidRequest,

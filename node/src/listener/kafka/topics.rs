@@ -22,10 +22,7 @@ use super::{
 };
 use crate::service::{
     RequestContext,
-    kafka::{
-        ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPIC_CONFIGS, TOPICS_AT_ONCE, TopicError,
-        TopicKey,
-    },
+    kafka::{ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError, TopicKey},
 };
 
 /// For requests that name no timeout, or ask not to wait: many failovers, and half of what clients wait for an answer.
@@ -194,7 +191,7 @@ fn new_topic(topic: &CreatableTopic, default_partitions: u32) -> Result<NewTopic
 }
 
 fn configs(overrides: &ConfigOverrides) -> Vec<CreatableTopicConfigs> {
-    let configs = TOPIC_CONFIGS.iter().map(|definition| {
+    let configs = overrides.described().map(|definition| {
         let (value, source) = value_and_source(definition, overrides);
         CreatableTopicConfigs::default()
             .with_name(StrBytes::from_static_str(definition.name))

@@ -24,7 +24,10 @@ pub use skein_proto::peer::{
     NewQueue, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
     ProposeRestoreResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
 };
-pub(crate) use skein_proto::peer::{PublishSharesRequest, QueueShare};
+pub(crate) use skein_proto::peer::{
+    CheckCaKeyRequest, CheckCaKeyResponse, PublishSharesRequest, QueueShare, RecordEnrollmentRequest,
+    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, SendToGroupRequest,
+};
 
 /// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.
 pub const FRAMES_BYTES_MAX: usize = LARGE_GRPC_MESSAGE_BYTES_MAX + (1 << 20);

@@ -2,11 +2,20 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use openraft::{RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal};
+use openraft::{
+    RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal,
+    raft::linearizable_read::Linearizer,
+};
 use skein_proto::ids::{NodeId, ShardId};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::{
+    sync::{mpsc, oneshot, watch},
+    time,
+};
 
-use super::state_machine::Raft;
+use super::{
+    heartbeat_acks::{HeartbeatAcks, Stamp},
+    state_machine::Raft,
+};
 use crate::{
     clock::Clock,
     log::EntryId,
@@ -17,6 +26,7 @@ use crate::{
         types::TypeConfig,
         wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
     },
+    watches::ReadWatch as _,
 };
 
 /// One shard's openraft instance on this node.
@@ -29,6 +39,7 @@ pub(crate) struct RaftHandle {
     /// The leader lease: how long followers that answered a leader elect no other.
     pub lease: Duration,
     pub leadership: watch::Receiver<Leadership>,
+    pub heartbeat_acks: HeartbeatAcks,
     pub failures: mpsc::UnboundedSender<GroupFailure>,
 }
 
@@ -39,7 +50,7 @@ impl RaftHandle {
 
     /// Whether this node leads, as far as it knows.
     pub(crate) fn is_leader(&self) -> bool {
-        self.leadership.borrow().leader == Some(self.node)
+        self.leadership.current().leader == Some(self.node)
     }
 
     pub(crate) fn metrics(&self) -> RaftMetrics<TypeConfig> {
@@ -88,15 +99,31 @@ impl RaftHandle {
 
     /// Confirms leadership with a quorum, and waits until the read index is applied. False if this node does not lead.
     pub(crate) async fn confirm_leadership(&self) -> bool {
-        // openraft logs an error for each call after it has stopped.
-        let is_running = self.raft.metrics().borrow_watched().running_state.is_ok();
-        is_running && self.raft.ensure_linearizable(ReadPolicy::ReadIndex).await.is_ok()
+        let Some(linearizer) = self.linearizer().await else { return false };
+        linearizer.await_ready(&self.raft).await.is_ok()
     }
 
     /// Raft's read index. `None` if this node does not lead.
     pub(crate) async fn read_index(&self) -> Option<u64> {
-        let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
-        Some(linearizer.read_log_id().index())
+        Some(self.linearizer().await?.read_log_id().index())
+    }
+
+    /// Returns the read index once a quorum has acknowledged a heartbeat that was sent after the call. `None` if that
+    /// does not happen within a lease.
+    async fn linearizer(&self) -> Option<Linearizer<TypeConfig>> {
+        // openraft logs an error for each call after it has stopped.
+        if self.raft.metrics().borrow_watched().running_state.is_err() {
+            return None;
+        }
+        let round = self.heartbeat_acks.start_round();
+        let confirm = async {
+            // This sends heartbeats. If they are lost, the ticker sends the next ones.
+            let linearizer = self.raft.get_read_linearizer(ReadPolicy::ReadIndex).await.ok()?;
+            let since = Stamp { term: entry_id(linearizer.read_log_id().log_id()).term, round };
+            self.heartbeat_acks.wait_for_quorum(self.node, &self.replica_set(), since).await;
+            Some(linearizer)
+        };
+        time::timeout(self.lease, Box::pin(confirm)).await.ok()?
     }
 
     /// If this node has just been elected, waits until a quorum has acknowledged it. openraft refuses proposals until

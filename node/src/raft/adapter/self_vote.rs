@@ -14,7 +14,7 @@ use std::{
 
 use tokio::sync::watch;
 
-use crate::{clock::Clock, log::LogFailure};
+use crate::{clock::Clock, log::LogFailure, watches::ReadWatch as _};
 
 /// The appends and self-votes of a shard that are not durable yet. Clones share it.
 #[derive(Clone)]
@@ -58,7 +58,7 @@ impl SelfVote {
     /// proof that the entries before it are saved too, and would acknowledge them. And of two votes that are both
     /// forgotten, the other nodes could know the later one.
     pub(crate) fn is_all_written(&self) -> bool {
-        self.appends.load(Ordering::Acquire) == 0 && *self.votes.borrow() == 0
+        self.appends.load(Ordering::Acquire) == 0 && *self.votes.current() == 0
     }
 
     /// Notes that a vote for this node is being written. Call what this returns with the result. `None` if the vote

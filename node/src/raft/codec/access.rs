@@ -6,13 +6,13 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     ids::{NamespaceId, UserId},
-    storage::{self as wire, catalog_access::Command as WireCommand},
+    storage::current::{self as wire, catalog_access::Command as WireCommand},
 };
 
-use super::DecodeError;
+use super::{DecodeError, invitations};
 use crate::broker::{
-    AccessCommand, AccessKey, AccessRecord, ApiToken, PasswordVerifier, Permission, Quota, Role,
-    ScramVerifier, SecretBytes, User,
+    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission,
+    QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
 };
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
@@ -66,16 +66,27 @@ pub(super) fn command_to_wire(command: &AccessCommand) -> wire::CatalogAccess {
         AccessCommand::RevokeToken { user, name } => {
             WireCommand::RevokeToken(wire::RevokeToken { user, name })
         }
+        AccessCommand::SetJwtSubjects { user, subjects } => {
+            WireCommand::SetJwtSubjects(wire::SetJwtSubjects { user, subjects: Vec::from_iter(subjects) })
+        }
+        AccessCommand::SetDecoySecret { secret } => {
+            WireCommand::SetDecoySecret(wire::DecoySecret { secret: secret.0.into() })
+        }
         AccessCommand::CreateNamespace { name, quota } => {
             WireCommand::CreateNamespace(namespace_to_wire(name, quota))
         }
         AccessCommand::UpdateNamespace { name, quota } => {
             WireCommand::UpdateNamespace(namespace_to_wire(name, quota))
         }
+        AccessCommand::SetDefaultQueueType { namespace, queue_type } => {
+            let is_quorum = queue_type == QueueType::Quorum;
+            WireCommand::SetDefaultQueueType(wire::SetDefaultQueueType { namespace, is_quorum })
+        }
         AccessCommand::DeleteNamespace { name } => WireCommand::DeleteNamespace(name),
         AccessCommand::RequireAuthentication { is_required } => {
             WireCommand::RequireAuthentication(is_required)
         }
+        AccessCommand::Invitation(command) => WireCommand::Invitation(invitations::command_to_wire(command)),
     };
     wire::CatalogAccess { command: Some(command) }
 }
@@ -118,15 +129,28 @@ pub(super) fn command_from_wire(command: wire::CatalogAccess) -> Result<AccessCo
         WireCommand::RevokeToken(wire::RevokeToken { user, name }) => {
             AccessCommand::RevokeToken { user, name }
         }
+        WireCommand::SetJwtSubjects(wire::SetJwtSubjects { user, subjects }) => {
+            AccessCommand::SetJwtSubjects { user, subjects: subjects.into_iter().collect() }
+        }
+        WireCommand::SetDecoySecret(wire::DecoySecret { secret }) => {
+            AccessCommand::SetDecoySecret { secret: SecretBytes(secret.to_vec()) }
+        }
         WireCommand::CreateNamespace(wire::NamespaceRecord { name, quota }) => {
             AccessCommand::CreateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
         WireCommand::UpdateNamespace(wire::NamespaceRecord { name, quota }) => {
             AccessCommand::UpdateNamespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
         }
+        WireCommand::SetDefaultQueueType(wire::SetDefaultQueueType { namespace, is_quorum }) => {
+            let queue_type = if is_quorum { QueueType::Quorum } else { QueueType::Classic };
+            AccessCommand::SetDefaultQueueType { namespace, queue_type }
+        }
         WireCommand::DeleteNamespace(name) => AccessCommand::DeleteNamespace { name },
         WireCommand::RequireAuthentication(is_required) => {
             AccessCommand::RequireAuthentication { is_required }
+        }
+        WireCommand::Invitation(command) => {
+            AccessCommand::Invitation(invitations::command_from_wire(command)?)
         }
     })
 }
@@ -140,9 +164,28 @@ pub(super) fn encode_record(record: &AccessRecord) -> Vec<u8> {
             authentication_required: *is_authentication_required,
         }
         .encode_to_vec(),
+        AccessRecord::DecoySecret(secret) => {
+            wire::DecoySecret { secret: secret.0.clone().into() }.encode_to_vec()
+        }
+        AccessRecord::JwtSubjects(subjects) => {
+            wire::JwtSubjectsRecord { subjects: subjects.iter().cloned().collect() }.encode_to_vec()
+        }
+        AccessRecord::FormerPasswords(passwords) => {
+            let passwords = passwords.iter().cloned().map(|FormerPassword { sha256, sha512 }| {
+                wire::FormerPassword { sha256: sha256.0.into(), sha512: sha512.0.into() }
+            });
+            wire::FormerPasswordsRecord { passwords: passwords.collect() }.encode_to_vec()
+        }
         AccessRecord::User(user) => user_to_wire(User::clone(user)).encode_to_vec(),
         AccessRecord::Namespace { name, quota } => namespace_to_wire(name.clone(), *quota).encode_to_vec(),
+        AccessRecord::QuorumNamespace { name, quota } => {
+            let (name, quota) = (name.clone(), Some(quota_to_wire(*quota)));
+            wire::StoredNamespace { name, quota, defaults_to_quorum: true }.encode_to_vec()
+        }
         AccessRecord::Owner(user) => wire::OwnerRecord { user_id: user.get() }.encode_to_vec(),
+        AccessRecord::Invitation(invitation) => {
+            invitations::record_to_wire(invitation.clone()).encode_to_vec()
+        }
     }
 }
 
@@ -156,12 +199,33 @@ pub(super) fn decode_record(key: AccessKey, value: Bytes) -> Result<AccessRecord
                 is_authentication_required: record.authentication_required,
             }
         }
+        AccessKey::DecoySecret => {
+            AccessRecord::DecoySecret(SecretBytes(wire::DecoySecret::decode(value)?.secret.to_vec()))
+        }
+        AccessKey::JwtSubjects(_) => {
+            AccessRecord::JwtSubjects(wire::JwtSubjectsRecord::decode(value)?.subjects.into_iter().collect())
+        }
+        AccessKey::FormerPasswords(_) => {
+            let passwords = wire::FormerPasswordsRecord::decode(value)?.passwords.into_iter();
+            let passwords = passwords.map(|wire::FormerPassword { sha256, sha512 }| FormerPassword {
+                sha256: SecretBytes(sha256.to_vec()),
+                sha512: SecretBytes(sha512.to_vec()),
+            });
+            AccessRecord::FormerPasswords(passwords.collect())
+        }
         AccessKey::User(id) => AccessRecord::User(Arc::new(user_from_wire(id, Message::decode(value)?)?)),
         AccessKey::Namespace(_) => {
-            let wire::NamespaceRecord { name, quota } = Message::decode(value)?;
-            AccessRecord::Namespace { name, quota: quota_from_wire(quota.unwrap_or_default()) }
+            let wire::StoredNamespace { name, quota, defaults_to_quorum } = Message::decode(value)?;
+            let quota = quota_from_wire(quota.unwrap_or_default());
+            match defaults_to_quorum {
+                true => AccessRecord::QuorumNamespace { name, quota },
+                false => AccessRecord::Namespace { name, quota },
+            }
         }
         AccessKey::Owner(_) => AccessRecord::Owner(UserId::new(wire::OwnerRecord::decode(value)?.user_id)),
+        AccessKey::Invitation(_) => {
+            AccessRecord::Invitation(invitations::record_from_wire(Message::decode(value)?))
+        }
     })
 }
 

@@ -7,7 +7,7 @@ use prost::Message as _;
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
-    storage::{self as wire, backup_item::Item},
+    storage::current::{self as wire, backup_item::Item},
 };
 
 use super::record::keyed_to_wire;

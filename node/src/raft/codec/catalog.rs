@@ -2,7 +2,7 @@
 
 use skein_proto::{
     ids::QueueId,
-    storage::{self as wire, command::Command as WireCommand},
+    storage::current::{self as wire, command::Command as WireCommand},
 };
 
 use super::{

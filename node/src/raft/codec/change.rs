@@ -2,17 +2,17 @@
 
 use skein_proto::{
     ids::{GroupId, Offset, QueueId, Sequence},
-    storage::{self as wire, change_queue::Change},
+    storage::current::{self as wire, change_queue::Change},
 };
 
-use super::{DecodeError, range_from_wire, range_to_wire, required_range};
+use super::{DecodeError, kafka, range_from_wire, range_to_wire, required_range};
 use crate::broker::{Command, ConsumerSummary, QueueChange, ReadyRecord};
 
 /// # Panics
 /// If the change is a publish, which is not complete without its batch.
 pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::ChangeQueue {
     let change = match change {
-        QueueChange::Publish(_) | QueueChange::PublishRecords(_) => {
+        QueueChange::Publish(_) | QueueChange::PublishToGroup { .. } | QueueChange::PublishRecords(_) => {
             panic!("a publish was to be proposed without its batch")
         }
         QueueChange::Summarize { group, summary } => Change::Summarize(summary_to_wire((*group, *summary))),
@@ -32,11 +32,15 @@ pub(super) fn command_to_wire(queue: QueueId, change: &QueueChange) -> wire::Cha
         QueueChange::Retire { if_ends_at } => {
             Change::Retire(wire::RetireAtEnd { next_offset: if_ends_at.map(Offset::get) })
         }
+        QueueChange::Redriven { ranges } => {
+            Change::Redriven(wire::Redriven { ranges: ranges.iter().copied().map(range_to_wire).collect() })
+        }
         QueueChange::TrimBefore { offset } => Change::TrimBeforeOffset(offset.get()),
         QueueChange::Compact { dead, cleaned_below } => Change::Compact(wire::Compact {
             dead: dead.iter().copied().map(range_to_wire).collect(),
             cleaned_below: cleaned_below.get(),
         }),
+        QueueChange::ResumeProducer(producer) => Change::ResumeProducer(kafka::producer_to_wire(*producer)),
     };
     wire::ChangeQueue { queue_id: queue.get(), change: Some(change) }
 }
@@ -59,11 +63,15 @@ pub(super) fn command_from_wire(command: wire::ChangeQueue) -> Result<Command, D
             postponed: routed.postponed_sequences.into_iter().map(Sequence::new).collect(),
         },
         Change::Retire(retire) => QueueChange::Retire { if_ends_at: retire.next_offset.map(Offset::new) },
+        Change::Redriven(redriven) => {
+            QueueChange::Redriven { ranges: redriven.ranges.into_iter().map(range_from_wire).collect() }
+        }
         Change::TrimBeforeOffset(offset) => QueueChange::TrimBefore { offset: Offset::new(offset) },
         Change::Compact(compact) => QueueChange::Compact {
             dead: compact.dead.into_iter().map(range_from_wire).collect(),
             cleaned_below: Offset::new(compact.cleaned_below),
         },
+        Change::ResumeProducer(producer) => QueueChange::ResumeProducer(kafka::producer_from_wire(producer)?),
     };
     Ok(Command::Change { queue: QueueId::new(command.queue_id), change })
 }

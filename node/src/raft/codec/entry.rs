@@ -10,7 +10,7 @@ use prost::{
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
-    storage::{self as wire, command::Command as WireCommand},
+    storage::current::{self as wire, command::Command as WireCommand},
 };
 
 use super::{
@@ -131,6 +131,7 @@ impl Proposed {
             partitions,
             partial: false,
             body_lengths: Vec::new(),
+            only_group: None,
         }))
     }
 
@@ -171,6 +172,18 @@ impl Proposed {
         };
         assert!(body_lengths.is_empty() || body_lengths.len() == each.messages.len(), "a size is missing");
         (each.partial, each.body_lengths) = (partial, body_lengths);
+        self
+    }
+
+    /// Makes a command of [`Proposed::publish_each`] store its messages for one group. Needs the seventh feature level.
+    ///
+    /// # Panics
+    /// If it is another command.
+    pub(crate) fn only_for(mut self, group: &str) -> Self {
+        let Some(WireCommand::PublishEach(each)) = &mut self.0.command else {
+            panic!("only messages that are handled one by one can be for one group");
+        };
+        each.only_group = Some(group.to_owned());
         self
     }
 
@@ -470,17 +483,21 @@ fn each_from_wire(command: wire::PublishEach, payload: &Bytes) -> Result<Command
     let (queue, producer) = (QueueId::new(command.queue_id), command.producer.map(producer_from_wire));
     let block = span_in(payload, &command.batch)?;
     let messages = messages_from_wire(&command.messages, &command.batch)?;
-    let wire::PublishEach { routed, partitions, partial, body_lengths, .. } = command;
+    let wire::PublishEach { routed, partitions, partial, body_lengths, only_group, .. } = command;
     let routed =
         routed.map(|routed| Routed { follows: (routed.follows != 0).then(|| Sequence::new(routed.follows)) });
-    if !partial && body_lengths.is_empty() {
+    if !partial && body_lengths.is_empty() && only_group.is_none() {
         return Ok(Command::PublishEach { queue, producer, block, messages, routed, partitions });
     }
     if !body_lengths.is_empty() && body_lengths.len() != messages.len() {
         return Err(DecodeError::BatchRuns);
     }
     let publish = FittedPublish { producer, block, messages, routed, partitions, partial, body_lengths };
-    Ok(Command::Change { queue, change: QueueChange::Publish(publish) })
+    let change = match only_group {
+        Some(group) => QueueChange::PublishToGroup { publish, group },
+        None => QueueChange::Publish(publish),
+    };
+    Ok(Command::Change { queue, change })
 }
 
 fn records_from_wire(command: &wire::PublishRecords, payload: &Bytes) -> Result<Command, DecodeError> {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     ids::{Offset, QueueId},
-    storage::{self as wire, coordinate::Change},
+    storage::current::{self as wire, coordinate::Change},
 };
 
 use super::{DecodeError, range_from_wire, range_to_wire};

@@ -7,18 +7,27 @@ use skein_proto::{
     features::FeatureLevel,
     limits::PARTITIONS_MAX,
     names, partitions,
-    storage::{
-        CatalogAccess, ChangeQueue, Settings, catalog_access::Command as AccessCommand, change_queue::Change,
+    storage::current::{
+        BackupItem, CatalogAccess, CatalogRestore, ChangeQueue, Restore, Settings, backup_item::Item,
+        catalog_access::Command as AccessCommand, catalog_restore::Step, change_queue::Change,
         command::Command,
     },
 };
+
+use super::record;
+use crate::broker::{AccessRecord, Record};
 
 /// Returns the lowest level at which every replica applies this command in the same way.
 pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     match command {
         Command::CatalogRaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level),
         Command::RaiseFeatureLevel(raise) => FeatureLevel::new(raise.feature_level).max(FeatureLevel::SECOND),
-        Command::Restore(_) | Command::CatalogRestore(_) => FeatureLevel::SIXTH,
+        Command::CatalogRestore(restore) => needed_by_definitions(restore),
+        Command::PublishEach(each) if each.only_group.is_some() => FeatureLevel::SEVENTH,
+        Command::Restore(Restore { piece: Some(piece), .. }) => {
+            FeatureLevel::new(piece.feature_level).max(FeatureLevel::SIXTH)
+        }
+        Command::Restore(_) => FeatureLevel::SIXTH,
         Command::Unpark(_) => FeatureLevel::SECOND,
         Command::PublishRecords(_)
         | Command::Coordinate(_)
@@ -27,6 +36,7 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
             change: Some(Change::TrimBeforeOffset(_) | Change::Compact(_)),
             ..
         }) => FeatureLevel::FIFTH,
+        Command::ChangeQueue(change) if needs_seventh(change) => FeatureLevel::SEVENTH,
         Command::ChangeQueue(_) => FeatureLevel::FOURTH,
         Command::PublishEach(each) if each.partial || !each.body_lengths.is_empty() => FeatureLevel::FOURTH,
         Command::CatalogAccess(access) => needed_by_access(access),
@@ -79,10 +89,39 @@ pub(super) fn needed_by(command: &Command) -> FeatureLevel {
     }
 }
 
+const fn needs_seventh(change: &ChangeQueue) -> bool {
+    matches!(change.change, Some(Change::Redriven(_) | Change::ResumeProducer(_)))
+}
+
+/// A backup may come from a cluster with a higher level than the one that it is restored into.
+fn needed_by_definitions(restore: &CatalogRestore) -> FeatureLevel {
+    let Some(Step::Define(piece)) = &restore.step else { return FeatureLevel::SIXTH };
+    piece.items.iter().map(needed_by_definition).fold(FeatureLevel::SIXTH, Ord::max)
+}
+
+fn needed_by_definition(item: &BackupItem) -> FeatureLevel {
+    let Some(Item::Record(keyed)) = &item.item else { return FeatureLevel::SIXTH };
+    if record::is_login_key(&keyed.key) {
+        return FeatureLevel::SEVENTH;
+    }
+    match record::keyed_from_wire(keyed) {
+        Ok((_, Record::Access(AccessRecord::QuorumNamespace { .. }))) => FeatureLevel::SEVENTH,
+        _ => FeatureLevel::SIXTH,
+    }
+}
+
 fn needed_by_access(access: &CatalogAccess) -> FeatureLevel {
     let password = match &access.command {
+        Some(AccessCommand::SetDefaultQueueType(_)) => return FeatureLevel::SEVENTH,
         Some(AccessCommand::SetPermission(set)) if set.permission.as_ref().is_some_and(|new| new.regex) => {
             return FeatureLevel::FOURTH;
+        }
+        Some(
+            AccessCommand::SetJwtSubjects(_)
+            | AccessCommand::SetDecoySecret(_)
+            | AccessCommand::Invitation(_),
+        ) => {
+            return FeatureLevel::SEVENTH;
         }
         Some(AccessCommand::CreateUser(create)) => create.password.as_ref(),
         Some(

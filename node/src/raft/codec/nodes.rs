@@ -3,7 +3,7 @@
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
-    storage::{self as wire, command::Command as WireCommand},
+    storage::current::{self as wire, command::Command as WireCommand},
 };
 
 use super::DecodeError;
@@ -136,6 +136,6 @@ fn addresses_from_wire(addresses: Option<wire::NodeAddresses>) -> Result<NodeAdd
     Ok(NodeAddresses { grpc, http, clients })
 }
 
-fn optional_node(node_id: u64) -> Option<NodeId> {
+pub(super) fn optional_node(node_id: u64) -> Option<NodeId> {
     (node_id != 0).then(|| NodeId::new(node_id))
 }

@@ -8,7 +8,7 @@ use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NamespaceId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId, UserId},
     limits::SHARD_REPLICAS_DEFAULT,
-    storage as wire,
+    storage::current as wire,
 };
 
 pub(super) use self::restore::{keyed_from_wire, keyed_to_wire};
@@ -62,6 +62,14 @@ mod part {
     pub(super) const IDS: u8 = 5;
 }
 
+/// The byte after [`kind::ACCESS`] in the keys of what users need to log in, and nodes to join.
+mod login {
+    pub(super) const DECOY_SECRET: u8 = 1;
+    pub(super) const JWT_SUBJECTS: u8 = 2;
+    pub(super) const FORMER_PASSWORDS: u8 = 3;
+    pub(super) const INVITATION: u8 = 4;
+}
+
 /// Encodes a key. The bytes sort as the keys do.
 #[must_use]
 pub fn encode_key(key: RecordKey) -> Vec<u8> {
@@ -107,16 +115,7 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
             bytes.push(kind::CATALOG_NODE);
             bytes.extend(node.get().to_be_bytes());
         }
-        RecordKey::Access(key) => {
-            let (kind, id) = match key {
-                AccessKey::Head => (kind::ACCESS, None),
-                AccessKey::User(user) => (kind::USER, Some(user.get())),
-                AccessKey::Namespace(namespace) => (kind::NAMESPACE, Some(namespace.get())),
-                AccessKey::Owner(queue) => (kind::OWNER, Some(queue.get())),
-            };
-            bytes.push(kind);
-            bytes.extend(id.into_iter().flat_map(u64::to_be_bytes));
-        }
+        RecordKey::Access(key) => encode_access_key(key, &mut bytes),
         RecordKey::Topology(key) => {
             let (kind, id) = match key {
                 TopologyKey::Topic(topic) => (kind::DECLARED_TOPIC, topic.get()),
@@ -130,6 +129,37 @@ pub fn encode_key(key: RecordKey) -> Vec<u8> {
         RecordKey::Restore(key) => restore::encode_key_of(key, &mut bytes),
     }
     bytes
+}
+
+fn encode_access_key(key: AccessKey, bytes: &mut Vec<u8>) {
+    let (kind, part, id) = match key {
+        AccessKey::Head => (kind::ACCESS, None, None),
+        AccessKey::DecoySecret => (kind::ACCESS, Some(login::DECOY_SECRET), None),
+        AccessKey::JwtSubjects(user) => (kind::ACCESS, Some(login::JWT_SUBJECTS), Some(user.get())),
+        AccessKey::FormerPasswords(user) => (kind::ACCESS, Some(login::FORMER_PASSWORDS), Some(user.get())),
+        AccessKey::Invitation(node) => (kind::ACCESS, Some(login::INVITATION), Some(node.get())),
+        AccessKey::User(user) => (kind::USER, None, Some(user.get())),
+        AccessKey::Namespace(namespace) => (kind::NAMESPACE, None, Some(namespace.get())),
+        AccessKey::Owner(queue) => (kind::OWNER, None, Some(queue.get())),
+    };
+    bytes.push(kind);
+    bytes.extend(part);
+    bytes.extend(id.into_iter().flat_map(u64::to_be_bytes));
+}
+
+/// Reads what follows [`kind::ACCESS`].
+fn decode_access_key(rest: &[u8]) -> Option<AccessKey> {
+    let user = |id: &[u8]| id.try_into().ok().map(u64::from_be_bytes).map(UserId::new);
+    match rest {
+        [] => Some(AccessKey::Head),
+        [login::DECOY_SECRET] => Some(AccessKey::DecoySecret),
+        [login::JWT_SUBJECTS, id @ ..] => user(id).map(AccessKey::JwtSubjects),
+        [login::FORMER_PASSWORDS, id @ ..] => user(id).map(AccessKey::FormerPasswords),
+        [login::INVITATION, id @ ..] => {
+            Some(AccessKey::Invitation(NodeId::new(u64::from_be_bytes(id.try_into().ok()?))))
+        }
+        _ => None,
+    }
 }
 
 fn encode_kafka_key(key: KafkaKey, bytes: &mut Vec<u8>) {
@@ -259,6 +289,11 @@ pub fn decode_record(key: &[u8], value: &[u8]) -> Result<(RecordKey, Record), De
     Ok((key, record))
 }
 
+/// Whether a key is that of a record about logins, which needs feature level 7.
+pub(super) const fn is_login_key(key: &[u8]) -> bool {
+    matches!(key, [kind::ACCESS, _, ..])
+}
+
 fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
     let length = || DecodeError::KeyLength(key.len());
     let (&kind, rest) = key.split_first().ok_or_else(length)?;
@@ -269,7 +304,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
         kind::CATALOG_QUEUE => Ok(RecordKey::CatalogQueue { queue: QueueId::new(id()?) }),
         kind::CATALOG_TOPIC => Ok(RecordKey::CatalogTopic { topic: TopicId::new(id()?) }),
         kind::CATALOG_NODE => Ok(RecordKey::CatalogNode { node: NodeId::new(id()?) }),
-        kind::ACCESS if rest.is_empty() => Ok(RecordKey::Access(AccessKey::Head)),
+        kind::ACCESS => decode_access_key(rest).map(RecordKey::Access).ok_or_else(length),
         kind::USER => Ok(RecordKey::Access(AccessKey::User(UserId::new(id()?)))),
         kind::NAMESPACE => Ok(RecordKey::Access(AccessKey::Namespace(NamespaceId::new(id()?)))),
         kind::OWNER => Ok(RecordKey::Access(AccessKey::Owner(QueueId::new(id()?)))),
@@ -311,7 +346,7 @@ fn decode_key(key: &[u8]) -> Result<RecordKey, DecodeError> {
             };
             Ok(RecordKey::Queue { queue: QueueId::new(u64::from_be_bytes(queue)), part })
         }
-        kind::SHARD | kind::CATALOG | kind::ACCESS | kind::COORDINATOR | kind::PRODUCER_IDS => Err(length()),
+        kind::SHARD | kind::CATALOG | kind::COORDINATOR | kind::PRODUCER_IDS => Err(length()),
         unknown => Err(DecodeError::Unknown { field: "key kind", value: unknown.into() }),
     }
 }

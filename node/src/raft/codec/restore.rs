@@ -7,7 +7,7 @@ use prost::{Message, encoding};
 use skein_proto::{
     features::FeatureLevel,
     ids::{Offset, QueueId, ShardId},
-    storage::{self as wire, backup_item::Item, catalog_restore::Step},
+    storage::current::{self as wire, backup_item::Item, catalog_restore::Step},
 };
 
 use super::{
@@ -33,7 +33,11 @@ pub(crate) fn decode_piece(payload: &Bytes) -> Result<BackupPiece, DecodeError> 
 
 /// The blocks of the piece lie in `payload`.
 pub(super) fn command_to_wire(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> wire::Restore {
-    wire::Restore { attempt, piece: Some(piece_to_wire(piece, payload)) }
+    let mut encoded = piece_to_wire(piece, payload);
+    if piece.items.iter().any(BackupItem::is_about_redrives) {
+        encoded.feature_level = FeatureLevel::SEVENTH.get();
+    }
+    wire::Restore { attempt, piece: Some(encoded) }
 }
 
 pub(super) fn command_from_wire(command: &wire::Restore, payload: &Bytes) -> Result<Command, DecodeError> {

@@ -3,7 +3,7 @@
 use skein_proto::{
     ids::NodeId,
     limits::{PARK_MS_DEFAULT, PARTITIONS_MAX},
-    storage as wire,
+    storage::current as wire,
 };
 
 use super::DecodeError;

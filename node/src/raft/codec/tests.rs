@@ -4,6 +4,7 @@ mod access;
 mod catalog;
 mod change;
 mod kafka;
+mod logins;
 mod restore;
 
 use bytes::Bytes;
@@ -510,7 +511,7 @@ fn an_entry_names_the_level_that_it_needs_and_is_refused_above_the_newest() {
     let plain = || of_nodes(NodeCommand::SetReplicas { replicas: 3 });
     let raise = |level| of_nodes(NodeCommand::RaiseFeatureLevel { level, nodes: [].into() });
     let named = |commands: &[Proposed]| {
-        let body: skein_proto::storage::EntryBody =
+        let body: skein_proto::storage::current::EntryBody =
             prost::Message::decode(encode_entry(head, commands)).unwrap();
         body.feature_level
     };

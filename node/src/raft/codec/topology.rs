@@ -6,7 +6,9 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     ids::{QueueId, TopicId},
-    storage::{self as wire, catalog_topology::Command as WireCommand, command::Command as AnyCommand},
+    storage::current::{
+        self as wire, catalog_topology::Command as WireCommand, command::Command as AnyCommand,
+    },
 };
 
 use super::{

@@ -11,6 +11,7 @@ use crate::{
         adapter::handle::RaftHandle,
         wire::{ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
     },
+    watches::ReadWatch as _,
 };
 
 /// One replica's part in elections.
@@ -35,12 +36,12 @@ impl Eligibility {
     }
 
     pub(crate) fn is_recovering(&self) -> bool {
-        self.lost.borrow().is_some()
+        self.lost.current().is_some()
     }
 
     /// Whether the replica may have promised a later leader to take no entries from this one.
     pub(crate) fn may_have_lost_vote(&self) -> bool {
-        *self.lost.borrow() == Some(Lost::Unknown)
+        *self.lost.current() == Some(Lost::Unknown)
     }
 
     /// Lets the replica stand for election whenever it is intact.
@@ -105,7 +106,7 @@ impl Eligibility {
 
     /// Whether a vote for this candidate could undo what the replica acknowledged before it lost a write.
     fn must_withhold(&self, request: &VoteRequest) -> bool {
-        match *self.lost.borrow() {
+        match *self.lost.current() {
             None => false,
             Some(Lost::EntriesUpTo(lost)) => request.last < Some(lost),
             Some(Lost::Unknown) => true,
@@ -119,6 +120,6 @@ impl Eligibility {
     /// Whether the replica has all that it has acknowledged, and a state that can be trusted.
     fn is_intact(&self) -> bool {
         let replica = self.handle.replica();
-        !self.is_recovering() && !replica.is_rebuilding() && !*replica.is_wrong().borrow()
+        !self.is_recovering() && !replica.is_rebuilding() && !*replica.is_wrong().current()
     }
 }

@@ -7,7 +7,10 @@ use openraft::{async_runtime::watch::WatchReceiver as _, metrics::RaftServerMetr
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
-use crate::raft::{adapter::handle::RaftHandle, topology::ReplicaSet, types::TypeConfig};
+use crate::{
+    raft::{adapter::handle::RaftHandle, topology::ReplicaSet, types::TypeConfig},
+    watches::ReadWatch as _,
+};
 
 /// A node's announcement that it leads a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -64,23 +67,23 @@ impl LeaderHints {
     /// Whether this node has a replica, as far as it knows.
     pub(crate) fn has_replica(&self) -> bool {
         let metrics = self.handle.raft.server_metrics();
-        has_replica(self.handle.node, &metrics.borrow_watched(), self.newest.borrow().as_ref())
+        has_replica(self.handle.node, &metrics.borrow_watched(), self.newest.current().as_ref())
     }
 
     /// Whether the shard's leader says that this node has no replica.
     pub(crate) fn excludes_this_node(&self) -> bool {
-        self.newest.borrow().as_ref().is_some_and(|hint| hint.excludes(self.handle.node))
+        self.newest.current().as_ref().is_some_and(|hint| hint.excludes(self.handle.node))
     }
 
     /// The shard's leader. The hint comes first: this node's replica may have been removed without its knowledge.
     pub(crate) fn leader(&self) -> Option<NodeId> {
-        let hinted = self.newest.borrow().as_ref().map(|hint| hint.leader);
-        hinted.or(self.handle.leadership.borrow().leader)
+        let hinted = self.newest.current().as_ref().map(|hint| hint.leader);
+        hinted.or(self.handle.leadership.current().leader)
     }
 
     /// The nodes that have a replica, according to this node's replica or, without one, to the hint.
     pub(crate) fn known_replicas(&self) -> ReplicaSet {
-        let hinted = || self.newest.borrow().as_ref().map(|hint| hint.announced.replicas.clone());
+        let hinted = || self.newest.current().as_ref().map(|hint| hint.announced.replicas.clone());
         if self.has_replica() { self.handle.replica_set() } else { hinted().unwrap_or_default() }
     }
 
@@ -93,7 +96,7 @@ impl LeaderHints {
         // A node that leaves keeps its replica of the catalog, as a learner.
         let is_meant_to_last = *shard == ShardId::CATALOG || self.handle.replica_set().voters.contains(node);
         let counts = self.has_replica() && is_meant_to_last;
-        counts && (self.handle.is_leader() || self.newest.borrow().as_ref().is_some_and(has_caught_up))
+        counts && (self.handle.is_leader() || self.newest.current().as_ref().is_some_and(has_caught_up))
     }
 }
 

@@ -24,6 +24,7 @@ use crate::{
         topology::{LeaderChanges, Leadership},
         transport::Transport,
     },
+    watches::UpdateWatch as _,
 };
 
 /// How many times in a lease a leader checks its quorum.
@@ -71,7 +72,7 @@ impl LeadershipWatch {
         loop {
             let (term, leader) = {
                 let metrics = metrics.borrow_watched();
-                let hint = self.hint.borrow_and_update();
+                let hint = self.hint.current_and_update();
                 // openraft takes the leader from the vote. A restarted leader still has it, but no longer leads.
                 let leads_itself = metrics.state == ServerState::Leader && !self.replica.is_hollow();
                 let leader = metrics.current_leader.map(NodeId::new);

@@ -25,6 +25,7 @@ use crate::{
         wire::{ReplicaStatus, Vote, VoteRequest},
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// How often a recovering replica checks whether it has recovered, and asks the peers that have not answered yet.
@@ -55,7 +56,7 @@ pub(crate) async fn recover_all(replicas: Vec<Recovery>, log: Log, transport: Ar
 impl Recovery {
     /// Returns true once the replica has recovered, and false if the group stops before.
     async fn recover(&self, transport: &dyn Transport, was_durable: bool) -> bool {
-        let Some(lost) = *self.eligibility.lost.borrow() else { return true };
+        let Some(lost) = *self.eligibility.lost.current() else { return true };
         let Some(voter_sets) = self.voter_sets().await else { return false };
         let is_only_voter = voter_sets == [BTreeSet::from([self.handle.node])];
         if is_only_voter && was_durable {
@@ -71,7 +72,8 @@ impl Recovery {
         loop {
             let Some(own) = self.handle.status().await else { return false };
             let is_made_up_for = |lost: EntryId| own.last >= Some(lost) || self.has_no_part(own);
-            match *self.eligibility.lost.borrow() {
+            let still_lost = *self.eligibility.lost.current();
+            match still_lost {
                 None => break,
                 Some(Lost::EntriesUpTo(lost)) if is_made_up_for(lost) => break,
                 Some(_) => {}

@@ -8,16 +8,19 @@ use skein_proto::ids::NodeId;
 use tokio::time;
 
 use super::eligibility::Eligibility;
-use crate::raft::{
-    adapter::handle::RaftHandle,
-    replication::{
-        pacing::Pacer,
-        pause::{Pause, Paused},
-        progress::{LACKING_ENTRIES_MAX, Progress},
+use crate::{
+    raft::{
+        adapter::handle::RaftHandle,
+        replication::{
+            pacing::Pacer,
+            pause::{Pause, Paused},
+            progress::{LACKING_ENTRIES_MAX, Progress},
+        },
+        topology::Leadership,
+        transport::Transport,
+        types::TypeConfig,
     },
-    topology::Leadership,
-    transport::Transport,
-    types::TypeConfig,
+    watches::ReadWatch as _,
 };
 
 /// How long to wait until the target of a transfer leads. After that, another node may lead.
@@ -88,7 +91,7 @@ impl LeadershipTransfer {
         transport: &dyn Transport,
     ) -> Result<u64, TransferError> {
         let mut leadership = self.handle.leadership.clone();
-        let now = *leadership.borrow();
+        let now = *leadership.current();
         if now.leader == Some(to) {
             return Ok(now.term);
         }
@@ -112,7 +115,7 @@ impl LeadershipTransfer {
             return Err(TransferError::NotFit);
         }
         let _paused = self.quiesce(to).await;
-        let term = leadership.borrow().term;
+        let term = leadership.current().term;
         let asked = self.handle.raft.trigger().transfer_leader(to.get()).await;
         asked.map_err(|_| TransferError::NotLeader)?;
         // Commands that wait meanwhile wait only until somebody leads, be it this node again.
@@ -131,7 +134,7 @@ impl LeadershipTransfer {
         loop {
             let to = self.nearest_follower(spared)?;
             let mut leadership = self.handle.leadership.clone();
-            let term = leadership.borrow().term;
+            let term = leadership.current().term;
             let _paused = self.quiesce(to).await;
             self.handle.raft.trigger().transfer_leader(to.get()).await.ok()?;
             let is_elected = leadership.wait_for(|now| self.is_followed(now, term));

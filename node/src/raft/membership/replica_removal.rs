@@ -21,14 +21,17 @@ use bytes::Bytes;
 use openraft::{RaftState, ServerState, async_runtime::watch::WatchReceiver as _};
 use skein_proto::ids::NodeId;
 
-use crate::raft::{
-    adapter::handle::RaftHandle,
-    codec::metadata::{self, Position},
-    election::{leader_hints::LeaderHints, transfer::LeadershipTransfer},
-    snapshot::SnapshotReceiver,
-    transport::Transport,
-    types::TypeConfig,
-    wire::{LeaderStatus, Vote, entry_id},
+use crate::{
+    raft::{
+        adapter::handle::RaftHandle,
+        codec::metadata::{self, Position},
+        election::{leader_hints::LeaderHints, transfer::LeadershipTransfer},
+        snapshot::SnapshotReceiver,
+        transport::Transport,
+        types::TypeConfig,
+        wire::{LeaderStatus, Vote, entry_id},
+    },
+    watches::ReadWatch as _,
 };
 
 /// Both sides of removing a replica: the node that discards it, and the leader that names the position.
@@ -51,7 +54,7 @@ impl ReplicaRemoval {
         if !self.handle.confirm_leadership().await {
             return None;
         }
-        if asking_term > self.handle.leadership.borrow().term {
+        if asking_term > self.handle.leadership.current().term {
             let shard = self.handle.shard;
             tracing::info!(%shard, asking_term, "transferring leadership: a peer has seen a later term");
             self.transfer.hand_over_at_once().await;

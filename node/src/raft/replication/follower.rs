@@ -27,6 +27,7 @@ use crate::{
         wire::{AppendRequest, AppendResult, Vote},
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// How long a heartbeat waits for openraft's own answer, which waits for fsync.
@@ -83,7 +84,7 @@ impl Follower {
             is_planted(Bug::HollowTakesEntries)
                 || !is_being_removed.load(Ordering::Acquire) && !replica.is_hollow()
         };
-        if *self.lost.borrow() == Some(Lost::Unknown) {
+        if *self.lost.current() == Some(Lost::Unknown) {
             // It may have forgotten a vote for a later leader. This one sees a broken call, and retries.
             return stream::empty().boxed();
         }
@@ -149,7 +150,7 @@ impl Follower {
             (self.handle.shard, self.handle.store.log.clone(), self.handle.failures.clone());
         let (applied, metrics) = (self.handle.replica().applied_index(), self.handle.raft.server_metrics());
         move |request| {
-            let applied = *applied.borrow();
+            let applied = *applied.current();
             let sent = request.entries.iter().map(|entry| EntryId { term: entry.term, index: entry.index });
             let mut ids = request.previous.into_iter().chain(sent).take_while(|id| id.index <= applied);
             let differs = |id: &EntryId| {

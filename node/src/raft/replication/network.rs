@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
 
 use futures::{
-    FutureExt as _, Stream, StreamExt as _, TryStreamExt as _,
+    FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
     future::BoxFuture,
     stream::{self, BoxStream},
 };
@@ -24,7 +24,7 @@ use tokio::{sync::watch, time};
 
 use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
 use crate::raft::{
-    adapter::self_vote::SelfVote,
+    adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
     snapshot::{SnapshotSender, Throttle},
     state::store::SnapshotData,
     transport::{
@@ -34,12 +34,12 @@ use crate::raft::{
     types::TypeConfig,
     wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
 };
+use crate::tasks;
 #[cfg(feature = "planted-bugs")]
 use crate::{
     log::EntryId,
     planted::{Bug, is_planted},
     raft::transport::AppendResults,
-    tasks,
 };
 
 /// How long a leader that keeps quiet delays openraft's attempts to send. Otherwise it would try again at once.
@@ -72,6 +72,7 @@ pub(crate) struct Network {
     self_vote: SelfVote,
     hints: MatchIndexHints,
     pacer: Pacer,
+    heartbeat_acks: HeartbeatAcks,
 }
 
 impl Network {
@@ -85,8 +86,13 @@ impl Network {
         abandoned: watch::Receiver<BTreeSet<NodeId>>,
         self_vote: SelfVote,
     ) -> Self {
-        let (hints, pacer) = (MatchIndexHints::default(), Pacer::default());
-        Self { transport, shard, throttle, quiet, abandoned, self_vote, hints, pacer }
+        let (hints, pacer, heartbeat_acks) = Default::default();
+        Self { transport, shard, throttle, quiet, abandoned, self_vote, hints, pacer, heartbeat_acks }
+    }
+
+    /// The answers to this network's heartbeats.
+    pub(crate) fn heartbeat_acks(&self) -> HeartbeatAcks {
+        self.heartbeat_acks.clone()
     }
 
     /// What holds back this network's appends.
@@ -125,6 +131,7 @@ impl Network {
             self_vote: self.self_vote.clone(),
             hints: self.hints.clone(),
             pacer: self.pacer.clone(),
+            heartbeat_acks: self.heartbeat_acks.clone(),
             calls_failed: 0,
             snapshots_outdated: 0,
         }
@@ -151,6 +158,7 @@ pub(crate) struct PeerClient {
     self_vote: SelfVote,
     hints: MatchIndexHints,
     pacer: Pacer,
+    heartbeat_acks: HeartbeatAcks,
     /// How many calls for a stream of appends have failed in a row.
     calls_failed: u32,
     /// How many snapshots have brought entries, but were outdated before the state could follow.
@@ -226,7 +234,10 @@ impl PeerClient {
                 }
             },
             AppendMode::OneByOne => {
-                requests.then(move |request| transport.append_one(target, request)).boxed()
+                let acks = self.heartbeat_acks.clone();
+                requests
+                    .then(move |request| send_heartbeat(transport.as_ref(), target, request, &acks))
+                    .boxed()
             }
         };
         let answers = answers.map(move |answer| {
@@ -238,6 +249,21 @@ impl PeerClient {
         let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
         Ok(answers.take_until(falls_quiet.boxed()).boxed())
     }
+}
+
+/// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and
+/// a later answer still counts for a read.
+fn send_heartbeat(
+    transport: &dyn Transport,
+    target: NodeId,
+    request: AppendRequest,
+    acks: &HeartbeatAcks,
+) -> BoxFuture<'static, Result<AppendResult, TransportError>> {
+    let (acks, sent) = (acks.clone(), acks.stamp(request.vote.term));
+    let answer = transport.append_one(target, request);
+    let recorded = tasks::spawn(answer.inspect_ok(move |answer| acks.record(target, sent, *answer)));
+    let stopped = move |_| Err(TransportError::Broken { node: target, reason: "this node stops".to_owned() });
+    recorded.unwrap_or_else(stopped).boxed()
 }
 
 impl NetVote<TypeConfig> for PeerClient {

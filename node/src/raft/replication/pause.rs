@@ -2,6 +2,8 @@
 
 use tokio::sync::watch;
 
+use crate::watches::ReadWatch as _;
+
 /// The end that makes the proposer wait.
 pub(crate) struct Pause {
     /// How many pauses are in force.
@@ -50,7 +52,7 @@ impl Drop for Paused<'_> {
 impl PauseWatch {
     /// Whether the proposer must wait.
     pub(crate) fn is_wanted(&self) -> bool {
-        *self.wanted.borrow() > 0
+        *self.wanted.current() > 0
     }
 
     /// Waits until [`is_wanted`](Self::is_wanted) may have changed.

@@ -33,6 +33,7 @@ use crate::{
         wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// How many answers may wait for the sender to take them.
@@ -193,7 +194,7 @@ impl SnapshotReceiver {
         }
         let turn = Arc::clone(&self.turn).lock_owned().await;
         if !self.can_be_resumed() {
-            let disk = *self.disk.borrow();
+            let disk = *self.disk.current();
             if self.resume_index() > 0 && !disk.takes_snapshots() {
                 // Entries staged before must first be compacted away, which they are while no snapshot is received.
                 return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
@@ -342,7 +343,7 @@ impl SnapshotReceiver {
                     records.iter().for_each(|(key, value)| tally.add(key, value));
                     let bytes = records.iter().map(|(key, value)| key.len() + value.len()).sum::<usize>();
                     let spare_bytes = self.store.log.stats().spare_bytes;
-                    budget.take(bytes as u64, *self.disk.borrow(), spare_bytes)?;
+                    budget.take(bytes as u64, *self.disk.current(), spare_bytes)?;
                     staged = self.write(move || staged.add(&records).map(|()| staged)).await?;
                 }
                 SnapshotPiece::End { entry_count, record_count }
@@ -370,7 +371,7 @@ impl SnapshotReceiver {
         let lacking = tasks::spawn_blocking(move || log.not_kept(shard, entries)).await;
         let lacking = lacking.expect("reading the log does not panic");
         if !lacking.is_empty() {
-            let disk = *self.disk.borrow();
+            let disk = *self.disk.current();
             if !disk.takes_snapshots() {
                 return Err(ReceiveError::NoRoom { free_bytes: disk.free_bytes });
             }

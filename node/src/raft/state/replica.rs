@@ -24,6 +24,7 @@ use crate::{
         types::{Membership, Outcomes, StoredMembership},
         wire::{StateDigest, entry_id, log_id},
     },
+    watches,
 };
 
 /// How many digests a replica keeps. Peers ask every second, and marks come every few seconds at the most.
@@ -482,6 +483,7 @@ impl Replica {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
+        watches::assert_none_held();
         self.state.lock().expect("applying panicked: the state may be half changed, and the node must stop")
     }
 }

@@ -89,6 +89,10 @@ fn propose(command: &Command, payload: &Bytes) -> Proposed {
             Proposed::publish_each(*queue, *producer, batch, messages, *routed, *partitions)
                 .fitted(*partial, body_lengths.clone())
         }
+        Command::Change { queue, change: QueueChange::PublishToGroup { publish, group } } => {
+            let change = QueueChange::Publish(publish.clone());
+            propose(&Command::Change { queue: *queue, change }, payload).only_for(group)
+        }
         Command::Change { queue, change: QueueChange::PublishRecords(records) } => {
             let RecordsPublish { producer, count, max_timestamp_ms, block, messages } = records;
             let start = block.position as usize;
@@ -115,7 +119,11 @@ fn without_places(mut entry: DecodedEntry) -> DecodedEntry {
                     }
                 }
             }
-            if let Command::Change { change: QueueChange::Publish(publish), .. } = command {
+            if let Command::Change {
+                change: QueueChange::Publish(publish) | QueueChange::PublishToGroup { publish, .. },
+                ..
+            } = command
+            {
                 publish.block.position = 0;
             }
             if let Command::Change { change: QueueChange::PublishRecords(records), .. } = command {

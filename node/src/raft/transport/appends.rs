@@ -15,7 +15,7 @@ use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use super::{AppendResults, TransportError};
-use crate::raft::wire::AppendRequest;
+use crate::{raft::wire::AppendRequest, watches::ReadWatch as _};
 
 /// Append requests on their way to a follower. They end when nothing waits for the answers any more. This is a type of
 /// its own because the compiler cannot see that a future holding a boxed stream of any lifetime is `Send`.
@@ -77,7 +77,7 @@ pub(crate) async fn abandoned_error(
     mut abandoned: watch::Receiver<BTreeSet<NodeId>>,
 ) -> TransportError {
     // An error means that the group is stopping.
-    while abandoned.changed().await.is_ok() && !abandoned.borrow().contains(&node) {}
+    while abandoned.changed().await.is_ok() && !abandoned.current().contains(&node) {}
     TransportError::Broken { node, reason: "it falls further and further behind".to_owned() }
 }
 

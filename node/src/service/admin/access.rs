@@ -1,6 +1,7 @@
 //! Manages users, their permissions and tokens, and namespaces. Callers have been authorised before.
 
 mod convert;
+pub(in crate::service) mod dry_run;
 mod reconciler;
 mod refusals;
 mod writer;
@@ -8,16 +9,19 @@ mod writer;
 use std::{path::PathBuf, sync::Arc};
 
 use skein_proto::{
+    features::FeatureLevel,
     names::DEFAULT_NAMESPACE,
     node::{
         CreateNamespaceRequest, CreateNamespaceResponse, CreateTokenRequest, CreateTokenResponse,
         CreateUserRequest, CreateUserResponse, DeleteNamespaceRequest, DeleteNamespaceResponse,
-        DeleteUserRequest, DeleteUserResponse, GetUserRequest, GetUserResponse, ListNamespacesRequest,
+        DeleteUserRequest, DeleteUserResponse, GetJwtSubjectsRequest, GetJwtSubjectsResponse, GetUserRequest,
+        GetUserResponse, ListDefaultQueueTypesRequest, ListDefaultQueueTypesResponse, ListNamespacesRequest,
         ListNamespacesResponse, ListUsersRequest, ListUsersResponse, Namespace as NamespaceInfo,
         RequireAuthenticationRequest, RequireAuthenticationResponse, RevokeTokenRequest, RevokeTokenResponse,
-        SetPasswordRequest, SetPasswordResponse, SetPermissionRequest, SetPermissionResponse,
-        UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest, UpdateUserResponse,
-        User as UserInfo,
+        SetDefaultQueueTypeRequest, SetDefaultQueueTypeResponse, SetJwtSubjectsRequest,
+        SetJwtSubjectsResponse, SetPasswordRequest, SetPasswordResponse, SetPermissionRequest,
+        SetPermissionResponse, UpdateNamespaceRequest, UpdateNamespaceResponse, UpdateUserRequest,
+        UpdateUserResponse, User as UserInfo,
     },
 };
 
@@ -29,7 +33,9 @@ use crate::{
     broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User},
     config::AuthConfig,
     peer::forward::{ProposeAccessRequest, ProposeAccessResponse},
-    service::{Error, NodeHandles, RequestContext, response_size, router::Router},
+    service::{
+        Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
+    },
 };
 
 /// The most users in one page of the list.
@@ -81,7 +87,7 @@ impl AccessAdmin {
         convert::check_password(&request.password)?;
         let (role, quota) = (convert::role(request.role)?, convert::quota(request.quota));
         let local = |CreateUserRequest { name, password: secret, .. }| async move {
-            let password = self.hash(&secret).await?;
+            let password = self.hash(&name, &secret).await?;
             let command = AccessCommand::CreateUser { name: name.clone(), role, password, quota };
             if let Err(refused) = self.writer.change(&command).await {
                 if !refusals::is_user_exists(&refused)
@@ -168,7 +174,7 @@ impl AccessAdmin {
         let local = |SetPasswordRequest { user, password, imported_hash }| async move {
             let password = match imported_hash {
                 Some(hash) => Some(convert::imported_hash(&hash, &password)?),
-                None => self.hash(&password).await?,
+                None => self.hash(&user, &password).await?,
             };
             self.writer.change(&AccessCommand::SetPassword { user, password }).await?;
             Ok(SetPasswordResponse {})
@@ -232,6 +238,37 @@ impl AccessAdmin {
         self.writer.on_leader(context, request, local).await
     }
 
+    /// Returns the subjects of the JWTs that log in as a user.
+    pub(in crate::service) async fn get_jwt_subjects(
+        &self,
+        context: &RequestContext,
+        GetJwtSubjectsRequest { user }: GetJwtSubjectsRequest,
+    ) -> Result<GetJwtSubjectsResponse, Error> {
+        convert::check_user_name(&user)?;
+        let describe = |user: &User| {
+            let access = self.writer.access();
+            let subjects = access.jwt_subjects(user).into_iter().collect();
+            GetJwtSubjectsResponse { subjects, is_default: access.has_default_jwt_subject(user) }
+        };
+        context.until_deadline(self.writer.find_user(&user, describe)).await
+    }
+
+    /// Replaces the subjects of the JWTs that log in as a user.
+    pub(in crate::service) async fn set_jwt_subjects(
+        &self,
+        context: &RequestContext,
+        request: SetJwtSubjectsRequest,
+    ) -> Result<SetJwtSubjectsResponse, Error> {
+        convert::check_user_name(&request.user)?;
+        let subjects = convert::jwt_subjects(&request.subjects)?;
+        require_level(&self.handles, FeatureLevel::SEVENTH, "setting JWT subjects").await?;
+        let local = |SetJwtSubjectsRequest { user, .. }| async move {
+            self.writer.change(&AccessCommand::SetJwtSubjects { user, subjects }).await?;
+            Ok(SetJwtSubjectsResponse {})
+        };
+        self.writer.on_leader(context, request, local).await
+    }
+
     /// Creates a namespace, unless it exists.
     pub(in crate::service) async fn create_namespace(
         &self,
@@ -258,6 +295,23 @@ impl AccessAdmin {
             let command = AccessCommand::UpdateNamespace { name: name.clone(), quota: convert::quota(quota) };
             self.writer.change(&command).await?;
             Ok(UpdateNamespaceResponse { namespace: Some(self.known_namespace(&name)?) })
+        };
+        self.writer.on_leader(context, request, local).await
+    }
+
+    /// Changes the default queue type of a namespace.
+    pub(in crate::service) async fn set_default_queue_type(
+        &self,
+        context: &RequestContext,
+        request: SetDefaultQueueTypeRequest,
+    ) -> Result<SetDefaultQueueTypeResponse, Error> {
+        convert::check_name("namespace", &request.name)?;
+        let queue_type = convert::queue_type(request.default_queue_type)?;
+        require_level(&self.handles, FeatureLevel::SEVENTH, "a default queue type").await?;
+        let local = |SetDefaultQueueTypeRequest { name, .. }| async move {
+            let command = AccessCommand::SetDefaultQueueType { namespace: name.clone(), queue_type };
+            self.writer.change(&command).await?;
+            Ok(SetDefaultQueueTypeResponse { namespace: Some(self.known_namespace(&name)?) })
         };
         self.writer.on_leader(context, request, local).await
     }
@@ -297,6 +351,22 @@ impl AccessAdmin {
         context.until_deadline(async { Ok(ListNamespacesResponse { namespaces }) }).await
     }
 
+    /// Lists the default queue types of all namespaces, as this node knows them.
+    pub(in crate::service) async fn list_default_queue_types(
+        &self,
+        context: &RequestContext,
+        ListDefaultQueueTypesRequest {}: ListDefaultQueueTypesRequest,
+    ) -> Result<ListDefaultQueueTypesResponse, Error> {
+        let namespaces = self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            catalog
+                .access()
+                .namespaces()
+                .map(|namespace| convert::describe_default_queue_type(catalog, namespace))
+                .collect()
+        });
+        context.until_deadline(async { Ok(ListDefaultQueueTypesResponse { namespaces }) }).await
+    }
+
     /// Brings into the catalog what this node's files demand: the first administrator, `auth.required`, and the
     /// requests of `skein-node reset-password` in `data_dir`. Runs until it is dropped.
     pub(in crate::service) fn reconcile(&self, data_dir: PathBuf) -> impl Future<Output = ()> + Send + use<> {
@@ -321,17 +391,19 @@ impl AccessAdmin {
         AccessReconciler::new(&self.handles, self.writer.clone(), &self.config, &self.passwords)
     }
 
-    /// An empty password stands for none.
     /// Checked before a call is forwarded: an older leader would skip the field.
     async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
         crate::service::connections::require_fourth_level(&self.handles, what).await
     }
 
-    async fn hash(&self, password: &str) -> Result<Option<PasswordVerifier>, Error> {
+    /// Hashes the next password of a user. An empty one stands for none.
+    async fn hash(&self, user: &str, password: &str) -> Result<Option<PasswordVerifier>, Error> {
         if password.is_empty() {
             return Ok(None);
         }
-        self.passwords.hash(password).await.map(Some).map_err(|_| refusals::hashing_busy())
+        let current = self.writer.access().user(user).and_then(|user| user.password.clone());
+        let hashed = self.passwords.hash_replacing(password, current.as_ref()).await;
+        hashed.map(Some).map_err(|_| refusals::hashing_busy())
     }
 
     /// Whether a user has these and nothing else. One with tokens or permissions is in use, and must not pass for new.

@@ -10,6 +10,7 @@ use crate::{
     broker::{CatalogCommand, CatalogOutcome},
     raft::{CommandOutcome, Proposed},
     service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards},
+    watches::ReadWatch as _,
 };
 
 /// How long a change waits for the other nodes to apply it.
@@ -42,8 +43,8 @@ impl CatalogWriter {
     /// Waits for a while until every reachable node has applied what this one has.
     pub(in crate::service) async fn propagate(&self) {
         let NodeHandles { node: this, groups, sightings, transport, .. } = &*self.handles;
-        let index = *groups.catalog().replica().applied_index().borrow();
-        let reachable: Vec<NodeId> = sightings.borrow().reachable.iter().copied().collect();
+        let index = *groups.catalog().replica().applied_index().current();
+        let reachable: Vec<NodeId> = sightings.current().reachable.iter().copied().collect();
         let others = reachable.into_iter().filter(|node| node != this);
         let applied = others.map(|node| transport.wait_applied(node, ShardId::CATALOG, index));
         // A node that does not answer cannot be asked to route messages either, or applies the change once it can.

@@ -24,6 +24,7 @@ use crate::{
         errors, router::Router, shards::LocalShards,
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// The most topologies queued for a client that has not read them yet.
@@ -71,7 +72,7 @@ impl ClusterAdmin {
         if node == self.handles.node {
             return self.get(context, GetClusterRequest {}).await;
         }
-        if !self.handles.connections.members().borrow().contains_key(&node) {
+        if !self.handles.connections.members().current().contains_key(&node) {
             return Err(Error::new(
                 ErrorKind::NotFound,
                 Reason::NodeNotFound,
@@ -126,9 +127,9 @@ impl ClusterAdmin {
     }
 
     fn nodes(&self) -> Vec<Node> {
-        let reports = self.handles.sightings.borrow().versions.clone();
-        let members = self.handles.connections.members();
-        let members = members.borrow();
+        let health = self.handles.sightings.current().clone();
+        let (reports, watermark) = (&health.versions, DiskWatermark::new(&self.handles));
+        let members = self.handles.connections.members().current().clone();
         let mut nodes: BTreeMap<NodeId, Node> = members
             .iter()
             .map(|(id, member)| {
@@ -137,8 +138,8 @@ impl ClusterAdmin {
                     grpc_address: member.clients.clone(),
                     http_address: member.http.clone(),
                     peer_address: member.grpc.clone(),
-                    reachable: self.handles.sightings.borrow().reachable.contains(id),
-                    low_on_disk: DiskWatermark::new(&self.handles).is_low(*id),
+                    reachable: health.reachable.contains(id),
+                    low_on_disk: watermark.is_low(*id),
                     standing: NodeStanding::Member.into(),
                     version: reports.get(id).map(|report| report.version.clone()).unwrap_or_default(),
                     feature_level: reports.get(id).map_or(0, |report| report.supports.get()),
@@ -164,7 +165,7 @@ impl ClusterAdmin {
     }
 
     fn shard(&self, group: &RaftGroup, placement: &Placement) -> Shard {
-        let leadership = *group.leadership().borrow();
+        let leadership = *group.leadership().current();
         let ReplicaSet { voters, learners, old_voters, is_changing } = group.known_replicas();
         // Until a membership change has ended, the old voters still count, and the new ones do not count on their own.
         let (counting, others) = match is_changing {
@@ -191,11 +192,11 @@ impl ClusterAdmin {
             leader_node_id: leadership.leader.map_or(0, NodeId::get),
             term: leadership.term,
             replica_node_ids: ids(counting),
-            applied_index: if group.is_here() { *group.replica().applied_index().borrow() } else { 0 },
+            applied_index: if group.is_here() { *group.replica().applied_index().current() } else { 0 },
             learner_node_ids: ids(others),
             behind_node_ids: ids(behind),
             wanted_node_ids: ids(placement.get(&group.shard()).cloned().unwrap_or_default()),
-            activity: self.handles.activities.borrow().get(&group.shard()).cloned().unwrap_or_default(),
+            activity: self.handles.activities.current().get(&group.shard()).cloned().unwrap_or_default(),
         }
     }
 

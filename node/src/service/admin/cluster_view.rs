@@ -14,7 +14,10 @@ use tokio::time;
 
 use super::LocalView;
 use crate::service::{
-    NodeHandles, Origin, RequestContext, resolver::QueueRef, response_size, router::Router,
+    NodeHandles, Origin, RequestContext,
+    resolver::{QueueRef, Resolver},
+    response_size,
+    router::Router,
     shards::LocalShards,
 };
 
@@ -27,11 +30,17 @@ pub(super) struct ClusterView {
     pub local: LocalView,
     shards: LocalShards,
     router: Router,
+    resolver: Resolver,
 }
 
 impl ClusterView {
     pub(super) fn new(handles: &NodeHandles, router: &Router) -> Self {
-        Self { local: LocalView::new(handles), shards: LocalShards::new(handles), router: router.clone() }
+        Self {
+            local: LocalView::new(handles),
+            shards: LocalShards::new(handles),
+            router: router.clone(),
+            resolver: Resolver::new(handles),
+        }
     }
 
     /// Lists queues. Unless another node forwarded the call, asks other nodes for the counts that this one lacks.
@@ -40,7 +49,10 @@ impl ClusterView {
         context: &RequestContext,
         request: &ListQueuesRequest,
     ) -> ListQueuesResponse {
-        let mut response = self.local.list(&context.principal, request);
+        Box::pin(self.resolver.catch_up_replicas(BTreeSet::from([ShardId::CATALOG]))).await;
+        let (page, more) = self.local.page(&context.principal, request);
+        Box::pin(self.resolver.catch_up_replicas(page.iter().map(|queue| queue.shard).collect())).await;
+        let mut response = self.local.list(&page, more);
         if context.origin != Origin::Peer {
             self.add_counts(context, request, &mut response).await;
             response.more |= response_size::page(&mut response.queues);

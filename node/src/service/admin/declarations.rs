@@ -31,13 +31,10 @@ use self::{
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
-pub(super) use self::{
-    effective::with_policy,
-    queue_arguments::{QueueType, check_policy_value},
-};
-use super::{arguments, policies, queues::known_parts, retry};
+pub(super) use self::{effective::with_policy, queue_arguments::check_policy_value};
+use super::{ScratchCatalog, arguments, policies, queues::known_parts, retry};
 use crate::{
-    broker::QueueDeclaration,
+    broker::{Catalog, CatalogCommand, QueueDeclaration, QueueType, Settings, TopologyCommand},
     peer::forward::{
         ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
     },
@@ -78,10 +75,12 @@ impl QueueDeclarations {
         context: &RequestContext,
         DeclareQueueRequest { name, declaration }: DeclareQueueRequest,
     ) -> Result<DeclareQueueResponse, Error> {
-        let found = match &declaration {
-            Some(declaration) => {
-                let arguments = arguments::encode(declaration.arguments.as_ref())?;
-                let attempt = || self.try_declare(context, &name, declaration, &arguments);
+        let found = match declaration {
+            Some(given) => {
+                let default = self.resolver.with_catalog(|catalog| default_type(catalog, &name));
+                let typed = queue_arguments::with_default_type(given.clone(), default);
+                let arguments = arguments::encode(typed.arguments.as_ref())?;
+                let attempt = || self.try_declare(context, &name, &given, &typed, &arguments);
                 retry::across_leaders(&self.handles, context, attempt).await?
             }
             None => {
@@ -92,6 +91,38 @@ impl QueueDeclarations {
         let (ready_messages, consumers) =
             found.as_ref().map_or((0, 0), |found| (found.ready(), found.consumers()));
         Ok(DeclareQueueResponse { name, created: found.is_none(), ready_messages, consumers })
+    }
+
+    /// Makes a declaration in a dry run.
+    pub(in crate::service) fn dry_run(
+        &self,
+        scratch: &mut ScratchCatalog,
+        context: &RequestContext,
+        DeclareQueueRequest { name, declaration }: DeclareQueueRequest,
+    ) -> Result<(), Error> {
+        let existing = scratch.catalog.queue_or_first_partition(&name);
+        let Some(given) = declaration else {
+            return existing.map(drop).ok_or_else(|| refusals::not_found(&name));
+        };
+        let declaration =
+            queue_arguments::with_default_type(given.clone(), default_type(&scratch.catalog, &name));
+        let arguments = arguments::encode(declaration.arguments.as_ref())?;
+        if let Some(existing) = existing {
+            let is_locked = self.exclusive.check_owner(context, &name, &existing.settings).is_err();
+            return check_agrees(&name, &given, &declaration, &existing.settings, is_locked);
+        }
+        queue_arguments::check(&name, &declaration)?;
+        // A policy changes settings, but never whether the queue is accepted.
+        let Declaration { durable, auto_delete, .. } = declaration;
+        let settings = effective::settings(QueueDeclaration {
+            durable,
+            auto_delete,
+            arguments,
+            ..QueueDeclaration::default()
+        });
+        let (shard_count, owner) = (scratch.shard_count, catalog_calls::owner_of(context));
+        let command = TopologyCommand::DeclareQueue { name: name.clone(), settings, shard_count, owner };
+        catalog_calls::created(scratch.apply(CatalogCommand::Topology(command))?, &name).map(drop)
     }
 
     /// Deletes the queue that has the name when the call begins, and never a later one.
@@ -182,6 +213,7 @@ impl QueueDeclarations {
         &self,
         context: &RequestContext,
         name: &str,
+        given: &Declaration,
         declaration: &Declaration,
         arguments: &Bytes,
     ) -> Result<Option<Found>, Error> {
@@ -189,11 +221,7 @@ impl QueueDeclarations {
         resolver::check_queue_name(name)?;
         if let Some(first) = known_parts(&self.resolver, name).first() {
             let is_locked = self.exclusive.check_owner(context, name, &first.settings).is_err();
-            let agrees =
-                match is_locked || declaration.exclusive != exclusive::owner(&first.settings).is_some() {
-                    true => Err(refusals::locked(name)),
-                    false => queue_arguments::check_equivalent(name, declaration, &first.settings),
-                };
+            let agrees = check_agrees(name, given, declaration, &first.settings, is_locked);
             let action = if agrees.is_ok() { QueueUse::Renew } else { QueueUse::Count };
             match self.count(context, name, action).await? {
                 Some(found) if found.first().id != first.id => return Err(refusals::changing(name)),
@@ -294,6 +322,29 @@ impl QueueDeclarations {
     }
 }
 
+/// Refuses a declaration of a queue that exists with other settings, or is locked by another connection. `typed` is
+/// `given` with the namespace's default type, which does not apply to a classic queue: that may be older than the default.
+fn check_agrees(
+    name: &str,
+    given: &Declaration,
+    typed: &Declaration,
+    settings: &Settings,
+    is_locked: bool,
+) -> Result<(), Error> {
+    let current = settings.declaration.as_ref().map(|current| arguments::decode(&current.arguments));
+    let is_classic = current.is_some_and(|current| QueueType::of(&current) == QueueType::Classic);
+    let declaration = if is_classic { given } else { typed };
+    if is_locked || declaration.exclusive != exclusive::owner(settings).is_some() {
+        return Err(refusals::locked(name));
+    }
+    queue_arguments::check_equivalent(name, declaration, settings)
+}
+
+/// Returns the default queue type in the namespace of a qualified name.
+fn default_type(catalog: &Catalog, name: &str) -> QueueType {
+    catalog.access().default_queue_type(names::split(name).0)
+}
+
 impl Found {
     fn first(&self) -> &QueueRef {
         &self.0[0].0
@@ -321,6 +372,11 @@ impl Service {
     #[must_use]
     pub fn is_quorum_queue(&self, context: &RequestContext, queue: &str) -> bool {
         self.type_of(&names::qualify(&context.namespace, queue)) == Some(QueueType::Quorum)
+    }
+
+    /// Whether the default queue type of the caller's namespace is `quorum`.
+    pub(crate) fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
+        self.guard.access().default_queue_type(&context.namespace) == QueueType::Quorum
     }
 
     /// Returns the policy that applies to the declared queue of this qualified name.

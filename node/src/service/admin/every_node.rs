@@ -6,7 +6,10 @@ use futures::future;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
-use crate::service::{NodeHandles, RequestContext, forwarding::Call, router::Router};
+use crate::{
+    service::{NodeHandles, RequestContext, forwarding::Call, router::Router},
+    watches::ReadWatch as _,
+};
 
 /// How long a node may take to answer: less than the 1.6 s that `skein` waits for the node that asks.
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(1_200);
@@ -19,9 +22,9 @@ pub(super) async fn ask_others<R: Call + Clone>(
     first: NodeId,
     request: &R,
 ) -> Vec<(NodeId, Option<R::Response>)> {
-    let nodes: Vec<NodeId> = handles.connections.members().borrow().keys().copied().collect();
+    let nodes: Vec<NodeId> = handles.connections.members().current().keys().copied().collect();
     let ask = |node: NodeId| async move {
-        let is_reachable = handles.sightings.borrow().reachable.contains(&node);
+        let is_reachable = handles.sightings.current().reachable.contains(&node);
         if !is_reachable {
             return (node, None);
         }

@@ -5,13 +5,14 @@ use std::time::Duration;
 use skein_proto::{
     ids::Offset,
     node::{
-        CreateGroupRequest, CreateGroupResponse, DeleteGroupRequest, DeleteGroupResponse, GetGroupRequest,
-        GetGroupResponse, Group as GroupInfo, Position, Reason, SeekGroupRequest, SeekGroupResponse,
-        UnparkRequest, UnparkResponse, UpdateGroupRequest, UpdateGroupResponse, position::Position as Choice,
+        CreateGroupRequest, CreateGroupResponse, DeleteGroupRequest, DeleteGroupResponse, Filter,
+        GetGroupRequest, GetGroupResponse, Group as GroupInfo, Position, Reason, SeekGroupRequest,
+        SeekGroupResponse, UnparkRequest, UnparkResponse, UpdateGroupRequest, UpdateGroupResponse,
+        position::Position as Choice,
     },
 };
 
-use super::{LocalView, group_waits};
+use super::{LocalView, ScratchCatalog, group_waits};
 use crate::{
     broker::{Command, Outcome, Unpark},
     clock::Clock,
@@ -356,4 +357,16 @@ impl GroupAdmin {
         let group = groups.into_iter().find(|group| group.name == name);
         group.ok_or_else(|| errors::group_not_found(&queue.name, name))
     }
+}
+
+/// Checks a change of a group in a dry run. Only the queue's shard knows which groups there are.
+pub(in crate::service) fn try_change(
+    scratch: &ScratchCatalog,
+    queue: &str,
+    group: &str,
+    filter: Option<&Filter>,
+) -> Result<(), Error> {
+    scratch.catalog.queue_or_first_partition(queue).ok_or_else(|| errors::queue_not_found(queue))?;
+    resolver::check_group_name(group)?;
+    filter::encode(filter).map(drop)
 }

@@ -70,7 +70,7 @@ impl LocalView {
     pub(in crate::service) fn describe_replica(&self, queue: &QueueRef) -> QueueInfo {
         let here = self.shards.replica_of(queue.shard);
         let counts = here.map(|group| {
-            group.replica().with_messages(|shard| shard.queue(queue.id).map(counts)).unwrap_or_default()
+            group.replica().with_messages(|shard| shard.whole_queue(queue.id).map(counts)).unwrap_or_default()
         });
         let mut settings = settings::to_wire(&queue.settings);
         if self.groups.catalog().feature_level() < FeatureLevel::SECOND {
@@ -92,8 +92,16 @@ impl LocalView {
         }
     }
 
-    /// Lists the queues that a caller may see: without counts for those whose shard has no replica here.
-    pub(super) fn list(&self, principal: &Principal, request: &ListQueuesRequest) -> ListQueuesResponse {
+    /// Describes a page of queues: without counts for those whose shard has no replica here.
+    pub(super) fn list(&self, page: &[QueueRef], more: bool) -> ListQueuesResponse {
+        let mut queues: Vec<_> = page.iter().map(|queue| self.describe_replica(queue)).collect();
+        queues.iter_mut().for_each(response_size::queue);
+        let is_cut = response_size::page(&mut queues);
+        ListQueuesResponse { queues, more: more || is_cut }
+    }
+
+    /// Returns the queues of a list's page that the caller may see, and whether more follow.
+    pub(super) fn page(&self, principal: &Principal, request: &ListQueuesRequest) -> (Vec<QueueRef>, bool) {
         let asked = if request.page_size == 0 { PAGE_MAX } else { request.page_size.min(PAGE_MAX) };
         let mut page: Vec<QueueRef> = self.groups.catalog().replica().with_catalog(|catalog| {
             let rights = Rights::of(principal, catalog.access());
@@ -108,10 +116,7 @@ impl LocalView {
         });
         let more = page.len() > asked as usize;
         page.truncate(asked as usize);
-        let mut queues: Vec<_> = page.iter().map(|queue| self.describe_replica(queue)).collect();
-        queues.iter_mut().for_each(response_size::queue);
-        let is_cut = response_size::page(&mut queues);
-        ListQueuesResponse { queues, more: more || is_cut }
+        (page, more)
     }
 }
 
@@ -119,7 +124,7 @@ fn counts(queue: &Queue) -> QueueCounts {
     QueueCounts {
         first_offset: queue.first_offset().get(),
         next_offset: queue.next_offset().get(),
-        messages: queue.message_count(),
+        messages: queue.listed_count(),
         bytes: queue.kept_bytes(),
         published_total: queue.next_offset().get(),
         groups: queue.groups().map(|group| describe_group(queue, group)).collect(),

@@ -1,6 +1,6 @@
 //! Manages queues, consumer groups, topics and the cluster.
 
-mod access;
+pub(super) mod access;
 mod arguments;
 pub(super) mod catalog_writer;
 mod client_connections;
@@ -10,16 +10,20 @@ mod declarations;
 mod enrollment;
 mod every_node;
 mod group_waits;
-mod groups;
+pub(super) mod groups;
+mod invitations;
 mod local_view;
+mod member_hosts;
 mod nodes;
 mod overview;
 pub(super) mod policies;
-mod queues;
+pub(super) mod queues;
 pub(super) mod retry;
+mod scratch_catalog;
 mod security;
 pub(super) mod settings;
-mod topics;
+mod tls_files;
+pub(super) mod topics;
 
 pub(crate) use self::client_connections::ListedConnection;
 pub(super) use self::{
@@ -29,11 +33,13 @@ pub(super) use self::{
     declarations::QueueDeclarations,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
+    invitations::InvitationAdmin,
     local_view::LocalView,
     nodes::NodeAdmin,
     overview::OverviewAdmin,
     policies::PolicyAdmin,
     queues::QueueAdmin,
+    scratch_catalog::ScratchCatalog,
     security::SecurityAdmin,
     topics::TopicAdmin,
 };

@@ -1,5 +1,5 @@
-//! Adds, removes and drains nodes, and raises their feature level. The controller carries out, shard by shard, what is
-//! decided here.
+//! Admits, removes and drains nodes, and raises their feature level. The controller carries out, shard by shard, what
+//! is decided here.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,15 +8,17 @@ use skein_proto::{
     ids::NodeId,
     limits::{CLUSTER_NODES_MAX, NODE_TEXT_BYTES_MAX},
     node::{
-        AddNodeRequest, AddNodeResponse, DrainNodeRequest, DrainNodeResponse, JoinNodeRequest,
-        JoinNodeResponse, RaiseFeatureLevelRequest, RaiseFeatureLevelResponse, Reason, RemoveNodeRequest,
-        RemoveNodeResponse, SetReplicasRequest, SetReplicasResponse,
+        DrainNodeRequest, DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, RaiseFeatureLevelRequest,
+        RaiseFeatureLevelResponse, Reason, RemoveNodeRequest, RemoveNodeResponse, SetReplicasRequest,
+        SetReplicasResponse,
     },
 };
 
-use super::{catalog_writer::CatalogWriter, enrollment};
+use super::{catalog_writer::CatalogWriter, invitations};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome},
+    broker::{
+        AccessOutcome, CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
+    },
     peer::is_host_and_port,
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router},
 };
@@ -34,15 +36,6 @@ pub(in crate::service) struct NodeAdmin {
 impl NodeAdmin {
     pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         Self { handles: Arc::clone(handles), router: router.clone(), catalog: CatalogWriter::new(handles) }
-    }
-
-    /// Invites a node.
-    pub(in crate::service) async fn add(
-        &self,
-        context: &RequestContext,
-        request: AddNodeRequest,
-    ) -> Result<AddNodeResponse, Error> {
-        self.router.on_catalog(context, request, |request| self.add_node(request)).await
     }
 
     /// Admits an invited node.
@@ -91,25 +84,7 @@ impl NodeAdmin {
         self.router.on_catalog(context, request, |request| self.raise_level(request)).await
     }
 
-    /// Invites a node. This node leads the catalog, as for all calls below.
-    async fn add_node(&self, request: AddNodeRequest) -> Result<AddNodeResponse, Error> {
-        let replaces = (request.replaces_node_id != 0).then(|| NodeId::new(request.replaces_node_id));
-        let secret = self.handles.connections.env().random().name();
-        // Made first, so that a failure leaves no invitation behind.
-        let draft = enrollment::draft_token(&self.handles, &secret, replaces)?;
-        match self.change_nodes(NodeCommand::Invite { token: secret.clone(), replaces }).await? {
-            NodeOutcome::Invited(node) => {
-                let join_token = draft.map_or(secret, |mut token| {
-                    token.name.node = node;
-                    token.encode()
-                });
-                Ok(AddNodeResponse { node_id: node.get(), join_token })
-            }
-            outcome => Err(refused(outcome, request.replaces_node_id)),
-        }
-    }
-
-    /// Admits an invited node.
+    /// Admits an invited node. This node leads the catalog, as for all calls below.
     async fn join_node(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Error> {
         let JoinNodeRequest {
             join_token,
@@ -120,10 +95,16 @@ impl NodeAdmin {
             feature_level,
         } = request;
         // Anybody may call this, and only an invited node may make this one connect somewhere.
-        let token = enrollment::secret_of(&join_token)?;
-        let (id, invited) = enrollment::find_invitation(&self.handles, &token).await?;
+        let token = invitations::secret_of(&join_token)?;
+        let (id, invited, invitation) = invitations::find(&self.handles, &token).await?;
         if invited.standing != MemberState::Invited && invited.directory != directory {
             return Err(refused(NodeOutcome::TokenUsed { by: id }, 0));
+        }
+        if invited.standing == MemberState::Invited
+            && let Some(invitation) = invitation
+            && let Some(refusal) = invitation.refuse_join(id, &directory, self.handles.clock.wall_ms())
+        {
+            return Err(invitations::refused(refusal, 0));
         }
         let (supports, cluster) =
             (FeatureLevel::new(feature_level), self.handles.groups.catalog().feature_level());
@@ -239,6 +220,9 @@ impl NodeAdmin {
     async fn change_nodes(&self, command: NodeCommand) -> Result<NodeOutcome, Error> {
         match self.catalog.propose(&CatalogCommand::Node(command)).await? {
             CatalogOutcome::Node(outcome) => Ok(outcome),
+            CatalogOutcome::Access(AccessOutcome::Invitation(refusal)) => {
+                Err(invitations::refused(refusal, 0))
+            }
             outcome => unreachable!("a change of nodes came out as {outcome:?}"),
         }
     }
@@ -282,10 +266,7 @@ pub(super) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
         NodeOutcome::BeingReplaced { by, has_joined } => {
             let advice = match has_joined {
                 true => format!("if that one is lost too, replace it (skein cluster replace {by})"),
-                false => format!(
-                    "start that one, or take its invitation back (skein cluster remove {by}) and replace node \
-                     {node_id} again"
-                ),
+                false => format!("start that one, or get a new token for it (skein cluster reinvite {by})"),
             };
             let message = format!("node {by} takes the place of node {node_id} already; {advice}");
             (ErrorKind::FailedPrecondition, Reason::NodeConflict, message)
@@ -306,7 +287,8 @@ pub(super) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
         NodeOutcome::TokenUnknown => (
             ErrorKind::PermissionDenied,
             Reason::TokenInvalid,
-            "nobody was invited with this token, or the invitation was taken back; get one with skein cluster add"
+            "nobody was invited with this token, or it was withdrawn or renewed; get one with skein cluster add, \
+             replace or reinvite"
                 .to_owned(),
         ),
         NodeOutcome::TokenUsed { by } => (

@@ -18,7 +18,9 @@ use tokio::time;
 pub(super) use self::matcher::Matcher;
 pub(in crate::service) use self::matcher::alternate_topic;
 use self::reconciler::PolicyReconciler;
-use super::{access, arguments, catalog_writer::CatalogWriter, declarations::check_policy_value, retry};
+use super::{
+    ScratchCatalog, access, arguments, catalog_writer::CatalogWriter, declarations::check_policy_value, retry,
+};
 use crate::{
     broker::{AccessOutcome, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome},
     service::{
@@ -55,10 +57,8 @@ impl PolicyAdmin {
         context: &RequestContext,
         request: SetPolicyRequest,
     ) -> Result<SetPolicyResponse, Error> {
-        let given =
-            request.policy.as_ref().ok_or_else(|| errors::invalid_setting("the request has no policy"))?;
-        let namespace = names::split(&given.name).0.to_owned();
-        let (name, command) = (&given.name, &TopologyCommand::SetPolicy { namespace, policy: check(given)? });
+        let (name, command) = setting(&request)?;
+        let command = &command;
         let local = |_| async move { self.change(name, command).await.map(|_| SetPolicyResponse {}) };
         let attempt = || async {
             retry::check_level(&self.handles).await?;
@@ -73,10 +73,7 @@ impl PolicyAdmin {
         context: &RequestContext,
         request: DeletePolicyRequest,
     ) -> Result<DeletePolicyResponse, Error> {
-        let (namespace, local_name) = names::split(&request.name);
-        let command =
-            &TopologyCommand::DeletePolicy { namespace: namespace.to_owned(), name: local_name.to_owned() };
-        let name = &request.name;
+        let (name, command) = (&request.name, &deletion(&request));
         let local =
             |_| async move { Ok(DeletePolicyResponse { removed: self.change(name, command).await? }) };
         let attempt = || async {
@@ -106,24 +103,29 @@ impl PolicyAdmin {
 
     /// Returns whether anything had to change. This node leads the catalog.
     async fn change(&self, name: &str, command: &TopologyCommand) -> Result<bool, Error> {
-        let changed = match self.catalog.propose(&CatalogCommand::Topology(command.clone())).await? {
-            CatalogOutcome::Topology(TopologyOutcome::Changed) => true,
-            CatalogOutcome::Topology(TopologyOutcome::Unchanged) => false,
-            CatalogOutcome::Topology(TopologyOutcome::TooMany(_)) => {
-                let message = "there are as many policies as there may be; delete one first";
-                return Err(Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message));
-            }
-            CatalogOutcome::Topology(TopologyOutcome::NamespaceNotFound) => {
-                return Err(access::refused_name(&AccessOutcome::NamespaceNotFound, name));
-            }
-            outcome => unreachable!("a change of policies came out as {outcome:?}"),
-        };
+        let changed =
+            changed(&self.catalog.propose(&CatalogCommand::Topology(command.clone())).await?, name)?;
         // Also if nothing changed: an earlier attempt may have ended after the proposal.
         let applied = Box::pin(self.reconciler.apply_to_all(Some(names::split(name).0)));
         time::timeout(APPLY_WAIT_MAX, applied).await.unwrap_or(Ok(()))?;
         self.catalog.propagate().await;
         Ok(changed)
     }
+}
+
+pub(in crate::service) fn try_set(
+    scratch: &mut ScratchCatalog,
+    request: &SetPolicyRequest,
+) -> Result<(), Error> {
+    let (name, command) = setting(request)?;
+    changed(&scratch.apply(CatalogCommand::Topology(command))?, name).map(drop)
+}
+
+pub(in crate::service) fn try_delete(
+    scratch: &mut ScratchCatalog,
+    request: &DeletePolicyRequest,
+) -> Result<(), Error> {
+    changed(&scratch.apply(CatalogCommand::Topology(deletion(request)))?, &request.name).map(drop)
 }
 
 pub(super) fn to_wire(policy: &Policy) -> PolicyInfo {
@@ -133,6 +135,35 @@ pub(super) fn to_wire(policy: &Policy) -> PolicyInfo {
         apply_to: policy.apply_to.clone(),
         priority: policy.priority,
         definition: Some(arguments::decode(&policy.definition)),
+    }
+}
+
+/// Returns the qualified name of the policy, and the command that sets it.
+fn setting(request: &SetPolicyRequest) -> Result<(&str, TopologyCommand), Error> {
+    let given =
+        request.policy.as_ref().ok_or_else(|| errors::invalid_setting("the request has no policy"))?;
+    let namespace = names::split(&given.name).0.to_owned();
+    Ok((&given.name, TopologyCommand::SetPolicy { namespace, policy: check(given)? }))
+}
+
+fn deletion(request: &DeletePolicyRequest) -> TopologyCommand {
+    let (namespace, name) = names::split(&request.name);
+    TopologyCommand::DeletePolicy { namespace: namespace.to_owned(), name: name.to_owned() }
+}
+
+/// Returns whether a command has changed the policy of this qualified name, or why it was refused.
+fn changed(outcome: &CatalogOutcome, name: &str) -> Result<bool, Error> {
+    match outcome {
+        CatalogOutcome::Topology(TopologyOutcome::Changed) => Ok(true),
+        CatalogOutcome::Topology(TopologyOutcome::Unchanged) => Ok(false),
+        CatalogOutcome::Topology(TopologyOutcome::TooMany(_)) => {
+            let message = "there are as many policies as there may be; delete one first";
+            Err(Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message))
+        }
+        CatalogOutcome::Topology(TopologyOutcome::NamespaceNotFound) => {
+            Err(access::refused_name(&AccessOutcome::NamespaceNotFound, name))
+        }
+        outcome => unreachable!("a change of policies came out as {outcome:?}"),
     }
 }
 

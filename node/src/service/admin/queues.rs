@@ -1,11 +1,11 @@
 //! Creating, changing, listing and deleting queues.
 
+pub(in crate::service) mod changes;
+
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
 use skein_proto::{
-    features::FeatureLevel,
-    ids::QueueId,
     node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
         GetQueueResponse, ListQueuesRequest, ListQueuesResponse, PurgeQueueRequest, PurgeQueueResponse,
@@ -15,15 +15,15 @@ use skein_proto::{
 };
 use tokio::time::{self, Instant};
 
-use super::{access, catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
+use super::{catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, Command, Outcome, Settings},
+    broker::{Command, Outcome},
     service::{
-        Error, ErrorKind, NodeHandles, Origin, Principal, RequestContext,
+        Error, ErrorKind, NodeHandles, Origin, RequestContext,
         connections::require_level,
         errors,
         partition::{self, Expansion},
-        resolver::{self, Destination, QueueRef, Resolver},
+        resolver::{QueueRef, Resolver},
         response_size,
         router::Router,
         shards::LocalShards,
@@ -92,9 +92,9 @@ impl QueueAdmin {
         request: UpdateQueueRequest,
     ) -> Result<UpdateQueueResponse, Error> {
         let given = request.settings.as_ref();
-        let newest = given.and_then(|given| settings::updated_of_fifth_level(given, &request.update_fields));
-        if let Some(setting) = newest {
-            context.until_deadline(require_level(&self.handles, FeatureLevel::FIFTH, setting)).await?;
+        let newest = given.and_then(|given| settings::newest_updated(given, &request.update_fields));
+        if let Some((setting, level)) = newest {
+            context.until_deadline(require_level(&self.handles, level, setting)).await?;
         }
         self.router.on_catalog(context, request, |request| self.update_queue(context, request)).await
     }
@@ -168,77 +168,14 @@ impl QueueAdmin {
         context: &RequestContext,
         request: CreateQueueRequest,
     ) -> Result<CreateQueueResponse, Error> {
-        resolver::check_queue_name(&request.name)?;
-        let given = request.settings.unwrap_or_default();
-        let names_parking = given.park_ms != 0 || given.drop_exhausted;
-        let mut settings = settings::check(&request.name, given)?;
-        if let Some(existing) = known_parts(&self.resolver, &request.name).first() {
-            // Clients that know nothing of these declare their queues at each start, whatever an operator has set.
-            if !names_parking {
-                settings.park_ms = existing.settings.park_ms;
-                settings.drop_exhausted = existing.settings.drop_exhausted;
-            }
-            if settings.kafka_config.is_empty() {
-                settings.kafka_config.clone_from(&existing.settings.kafka_config);
-            }
-        }
-        let colocated_with = request.colocated_with;
-        if !colocated_with.is_empty() && settings.partitions > 0 {
-            let message = "colocated_with and partitions do not go together: partitions are in different shards; leave \
-                           one of them out";
-            return Err(errors::invalid_setting(message));
-        }
-        let command = self.creation(context, request.name.clone(), settings.clone(), &colocated_with);
-        let created = match self.catalog.propose(&command).await? {
-            CatalogOutcome::Created { .. } => true,
-            CatalogOutcome::Exists { shard, .. } => {
-                let other = self.resolver.known_queue(&colocated_with);
-                if let Some(other) = other.filter(|other| other.shard != shard) {
-                    return Err(errors::exists_in_other_shard(
-                        &request.name,
-                        shard,
-                        &other.name,
-                        other.shard,
-                    ));
-                }
-                false
-            }
-            // Nobody can give a declaration here, so it makes no difference.
-            CatalogOutcome::ExistsDifferent { settings: existing, .. }
-                if colocated_with.is_empty()
-                    && settings::to_wire(&existing) == settings::to_wire(&settings) =>
-            {
-                false
-            }
-            CatalogOutcome::NotFound => {
-                return Err(match self.resolver.known_partitions(&colocated_with) {
-                    Some(partitions) => errors::is_partitioned(&colocated_with, partitions),
-                    None => errors::queue_not_found(&colocated_with),
-                });
-            }
-            outcome => return Err(self.refused_by_catalog(&outcome, &request.name, &settings)),
-        };
-        Ok(CreateQueueResponse { queue: Some(self.wait_all_open(context, &request.name).await?), created })
-    }
-
-    /// Returns the command that creates a queue, which belongs to the caller if that is a user.
-    fn creation(
-        &self,
-        context: &RequestContext,
-        name: String,
-        settings: Settings,
-        colocated_with: &str,
-    ) -> CatalogCommand {
         let shard_count = self.handles.shard_count;
-        let colocated_with = (!colocated_with.is_empty()).then(|| colocated_with.to_owned());
-        let has_users = self.handles.groups.catalog().feature_level() >= FeatureLevel::THIRD;
-        match &context.principal {
-            Principal::User(owner) if has_users => {
-                let owner = owner.to_string();
-                CatalogCommand::CreateOwnedQueue { owner, name, settings, shard_count, colocated_with }
-            }
-            _ => CatalogCommand::CreateQueue { name, settings, shard_count, colocated_with },
-        }
+        let (command, settings) = self
+            .resolver
+            .with_catalog(|catalog| changes::creation(catalog, shard_count, context, &request))?;
+        let outcome = self.catalog.propose(&command).await?;
+        let created =
+            self.resolver.with_catalog(|catalog| changes::created(catalog, outcome, &request, &settings))?;
+        Ok(CreateQueueResponse { queue: Some(self.wait_all_open(context, &request.name).await?), created })
     }
 
     /// Changes a queue's settings. This node leads the catalog.
@@ -247,33 +184,15 @@ impl QueueAdmin {
         context: &RequestContext,
         request: UpdateQueueRequest,
     ) -> Result<UpdateQueueResponse, Error> {
-        resolver::check_queue_name(&request.name)?;
-        let name = request.name;
-        let given = request.settings.unwrap_or_default();
+        let (name, shard_count) = (&request.name, self.handles.shard_count);
         for _ in 0..UPDATES_MAX {
-            let expected = match known_parts(&self.resolver, &name).into_iter().next() {
-                Some(first) => first.settings,
-                None => return Err(errors::queue_not_found(&name)),
-            };
-            let settings = settings::update(&name, &expected, &given, &request.update_fields)?;
-            let command = CatalogCommand::UpdateQueue {
-                name: name.clone(),
-                expected: Settings::clone(&expected),
-                settings: settings.clone(),
-                shard_count: self.handles.shard_count,
-            };
-            match self.catalog.propose(&command).await? {
-                CatalogOutcome::Updated { .. } => {
-                    return Ok(UpdateQueueResponse {
-                        queue: Some(self.wait_all_open(context, &name).await?),
-                    });
-                }
-                // Another caller changed them meanwhile. Its changes must stay, except to the settings that this call
-                // names.
-                CatalogOutcome::NotAsExpected => {}
-                CatalogOutcome::NotFound => return Err(errors::queue_not_found(&name)),
-                outcome => return Err(self.refused_by_catalog(&outcome, &name, &settings)),
+            let (command, settings) =
+                self.resolver.with_catalog(|catalog| changes::update(catalog, shard_count, &request))?;
+            let outcome = self.catalog.propose(&command).await?;
+            if self.resolver.with_catalog(|catalog| changes::updated(catalog, &outcome, name, &settings))? {
+                return Ok(UpdateQueueResponse { queue: Some(self.wait_all_open(context, name).await?) });
             }
+            // Another caller changed them meanwhile. Its changes must stay, except to the settings named here.
         }
         let message =
             format!("others keep changing the settings of queue {name:?}; nothing was changed, try again");
@@ -282,55 +201,24 @@ impl QueueAdmin {
 
     /// Deletes a queue. This node leads the catalog.
     async fn delete_queue(&self, request: DeleteQueueRequest) -> Result<DeleteQueueResponse, Error> {
-        resolver::check_queue_name(&request.name)?;
-        let queue = (request.queue_id != 0).then(|| QueueId::new(request.queue_id));
-        let catalog = self.handles.groups.catalog().replica();
-        let was_bound = catalog.with_catalog(|catalog| catalog.is_bound(&request.name));
+        let command = changes::deletion(&request)?;
         let parts = known_parts(&self.resolver, &request.name);
-        let command = CatalogCommand::DeleteQueue { name: request.name.clone(), queue };
-        match self.catalog.propose(&command).await? {
-            CatalogOutcome::Deleted { .. } => {
-                // Every node routes to a declared queue, through the default exchange.
-                if was_bound || parts.iter().any(|part| part.settings.declaration.is_some()) {
-                    self.catalog.propagate().await;
-                }
-                // A queue of the same name may be created next, in another shard. Until this one is closed, publishers
-                // that do not know that would still publish here.
-                let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
-                time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
-                Ok(DeleteQueueResponse {})
-            }
-            CatalogOutcome::NotFound => Err(match self.resolver.known_destination(&request.name) {
-                Some(Destination::Topic) => errors::is_a_topic(&request.name),
-                _ => errors::no_queue_to_delete(&request.name),
-            }),
-            CatalogOutcome::IsPartition { of } => Err(errors::is_a_partition(&request.name, &of)),
-            CatalogOutcome::InUseByTopic { by } => {
-                let name = request.name;
-                let message = format!(
-                    "queue {name:?} is the alternate queue of topic {by:?}; take it away there first ({}), or delete \
-                     that topic",
-                    errors::command("topic update", &by, "--no-alternate")
-                );
-                Err(Error::new(ErrorKind::FailedPrecondition, Reason::QueueInUse, message))
-            }
-            CatalogOutcome::InUse { by } => {
-                let name = request.name;
-                let message = format!(
-                    "queue {name:?} is the dead-letter queue of {by:?}; take it away there first ({}), or delete that \
-                     one",
-                    errors::command("queue update", &by, "--clear dead-letter-queue")
-                );
-                Err(Error::new(ErrorKind::FailedPrecondition, Reason::QueueInUse, message))
-            }
-            outcome => unreachable!("deleting a queue came out as {outcome:?}"),
-        }
+        let outcome = self.catalog.propose(&command).await?;
+        self.resolver.with_catalog(|catalog| changes::deleted(catalog, outcome, &request.name))?;
+        // Any node may route to the queue, or commit Kafka offsets under its id.
+        self.catalog.propagate().await;
+        // A queue of the same name may be created next, in another shard. Until this one is closed, publishers that do
+        // not know that would still publish here.
+        let closed = future::join_all(parts.iter().map(|part| self.catalog.wait_closed(part)));
+        time::timeout(OPEN_WAIT_MAX, closed).await.map_err(|_| still_open(&request.name))?;
+        Ok(DeleteQueueResponse {})
     }
 
     /// Describes a queue whose shard this node leads.
     async fn get_queue(&self, queue: &QueueRef) -> Result<GetQueueResponse, Error> {
         // Once a quorum has confirmed that this node leads, its state has everything that was confirmed before.
         self.shards.delivery(queue.shard).await?;
+        self.shards.open_if_absent(queue).await?;
         let mut described = self.view.local.describe(queue).await;
         response_size::queue(&mut described);
         Ok(GetQueueResponse { queue: Some(described) })
@@ -375,69 +263,6 @@ impl QueueAdmin {
             );
             Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
         })
-    }
-
-    fn refused_by_catalog(&self, outcome: &CatalogOutcome, name: &str, asked: &Settings) -> Error {
-        let dead_letter_queue = asked.dead_letter_queue.as_deref().unwrap_or_default();
-        match outcome {
-            CatalogOutcome::ExistsDifferent { settings: existing, .. } => Error::new(
-                ErrorKind::AlreadyExists,
-                Reason::QueueExists,
-                format!(
-                    "queue {name:?} exists with other settings: {}; use those, or change them ({})",
-                    settings::differences(existing, asked),
-                    errors::command("queue update", name, "")
-                ),
-            ),
-            CatalogOutcome::NameTaken => {
-                let message = format!("{name:?} is the name of a topic; give the queue another one");
-                Error::new(ErrorKind::AlreadyExists, Reason::TopicExists, message)
-            }
-            CatalogOutcome::DeadLetterQueueNotFound if self.resolver.is_topic_here(dead_letter_queue) => {
-                Error::new(
-                    ErrorKind::NotFound,
-                    Reason::QueueNotFound,
-                    format!(
-                        "dead_letter_queue {dead_letter_queue:?} is a topic, and dead letters are kept in a queue; \
-                         name one, such as one that is bound to it"
-                    ),
-                )
-            }
-            CatalogOutcome::DeadLetterQueueNotFound => Error::new(
-                ErrorKind::NotFound,
-                Reason::QueueNotFound,
-                format!("dead_letter_queue {dead_letter_queue:?} does not exist; create it first"),
-            ),
-            CatalogOutcome::IsPartition { of } => errors::is_a_partition(name, of),
-            CatalogOutcome::PartitionNameTaken { name: taken } => {
-                let message = format!(
-                    "{name:?} cannot have {} partitions: a queue or topic is called {taken:?}; delete that one, or \
-                     have fewer",
-                    asked.partitions
-                );
-                Error::new(ErrorKind::AlreadyExists, Reason::QueueExists, message)
-            }
-            CatalogOutcome::PartitionsOnlyRise { partitions: 0 } => {
-                let message = format!(
-                    "queue {name:?} was created without partitions and cannot get any, since its publishers do not \
-                     choose one by key; create another queue with partitions (1 is enough for it to grow later), \
-                     and publish and consume there"
-                );
-                errors::invalid_setting(message)
-            }
-            CatalogOutcome::PartitionsOnlyRise { partitions } => {
-                let message = format!(
-                    "queue {name:?} has {partitions} partitions, and can only have more; give at least as many"
-                );
-                errors::invalid_setting(message)
-            }
-            CatalogOutcome::DeadLetterQueueCycle => errors::invalid_setting(format!(
-                "dead_letter_queue {dead_letter_queue:?} would send messages back to {name:?}; name one \
-                that does not"
-            )),
-            CatalogOutcome::Access(refused) => access::refused_name(refused, name),
-            outcome => unreachable!("creating or changing a queue came out as {outcome:?}"),
-        }
     }
 }
 

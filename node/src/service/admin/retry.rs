@@ -8,7 +8,10 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, resolver::Resolver};
+use crate::{
+    service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, resolver::Resolver},
+    watches::ReadWatch as _,
+};
 
 /// How long a call goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -65,7 +68,7 @@ async fn repeat<T, F: Future<Output = Result<T, Error>>>(
             Err(_) => no_answer(),
         };
         let outage = began.elapsed();
-        if origin == Origin::Peer || outage >= OUTAGE_MAX || *stopping.borrow() {
+        if origin == Origin::Peer || outage >= OUTAGE_MAX || *stopping.current() {
             return Err(error);
         }
         time::sleep((outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;

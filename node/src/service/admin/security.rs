@@ -8,15 +8,18 @@ use std::{
 
 use futures::future;
 use skein_proto::{
+    features::FeatureLevel,
     ids::{NodeId, ShardId},
     node::{GetSecurityRequest, GetSecurityResponse, SecurityWarning},
 };
 use tokio::time;
 
 use crate::{
+    auth::Authenticator,
     config::{AuthConfig, TlsMode},
     service::{Error, NodeHandles, Origin, RequestContext, router::Router},
     tls::NodeTls,
+    watches::ReadWatch as _,
 };
 
 /// How long to wait for another node's warnings. `skein cluster status` waits for them, also while a node freezes.
@@ -26,6 +29,7 @@ const ANSWER_WAIT_MAX: Duration = Duration::from_millis(500);
 pub(in crate::service) struct SecurityAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
+    authenticator: Authenticator,
     is_required_by_config: bool,
     /// The first of the node's listeners that is not on loopback.
     exposed_at: OnceLock<SocketAddr>,
@@ -40,10 +44,16 @@ struct Posture {
 }
 
 impl SecurityAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router, auth: &AuthConfig) -> Self {
+    pub(in crate::service) fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        auth: &AuthConfig,
+        authenticator: &Authenticator,
+    ) -> Self {
         Self {
             handles: Arc::clone(handles),
             router: router.clone(),
+            authenticator: authenticator.clone(),
             is_required_by_config: auth.required,
             exposed_at: OnceLock::new(),
         }
@@ -74,10 +84,10 @@ impl SecurityAdmin {
         let GetSecurityRequest {} = request;
         let (node, posture) = (self.handles.node, self.posture());
         let expiring = self.handles.connections.tls().map(NodeTls::expiry_warnings).unwrap_or_default();
-        let own = posture.warnings().into_iter().chain(expiring);
+        let own = posture.warnings().into_iter().chain(expiring).chain(self.jwt_warnings());
         let mut warnings: Vec<_> = own.map(|text| SecurityWarning { node_id: node.get(), text }).collect();
         if context.origin != Origin::Peer {
-            let reachable = self.handles.sightings.borrow().reachable.clone();
+            let reachable = self.handles.sightings.current().reachable.clone();
             let asked =
                 reachable.into_iter().filter(|other| *other != node).map(|other| self.ask(context, other));
             let answers = context.until_deadline(async { Ok(future::join_all(asked).await) }).await?;
@@ -92,6 +102,24 @@ impl SecurityAdmin {
         let node = self.router.remote(node, ShardId::CATALOG);
         let answer = time::timeout(ANSWER_WAIT_MAX, node.call(context, GetSecurityRequest {})).await;
         answer.ok().and_then(Result::ok).map(|answer| answer.warnings).unwrap_or_default()
+    }
+
+    fn jwt_warnings(&self) -> Vec<String> {
+        let exposed_count = self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            // Below that level, nothing could be done about it.
+            let matters =
+                self.authenticator.accepts_jwt() && catalog.feature_level() >= FeatureLevel::SEVENTH;
+            let access = catalog.access();
+            access.users().filter(|user| matters && access.is_exposed_to_jwts(user)).count()
+        });
+        let exposed = (exposed_count > 0).then(|| {
+            format!(
+                "{exposed_count} of the users with a role seem meant for a password or API tokens, and also accept \
+                 any JWT that has their name; for each, run `skein user jwt remove NAME NAME`, or `skein user jwt add \
+                 NAME NAME` if that is meant"
+            )
+        });
+        self.authenticator.key_set_warning().into_iter().chain(exposed).collect()
     }
 
     fn posture(&self) -> Posture {

@@ -20,7 +20,7 @@ use crate::{
         Error,
         consume::{DURATION_MS_MAX, check_duration},
         errors,
-        kafka::check_kafka_config,
+        kafka::{check_kafka_config, needs_seventh_level},
         resolver,
     },
 };
@@ -130,6 +130,7 @@ pub(in crate::service) fn check(queue: &str, given: QueueSettings) -> Result<Set
 /// Names the given setting that needs the highest feature level, if one needs level 4 or more.
 pub(super) fn newest_given(given: &QueueSettings) -> Option<(&'static str, FeatureLevel)> {
     let settings = [
+        ("these entries of kafka_config", FeatureLevel::SEVENTH, needs_seventh_level(&given.kafka_config)),
         ("compaction", FeatureLevel::FIFTH, given.compaction.is_some()),
         ("partitioner", FeatureLevel::FIFTH, given.partitioner != 0),
         ("kafka_config", FeatureLevel::FIFTH, !given.kafka_config.is_empty()),
@@ -140,10 +141,13 @@ pub(super) fn newest_given(given: &QueueSettings) -> Option<(&'static str, Featu
     settings.into_iter().find_map(|(name, level, is_given)| is_given.then_some((name, level)))
 }
 
-/// Names a setting that needs feature level 5, if an update gives it a value.
-pub(super) fn updated_of_fifth_level(given: &QueueSettings, fields: &[String]) -> Option<&'static str> {
-    let (name, level) = newest_given(&merge(QueueSettings::default(), given, fields).ok()?)?;
-    (level == FeatureLevel::FIFTH).then_some(name)
+/// Names a setting that needs feature level 5 or more, if an update gives it a value.
+pub(super) fn newest_updated(
+    given: &QueueSettings,
+    fields: &[String],
+) -> Option<(&'static str, FeatureLevel)> {
+    let newest = newest_given(&merge(QueueSettings::default(), given, fields).ok()?);
+    newest.filter(|(_, level)| *level >= FeatureLevel::FIFTH)
 }
 
 /// Returns a queue's settings, with the named ones taken over from `given`.
@@ -552,8 +556,13 @@ mod tests {
         let fields = ["kafka_config.preallocate".to_owned(), "kafka_config.flush.ms".to_owned()];
         let updated = update("orders", &current, &given, &fields).unwrap();
         assert_eq!(updated.kafka_config, entries(&[("preallocate", "true"), ("segment.ms", "2")]));
-        assert_eq!(updated_of_fifth_level(&given, &fields), Some("kafka_config"));
-        assert_eq!(updated_of_fifth_level(&given, &["lease_ms".to_owned()]), None);
+        assert_eq!(newest_updated(&given, &fields), Some(("kafka_config", FeatureLevel::FIFTH)));
+        for entry in [("message.format.version", "2.8"), ("segment.bytes", "1024")] {
+            let given = QueueSettings { kafka_config: entries(&[entry]), ..QueueSettings::default() };
+            let newest = newest_updated(&given, &[format!("kafka_config.{}", entry.0)]);
+            assert_eq!(newest.map(|(_, level)| level), Some(FeatureLevel::SEVENTH));
+        }
+        assert_eq!(newest_updated(&given, &["lease_ms".to_owned()]), None);
 
         let refused = update("orders", &current, &given, &["partitioner".to_owned()]).unwrap_err();
         assert!(refused.message().starts_with("partitioner cannot be changed"));

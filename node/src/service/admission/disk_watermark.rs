@@ -9,6 +9,7 @@ use crate::{
     peer::PeerHealth,
     raft::RaftGroup,
     service::{Error, NodeHandles, errors},
+    watches::ReadWatch as _,
 };
 
 /// There is too little free space to store another publish.
@@ -49,17 +50,17 @@ impl DiskWatermark {
 
     /// Makes sure that there is free space for a publish to a shard that this node leads.
     pub(in crate::service) fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
-        let disk = *self.disk.borrow();
-        check(self.node, disk, &self.sightings.borrow(), || group.voters())
+        let disk = *self.disk.current();
+        check(self.node, disk, &self.sightings.current(), || group.voters())
             .map_err(|error| errors::from_disk_full(&error))
     }
 
     /// Whether a node's disk is nearly full, as far as this node knows.
     pub(in crate::service) fn is_low(&self, node: NodeId) -> bool {
         if node == self.node {
-            self.disk.borrow().is_low
+            self.disk.current().is_low
         } else {
-            self.sightings.borrow().low_on_disk.contains(&node)
+            self.sightings.current().low_on_disk.contains(&node)
         }
     }
 }

@@ -216,7 +216,7 @@ impl Reading {
         let next = |from: Offset, left: u64| {
             let (next, parked_at_ms) = match self.parked_by {
                 Some(group) => stored.next_parked(group, from)?,
-                None => (OffsetRange::between(stored.next_kept(from)?, range.end()), 0),
+                None => (stored.next_listed(from)?, 0),
             };
             let count = u32::try_from(next.intersect(range).count.min(left)).unwrap_or(u32::MAX);
             Some(Located { first: next.first, slice: stored.locate(next.first, count)?, parked_at_ms })

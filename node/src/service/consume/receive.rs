@@ -156,6 +156,7 @@ impl Subscriptions {
         queue: &QueueRef,
         request: SettleRequest,
     ) -> Result<SettleResponse, Error> {
+        self.shards.open_if_absent(queue).await?;
         let group = self.shards.find_group(queue, &request.group)?;
         let delivery = self.shards.delivery(queue.shard).await?;
         wire::check_settle_count(request.acks.len() + request.nacks.len() + request.extends.len())?;

@@ -21,6 +21,7 @@ use crate::{
         stream::Responder,
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// The most requests queued for the leader.
@@ -142,7 +143,7 @@ impl Subscriber {
             return future::pending().boxed();
         };
         let mut leadership = group.leadership();
-        let then = *leadership.borrow();
+        let then = *leadership.current();
         async move { drop(leadership.wait_for(|now| now.leader.is_some() && *now != then).await) }.boxed()
     }
 

@@ -3,7 +3,10 @@
 use prost::Message;
 use skein_proto::node;
 
-use crate::peer::forward::{NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse};
+use crate::peer::forward::{
+    CheckCaKeyRequest, CheckCaKeyResponse, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse,
+    RecordEnrollmentRequest, RecordEnrollmentResponse, SendToGroupRequest,
+};
 
 pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
 pub(in crate::service) const PUBLISH_SHARES: &str = "Topics/PublishShares";
@@ -82,6 +85,9 @@ calls! {
     "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
     "Cluster/ListConnections": ListConnectionsRequest => ListConnectionsResponse;
     "Cluster/AddNode": AddNodeRequest => AddNodeResponse;
+    "Invitations/InviteNode": InviteNodeRequest => AddNodeResponse;
+    "Invitations/RenewInvitation": RenewInvitationRequest => AddNodeResponse;
+    "Enrollment/EnrollNode": EnrollNodeRequest => EnrollNodeResponse;
     "Cluster/JoinNode": JoinNodeRequest => JoinNodeResponse;
     "Cluster/RemoveNode": RemoveNodeRequest => RemoveNodeResponse;
     "Cluster/DrainNode": DrainNodeRequest => DrainNodeResponse;
@@ -96,8 +102,10 @@ calls! {
     "Access/SetPermission": SetPermissionRequest => SetPermissionResponse;
     "Access/CreateToken": CreateTokenRequest => CreateTokenResponse;
     "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;
+    "JwtSubjects/SetJwtSubjects": SetJwtSubjectsRequest => SetJwtSubjectsResponse;
     "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
     "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;
+    "Namespaces/SetDefaultQueueType": SetDefaultQueueTypeRequest => SetDefaultQueueTypeResponse;
     "Access/ShardUsage": ShardUsageRequest => ShardUsageResponse;
     "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
 }
@@ -106,6 +114,24 @@ calls! {
 impl Call for ProposeAccessRequest {
     const METHOD: &'static str = "Access/Propose";
     type Response = ProposeAccessResponse;
+}
+
+/// Only nodes make this call.
+impl Call for SendToGroupRequest {
+    const METHOD: &'static str = "DeadLetters/SendToGroup";
+    type Response = node::SendResponse;
+}
+
+/// Only nodes make this call.
+impl Call for RecordEnrollmentRequest {
+    const METHOD: &'static str = "Enrollment/Record";
+    type Response = RecordEnrollmentResponse;
+}
+
+/// Only nodes make this call.
+impl Call for CheckCaKeyRequest {
+    const METHOD: &'static str = "Enrollment/CheckCaKey";
+    type Response = CheckCaKeyResponse;
 }
 
 /// Only nodes make this call.

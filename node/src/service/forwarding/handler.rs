@@ -12,7 +12,8 @@ use super::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD};
 use crate::{
     peer::forward::{
         AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
-        ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
+        CheckCaKeyRequest, ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest,
+        ProposeRestoreRequest, RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest,
         UseQueueRequest,
     },
     service::{
@@ -33,7 +34,9 @@ async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut repli
     let context = context_of(&header, evict.clone());
     let serving = async {
         let service = slot.service()?;
-        if header.method != node::JoinNodeRequest::METHOD {
+        // These prove their right with a join token.
+        if ![node::JoinNodeRequest::METHOD, node::EnrollNodeRequest::METHOD].contains(&header.method.as_str())
+        {
             service.guard.admit_forwarded(&context)?;
         }
         let first = requests.message().await.ok_or_else(|| malformed("it has no request"))?;
@@ -100,9 +103,19 @@ impl<'a> Forwarded<'a> {
             node::SendRequest::METHOD if header.dead_letter => {
                 self.unary(service.publishing.send_dead_letters(context, decode(first)?))
             }
+            RedriveRoundRequest::METHOD => self.unary(service.rounds.run(context, decode(first)?)),
+            SendToGroupRequest::METHOD => {
+                let SendToGroupRequest { send, group } = decode(first)?;
+                let send = decode(send)?;
+                self.unary(async move { service.publishing.send_to_group(context, send, &group).await })
+            }
             ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
             NodeOverviewRequest::METHOD => self.unary(service.overview.of_node(context, decode(first)?)),
             ProposeRestoreRequest::METHOD => self.unary(service.propose_restore(context, decode(first)?)),
+            RecordEnrollmentRequest::METHOD => {
+                self.unary(service.invitations.record(context, decode(first)?))
+            }
+            CheckCaKeyRequest::METHOD => self.unary(service.enrollment.check_ca_key(decode(first)?)),
             ChangeQueuesRequest::METHOD => {
                 self.unary(service.declarations.change_queues(context, decode(first)?))
             }
@@ -164,7 +177,10 @@ impl<'a> Forwarded<'a> {
             GetClusterRequest => cluster.get,
             ListConnectionsRequest => clients.list,
             TransferLeaderRequest => cluster.transfer_leader,
-            AddNodeRequest => nodes.add,
+            AddNodeRequest => invitations.add,
+            InviteNodeRequest => invitations.invite,
+            RenewInvitationRequest => invitations.renew,
+            EnrollNodeRequest => enrollment.enroll,
             JoinNodeRequest => nodes.join,
             RemoveNodeRequest => nodes.remove,
             DrainNodeRequest => nodes.drain,
@@ -181,8 +197,10 @@ impl<'a> Forwarded<'a> {
             SetPermissionRequest => access.set_permission,
             CreateTokenRequest => access.create_token,
             RevokeTokenRequest => access.revoke_token,
+            SetJwtSubjectsRequest => access.set_jwt_subjects,
             CreateNamespaceRequest => access.create_namespace,
             UpdateNamespaceRequest => access.update_namespace,
+            SetDefaultQueueTypeRequest => access.set_default_queue_type,
             DeleteNamespaceRequest => access.delete_namespace,
         }
     }

@@ -34,7 +34,7 @@ impl Localize for Topic {
 }
 
 /// Removes the namespace from the names in a sentence, where they are written as they are or quoted.
-pub(super) fn localize_error(error: Error, namespace: &str) -> Error {
+pub(in crate::service) fn localize_error(error: Error, namespace: &str) -> Error {
     if namespace == DEFAULT_NAMESPACE {
         return error;
     }

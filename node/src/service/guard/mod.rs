@@ -18,14 +18,13 @@ use self::{
     access_view::AccessView,
     audit::Audit,
     declarations::{Only, Route},
-    local_names::localize_error,
     open_calls::{OpenCall, OpenCalls},
     permissions::subject,
     rules::Use,
 };
 pub(super) use self::{
     declarations::Enter,
-    local_names::Localize,
+    local_names::{Localize, localize_error},
     permissions::{Action, Need, Rights},
     rules::{DeleteOffsets, Rule, Scrape},
 };
@@ -58,6 +57,7 @@ pub(super) struct Guard {
     view: AccessView,
     authenticator: Authenticator,
     quotas: Arc<Quotas>,
+    cluster_id: String,
     clock: Clock,
     audit: Audit,
     open_calls: OpenCalls,
@@ -85,6 +85,7 @@ impl Guard {
             view: AccessView::new(handles, config.required),
             authenticator,
             quotas,
+            cluster_id: handles.cluster_id.clone(),
             clock: handles.clock.clone(),
             audit: Audit::default(),
             open_calls: OpenCalls::default(),
@@ -98,10 +99,17 @@ impl Guard {
         metrics.register("skein_logins_failed_total", failed, self.logins_failed.clone());
         let denied = "Calls refused for lack of a permission or a role.";
         metrics.register("skein_access_denied_total", denied, self.denied.clone());
+        let faulty =
+            "1 while the file auth.jwt.keys is no key set, or has a key that is skipped, or no usable one.";
+        metrics.register("skein_jwt_key_set_faulty", faulty, self.authenticator.key_set_faulty());
     }
 
     pub(super) fn access(&self) -> Arc<Access> {
         self.view.current()
+    }
+
+    pub(super) fn is_admin(&self, context: &RequestContext) -> bool {
+        Rights::of(&context.principal, &self.view.current()).has(Role::Admin)
     }
 
     pub(super) fn requires_authentication(&self) -> bool {
@@ -176,7 +184,7 @@ impl Guard {
     /// Begins a SCRAM exchange, with a password that may have been set through another node a moment ago.
     pub(super) async fn challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
         let access = Box::pin(self.view.catch_up()).await.unwrap_or_else(|_| self.view.current());
-        self.authenticator.challenge(user, mechanism, &access)
+        self.authenticator.challenge(user, mechanism, &access, &self.cluster_id)
     }
 
     /// Lets the login of a connection, and all its open calls, rest on a new password or token of the same user.
@@ -266,6 +274,18 @@ impl Guard {
         answer
     }
 
+    /// Allows a call of a dry run by the run's own catalog, and returns the request with qualified names.
+    pub(super) async fn allow_in<R: Rule>(
+        &self,
+        catalog: &Catalog,
+        context: &RequestContext,
+        mut request: R,
+    ) -> Result<R, Error> {
+        let needs = self.qualify(context, catalog.access(), Some(catalog), request.uses()).await?;
+        self.decide(context, &needs, catalog.access())?;
+        Ok(request)
+    }
+
     /// Allows a stream or a long poll for as long as the caller keeps its rights, and qualifies the request's names.
     pub(super) async fn open(
         &self,
@@ -353,7 +373,7 @@ impl Guard {
         if !R::IS_DIAGNOSTIC && !self.view.has_caught_up() && self.view.is_in_use(&access) {
             access = Box::pin(self.view.catch_up()).await?;
         }
-        let needs = self.qualify(context, &access, request.uses()).await?;
+        let needs = self.qualify(context, &access, None, request.uses()).await?;
         let mut decision = self.decide(context, &needs, &access);
         if decision.is_err() {
             access = Box::pin(self.view.catch_up()).await?;
@@ -370,11 +390,12 @@ impl Guard {
         Ok(Grant { context: context.clone(), call, needs, access })
     }
 
-    /// Checks and qualifies the names that a request uses, and returns what it needs.
+    /// Checks and qualifies the names that a request uses, and returns what it needs. `catalog` replaces this node's.
     async fn qualify(
         &self,
         context: &RequestContext,
         access: &Access,
+        catalog: Option<&Catalog>,
         uses: Vec<Use<'_>>,
     ) -> Result<Vec<Need>, Error> {
         let has_patterns = !Rights::of(&context.principal, access).has(Role::Admin);
@@ -394,8 +415,12 @@ impl Guard {
                 return Err(errors::invalid_name(kind, name));
             }
             *name = names::qualify(&context.namespace, name);
-            // A group is no partition, whatever its name.
-            let whole = if has_patterns && kind != "group" { self.subject_of(name).await? } else { name };
+            let whole = match catalog {
+                // A group is no partition, whatever its name.
+                _ if !has_patterns || kind == "group" => name.as_str(),
+                Some(catalog) => subject(catalog, name),
+                None => self.subject_of(name).await?,
+            };
             needs.extend(actions.iter().map(|action| Need::On(*action, names::local(whole).to_owned())));
         }
         Ok(needs)

@@ -110,6 +110,8 @@ rules! {
     GetOverviewRequest |_get| [Use::Other(Need::Namespace)];
     TransferLeaderRequest changes |_transfer| [ADMIN];
     AddNodeRequest changes |_add| [ADMIN];
+    InviteNodeRequest changes |_invite| [ADMIN];
+    RenewInvitationRequest changes |_renew| [ADMIN];
     RemoveNodeRequest changes |_remove| [ADMIN];
     DrainNodeRequest changes |_drain| [ADMIN];
     SetReplicasRequest changes |_set| [ADMIN];
@@ -131,10 +133,14 @@ rules! {
     SetPermissionRequest changes |_set| [ADMIN];
     CreateTokenRequest changes |create| [Use::Other(Need::Secrets(create.user.clone()))];
     RevokeTokenRequest changes |revoke| [Use::Other(Need::Account(revoke.user.clone()))];
+    GetJwtSubjectsRequest |get| [Use::Other(Need::Account(get.user.clone()))];
+    SetJwtSubjectsRequest changes |_set| [ADMIN];
     CreateNamespaceRequest changes |_create| [ADMIN];
     UpdateNamespaceRequest changes |_update| [ADMIN];
+    SetDefaultQueueTypeRequest changes |_set| [ADMIN];
     DeleteNamespaceRequest changes |_delete| [ADMIN];
     ListNamespacesRequest |_list| [];
+    ListDefaultQueueTypesRequest |_list| [];
 }
 
 /// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.
@@ -175,7 +181,26 @@ diagnostics! {
     node::WatchClusterRequest => None;
     node::GetSecurityRequest => Monitor;
     node::ListConnectionsRequest => Monitor;
+    node::ListInvitationsRequest => Monitor;
     Scrape => Monitor;
+}
+
+/// The queues that messages came from are authorised one by one, as a redrive meets them.
+impl Rule for node::RedriveCall {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        [Use::Queue(&[Consume], &mut self.queue)]
+            .into_iter()
+            .chain(optional(&[Publish], &mut self.to))
+            .collect()
+    }
+
+    fn change(&self) -> Option<String> {
+        // The values of headers are parts of messages.
+        let (Self { queue, to, reason, offset, .. }, headers) = (self, self.headers.keys());
+        Some(format!(
+            "queue: {queue:?}, to: {to:?}, reason: {reason:?}, offset: {offset:?}, headers: {headers:?}"
+        ))
+    }
 }
 
 impl Rule for node::CreateUserRequest {

@@ -7,7 +7,7 @@ mod overrides;
 
 use skein_kafka::ResponseError;
 
-pub(in crate::service) use self::definitions::check_kafka_config;
+pub(in crate::service) use self::definitions::{check_kafka_config, needs_seventh_level};
 pub(crate) use self::{
     changes::NewTopic,
     definitions::{ConfigDefinition, ConfigType, TOPIC_CONFIGS},

@@ -19,9 +19,13 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::service::{
-    Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
-    router::LEADER_WAIT_MAX,
+use super::Placement;
+use crate::{
+    service::{
+        Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
+        router::LEADER_WAIT_MAX,
+    },
+    watches::ReadWatch as _,
 };
 
 /// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
@@ -38,7 +42,7 @@ pub(crate) struct Broker {
     pub port: u16,
 }
 
-/// The leader of a shard. Its epoch is its Raft term.
+/// The leader of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Leader {
     pub broker: i32,
@@ -53,7 +57,15 @@ pub(crate) struct ClusterView {
     pub this: i32,
     /// The live nodes that have a Kafka address, by id.
     pub brokers: Vec<Broker>,
-    shards: BTreeMap<ShardId, (Option<Leader>, Vec<i32>)>,
+    shards: BTreeMap<ShardId, ShardView>,
+}
+
+#[derive(Debug, Clone)]
+struct ShardView {
+    /// `None` unless it is among the brokers.
+    leader: Option<i32>,
+    term: u64,
+    replicas: Vec<i32>,
 }
 
 /// Finds out which leaders are dead, with few probes for many callers.
@@ -95,6 +107,7 @@ impl Service {
         let (mut leaders, mut health) =
             (self.handles.groups.leader_changes(), self.handles.sightings.clone());
         loop {
+            self.kafka.records.note_terms(&self.handles);
             tokio::select! {
                 Ok(()) = leaders.changed() => {}
                 Ok(()) = health.changed() => {}
@@ -108,7 +121,7 @@ impl Service {
 impl ClusterView {
     fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
         let brokers: Vec<_> = {
-            let health = handles.sightings.borrow();
+            let health = handles.sightings.current();
             let live = health
                 .versions
                 .iter()
@@ -116,25 +129,30 @@ impl ClusterView {
             live.filter_map(|(node, report)| Broker::at(*node, report.kafka_address.as_deref()?)).collect()
         };
         let shards = handles.groups.iter().map(|group| {
-            let leadership = *group.leadership().borrow();
-            let epoch = i32::try_from(leadership.term).unwrap_or(i32::MAX);
+            let leadership = *group.leadership().current();
             let broker =
                 leadership.leader.map(broker_id).filter(|id| brokers.iter().any(|live| live.id == *id));
             let replicas = group.known_replicas().voters.into_iter().map(broker_id).chain(broker);
             let replicas = replicas.collect::<BTreeSet<_>>().into_iter().collect();
-            (group.shard(), (broker.map(|broker| Leader { broker, epoch }), replicas))
+            (group.shard(), ShardView { leader: broker, term: leadership.term, replicas })
         });
         let shards = shards.collect();
         Self { cluster_id: handles.cluster_id.clone(), this: broker_id(handles.node), brokers, shards }
     }
 
     /// Returns the leader of a shard, if it is among the brokers.
-    pub(crate) fn leader(&self, shard: ShardId) -> Option<Leader> {
-        self.shards.get(&shard)?.0
+    pub(crate) fn leader(&self, shard: ShardId) -> Option<i32> {
+        self.shards.get(&shard)?.leader
+    }
+
+    /// Returns the leader of a partition, if it is among the brokers.
+    pub(crate) fn partition_leader(&self, placement: Placement) -> Option<Leader> {
+        let shard = self.shards.get(&placement.shard)?;
+        Some(Leader { broker: shard.leader?, epoch: placement.epoch(shard.term) })
     }
 
     pub(crate) fn replicas(&self, shard: ShardId) -> &[i32] {
-        self.shards.get(&shard).map_or(&[], |(_, replicas)| replicas)
+        self.shards.get(&shard).map_or(&[], |shard| &shard.replicas)
     }
 
     /// Returns the replicas that are alive.
@@ -174,7 +192,7 @@ impl LeaderProbes {
             let dead = self.probe().await;
             changes.mark_unchanged();
             let is_alive =
-                |node| !dead.contains(&node) && self.handles.sightings.borrow().reachable.contains(&node);
+                |node| !dead.contains(&node) && self.handles.sightings.current().reachable.contains(&node);
             if self.leaders().all(|leader| leader.is_some_and(is_alive)) || Instant::now() >= deadline {
                 return dead;
             }
@@ -199,6 +217,6 @@ impl LeaderProbes {
 
     fn leaders(&self) -> impl Iterator<Item = Option<NodeId>> {
         let shards = self.handles.groups.iter().filter(|group| group.shard() != ShardId::CATALOG);
-        shards.map(|group| group.leadership().borrow().leader)
+        shards.map(|group| group.leadership().current().leader)
     }
 }

@@ -4,9 +4,11 @@ mod administration;
 mod coordinators;
 mod expiry;
 mod lag;
+mod matcher;
 mod membership;
 mod offsets;
 mod pending;
+mod re2;
 mod term;
 mod view;
 
@@ -54,7 +56,7 @@ impl Service {
         for group in groups {
             let allowed = Box::pin(self.allow(context, "FindCoordinator", Action::Describe, group)).await;
             let leader = cluster.leader(self.shard_of_group(&names::qualify(&context.namespace, group)));
-            let broker = leader.and_then(|leader| cluster.broker(leader.broker)).cloned();
+            let broker = leader.and_then(|leader| cluster.broker(leader)).cloned();
             found.push(match allowed {
                 Ok(()) => broker.ok_or(ResponseError::CoordinatorNotAvailable),
                 Err(error) => Err(group_refusal(&error)),

@@ -2,6 +2,7 @@
 
 mod admin;
 mod cluster;
+mod epochs;
 mod groups;
 mod records;
 mod topics;
@@ -13,6 +14,7 @@ use self::topics::{ClusterTag, Topics};
 pub(crate) use self::{
     admin::*,
     cluster::*,
+    epochs::Placement,
     groups::*,
     records::*,
     topics::{TopicKey, is_topic_name},

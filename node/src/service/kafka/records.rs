@@ -8,6 +8,7 @@ mod partitions;
 mod plan;
 mod produce;
 mod producer_ids;
+mod resumption;
 mod search;
 #[cfg(test)]
 mod tests;
@@ -25,10 +26,11 @@ pub(crate) use self::{
     plan::FetchFrom,
     produce::StoredBatch,
 };
-use self::{fetch::FetchState, producer_ids::ProducerIds};
+use self::{fetch::FetchState, producer_ids::ProducerIds, resumption::Resumptions};
 use crate::{
     service::{NodeHandles, admission::DiskWatermark, partition::Expansion},
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// The most batches that are inflated or converted at once. Each takes a thread, and up to some 50 MiB.
@@ -45,6 +47,7 @@ pub(super) struct Records {
     searches: Semaphore,
     fetches: FetchState,
     producer_ids: ProducerIds,
+    resumptions: Resumptions,
 }
 
 impl Records {
@@ -56,6 +59,16 @@ impl Records {
             searches: Semaphore::new(SEARCHES_MAX),
             fetches: FetchState::default(),
             producer_ids: ProducerIds::default(),
+            resumptions: Resumptions::default(),
+        }
+    }
+
+    /// Call it whenever a shard's leader may have changed.
+    pub(super) fn note_terms(&self, handles: &NodeHandles) {
+        let next_queue = handles.groups.catalog().replica().with_catalog(|catalog| catalog.next_queue());
+        for group in handles.groups.iter() {
+            let term = group.leadership().current().term;
+            self.resumptions.note_term(group.shard(), term, next_queue);
         }
     }
 

@@ -4,13 +4,14 @@ use sha2::{Digest as _, Sha256};
 use skein_kafka::Uuid;
 use skein_proto::{ids::QueueId, names, partitions};
 
+use super::Placement;
 use crate::{broker::Catalog, service::resolver::QueueRef};
 
 /// Kafka's limit, which leaves room for the suffix of a partition.
-const NAME_BYTES_MAX: usize = 249;
+pub(super) const NAME_BYTES_MAX: usize = 249;
 
 /// How a request names a topic.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum TopicKey<'a> {
     Name(&'a str),
     Id(Uuid),
@@ -53,6 +54,15 @@ impl ClusterTag {
         // Kafka reserves the ids that begin with zeros, and avoids those whose base64 begins with a dash.
         Self(half >> 2 | 1 << 62)
     }
+
+    /// Returns the id of the producer with this number from the catalog.
+    ///
+    /// Producers of a lost cluster go on in its successor, which hands out numbers from 1 until it is restored. So
+    /// 20 bits of the tag go above the number's lower half. Its upper half counts restores, and stays on top, because
+    /// ids must rise.
+    pub(in crate::service) const fn producer_id(self, number: u64) -> u64 {
+        ((number >> 32) << 52 | (self.0 & 0xf_ffff) << 32 | (number & 0xffff_ffff)) & (u64::MAX >> 1)
+    }
 }
 
 impl<'a> Topics<'a> {
@@ -85,6 +95,10 @@ impl<'a> Topics<'a> {
         let name = partitions::name(&whole, partition);
         let queue = self.catalog.queue(&name).filter(|queue| queue.settings.partitions > 0)?;
         Some(QueueRef::new(&name, queue))
+    }
+
+    pub(in crate::service) fn placement(&self, queue: &QueueRef) -> Placement {
+        Placement::of(queue, self.catalog)
     }
 
     /// Returns the topic and the partition that a queue is, if it exists and is shown in this namespace.

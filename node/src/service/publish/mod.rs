@@ -14,7 +14,9 @@ mod trace_parents;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use prost::Message as _;
 use skein_proto::{
+    features::FeatureLevel,
     limits, names,
     node::{
         PublishOpen, PublishRequest, PublishResponse, SendRequest, SendResponse,
@@ -46,7 +48,7 @@ use super::{
     resolver::{QueueRef, Resolver},
     router::{Route, Router},
 };
-use crate::peer::forward::PublishSharesRequest;
+use crate::peer::forward::{PublishSharesRequest, SendToGroupRequest};
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]
@@ -209,6 +211,34 @@ impl Publishing {
             }
         };
         // A batch with `routed` was put together for one queue.
+        match resolver.known_partitions(&request.queue).filter(|_| request.routed.is_none()) {
+            Some(_) => Box::pin(self.partitions().send(SendRequest { queue_id: 0, ..request }, &send)).await,
+            None => send(request).await,
+        }
+    }
+
+    /// Publishes redriven messages that only one consumer group gets. The cluster must have feature level 7.
+    pub(super) async fn send_to_group(
+        &self,
+        context: &RequestContext,
+        request: SendRequest,
+        group: &str,
+    ) -> Result<SendResponse, Error> {
+        let Parts { resolver, router, writer, .. } = &*self.0;
+        if resolver.with_catalog(|catalog| catalog.feature_level() < FeatureLevel::SEVENTH) {
+            // The node that sends knows of the level already.
+            resolver.catch_up_catalog().await;
+        }
+        let send = |request: SendRequest| async move {
+            let queue = resolver.find_queue_with_id(&request.queue, request.queue_id).await?;
+            match router.route(context, queue.shard).await? {
+                Route::Local => writer.send_to_group(&queue, request, group).await,
+                Route::Remote(leader) => {
+                    let (send, group) = (request.encode_to_vec().into(), group.to_owned());
+                    leader.call(context, SendToGroupRequest { send, group }).await
+                }
+            }
+        };
         match resolver.known_partitions(&request.queue).filter(|_| request.routed.is_none()) {
             Some(_) => Box::pin(self.partitions().send(SendRequest { queue_id: 0, ..request }, &send)).await,
             None => send(request).await,

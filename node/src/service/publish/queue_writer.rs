@@ -19,8 +19,14 @@ use crate::{
     offsets::OffsetSet,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::{
-        Admission, Error, ErrorKind, NodeHandles, admission::DiskWatermark, errors, partition::Expansion,
-        quota::Quotas, resolver::QueueRef, shards::LocalShards,
+        Admission, Error, ErrorKind, NodeHandles,
+        admission::DiskWatermark,
+        errors,
+        filter::{self, Filter},
+        partition::Expansion,
+        quota::Quotas,
+        resolver::QueueRef,
+        shards::LocalShards,
     },
     shard::dead_letters::DEAD_LETTER_BYTES_MAX,
     telemetry::{TRACES, TraceId},
@@ -48,6 +54,8 @@ pub(in crate::service) enum Source {
     PartialPublisher,
     /// They have grown by the headers that say where they come from.
     DeadLetters,
+    /// A redrive to one group. It has the limits of a publisher, who could have written the dead letters.
+    Redrive,
 }
 
 /// What a queue's settings mean for a batch.
@@ -115,6 +123,26 @@ impl QueueWriter {
         let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
         let confirm = confirm(sequence, outcome, &queue.name)?;
         Ok(SendResponse { confirm: Some(confirm), also: Vec::new() })
+    }
+
+    /// Like [`Self::send`], for messages that only one consumer group gets.
+    pub(in crate::service) async fn send_to_group(
+        &self,
+        queue: &QueueRef,
+        request: SendRequest,
+        recipient: &str,
+    ) -> Result<SendResponse, Error> {
+        let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
+        let (group, source) = (self.prepare(queue, partitions).await?, Source::Redrive);
+        require_wanted(group, queue, recipient, &batch)?;
+        let submission =
+            Submission { producer, sequence, batch, routed, partitions, ignores_ids: true, source };
+        self.admit_to_quota(queue, source)?;
+        let permit = self.admission.admit(submission.bytes()).await.map_err(errors::from_over_budget)?;
+        let (publish, trace) = self.command(&permit, group, queue, submission)?;
+        let pending = group.propose_followed(publish.only_for(recipient), permit, trace).await;
+        let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
+        Ok(SendResponse { confirm: Some(confirm(sequence, outcome, &queue.name)?), also: Vec::new() })
     }
 
     /// Returns the rules for the messages of a batch. They are checked one by one if their ids count. Takes the
@@ -188,7 +216,7 @@ impl QueueWriter {
 
     fn admit_to_quota(&self, queue: &QueueRef, source: Source) -> Result<(), Error> {
         match source {
-            Source::Publisher | Source::PartialPublisher => self.quotas.admit_bytes(queue),
+            Source::Publisher | Source::PartialPublisher | Source::Redrive => self.quotas.admit_bytes(queue),
             Source::DeadLetters => self.quotas.admit_dead_letters(queue),
         }
     }
@@ -203,7 +231,7 @@ impl QueueWriter {
     ) -> Result<(Proposed, Option<TraceId>), Error> {
         let Submission { producer, sequence, batch, routed, partitions, ignores_ids, source } = submission;
         let message_bytes_max = match source {
-            Source::Publisher | Source::PartialPublisher => self.message_bytes_max,
+            Source::Publisher | Source::PartialPublisher | Source::Redrive => self.message_bytes_max,
             Source::DeadLetters => DEAD_LETTER_BYTES_MAX,
         };
         let Rules { limits: mut message_limits, allowances, compacts, rejects_when_full, counts_body_bytes } =
@@ -212,6 +240,7 @@ impl QueueWriter {
         let dedups = message_limits.one_by_one;
         let is_partial = source == Source::PartialPublisher && rejects_when_full;
         message_limits.one_by_one |= routed.is_some() || is_partial || counts_body_bytes || compacts;
+        message_limits.one_by_one |= source == Source::Redrive;
         let one_by_one = message_limits.one_by_one;
         let Checked { count, runs } =
             batch::check_with(&batch, &message_limits, allowances).map_err(errors::from_batch)?;
@@ -285,6 +314,20 @@ pub(in crate::service) fn confirm(
         CommandOutcome::Shard(outcome) => Err(errors::from_outcome(&outcome, queue)),
         CommandOutcome::Catalog(outcome) => unreachable!("a message shard answered {outcome:?}"),
     }
+}
+
+/// Refuses a batch for one consumer group if that is gone, or if its filter would drop a message that nobody else gets.
+fn require_wanted(group: &RaftGroup, queue: &QueueRef, recipient: &str, batch: &[u8]) -> Result<(), Error> {
+    let refused = |outcome: &Outcome| errors::from_outcome(outcome, &queue.name);
+    let kept = group.replica().with_messages(|shard| {
+        let stored = shard.queue(queue.id).ok_or(Outcome::QueueNotFound)?;
+        stored.redrive_recipient(recipient).map(|found| found.and_then(|found| found.filter().cloned()))
+    });
+    let kept = kept.map_err(|outcome| refused(&outcome))?;
+    // The filter was checked before it was replicated.
+    let Some(filter) = kept.and_then(|kept| Filter::new(&filter::decode(&kept)?).ok()) else { return Ok(()) };
+    let is_wanted = batch::encoded_messages(batch).all(|(_, message)| filter.matches(&Fields::of(message)));
+    if is_wanted { Ok(()) } else { Err(refused(&Outcome::GroupNotFound)) }
 }
 
 /// Refuses a checked batch for a queue with compaction, if a message has no key.

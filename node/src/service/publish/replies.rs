@@ -27,6 +27,7 @@ use crate::{
         stopping::unless_stopping,
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// A requester that has this many bytes unread gets no more replies.
@@ -221,7 +222,7 @@ impl Replies {
     }
 
     async fn call(&self, node: NodeId, request: SendRequest) -> Result<SendResponse, Error> {
-        if self.handles.sightings.borrow().silent.contains(&node) {
+        if self.handles.sightings.current().silent.contains(&node) {
             return Err(errors::leader_unresponsive(self.handles.node, node));
         }
         let context = RequestContext::internal().with_timeout(Some(CALL_WAIT_MAX));

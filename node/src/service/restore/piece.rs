@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use skein_kafka::records;
 use skein_proto::{
+    features::FeatureLevel,
     ids::ShardId,
     limits::{self, LARGE_BATCH_BYTES_MAX},
     names,
@@ -12,7 +13,9 @@ use skein_proto::{
 
 use crate::{
     batch::{self, Allowances, BatchError, MessageLimits},
-    broker::{BackupItem, BackupPiece, Block, Catalog, KafkaKey, RecordKey, RestoreHead},
+    broker::{
+        BackupItem, BackupPiece, Block, Catalog, KafkaKey, KafkaStateRecord, Record, RecordKey, RestoreHead,
+    },
     raft::codec,
     service::kafka::coordinator_shard,
 };
@@ -74,6 +77,9 @@ pub(super) fn translate(
                 let defined = item.queue().and_then(|queue| catalog.restored_queue(queue));
                 if let Some((id, _)) = defined.filter(|(_, source)| *source == piece.source) {
                     item.move_to(id);
+                    if catalog.feature_level() >= FeatureLevel::SEVENTH {
+                        make_resumable(&mut item);
+                    }
                     piece.items.push(item);
                 }
             }
@@ -85,6 +91,15 @@ pub(super) fn translate(
 /// Returns a piece that is never the next of its section. A shard answers it with how much it has.
 pub(super) const fn probe(source: ShardId) -> BackupPiece {
     BackupPiece { source, number: u64::MAX, is_last: false, items: Vec::new() }
+}
+
+/// A Kafka producer may have gone on since the backup. A gap in its sequence is then no fault of its own.
+fn make_resumable(item: &mut BackupItem) {
+    if let BackupItem::Record(_, record) = item
+        && let Record::Kafka(KafkaStateRecord::Producer(producer)) = &mut **record
+    {
+        producer.stored_count = 0;
+    }
 }
 
 /// Whether a block has as many well-formed messages as it says. Limits do not apply: they may have been others.

@@ -98,7 +98,9 @@ impl Deliverer {
                 }
                 let _ = reply.send(self.poll_one(key, consumer));
             }
+            Question::Suspend { ref reply } if reply.is_closed() => {}
             _ if is_waiting => return Some(question),
+            Question::Suspend { reply } => self.suspend(queue, reply),
             Question::Counts { renews, reply } => {
                 if renews {
                     self.note_use(queue);
@@ -139,7 +141,7 @@ impl Deliverer {
                 }
                 // The group would begin at the first message.
                 None => {
-                    let counts = ReadyCounts { ready_messages: queue.message_count(), consumers: 0 };
+                    let counts = ReadyCounts { ready_messages: queue.listed_count(), consumers: 0 };
                     Described { key: None, counts, end: queue.next_offset() }
                 }
             })

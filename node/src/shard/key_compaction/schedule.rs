@@ -32,11 +32,13 @@ const MARK_PARTS: u64 = 16;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct QueueView {
     pub(super) cleaned_below: Offset,
-    /// The uncleaned messages that are older than the queue's lag.
+    /// The uncleaned messages that are older than the queue's lag, and not in its active segment.
     pub(super) old: OffsetRange,
     pub(super) next: Offset,
     /// When the next message will be that old.
     pub(super) next_old_in_ms: Option<u64>,
+    /// Tombstones from here on stay, however old they are.
+    pub(super) spared_from: Offset,
     pub(super) message_count: u64,
     pub(super) bytes: u64,
     pub(super) tombstone_ms: u64,
@@ -48,6 +50,8 @@ pub(super) struct Schedule {
     /// By each time, the queue was clean below the offset. A tombstone's time counts from there and not from its
     /// publishing: until then, a reader could still get the message that it deletes. A new leader counts anew.
     marks: VecDeque<(Offset, u64)>,
+    /// When the last mark was added. For a while, it is moved instead of adding another.
+    marked_at_ms: u64,
     last: Summary,
     /// Since when there is work.
     waiting_since_ms: Option<u64>,
@@ -75,16 +79,17 @@ impl Schedule {
             // Any message that an earlier leader has left may be one.
             first_tombstone: (view.cleaned_below > Offset::ZERO).then_some(Offset::ZERO),
         };
-        Self { marks: VecDeque::new(), last, waiting_since_ms: None, not_before_ms: 0 }
+        Self { marks: VecDeque::new(), marked_at_ms: 0, last, waiting_since_ms: None, not_before_ms: 0 }
     }
 
     /// Returns when a pass is due, or the queue has to be looked at again. `None`: not before the queue changes.
     pub(super) fn due_at_ms(&mut self, view: &QueueView, now_ms: u64) -> Option<u64> {
         self.mark(view, now_ms);
-        let tombstone_due_ms = self.last.first_tombstone.and_then(|first| {
-            let (_, at_ms) = self.marks.iter().find(|(below, _)| *below > first)?;
-            Some(at_ms.saturating_add(view.tombstone_ms))
-        });
+        let tombstone_due_ms =
+            self.last.first_tombstone.filter(|first| *first < view.spared_from).and_then(|first| {
+                let (_, at_ms) = self.marks.iter().find(|(below, _)| *below > first)?;
+                Some(at_ms.saturating_add(view.tombstone_ms))
+            });
         let next_old_ms = view.next_old_in_ms.map(|in_ms| now_ms.saturating_add(in_ms.max(1)));
         if view.old.is_empty() && tombstone_due_ms.is_none_or(|due_ms| due_ms > now_ms) {
             self.waiting_since_ms = None;
@@ -101,7 +106,7 @@ impl Schedule {
     pub(super) fn tombstones_due_below(&self, view: &QueueView, now_ms: u64) -> Offset {
         let due =
             self.marks.iter().take_while(|(_, at_ms)| at_ms.saturating_add(view.tombstone_ms) <= now_ms);
-        due.last().map_or(Offset::ZERO, |(below, _)| *below)
+        due.last().map_or(Offset::ZERO, |(below, _)| view.spared_from.min(*below))
     }
 
     pub(super) const fn passed(&mut self, summary: Summary) {
@@ -121,12 +126,14 @@ impl Schedule {
         if self.marks.back().is_some_and(|(below, _)| *below > view.cleaned_below) {
             self.marks.clear();
         }
+        let is_recent = now_ms <= self.marked_at_ms.saturating_add(view.tombstone_ms / MARK_PARTS);
         match self.marks.back_mut() {
             Some((below, _)) if *below == view.cleaned_below => {}
-            Some((below, at_ms)) if *at_ms >= now_ms => *below = view.cleaned_below,
-            _ => self
-                .marks
-                .push_back((view.cleaned_below, now_ms.saturating_add(view.tombstone_ms / MARK_PARTS))),
+            Some(last) if is_recent => *last = (view.cleaned_below, now_ms),
+            _ => {
+                self.marks.push_back((view.cleaned_below, now_ms));
+                self.marked_at_ms = now_ms;
+            }
         }
         while self.marks.get(1).is_some_and(|(_, at_ms)| at_ms.saturating_add(view.tombstone_ms) <= now_ms) {
             self.marks.pop_front();

@@ -17,6 +17,9 @@ const ROOMY: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 20, ranges: 512,
 struct Model {
     limits: Limits,
     lag_ms: u64,
+    tombstone_ms: u64,
+    /// Whether the newest message stays, as in a Kafka topic.
+    spares_newest: bool,
     now_ms: u64,
     /// The kept blocks, each with the time of its publishing.
     blocks: Vec<(Block, u64)>,
@@ -31,7 +34,18 @@ struct Model {
 impl Model {
     fn new(limits: Limits, lag_ms: u64) -> Self {
         let (blocks, published, cleaned_at_ms) = Default::default();
-        Self { limits, lag_ms, now_ms: 0, blocks, published, cleaned_at_ms, schedule: None, swept_count: 0 }
+        Self {
+            limits,
+            lag_ms,
+            tombstone_ms: TOMBSTONE_MS,
+            spares_newest: false,
+            now_ms: 0,
+            blocks,
+            published,
+            cleaned_at_ms,
+            schedule: None,
+            swept_count: 0,
+        }
     }
 
     fn publish(&mut self, records: Vec<Record>) {
@@ -50,9 +64,10 @@ impl Model {
             old: OffsetRange::between(cleaned_below, young.map_or(next, |(block, _)| block.range.first)),
             next,
             next_old_in_ms: young.map(|(_, at_ms)| at_ms + self.lag_ms - self.now_ms),
+            spared_from: Offset::new(next.get().saturating_sub(self.spares_newest.into())),
             message_count,
             bytes: 1_000 * message_count,
-            tombstone_ms: TOMBSTONE_MS,
+            tombstone_ms: self.tombstone_ms,
         }
     }
 
@@ -104,7 +119,7 @@ impl Model {
                 if !self.published[offset + 1..].iter().any(|later| later.key == key) {
                     assert!(is_tombstone, "the newest message of a key was dropped");
                     assert!(
-                        self.cleaned_at_ms[offset] + TOMBSTONE_MS <= self.now_ms,
+                        self.cleaned_at_ms[offset] + self.tombstone_ms <= self.now_ms,
                         "a tombstone went early"
                     );
                 }
@@ -205,6 +220,32 @@ fn a_tombstone_stays_for_a_block_that_cannot_be_read_or_is_shared() {
     model.publish(vec![tombstone(2)]);
     model.rest();
     assert_eq!(model.blocks.len(), 2);
+}
+
+#[test]
+fn the_tombstone_that_ends_a_topic_stays_until_a_message_follows_it() {
+    let mut model = Model { spares_newest: true, ..Model::new(ROOMY, 0) };
+    for record in [value(1), value(2), tombstone(1), tombstone(2)] {
+        model.publish(vec![record]);
+    }
+    model.rest();
+    assert_eq!(model.kept().map(|(offset, _)| offset).collect::<Vec<_>>(), [3]);
+    model.publish(vec![value(3)]);
+    model.rest();
+    assert_eq!(model.kept().map(|(offset, _)| offset).collect::<Vec<_>>(), [4]);
+}
+
+#[test]
+fn a_lowered_tombstone_retention_applies_to_the_tombstones_that_wait() {
+    let mut model = Model { tombstone_ms: 86_400_000, ..Model::new(ROOMY, 0) };
+    model.publish(vec![tombstone(1)]);
+    while model.now_ms < 10_000 {
+        model.look(usize::MAX);
+        model.now_ms += 1_000;
+    }
+    model.tombstone_ms = 1_000;
+    model.rest();
+    assert!(model.blocks.is_empty() && model.now_ms < 13_000, "{}", model.now_ms);
 }
 
 #[test]

@@ -3,13 +3,17 @@
 use bytes::BytesMut;
 
 use super::{
-    head::{APPEND_TIME, HEAD_BYTES, Head},
+    head::{APPEND_TIME, CONTROL, HEAD_BYTES, Head},
     native::Native,
     record,
 };
 
 /// The most by which two offsets of one batch can differ.
 const OFFSET_DELTA_MAX: u64 = i32::MAX as u64;
+
+/// The key and the value of a control record that commits: its version and type; its version and a coordinator's epoch.
+const COMMIT_KEY: &[u8] = &[0, 0, 0, 1];
+const COMMIT_VALUE: &[u8] = &[0; 6];
 
 /// Collects messages in an uncompressed batch. Where one batch cannot express them, it begins another.
 #[derive(Debug, Default)]
@@ -111,5 +115,15 @@ pub fn write_empty(out: &mut BytesMut, first: u64, last: u64) {
     let delta = last.saturating_sub(first).min(OFFSET_DELTA_MAX);
     let mut batch = [0; HEAD_BYTES];
     Head { last_offset_delta: delta as i32, ..Head::EMPTY }.write(&mut batch, last - delta);
+    out.extend_from_slice(&batch);
+}
+
+/// Appends a batch with a control record at `offset`, which consumers skip. It moves them past the offsets up to
+/// `last`, or as far as one batch can.
+pub fn write_marker(out: &mut BytesMut, offset: u64, last: u64) {
+    let last_offset_delta = last.saturating_sub(offset).min(OFFSET_DELTA_MAX) as i32;
+    let mut batch = vec![0; HEAD_BYTES];
+    record::write(&mut batch, (0, 0), (Some(COMMIT_KEY), Some(COMMIT_VALUE)), &[]);
+    Head { attributes: CONTROL, last_offset_delta, count: 1, ..Head::EMPTY }.write(&mut batch, offset);
     out.extend_from_slice(&batch);
 }

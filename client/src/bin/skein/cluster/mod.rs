@@ -1,6 +1,7 @@
 //! `skein cluster`: shows the cluster, moves its leaders, and adds and removes nodes.
 
 mod health;
+mod invitations;
 mod nodes;
 mod status;
 
@@ -11,7 +12,8 @@ use clap::Subcommand;
 use serde_json::json;
 use skein_client::{Client, Error, NodeId, Reason, ShardId};
 
-pub(crate) use self::health::tolerance;
+use self::invitations::TokenFlags;
+pub(crate) use self::{health::tolerance, invitations::last_holder_warning};
 use crate::{args, output::Output};
 
 /// How long a change is waited for without `--timeout`: enough to copy some tens of gigabytes to a new replica.
@@ -33,6 +35,13 @@ Examples:
   skein cluster wait              returns when every replica is where it belongs, and node 3 is gone
 
 The new node may run where the old one ran, with the old one's configuration: the token alone says who it is.";
+
+const REINVITE_EXAMPLES: &str = "\
+Examples:
+  skein cluster status            shows which tokens are open, used or expired
+  skein cluster reinvite 4        prints a new token; the node still replaces the same one, if any
+
+If the old token has obtained a certificate, the node gets a new id, which voids that certificate too.";
 
 const REMOVE_EXAMPLES: &str = "\
 Examples:
@@ -67,7 +76,7 @@ Examples:
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ClusterCommand {
-    /// Show nodes and their versions, shards and their leaders, what is being done about them, and security warnings.
+    /// Show nodes and their versions, shards and their leaders, what is being done, invitations and security warnings.
     #[command(after_help = "Example:\n  skein cluster status --json")]
     Status {
         /// End with an error if a node is down or low on disk, or a shard has no leader.
@@ -76,13 +85,27 @@ pub(crate) enum ClusterCommand {
     },
     /// Let a node join: give out the token that it is started with.
     #[command(after_help = ADD_EXAMPLES)]
-    Add,
+    Add {
+        #[command(flatten)]
+        flags: TokenFlags,
+    },
     /// Let a new node take the place of one that is dead, or lost its data: give out the token that it is started with.
     #[command(after_help = REPLACE_EXAMPLES)]
     Replace {
         /// The node whose place is taken.
         #[arg(value_name = "NODE")]
         node: u64,
+        #[command(flatten)]
+        flags: TokenFlags,
+    },
+    /// Make a new token for a node that has not joined yet, and void the old one.
+    #[command(after_help = REINVITE_EXAMPLES)]
+    Reinvite {
+        /// The invited node.
+        #[arg(value_name = "NODE")]
+        node: u64,
+        #[command(flatten)]
+        flags: TokenFlags,
     },
     /// Let a node leave for good, or take an invitation back, and wait until it is gone.
     #[command(after_help = REMOVE_EXAMPLES)]
@@ -175,8 +198,13 @@ pub(crate) async fn run(
     match command {
         ClusterCommand::Status { check } => show_status(client, check, output).await?,
         ClusterCommand::RequireAuth { undo } => require_auth(client, !undo, output).await?,
-        ClusterCommand::Add => nodes::invite(client, None, output).await?,
-        ClusterCommand::Replace { node } => nodes::invite(client, Some(NodeId::new(node)), output).await?,
+        ClusterCommand::Add { flags } => invitations::invite(client, None, flags, output).await?,
+        ClusterCommand::Replace { node, flags } => {
+            invitations::invite(client, Some(NodeId::new(node)), flags, output).await?;
+        }
+        ClusterCommand::Reinvite { node, flags } => {
+            invitations::reinvite(client, NodeId::new(node), flags, output).await?;
+        }
         ClusterCommand::Remove { node, undo } => {
             nodes::remove(client, NodeId::new(node), undo, patience, output).await?;
         }
@@ -215,14 +243,18 @@ pub(crate) async fn run(
 }
 
 async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::Result<()> {
-    let (topology, security) = tokio::join!(client.topology_of_leaders(), client.security());
+    let (topology, security, invited) =
+        tokio::join!(client.topology_of_leaders(), client.security(), client.invitations());
     let topology = topology?;
-    // Old nodes do not have the call, and not every user may make it. The rest is worth showing all the same.
+    // Old nodes do not have these calls, and not every user may make them. The rest is worth showing all the same.
     let is_expected = |error: &Error| matches!(error.reason(), Reason::NodeTooOld | Reason::AccessDenied);
     if let Some(error) = security.as_ref().err().filter(|error| !is_expected(error)) {
         output.note(&format!("security warnings are left out: {error}"));
     }
-    let security = security.ok();
+    if let Some(error) = invited.as_ref().err().filter(|error| !is_expected(error)) {
+        output.note(&format!("invitations are left out: {error}"));
+    }
+    let (security, invited) = (security.ok(), invited.ok());
     let warnings = security.as_ref().map_or(&[][..], |security| &security.warnings);
     let mut value = status::value(&topology);
     value["authentication_required"] =
@@ -231,12 +263,15 @@ async fn show_status(client: &Client, check: bool, output: &Output) -> anyhow::R
         .iter()
         .map(|warning| json!({ "node_id": warning.node.get(), "text": warning.text }))
         .collect();
+    invitations::add_to_status(&mut value, invited.as_ref());
     let faults = health::faults(&topology);
     value["healthy"] = faults.is_none().into();
     // Scripts count columns.
     let with_peers = output.terminal_size().is_some();
-    let shown =
-        output.result(&value, || status::text(&topology, with_peers) + &status::warnings_text(warnings));
+    let shown = output.result(&value, || {
+        let invited = invited.as_ref().map(invitations::text).unwrap_or_default();
+        status::text(&topology, with_peers) + &invited + &status::warnings_text(warnings)
+    });
     if let Some(faults) = faults.filter(|_| check) {
         bail!("the cluster is not healthy: {faults}");
     }

@@ -1,4 +1,4 @@
-//! Adds, removes, drains and checks nodes, and shows what is being done while it waits.
+//! Removes, drains and checks nodes, and shows what is being done while it waits.
 
 use std::{
     collections::BTreeSet,
@@ -11,51 +11,11 @@ use serde_json::json;
 use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology};
 use skein_proto::leaders::{Leaders, Move, ShardLeader, is_balanced, next_move};
 
-use super::{Patience, health, status::few_nodes_text};
+use super::{Patience, health, invitations, status::few_nodes_text};
 use crate::output::{self, Output};
 
 /// How often to check whether a change is complete.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-
-/// How the join token of a secure cluster begins. It says where that cluster is, so the new node needs no file.
-const SELF_CONTAINED_TOKEN_PREFIX: &str = "skein1_";
-
-pub(super) async fn invite(client: &Client, replaces: Option<NodeId>, output: &Output) -> anyhow::Result<()> {
-    let invitation = client.add_node(replaces).await?;
-    let (node, token) = (invitation.node, &invitation.join_token);
-    let is_up = match replaces {
-        Some(replaced) => is_up(&client.topology_of_leaders().await?, replaced),
-        None => false,
-    };
-    let value = json!({
-        "node_id": node.get(),
-        "join_token": token,
-        "replaces_node_id": replaces.map(NodeId::get),
-        "replaced_is_up": is_up,
-    });
-    output.result(&value, || {
-        let purpose = replaces.map(|replaced| format!(", to take the place of node {replaced}"));
-        let old = replaces.filter(|_| is_up).map(|replaced| {
-            format!(
-                "\nnode {replaced} is up: it serves until node {node} has its replicas, and is removed then"
-            )
-        });
-        let start = match token.starts_with(SELF_CONTAINED_TOKEN_PREFIX) {
-            true => format!("on its machine:\n  skein-node run --join-token {token} --data-dir DIR"),
-            false => format!("with an empty data_dir:\n  skein-node run --config FILE --join-token {token}"),
-        };
-        format!(
-            "node {node} may join{}; start it {start}\nand see it come: skein cluster wait{}",
-            purpose.unwrap_or_default(),
-            old.unwrap_or_default()
-        )
-    })?;
-    Ok(())
-}
-
-fn is_up(topology: &Topology, node: NodeId) -> bool {
-    topology.node(node).is_some_and(|node| node.reachable)
-}
 
 /// The fewest nodes that go on when one of them fails.
 const NODES_TO_LOSE_ONE: usize = 3;
@@ -74,7 +34,11 @@ pub(super) async fn remove(
         })?;
         return Ok(());
     }
+    let warning = invitations::last_holder_warning(client, node).await;
     client.remove_node(node).await?;
+    if let Some(warning) = warning {
+        output.note(&warning);
+    }
     let what = format!("node {node} leaves");
     let topology = wait(client, &what, patience, |topology| {
         let has = |nodes: &[NodeId]| nodes.contains(&node);
@@ -321,5 +285,8 @@ fn activity(topology: &Topology) -> Option<String> {
         return Some(format!("shard {}: {}", busy.id, busy.activity));
     }
     let invited = topology.nodes.iter().find(|node| node.standing == MemberState::Invited)?;
-    Some(format!("node {} was invited and has not come yet", invited.id))
+    Some(format!(
+        "node {} was invited and has not come yet; skein cluster status shows its token",
+        invited.id
+    ))
 }

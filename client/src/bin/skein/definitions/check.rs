@@ -1,51 +1,65 @@
-//! Finds what nodes would refuse of a definition, before anything is changed.
+//! Finds the faults of a file that a node cannot see in single calls, before anything is changed.
 
-use skein_client::{Permission, limits};
-use skein_proto::{
-    arguments::{UNSUPPORTED_QUEUE_ARGUMENTS, is_supported_policy_key},
-    names::RESERVED_PREFIX,
-};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::model::{Definition, Definitions, Key, Kind};
-use crate::{
-    import::predict::{self, Contents, IMPLICIT_EXCHANGES},
-    queue,
+use skein_client::{Argument, Permission, QueueDeclaration, QueueType, limits};
+
+use super::{
+    live::Live,
+    model::{Definition, Definitions, Key, Kind, QUEUE_TYPE, given_type},
 };
+use crate::{import::IMPLICIT_EXCHANGES, queue};
 
 /// Checks a definition that is to be created or updated.
 pub(super) fn alone(key: &Key, definition: &Definition) -> Result<(), String> {
-    let is_declared =
-        matches!(definition, Definition::DeclaredQueue(_) | Definition::Topic { declaration: Some(_), .. });
-    if is_declared && key.name.starts_with(RESERVED_PREFIX) {
-        return Err(format!("names that begin with {RESERVED_PREFIX} cannot be declared"));
-    }
     match definition {
+        // A node would name fields and milliseconds, which are not what the file has.
         Definition::Queue(args) => queue::limits::check(args),
-        Definition::DeclaredQueue(declaration) => {
-            let given = |name: &&&str| declaration.arguments.contains_key(**name);
-            match UNSUPPORTED_QUEUE_ARGUMENTS.iter().find(given) {
-                Some(name) => Err(format!("the argument {name} is not supported")),
-                None => Contents::default().declare_queue(&key.name, declaration).map(drop),
-            }
-        }
         Definition::Topic { .. } if IMPLICIT_EXCHANGES.contains(&key.name.as_str()) => {
             Err("every namespace has this topic; leave it out".to_owned())
         }
-        Definition::Topic { declaration: Some(declaration), .. } => {
-            Contents::default().declare_topic(&key.name, declaration).map(drop)
+        Definition::Permission(Permission { configure, publish, consume, .. })
+            if configure.is_empty() && publish.is_empty() && consume.is_empty() =>
+        {
+            Err("it allows nothing; leave it out, and --prune removes it".to_owned())
         }
-        Definition::Policy(policy) => {
-            match policy.definition.keys().find(|key| !is_supported_policy_key(key)) {
-                Some(key) => Err(format!("the key {key:?} is not supported")),
-                None => predict::check_policy(policy),
-            }
-        }
-        Definition::DeclaredBinding(binding) if binding.key.len() > limits::NAME_BYTES_MAX => {
-            Err(format!("its key is longer than {} bytes", limits::NAME_BYTES_MAX))
-        }
-        Definition::Permission(permission) => patterns(permission),
         _ => Ok(()),
     }
+}
+
+/// Finds the queues that would have too many groups. Those that are pruned count, since they are deleted last.
+pub(super) fn group_counts(wanted: &Definitions, live: &Definitions) -> Vec<(Key, String)> {
+    let groups: BTreeSet<_> =
+        wanted.keys().chain(live.keys()).filter(|key| key.kind == Kind::Group).collect();
+    let mut counts = BTreeMap::<Key, usize>::new();
+    for group in groups {
+        *counts.entry(group.scope.key(Kind::Queue, &group.parent)).or_default() += 1;
+    }
+    let max = limits::QUEUE_GROUPS_MAX;
+    let excessive = counts.into_iter().filter(|(_, count)| *count > max);
+    excessive
+        .map(|(queue, count)| (queue, format!("it would have {count} groups; {max} is the most")))
+        .collect()
+}
+
+/// Whether a cluster has what a file asks for. A declaration without a type fits a queue of the namespace's `default`
+/// type, and a classic one: that may be older than the default, or unable to have another type.
+pub(super) fn is_met(has: &Definition, wanted: &Definition, default: QueueType) -> bool {
+    let (Definition::DeclaredQueue(has), Definition::DeclaredQueue(wanted)) = (has, wanted) else {
+        return has.fields() == wanted.fields();
+    };
+    let without_type = |declaration: &QueueDeclaration| {
+        let mut rest = declaration.clone();
+        rest.arguments.remove(QUEUE_TYPE);
+        Definition::DeclaredQueue(rest).fields()
+    };
+    let [classic, default] = [QueueType::Classic, default].map(|known| Argument::from(known.name()));
+    let has_type = given_type(has).unwrap_or(&classic);
+    let is_of_type = match given_type(wanted) {
+        Some(wanted) => wanted == has_type,
+        None => [&classic, &default].contains(&has_type),
+    };
+    is_of_type && without_type(has) == without_type(wanted)
 }
 
 /// Checks that what a definition names is among `all`, which the cluster has afterwards.
@@ -89,13 +103,35 @@ pub(super) fn change(before: &Definition, after: &Definition) -> Result<(), Stri
     }
 }
 
-fn patterns(permission: &Permission) -> Result<(), String> {
-    let lists = [&permission.configure, &permission.publish, &permission.consume];
-    if lists.iter().all(|list| list.is_empty()) {
-        return Err("it allows nothing; leave it out, and --prune removes it".to_owned());
+/// Returns the JWT subjects of the file that cannot be set, each with the reason. One cannot move to another user in a
+/// single run, since users are changed at the same time.
+pub(super) fn jwt_subjects<'a>(wanted: &'a Definitions, live: &Live) -> Vec<(&'a Key, String)> {
+    let mut holders: BTreeMap<&String, &String> = BTreeMap::new();
+    for (key, definition) in &live.definitions {
+        let Definition::JwtSubjects(subjects) = definition else { continue };
+        holders.extend(subjects.iter().map(|subject| (subject, &key.name)));
     }
-    if lists.iter().any(|list| list.len() > limits::PERMISSION_PATTERNS_MAX) {
-        return Err(format!("it has more than {} patterns of one kind", limits::PERMISSION_PATTERNS_MAX));
+    let mut faults = Vec::new();
+    for (key, definition) in wanted {
+        let Definition::JwtSubjects(subjects) = definition else { continue };
+        if live.has_users && !live.has_jwt_subjects {
+            faults.push((key, "they need feature level 7".to_owned()));
+        }
+        for subject in subjects {
+            let holder = *holders.entry(subject).or_insert(&key.name);
+            if *holder != key.name {
+                faults.push((key, format!("user {holder:?} has {subject:?}; take it away there first")));
+            }
+        }
     }
-    if permission.regex { predict::check_permission(permission) } else { Ok(()) }
+    faults
+}
+
+/// Whether a change of a user's JWT subjects takes one away. Until they are set, that is the user's name.
+pub(super) fn takes_a_subject(key: &Key, before: Option<&Definition>, after: Option<&Definition>) -> bool {
+    let Some(Definition::JwtSubjects(after)) = after else { return true };
+    match before {
+        Some(Definition::JwtSubjects(before)) => !before.is_subset(after),
+        _ => !after.contains(&key.name),
+    }
 }

@@ -3,25 +3,35 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::{Context as _, ensure};
-use skein_client::{Client, ClientBuilder, Error, Queue, REDRIVE_GROUP, Reason};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use skein_client::{Client, ClientBuilder, Error, Queue, QueueType, REDRIVE_GROUP, Reason};
 use skein_proto::{features::FeatureLevel, names::RESERVED_PREFIX, partitions};
 
-use super::model::{Definition, Definitions, Key, Kind, Scope};
-use crate::{import::predict::IMPLICIT_EXCHANGES, output::Output, queue::written};
+use super::model::{Definition, Definitions, Key, Kind, QUEUE_TYPE, Scope, default_type, given_type};
+use crate::{import::IMPLICIT_EXCHANGES, output::Output, queue::written};
 
 /// How the queues of requesters begin.
 const REPLY_PREFIX: &str = "reply.";
+
+/// How many users are asked for their JWT subjects at a time.
+const USERS_AT_ONCE: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Live {
     pub(super) definitions: Definitions,
     /// Whether the users were read.
     pub(super) has_users: bool,
+    /// Whether the feature level allows JWT subjects.
+    pub(super) has_jwt_subjects: bool,
     /// All namespaces, also those that were not read.
     pub(super) namespaces: BTreeSet<String>,
     pub(super) message_counts: BTreeMap<Key, u64>,
+    /// The groups whose dead letters wait to be moved. Their shard refuses to delete them, or to change their filter.
+    pub(super) blocked_groups: BTreeSet<Key>,
     /// The user who is logged in.
     pub(super) caller: Option<String>,
+    /// Whether that user has logged in with a JWT.
+    pub(super) is_caller_by_jwt: bool,
 }
 
 impl Live {
@@ -36,14 +46,16 @@ impl Live {
             level >= FeatureLevel::FOURTH.get(),
             "definitions need feature level 4, and the cluster is at {level}; upgrade every node"
         );
-        let mut live =
-            Self { caller: client.who_am_i().await?.user.map(|user| user.name), ..Self::default() };
+        let identity = client.who_am_i().await?;
+        let (caller, is_caller_by_jwt) =
+            (identity.user.map(|user| user.name), identity.method.as_deref() == Some("jwt"));
+        let mut live = Self { caller, is_caller_by_jwt, ..Self::default() };
         for namespace in client.list_namespaces().await? {
             let (name, scope) = (&namespace.name, Scope::Namespace(namespace.name.clone()));
             live.namespaces.insert(name.clone());
             if is_wanted(&scope) {
-                live.definitions
-                    .insert(scope.key(Kind::Namespace, name), Definition::Namespace(namespace.quota));
+                let definition = Definition::Namespace(namespace.quota, namespace.default_queue_type);
+                live.definitions.insert(scope.key(Kind::Namespace, name), definition);
                 let client = builder.clone().namespace(name).connect().await?;
                 let read = Box::pin(live.add_contents(&client, &scope, output)).await;
                 read.with_context(|| format!("cannot read namespace {name:?}"))?;
@@ -51,6 +63,10 @@ impl Live {
         }
         if is_wanted(&Scope::Users) {
             live.add_users(&client, output).await?;
+            live.has_jwt_subjects = level >= FeatureLevel::SEVENTH.get();
+            if live.has_jwt_subjects {
+                live.add_jwt_subjects(&client).await?;
+            }
         }
         Ok(live)
     }
@@ -92,6 +108,8 @@ impl Live {
         let (name, partition) = partition.unwrap_or((&queue.name, 0));
         let key = scope.key(Kind::Queue, name);
         *self.message_counts.entry(key.clone()).or_default() += queue.message_count;
+        let blocked = queue.groups.iter().filter(|group| group.dead_letters_waiting_count > 0);
+        self.blocked_groups.extend(blocked.map(|group| scope.key_in(Kind::Group, name, &group.name)));
         if partition > 0 {
             return Ok(());
         }
@@ -105,9 +123,16 @@ impl Live {
                 "the dead-letter key of {key} is not text, and a file cannot hold it exactly"
             ));
         }
-        let created = || Definition::Queue(Box::new(written::args_of(queue)));
-        self.definitions
-            .insert(key, queue.declaration.clone().map_or_else(created, Definition::DeclaredQueue));
+        let has_other_default = default_type(&self.definitions, scope) != QueueType::Classic;
+        let definition = match queue.declaration.clone() {
+            // Applied to another cluster, it would get the default type.
+            Some(declaration) if has_other_default && given_type(&declaration).is_none() => {
+                Definition::DeclaredQueue(declaration.argument(QUEUE_TYPE, QueueType::Classic.name()))
+            }
+            Some(declaration) => Definition::DeclaredQueue(declaration),
+            None => Definition::Queue(Box::new(written::args_of(queue))),
+        };
+        self.definitions.insert(key, definition);
         for group in queue.groups.iter().filter(|group| group.name != REDRIVE_GROUP) {
             let filter = match group.is_filter_omitted {
                 true => client.get_group(&queue.name, &group.name).await?.filter,
@@ -135,6 +160,18 @@ impl Live {
                 let key = Scope::Users.key_in(Kind::Permission, &user.name, &permission.namespace);
                 self.definitions.insert(key, Definition::Permission(permission));
             }
+        }
+        Ok(())
+    }
+
+    async fn add_jwt_subjects(&mut self, client: &Client) -> Result<(), Error> {
+        let users = self.definitions.keys().filter(|key| key.kind == Kind::User);
+        let users: Vec<_> = users.map(|key| key.name.clone()).collect();
+        let asked = stream::iter(&users).map(|user| client.jwt_subjects(user)).buffered(USERS_AT_ONCE);
+        let answers: Vec<_> = asked.try_collect().await?;
+        for (user, found) in users.iter().zip(answers).filter(|(_, found)| !found.is_default) {
+            let subjects = Definition::JwtSubjects(found.subjects.into_iter().collect());
+            self.definitions.insert(Scope::Users.key(Kind::JwtSubjects, user), subjects);
         }
         Ok(())
     }

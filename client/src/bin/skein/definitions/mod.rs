@@ -1,6 +1,7 @@
 //! `skein definitions`: exports what a cluster is set up with, and makes a cluster match such a file.
 
 mod apply;
+mod changes;
 mod check;
 mod json;
 mod live;
@@ -111,12 +112,13 @@ async fn apply_file(
     );
     let live = Live::load(builder, &|scope| file.scopes.contains(scope), output).await?;
     let plan = plan::plan(&file.definitions, &live, prune).context(UNCHANGED)?;
+    Box::pin(apply::check(builder, &plan.steps, dry_run, output)).await.context(UNCHANGED)?;
     let shown = plan.steps.iter().try_for_each(|step| output.result(&step.value(), || step.text()));
     let count = |is_one: fn(&Step<'_>) -> bool| plan.steps.iter().filter(|step| is_one(step)).count();
     let (created, deleted) = (count(|step| step.before.is_none()), count(|step| step.after.is_none()));
     let updated = plan.steps.len() - created - deleted;
     if !dry_run {
-        if updated + deleted > 0 {
+        if plan.steps.iter().any(|step| step.may_destroy(&live)) {
             output.confirm("Apply these changes?")?;
         }
         // A reader that stops must not keep the changes from being made, since that counts as success.

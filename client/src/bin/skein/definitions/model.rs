@@ -1,10 +1,14 @@
 //! Definitions as a sorted set, whether they come from a file or from a cluster.
 
-use std::{collections::BTreeMap, fmt};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+};
 
 use serde_json::{Map, Value};
 use skein_client::{
-    Arguments, DeclaredBinding, Filter, Permission, Policy, QueueDeclaration, Quota, Role, TopicDeclaration,
+    Argument, Arguments, DeclaredBinding, Filter, Permission, Policy, QueueDeclaration, QueueType, Quota,
+    Role, TopicDeclaration,
 };
 use skein_proto::{names::DEFAULT_NAMESPACE, partitions};
 
@@ -14,6 +18,9 @@ use crate::{
     queue::{CreateArgs, written},
     quota,
 };
+
+/// The argument that names the type of a declared queue.
+pub(super) const QUEUE_TYPE: &str = "x-queue-type";
 
 /// Sorted so that each kind comes after those that it refers to.
 pub(super) type Definitions = BTreeMap<Key, Definition>;
@@ -44,20 +51,30 @@ pub(super) enum Kind {
     Topic,
     Binding,
     User,
+    JwtSubjects,
     Permission,
 }
 
 #[derive(Debug, Clone)]
 pub(super) enum Definition {
-    Namespace(Quota),
+    /// With its default queue type.
+    Namespace(Quota, QueueType),
     Policy(Policy),
     Queue(Box<CreateArgs>),
     DeclaredQueue(QueueDeclaration),
     Group(Option<Filter>),
-    Topic { alternate: Option<String>, declaration: Option<TopicDeclaration> },
-    Binding { queue: String, filter: Option<Filter> },
+    Topic {
+        alternate: Option<String>,
+        declaration: Option<TopicDeclaration>,
+    },
+    Binding {
+        queue: String,
+        filter: Option<Filter>,
+    },
     DeclaredBinding(DeclaredBinding),
     User(Role, Quota),
+    /// Those of the user of this name, if they have been set.
+    JwtSubjects(BTreeSet<String>),
     Permission(Permission),
 }
 
@@ -103,6 +120,7 @@ impl Kind {
             Self::Topic => "topic",
             Self::Binding => "binding",
             Self::User => "user",
+            Self::JwtSubjects => "jwt-subjects",
             Self::Permission => "permission",
         }
     }
@@ -115,6 +133,7 @@ impl fmt::Display for Key {
             Kind::Namespace => return write!(f, "namespace {name:?}"),
             Kind::Group => write!(f, "group {name:?} of {parent:?}"),
             Kind::Binding => write!(f, "binding of {parent:?} ({name})"),
+            Kind::JwtSubjects => write!(f, "JWT subjects of {name:?}"),
             Kind::Permission => write!(f, "permission of {parent:?} in {name:?}"),
             _ => write!(f, "{} {name:?}", kind.name()),
         }?;
@@ -131,7 +150,13 @@ impl Definition {
         let text = |filter: &Option<Filter>| Value::from(filter.as_ref().map(ToString::to_string));
         let list = |patterns: &[String]| Value::from((!patterns.is_empty()).then(|| patterns.to_vec()));
         match self {
-            Self::Namespace(limits) => quota::options(limits),
+            Self::Namespace(limits, queue_type) => {
+                let name = (*queue_type != QueueType::default()).then_some(queue_type.name());
+                object(vec![("default-queue-type", name.into())])
+                    .into_iter()
+                    .chain(quota::options(limits))
+                    .collect()
+            }
             Self::Policy(policy) => object(vec![
                 ("pattern", policy.pattern.as_str().into()),
                 ("apply-to", (policy.apply_to != "all").then_some(policy.apply_to.as_str()).into()),
@@ -164,6 +189,7 @@ impl Definition {
                 let role = object(vec![("role", (*role != Role::None).then_some(role.name()).into())]);
                 role.into_iter().chain(quota::options(limits)).collect()
             }
+            Self::JwtSubjects(subjects) => object(vec![("jwt-subjects", subjects.iter().cloned().collect())]),
             Self::Permission(permission) => object(vec![
                 ("configure", list(&permission.configure)),
                 ("publish", list(&permission.publish)),
@@ -183,6 +209,19 @@ impl Definition {
             _ => [None, None],
         };
         queues.into_iter().flatten().collect()
+    }
+}
+
+/// Returns the type that a declaration names. RabbitMQ has exported the type `undefined`, which names none.
+pub(super) fn given_type(declaration: &QueueDeclaration) -> Option<&Argument> {
+    declaration.arguments.get(QUEUE_TYPE).filter(|given| **given != Argument::from("undefined"))
+}
+
+/// Returns the default queue type of a namespace.
+pub(super) fn default_type(all: &Definitions, scope: &Scope) -> QueueType {
+    match scope.namespace().and_then(|name| all.get(&scope.key(Kind::Namespace, name))) {
+        Some(Definition::Namespace(_, queue_type)) => *queue_type,
+        _ => QueueType::default(),
     }
 }
 

@@ -10,9 +10,9 @@ use super::{
     check,
     json::short,
     live::Live,
-    model::{Definition, Definitions, Key, Kind, Scope},
+    model::{Definition, Definitions, Key, Kind, Scope, default_type},
 };
-use crate::text::visible;
+use crate::{policy, text::visible};
 
 /// How many faults of a file one error names.
 const FAULTS_SHOWN_MAX: usize = 5;
@@ -55,7 +55,7 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
             checked =
                 checked.and(Err("its dead-letter-queue or colocated-with leads in a circle".to_owned()));
         }
-        if before.is_some_and(|before| before.fields() == after.fields()) {
+        if before.is_some_and(|before| check::is_met(before, after, default_type(wanted, &key.scope))) {
             plan.unchanged_count += 1;
         } else {
             // A filtered group acks what it skips, and a queue deletes what all its groups have acked.
@@ -66,6 +66,8 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
         }
         faults.extend(checked.err().map(|why| fault(key, &why)));
     }
+    faults.extend(check::jwt_subjects(wanted, live).into_iter().map(|(key, why)| fault(key, &why)));
+    faults.extend(check::group_counts(wanted, &live.definitions).iter().map(|(key, why)| fault(key, why)));
     plan.steps.sort_by_key(Step::order);
     let mut deletions = deletions(wanted, live);
     if prune {
@@ -77,10 +79,19 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
     if faults.is_empty() {
         return Ok(plan);
     }
+    bail!("{}", summary(faults))
+}
+
+/// Joins the first of a file's faults into one sentence.
+pub(super) fn summary(mut faults: Vec<String>) -> String {
     let more = faults.len().saturating_sub(FAULTS_SHOWN_MAX);
     faults.truncate(FAULTS_SHOWN_MAX);
     faults.extend((more > 0).then(|| format!("and {more} more")));
-    bail!("{}", faults.join(". Also, "))
+    faults.join(". Also, ")
+}
+
+pub(super) fn fault(key: &Key, why: &str) -> String {
+    format!("{}: {}", short(&key.to_string()), short(why))
 }
 
 impl<'a> Step<'a> {
@@ -91,6 +102,26 @@ impl<'a> Step<'a> {
 
     pub(super) fn adds_user(&self) -> bool {
         self.key.kind == Kind::User && self.before.is_none()
+    }
+
+    /// Whether it changes or deletes a definition, or adds one that may delete messages.
+    pub(super) fn may_destroy(&self, live: &Live) -> bool {
+        let Key { scope, parent, .. } = self.key;
+        match (self.before, self.after) {
+            (None, Some(Definition::Group(Some(_)))) => {
+                live.message_counts.get(&scope.key(Kind::Queue, parent)).is_some_and(|count| *count > 0)
+            }
+            (None, Some(Definition::Policy(new))) => {
+                let beside = || live.definitions.iter().filter(|(key, _)| key.scope == *scope);
+                let existing = beside().filter_map(|(_, definition)| match definition {
+                    Definition::Policy(policy) => Some(policy),
+                    _ => None,
+                });
+                beside().any(|(key, _)| key.kind == Kind::Queue)
+                    && policy::may_delete(&new.apply_to, &new.definition, existing)
+            }
+            (before, _) => before.is_some(),
+        }
     }
 
     pub(super) fn action(&self) -> &'static str {
@@ -148,6 +179,13 @@ fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), 
     if is_admin(step.before) && !is_admin(step.after) && live.caller.as_ref() == Some(&key.name) {
         return Err("you are this user, and would lose your role halfway; log in as another one".to_owned());
     }
+    let is_own_login = live.is_caller_by_jwt && live.caller.as_ref() == Some(&key.name);
+    if key.kind == Kind::JwtSubjects && is_own_login && check::takes_a_subject(key, step.before, step.after) {
+        return Err("you are this user, and could lose your login halfway; use skein user jwt".to_owned());
+    }
+    if live.blocked_groups.contains(key) {
+        return Err("its dead letters wait to be moved; make room in their queue, and try again".to_owned());
+    }
     let Some(after) = step.after else { return Ok(()) };
     if key.kind == Kind::Permission && !live.namespaces.contains(&key.name) {
         let namespace = Scope::Namespace(key.name.clone()).key(Kind::Namespace, &key.name);
@@ -157,16 +195,17 @@ fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), 
     step.before.map_or(Ok(()), |before| check::change(before, after))
 }
 
-fn fault(key: &Key, why: &str) -> String {
-    format!("{}: {}", short(&key.to_string()), short(why))
-}
-
 /// Returns the steps that delete what the file lacks, each before those that it depends on.
 fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
     let goes_with_parent = |key: &Key| match key.kind {
         Kind::Group => !wanted.contains_key(&key.scope.key(Kind::Queue, &key.parent)),
         Kind::Permission => !wanted.contains_key(&key.scope.key(Kind::User, &key.parent)),
         _ => false,
+    };
+    // To delete JWT subjects is to leave a user without any, which some already are.
+    let has_nothing_to_delete = |key: &Key, definition: &Definition| {
+        matches!(definition, Definition::JwtSubjects(subjects) if subjects.is_empty()
+            || !wanted.contains_key(&key.scope.key(Kind::User, &key.name)))
     };
     let ranks = ranks(&live.definitions);
     let step = |(key, before): (&'a Key, &'a Definition)| Step {
@@ -178,6 +217,7 @@ fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
     };
     let extra =
         live.definitions.iter().filter(|(key, _)| !wanted.contains_key(*key) && !goes_with_parent(key));
+    let extra = extra.filter(|(key, definition)| !has_nothing_to_delete(key, definition));
     let mut steps: Vec<_> = extra.map(step).collect();
     steps.sort_by(|step, other| other.order().cmp(&step.order()));
     steps

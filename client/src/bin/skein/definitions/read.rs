@@ -16,7 +16,7 @@ use super::{
     model::{Definition, Definitions, Key, Kind, Scope},
     write::VERSION,
 };
-use crate::{arguments, import, queue::CreateArgs, quota::QuotaArgs, topic};
+use crate::{arguments, import, namespace::NamespaceArgs, queue::CreateArgs, quota::QuotaArgs, topic};
 
 #[derive(Debug, Default)]
 pub(super) struct File {
@@ -42,7 +42,8 @@ pub(super) fn file(bytes: Vec<u8>) -> anyhow::Result<File> {
     fields.finish()?;
     let command = || Command::new("skein").no_binary_name(true).disable_help_flag(true);
     let (queue, quota) = (CreateArgs::augment_args(command()), QuotaArgs::augment_args(command()));
-    let mut reader = Reader { file: File::default(), queue, quota };
+    let namespace = NamespaceArgs::augment_args(command());
+    let mut reader = Reader { file: File::default(), namespace, queue, quota };
     for (name, value) in namespaces.unwrap_or_default() {
         let scope = Scope::Namespace(name.clone());
         reader.file.scopes.insert(scope.clone());
@@ -63,6 +64,7 @@ type Children = Map<String, Value>;
 struct Reader {
     file: File,
     /// Parsers of options, which are slow to build.
+    namespace: Command,
     queue: Command,
     quota: Command,
 }
@@ -70,12 +72,15 @@ struct Reader {
 impl Reader {
     fn namespace(&mut self, scope: &Scope, name: &str, value: Value) -> anyhow::Result<()> {
         let key = scope.key(Kind::Namespace, name);
-        let (quota, [policies, queues, topics], bindings) = within(&key, value, |mut fields| {
+        let (args, [policies, queues, topics], bindings) = within(&key, value, |mut fields| {
             let named = [fields.object("policies")?, fields.object("queues")?, fields.object("topics")?];
             let bindings = fields.list("bindings")?;
-            Ok((quota(fields, &mut self.quota)?, named.map(Option::unwrap_or_default), bindings))
+            let args: NamespaceArgs = fields.options(&mut self.namespace)?;
+            Ok((args, named.map(Option::unwrap_or_default), bindings))
         })?;
-        self.file.definitions.insert(key, Definition::Namespace(quota));
+        let (quota, queue_type) =
+            (args.quota.apply_to(Quota::default()), args.default_queue_type.unwrap_or_default());
+        self.file.definitions.insert(key, Definition::Namespace(quota, queue_type));
         for (name, value) in policies {
             self.add(scope.key(Kind::Policy, &name), value, |fields| policy(&name, fields))?;
         }
@@ -117,16 +122,22 @@ impl Reader {
 
     fn user(&mut self, name: &str, value: Value) -> anyhow::Result<()> {
         let key = Scope::Users.key(Kind::User, name);
-        let (user, permissions) = within(&key, value, |mut fields| {
+        let (user, subjects, permissions) = within(&key, value, |mut fields| {
             ensure!(limits::is_valid_user_name(name), "the name of a user has no colon");
             let (role, permissions) = (fields.text("role")?, fields.object("permissions")?);
             let role = role.as_deref().unwrap_or(Role::None.name());
             let role =
                 [Role::None, Role::Monitor, Role::Admin].into_iter().find(|known| known.name() == role);
             let role = role.context("\"role\" must be none, monitor or admin")?;
-            Ok((Definition::User(role, quota(fields, &mut self.quota)?), permissions.unwrap_or_default()))
+            let subjects = fields.take("jwt-subjects").map(serde_json::from_value).transpose();
+            let subjects = subjects.ok().context("\"jwt-subjects\" must be a list of strings")?;
+            let user = Definition::User(role, quota(fields, &mut self.quota)?);
+            Ok((user, subjects.map(Definition::JwtSubjects), permissions.unwrap_or_default()))
         })?;
         self.file.definitions.insert(key, user);
+        self.file
+            .definitions
+            .extend(subjects.map(|subjects| (Scope::Users.key(Kind::JwtSubjects, name), subjects)));
         permissions.into_iter().try_for_each(|(namespace, value)| {
             self.add(Scope::Users.key_in(Kind::Permission, name, &namespace), value, |fields| {
                 let permission = Permission::new(&namespace).regex(fields.flag("regex")?);

@@ -8,7 +8,7 @@ use crate::queue::CreateArgs;
 
 /// Has every key. No queue could have all these settings, but reading does not ask.
 const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
-  "max-queues": 9,
+  "max-queues": 9, "default-queue-type": "quorum",
   "policies": {"p": {"pattern": "^a", "apply-to": "queues", "priority": -1, "definition": {"max-length": 5}}},
   "queues": {
     "a": {"max-deliveries": 3, "dead-letter-queue": "b", "lease": "1500ms", "redelivery-delay": "1s",
@@ -28,7 +28,7 @@ const EVERYTHING: &str = r#"{"version": 1, "namespaces": {"shop": {
     {"topic": "x", "to-topic": "t", "key": "", "arguments": {"a": 1}},
     {"topic": "x", "queue": "c", "key": {"hex": "ff"}}]}},
   "users": {"ann": {"role": "monitor", "max-connections": 1, "max-queues": 2, "max-stored-bytes": 3,
-    "max-publish-rate": 4, "max-publish-byte-rate": 5,
+    "max-publish-rate": 4, "max-publish-byte-rate": 5, "jwt-subjects": ["a:b", "c"],
     "permissions": {"shop": {"configure": ["a"], "publish": ["b"], "consume": ["c"], "regex": true}}}}}"#;
 
 /// Returns the diff between two namespaces, or why there is none.
@@ -123,12 +123,43 @@ fn faults_are_found_before_any_step() {
         (r#""queues": {"p": {"partitions": 1}}"#, "fewer partitions"),
         (r#""queues": {"q": {}}, "topics": {"q": {}}"#, "same name"),
         (r#""queues": {"q": {}}, "bindings": [{"topic": "t", "queue": "q"}]"#, r#"needs the topic "t""#),
-        (r#""policies": {"p": {"pattern": "(", "definition": {"max-length": 1}}}"#, "regular expression"),
+        (r#""default-queue-type": "stream""#, "use classic or quorum"),
     ] {
         let refused = diff(has, wants, true).unwrap_err();
         assert!(refused.contains(why), "{wants}: {refused}");
     }
     assert!(diff(has, r#""queues": {"q": {"dead-letter-queue": "old"}}"#, false).is_ok());
+}
+
+#[test]
+fn a_queue_has_a_bounded_number_of_groups() {
+    let groups = |range: std::ops::Range<usize>| {
+        let groups: Vec<_> = range.map(|number| format!(r#""g{number}": {{}}"#)).collect();
+        format!(r#""queues": {{"q": {{"groups": {{{}}}}}}}"#, groups.join(", "))
+    };
+    let max = skein_client::limits::QUEUE_GROUPS_MAX;
+    assert!(diff(&groups(0..1), &groups(0..max), true).is_ok());
+    assert!(diff(&groups(0..1), &groups(1..max + 1), true).unwrap_err().contains("is the most"));
+}
+
+#[test]
+fn a_declaration_without_a_type_fits_a_classic_queue_and_one_of_the_default_type() {
+    let namespace = |default: &str, given: &str| {
+        let arguments =
+            if given.is_empty() { String::new() } else { format!(r#""x-queue-type": "{given}""#) };
+        let queues = format!(r#"{{"q": {{"declared": {{"arguments": {{{arguments}}}}}}}}}"#);
+        format!(r#""default-queue-type": "{default}", "queues": {queues}"#)
+    };
+    for (default, has, wants, fits) in [
+        ("quorum", "quorum", "", true),
+        ("quorum", "classic", "", true),
+        ("quorum", "classic", "quorum", false),
+        ("classic", "", "classic", true),
+        ("classic", "quorum", "", false),
+    ] {
+        let steps = diff(&namespace(default, has), &namespace(default, wants), true);
+        assert_eq!(steps.ok(), fits.then(Vec::new), "{default} {has} {wants}");
+    }
 }
 
 #[test]
@@ -140,6 +171,32 @@ fn the_caller_stays_an_administrator() {
     for wanted in [users(""), users(r#""ann": {}"#)] {
         assert!(plan::plan(&wanted, &live, true).unwrap_err().to_string().contains("you are this user"));
     }
+}
+
+#[test]
+fn jwt_subjects_are_checked_first_and_pruning_never_gives_a_user_its_default_back() {
+    let users =
+        |body: &str| read::file(format!(r#"{{"users": {{{body}}}}}"#).into_bytes()).unwrap().definitions;
+    let definitions = users(r#""ann": {"jwt-subjects": ["a"]}, "ops": {"jwt-subjects": []}"#);
+    let mut live = Live { definitions, has_users: true, has_jwt_subjects: true, ..Live::default() };
+    let diff = |live: &Live, wanted: &str| {
+        let wanted = users(wanted);
+        let planned = plan::plan(&wanted, live, true).map_err(|error| error.to_string());
+        planned.map(|plan| plan.steps.iter().map(plan::Step::text).collect::<Vec<_>>())
+    };
+    assert_eq!(diff(&live, r#""ann": {}, "ops": {}"#).unwrap(), [r#"- JWT subjects of "ann""#]);
+    assert_eq!(diff(&live, r#""ops": {}"#).unwrap(), [r#"- user "ann""#]);
+    for (wanted, why) in [
+        (r#""ops": {"jwt-subjects": ["a"]}"#, r#"user "ann" has "a""#),
+        (r#""x": {"jwt-subjects": ["b"]}, "y": {"jwt-subjects": ["b"]}"#, r#"user "x" has "b""#),
+    ] {
+        assert!(diff(&live, wanted).unwrap_err().contains(why), "{wanted}");
+    }
+    (live.caller, live.is_caller_by_jwt) = (Some("ann".to_owned()), true);
+    assert!(diff(&live, r#""ann": {}"#).unwrap_err().contains("lose your login"));
+    assert!(diff(&live, r#""ann": {"jwt-subjects": ["a", "b"]}"#).is_ok());
+    live.has_jwt_subjects = false;
+    assert!(diff(&live, r#""x": {"jwt-subjects": []}"#).unwrap_err().contains("feature level 7"));
 }
 
 #[test]

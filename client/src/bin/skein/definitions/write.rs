@@ -35,6 +35,7 @@ pub(super) fn file(definitions: &Definitions, has_users: bool) -> Value {
                 }
             }
             Kind::User => within[name] = fields,
+            Kind::JwtSubjects => within[name]["jwt-subjects"] = fields["jwt-subjects"].take(),
             Kind::Permission => within[parent]["permissions"][name] = fields,
         }
     }

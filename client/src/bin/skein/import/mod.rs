@@ -1,8 +1,8 @@
 //! `skein import`: takes over the definitions of another broker.
 
+mod contents;
 mod file;
 mod plan;
-pub(crate) mod predict;
 mod report;
 mod target;
 
@@ -19,6 +19,10 @@ use crate::{
     connect::{self, ConnectArgs},
     output::Output,
 };
+
+/// The exchanges that every namespace has.
+pub(crate) const IMPLICIT_EXCHANGES: [&str; 5] =
+    ["amq.direct", "amq.fanout", "amq.topic", "amq.headers", "amq.match"];
 
 const EXAMPLES: &str = "\
 Examples:
@@ -62,6 +66,6 @@ pub(crate) async fn run(
     }
     let mut report = Report::new(output, dry_run);
     let target = Target::connect(connect::builder(&options, flags.timeout)?, dry_run).await?;
-    let imported = target.import(&plan, &mut report).await;
+    let imported = Box::pin(target.import(&plan, &mut report)).await;
     report.finish(imported)
 }

@@ -4,12 +4,14 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use anyhow::ensure;
 use futures::{StreamExt as _, stream};
-use skein_client::{Client, ClientBuilder, Error, NewUser, Permission, Policy, Quota, Role, User};
-use skein_proto::features::FeatureLevel;
+use skein_client::{
+    Change, Client, ClientBuilder, Error, NewUser, Permission, Policy, QueueType, Quota, Reason, Role, User,
+};
+use skein_proto::{features::FeatureLevel, names::DEFAULT_NAMESPACE};
 
 use super::{
+    contents::Contents,
     plan::{Action, Password, Plan, Step},
-    predict::{self, Contents},
     report::{Outcome, Report},
 };
 
@@ -21,12 +23,22 @@ pub(super) struct Target {
     client: Client,
     builder: ClientBuilder,
     is_dry_run: bool,
-    /// The namespaces and users that were there before.
-    old_namespaces: BTreeSet<String>,
+    feature_level: u32,
+    /// The namespaces, with their default queue types, and the users that were there before.
+    old_namespaces: BTreeMap<String, QueueType>,
     old_users: BTreeMap<String, User>,
     /// Those that the import has created, or would have.
     new_namespaces: BTreeSet<String>,
     new_users: BTreeSet<String>,
+}
+
+/// A step of a dry run.
+struct Foreseen<'a> {
+    step: &'a Step,
+    /// The call that it would make.
+    change: Option<Change>,
+    /// Its outcome, unless that call is refused.
+    outcome: Outcome,
 }
 
 impl Target {
@@ -37,10 +49,20 @@ impl Target {
             level >= FeatureLevel::FOURTH.get(),
             "an import needs feature level 4, and the cluster is at {level}; upgrade every node"
         );
+        let namespaces = client.list_namespaces().await?.into_iter();
         let old_namespaces =
-            client.list_namespaces().await?.into_iter().map(|namespace| namespace.name).collect();
+            namespaces.map(|namespace| (namespace.name, namespace.default_queue_type)).collect();
         let (old_users, new_namespaces, new_users) = Default::default();
-        Ok(Self { client, builder, is_dry_run, old_namespaces, old_users, new_namespaces, new_users })
+        Ok(Self {
+            client,
+            builder,
+            is_dry_run,
+            feature_level: level,
+            old_namespaces,
+            old_users,
+            new_namespaces,
+            new_users,
+        })
     }
 
     /// Goes on after a refusal, and stops when the cluster does not answer.
@@ -51,13 +73,21 @@ impl Target {
             let users = self.client.list_users().await?;
             self.old_users = users.into_iter().map(|user| (user.name.clone(), user)).collect();
         }
+        let mut foreseen = Vec::new();
         for step in &plan.cluster {
             let outcome = judged(self.take_in_cluster(step).await)?;
-            report.add(step, &outcome);
+            match self.is_dry_run {
+                true => foreseen.push(Foreseen { step, change: change(step, Some(&outcome)), outcome }),
+                false => report.add(step, &outcome),
+            }
         }
         for (namespace, steps) in plan.namespaces.iter().filter(|(_, steps)| !steps.is_empty()) {
-            self.fill(namespace, steps, report).await?;
+            match self.is_dry_run {
+                true => foreseen.extend(Box::pin(self.foresee(namespace, steps)).await?),
+                false => Box::pin(self.fill(namespace, steps, report)).await?,
+            }
         }
+        self.check(foreseen, report).await?;
         if has_users && self.client.security().await.is_ok_and(|security| !security.authentication_required) {
             report.note(
                 "clients without credentials may do everything, until you run skein cluster require-auth",
@@ -83,7 +113,7 @@ impl Target {
     }
 
     fn has_namespace(&self, name: &str) -> bool {
-        self.old_namespaces.contains(name) || self.new_namespaces.contains(name)
+        self.old_namespaces.contains_key(name) || self.new_namespaces.contains(name)
     }
 
     async fn add_user(
@@ -145,11 +175,7 @@ impl Target {
                 let why = "the user has another permission here, and keeps it; see skein permission list";
                 return Ok(Outcome::Skipped(why.to_owned()));
             }
-            None if self.is_dry_run => {
-                if let Err(why) = predict::check_permission(permission) {
-                    return Ok(Outcome::Failed(why));
-                }
-            }
+            None if self.is_dry_run => {}
             None => self.client.set_permission(name, permission.clone()).await?,
         }
         Ok(Outcome::Created(old_user.map(|_| "it gives more access to a user that existed before")))
@@ -161,58 +187,106 @@ impl Target {
             steps.iter().for_each(|step| report.add(step, &left_out(&step.action)));
             return Ok(());
         }
-        if self.is_dry_run && !self.old_namespaces.contains(namespace) {
-            foresee(steps, &[], Contents::default(), report);
-            return Ok(());
-        }
         let client = self.builder.clone().namespace(namespace).connect().await?;
-        let has_policies = steps.iter().any(|step| matches!(step.action, Action::Policy(_)));
-        let policies = if has_policies { client.list_policies().await? } else { Vec::new() };
-        if self.is_dry_run {
-            foresee(steps, &policies, Contents::load(&client).await?, report);
-            return Ok(());
-        }
+        let policies = policies_for(&client, steps).await?;
         for of_kind in steps.chunk_by(|step, next| step.kind == next.kind) {
-            let declared =
-                stream::iter(of_kind).map(|step| declare(&client, &policies, step)).buffered(AT_ONCE);
-            let mut outcomes = std::pin::pin!(declared.zip(stream::iter(of_kind)));
+            let declared = stream::iter(of_kind).map(|step| Box::pin(self.declare(&client, &policies, step)));
+            let mut outcomes = std::pin::pin!(declared.buffered(AT_ONCE).zip(stream::iter(of_kind)));
             while let Some((outcome, step)) = outcomes.next().await {
                 report.add(step, &judged(outcome)?);
             }
         }
         Ok(())
     }
+
+    async fn declare(&self, client: &Client, policies: &[Policy], step: &Step) -> Result<Outcome, Error> {
+        let known = self.known_outcome(step, policies);
+        let is_new = match change(step, known.as_ref()) {
+            Some(change) => client.make_change(change).await?,
+            None => false,
+        };
+        Ok(known.unwrap_or(Outcome::of(is_new)))
+    }
+
+    async fn foresee<'a>(&self, namespace: &str, steps: &'a [Step]) -> anyhow::Result<Vec<Foreseen<'a>>> {
+        let (mut policies, mut contents) = (Vec::new(), Contents::default());
+        if self.old_namespaces.contains_key(namespace) {
+            let client = self.builder.clone().namespace(namespace).connect().await?;
+            (policies, contents) = (policies_for(&client, steps).await?, Contents::load(&client).await?);
+        }
+        let foresee = |step: &'a Step| {
+            let known = match self.has_namespace(namespace) {
+                true => self.known_outcome(step, &policies),
+                false => Some(left_out(&step.action)),
+            };
+            let change = change(step, known.as_ref());
+            Foreseen { step, change, outcome: known.unwrap_or(Outcome::of(!contents.has(step))) }
+        };
+        Ok(steps.iter().map(foresee).collect())
+    }
+
+    /// Has a node check the calls of a dry run, and reports its steps.
+    async fn check(&self, mut foreseen: Vec<Foreseen<'_>>, report: &mut Report<'_>) -> Result<(), Error> {
+        let (mut owners, mut calls) = (Vec::new(), Vec::new());
+        for (owner, Foreseen { step, change, .. }) in foreseen.iter_mut().enumerate() {
+            let Some(change) = change.take() else { continue };
+            owners.push(owner);
+            calls.push((step.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE).to_owned(), change));
+        }
+        match self.client.check_changes(calls).await {
+            Err(error) if error.reason() == Reason::NodeTooOld => {
+                report.note(&format!("refusals are not foreseen: {error}"));
+            }
+            refused => {
+                for (position, cause) in refused? {
+                    foreseen[owners[position]].outcome = Outcome::Failed(cause.to_string());
+                }
+            }
+        }
+        foreseen.iter().for_each(|Foreseen { step, outcome, .. }| report.add(step, outcome));
+        Ok(())
+    }
+
+    /// Returns the outcome of a step in a namespace, unless only its declaration can tell.
+    fn known_outcome(&self, step: &Step, policies: &[Policy]) -> Option<Outcome> {
+        Some(match &step.action {
+            Action::DefaultQueueType(_) if self.feature_level < FeatureLevel::SEVENTH.get() => {
+                Outcome::Skipped("it needs feature level 7; upgrade every node, and import again".to_owned())
+            }
+            Action::DefaultQueueType(wanted) => {
+                let had = step.namespace.as_ref().and_then(|name| self.old_namespaces.get(name));
+                Outcome::of(had != Some(wanted))
+            }
+            Action::Policy(policy) => outcome_of_policy(policy, policies),
+            Action::Topic(_) | Action::Queue(_) | Action::Binding(_) => return None,
+            other => left_out(other),
+        })
+    }
 }
 
-async fn declare(client: &Client, policies: &[Policy], step: &Step) -> Result<Outcome, Error> {
-    Ok(match &step.action {
-        Action::Policy(policy) => {
-            let outcome = outcome_of_policy(policy, policies);
-            if outcome != Outcome::Unchanged(None) {
-                client.set_policy(policy.clone()).await?;
-            }
-            outcome
-        }
-        Action::Topic(topic) => Outcome::of(client.declare_topic(&step.name, topic.clone()).await?),
-        Action::Queue(queue) => Outcome::of(client.declare_queue(&step.name, queue.clone()).await?.created),
-        Action::Binding(binding) => Outcome::of(client.declare_binding(binding.clone()).await?),
-        other => left_out(other),
+/// Returns the call that takes a step; `None` if its `known` outcome needs none. The plan has checked passwords.
+fn change(step: &Step, known: Option<&Outcome>) -> Option<Change> {
+    if !matches!(known, None | Some(Outcome::Created(_) | Outcome::Updated)) {
+        return None;
+    }
+    let (name, namespace) = (step.name.clone(), step.namespace.clone().unwrap_or_default());
+    Some(match &step.action {
+        Action::Skip(_) | Action::Fail(_) => return None,
+        Action::Namespace => Change::CreateNamespace(namespace, Quota::default()),
+        Action::DefaultQueueType(queue_type) => Change::SetDefaultQueueType(namespace, *queue_type),
+        Action::User(role, _) => Change::CreateUser(NewUser::new(name).role(*role)),
+        Action::Permission(permission) => Change::SetPermission(name, permission.clone()),
+        Action::Policy(policy) => Change::SetPolicy(policy.clone()),
+        Action::Topic(topic) => Change::DeclareTopic(name, topic.clone()),
+        Action::Queue(queue) => Change::DeclareQueue(name, queue.clone()),
+        Action::Binding(binding) => Change::DeclareBinding(binding.clone()),
     })
 }
 
-fn foresee(steps: &[Step], policies: &[Policy], mut contents: Contents, report: &mut Report<'_>) {
-    for step in steps {
-        let outcome = match &step.action {
-            Action::Policy(policy) => {
-                predict::check_policy(policy).map(|()| outcome_of_policy(policy, policies))
-            }
-            Action::Topic(topic) => contents.declare_topic(&step.name, topic).map(Outcome::of),
-            Action::Queue(queue) => contents.declare_queue(&step.name, queue).map(Outcome::of),
-            Action::Binding(binding) => contents.declare_binding(binding).map(Outcome::of),
-            other => Ok(left_out(other)),
-        };
-        report.add(step, &outcome.unwrap_or_else(Outcome::Failed));
-    }
+/// Reads the policies of a namespace, if a step needs them.
+async fn policies_for(client: &Client, steps: &[Step]) -> Result<Vec<Policy>, Error> {
+    let has_policies = steps.iter().any(|step| matches!(step.action, Action::Policy(_)));
+    if has_policies { client.list_policies().await } else { Ok(Vec::new()) }
 }
 
 fn outcome_of_policy(policy: &Policy, existing: &[Policy]) -> Outcome {

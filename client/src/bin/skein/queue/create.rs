@@ -1,7 +1,7 @@
-//! Creates and updates a queue from options, for `skein queue` and `skein definitions`.
+//! Creates and updates a queue from options.
 
 use clap::Args;
-use skein_client::{Client, CreateOptions, Error, Queue, Reason};
+use skein_client::{Client, CreateOptions, Error, Queue, QueueSettings, Reason};
 
 use super::{
     extra::PartitionerArg,
@@ -22,17 +22,24 @@ pub(crate) struct CreateArgs {
     pub(crate) partitioner: PartitionerArg,
 }
 
+impl CreateArgs {
+    pub(crate) fn into_parts(self) -> (QueueSettings, CreateOptions) {
+        let Self { settings, colocated_with, partitioner } = self;
+        let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
+        let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
+        let options = settings.extra.add_to_options(options).partitioner(partitioner.into());
+        (settings.into_settings(), options)
+    }
+}
+
 /// Returns whether the queue is new.
-pub(crate) async fn create(client: &Client, name: &str, args: &CreateArgs) -> anyhow::Result<bool> {
-    let CreateArgs { settings, colocated_with, partitioner } = args.clone();
-    let options = CreateOptions::new().colocated_with(colocated_with.unwrap_or_default());
-    let options = settings.parking.into_iter().fold(options, CreateOptions::parking);
-    let options = settings.extra.add_to_options(options).partitioner(partitioner.into());
-    let created = client.create_queue_with(name, settings.into_settings(), options).await;
+pub(super) async fn create(client: &Client, name: &str, args: &CreateArgs) -> anyhow::Result<bool> {
+    let (settings, options) = args.clone().into_parts();
+    let created = client.create_queue_with(name, settings, options).await;
     created.map_err(|error| in_terms_of_options(error, || limits::check(args)))
 }
 
-pub(crate) async fn update(
+pub(super) async fn update(
     client: &Client,
     name: &str,
     settings: &SettingsArgs,

@@ -85,7 +85,7 @@ impl ExtraArgs {
         if self.limits_spare_leased { update.limits_spare_leased(true) } else { update }
     }
 
-    fn compaction(&self) -> Option<Compaction> {
+    pub(super) fn compaction(&self) -> Option<Compaction> {
         let compaction =
             self.tombstone_retention.into_iter().fold(Compaction::new(), Compaction::tombstone_retention);
         self.compaction.then_some(compaction.min_lag(self.compaction_lag.unwrap_or_default()))

@@ -14,11 +14,16 @@ use skein_client::{Client, QueueDeclaration};
 use skein_proto::partitions;
 
 pub(crate) use self::{
-    create::{CreateArgs, create, update},
-    settings::{Cleared, limits, setting, written},
+    create::CreateArgs,
+    settings::{Cleared, deletion, limits, setting, written},
     view::{group_table, group_value, parked_note},
 };
-use self::{parked::ParkedArgs, redrive::RedriveArgs, settings::SettingsArgs};
+use self::{
+    create::{create, update},
+    parked::ParkedArgs,
+    redrive::RedriveArgs,
+    settings::SettingsArgs,
+};
 use crate::{arguments::ArgumentArgs, kafka_group, output::Output};
 
 const CREATE_EXAMPLES: &str = "\

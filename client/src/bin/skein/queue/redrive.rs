@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use serde_json::json;
-use skein_client::{Client, DeadLetterReason, Error, REDRIVE_GROUP, Reason, RedriveOptions};
+use skein_client::{Client, DeadLetterReason, RedriveOptions};
 
 use super::parked::{ParkedArgs, only_parks};
 use crate::{
@@ -19,8 +19,9 @@ Examples:
   skein queue redrive orders.dead --reason expired --to orders.late
   skein queue redrive dead --header skein-dead-letter-queue=orders
 
-A moved message stays in the dead-letter queue until the other groups there have acked it. The consumer
-group skein-redrive remains, and from then on the queue keeps dead letters until they are moved.";
+A message goes back only to the consumer group that failed it, with its first exchange and routing key.
+The dead-letter queue's own groups, other than default, still get it.
+Messages that are not moved stay as they are. An interrupted redrive can be run again.";
 
 #[derive(Debug, Args)]
 #[command(after_help = EXAMPLES)]
@@ -58,11 +59,10 @@ enum ReasonArg {
 
 pub(crate) async fn run(client: &Client, args: RedriveArgs, output: &Output) -> anyhow::Result<()> {
     let is_plain = args.to.is_none() && args.headers.is_empty() && args.reason.is_none();
-    // Taken for a dead-letter queue, it would get a group that keeps every later message.
     if args.parked.parked || is_plain && only_parks(client, &args.queue).await? {
         return args.parked.redrive(client, &args.queue, args.count, output).await;
     }
-    let waiting_count = waiting_count(client, &args.queue).await?;
+    let waiting_count = client.get_queue(&args.queue).await?.message_count;
     let progress = progress_bar(Some(args.count.unwrap_or(u64::MAX).min(waiting_count)));
     let mut options = RedriveOptions::new();
     if let Some(to) = args.to {
@@ -97,29 +97,15 @@ pub(crate) async fn run(client: &Client, args: RedriveArgs, output: &Output) -> 
         if moved.duplicate_count > 0 {
             text += &format!("; {} had been moved before", moved.duplicate_count);
         }
-        if moved.stopped_early {
-            text += "; stopped early, since too many do not match: there may be others behind them";
-        }
         text
     })?;
     if moved.gone_count > 0 {
         output.note(&format!(
-            "{} of those left came from queues that no longer exist; move them elsewhere with --to",
+            "{} of those left came from queues or groups that no longer exist or want them; move them with --to",
             moved.gone_count
         ));
     }
     Ok(())
-}
-
-/// Returns how many messages there may be to move.
-async fn waiting_count(client: &Client, queue: &str) -> Result<u64, Error> {
-    match client.get_group(queue, REDRIVE_GROUP).await {
-        Ok(group) => Ok(group.unacked_count),
-        Err(error) if error.reason() == Reason::GroupNotFound => {
-            Ok(client.get_queue(queue).await?.message_count)
-        }
-        Err(error) => Err(error),
-    }
 }
 
 impl From<ReasonArg> for DeadLetterReason {

@@ -1,5 +1,6 @@
 //! The settings of a queue as arguments, and how they are shown.
 
+pub(crate) mod deletion;
 pub(crate) mod limits;
 pub(crate) mod written;
 
@@ -7,7 +8,7 @@ use std::time::Duration;
 
 use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
-use skein_client::{Overflow, Parking, Queue, QueueSettings, QueueUpdate, Retention, Setting};
+use skein_client::{Overflow, Parking, QueueSettings, QueueUpdate, Retention, Setting};
 
 use super::extra::ExtraArgs;
 use crate::{args, output::span};
@@ -115,27 +116,6 @@ impl SettingsArgs {
 
     pub(crate) const fn partitions(&self) -> Option<u32> {
         self.partitions
-    }
-
-    /// Whether updating the queue with these may delete messages that it has.
-    pub(crate) fn may_delete_from(&self, queue: &Queue) -> bool {
-        let has = &queue.settings;
-        let retention = self.retention.map_or(has.retention, Retention::from);
-        let drops_oldest = match (self.overflow, self.retention) {
-            (Some(overflow), _) => overflow == OverflowArg::DropOldest,
-            (None, Some(retention)) => retention == RetentionArg::Limits,
-            (None, None) => has.overflow == Some(Overflow::DropOldest),
-        };
-        let exceeds = |limit: Option<u64>, count| limit.is_some_and(|limit| count > limit);
-        let is_over_limit = exceeds(self.max_messages.or(has.max_messages), queue.message_count)
-            || exceeds(self.max_bytes.or(has.max_bytes), queue.message_bytes);
-        let shortens =
-            |new: Option<Duration>, old: Option<Duration>| new.is_some() && (old.is_none() || new < old);
-        (drops_oldest && is_over_limit)
-            || (has.retention, retention) == (Retention::Limits, Retention::UntilAcked)
-            || shortens(self.max_age, has.max_age)
-            || shortens(self.message_ttl, has.message_ttl)
-            || (self.extra.compaction && queue.compaction.is_none())
     }
 
     pub(crate) fn into_settings(self) -> QueueSettings {
@@ -472,17 +452,6 @@ mod tests {
         let cleared = SettingsArgs::default().into_update(&[setting("compaction").unwrap()]);
         assert_eq!(cleared, QueueUpdate::new().compaction(None));
         assert!(Settings::try_parse_from(["skein", "--compaction-lag=1s"]).is_err());
-    }
-
-    #[test]
-    fn only_tighter_settings_may_delete_messages() {
-        let mut queue = Queue::from(skein_proto::broker::Queue::default());
-        (queue.message_count, queue.settings.message_ttl) = (10, Some(Duration::from_secs(60)));
-        let deletes = |line: &str| {
-            Settings::parse_from(["skein"].into_iter().chain(line.split(' '))).args.may_delete_from(&queue)
-        };
-        assert_eq!(["--message-ttl 1s", "--max-messages 5 --overflow drop-oldest"].map(deletes), [true; 2]);
-        assert_eq!(["--message-ttl 1h", "--max-messages 5", "--lease 1s"].map(deletes), [false; 3]);
     }
 
     #[test]

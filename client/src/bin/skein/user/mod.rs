@@ -1,5 +1,6 @@
-//! `skein user`: manages users, their passwords and their API tokens.
+//! `skein user`: manages users, their passwords, their API tokens and their JWT subjects.
 
+mod jwt;
 mod view;
 
 use std::time::Duration;
@@ -9,6 +10,7 @@ use clap::{Subcommand, ValueEnum};
 use serde_json::{Value, json};
 use skein_client::{Client, NewUser, Quota, Role, Secret};
 
+pub(crate) use self::jwt::JwtCommand;
 use self::view::{token_value, user_table, user_text, user_value};
 use crate::{args, output::Output, quota::QuotaArgs, secrets::NewPasswordArgs};
 
@@ -18,6 +20,7 @@ Examples:
   skein user create billing --generate               prints a random one
   skein user create ci --password-stdin < password.txt
   skein user create sensors --no-password --max-connections 100
+  skein user create mailer --no-password --jwt-subject system:serviceaccount:shop:mailer
 
 A new user without a role may do nothing; see skein permission set.";
 
@@ -39,12 +42,15 @@ pub(crate) enum UserCommand {
         role: RoleArg,
         #[command(flatten)]
         password: NewPasswordArgs,
+        /// Let the JWTs with this subject log in as the user, in place of those with its name; can be repeated.
+        #[arg(long, value_name = "SUBJECT", value_parser = jwt::subject)]
+        jwt_subject: Vec<String>,
         #[command(flatten)]
         quota: QuotaArgs,
     },
     /// List users.
     List,
-    /// Show a user with its permissions, tokens and quota.
+    /// Show a user with its permissions, tokens, JWT subjects and quota.
     Show {
         /// The user.
         name: String,
@@ -80,6 +86,9 @@ pub(crate) enum UserCommand {
     /// Create and revoke API tokens.
     #[command(subcommand)]
     Token(TokenCommand),
+    /// Decide which JWTs log in as a user.
+    #[command(subcommand)]
+    Jwt(JwtCommand),
 }
 
 #[derive(Debug, Subcommand)]
@@ -116,17 +125,9 @@ pub(crate) enum RoleArg {
 
 pub(crate) async fn run(client: &Client, command: UserCommand, output: &Output) -> anyhow::Result<()> {
     match command {
-        UserCommand::Create { name, role, password: source, quota } => {
-            let password = source.read(&name)?;
+        UserCommand::Create { name, role, password, jwt_subject, quota } => {
             let user = NewUser::new(&name).role(role.into()).quota(quota.apply_to(Quota::default()));
-            client.create_user(password.iter().cloned().fold(user, NewUser::password)).await?;
-            let generated = password.filter(|_| source.generate).map(|password| ("password", password));
-            report(
-                json!({ "user": name, "created": true }),
-                &format!("created user {name}"),
-                generated,
-                output,
-            )?;
+            create(client, &name, user, password, &jwt_subject, output).await?;
         }
         UserCommand::List => {
             let users = client.list_users().await?;
@@ -134,7 +135,9 @@ pub(crate) async fn run(client: &Client, command: UserCommand, output: &Output) 
         }
         UserCommand::Show { name } => {
             let user = client.get_user(&name).await?;
-            output.result(&user_value(&user), || user_text(&user, None))?;
+            let (mut value, subjects) = (user_value(&user), jwt::subjects_of(client, &name).await?);
+            value["jwt_subjects"] = json!(subjects);
+            output.result(&value, || user_text(&user, None, subjects.as_deref()))?;
         }
         UserCommand::Update { name, role, quota } => {
             let names_one = role.is_some() || !quota.is_empty();
@@ -157,7 +160,7 @@ pub(crate) async fn run(client: &Client, command: UserCommand, output: &Output) 
             let mut value = identity.user.as_ref().map_or_else(|| json!({ "user": null }), user_value);
             value["method"] = json!(identity.method);
             output.result(&value, || match &identity.user {
-                Some(user) => user_text(user, identity.method.as_deref()),
+                Some(user) => user_text(user, identity.method.as_deref(), None),
                 None => "anonymous".to_owned(),
             })?;
         }
@@ -171,8 +174,36 @@ pub(crate) async fn run(client: &Client, command: UserCommand, output: &Output) 
             let value = json!({ "user": user, "name": name, "revoked": true });
             output.result(&value, || format!("revoked token {name} of {user}"))?;
         }
+        UserCommand::Jwt(command) => jwt::run(client, command, output).await?,
     }
     Ok(())
+}
+
+async fn create(
+    client: &Client,
+    name: &str,
+    user: NewUser,
+    source: NewPasswordArgs,
+    jwt_subjects: &[String],
+    output: &Output,
+) -> anyhow::Result<()> {
+    if !jwt_subjects.is_empty() {
+        jwt::require_level(client).await?;
+    }
+    let password = source.read(name)?;
+    client.create_user(password.iter().cloned().fold(user, NewUser::password)).await?;
+    // A generated password is printed even if the subjects are refused.
+    let generated = password.filter(|_| source.generate).map(|password| ("password", password));
+    let reported =
+        report(json!({ "user": name, "created": true }), &format!("created user {name}"), generated, output);
+    if !jwt_subjects.is_empty()
+        && let Err(refused) = client.set_jwt_subjects(name, jwt_subjects).await
+    {
+        // Otherwise it would have its name as a subject, which these were to replace.
+        client.set_jwt_subjects(name, &[] as &[&str]).await.ok();
+        return Err(refused).context("the user did not get its JWT subjects; see `skein user jwt add`");
+    }
+    reported
 }
 
 async fn set_password(

@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use serde_json::{Value, json};
 use skein_client::{Token, User};
 
+use super::jwt;
 use crate::{
     output::{table, unix_ms},
     permission::{self, permission_table},
@@ -47,13 +48,14 @@ pub(super) fn user_table(users: &[User]) -> String {
     table(&rows)
 }
 
-/// Formats everything about a user, and how it has logged in if that is given.
-pub(super) fn user_text(user: &User, method: Option<&str>) -> String {
+/// Formats everything about a user, and how it has logged in and its JWT subjects if those are given.
+pub(super) fn user_text(user: &User, method: Option<&str>, jwt_subjects: Option<&[String]>) -> String {
     let facts = [
         ("user", Some(user.name.clone())),
         ("logged in by", method.map(str::to_owned)),
         ("role", Some(user.role.name().to_owned())),
         ("has password", Some(has_password(user))),
+        ("JWT subjects", jwt_subjects.map(jwt::text)),
         ("quota", Some(quota::text(&user.quota))),
     ];
     let facts: Vec<_> =

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use prost::Message;
 use skein_proto::{
     ids::{QueueId, ShardId},
-    storage as wire,
+    storage::current as wire,
 };
 
 use super::{DecodeError, decode_key, decode_record, encode_key, encode_record, kind};

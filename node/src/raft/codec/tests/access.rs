@@ -9,15 +9,15 @@ use proptest::{
 };
 use skein_proto::{
     features::FeatureLevel,
-    ids::{NamespaceId, QueueId, UserId},
+    ids::{NamespaceId, NodeId, QueueId, UserId},
     names,
 };
 
 use crate::{
     broker::{
-        AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, NodeCommand,
-        PasswordVerifier, Permission, Position, Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes,
-        Settings, User,
+        AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, Enrollment, Invitation,
+        InvitationChange, InvitationCommand, NodeCommand, PasswordVerifier, Permission, Position, QueueType,
+        Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
     },
     raft::codec::{Proposed, decode_access_command, encode_access_command},
 };
@@ -45,6 +45,10 @@ pub(super) fn access_command() -> BoxedStrategy<AccessCommand> {
             AccessCommand::RevokeToken { user: name(), name: other },
             AccessCommand::CreateNamespace { name: name(), quota },
             AccessCommand::UpdateNamespace { name: name(), quota },
+            AccessCommand::SetDefaultQueueType {
+                namespace: name(),
+                queue_type: if has_one { QueueType::Quorum } else { QueueType::Classic },
+            },
             AccessCommand::DeleteNamespace { name: name() },
             AccessCommand::RequireAuthentication { is_required: has_one },
         ]
@@ -64,14 +68,32 @@ pub(super) fn keyed_access_record() -> BoxedStrategy<(RecordKey, Record)> {
             (AccessKey::User(user.id), AccessRecord::User(Arc::new(user)))
         },
     );
-    let namespace = (any::<u64>(), NAME, quota()).prop_map(|(id, name, quota)| {
-        (AccessKey::Namespace(NamespaceId::new(id)), AccessRecord::Namespace { name, quota })
+    let namespace = (any::<(u64, bool)>(), NAME, quota()).prop_map(|((id, is_quorum), name, quota)| {
+        let record = match is_quorum {
+            true => AccessRecord::QuorumNamespace { name, quota },
+            false => AccessRecord::Namespace { name, quota },
+        };
+        (AccessKey::Namespace(NamespaceId::new(id)), record)
     });
     let owner = any::<(u64, u64)>().prop_map(|(queue, user)| {
         (AccessKey::Owner(QueueId::new(queue)), AccessRecord::Owner(UserId::new(user)))
     });
-    let keyed = prop_oneof![head, user, namespace, owner];
+    let invitation = (any::<(u64, u64, bool, bool)>(), option::of((enrollment(), any::<u64>()))).prop_map(
+        |((node, expires_at_ms, with_ca_key, is_revoked), enrolled)| {
+            let invitation = Invitation { expires_at_ms, with_ca_key, enrolled, is_revoked };
+            (AccessKey::Invitation(NodeId::new(node)), AccessRecord::Invitation(invitation))
+        },
+    );
+    let keyed = prop_oneof![head, user, namespace, owner, invitation];
     keyed.prop_map(|(key, record)| (RecordKey::Access(key), Record::Access(record))).boxed()
+}
+
+fn enrollment() -> impl Strategy<Value = Enrollment> {
+    (any::<Vec<u8>>(), NAME, NAME).prop_map(|(key_digest, directory, address)| Enrollment {
+        key_digest,
+        directory,
+        address,
+    })
 }
 
 fn role() -> impl Strategy<Value = Role> {
@@ -120,10 +142,31 @@ fn quota() -> impl Strategy<Value = Quota> {
 
 proptest! {
     #[test]
-    fn access_commands_round_trip_by_themselves_and_need_the_third_level(command in access_command()) {
+    fn access_commands_round_trip_by_themselves_and_need_their_level(command in access_command()) {
+        let is_newer = matches!(command, AccessCommand::SetDefaultQueueType { .. });
         prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
         let proposed = Proposed::catalog(&CatalogCommand::Access(command));
-        prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::THIRD);
+        let level = if is_newer { FeatureLevel::SEVENTH } else { FeatureLevel::THIRD };
+        prop_assert_eq!(proposed.cluster_level_needed(), level);
+    }
+
+    #[test]
+    fn invitation_commands_round_trip_hide_their_token_and_need_the_seventh_level(
+        enrollment in enrollment(), node in (1..u64::MAX).prop_map(NodeId::new), with_ca_key in any::<bool>()
+    ) {
+        for change in [
+            InvitationChange::InviteWithCaKey { replaces: with_ca_key.then_some(node) },
+            InvitationChange::Renew { node, with_ca_key },
+            InvitationChange::Revoke { node },
+            InvitationChange::Enroll(enrollment),
+        ] {
+            let command = AccessCommand::Invitation(InvitationCommand { token: "hidden token".into(), change });
+            let shown = format!("{command:?}");
+            prop_assert!(!shown.contains("hidden token"));
+            prop_assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
+            let proposed = Proposed::catalog(&CatalogCommand::Access(command));
+            prop_assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+        }
     }
 }
 

@@ -88,3 +88,20 @@ fn the_ready_record_round_trips_and_sorts_after_all_queues() {
     let last = RecordKey::Queue { queue: QueueId::new(u64::MAX), part: QueuePart::Ids(u64::MAX) };
     assert!(key > last && encode_key(key) > encode_key(last));
 }
+
+#[test]
+fn the_commands_of_a_redrive_need_the_seventh_level() {
+    let messages =
+        [MessageMeta { place: 0, length: 5, properties: Properties::default(), delay_ms: 0, id: None }];
+    let publish = Proposed::publish_each(QUEUE, None, "hello".into(), &messages, None, 0).only_for("receipt");
+    let ranges = vec![OffsetRange::new(Offset::new(1), 2)];
+    let redriven = Command::Change { queue: QUEUE, change: QueueChange::Redriven { ranges } };
+    let proposed = [publish, Proposed::shard(&redriven)];
+    assert!(proposed.iter().all(|command| command.cluster_level_needed() == FeatureLevel::SEVENTH));
+    let entry = decode_entry(&encode_entry(EntryHead { leader_time_ms: 1, replicated_index: 0 }, &proposed));
+    let Commands::Shard(commands) = entry.unwrap().commands else { panic!("commands of the other kind") };
+    let Command::Change { change: QueueChange::PublishToGroup { publish, group }, .. } = &commands[0] else {
+        panic!("{commands:?}")
+    };
+    assert_eq!((group.as_str(), publish.block.length, &commands[1]), ("receipt", 5, &redriven));
+}

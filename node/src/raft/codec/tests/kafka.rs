@@ -20,6 +20,16 @@ fn committed(metadata: Option<&str>) -> CommittedOffset {
 }
 
 #[test]
+fn resuming_a_producer_round_trips_at_the_seventh_level() {
+    let change = QueueChange::ResumeProducer(RecordProducer { id: 1 << 62, epoch: 2, first_sequence: 3 });
+    let command = Command::Change { queue: QUEUE, change };
+    let proposed = Proposed::shard(&command);
+    assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+    let entry = decode_entry(&encode_entry(HEAD, &[proposed])).unwrap();
+    assert_eq!(entry.commands, Commands::Shard(vec![command]));
+}
+
+#[test]
 fn commands_and_settings_round_trip_at_the_fifth_level() {
     let changes = [
         QueueChange::TrimBefore { offset: Offset::ZERO },

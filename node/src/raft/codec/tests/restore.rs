@@ -3,7 +3,7 @@
 use std::convert::Infallible;
 
 use prost::Message as _;
-use skein_proto::{ids::ShardId, storage as wire};
+use skein_proto::{ids::ShardId, storage::current as wire};
 
 use super::*;
 use crate::{

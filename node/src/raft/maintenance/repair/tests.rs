@@ -20,6 +20,7 @@ use crate::{
         },
         wire::{TransferRequest, Vote, VoteRequest},
     },
+    watches::ReadWatch as _,
 };
 
 /// Opening groups takes milliseconds, but seconds on a busy machine.
@@ -79,7 +80,7 @@ async fn a_start_without_the_state_that_a_purged_log_led_to_waits_for_a_snapshot
     let group = groups.get(SHARD).unwrap();
     assert!(groups.was_store_damaged() && group.is_rebuilding());
     assert_eq!(group.replica_status().await, None, "it may not lead");
-    assert_eq!(*group.replica().applied_index().borrow(), 0, "nobody may read its empty state");
+    assert_eq!(*group.replica().applied_index().current(), 0, "nobody may read its empty state");
     groups.shutdown().await;
 }
 

@@ -1,12 +1,14 @@
 //! Checks the users, permissions and quotas that clients write, and describes them without their secrets.
 
+use std::collections::BTreeSet;
+
 use skein_proto::{
-    limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PERMISSION_PATTERNS_MAX},
+    limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PERMISSION_PATTERNS_MAX, USER_JWT_SUBJECTS_MAX},
     node::{self, Reason},
 };
 
 use crate::{
-    broker::{ApiToken, Catalog, Namespace, PasswordVerifier, Permission, Quota, Role, User},
+    broker::{ApiToken, Catalog, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, User},
     service::{Error, ErrorKind, errors, regex},
 };
 
@@ -48,6 +50,16 @@ pub(super) fn imported_hash(hash: &node::ImportedHash, password: &str) -> Result
     Ok(PasswordVerifier::imported(hash.salt.to_vec(), hash.digest.to_vec()))
 }
 
+pub(super) fn jwt_subjects(given: &[String]) -> Result<BTreeSet<String>, Error> {
+    if given.len() > USER_JWT_SUBJECTS_MAX || !given.iter().all(|subject| limits::is_valid_name(subject)) {
+        return Err(errors::invalid_setting(format!(
+            "a user has up to {USER_JWT_SUBJECTS_MAX} JWT subjects, each of 1 to {NAME_BYTES_MAX} bytes without \
+             control characters"
+        )));
+    }
+    Ok(given.iter().cloned().collect())
+}
+
 pub(super) fn role(role: i32) -> Result<Role, Error> {
     match node::Role::try_from(role) {
         Ok(node::Role::None) => Ok(Role::None),
@@ -56,6 +68,16 @@ pub(super) fn role(role: i32) -> Result<Role, Error> {
         Err(_) => {
             Err(errors::invalid_setting(format!("role is {role}; use ROLE_NONE, ROLE_MONITOR or ROLE_ADMIN")))
         }
+    }
+}
+
+pub(super) fn queue_type(queue_type: i32) -> Result<QueueType, Error> {
+    match node::QueueType::try_from(queue_type) {
+        Ok(node::QueueType::Classic) => Ok(QueueType::Classic),
+        Ok(node::QueueType::Quorum) => Ok(QueueType::Quorum),
+        Err(_) => Err(errors::invalid_setting(format!(
+            "default_queue_type is {queue_type}; use QUEUE_TYPE_CLASSIC or QUEUE_TYPE_QUORUM"
+        ))),
     }
 }
 
@@ -132,6 +154,17 @@ pub(super) fn describe_token(name: &str, token: &ApiToken) -> node::Token {
 pub(super) fn describe_namespace(catalog: &Catalog, namespace: &Namespace) -> node::Namespace {
     let (quota, queues) = (Some(describe_quota(namespace.quota)), catalog.queue_count_in(&namespace.name));
     node::Namespace { name: namespace.name.clone(), quota, queues }
+}
+
+pub(super) fn describe_default_queue_type(
+    catalog: &Catalog,
+    namespace: &Namespace,
+) -> node::DefaultQueueType {
+    let default_queue_type = i32::from(match catalog.access().default_queue_type(&namespace.name) {
+        QueueType::Classic => node::QueueType::Classic,
+        QueueType::Quorum => node::QueueType::Quorum,
+    });
+    node::DefaultQueueType { name: namespace.name.clone(), default_queue_type }
 }
 
 const fn describe_quota(quota: Quota) -> node::Quota {

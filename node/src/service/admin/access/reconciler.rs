@@ -1,5 +1,6 @@
 //! Brings into the catalog what a node's own files demand: the first administrator, required authentication, and a new
 //! password for an administrator. Whoever can write those files is trusted, so none of this needs a login.
+//! Also gives the catalog its decoy secret, which the deterministic core cannot draw.
 
 use std::{
     path::{Path, PathBuf},
@@ -7,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use skein_proto::features::FeatureLevel;
 use tokio::time;
 
 use super::writer::AccessWriter;
@@ -51,12 +53,17 @@ impl AccessReconciler {
     }
 
     pub(super) async fn run(self, data_dir: PathBuf) {
-        tokio::join!(self.create_first_admin(), self.keep_required(), self.serve_resets(&data_dir));
+        tokio::join!(
+            self.create_first_admin(),
+            self.create_decoy_secret(),
+            self.keep_required(),
+            self.serve_resets(&data_dir)
+        );
     }
 
     pub(super) async fn wait_first_admin(self) {
         if self.config.initial_admin_password_file.is_some() && self.writer.has_level() {
-            self.wait_for(Catalog::has_had_users).await;
+            self.wait_for(|catalog| catalog.has_had_users() && !lacks_decoy_secret(catalog)).await;
         }
     }
 
@@ -103,6 +110,18 @@ impl AccessReconciler {
             time::sleep(LOOK_EVERY).await;
         }
         None
+    }
+
+    /// Each node offers one, and the first in the log stays.
+    async fn create_decoy_secret(&self) {
+        let command = AccessCommand::SetDecoySecret { secret: self.passwords.new_decoy_secret() };
+        loop {
+            self.wait_for(lacks_decoy_secret).await;
+            if self.submit(&command).await.is_ok() {
+                return;
+            }
+            time::sleep(RETRY_AFTER).await;
+        }
     }
 
     /// Copies `auth.required` into the catalog, so that nodes which join without that setting are closed too.
@@ -193,4 +212,11 @@ impl AccessReconciler {
         let done = tasks::spawn_blocking(move || work(&env)).await.map_err(|error| error.to_string())?;
         done.map_err(|error| error.to_string())
     }
+}
+
+/// A cluster without users has no names to hide.
+fn lacks_decoy_secret(catalog: &Catalog) -> bool {
+    catalog.feature_level() >= FeatureLevel::SEVENTH
+        && catalog.has_had_users()
+        && catalog.access().decoy_secret().is_none()
 }

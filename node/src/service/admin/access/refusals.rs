@@ -10,7 +10,7 @@ use skein_proto::{
 
 use crate::{
     broker::{AccessCommand, AccessOutcome},
-    service::{Error, ErrorKind},
+    service::{Error, ErrorKind, admin::invitations},
 };
 
 /// The names in a command. Empty where it has none.
@@ -30,6 +30,7 @@ impl<'a> Subject<'a> {
             | AccessCommand::ResetAdmin { name: user, .. }
             | AccessCommand::UpdateUser { name: user, .. }
             | AccessCommand::DeleteUser { name: user }
+            | AccessCommand::SetJwtSubjects { user, .. }
             | AccessCommand::SetPassword { user, .. } => Self { user, ..none },
             AccessCommand::SetPermission { user, namespace, .. } => Self { user, namespace, ..none },
             AccessCommand::CreateToken { name: token, .. } => Self { token, ..none },
@@ -37,7 +38,10 @@ impl<'a> Subject<'a> {
             AccessCommand::CreateNamespace { name: namespace, .. }
             | AccessCommand::UpdateNamespace { name: namespace, .. }
             | AccessCommand::DeleteNamespace { name: namespace } => Self { namespace, ..none },
-            AccessCommand::RequireAuthentication { .. } => none,
+            AccessCommand::SetDefaultQueueType { namespace, .. } => Self { namespace, ..none },
+            AccessCommand::RequireAuthentication { .. }
+            | AccessCommand::SetDecoySecret { .. }
+            | AccessCommand::Invitation(_) => none,
         }
     }
 }
@@ -72,6 +76,7 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
         AccessOutcome::TooManyTokens => too_many(format!(
             "user {user:?} has {USER_TOKENS_MAX} API tokens, as many as it may; revoke one first"
         )),
+        AccessOutcome::JwtSubjectTaken { subject, user } => jwt_subject_taken(subject, user),
         AccessOutcome::PermissionsTooLarge => too_many(format!(
             "the permissions of user {user:?} would have more than {USER_PERMISSION_BYTES_MAX} bytes; use fewer or \
              shorter patterns"
@@ -91,6 +96,7 @@ pub(super) fn result_of(outcome: &AccessOutcome, subject: Subject<'_>) -> Result
         AccessOutcome::LastCredential => no_admin(format!(
             "user {user:?} is the only administrator, and would have no password or API token left"
         )),
+        AccessOutcome::Invitation(outcome) => invitations::refused(*outcome, 0),
         AccessOutcome::QueueQuotaExceeded { user, used, quota } => {
             queue_quota_exceeded(user.as_deref(), namespace, *used, *quota)
         }
@@ -155,6 +161,13 @@ pub(super) fn explain_unknown(error: Error) -> Error {
     let message = "the catalog's leader was lost while the call was in flight: the change may have been made or not; \
                    making it again is safe";
     Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
+}
+
+fn jwt_subject_taken(subject: &str, user: &str) -> Error {
+    let message = format!(
+        "user {user:?} has the JWT subject {subject:?}; take it away there first (skein user jwt remove)"
+    );
+    Error::new(ErrorKind::FailedPrecondition, Reason::InvalidSetting, message)
 }
 
 fn no_admin(mut message: String) -> Error {

@@ -112,6 +112,12 @@ impl AccessWriter {
                     format!("a forwarded change is malformed: {error}"),
                 )
             })?;
+            if matches!(command, AccessCommand::Invitation(_)) {
+                return Err(Error::without_reason(
+                    ErrorKind::Internal,
+                    "invitations have calls of their own",
+                ));
+            }
             Ok(ProposeAccessResponse { changed: self.change(&command).await? })
         };
         self.on_leader(context, request, local).await

@@ -6,9 +6,11 @@ use futures::future;
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
-use super::{effective, locality::Locality, queue_arguments::QueueType, refusals};
+use super::{effective, locality::Locality, refusals};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand},
+    broker::{
+        CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, QueueType, Settings, TopologyCommand,
+    },
     peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
     service::{
         Error, ErrorKind, NodeHandles, Principal, RequestContext,
@@ -18,6 +20,7 @@ use crate::{
         resolver::{QueueRef, Resolver},
         router::Router,
     },
+    watches::ReadWatch as _,
 };
 
 /// The most queues that one call deletes.
@@ -96,7 +99,7 @@ impl CatalogCalls {
                 Some(queue) => self.create_here(context, queue).await?,
                 None => false,
             };
-            let applied_index = *self.resolver.catalog_changes().borrow();
+            let applied_index = *self.resolver.catalog_changes().current();
             Ok(ChangeQueuesResponse { created, applied_index })
         };
         self.router.on_catalog(context, request, local).await
@@ -130,22 +133,13 @@ impl CatalogCalls {
             policy: Matcher::beside(&self.handles, &name).queue_definition(&name, queue_type),
         };
         let settings = effective::settings(declaration);
-        let owner = match &context.principal {
-            Principal::User(user) => Some(user.to_string()),
-            Principal::Anonymous => None,
-        };
+        let owner = owner_of(context);
         if self.create_near(NodeId::new(client_node_id), &name, &settings, owner.clone()).await? {
             return Ok(true);
         }
         let shard_count = self.handles.shard_count;
         let command = TopologyCommand::DeclareQueue { name: name.clone(), settings, shard_count, owner };
-        match self.catalog.propose(&CatalogCommand::Topology(command)).await? {
-            CatalogOutcome::Created { .. } => Ok(true),
-            CatalogOutcome::Exists { .. } | CatalogOutcome::ExistsDifferent { .. } => Ok(false),
-            CatalogOutcome::IsPartition { of } => Err(errors::is_a_partition(&name, &of)),
-            CatalogOutcome::Access(refused) => Err(access::refused_name(&refused, &name)),
-            outcome => Err(unexpected(&outcome)),
-        }
+        created(self.catalog.propose(&CatalogCommand::Topology(command)).await?, &name)
     }
 
     /// Tries to create a queue in a shard that `node` leads, and returns whether it did. A declaration cannot name a
@@ -195,6 +189,25 @@ impl CatalogCalls {
             CatalogOutcome::IsPartition { of } => Err(errors::is_a_partition(name, &of)),
             outcome => Err(unexpected(&outcome)),
         }
+    }
+}
+
+/// Returns the user whose quota a new queue counts against.
+pub(super) fn owner_of(context: &RequestContext) -> Option<String> {
+    match &context.principal {
+        Principal::User(user) => Some(user.to_string()),
+        Principal::Anonymous => None,
+    }
+}
+
+/// Returns whether a declaration has created its queue.
+pub(super) fn created(outcome: CatalogOutcome, name: &str) -> Result<bool, Error> {
+    match outcome {
+        CatalogOutcome::Created { .. } => Ok(true),
+        CatalogOutcome::Exists { .. } | CatalogOutcome::ExistsDifferent { .. } => Ok(false),
+        CatalogOutcome::IsPartition { of } => Err(errors::is_a_partition(name, &of)),
+        CatalogOutcome::Access(refused) => Err(access::refused_name(&refused, name)),
+        outcome => Err(unexpected(&outcome)),
     }
 }
 

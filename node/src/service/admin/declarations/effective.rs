@@ -8,9 +8,8 @@ use skein_proto::{
     node::{Arguments, value::Kind},
 };
 
-use super::queue_arguments::QueueType;
 use crate::{
-    broker::{DeadLetterRoute, Overflow, QueueDeclaration, Settings},
+    broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Settings},
     service::admin::arguments,
 };
 

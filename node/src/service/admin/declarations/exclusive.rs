@@ -26,6 +26,7 @@ use crate::{
         forward::{QueueToDelete, QueueUse},
     },
     service::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef},
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// How long a node may be silent before its queues are deleted. A node that is cut off closes its connections earlier.
@@ -92,7 +93,7 @@ impl ExclusiveQueues {
         while !is_deleted() && began.elapsed() < wait {
             let _ = time::timeout(VERDICT_WAIT, applied.changed()).await;
             if self.connections.has_ended(owner)
-                || !self.handles.sightings.borrow().reachable.contains(&owner.node)
+                || !self.handles.sightings.current().reachable.contains(&owner.node)
             {
                 wait = VERDICT_WAIT_UNREACHABLE;
             }
@@ -118,7 +119,7 @@ impl ExclusiveQueues {
             (self.handles.sightings.clone(), self.handles.groups.catalog().leadership());
         let mut outages = Outages::default();
         loop {
-            outages.observe(&health.borrow_and_update(), Instant::now());
+            outages.observe(&health.current_and_update(), Instant::now());
             leadership.mark_unchanged();
             let is_done = time::timeout(ROUND_MAX, Box::pin(self.round(&mut outages))).await == Ok(true);
             time::sleep(LOOK_AGAIN_AFTER).await;

@@ -8,7 +8,7 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::{Overflow, QueueDeclaration, Settings},
+    broker::{Overflow, QueueDeclaration, QueueType, Settings},
     service::{
         Error,
         admin::arguments::{self, shown, shown_text, type_name},
@@ -22,13 +22,6 @@ const SPAN_MS_MAX: i64 = limits::LONG_DELAY_MS_MAX as i64;
 const TYPE: &str = "x-queue-type";
 const EXCHANGE: &str = "x-dead-letter-exchange";
 const ROUTING_KEY: &str = "x-dead-letter-routing-key";
-
-/// The types of queue. Both are replicated; they differ in the arguments that they take, and in their defaults.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service::admin) enum QueueType {
-    Classic,
-    Quorum,
-}
 
 /// The values that an argument takes.
 #[derive(Clone, Copy)]
@@ -91,6 +84,17 @@ impl QueueType {
             Self::Quorum => "rabbit_quorum_queue",
         }
     }
+}
+
+/// Gives a declaration that names no type the default of its namespace. As in RabbitMQ, that happens before it is
+/// checked or compared, and a queue that cannot be a quorum queue stays classic.
+pub(super) fn with_default_type(mut declaration: Declaration, default: QueueType) -> Declaration {
+    let named = declaration.arguments.as_ref().and_then(given_type_name);
+    if default == QueueType::Quorum && named.is_none() && classic_only_property(&declaration).is_none() {
+        let quorum = Value { kind: Some(Kind::Text("quorum".into())) };
+        declaration.arguments.get_or_insert_default().values.insert(TYPE.to_owned(), quorum);
+    }
+    declaration
 }
 
 /// Refuses a declaration that RabbitMQ refuses, or that asks for behaviour which is not supported.
@@ -197,9 +201,12 @@ fn check_against_settings(queue: &str, given: &Arguments, settings: &Settings) -
 
 /// Returns the type that the arguments name, whether or not there is such a type.
 fn type_named(arguments: &Arguments) -> String {
+    given_type_name(arguments).unwrap_or_else(|| "classic".to_owned())
+}
+
+fn given_type_name(arguments: &Arguments) -> Option<String> {
     // RabbitMQ has exported definitions with the type `undefined`, and reads them as the default.
-    let named = arguments.values.get(TYPE).map(shown).filter(|named| named != "undefined");
-    named.unwrap_or_else(|| "classic".to_owned())
+    arguments.values.get(TYPE).map(shown).filter(|named| named != "undefined")
 }
 
 fn check_type(given: &Arguments) -> Result<QueueType, String> {
@@ -219,14 +226,19 @@ fn check_quorum(name: &str, declaration: &Declaration) -> Result<(), Error> {
             "Cannot declare a server-named queue for type rabbit_quorum_queue",
         ));
     }
-    let property = match declaration {
-        Declaration { auto_delete: true, .. } => "auto-delete",
-        Declaration { exclusive: true, .. } => "exclusive-owner",
-        Declaration { durable: false, .. } => "non-durable",
-        _ => return Ok(()),
-    };
+    let Some(property) = classic_only_property(declaration) else { return Ok(()) };
     let queue = arguments::resource("queue", name);
     Err(errors::invalid_setting(format!("invalid property '{property}' for {queue}")))
+}
+
+/// Returns RabbitMQ's name of a property that a quorum queue cannot have.
+const fn classic_only_property(declaration: &Declaration) -> Option<&'static str> {
+    match declaration {
+        Declaration { auto_delete: true, .. } => Some("auto-delete"),
+        Declaration { exclusive: true, .. } => Some("exclusive-owner"),
+        Declaration { durable: false, .. } => Some("non-durable"),
+        _ => None,
+    }
 }
 
 fn check_value(value: &Value, values: Values) -> Result<(), String> {

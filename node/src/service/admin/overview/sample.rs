@@ -131,7 +131,7 @@ impl Row {
             is_partition: queue.settings().partitions > 0,
             groups: queue.groups().len() as u64,
             consumers: 0,
-            messages: queue.message_count(),
+            messages: queue.listed_count(),
             bytes: queue.kept_bytes(),
             backlog: backlog(queue),
             unacked: queue.groups().map(|group| group.backlog_count(queue.next_offset())).sum(),

@@ -11,10 +11,10 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::{Catalog, Policy},
+    broker::{Catalog, Policy, QueueType},
     service::{
         NodeHandles,
-        admin::{arguments, declarations::QueueType},
+        admin::arguments,
         regex::{self, Regex},
     },
 };

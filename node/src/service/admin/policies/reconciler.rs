@@ -11,14 +11,10 @@ use tokio::time;
 
 use super::Matcher;
 use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, Settings},
+    broker::{Catalog, CatalogCommand, CatalogOutcome, QueueType, Settings},
     service::{
         Error, NodeHandles,
-        admin::{
-            arguments,
-            catalog_writer::CatalogWriter,
-            declarations::{QueueType, with_policy},
-        },
+        admin::{arguments, catalog_writer::CatalogWriter, declarations::with_policy},
         resolver::Resolver,
     },
 };

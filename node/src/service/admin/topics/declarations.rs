@@ -20,7 +20,7 @@ use crate::{
     },
     service::{
         Error, RequestContext,
-        admin::{access, arguments, retry},
+        admin::{ScratchCatalog, access, arguments, retry},
         errors,
         forwarding::Call,
         guard::Rights,
@@ -170,22 +170,13 @@ impl TopicAdmin {
 
     /// Returns the answer to a command that would change nothing in the catalog as this node has it.
     fn foresee(&self, command: &TopologyCommand) -> Option<Result<bool, Error>> {
-        self.handles.groups.catalog().replica().with_catalog(|catalog| {
-            if let Some(outcome) = catalog.outcome_without_change(command) {
-                return Some(answer(command, outcome));
-            }
-            let TopologyCommand::DeclareBinding(binding) = command else { return None };
-            catalog.topic_declaration(&binding.source).filter(|source| source.routing == Routing::Headers)?;
-            rules::check_match_mode(&arguments::decode(&binding.arguments)).err().map(Err)
-        })
+        self.resolver.with_catalog(|catalog| answer_without_change(catalog, command))
     }
 
     /// Returns whether the command has changed anything. This node leads the catalog.
     pub(super) async fn propose(&self, command: &TopologyCommand) -> Result<bool, Error> {
-        let changed = match self.catalog.propose(&CatalogCommand::Topology(command.clone())).await? {
-            CatalogOutcome::Topology(outcome) => answer(command, outcome)?,
-            outcome => unreachable!("a declaration came out as {outcome:?}"),
-        };
+        let changed =
+            applied(command, self.catalog.propose(&CatalogCommand::Topology(command.clone())).await?)?;
         self.propagate().await;
         Ok(changed)
     }
@@ -202,6 +193,57 @@ impl TopicAdmin {
     async fn catch_up(&self) -> Result<(), Error> {
         let is_current = self.catch_ups.run(self.resolver.catch_up_catalog()).await;
         if is_current { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
+    }
+}
+
+pub(in crate::service) fn try_declare(
+    scratch: &mut ScratchCatalog,
+    DeclareTopicRequest { name, declaration }: DeclareTopicRequest,
+) -> Result<(), Error> {
+    rules::check_name(&name)?;
+    match declaration.map(|declared| rules::declaration(&name, &declared)).transpose()? {
+        Some(declaration) if !rules::is_reserved(&name) => {
+            try_command(scratch, &TopologyCommand::DeclareTopic { name, declaration })
+        }
+        received => check_existing(&scratch.catalog, &name, received.as_ref()),
+    }
+}
+
+pub(in crate::service) fn try_bind(
+    scratch: &mut ScratchCatalog,
+    request: &DeclareBindingRequest,
+) -> Result<(), Error> {
+    try_command(scratch, &TopologyCommand::DeclareBinding(rules::binding(request.binding.as_ref())?))
+}
+
+pub(in crate::service) fn try_unbind(
+    scratch: &mut ScratchCatalog,
+    request: &RemoveBindingRequest,
+) -> Result<(), Error> {
+    try_command(scratch, &TopologyCommand::RemoveBinding(rules::binding(request.binding.as_ref())?))
+}
+
+pub(super) fn try_command(scratch: &mut ScratchCatalog, command: &TopologyCommand) -> Result<(), Error> {
+    match answer_without_change(&scratch.catalog, command) {
+        Some(answer) => answer.map(drop),
+        None => applied(command, scratch.apply(CatalogCommand::Topology(command.clone()))?).map(drop),
+    }
+}
+
+/// Returns the answer to a command that need not be proposed, since it is refused or changes nothing.
+fn answer_without_change(catalog: &Catalog, command: &TopologyCommand) -> Option<Result<bool, Error>> {
+    if let Some(outcome) = catalog.outcome_without_change(command) {
+        return Some(answer(command, outcome));
+    }
+    let TopologyCommand::DeclareBinding(binding) = command else { return None };
+    catalog.topic_declaration(&binding.source).filter(|source| source.routing == Routing::Headers)?;
+    rules::check_match_mode(&arguments::decode(&binding.arguments)).err().map(Err)
+}
+
+fn applied(command: &TopologyCommand, outcome: CatalogOutcome) -> Result<bool, Error> {
+    match outcome {
+        CatalogOutcome::Topology(outcome) => answer(command, outcome),
+        outcome => unreachable!("a declaration came out as {outcome:?}"),
     }
 }
 

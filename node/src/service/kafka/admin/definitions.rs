@@ -1,8 +1,8 @@
-//! The topic configurations of Kafka 4: their names, defaults and allowed values.
+//! The topic configurations of Kafka 3 and 4: their names, defaults and allowed values.
 
 use std::collections::BTreeMap;
 
-use self::Values::{Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas};
+use self::Values::{Boolean, CleanupPolicies, GzipLevel, Int, Long, OneOf, Ratio, Replicas, Version};
 
 pub(super) const CLEANUP_POLICY: &str = "cleanup.policy";
 pub(super) const DELETE_RETENTION_MS: &str = "delete.retention.ms";
@@ -14,6 +14,23 @@ pub(super) const RETENTION_MS: &str = "retention.ms";
 pub(super) const TIMESTAMP_AFTER_MAX_MS: &str = "message.timestamp.after.max.ms";
 pub(super) const TIMESTAMP_BEFORE_MAX_MS: &str = "message.timestamp.before.max.ms";
 pub(super) const TIMESTAMP_TYPE: &str = "message.timestamp.type";
+
+const DEAD_LETTERS_OF_GROUPS: &str = "errors.deadletterqueue.group.enable";
+const DOWNCONVERSION: &str = "message.downconversion.enable";
+const FORMAT_VERSION: &str = "message.format.version";
+const INTERNAL_SEGMENT_BYTES: &str = "internal.segment.bytes";
+const MAX_DECOMPRESSED_BYTES: &str = "max.decompressed.message.bytes";
+const SEGMENT_BYTES: &str = "segment.bytes";
+const SEGMENT_MS: &str = "segment.ms";
+const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
+
+/// Those that Kafka 4 has removed, or hides. They are described only where they are set.
+const UNLISTED: [&str; 4] =
+    [DOWNCONVERSION, FORMAT_VERSION, INTERNAL_SEGMENT_BYTES, TIMESTAMP_DIFFERENCE_MAX_MS];
+
+/// The least `segment.bytes` of Kafka 3, and that of Kafka 4.
+const SEGMENT_BYTES_MIN: i32 = 14;
+const SEGMENT_BYTES_MIN_IN_KAFKA_4: i32 = 1 << 20;
 
 /// The longest value, in bytes: only lists of throttled replicas come near it. Names are known, so this bounds the map.
 const VALUE_BYTES_MAX: usize = 512;
@@ -29,18 +46,24 @@ pub(crate) const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     define("compression.type", "producer", OneOf(CODECS), "compression.type"),
     define("compression.zstd.level", "3", Int(-131_072, 22), "compression.zstd.level"),
     define(DELETE_RETENTION_MS, "86400000", Long(0), "log.cleaner.delete.retention.ms"),
+    define(DEAD_LETTERS_OF_GROUPS, "false", Boolean, ""),
     define("file.delete.delay.ms", "60000", Long(0), "log.segment.delete.delay.ms"),
     define("flush.messages", NEVER, Long(1), "log.flush.interval.messages"),
     define("flush.ms", NEVER, Long(0), "log.flush.interval.ms"),
     define("follower.replication.throttled.replicas", "", Replicas, ""),
     define("index.interval.bytes", "4096", Int(0, i32::MAX), "log.index.interval.bytes"),
+    define(INTERNAL_SEGMENT_BYTES, "1073741824", Int(1, i32::MAX), ""),
     define("leader.replication.throttled.replicas", "", Replicas, ""),
     define("local.retention.bytes", "-2", Long(-2), "log.local.retention.bytes"),
     define("local.retention.ms", "-2", Long(-2), "log.local.retention.ms"),
     define(MAX_COMPACTION_LAG_MS, NEVER, Long(1), "log.cleaner.max.compaction.lag.ms"),
+    define(MAX_DECOMPRESSED_BYTES, "2147483639", Int(1, i32::MAX - 8), MAX_DECOMPRESSED_BYTES),
     define(MAX_MESSAGE_BYTES, "1048588", Int(0, i32::MAX), "message.max.bytes"),
+    define(DOWNCONVERSION, "true", Boolean, ""),
+    define(FORMAT_VERSION, "3.0-IV1", Version, ""),
     define(TIMESTAMP_AFTER_MAX_MS, "3600000", Long(0), "log.message.timestamp.after.max.ms"),
     define(TIMESTAMP_BEFORE_MAX_MS, NEVER, Long(0), "log.message.timestamp.before.max.ms"),
+    define(TIMESTAMP_DIFFERENCE_MAX_MS, NEVER, Long(0), ""),
     define(
         TIMESTAMP_TYPE,
         "CreateTime",
@@ -51,17 +74,17 @@ pub(crate) const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     define(MIN_COMPACTION_LAG_MS, "0", Long(0), "log.cleaner.min.compaction.lag.ms"),
     define("min.insync.replicas", "1", Int(1, i32::MAX), "min.insync.replicas"),
     define("preallocate", "false", Boolean, "log.preallocate"),
-    define("remote.copy.lag.bytes", "0", Long(-1), ""),
-    define("remote.copy.lag.ms", "0", Long(-1), ""),
+    define("remote.copy.lag.bytes", "-1", Long(-1), "log.remote.copy.lag.bytes"),
+    define("remote.copy.lag.ms", "0", Long(-1), "log.remote.copy.lag.ms"),
     define("remote.log.copy.disable", "false", Boolean, ""),
     define("remote.log.delete.on.disable", "false", Boolean, ""),
     define("remote.storage.enable", "false", Boolean, ""),
     define(RETENTION_BYTES, "-1", Long(i64::MIN), "log.retention.bytes"),
     define(RETENTION_MS, "604800000", Long(-1), "log.retention.ms"),
-    define("segment.bytes", "1073741824", Int(1 << 20, i32::MAX), "log.segment.bytes"),
+    define(SEGMENT_BYTES, "1073741824", Int(SEGMENT_BYTES_MIN, i32::MAX), "log.segment.bytes"),
     define("segment.index.bytes", "10485760", Int(4, i32::MAX), "log.index.size.max.bytes"),
     define("segment.jitter.ms", "0", Long(0), "log.roll.jitter.ms"),
-    define("segment.ms", "604800000", Long(1), "log.roll.ms"),
+    define(SEGMENT_MS, "604800000", Long(1), "log.roll.ms"),
     define("unclean.leader.election.enable", "false", Boolean, "unclean.leader.election.enable"),
 ];
 
@@ -98,6 +121,8 @@ enum Values {
     GzipLevel,
     CleanupPolicies,
     Replicas,
+    /// A version of Kafka.
+    Version,
 }
 
 /// Checks a topic's configuration, and returns it with each value in its usual form. The error is a sentence.
@@ -105,6 +130,14 @@ pub(in crate::service) fn check_kafka_config(
     given: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, String> {
     given.iter().map(|(name, value)| Ok((name.clone(), ConfigDefinition::of(name)?.check(value)?))).collect()
+}
+
+/// Whether a node below the seventh feature level would refuse this configuration, and so every change of its queue.
+pub(in crate::service) fn needs_seventh_level(config: &BTreeMap<String, String>) -> bool {
+    let segment_bytes = config.get(SEGMENT_BYTES).and_then(|bytes| bytes.trim().parse::<i32>().ok());
+    let mut added = UNLISTED.into_iter().chain([DEAD_LETTERS_OF_GROUPS, MAX_DECOMPRESSED_BYTES]);
+    added.any(|name| config.contains_key(name))
+        || segment_bytes.is_some_and(|bytes| bytes < SEGMENT_BYTES_MIN_IN_KAFKA_4)
 }
 
 /// Splits a list into its items.
@@ -137,7 +170,7 @@ impl ConfigDefinition {
             Int(..) | GzipLevel => ConfigType::Int,
             Long(_) => ConfigType::Long,
             Ratio => ConfigType::Double,
-            OneOf(_) => ConfigType::String,
+            OneOf(_) | Version => ConfigType::String,
             CleanupPolicies | Replicas => ConfigType::List,
         }
     }
@@ -147,7 +180,13 @@ impl ConfigDefinition {
         let mapped =
             [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];
         let read = [MAX_MESSAGE_BYTES, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE];
-        mapped.contains(&self.name) || read.contains(&self.name)
+        let segment = [INTERNAL_SEGMENT_BYTES, MAX_COMPACTION_LAG_MS, SEGMENT_BYTES, SEGMENT_MS];
+        mapped.contains(&self.name) || read.contains(&self.name) || segment.contains(&self.name)
+    }
+
+    /// Whether it is described for a topic that does not set it.
+    pub(super) fn is_listed(&self) -> bool {
+        !UNLISTED.contains(&self.name)
     }
 
     /// Returns a value in its usual form.
@@ -176,6 +215,10 @@ impl Values {
             }
             OneOf(choices) => choices.contains(&value).then(|| value.to_owned()),
             CleanupPolicies => list_of(value, |policy| policy == "compact" || policy == "delete"),
+            Version => {
+                let is_allowed = |part: char| part.is_ascii_digit() || ".-IV".contains(part);
+                (value.contains('.') && value.chars().all(is_allowed)).then(|| value.to_owned())
+            }
             Replicas if value == "*" => Some(value.to_owned()),
             Replicas => list_of(value, |replica| {
                 let is_number = |text: &str| text.parse::<u32>().is_ok();
@@ -196,6 +239,7 @@ impl Values {
             OneOf(choices) => format!("one of {}", choices.join(", ")),
             CleanupPolicies => "compact, delete, or both with a comma between them".to_owned(),
             Replicas => "*, or a list of partition:broker".to_owned(),
+            Version => "a version of Kafka, such as 2.8 or 3.0-IV1".to_owned(),
         }
     }
 }
@@ -232,6 +276,8 @@ mod tests {
             (RETENTION_MS, " +05", "5"),
             (RETENTION_MS, NEVER, NEVER),
             ("preallocate", "TRUE", "true"),
+            (FORMAT_VERSION, "0.10.2-IV0", "0.10.2-IV0"),
+            (SEGMENT_BYTES, "1024", "1024"),
             ("leader.replication.throttled.replicas", "0:1, 1:2", "0:1,1:2"),
         ] {
             assert_eq!(check(name, given).as_deref(), Ok(usual));
@@ -242,7 +288,8 @@ mod tests {
             (RETENTION_MS, "-2"),
             (RETENTION_MS, "9223372036854775808"),
             (TIMESTAMP_TYPE, "createtime"),
-            ("segment.bytes", "1048575"),
+            ("segment.bytes", "13"),
+            (FORMAT_VERSION, "newest"),
             ("segment.bytes", "2147483648"),
             ("compression.gzip.level", "0"),
             ("min.cleanable.dirty.ratio", "NaN"),

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future;
 use skein_kafka::{ResponseError, Uuid};
-use skein_proto::ids::ShardId;
+use skein_proto::node::Reason;
 use tokio::time;
 
 use super::{ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
@@ -14,7 +14,7 @@ use crate::{
         Error, ErrorKind, RequestContext, Service,
         guard::{Action, Need, Rights},
         kafka::{
-            is_topic_name,
+            Placement, is_topic_name,
             topics::{Topic, Topics},
         },
     },
@@ -30,12 +30,12 @@ const LOOKUP_MAX: Duration = Duration::from_secs(3);
 /// The most topics that one request creates by naming them. The others follow when the client asks again.
 const AUTO_CREATIONS_MAX: usize = 4 * TOPICS_AT_ONCE;
 
-/// A topic with the shard of each partition.
+/// A topic with the placement of each partition.
 #[derive(Debug, Clone)]
 pub(crate) struct TopicView {
     pub name: String,
     pub id: Uuid,
-    pub shards: Vec<ShardId>,
+    pub partitions: Vec<Placement>,
 }
 
 /// What a caller may do with a topic that it may see.
@@ -219,6 +219,8 @@ impl Service {
                 let settings = ConfigOverrides::default().into_settings(partitions);
                 let created = Box::pin(self.create_topic_queue(context, name, settings)).await;
                 match created {
+                    // The backup may have the topic.
+                    Err(error) if error.reason() == Some(Reason::RestoreInProgress) => Err(not_yet()),
                     Err(error) if error.kind() != ErrorKind::AlreadyExists => Err(error.into()),
                     _ if !self.catch_up_topics().await => known().ok_or_else(not_yet),
                     Ok(_) => known().ok_or_else(not_yet),
@@ -253,8 +255,8 @@ fn look_up(topics: Topics<'_>, key: TopicKey<'_>) -> Option<Topic> {
 
 fn view(topics: Topics<'_>, Topic { name, id, partitions, .. }: Topic) -> TopicView {
     let queues = (0..partitions).map_while(|partition| topics.partition(&name, partition));
-    let shards = queues.map(|queue| queue.shard).collect();
-    TopicView { name, id, shards }
+    let partitions = queues.map(|queue| topics.placement(&queue)).collect();
+    TopicView { name, id, partitions }
 }
 
 fn not_yet() -> TopicError {

@@ -10,7 +10,7 @@ use super::{
     definitions::{
         CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, MAX_COMPACTION_LAG_MS,
         MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS,
-        TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, items,
+        TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, items,
     },
 };
 use crate::broker::{self, Settings};
@@ -98,6 +98,13 @@ impl ConfigOverrides {
         self.0.get(name).map(String::as_str)
     }
 
+    /// Returns the configurations that the topic's description has.
+    pub(crate) fn described(&self) -> impl Iterator<Item = &'static ConfigDefinition> {
+        TOPIC_CONFIGS
+            .iter()
+            .filter(|definition| definition.is_listed() || self.0.contains_key(definition.name))
+    }
+
     pub(super) fn changed(mut self, changes: &[ConfigChange<'_>]) -> Result<Self, TopicError> {
         let invalid = |message: String| TopicError::Refused(ResponseError::InvalidConfig, message);
         for change in changes {
@@ -147,17 +154,18 @@ impl ConfigOverrides {
     }
 
     fn change(&mut self, ConfigChange { name, operation, value }: ConfigChange<'_>) -> Result<(), String> {
-        let definition = ConfigDefinition::of(name)?;
+        let definition = || ConfigDefinition::of(name);
         let value = match operation {
-            ConfigOperation::Set => definition.check(value)?,
+            ConfigOperation::Set => definition()?.check(value)?,
+            // Of any name, as in Kafka: MirrorMaker deletes all that has its default in the source, whatever that is.
             ConfigOperation::Delete => {
                 self.0.remove(name);
                 return Ok(());
             }
-            _ if definition.config_type() != ConfigType::List => {
+            _ if definition()?.config_type() != ConfigType::List => {
                 return Err(format!("{name} is not a list; set it instead"));
             }
-            ConfigOperation::Append => definition.check(&format!("{},{value}", text(&self.0, name)))?,
+            ConfigOperation::Append => definition()?.check(&format!("{},{value}", text(&self.0, name)))?,
             ConfigOperation::Subtract => {
                 let kept = items(text(&self.0, name)).filter(|item| items(value).all(|gone| gone != *item));
                 kept.collect::<Vec<_>>().join(",")
@@ -251,7 +259,7 @@ fn number(config: &BTreeMap<String, String>, name: &str) -> i64 {
 #[cfg(test)]
 mod tests {
     use super::{ConfigOperation::*, *};
-    use crate::service::admin::settings;
+    use crate::{broker::ActiveSegment, service::admin::settings};
 
     const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 
@@ -318,6 +326,34 @@ mod tests {
 
         let (_, fields) = ConfigOverrides::default().into_update(&Settings::default());
         assert_eq!(fields, Vec::<String>::new(), "a work queue stays one");
+    }
+
+    #[test]
+    fn the_active_segment_has_the_described_defaults_and_follows_the_configuration() {
+        let compact = set(CLEANUP_POLICY, "compact");
+        let segment = |changes: &[ConfigChange<'_>]| {
+            ActiveSegment::for_compaction(&created(changes)).map(|segment| (segment.bytes, segment.age_ms))
+        };
+        let default = |name: &str| number(&BTreeMap::new(), name).unsigned_abs();
+        assert_eq!(segment(&[compact]), Some((default("segment.bytes"), default("segment.ms"))));
+        assert_eq!(segment(&[compact, set("segment.bytes", "99"), set("segment.ms", "7")]), Some((99, 7)));
+        let others = [compact, set("internal.segment.bytes", "98"), set(MAX_COMPACTION_LAG_MS, "6")];
+        assert_eq!(segment(&others), Some((98, 6)));
+        assert_eq!(segment(&[]), None);
+    }
+
+    #[test]
+    fn any_name_can_be_deleted_and_those_of_kafka_3_show_only_where_they_are_set() {
+        let delete = |name| ConfigChange { operation: Delete, ..set(name, "") };
+        let changes = [
+            delete("confluent.tier.enable"),
+            set(RETENTION_MS, "-1"),
+            set("message.format.version", "2.8-IV1"),
+        ];
+        let topic = ConfigOverrides::of(&created(&changes));
+        assert_eq!((topic.get(RETENTION_MS), topic.0.len()), (Some("-1"), 2));
+        let is_described = |name: &str| topic.described().any(|definition| definition.name == name);
+        assert!(is_described("message.format.version") && !is_described("message.downconversion.enable"));
     }
 
     #[test]

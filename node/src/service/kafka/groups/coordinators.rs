@@ -7,7 +7,7 @@ use skein_kafka::ResponseError;
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};
 
-use super::term::Term;
+use super::{matcher::Matcher, term::Term};
 use crate::{
     service::{
         NodeHandles,
@@ -15,6 +15,7 @@ use crate::{
     },
     shard::ShardServer,
     tasks::TaskGroup,
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The pause before a coordinator that could not replicate begins again in the same term.
@@ -25,6 +26,7 @@ pub(in crate::service::kafka) struct Coordinators {
     slots: BTreeMap<ShardId, Arc<Slot>>,
     rebalances: Counter,
     router: Router,
+    pub(super) matcher: Matcher,
 }
 
 /// The place of one shard's coordinator.
@@ -50,7 +52,12 @@ impl Coordinators {
             };
             (server.group().shard(), Arc::new(slot))
         });
-        Self { slots: slots.collect(), rebalances: Counter::default(), router: Router::new(handles) }
+        Self {
+            slots: slots.collect(),
+            rebalances: Counter::default(),
+            router: Router::new(handles),
+            matcher: Matcher::new(handles.clock.clone()),
+        }
     }
 
     pub(super) fn start(&self, tasks: &TaskGroup) {
@@ -111,7 +118,7 @@ impl Slot {
     async fn run(self: Arc<Self>, rebalances: Counter) {
         let mut leadership = self.server.group().leadership();
         loop {
-            let held = *leadership.borrow_and_update();
+            let held = *leadership.current_and_update();
             let coordinating = async {
                 if held.leader != Some(self.handles.node) {
                     return std::future::pending().await;
@@ -160,11 +167,11 @@ impl Slot {
         let raft = self.server.group();
         let (mut leadership, mut term) = (raft.leadership(), self.term.subscribe());
         loop {
-            let leader = leadership.borrow_and_update().leader;
+            let leader = leadership.current_and_update().leader;
             if !raft.is_here() || leader.is_some_and(|leader| leader != self.handles.node) {
                 return None;
             }
-            let current = term.borrow_and_update().clone();
+            let current = term.current_and_update().clone();
             if current.is_some() {
                 return current;
             }
@@ -177,7 +184,7 @@ impl Slot {
     }
 
     fn current(&self) -> Option<Arc<Term>> {
-        self.term.borrow().clone()
+        self.term.current().clone()
     }
 
     fn refusal(&self) -> ResponseError {

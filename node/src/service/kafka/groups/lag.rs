@@ -128,7 +128,7 @@ impl Service {
         let shard = Some(ShardId::new(request.shard_id)).filter(|shard| *shard != ShardId::CATALOG)?;
         let next_offsets =
             LocalShards::new(&self.handles).replica_of(shard)?.replica().with_messages(|shard| {
-                let end = |id: &u64| Some((*id, shard.queue(QueueId::new(*id))?.next_offset().get()));
+                let end = |id: &u64| Some((*id, shard.whole_queue(QueueId::new(*id))?.next_offset().get()));
                 request.queue_ids.iter().filter_map(end).collect()
             });
         Some(QueueEndsResponse { next_offsets })

@@ -1,27 +1,22 @@
 //! Takes the requests of members to their coordinator, with the topics as each member may see them.
 
-use std::time::Duration;
-
-use skein_coordinator::{Caller, Request, Response, Topic, Topics};
+use skein_coordinator::{Caller, RegexToMatch, Request, Response, Topic, Topics};
 use skein_kafka::{ResponseError, StrBytes};
 
+use super::matcher::Matched;
 use crate::service::{
     RequestContext, Service,
     guard::{Action, Rights},
-    regex,
 };
-
-/// The longest that one subscription may take to match all topics. Plain ones take a microsecond for each.
-const MATCHING_MAX: Duration = Duration::from_millis(500);
-
-/// The most that one topic counts towards that. Clients take the refusal as fatal, so a pause of the node must not
-/// cause it.
-const COUNTED_FOR_ONE_MAX: Duration = Duration::from_millis(20);
 
 /// The topics of a caller's namespace.
 struct CallerTopics<'a> {
     service: &'a Service,
     context: &'a RequestContext,
+    /// The catalog's revision when the request came. What is looked up later is at least as new.
+    version: u64,
+    /// The caller's regular expression with its topics, if the coordinator has asked for them.
+    matched: Option<(String, Matched)>,
 }
 
 impl Service {
@@ -32,7 +27,7 @@ impl Service {
         (version, client_id): (i16, &str),
         request: Request,
     ) -> Response {
-        let answer = Box::pin(self.try_coordinate(context, (version, client_id), request.clone())).await;
+        let answer = Box::pin(self.try_coordinate(context, (version, client_id), &request)).await;
         answer.unwrap_or_else(|error| request.refusal(understood(&request, error)))
     }
 
@@ -40,28 +35,45 @@ impl Service {
         &self,
         context: &RequestContext,
         (version, client_id): (i16, &str),
-        request: Request,
+        request: &Request,
     ) -> Result<Response, ResponseError> {
-        let (call, group) = call_and_group(&request);
+        let (call, group) = call_and_group(request);
         let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
-        if let Request::ConsumerGroupHeartbeat(heartbeat) = &request {
+        if let Request::ConsumerGroupHeartbeat(heartbeat) = request {
             for topic in heartbeat.subscribed_topic_names.as_deref().unwrap_or_default() {
                 self.allow_for_group(context, call, Action::Consume, topic).await?;
             }
         }
         let host =
             context.remote_addr.map(|from| format!("/{}", from.ip().to_canonical())).unwrap_or_default();
-        let replied = term.with(|groups| {
-            // Other requests add no state, and must not time out behind the changes of other groups.
-            if matches!(request, Request::JoinGroup(_)) {
-                groups.pending.admit()?;
+        let revision = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.revision());
+        let mut topics = CallerTopics { service: self, context, version: revision, matched: None };
+        let mut group_lock = None;
+        let replied = loop {
+            let handled = term.with(|groups| {
+                let wanted = groups.coordinator.regex_to_match(&group, request, topics.version);
+                if let Some(wanted) = wanted.filter(|wanted| topics.matches_of(&wanted.regex).is_none()) {
+                    return Ok(Err(wanted));
+                }
+                // Other requests add no state, and must not time out behind the changes of other groups.
+                if matches!(request, Request::JoinGroup(_)) {
+                    groups.pending.admit()?;
+                }
+                let ((ticket, replied), now_ms) = (groups.ticket(), term.now_ms());
+                let caller =
+                    Caller { ticket, version, client_id, client_host: &host, topics: &topics, now_ms };
+                groups.coordinator.handle(&group, &caller, request.clone());
+                Ok(Ok(replied))
+            })?;
+            match handled {
+                Ok(replied) => break replied,
+                Err(_) if group_lock.is_none() => {
+                    group_lock = Some(self.kafka.groups.matcher.lock_group(&group).await);
+                }
+                Err(wanted) => topics.find_matches(wanted).await?,
             }
-            let ((ticket, replied), topics) = (groups.ticket(), &CallerTopics { service: self, context });
-            let caller =
-                Caller { ticket, version, client_id, client_host: &host, topics, now_ms: term.now_ms() };
-            groups.coordinator.handle(&group, &caller, request);
-            Ok(replied)
-        })?;
+        };
+        drop(group_lock);
         let (response, store) = replied.await.map_err(|_| ResponseError::NotCoordinator)?;
         if let Some(store) = store {
             // Clients take GROUP_MAX_SIZE_REACHED as fatal, and the shard may have room again soon.
@@ -74,9 +86,29 @@ impl Service {
     }
 }
 
+impl CallerTopics<'_> {
+    async fn find_matches(&mut self, wanted: RegexToMatch) -> Result<(), ResponseError> {
+        let (service, context, regex) = (self.service, self.context, wanted.regex.clone());
+        let all = service.with_topics(context, |topics| topics.all());
+        let names = all.into_iter().map(|topic| topic.name).collect();
+        let mut matched = service.kafka.groups.matcher.matching(wanted, names).await?;
+        if let Ok(names) = &mut matched {
+            let access = service.guard.access();
+            let rights = Rights::of(&context.principal, &access);
+            names.retain(|name| rights.may(Action::Consume, &context.namespace, name));
+        }
+        self.matched = Some((regex, matched));
+        Ok(())
+    }
+
+    fn matches_of(&self, regex: &str) -> Option<&Matched> {
+        self.matched.as_ref().filter(|(known, _)| known == regex).map(|(_, matched)| matched)
+    }
+}
+
 impl Topics for CallerTopics<'_> {
     fn version(&self) -> u64 {
-        self.service.handles.groups.catalog().replica().with_catalog(|catalog| catalog.revision())
+        self.version
     }
 
     fn find(&self, name: &str) -> Option<Topic> {
@@ -84,23 +116,9 @@ impl Topics for CallerTopics<'_> {
         Some(Topic { id: topic.id, partitions: topic.partitions })
     }
 
-    fn matching(&self, pattern: &str) -> Result<Vec<String>, String> {
-        let Self { service, context } = self;
-        let regex = regex::compile_whole(pattern).map_err(|error| error.message().to_owned())?;
-        let access = service.guard.access();
-        let rights = Rights::of(&context.principal, &access);
-        let (mut names, mut spent) = (Vec::new(), Duration::ZERO);
-        for topic in service.with_topics(context, |topics| topics.all()) {
-            let began = service.handles.clock.monotonic();
-            if regex.is_match(&topic.name) && rights.may(Action::Consume, &context.namespace, &topic.name) {
-                names.push(topic.name);
-            }
-            spent += service.handles.clock.monotonic().saturating_sub(began).min(COUNTED_FOR_ONE_MAX);
-            if spent > MATCHING_MAX {
-                return Err(format!("{pattern:?} takes too long to match all topics; simplify it"));
-            }
-        }
-        Ok(names)
+    fn matching(&self, regex: &str) -> Matched {
+        let matched = self.matches_of(regex).cloned();
+        matched.unwrap_or_else(|| Err("the regular expression has not been matched yet".to_owned()))
     }
 }
 

@@ -15,6 +15,8 @@ use crate::{
     service::{
         RequestContext, Service,
         guard::{Action, DeleteOffsets, Rights},
+        resolver::QueueRef,
+        shards::LocalShards,
     },
 };
 
@@ -175,14 +177,18 @@ impl Service {
         Ok(fetched.collect())
     }
 
-    /// Refuses offsets of queues that this node's catalog lacks so far: to answer "none" would reset a consumer.
+    /// Refuses during a restore, and while this node's catalog lacks a queue: "none" would reset a consumer.
     fn read_offsets(
         &self,
         term: &Term,
         group: &str,
     ) -> Result<BTreeMap<QueueId, CommittedOffset>, ResponseError> {
+        let catalog = self.handles.groups.catalog().replica();
+        if catalog.with_catalog(|catalog| catalog.is_restoring()) {
+            return Err(ResponseError::CoordinatorLoadInProgress);
+        }
         let offsets = term.stored(group, |stored| stored.offsets().clone()).unwrap_or_default();
-        let next_queue = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.next_queue());
+        let next_queue = catalog.with_catalog(|catalog| catalog.next_queue());
         match offsets.last_key_value() {
             Some((newest, _)) if *newest >= next_queue => Err(ResponseError::CoordinatorLoadInProgress),
             _ => Ok(offsets),
@@ -252,13 +258,15 @@ impl Service {
         verdicts
     }
 
+    /// Leaves out the queues that their shards have closed. Only a catalog that is behind has those.
     fn queues_of(&self, context: &RequestContext, partitions: &[Partition<'_>]) -> Vec<Option<QueueId>> {
-        self.with_topics(context, |topics| {
-            let find = |(topic, partition): &Partition<'_>| {
-                Some(topics.partition(topic, u32::try_from(*partition).ok()?)?.id)
-            };
+        let queues: Vec<Option<QueueRef>> = self.with_topics(context, |topics| {
+            let find =
+                |(topic, partition): &Partition<'_>| topics.partition(topic, u32::try_from(*partition).ok()?);
             partitions.iter().map(find).collect()
-        })
+        });
+        let shards = LocalShards::new(&self.handles);
+        queues.into_iter().map(|queue| Some(queue.filter(|queue| !shards.has_closed(queue))?.id)).collect()
     }
 }
 

@@ -1,9 +1,9 @@
 //! Why a call failed for one partition. The other partitions of its request are served all the same.
 
 use skein_kafka::{ResponseError, records::BatchError};
-use skein_proto::{ids::ShardId, node::Reason};
+use skein_proto::node::Reason;
 
-use crate::service::{Effect, Error};
+use crate::service::{Effect, Error, kafka::Placement};
 
 /// Why a call failed for one partition. Only after [`Self::Failed`] may it have taken effect.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -13,9 +13,9 @@ pub(crate) enum PartitionError {
     #[error("no topic has this id; look the topic up again")]
     UnknownTopicId,
     #[error("this node does not lead the partition; ask its leader")]
-    NotLeader(ShardId),
+    NotLeader(Placement),
     #[error("the partition has a newer leader epoch; look its leader up again")]
-    FencedEpoch(ShardId),
+    FencedEpoch(Placement),
     #[error("this node does not know that leader epoch yet; try again")]
     UnknownEpoch,
     #[error("the request names the partition more than once; name it once")]
@@ -35,6 +35,10 @@ pub(crate) enum PartitionError {
     BadRecords { fault: RecordFault, places: Vec<u32> },
     #[error("a batch of this producer before this one is missing; send that first")]
     SequenceGap,
+    #[error(
+        "an earlier batch of this producer may have been refused; send all unconfirmed batches again, in order"
+    )]
+    Overtaking,
     #[error("the batch was stored long ago, and its offset is forgotten; do not send it again")]
     SequenceTooOld,
     /// Clients tell by the start of the partition whether retention has removed their last batch.
@@ -55,20 +59,20 @@ pub(crate) enum RecordFault {
 
 impl PartitionError {
     /// Converts an error of a shard, so that the client can be told its leader.
-    pub(super) fn in_shard(shard: ShardId, error: Error) -> Self {
+    pub(super) fn in_shard(placement: Placement, error: Error) -> Self {
         let is_moved =
             matches!(error.reason(), Some(Reason::NoLeader | Reason::NotLeader | Reason::ShuttingDown));
         if is_moved && error.effect() == Effect::NotApplied {
-            Self::NotLeader(shard)
+            Self::NotLeader(placement)
         } else {
             Self::Failed(error)
         }
     }
 
-    /// Returns the shard whose leader the client should be told.
-    pub(crate) const fn moved_shard(&self) -> Option<ShardId> {
+    /// Returns the partition whose leader the client should be told.
+    pub(crate) const fn moved(&self) -> Option<Placement> {
         match self {
-            Self::NotLeader(shard) | Self::FencedEpoch(shard) => Some(*shard),
+            Self::NotLeader(placement) | Self::FencedEpoch(placement) => Some(*placement),
             _ => None,
         }
     }

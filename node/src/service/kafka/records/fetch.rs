@@ -27,6 +27,7 @@ use crate::{
     broker::{BlockSlice, Queue},
     service::{Charge, RequestContext, Service, errors, guard::Action},
     shard::BodyError,
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
@@ -49,6 +50,8 @@ pub(crate) struct FetchLimits {
     pub(crate) wait: Duration,
     pub(crate) bytes_min: usize,
     pub(crate) bytes_max: usize,
+    /// Whether the client may be one that does not get past a batch without records.
+    pub(crate) is_old_client: bool,
 }
 
 /// What a Fetch has read of one partition.
@@ -82,7 +85,7 @@ struct Cursor<'a> {
     place: usize,
     led: Led<'a>,
     from: FetchFrom,
-    /// As of the last round; `None` if its shard does not have the queue.
+    /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
     share: Share,
     failure: Option<PartitionError>,
@@ -99,8 +102,8 @@ impl Service {
     ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
         let (state, access, mut changes) =
             (&self.kafka.records.fetches, self.guard.access(), self.leader_changes());
-        let mut wait = limits.wait.min(state.wait_max(*changes.borrow_and_update(), false));
-        let found = self.find_partitions(context, ("Fetch", Action::Consume), keys).await;
+        let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
+        let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
         for (place, (found, &from)) in found.into_iter().zip(froms).enumerate() {
             results.push(found.map(|led| {
@@ -120,14 +123,14 @@ impl Service {
                 () = time::sleep(wait) => {}
                 () = hurried => {}
                 Ok(()) = changes.changed() => {
-                    state.wait_max(*changes.borrow(), true);
+                    state.wait_max(*changes.current(), true);
                 }
             }
         });
         let bytes_max =
             limits.bytes_max.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS);
         let mut plan = Plan::new(bytes_max);
-        self.await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
+        Self::await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
             .await;
         // The caller may have lost its rights meanwhile. It asks again at once.
         let may_read = plan.bytes > 0 && Arc::ptr_eq(&access, &self.guard.access());
@@ -139,7 +142,7 @@ impl Service {
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
                 let room = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
                 let writer = RecordWriter::new(&mut out, room, bytes == 0);
-                cursor.failure = cursor.write(&plan.blocks, writer).await.err();
+                cursor.failure = cursor.write(&plan.blocks, writer, limits.is_old_client).await.err();
             }
             let (Bounds { start, end }, batches) = (cursor.bounds.unwrap_or_default(), out.split().freeze());
             bytes += batches.len();
@@ -152,7 +155,6 @@ impl Service {
 
     /// Plans again whenever a partition has grown, until the plan is large enough, one fails, or the wait has `ended`.
     async fn await_records(
-        &self,
         cursors: &mut [Cursor<'_>],
         plan: &mut Plan,
         bytes_min: usize,
@@ -161,7 +163,7 @@ impl Service {
         let (mut waiter, mut watches) = (None, Vec::new());
         let (mut is_confirmed, mut has_ended) = (false, false);
         loop {
-            self.plan_round(cursors, plan);
+            Self::plan_round(cursors, plan);
             if cursors.iter().any(Cursor::is_out_of_range) {
                 if !is_confirmed {
                     // A client takes this error for lost records, so a leader that is behind must not give it.
@@ -196,7 +198,7 @@ impl Service {
     }
 
     /// Looks at all partitions, with one lock of each shard's state.
-    fn plan_round(&self, cursors: &mut [Cursor<'_>], plan: &mut Plan) {
+    fn plan_round(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
         plan.clear();
         for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
             let group = of_shard[0].led.server.group();
@@ -208,9 +210,9 @@ impl Service {
             let is_deposed = !group.is_leader() || group.replica().is_hollow();
             for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
                 if is_deposed {
-                    cursor.failure = Some(PartitionError::NotLeader(group.shard()));
+                    cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
                 } else if cursor.bounds.is_none() {
-                    cursor.failure = self.bounds_of_absent(&cursor.led).err();
+                    cursor.failure = Some(PartitionError::UnknownPartition);
                 }
             }
         }
@@ -242,11 +244,16 @@ impl Cursor<'_> {
         }
     }
 
-    async fn write(&self, blocks: &[BlockSlice], mut writer: RecordWriter<'_>) -> Result<(), PartitionError> {
+    async fn write(
+        &self,
+        blocks: &[BlockSlice],
+        mut writer: RecordWriter<'_>,
+        is_old_client: bool,
+    ) -> Result<(), PartitionError> {
         let mut result = Ok(());
         match &self.share {
             Share::Nothing => {}
-            Share::Hole(hole) => writer.cover(hole),
+            Share::Hole(hole) => writer.cover(hole, is_old_client, &self.led.queue.settings),
             Share::Blocks(places) => {
                 let (mut reader, settings) = (self.led.server.bodies().reader(), &*self.led.queue.settings);
                 for slice in &blocks[places.clone()] {
@@ -293,14 +300,14 @@ async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
         cursors.iter().filter(|cursor| cursor.is_out_of_range()).map(|cursor| cursor.led.server).collect();
     let deposed = deposed_among(servers).await;
     for cursor in cursors.iter_mut().filter(|cursor| deposed.contains(&cursor.led.queue.shard)) {
-        cursor.failure = Some(PartitionError::NotLeader(cursor.led.queue.shard));
+        cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
     }
 }
 
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.
 fn renew(led: &Led<'_>) -> Duration {
     let Some(expires_ms) = led.queue.settings.expires_ms else { return Duration::MAX };
-    let delivery = led.server.delivery().borrow().clone();
+    let delivery = led.server.delivery().current().clone();
     if let Some(delivery) = delivery {
         // The first poll sends the question, whose answer does not matter.
         let _ = tokio::task::unconstrained(delivery.ready_counts(led.queue.id, true)).now_or_never();

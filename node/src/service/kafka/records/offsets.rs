@@ -47,7 +47,7 @@ impl Service {
         keys: &[PartitionKey<'_>],
         queries: Vec<OffsetQuery>,
     ) -> Vec<Result<Option<ListedOffset>, PartitionError>> {
-        let mut found = self.find_partitions(context, ("ListOffsets", Action::Describe), keys).await;
+        let mut found = self.open_partitions(context, ("ListOffsets", Action::Describe), keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let (mut listed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + SEARCH_TIME_MAX);
@@ -64,12 +64,12 @@ impl Service {
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
-    ) -> Vec<Result<(u64, u64), PartitionError>> {
-        let mut found = self.find_partitions(context, ("OffsetForLeaderEpoch", Action::Describe), keys).await;
+    ) -> Vec<Result<(i32, u64), PartitionError>> {
+        let mut found = self.open_partitions(context, ("OffsetForLeaderEpoch", Action::Describe), keys).await;
         confirm_partitions(&mut found).await;
         found
             .into_iter()
-            .map(|found| found.and_then(|led| Ok((led.term, self.bounds_of(&led)?.end))))
+            .map(|found| found.and_then(|led| Ok((led.placement.epoch(led.term), led.bounds()?.end))))
             .collect()
     }
 
@@ -82,7 +82,7 @@ impl Service {
         timeout: Duration,
     ) -> Vec<Result<u64, PartitionError>> {
         let deadline = Instant::now() + timeout;
-        let mut found = self.find_partitions(context, ("DeleteRecords", Action::Configure), keys).await;
+        let mut found = self.open_partitions(context, ("DeleteRecords", Action::Configure), keys).await;
         refuse_repeated(&mut found);
         confirm_partitions(&mut found).await;
         let mut trims = Vec::with_capacity(found.len());
@@ -98,7 +98,7 @@ impl Service {
         query: OffsetQuery,
     ) -> Result<Option<ListedOffset>, PartitionError> {
         let led = found?;
-        let (records, bounds) = (&self.kafka.records, self.bounds_of(&led)?);
+        let (records, bounds) = (&self.kafka.records, led.bounds()?);
         let hit = match query {
             OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
             OffsetQuery::End => return Ok(Some(ListedOffset { offset: bounds.end, timestamp_ms: None })),
@@ -120,7 +120,7 @@ impl Service {
         if !TopicConfig::of(&led.queue.settings).may_delete {
             return Err(PartitionError::KeepsRecords);
         }
-        let bounds = self.bounds_of(&led)?;
+        let bounds = led.bounds()?;
         let offset = if offset == -1 { Some(bounds.end) } else { u64::try_from(offset).ok() };
         let offset = offset.filter(|offset| *offset <= bounds.end).ok_or(PartitionError::OutOfRange)?;
         if offset <= bounds.start {
@@ -133,8 +133,8 @@ impl Service {
             async { time::timeout_at(deadline, trimming).await.map_err(|_| errors::deadline_passed())? };
         let change = format!("queue: {:?}, before_offset: {offset}", names::local(&led.queue.name));
         let outcome = self.guard.audited(context, "DeleteRecords", change, trimming).await;
-        match outcome.map_err(|error| PartitionError::in_shard(led.queue.shard, error))? {
-            Outcome::Trimmed => Ok(self.bounds_of(&led)?.start),
+        match outcome.map_err(|error| PartitionError::in_shard(led.placement, error))? {
+            Outcome::Trimmed => Ok(led.bounds()?.start),
             refused => Err(errors::from_outcome(&refused, &led.queue.name).into()),
         }
     }

@@ -3,7 +3,7 @@
 use std::{borrow::Cow, collections::BTreeMap};
 
 use futures::future;
-use skein_proto::ids::ShardId;
+use skein_proto::{ids::ShardId, node::Reason};
 use tokio::time::{self, Instant};
 
 use super::PartitionError;
@@ -13,11 +13,16 @@ use crate::{
     service::{
         RequestContext, Service, errors,
         guard::Action,
-        kafka::topics::{TopicKey, Topics, is_topic_name},
+        kafka::{
+            Placement,
+            topics::{TopicKey, Topics, is_topic_name},
+        },
         resolver::QueueRef,
         router::LEADER_WAIT_MAX,
+        shards::LocalShards,
     },
     shard::{DeliveryHandle, ShardServer},
+    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// How a request names a partition.
@@ -32,13 +37,14 @@ pub(crate) struct PartitionKey<'a> {
 /// A partition that this node leads.
 pub(super) struct Led<'a> {
     pub(super) queue: QueueRef,
+    pub(super) placement: Placement,
     pub(super) server: &'a ShardServer,
     pub(super) term: u64,
 }
 
 pub(super) type Found<'a> = Result<Led<'a>, PartitionError>;
 
-/// The offsets that a partition has. The default is that of a queue that its shard has not opened yet.
+/// The offsets that a partition has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct Bounds {
     pub(super) start: u64,
@@ -65,7 +71,12 @@ impl Led<'_> {
         let replica = self.server.group().replica();
         let found = replica.with_messages(|shard| shard.queue(self.queue.id).map(read));
         // A state that was discarded has no queues.
-        if replica.is_hollow() { Err(PartitionError::NotLeader(self.queue.shard)) } else { Ok(found) }
+        if replica.is_hollow() { Err(PartitionError::NotLeader(self.placement)) } else { Ok(found) }
+    }
+
+    /// Returns the offsets of a partition that was opened, as far as this node has applied the log.
+    pub(super) fn bounds(&self) -> Result<Bounds, PartitionError> {
+        self.read(Bounds::of)?.ok_or(PartitionError::UnknownPartition)
     }
 }
 
@@ -87,6 +98,16 @@ impl Service {
                     for key in of_topic {
                         found.push(self.find_partition(context, &topic, key, &mut waits).await);
                     }
+                    // The name may have passed to a new topic meanwhile.
+                    if let TopicKey::Id(id) = first.topic
+                        && self.with_topics(context, |topics| topics.by_id(id)).is_none()
+                    {
+                        found
+                            .iter_mut()
+                            .rev()
+                            .take(count)
+                            .for_each(|found| *found = Err(PartitionError::UnknownTopicId));
+                    }
                 }
                 Err(error) => found.resize_with(found.len() + count, || Err(error.clone())),
             }
@@ -94,16 +115,36 @@ impl Service {
         found
     }
 
-    /// Returns the offsets of a partition, as far as this node has applied the log.
-    pub(super) fn bounds_of(&self, led: &Led<'_>) -> Result<Bounds, PartitionError> {
-        led.read(Bounds::of)?.map_or_else(|| self.bounds_of_absent(led), Ok)
+    /// Like [`Self::find_partitions`], and opens the queues that only the catalog has so far. Those need not be empty:
+    /// they may be restored ones.
+    pub(super) async fn open_partitions(
+        &self,
+        context: &RequestContext,
+        need: (&'static str, Action),
+        keys: &[PartitionKey<'_>],
+    ) -> Vec<Found<'_>> {
+        let mut found = self.find_partitions(context, need, keys).await;
+        let mut opening = Vec::new();
+        for partition in &mut found {
+            if partition.as_ref().is_ok_and(|led| led.read(|_| ()) == Ok(None)) {
+                opening.push(Box::pin(self.open_partition(partition)));
+            }
+        }
+        future::join_all(opening).await;
+        found
     }
 
-    /// A queue that is not in its shard is new, and so empty, unless the catalog has deleted it.
-    pub(super) fn bounds_of_absent(&self, led: &Led<'_>) -> Result<Bounds, PartitionError> {
-        let catalog = self.handles.groups.catalog().replica();
-        let exists = catalog.with_catalog(|catalog| catalog.queue_name(led.queue.id).is_some());
-        exists.then(Bounds::default).ok_or(PartitionError::UnknownPartition)
+    async fn open_partition(&self, found: &mut Found<'_>) {
+        let Ok(led) = found else { return };
+        let shards = LocalShards::new(&self.handles);
+        let error = match time::timeout(LEADER_WAIT_MAX, shards.open_if_absent(&led.queue)).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) if error.reason() == Some(Reason::QueueNotFound) => {
+                PartitionError::UnknownPartition
+            }
+            _ => PartitionError::NotLeader(led.placement),
+        };
+        *found = Err(error);
     }
 
     /// Returns the name of a topic on which the caller may act. One that it may not know of is refused first.
@@ -136,19 +177,23 @@ impl Service {
         waits: &mut Waits,
     ) -> Found<'_> {
         let index = u32::try_from(key.index).map_err(|_| PartitionError::UnknownPartition)?;
-        let queue = self.look_up_patiently(context, waits, |topics| topics.partition(topic, index)).await?;
-        let queue = queue.ok_or(PartitionError::UnknownPartition)?;
-        let server = self.handles.shards.get(queue.shard).ok_or(PartitionError::NotLeader(queue.shard))?;
-        let epoch = u64::try_from(key.leader_epoch).ok();
+        let found = self
+            .look_up_patiently(context, waits, |topics| {
+                topics.partition(topic, index).map(|queue| (topics.placement(&queue), queue))
+            })
+            .await?;
+        let (placement, queue) = found.ok_or(PartitionError::UnknownPartition)?;
+        let server = self.handles.shards.get(queue.shard).ok_or(PartitionError::NotLeader(placement))?;
+        let epoch = key.leader_epoch;
         let term = match serving_term(server) {
-            Some(term) if epoch <= Some(term) => term,
+            Some(term) if epoch <= placement.epoch(term) => term,
             _ => {
                 let deadline = *waits.leader_deadline.get_or_insert_with(|| Instant::now() + LEADER_WAIT_MAX);
-                Box::pin(self.hold_for_leader(server, epoch, deadline)).await?
+                Box::pin(self.hold_for_leader(server, placement, epoch, deadline)).await?
             }
         };
-        check_epoch(queue.shard, epoch, term)?;
-        Ok(Led { queue, server, term })
+        check_epoch(placement, epoch, term)?;
+        Ok(Led { queue, placement, server, term })
     }
 
     /// Looks something up, and again after a catch-up if the catalog lacks it: another node may just have created it.
@@ -174,20 +219,21 @@ impl Service {
     async fn hold_for_leader(
         &self,
         server: &ShardServer,
-        epoch: Option<u64>,
+        placement: Placement,
+        epoch: i32,
         deadline: Instant,
     ) -> Result<u64, PartitionError> {
         let (mut leadership, mut delivery) = (server.group().leadership(), server.delivery());
         loop {
-            let Leadership { term, leader } = *leadership.borrow_and_update();
+            let Leadership { term, leader } = *leadership.current_and_update();
             delivery.mark_unchanged();
-            if let Some(serving) = serving_term(server).filter(|serving| epoch <= Some(*serving)) {
+            if let Some(serving) = serving_term(server).filter(|serving| epoch <= placement.epoch(*serving)) {
                 return Ok(serving);
             }
             let is_led_elsewhere = leader.is_some_and(|leader| {
-                leader != self.handles.node && self.handles.sightings.borrow().reachable.contains(&leader)
+                leader != self.handles.node && self.handles.sightings.current().reachable.contains(&leader)
             });
-            let is_settled = is_led_elsewhere && epoch <= Some(term);
+            let is_settled = is_led_elsewhere && epoch <= placement.epoch(term);
             let has_changed = !is_settled
                 && tokio::select! {
                     changed = leadership.changed() => changed.is_ok(),
@@ -195,9 +241,8 @@ impl Service {
                     () = time::sleep_until(deadline) => false,
                 };
             if !has_changed {
-                let shard = server.group().shard();
-                check_epoch(shard, epoch, term)?;
-                return Err(PartitionError::NotLeader(shard));
+                check_epoch(placement, epoch, term)?;
+                return Err(PartitionError::NotLeader(placement));
             }
         }
     }
@@ -209,9 +254,9 @@ pub(super) async fn confirm_partitions(found: &mut [Found<'_>]) {
     let servers = found.iter().flatten().map(|led| led.server).collect();
     let deposed = deposed_among(servers).await;
     for partition in found {
-        let shard = partition.as_ref().ok().map(|led| led.queue.shard);
-        if let Some(shard) = shard.filter(|shard| deposed.contains(shard)) {
-            *partition = Err(PartitionError::NotLeader(shard));
+        let placement = partition.as_ref().ok().map(|led| led.placement);
+        if let Some(placement) = placement.filter(|placement| deposed.contains(&placement.shard)) {
+            *partition = Err(PartitionError::NotLeader(placement));
         }
     }
 }
@@ -244,14 +289,14 @@ pub(super) fn refuse_repeated(found: &mut [Found<'_>]) {
 /// Returns the term in which this node leads a shard, once it has applied all that earlier leaders have stored.
 fn serving_term(server: &ShardServer) -> Option<u64> {
     let delivery = server.delivery();
-    let term = delivery.borrow().as_ref().map(DeliveryHandle::term);
+    let term = delivery.current().as_ref().map(DeliveryHandle::term);
     term.filter(|_| server.group().is_leader())
 }
 
-pub(super) fn check_epoch(shard: ShardId, epoch: Option<u64>, term: u64) -> Result<(), PartitionError> {
-    match epoch {
-        Some(epoch) if epoch < term => Err(PartitionError::FencedEpoch(shard)),
-        Some(epoch) if epoch > term => Err(PartitionError::UnknownEpoch),
+pub(super) fn check_epoch(placement: Placement, epoch: i32, term: u64) -> Result<(), PartitionError> {
+    match placement.epoch(term) {
+        current if (0..current).contains(&epoch) => Err(PartitionError::FencedEpoch(placement)),
+        current if epoch > current => Err(PartitionError::UnknownEpoch),
         _ => Ok(()),
     }
 }

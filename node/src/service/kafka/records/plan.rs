@@ -9,8 +9,8 @@ use crate::broker::{Block, BlockSlice};
 /// The most blocks of one response. They are located with their shard's state locked, in well under a millisecond.
 const BLOCKS_MAX: usize = 16_384;
 
-/// The size of a batch without records.
-const BATCH_HEAD_BYTES: usize = 61;
+/// The most bytes of a batch that covers a hole.
+const COVER_BYTES: usize = 78;
 
 /// What a Fetch wants of one partition.
 #[derive(Debug, Clone, Copy)]
@@ -86,11 +86,8 @@ impl Plan {
             self.blocks.push(slice_from(&block, Offset::new(wanted.start)));
             self.bytes = bytes;
         }
-        if is_hole
-            && !wanted.is_empty()
-            && (self.bytes == 0 || self.bytes + BATCH_HEAD_BYTES <= self.bytes_max)
-        {
-            self.bytes += BATCH_HEAD_BYTES;
+        if is_hole && !wanted.is_empty() && (self.bytes == 0 || self.bytes + COVER_BYTES <= self.bytes_max) {
+            self.bytes += COVER_BYTES;
             return Share::Hole(wanted);
         }
         if self.blocks.len() == first { Share::Nothing } else { Share::Blocks(first..self.blocks.len()) }

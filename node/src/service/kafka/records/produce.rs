@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
+use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::oneshot,
     time::{self, Instant},
@@ -13,11 +14,15 @@ use super::{
     PartitionError, PartitionKey,
     intake::Intake,
     partitions::{Led, refuse_repeated},
+    resumption::SequencedBatch,
 };
 use crate::{
-    broker::{Outcome, Queue},
+    broker::{Command, Outcome, Queue, QueueChange},
     raft::{CommandOutcome, ProposeError, RaftGroup},
-    service::{RequestContext, Service, errors, guard::Action, quota::Quotas, router::LEADER_WAIT_MAX},
+    service::{
+        RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas,
+        router::LEADER_WAIT_MAX, shards::LocalShards,
+    },
     telemetry::TRACES,
 };
 
@@ -51,10 +56,22 @@ pub(crate) struct StoredBatch {
 struct InFlight {
     outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
     group: Arc<RaftGroup>,
+    placement: Placement,
     term: u64,
     queue: String,
     start: u64,
     append_time_ms: Option<i64>,
+    /// Whether a gap before it is no fault of its producer.
+    may_resume: bool,
+}
+
+/// What a partition's state means for a batch.
+struct Prepared {
+    intake: Intake,
+    /// The first offset of the partition.
+    start: u64,
+    /// The batch, if the partition has missed earlier ones of its producer.
+    ahead: Option<SequencedBatch>,
 }
 
 impl Service {
@@ -77,13 +94,18 @@ impl Service {
             throttle = Box::pin(self.pace_records(context, count, bytes)).await;
         }
         let (mut proposed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + timeout);
-        for (found, batch) in found.into_iter().zip(batches) {
-            proposed.push(match found {
-                Ok(led) => time::timeout_at(deadline, self.propose_records(led, batch))
+        for ((found, batch), key) in found.into_iter().zip(batches).zip(keys) {
+            let sequenced = SequencedBatch::of(&batch);
+            let in_flight = match found {
+                Ok(led) => time::timeout_at(deadline, self.propose_records(led, key, batch))
                     .await
                     .unwrap_or_else(|_| Err(errors::deadline_passed().into())),
                 Err(error) => Err(error),
-            });
+            };
+            if let Some(refused) = sequenced.filter(|_| in_flight.is_err()) {
+                self.kafka.records.resumptions.note_refusal(key, refused);
+            }
+            proposed.push(in_flight);
         }
         ProposedBatches { throttle, batches: proposed, deadline }
     }
@@ -95,12 +117,17 @@ impl Service {
         began.elapsed().min(THROTTLE_REPORTED_MAX)
     }
 
-    async fn propose_records(&self, led: Led<'_>, batch: Bytes) -> Result<InFlight, PartitionError> {
+    async fn propose_records(
+        &self,
+        led: Led<'_>,
+        key: &PartitionKey<'_>,
+        batch: Bytes,
+    ) -> Result<InFlight, PartitionError> {
         let (records, group) = (&self.kafka.records, led.server.group());
         self.quotas.admit_bytes(&led.queue)?;
-        let (intake, start) = match self.intake_of(&led, false)? {
-            Some(ready) => ready,
-            None => Box::pin(self.open_for_records(&led)).await?,
+        let Prepared { intake, start, ahead } = match self.prepare_batch(&led, &batch, false)? {
+            Some(prepared) => prepared,
+            None => Box::pin(self.open_for_records(&led, &batch)).await?,
         };
         let append_time_ms = intake.append_time_ms;
         let (mut accepted, slot) = if intake.is_heavy(&batch) {
@@ -113,36 +140,68 @@ impl Service {
             self.handles.admission.admit(accepted.cost_bytes).await.map_err(errors::from_over_budget)?;
         drop(slot);
         records.watermark.admit(group)?;
-        let Led { queue, term, .. } = led;
+        let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::SEVENTH);
+        if let Some(ahead) = ahead {
+            Box::pin(self.resume_producer(&led, key, ahead)).await?;
+        }
+        let Led { queue, placement, term, .. } = led;
         let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
         let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
         let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
-        Ok(InFlight { outcome, group: Arc::clone(group), term, queue: queue.name, start, append_time_ms })
+        let (group, may_resume) = (Arc::clone(group), ahead.is_some());
+        Ok(InFlight { outcome, group, placement, term, queue: queue.name, start, append_time_ms, may_resume })
     }
 
-    /// Returns the rules for a batch, and the start of the partition. `None` if the queue has to be opened first.
-    fn intake_of(&self, led: &Led<'_>, is_opened: bool) -> Result<Option<(Intake, u64)>, PartitionError> {
+    /// Lets a producer go on with this batch, unless that may have overtaken an earlier one. It is proposed in either
+    /// case: the earlier one may be just ahead of it in the log.
+    async fn resume_producer(
+        &self,
+        led: &Led<'_>,
+        key: &PartitionKey<'_>,
+        batch: SequencedBatch,
+    ) -> Result<(), PartitionError> {
+        let (resumptions, queue) = (&self.kafka.records.resumptions, &led.queue);
+        if !resumptions.is_oldest(key, batch, (queue.shard, led.term), queue.id) {
+            resumptions.note_refusal(key, batch);
+            return Ok(());
+        }
+        let resume = Command::Change { queue: queue.id, change: QueueChange::ResumeProducer(batch.producer) };
+        let outcome = LocalShards::new(&self.handles).propose(queue, resume).await;
+        outcome.map(drop).map_err(|error| PartitionError::in_shard(led.placement, error))
+    }
+
+    /// `None` if the queue has to be opened first.
+    fn prepare_batch(
+        &self,
+        led: &Led<'_>,
+        batch: &[u8],
+        is_opened: bool,
+    ) -> Result<Option<Prepared>, PartitionError> {
         let (known, now_ms) = (&led.queue, self.handles.clock.wall_ms());
-        let intake = |queue: &Queue| {
+        let prepare = |queue: &Queue| {
             // A partition that was added later passes the expansion barrier before its first message.
             let has_passed = known.partitions_before == 0 || queue.next_offset().get() > 0;
             let is_catalog_behind = queue.settings_revision() > known.settings_revision;
             let settings = if is_catalog_behind { queue.settings() } else { &*known.settings };
             let is_ready = is_opened || (has_passed && !queue.is_retired());
-            is_ready.then(|| (Intake::new(settings, now_ms), queue.log_start_offset().get()))
+            is_ready.then(|| Prepared {
+                intake: Intake::new(settings, now_ms),
+                start: queue.log_start_offset().get(),
+                ahead: SequencedBatch::of(batch).filter(|batch| queue.has_missed_batches(batch.producer)),
+            })
         };
-        Ok(led.read(intake)?.flatten())
+        Ok(led.read(prepare)?.flatten())
     }
 
-    async fn open_for_records(&self, led: &Led<'_>) -> Result<(Intake, u64), PartitionError> {
+    async fn open_for_records(&self, led: &Led<'_>, batch: &[u8]) -> Result<Prepared, PartitionError> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         while let Err(error) = self.kafka.records.expansion.ensure_open(&led.queue).await {
             if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {
-                return Err(PartitionError::in_shard(led.queue.shard, error));
+                return Err(PartitionError::in_shard(led.placement, error));
             }
             time::sleep(OPEN_AGAIN_AFTER).await;
         }
-        self.intake_of(led, true)?.ok_or(PartitionError::UnknownPartition)
+        self.prepare_batch(led, batch, true)?.ok_or(PartitionError::UnknownPartition)
     }
 }
 
@@ -162,7 +221,7 @@ impl ProposedBatches {
 
 impl InFlight {
     async fn stored(self, deadline: Instant) -> Result<StoredBatch, PartitionError> {
-        let Self { outcome, group, term, queue, start, append_time_ms } = self;
+        let Self { outcome, group, placement, term, queue, start, append_time_ms, may_resume } = self;
         let outcome = time::timeout_at(deadline, outcome).await.map_err(|_| errors::deadline_passed())?;
         let outcome = match outcome.unwrap_or(Err(ProposeError::OutcomeUnknown)) {
             Ok(CommandOutcome::Shard(outcome)) => outcome,
@@ -171,12 +230,15 @@ impl InFlight {
                 if let ProposeError::NotLeader { .. } = error {
                     Box::pin(await_successor(&group, term, deadline)).await;
                 }
-                return Err(PartitionError::in_shard(group.shard(), errors::from_propose(error)));
+                return Err(PartitionError::in_shard(placement, errors::from_propose(error)));
             }
         };
         match outcome {
             Outcome::Published { first_offset, .. } => {
                 Ok(StoredBatch { offset: first_offset.get(), start, append_time_ms })
+            }
+            Outcome::SequenceGap { .. } | Outcome::ProducerForgotten if may_resume => {
+                Err(PartitionError::Overtaking)
             }
             Outcome::SequenceGap { .. } => Err(PartitionError::SequenceGap),
             Outcome::SequenceTooOld => Err(PartitionError::SequenceTooOld),

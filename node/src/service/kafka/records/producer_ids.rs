@@ -2,6 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
+use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::Mutex,
     time::{self, Instant},
@@ -33,7 +34,7 @@ impl Call for AllocateProducerIdsRequest {
 pub(super) struct ProducerIds(Mutex<Option<(Range<u64>, Instant)>>);
 
 impl Service {
-    /// Returns an id that no producer of the cluster has had.
+    /// Returns an id that no producer of the cluster has had, nor one of the cluster that it replaces.
     pub(crate) async fn kafka_producer_id(&self, context: &RequestContext) -> Result<u64, Error> {
         self.guard.require(context, "InitProducerId", Need::Namespace).await?;
         let next = time::timeout(ID_WAIT_MAX, Box::pin(self.next_producer_id())).await;
@@ -67,7 +68,9 @@ impl Service {
                 && granted_at.elapsed() < BLOCK_AGE_MAX
                 && let Some(id) = ids.next()
             {
-                return Ok(id);
+                // Older nodes hand out the bare number, and the ids of all nodes must rise together.
+                let is_tagged = self.handles.groups.catalog().feature_level() >= FeatureLevel::SEVENTH;
+                return Ok(if is_tagged { self.kafka.tag.producer_id(id) } else { id });
             }
             // A block whose answer is lost is never used.
             match self.allocate_producer_ids(&context, AllocateProducerIdsRequest { count: BLOCK_IDS }).await

@@ -22,6 +22,7 @@ use super::{
 use crate::{
     batch,
     broker::{Block, BlockSlice, BlockSpan, Compaction, Properties, Settings},
+    service::kafka::Placement,
 };
 
 const NOW_MS: u64 = 1_000_000;
@@ -204,10 +205,10 @@ fn a_search_finds_the_first_or_the_greatest_of_the_records_that_are_kept() {
 
 #[test]
 fn an_epoch_is_checked_only_if_the_client_knows_one() {
-    let shard = ShardId::new(1);
-    let checks = [None, Some(4), Some(5), Some(6)].map(|epoch| check_epoch(shard, epoch, 5).err());
+    let placement = Placement { shard: ShardId::new(1), epoch_base: 100 };
+    let checks = [-1, 104, 105, 106].map(|epoch| check_epoch(placement, epoch, 5).err());
     assert_eq!(
         checks,
-        [None, Some(PartitionError::FencedEpoch(shard)), None, Some(PartitionError::UnknownEpoch)]
+        [None, Some(PartitionError::FencedEpoch(placement)), None, Some(PartitionError::UnknownEpoch)]
     );
 }

@@ -15,6 +15,10 @@ use crate::{
 /// properties.
 const RECORD_GROWTH_BYTES: usize = 160;
 
+/// After a control record, sarama takes a Fetch for each offset of the hole. That is too slow for what a work queue may
+/// have acked at its end. A batch of duplicates leaves no more than this.
+const SHORT_HOLE_OFFSETS_MAX: u64 = skein_proto::limits::BATCH_MESSAGES_MAX as u64;
+
 /// The records of one partition in a response.
 pub(super) struct RecordWriter<'a> {
     /// Empty at first.
@@ -57,9 +61,21 @@ impl<'a> RecordWriter<'a> {
         true
     }
 
-    /// Writes a batch without records that takes a client past these offsets.
-    pub(super) fn cover(&mut self, hole: &Range<u64>) {
-        records::write_empty(self.out, hole.start, hole.end - 1);
+    /// Writes a batch that takes a client past these offsets, which end its partition. Kafka's partitions hardly ever
+    /// end in a hole, so not every client copes with a batch without records.
+    pub(super) fn cover(&mut self, hole: &Range<u64>, is_old_client: bool, settings: &Settings) {
+        let (last, is_compacted) = (hole.end - 1, settings.compaction.is_some());
+        let is_short = hole.end - hole.start <= SHORT_HOLE_OFFSETS_MAX;
+        match hole.start.checked_sub(1) {
+            // kafka-go and kafkajs move on only after a record. kafka-go would deliver a control record, unless that
+            // lies before the offset that it has asked for.
+            Some(before) if is_old_client && (is_compacted || is_short) => {
+                records::write_marker(self.out, before, last);
+            }
+            // A reader of a changelog waits for its position to reach the end. In librdkafka, only records move that.
+            _ if !is_old_client && is_compacted => records::write_marker(self.out, last, last),
+            _ => records::write_empty(self.out, hole.start, last),
+        }
     }
 
     /// Ends the batch of native messages, if one is open.

@@ -34,6 +34,7 @@ use crate::{
         publish::Publishing, resolver::QueueRef,
     },
     tasks,
+    watches::ReadWatch as _,
 };
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.
@@ -208,7 +209,7 @@ impl Driver {
         let queue = self.look_up()?;
         let group = self.publishing.0.handles.groups.get(queue.shard).filter(|_| !self.is_partitioned);
         let leadership = group.map(|group| group.leadership());
-        let leader_now = || leadership.as_ref().and_then(|leadership| leadership.borrow().leader);
+        let leader_now = || leadership.as_ref().and_then(|leadership| leadership.current().leader);
         let (leader_before, shard) = (leader_now(), queue.shard);
         let opening = time::timeout(IDLE_PERIOD * SILENT_PERIODS_MAX, Box::pin(self.open(queue)));
         let mut responses = opening.await.map_err(|_| errors::no_leader(shard))??;
@@ -313,7 +314,7 @@ impl Driver {
             }
             Step::Refuse if self.is_partitioned => self.producer.state().backlog.refuse_first(error),
             Step::Refuse => self.producer.state().refuse(error),
-            Step::Wait if !*self.publishing.0.handles.stopping.borrow() => {
+            Step::Wait if !*self.publishing.0.handles.stopping.current() => {
                 self.failover.recovered();
                 time::sleep(BACKPRESSURE_PAUSE).await;
             }

@@ -8,7 +8,9 @@ mod topology;
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Map, Value};
-use skein_client::{DeclaredBinding, Permission, Policy, QueueDeclaration, Role, TopicDeclaration, limits};
+use skein_client::{
+    DeclaredBinding, Permission, Policy, QueueDeclaration, QueueType, Role, TopicDeclaration, limits,
+};
 use skein_proto::names::{DEFAULT_NAMESPACE, namespace_of_vhost};
 
 pub(super) use self::access::Password;
@@ -34,7 +36,7 @@ const ABOUT_THE_VHOST: [&str; 5] = ["metadata", "description", "tags", "default_
 pub(super) struct Plan {
     /// Virtual hosts, users, permissions, and what is skipped outside of any virtual host.
     pub(super) cluster: Vec<Step>,
-    /// Policies, exchanges, queues and bindings, by namespace.
+    /// Default queue types, policies, exchanges, queues and bindings, by namespace.
     pub(super) namespaces: BTreeMap<String, Vec<Step>>,
 }
 
@@ -57,6 +59,7 @@ pub(super) enum Action {
     /// Applications would miss it, and it cannot be imported, for this reason.
     Fail(String),
     Namespace,
+    DefaultQueueType(QueueType),
     User(Role, Option<Password>),
     Permission(Permission),
     Policy(Policy),
@@ -150,10 +153,20 @@ impl Planner<'_> {
 
     fn add_vhost_settings(&mut self, vhost: Option<&str>, settings: &Map<String, Value>) {
         let of = |key: &str| settings.get(key).or_else(|| settings.get("metadata")?.get(key));
-        if let Some(kind @ ("quorum" | "stream")) = of("default_queue_type").and_then(Value::as_str) {
-            let why =
-                "namespaces have none; applications must declare the x-queue-type that their queues have";
-            self.add_in(vhost, "default queue type", kind, skip(why));
+        // RabbitMQ itself imports only the one in the metadata.
+        let defaults = [
+            settings.get("metadata").and_then(|all| all.get("default_queue_type")),
+            of("default_queue_type"),
+        ];
+        match defaults.into_iter().flatten().filter_map(Value::as_str).find_map(queue_type) {
+            None | Some("classic") => {}
+            Some(kind) => {
+                let action = match kind {
+                    "quorum" => Action::DefaultQueueType(QueueType::Quorum),
+                    _ => skip("queues of this type are not supported, so the default stays as it is"),
+                };
+                self.add_in(vhost, "default queue type", kind, action);
+            }
         }
         if of("limits").is_some_and(has_content) {
             self.add_vhost_limits(vhost);
@@ -200,6 +213,12 @@ fn vhosts_of(definitions: &Definitions) -> BTreeSet<Option<&str>> {
     all.extend(bindings.iter().flatten().map(|binding| binding.vhost.as_deref()));
     all.extend(definitions.original_vhost_name.as_ref().map(|_| None));
     all
+}
+
+/// Returns the short name of a queue type, which some releases export as that of its module; `None` if it is not set.
+fn queue_type(exported: &str) -> Option<&str> {
+    let name = exported.trim_start_matches("rabbit_").trim_end_matches("_queue");
+    (!["", "undefined"].contains(&name)).then_some(name)
 }
 
 fn skip(why: &str) -> Action {

@@ -106,6 +106,30 @@ fn a_permission_is_never_wider_than_it_was() {
 }
 
 #[test]
+fn a_default_queue_type_is_found_in_every_spelling() {
+    let steps = steps(&json!({
+        "vhosts": [
+            { "name": "a", "metadata": { "default_queue_type": "quorum" } },
+            { "name": "b", "default_queue_type": "quorum", "metadata": { "default_queue_type": "undefined" } },
+            { "name": "c", "default_queue_type": "undefined", "metadata": { "default_queue_type": "quorum" } },
+            { "name": "d", "default_queue_type": "rabbit_quorum_queue", "metadata": null },
+            { "name": "e", "default_queue_type": "classic" },
+            { "name": "f", "default_queue_type": "stream" },
+        ],
+        "queues": [{ "name": "q", "vhost": "f", "type": "classic", "arguments": { "x-queue-type": "undefined" } }],
+    }));
+    let expected = [
+        "take default queue type quorum in a",
+        "take default queue type quorum in b",
+        "take default queue type quorum in c",
+        "take default queue type quorum in d",
+        "skip default queue type stream in f",
+        "take queue q in f",
+    ];
+    assert_eq!(summary(&steps)[6..], expected);
+}
+
+#[test]
 fn the_export_of_one_vhost_names_all_that_is_left_out() {
     fn bind(source: &str, queue: &str) -> Value {
         json!({ "source": source, "destination": queue, "destination_type": "queue" })
@@ -137,7 +161,7 @@ fn the_export_of_one_vhost_names_all_that_is_left_out() {
     let expected = [
         "take vhost home in home",
         "skip section plugins",
-        "skip default queue type quorum in home",
+        "take default queue type quorum in home",
         "skip vhost limits limits in home",
         "take policy p in home",
         "skip policy key federation-upstream of p in home",

@@ -7,15 +7,19 @@ use skein_proto::{
     names::RESERVED_PREFIX,
 };
 
-use super::{Action, Planner, skip};
+use super::{Action, Planner, queue_type, skip};
 use crate::{
     arguments,
     import::{
+        IMPLICIT_EXCHANGES,
         file::{self, Definitions, DestinationType},
-        predict::IMPLICIT_EXCHANGES,
     },
     topic::routing,
 };
+
+/// A queue with one of these stays classic whatever the default of its namespace is: a quorum queue refuses them.
+const CLASSIC_ARGUMENTS: [&str; 4] =
+    ["x-max-priority", "x-queue-mode", "x-queue-version", "x-queue-master-locator"];
 
 impl Planner<'_> {
     /// Policies come first, so that queues are created with their settings. Exchanges come before queues, since a name
@@ -110,8 +114,9 @@ fn queue(queue: &file::Queue) -> Action {
         return skip("RabbitMQ has named it, and its application will declare another");
     }
     let text = |name: &str| queue.arguments.get(name).and_then(Value::as_str);
-    let kind = text("x-queue-type").or(queue.kind.as_deref()).unwrap_or("classic");
-    let kind = kind.trim_start_matches("rabbit_").trim_end_matches("_queue");
+    // A queue without the argument gets the default of its virtual host, as when RabbitMQ imports it.
+    let kind = [text("x-queue-type"), queue.kind.as_deref()].into_iter().flatten().find_map(queue_type);
+    let kind = kind.unwrap_or("classic");
     if kind == "stream" {
         return skip(
             "streams are not supported; skein queue create --retention limits makes a log for native clients",
@@ -130,5 +135,7 @@ fn queue(queue: &file::Queue) -> Action {
     declaration.durable = queue.durable.unwrap_or(true);
     declaration.auto_delete = queue.auto_delete.unwrap_or(false);
     declaration.arguments = arguments::from_json(&queue.arguments);
-    Action::Queue(if kind == "quorum" { declaration.argument("x-queue-type", kind) } else { declaration })
+    let must_be_classic = CLASSIC_ARGUMENTS.iter().any(|name| queue.arguments.contains_key(*name));
+    let needs_type = kind == "quorum" || must_be_classic;
+    Action::Queue(if needs_type { declaration.argument("x-queue-type", kind) } else { declaration })
 }

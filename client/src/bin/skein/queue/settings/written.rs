@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// What nodes fill in.
-const MAX_DELIVERIES_DEFAULT: u32 = 20;
+pub(super) const MAX_DELIVERIES_DEFAULT: u32 = 20;
 const LEASE_DEFAULT: Duration = Duration::from_secs(30);
 const REDELIVERY_DELAY_MAX_DEFAULT: Duration = Duration::from_secs(3_600);
 const MULTIPLIER_DEFAULT: u32 = 2;

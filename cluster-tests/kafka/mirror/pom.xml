@@ -1,0 +1,31 @@
+<!-- MirrorMaker 2 has a class path of its own: it does not run with the libraries of another version of Kafka. -->
+<project xmlns="http://maven.apache.org/POM/4.0.0">
+  <modelVersion>4.0.0</modelVersion>
+  <groupId>skein</groupId>
+  <artifactId>mirror</artifactId>
+  <version>0</version>
+  <packaging>pom</packaging>
+  <properties>
+    <out>${project.basedir}/target</out>
+  </properties>
+  <dependencies>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-mirror</artifactId>
+      <version>4.3.2</version>
+    </dependency>
+    <dependency>
+      <groupId>org.apache.kafka</groupId>
+      <artifactId>connect-runtime</artifactId>
+      <version>4.3.2</version>
+    </dependency>
+    <dependency>
+      <groupId>org.slf4j</groupId>
+      <artifactId>slf4j-simple</artifactId>
+      <version>1.7.36</version>
+    </dependency>
+  </dependencies>
+  <build>
+    <directory>${out}</directory>
+  </build>
+</project>

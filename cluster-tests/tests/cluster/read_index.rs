@@ -1,0 +1,106 @@
+//! Tests that a leader answers a linearizable read only if a quorum has followed it since the read began.
+
+use std::time::Duration;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use skein_client::{Message, QueueSettings};
+use skein_cluster_tests::{
+    by_hand::send,
+    cluster::{Cluster, Setup},
+    links::Flow,
+    scenario, wait,
+};
+use skein_proto::peer::{ReadIndexRequest, StandingsRequest, peer_client::PeerClient};
+use tokio::time;
+
+const LIMIT: Duration = Duration::from_secs(90);
+
+/// The least time between two steps on the leader that cannot be observed from outside.
+const STEP: Duration = Duration::from_millis(100);
+
+/// The default of `raft.heartbeat_ms`.
+const HEARTBEAT_EVERY: Duration = Duration::from_millis(200);
+
+const QUEUE: &str = "orders";
+const SHARD: u32 = 1;
+
+async fn last_log_index(cluster: &Cluster, node_id: u64) -> Result<u64> {
+    let request = StandingsRequest { shard_ids: vec![SHARD] };
+    let answer = PeerClient::new(cluster.peer_channel(node_id)?).standings(request).await?.into_inner();
+    Ok(answer.standings.first().and_then(|replica| replica.last_log_id).context("there is no log")?.index)
+}
+
+/// The first late answer commits the entry. The second one must not count for the commit notice, which is younger than
+/// the read: by then the followers may have elected another leader.
+#[tokio::test]
+async fn answers_to_what_was_sent_before_a_read_do_not_confirm_it() {
+    scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        send(&client, QUEUE, &["first"]).await?;
+        let (leader, links) = (cluster.leader_of(QUEUE).await?, cluster.links()?);
+        let followers: Vec<_> = cluster.node_ids().into_iter().filter(|node_id| *node_id != leader).collect();
+        let producer = client.producer(QUEUE).build().await?;
+        producer.send(Message::new("second")).await?.await?;
+        let mut peer = PeerClient::new(cluster.peer_channel(leader)?);
+        let request = ReadIndexRequest { shard_id: SHARD };
+        let before = peer.read_index(request).await?.into_inner().index;
+        let wait_for_followers = async |index| {
+            wait::until("both followers to have the entry", LIMIT, async || {
+                for follower in &followers {
+                    ensure!(last_log_index(cluster, *follower).await? >= index, "node {follower} lacks it");
+                }
+                Ok(())
+            })
+            .await
+        };
+        wait_for_followers(before).await?;
+
+        links.set_to(leader, Flow::CUT);
+        let confirm = producer.send(Message::new("third")).await?;
+        wait_for_followers(before + 1).await?;
+        links.set_from(leader, Flow::CUT);
+        let release = async {
+            for follower in &followers {
+                time::sleep(STEP).await;
+                links.set(*follower, leader, Flow::OPEN);
+            }
+        };
+        let (read, ()) = tokio::join!(peer.read_index(request), release);
+        ensure!(read.is_err(), "no follower has heard from the leader since the read: {read:?}");
+
+        links.heal();
+        confirm.await?;
+        wait::until("a read that a quorum confirms", LIMIT, async || {
+            let mut leader = PeerClient::new(cluster.peer_channel(cluster.leader_of(QUEUE).await?)?);
+            ensure!(leader.read_index(request).await?.into_inner().index > before, "the index is old");
+            Ok(())
+        })
+        .await
+    })
+    .await;
+}
+
+/// The answers to entries keep such a leader in office, although every heartbeat is answered late.
+#[tokio::test]
+async fn a_busy_leader_whose_round_trip_is_longer_than_a_heartbeat_confirms_reads() {
+    scenario::run_with(&Setup { links: true, shards: 1, ..Setup::patient() }, LIMIT, async |scenario| {
+        let (client, cluster) = (scenario.client().await?, &scenario.cluster);
+        client.create_queue(QUEUE, QueueSettings::default()).await?;
+        let producer = client.producer(QUEUE).build().await?;
+        producer.send(Message::new("first")).await?.await?;
+        let leader = cluster.leader_of(QUEUE).await?;
+        cluster.links()?.set_to(leader, Flow::slow(HEARTBEAT_EVERY));
+        cluster.links()?.set_from(leader, Flow::slow(HEARTBEAT_EVERY));
+        let mut peer = PeerClient::new(cluster.peer_channel(leader)?);
+        let publish = async {
+            while producer.send(Message::new("next")).await?.await.is_ok() {}
+            bail!("a publish has failed")
+        };
+        tokio::select! {
+            read = peer.read_index(ReadIndexRequest { shard_id: SHARD }) => Ok(read.map(drop)?),
+            failed = publish => failed,
+        }
+    })
+    .await;
+}

@@ -1,0 +1,159 @@
+//! Redriven messages: which may be moved, what removing them frees, and which groups get them.
+
+use skein_proto::names::{DEFAULT_GROUP, REDRIVE_GROUP};
+
+use super::*;
+use crate::broker::{Compaction, FittedPublish, Queue, QueueChange};
+
+const QUEUE: QueueId = QueueId::new(1);
+
+/// A shard with one queue, which is restored from its checkpoint after each command.
+struct Core(Checkpointed, u64);
+
+impl Core {
+    /// The queue has three blocks of three messages.
+    fn new(settings: Settings, groups: &[&str]) -> Self {
+        let mut core = Self(Checkpointed::default(), 0);
+        core.apply(Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 1 });
+        groups.iter().for_each(|name| core.create_group(name));
+        let block = BlockSpan { position: 1, length: 30 };
+        for _ in 0..3 {
+            core.apply(Command::Publish {
+                queue: QUEUE,
+                producer: None,
+                count: 3,
+                block,
+                runs: Vec::new(),
+                partitions: 0,
+            });
+        }
+        core
+    }
+
+    fn apply(&mut self, command: Command) -> Outcome {
+        self.1 += 1;
+        let outcome = apply_one(&mut self.0.shard, self.1, 100, command);
+        self.0.restart();
+        outcome
+    }
+
+    fn create_group(&mut self, name: &str) {
+        self.apply(Command::CreateGroup {
+            queue: QUEUE,
+            name: name.into(),
+            start: Position::First,
+            filter: Vec::new(),
+        });
+    }
+
+    fn mark(&mut self, first: u64, count: u64) {
+        self.apply(Command::Change {
+            queue: QUEUE,
+            change: QueueChange::Redriven { ranges: vec![range_of(first, count)] },
+        });
+    }
+
+    fn publish_to(&mut self, group: &str) -> Outcome {
+        let message =
+            MessageMeta { place: 0, length: 10, properties: Properties::default(), delay_ms: 0, id: None };
+        let publish = FittedPublish {
+            producer: None,
+            block: BlockSpan { position: 1, length: 10 },
+            messages: vec![message],
+            routed: None,
+            partitions: 0,
+            partial: false,
+            body_lengths: Vec::new(),
+        };
+        self.apply(Command::Change {
+            queue: QUEUE,
+            change: QueueChange::PublishToGroup { publish, group: group.into() },
+        })
+    }
+
+    fn queue(&self) -> &Queue {
+        self.0.shard.queue(QUEUE).unwrap()
+    }
+
+    fn redrivable(&self) -> Vec<OffsetRange> {
+        self.queue().redrivable_in(range_of(0, u64::MAX)).iter().collect()
+    }
+
+    fn unacked(&self) -> Vec<u64> {
+        self.queue().groups().map(|group| group.unacked_count(self.queue().next_offset())).collect()
+    }
+}
+
+#[test]
+fn a_queue_without_groups_frees_what_is_redriven_and_keeps_it_from_later_groups() {
+    let mut core = Core::new(Settings::default(), &[]);
+    core.mark(2, 5);
+    assert_eq!((core.redrivable(), core.queue().listed_count()), (vec![range_of(0, 2), range_of(7, 2)], 4));
+    assert_eq!(core.queue().next_listed(Offset::new(2)), Some(range_of(7, 2)));
+    core.mark(0, 2);
+    core.mark(8, u64::MAX);
+    assert_eq!((core.queue().first_offset(), core.redrivable()), (Offset::new(7), vec![range_of(7, 1)]));
+    core.create_group("later");
+    assert_eq!(core.unacked(), [1]);
+}
+
+#[test]
+fn a_watching_group_keeps_a_redriven_message_unless_it_could_dead_letter_it() {
+    for (dead_letter_queue, unacked) in [(None, [5, 9]), (Some("dead"), [5, 5])] {
+        let mut core = Core::new(settings(20, dead_letter_queue), &[DEFAULT_GROUP, "audit"]);
+        core.mark(1, 4);
+        assert_eq!(
+            (core.unacked(), core.redrivable()),
+            (unacked.to_vec(), vec![range_of(0, 1), range_of(5, 4)])
+        );
+    }
+}
+
+#[test]
+fn a_message_for_one_group_does_not_look_moved_to_the_legacy_group() {
+    let mut core = Core::new(Settings::default(), &["charge", "receipt", REDRIVE_GROUP]);
+    assert_eq!(
+        [core.publish_to("gone"), core.publish_to(REDRIVE_GROUP)],
+        [Outcome::GroupNotFound, Outcome::GroupNotFound]
+    );
+    core.publish_to("receipt");
+    assert_eq!(core.unacked(), [9, 10, 10]);
+    assert!(core.queue().legacy_moves().is_empty());
+}
+
+#[test]
+fn a_legacy_group_that_was_moved_proves_nothing() {
+    let mut core = Core::new(Settings::default(), &[REDRIVE_GROUP, DEFAULT_GROUP]);
+    let group = GroupId::new(1);
+    core.apply(acks_of(QUEUE, group, vec![range_of(1, 1)]));
+    assert_eq!(core.queue().legacy_moves().len(), 1);
+    core.apply(Command::SeekGroup { queue: QUEUE, group, to: Position::Next });
+    assert_eq!((core.queue().legacy_moves().len(), core.redrivable()), (0, vec![range_of(0, 9)]));
+}
+
+#[test]
+fn a_group_that_lags_in_a_compacted_queue_gets_the_message_that_replaces_what_it_lacks() {
+    let compaction = Some(Compaction { tombstone_ms: 1, min_lag_ms: 0 });
+    let settings = Settings { retention: Retention::Limits, compaction, ..Settings::default() };
+    let mut core = Core::new(settings, &["current", "lagging", "receipt"]);
+    core.apply(acks_of(QUEUE, GroupId::new(1), vec![range_of(0, 9)]));
+    core.publish_to("receipt");
+    assert_eq!(core.unacked(), [0, 10, 10]);
+}
+
+#[test]
+fn what_the_default_group_has_handled_stays_although_the_legacy_group_keeps_it() {
+    let mut core = Core::new(Settings::default(), &[DEFAULT_GROUP, REDRIVE_GROUP]);
+    core.apply(acks_of(QUEUE, GroupId::new(1), vec![range_of(0, 2)]));
+    assert_eq!(core.redrivable(), [range_of(2, 7)]);
+}
+
+#[test]
+fn a_redriven_message_makes_room_although_its_block_is_kept() {
+    let mut core = Core::new(Settings { max_messages: Some(9), ..Settings::default() }, &[]);
+    core.mark(1, 1);
+    for _ in 0..2 {
+        core.publish_to("any");
+        assert_eq!(core.queue().next_offset(), Offset::new(10));
+    }
+}

@@ -1,0 +1,43 @@
+//! Lets a redrive take messages out of a queue, and put some in that only one group gets.
+
+use skein_proto::ids::QueueId;
+
+use super::Dispatcher;
+use crate::{
+    dispatch::{GroupKey, Stored},
+    offsets::OffsetRange,
+};
+
+impl Dispatcher {
+    /// Keeps all groups of a queue, including new ones, from delivering and from expiring messages, or lets them go on.
+    pub(crate) fn suspend(&mut self, queue: QueueId, is_suspended: bool) {
+        if is_suspended {
+            self.suspended.insert(queue);
+        } else {
+            self.suspended.remove(&queue);
+        }
+        for (&key, group) in self.groups.range_mut(GroupKey::all_of(queue)) {
+            group.is_suspended = is_suspended;
+            if !is_suspended {
+                self.timers.expire_overdue(key, &mut group.overdue);
+                self.work.insert(key);
+            }
+        }
+    }
+
+    /// Forgets messages that the core has acked for a group without a delivery. Leases on them continue.
+    pub(crate) fn skip(&mut self, key: GroupKey, range: OffsetRange, stored: &dyn Stored) {
+        let Some(group) = self.groups.get_mut(&key) else { return };
+        group.skip(range);
+        self.timers.set(key, group.sort(key.queue, stored), stored);
+        self.work.insert(key);
+    }
+
+    /// Returns the messages that a group's connected consumers hold. Those under a lease token are not among them.
+    pub(crate) fn held_by_connected(&self, key: GroupKey) -> Vec<OffsetRange> {
+        let ids = self.groups.get(&key).into_iter().flat_map(|group| &group.consumers);
+        let consumers = ids.filter_map(|id| self.consumers.get(id));
+        let connected = consumers.filter(|consumer| !consumer.detached || consumer.options.counts_prefetched);
+        connected.flat_map(|consumer| consumer.leases()).collect()
+    }
+}

@@ -1,0 +1,108 @@
+//! `skein-node run --check`: reads what a start would read, with the same code, and changes nothing.
+
+use std::{io, path::Path};
+
+use anyhow::Context as _;
+
+use crate::{
+    auth::{Authenticator, recovery},
+    config::{AuthConfig, NodeConfig},
+    datadir::{DataDirError, NodeIdentity},
+    env::Env,
+    joining,
+    pki::{self, Authority, Certificate, JoinToken},
+    tls::{NodeTls, TlsConfig},
+};
+
+#[expect(clippy::print_stdout, reason = "this is what the program is asked to show")]
+pub(super) fn report(config: NodeConfig, join_token: Option<&str>) -> anyhow::Result<()> {
+    let env = Env::real();
+    let owner = match NodeIdentity::read(env.disk().as_ref(), &config.base.data_dir) {
+        // Somebody other than the node's user may check its configuration.
+        Err(DataDirError::Io { source, .. }) if source.kind() == io::ErrorKind::PermissionDenied => None,
+        owner => owner?,
+    };
+    check_auth(&env, &config.auth, owner.is_none() && join_token.is_none())?;
+    let named = config.tls.clone();
+    match &owner {
+        Some(owner) => check_tls_of_member(&env, config, owner)?,
+        None => check_first_start(&env, &config, join_token)?,
+    }
+    named.map_or(Ok(()), |files| check_authorities(&env, &files))?;
+    println!("the configuration is valid");
+    Ok(())
+}
+
+fn check_auth(env: &Env, config: &AuthConfig, founds_cluster: bool) -> anyhow::Result<()> {
+    if let Some(file) = &config.initial_admin_password_file {
+        match recovery::read_password(env, file) {
+            Ok(_) => {}
+            Err(error) if error.kind() == io::ErrorKind::NotFound && !founds_cluster => {
+                tracing::warn!(
+                    ?file,
+                    "auth.initial_admin_password_file is missing; a cluster without users needs it"
+                );
+            }
+            Err(error) => return Err(error).context(unusable("auth.initial_admin_password_file", file)),
+        }
+    }
+    // The tasks that would watch the files need a runtime, and are never run.
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build()?;
+    let _entered = runtime.enter();
+    Authenticator::new(env, config)?;
+    Ok(())
+}
+
+/// A node that has a data directory ignores its token, and may keep its certificate there.
+fn check_tls_of_member(env: &Env, mut config: NodeConfig, owner: &NodeIdentity) -> anyhow::Result<()> {
+    joining::add_enrollment(env, &mut config, owner)?;
+    let node = config.base.node.filter(|_| !owner.has_joined()).unwrap_or(owner.node());
+    if let Some(files) = &config.tls {
+        NodeTls::load(env, files, node)?;
+    }
+    Ok(())
+}
+
+fn check_first_start(env: &Env, config: &NodeConfig, join_token: Option<&str>) -> anyhow::Result<()> {
+    let token = join_token
+        .map(JoinToken::decode)
+        .transpose()
+        .context("--join-token or SKEIN_JOIN_TOKEN is refused")?;
+    let Some(files) = &config.tls else { return Ok(()) };
+    match (token, config.base.node) {
+        (None, Some(node)) => drop(NodeTls::load(env, files, node)?),
+        // The token of a cluster with TLS gets the node a certificate.
+        (None | Some(Some(_)), _) if !files.cert.exists() => {}
+        _ => drop(NodeTls::load_for_any_node(env, files)?),
+    }
+    Ok(())
+}
+
+/// A node needs its CAs even if it has no certificate yet, and their key only once another node joins.
+fn check_authorities(env: &Env, files: &TlsConfig) -> anyhow::Result<()> {
+    let certificates = |setting: &str, path: &Path| {
+        let pem = pki::files::read(env, path).with_context(|| unusable(setting, path))?;
+        Certificate::all_from_pem(&pem).with_context(|| unusable(setting, path))?;
+        anyhow::Ok(pem)
+    };
+    let ca = certificates("tls.ca", &files.ca)?;
+    if let Some(path) = &files.client_ca {
+        certificates("tls.client_ca", path)?;
+    }
+    if let Some(path) = &files.ca_key {
+        match pki::files::read(env, path) {
+            Err(_) if matches!(path.try_exists(), Ok(false)) => {
+                tracing::warn!(file = ?path, "tls.ca_key is missing; this node cannot sign for a node that joins");
+            }
+            key => {
+                let key = key.with_context(|| unusable("tls.ca_key", path))?;
+                Authority::load(&ca, &key).with_context(|| unusable("tls.ca_key", path))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+fn unusable(setting: &str, path: &Path) -> String {
+    format!("{setting} {} cannot be used", path.display())
+}
