@@ -212,8 +212,9 @@ impl Queue {
         // The legacy group keeps handled messages: those of `default`, and those that it would only dead-letter later.
         let sheds =
             settings.moves_dead_letters() && (settings.message_ttl_ms.is_some() || settings.has_limits());
-        let has_default = self.group_by_name(DEFAULT_GROUP).is_some();
-        if has_default || (sheds && self.own_groups().next().is_some()) {
+        // The acks of a newer group prove nothing: it may have started after messages that only the legacy group keeps.
+        let is_older = |group: &Group| self.legacy_group().is_some_and(|legacy| group.id() < legacy.id());
+        if self.own_groups().any(|group| is_older(group) && (sheds || group.name() == DEFAULT_GROUP)) {
             return self.own_groups().collect();
         }
         self.groups().collect()

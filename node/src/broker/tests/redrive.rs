@@ -149,6 +149,22 @@ fn what_the_default_group_has_handled_stays_although_the_legacy_group_keeps_it()
 }
 
 #[test]
+fn a_group_that_starts_after_what_the_legacy_group_keeps_loses_none_of_it() {
+    let expiring = Settings { message_ttl_ms: Some(3_600_000), ..settings(20, Some("dead")) };
+    for (settings, name) in [(Settings::default(), DEFAULT_GROUP), (expiring, "workers")] {
+        let mut core = Core::new(settings, &[REDRIVE_GROUP]);
+        core.apply(Command::CreateGroup {
+            queue: QUEUE,
+            name: name.into(),
+            start: Position::Next,
+            filter: Vec::new(),
+        });
+        assert_eq!(core.redrivable(), [range_of(0, 9)], "{name}");
+        assert!(core.queue().is_legacy_group_sole_keeper(), "{name}");
+    }
+}
+
+#[test]
 fn a_redriven_message_makes_room_although_its_block_is_kept() {
     let mut core = Core::new(Settings { max_messages: Some(9), ..Settings::default() }, &[]);
     core.mark(1, 1);
