@@ -1,8 +1,9 @@
 //! Reads `watch` channels, and checks in debug builds that a thread holds one value at a time.
 //!
-//! A borrowed value holds the channel's read lock, and a waiting writer blocks new readers. A thread that borrows again,
-//! or takes another lock, can therefore deadlock, but only if a writer on another thread arrives in between. The check
-//! turns that rare race into a certain panic in tests.
+//! A borrowed value holds the channel's read lock, and a waiting writer blocks new readers. A thread that borrows
+//! again, or takes another lock, can therefore deadlock, but only if a writer on another thread arrives in between.
+//! The check turns that rare race into a panic in tests. It does not see the values of `wait_for`,
+//! `send_if_modified` or openraft.
 
 use std::{cell::Cell, ops::Deref, panic::Location};
 

@@ -22,7 +22,7 @@ impl ActiveSegment {
         Self::of(settings).filter(|_| Self::spares_last_record(settings))
     }
 
-    /// Whether compaction is from `cleanup.policy`. It then keeps the last record, also of a queue that was made natively.
+    /// Whether compaction is from `cleanup.policy`. It then keeps the last record, even of a native queue.
     pub(crate) fn spares_last_record(settings: &Settings) -> bool {
         settings.kafka_config.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"))
     }

@@ -323,7 +323,8 @@ impl QueueDeclarations {
 }
 
 /// Refuses a declaration of a queue that exists with other settings, or is locked by another connection. `typed` is
-/// `given` with the namespace's default type, which does not apply to a classic queue: that may be older than the default.
+/// `given` with the namespace's default type, which does not apply to a classic queue: that may be older than
+/// the default.
 fn check_agrees(
     name: &str,
     given: &Declaration,

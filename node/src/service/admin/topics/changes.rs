@@ -17,7 +17,7 @@ use crate::{
     },
 };
 
-/// What a binding takes in a response beside its name and its filter, at most.
+/// The maximum encoding overhead of a binding in a response, excluding its name and its filter.
 const BINDING_BYTES: usize = 12;
 
 pub(in crate::service) fn try_create(
