@@ -52,13 +52,17 @@ impl Queue {
 
     /// Returns how many messages are kept and have not left the queue by a redrive: those that people are shown.
     pub(crate) fn listed_count(&self) -> u64 {
+        self.message_count() - self.hidden_count_in(self.stored_range())
+    }
+
+    /// Returns how many messages of a range have left the queue by a redrive, although their blocks are kept.
+    pub(super) fn hidden_count_in(&self, range: OffsetRange) -> u64 {
         let count_in = |range| self.redriven.overlapping(range).map(|part| part.count).sum::<u64>();
-        let marked = count_in(self.stored_range());
+        let marked = count_in(range);
         if marked == 0 || !self.hides_redriven() {
-            return self.message_count();
+            return 0;
         }
-        let freed: u64 = self.blocks.gaps(self.stored_range()).map(count_in).sum();
-        self.message_count() - (marked - freed)
+        marked - self.blocks.gaps(range).map(count_in).sum::<u64>()
     }
 
     /// Returns the groups, other than the legacy group, that a redrive takes messages away from.

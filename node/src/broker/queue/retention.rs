@@ -15,7 +15,7 @@ use crate::{
     planted::{Bug, is_planted},
 };
 
-/// If several groups have acked or declared dead more ranges than this, whole blocks count towards the limit. Looking
+/// With more ranges of acked, dead or redriven messages than this, whole blocks count towards the limit. Looking
 /// at this many takes a few tenths of a millisecond, which a full queue would spend on each publish.
 const SETTLED_RANGES_MAX: usize = 4_096;
 
@@ -100,7 +100,7 @@ impl Queue {
         }
         if self.groups.is_empty() || self.settings.retention == Retention::Limits {
             // There may be a hole here: begin at the next message that is kept.
-            self.first_offset = self.next_kept(floor).unwrap_or(self.next_offset);
+            self.first_offset = self.next_listed(floor).map_or(self.next_offset, |listed| listed.first);
             self.length_floor = self.first_offset;
             // A reader in a hole that compaction left behind the dropped messages has missed nothing.
             if self.settings.compaction.is_some() {
@@ -122,8 +122,9 @@ impl Queue {
         if self.settings.retention == Retention::Limits {
             drops.add(DropReason::Retention, all - left);
         } else {
-            drops.add(DropReason::Expired, all - young);
-            drops.add(DropReason::Overflow, young - left);
+            let hidden = |from, to| self.hidden_count_in(OffsetRange::between(from, to));
+            drops.add(DropReason::Expired, all - young - hidden(self.length_floor, too_old));
+            drops.add(DropReason::Overflow, young - left - hidden(too_old, floor));
         }
         drops
     }
@@ -170,10 +171,13 @@ impl Queue {
         if self.settings.retention == Retention::Limits {
             return None;
         }
-        let drops = self.settings.overflow == Overflow::DropOldest;
-        if self.groups.is_empty() && !drops && !self.redriven.is_empty() {
-            return Some(self.listed_count());
+        let all = OffsetRange::between(self.length_floor, self.next_offset);
+        if self.groups.is_empty() {
+            let range_count = self.redriven.overlapping(all).take(SETTLED_RANGES_MAX + 1).count();
+            let is_countable = (1..=SETTLED_RANGES_MAX).contains(&range_count);
+            return is_countable.then(|| self.counted().messages - self.hidden_count_in(all));
         }
+        let drops = self.settings.overflow == Overflow::DropOldest;
         let mut groups = self.groups();
         match (groups.next()?, groups.len()) {
             (only, 0) if drops => Some(only.droppable_count(self.next_offset)),
@@ -182,7 +186,6 @@ impl Queue {
             }
             _ => {
                 let range_count: usize = self.groups().map(Group::settled_range_count).sum();
-                let all = OffsetRange::between(self.length_floor, self.next_offset);
                 (range_count <= SETTLED_RANGES_MAX).then(|| self.counting_in(all).len())
             }
         }
@@ -190,8 +193,11 @@ impl Queue {
 
     /// Returns the parts of `range` that count towards the limit: what some group has not acked. What a group declared
     /// dead counts until it is in the dead-letter queue, but only if the queue refuses publishes. Dropping others in
-    /// its place would make no room. Parked messages always count.
+    /// its place would make no room. Parked messages always count. Without groups, all but redriven messages count.
     fn counting_in(&self, range: OffsetRange) -> OffsetSet {
+        if self.groups.is_empty() {
+            return self.redriven.gaps(range).collect();
+        }
         match self.settings.overflow {
             Overflow::RejectPublish => {
                 self.groups.values().flat_map(|group| group.unacked_in(range)).collect()

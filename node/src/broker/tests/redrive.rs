@@ -3,7 +3,7 @@
 use skein_proto::names::{DEFAULT_GROUP, REDRIVE_GROUP};
 
 use super::*;
-use crate::broker::{Compaction, FittedPublish, Queue, QueueChange};
+use crate::broker::{Compaction, FittedPublish, Overflow, Queue, QueueChange};
 
 const QUEUE: QueueId = QueueId::new(1);
 
@@ -171,5 +171,20 @@ fn a_redriven_message_makes_room_although_its_block_is_kept() {
     for _ in 0..2 {
         core.publish_to("any");
         assert_eq!(core.queue().next_offset(), Offset::new(10));
+    }
+}
+
+#[test]
+fn a_redriven_message_pushes_out_no_other() {
+    let settings = Settings { max_messages: Some(9), overflow: Overflow::DropOldest, ..Settings::default() };
+    let mut core = Core::new(settings, &[]);
+    core.mark(1, 1);
+    core.mark(4, 1);
+    for (first_offset, listed_count) in [(0, 8), (0, 9), (2, 9), (3, 9), (5, 9)] {
+        core.publish_to("any");
+        assert_eq!(
+            (core.queue().first_offset().get(), core.queue().listed_count()),
+            (first_offset, listed_count)
+        );
     }
 }
