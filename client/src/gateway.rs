@@ -1,7 +1,11 @@
 //! What a node's HTTP API must do exactly as this library does. Not for applications: it may change in any release.
 
+mod redrive;
+
 use skein_proto::broker;
 
+#[expect(deprecated, reason = "released names")]
+pub use self::redrive::{Revived, is_dead_letter, revive, shared_producer, sole_producer};
 use crate::{
     filter::Filter,
     message::{Message, Provenance},

@@ -100,7 +100,7 @@ impl RedriveOptions {
     }
 
     /// Returns `None` if no message can match, because a header is to have two values.
-    fn into_wire(self, queue: &str) -> Option<broker::RedriveCall> {
+    pub(crate) fn into_wire(self, queue: &str) -> Option<broker::RedriveCall> {
         let request = broker::RedriveCall {
             queue: queue.to_owned(),
             to: self.to.unwrap_or_default(),
