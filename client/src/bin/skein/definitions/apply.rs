@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// How many steps are on their way at a time. They share the catalog's fsyncs.
-const AT_ONCE: usize = 16;
+pub(super) const AT_ONCE: usize = 16;
 
 /// Fails if the cluster would refuse a step. Changes nothing.
 pub(super) async fn check(

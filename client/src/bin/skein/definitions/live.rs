@@ -26,8 +26,8 @@ pub(super) struct Live {
     /// All namespaces, also those that were not read.
     pub(super) namespaces: BTreeSet<String>,
     pub(super) message_counts: BTreeMap<Key, u64>,
-    /// The groups whose dead letters wait to be moved. Their shard refuses to delete them, or to change their filter.
-    pub(super) blocked_groups: BTreeSet<Key>,
+    /// How many dead letters of each queue wait to be moved. Queues without any are left out.
+    pub(super) waiting_counts: BTreeMap<Key, u64>,
     /// The user who is logged in.
     pub(super) caller: Option<String>,
     /// Whether that user has logged in with a JWT.
@@ -108,8 +108,9 @@ impl Live {
         let (name, partition) = partition.unwrap_or((&queue.name, 0));
         let key = scope.key(Kind::Queue, name);
         *self.message_counts.entry(key.clone()).or_default() += queue.message_count;
-        let blocked = queue.groups.iter().filter(|group| group.dead_letters_waiting_count > 0);
-        self.blocked_groups.extend(blocked.map(|group| scope.key_in(Kind::Group, name, &group.name)));
+        for group in queue.groups.iter().filter(|group| group.dead_letters_waiting_count > 0) {
+            *self.waiting_counts.entry(key.clone()).or_default() += group.dead_letters_waiting_count;
+        }
         if partition > 0 {
             return Ok(());
         }

@@ -1,6 +1,7 @@
 //! `skein definitions`: exports what a cluster is set up with, and makes a cluster match such a file.
 
 mod apply;
+mod blocked_groups;
 mod changes;
 mod check;
 mod json;
@@ -113,6 +114,9 @@ async fn apply_file(
     let live = Live::load(builder, &|scope| file.scopes.contains(scope), output).await?;
     let plan = plan::plan(&file.definitions, &live, prune).context(UNCHANGED)?;
     Box::pin(apply::check(builder, &plan.steps, dry_run, output)).await.context(UNCHANGED)?;
+    Box::pin(blocked_groups::check(builder, &plan.steps, &file.definitions, &live))
+        .await
+        .context(UNCHANGED)?;
     let shown = plan.steps.iter().try_for_each(|step| output.result(&step.value(), || step.text()));
     let count = |is_one: fn(&Step<'_>) -> bool| plan.steps.iter().filter(|step| is_one(step)).count();
     let (created, deleted) = (count(|step| step.before.is_none()), count(|step| step.after.is_none()));

@@ -183,9 +183,6 @@ fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), 
     if key.kind == Kind::JwtSubjects && is_own_login && check::takes_a_subject(key, step.before, step.after) {
         return Err("you are this user, and could lose your login halfway; use skein user jwt".to_owned());
     }
-    if live.blocked_groups.contains(key) {
-        return Err("its dead letters wait to be moved; make room in their queue, and try again".to_owned());
-    }
     let Some(after) = step.after else { return Ok(()) };
     if key.kind == Kind::Permission && !live.namespaces.contains(&key.name) {
         let namespace = Scope::Namespace(key.name.clone()).key(Kind::Namespace, &key.name);
