@@ -207,7 +207,10 @@ impl Queue {
     /// Returns the groups for one of which a message has to wait in order to be redriven; none if every kept one is.
     fn deciding_groups(&self) -> Vec<&Group> {
         let settings = &self.settings;
-        if let Some(default) = self.group_by_name(DEFAULT_GROUP).filter(|_| settings.declaration.is_some()) {
+        // The acks of a newer group prove nothing: it may have started after messages that only the legacy group keeps.
+        let is_older = |group: &Group| self.legacy_group().is_none_or(|legacy| group.id() < legacy.id());
+        let default = self.group_by_name(DEFAULT_GROUP).filter(|default| is_older(default));
+        if let Some(default) = default.filter(|_| settings.declaration.is_some()) {
             return vec![default];
         }
         if settings.retention == Retention::Limits {
@@ -216,8 +219,6 @@ impl Queue {
         // The legacy group keeps handled messages: those of `default`, and those that it would only dead-letter later.
         let sheds =
             settings.moves_dead_letters() && (settings.message_ttl_ms.is_some() || settings.has_limits());
-        // The acks of a newer group prove nothing: it may have started after messages that only the legacy group keeps.
-        let is_older = |group: &Group| self.legacy_group().is_some_and(|legacy| group.id() < legacy.id());
         if self.own_groups().any(|group| is_older(group) && (sheds || group.name() == DEFAULT_GROUP)) {
             return self.own_groups().collect();
         }

@@ -151,8 +151,12 @@ fn what_the_default_group_has_handled_stays_although_the_legacy_group_keeps_it()
 #[test]
 fn a_group_that_starts_after_what_the_legacy_group_keeps_loses_none_of_it() {
     let expiring = Settings { message_ttl_ms: Some(3_600_000), ..settings(20, Some("dead")) };
-    for (settings, name) in [(Settings::default(), DEFAULT_GROUP), (expiring, "workers")] {
-        let mut core = Core::new(settings, &[REDRIVE_GROUP]);
+    let declared = Settings { declaration: Some(Default::default()), ..Settings::default() };
+    for (settings, name) in
+        [(Settings::default(), DEFAULT_GROUP), (declared, DEFAULT_GROUP), (expiring, "workers")]
+    {
+        let mut core = Core::new(settings, &[DEFAULT_GROUP, REDRIVE_GROUP]);
+        core.apply(Command::DeleteGroup { queue: QUEUE, group: GroupId::new(1) });
         core.apply(Command::CreateGroup {
             queue: QUEUE,
             name: name.into(),
