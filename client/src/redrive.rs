@@ -27,7 +27,7 @@ pub const REDRIVE_GROUP: &str = names::REDRIVE_GROUP;
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RedriveOptions {
-    to: Option<String>,
+    pub(crate) to: Option<String>,
     headers: Vec<(String, Bytes)>,
     reason: Option<DeadLetterReason>,
     messages_max: Option<u64>,

@@ -42,7 +42,7 @@ pub fn revive(
     let is_selected = !wire.headers.contains_key(HEADER_DAMAGED)
         && (call.reason.is_empty() || reason == Some(call.reason.as_str()))
         && call.headers.iter().all(|(name, value)| wire.headers.get(name) == Some(value));
-    let goes_back = call.to.is_empty();
+    let goes_back = options.to.is_none();
     let to = if goes_back { origin?.to_owned() } else { call.to };
     let added: Vec<_> = wire.headers.extract_if(.., |name, _| name.starts_with(HEADER_PREFIX)).collect();
     let first = added.into_iter().filter(|(name, _)| goes_back && name.starts_with(FIRST_PREFIX));

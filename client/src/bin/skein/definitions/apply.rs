@@ -11,16 +11,13 @@ use futures::{StreamExt as _, stream};
 use skein_client::{Cause, Client, ClientBuilder, Reason, Role};
 
 use super::{
-    changes,
-    plan::{self, Step},
+    blocked_groups, changes,
+    plan::{self, AT_ONCE, Step},
 };
 use crate::{
     hints::Reworded,
     output::{Output, progress_of},
 };
-
-/// How many steps are on their way at a time. They share the catalog's fsyncs.
-pub(super) const AT_ONCE: usize = 16;
 
 /// Fails if the cluster would refuse a step. Changes nothing.
 pub(super) async fn check(
@@ -101,6 +98,9 @@ pub(super) async fn steps(builder: &ClientBuilder, steps: &[Step<'_>]) -> anyhow
 }
 
 async fn take(client: &Client, step: &Step<'_>) -> anyhow::Result<()> {
+    if step.changes_group() {
+        Box::pin(blocked_groups::wait_until_drained(client, step.key)).await?;
+    }
     for change in changes::of(step) {
         match Box::pin(client.make_change(change)).await {
             Err(error) if changes::is_harmless(step, error.reason()) => {}

@@ -8,15 +8,14 @@ use skein_client::{Client, ClientBuilder, Overflow, QueueSettings, Retention};
 use tokio::time::{self, Instant};
 
 use super::{
-    apply::AT_ONCE,
     changes,
     live::Live,
     model::{Definition, Definitions, Key, Kind},
-    plan::{self, Step},
+    plan::{self, AT_ONCE, Step},
 };
 
-/// How long a group gets to move its dead letters. A node tries a full queue again within a second.
-const DRAIN_WAIT_MAX: Duration = Duration::from_secs(2);
+/// How long a group's dead letters may stand still. A node tries a full queue again within a second.
+const STALL_MAX: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Fails if a group that is changed or deleted has dead letters that stay, and the file makes no room for them.
@@ -26,7 +25,7 @@ pub(super) async fn check(
     file: &Definitions,
     live: &Live,
 ) -> anyhow::Result<()> {
-    let groups = steps.iter().filter(|step| step.key.kind == Kind::Group && step.before.is_some());
+    let groups = steps.iter().filter(|step| step.changes_group());
     let groups: Vec<_> = groups.filter(|step| !has_room_afterwards(step.key, file, live)).collect();
     for within in groups.chunk_by(|step, next| step.key.scope == next.key.scope) {
         let client = builder.clone().namespace(changes::namespace(within[0])).connect().await?;
@@ -36,9 +35,9 @@ pub(super) async fn check(
     Ok(())
 }
 
-/// Asks the group's leaders, since a list of queues also counts dead letters that are on their way.
-async fn wait_until_drained(client: &Client, group: &Key) -> anyhow::Result<()> {
-    let deadline = Instant::now() + DRAIN_WAIT_MAX;
+/// Waits until a group has no dead letters to move, for as long as their number falls.
+pub(super) async fn wait_until_drained(client: &Client, group: &Key) -> anyhow::Result<()> {
+    let (mut lowest_count, mut deadline) = (u64::MAX, Instant::now());
     loop {
         let found = match client.get_group(&group.parent, &group.name).await {
             Err(error) if changes::is_not_found(error.reason()) => return Ok(()),
@@ -47,13 +46,16 @@ async fn wait_until_drained(client: &Client, group: &Key) -> anyhow::Result<()> 
         if found.dead_letters_waiting_count == 0 {
             return Ok(());
         }
+        if found.dead_letters_waiting_count < lowest_count {
+            (lowest_count, deadline) = (found.dead_letters_waiting_count, Instant::now() + STALL_MAX);
+        }
         let why = "its dead letters wait to be moved; make room in their queue first, and try again";
         ensure!(Instant::now() < deadline, plan::fault(group, why));
         time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// Whether the file's queues, which are changed before its groups, certainly take or drop the group's dead letters.
+/// Whether the file's queues, which are changed before its groups, take or drop the dead letters that wait now.
 fn has_room_afterwards(group: &Key, file: &Definitions, live: &Live) -> bool {
     let afterwards = |key: &Key| file.get(key).or_else(|| live.definitions.get(key));
     let target_of =

@@ -14,6 +14,9 @@ use super::{
 };
 use crate::{policy, text::visible};
 
+/// How many steps are on their way at a time. They share the catalog's fsyncs.
+pub(super) const AT_ONCE: usize = 16;
+
 /// How many faults of a file one error names.
 const FAULTS_SHOWN_MAX: usize = 5;
 
@@ -98,6 +101,11 @@ impl<'a> Step<'a> {
     /// Steps with the same order may be taken at the same time.
     pub(super) fn order(&self) -> (&'a Scope, Kind, usize) {
         (&self.key.scope, self.key.kind, self.rank)
+    }
+
+    /// Whether it updates or deletes a group.
+    pub(super) fn changes_group(&self) -> bool {
+        self.key.kind == Kind::Group && self.before.is_some()
     }
 
     pub(super) fn adds_user(&self) -> bool {
