@@ -58,7 +58,7 @@ impl Authenticator {
         })
     }
 
-    /// Returns what hashes new passwords. It shares its threads with logins.
+    /// Returns the hasher for new passwords. It shares its threads with logins.
     #[must_use]
     pub fn passwords(&self) -> &Passwords {
         self.passwords.passwords()
@@ -70,7 +70,7 @@ impl Authenticator {
         self.jwts.is_some()
     }
 
-    /// Returns what is wrong with the file `auth.jwt.keys`, and what to do about it.
+    /// Returns a warning with the problem in the file `auth.jwt.keys`, and its remedy.
     pub(crate) fn key_set_warning(&self) -> Option<String> {
         self.jwts.as_ref()?.keys().warning()
     }

@@ -1,4 +1,4 @@
-//! A bounded map that forgets what has not been used for longest.
+//! A bounded map that evicts the least recently used entries.
 
 use std::{collections::BTreeMap, mem};
 

@@ -26,7 +26,7 @@ pub enum LoginError {
 #[error("too many passwords wait to be hashed on this node; try again in a moment")]
 pub struct Busy;
 
-/// What is wrong with the section `[auth]`.
+/// An error in the section `[auth]`.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum AuthConfigError {

@@ -1,4 +1,4 @@
-//! What stands for credentials in caches, so that no cache holds a secret.
+//! Fingerprints, which replace credentials in caches so that no cache holds a secret.
 
 use ring::hmac;
 

@@ -7,7 +7,7 @@ use skein_proto::ids::UserId;
 use super::{error::LoginError, jwt::Key};
 use crate::broker::{Access, SecretBytes, User};
 
-/// A user who has logged in, and with what. Cheap to clone. It holds nothing with which one could log in.
+/// A logged-in user and the proof of the login. Cheap to clone. It holds no reusable credentials.
 #[derive(Debug, Clone)]
 pub struct Login(Arc<Inner>, Option<Renewal>);
 
@@ -21,7 +21,7 @@ struct Inner {
     proof: Proof,
 }
 
-/// What a login rests on.
+/// The evidence on which a login is based.
 #[derive(Debug, PartialEq)]
 pub(super) enum Proof {
     /// The stored key of SHA-256, which differs for each password.

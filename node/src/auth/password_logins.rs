@@ -63,7 +63,7 @@ struct State {
     by_address: Throttle<Address>,
     /// By the fingerprint of the name, whether or not it is a user's.
     by_user: Throttle<(Address, Fingerprint)>,
-    /// What `by_user` has counted already, so that a client may retry while the queue is full.
+    /// Attempts that `by_user` has counted already, so that a client may retry while the queue is full.
     counted: Cache<(Address, Fingerprint), ()>,
     /// The clients that have failed since their last login, and when each was last refused.
     failed_clients: Cache<(Address, Fingerprint), Duration>,

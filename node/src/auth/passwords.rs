@@ -25,10 +25,10 @@ const SALT_BYTES: usize = 16;
 /// A full key of HMAC-SHA-256.
 const DECOY_SECRET_BYTES: usize = 32;
 
-/// Hashes that wait or run. One thread works them off in a few seconds, before clients give up.
+/// The most hashes queued or running. One thread completes them in a few seconds, before clients time out.
 pub(super) const QUEUED_MAX: usize = 128;
 
-/// Of those, for one source: it takes eight to fill the queue.
+/// The same limit per source: it takes eight sources to fill the queue.
 pub(super) const QUEUED_PER_SOURCE_MAX: usize = 16;
 
 /// Hashing gets one core in this many, and at least one thread, so that it never starves Raft.

@@ -1,4 +1,4 @@
-//! The files through which whoever controls a node's disk becomes an administrator: the initial password, and the
+//! The files that give administrator access to anyone who controls a node's disk: the initial password, and the
 //! requests that `skein-node reset-password` leaves in the data directory.
 //!
 //! A request has a name of its own. The node renames it before it acts, and deletes it when it is done. So the command
@@ -32,7 +32,7 @@ const TAKEN: &str = "taken";
 pub struct ResetRequest {
     /// The name of the user.
     pub user: String,
-    /// What verifies the password.
+    /// The password's verifier.
     pub password: PasswordVerifier,
     /// From when on it is void, in milliseconds since the Unix epoch: its command may have been interrupted.
     pub expires_at_ms: u64,

@@ -16,7 +16,7 @@ pub enum Mechanism {
     Sha512,
 }
 
-/// What a server needs for one exchange. It is made up for a user who does not exist, or has no verifier.
+/// The server's parameters for one exchange. They are faked for a user who does not exist, or has no verifier.
 pub struct Challenge {
     mechanism: Mechanism,
     verifier: ScramVerifier,
@@ -29,12 +29,12 @@ pub struct Answer {
     pub(super) mechanism: Mechanism,
     pub(super) auth_message: String,
     pub(super) proof: Vec<u8>,
-    /// What the client calls itself; empty if that is not known.
+    /// The client's self-reported id; empty if unknown.
     pub(super) client_id: String,
 }
 
 impl Answer {
-    /// Notes what the client calls itself, by which the throttle tells it from others at its address.
+    /// Sets the client's self-reported id, by which the throttle distinguishes clients at the same address.
     pub(crate) fn set_client_id(&mut self, client_id: &str) {
         client_id.clone_into(&mut self.client_id);
     }

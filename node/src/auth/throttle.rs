@@ -10,7 +10,7 @@ use super::cache::Cache;
 /// The first wait. It doubles with each further failure.
 const WAIT_FIRST: Duration = Duration::from_secs(1);
 
-/// The longest wait: all that a good client suffers after a bad one at its address has stopped.
+/// The longest backoff. It bounds a legitimate client's wait after a bad client at its address has stopped.
 const WAIT_MAX: Duration = Duration::from_secs(60);
 
 /// The doublings that reach [`WAIT_MAX`]. Failures beyond them are not counted.

@@ -115,7 +115,7 @@ unary_calls! {
     delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse = access.delete_namespace;
 }
 
-/// Defines the listings of a namespace. The part that serves one leaves out what the caller may not see.
+/// Defines the listings of a namespace. Each listing's handler omits the items that the caller may not see.
 macro_rules! listings {
     ($($name:ident($request:ident) -> $response:ident = $part:ident;)*) => {
         impl Service {$(

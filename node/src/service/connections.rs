@@ -129,7 +129,7 @@ pub(super) async fn require_fourth_level(handles: &NodeHandles, what: &str) -> R
     require_level(handles, FeatureLevel::FOURTH, what).await
 }
 
-/// Refuses what needs a higher feature level than the cluster has.
+/// Refuses an operation that needs a higher feature level than the cluster has.
 pub(super) async fn require_level(
     handles: &NodeHandles,
     needed: FeatureLevel,

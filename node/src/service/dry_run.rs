@@ -31,7 +31,7 @@ const RUNS_MAX: usize = 2;
 const CHANGES_MAX: u32 = 1_000_000;
 const CHANGE_BYTES_MAX: usize = 256 << 20;
 
-/// How long a run may wait for its client, and what each change adds to that. So a slow client cannot keep its permit.
+/// How long a run may wait for its client, and the extra time per change. So a slow client cannot keep its permit.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 const WAIT_PER_CHANGE: Duration = Duration::from_millis(1);
 
@@ -124,7 +124,7 @@ impl Service {
         context: &RequestContext,
         change: Change,
     ) -> Result<(), Error> {
-        // Passes each request through the guard, and then to what tries it.
+        // Passes each request through the guard, and then to its dry-run handler.
         macro_rules! dispatch {
             ($($kind:ident($request:ident) => $tried:expr,)*) => {
                 match change {

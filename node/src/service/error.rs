@@ -50,7 +50,7 @@ pub enum ErrorKind {
     Unauthenticated = 16,
 }
 
-/// What a failed call has done.
+/// The effect of a failed call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
     /// Nothing.

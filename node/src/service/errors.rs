@@ -202,7 +202,7 @@ pub(super) fn connection_broke(cause: &str) -> Error {
     Error::new(ErrorKind::Unavailable, Reason::OutcomeUnknown, message)
 }
 
-/// A partition cannot do now what those before it have done. A final refusal keeps its reason.
+/// The error for a call that a partition refuses after earlier ones applied it. A final refusal keeps its reason.
 pub(super) fn partly_done(partition: &str, refused: Error) -> Error {
     if refused.kind() != ErrorKind::Unavailable {
         return refused.with_unknown_effect();

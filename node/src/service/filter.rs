@@ -47,8 +47,8 @@ pub(super) fn encode(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Error> {
     Ok(encoded)
 }
 
-/// Encodes a filter in order to find it among those that are kept. These may have the wildcards of other brokers, which
-/// are plain words there.
+/// Encodes a filter for comparison with stored filters. Stored filters may contain other brokers' wildcards, which they
+/// treat as plain words.
 pub(super) fn encode_kept(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Error> {
     match filter {
         Some(filter) => Filter::new(filter).map(|_| filter.encode_to_vec()),

@@ -18,7 +18,7 @@ use crate::{
     watches::ReadWatch as _,
 };
 
-/// What is being done about the replicas of shards, in words.
+/// Descriptions of the replica changes in progress, per shard.
 pub type Activities = BTreeMap<ShardId, String>;
 
 /// The parts of a running node, for the service and for metrics.
@@ -39,7 +39,7 @@ pub struct NodeHandles {
     pub transport: Arc<dyn Transport>,
     /// The health of the other nodes.
     pub sightings: watch::Receiver<PeerHealth>,
-    /// What this node does about the replicas of the shards that it leads.
+    /// The replica changes in progress for the shards that this node leads.
     pub activities: watch::Receiver<Activities>,
     /// The state of this node's disk.
     pub disk: watch::Receiver<DiskState>,
@@ -70,7 +70,7 @@ impl NodeHandles {
         is_here || self.groups.placement().get(&shard).is_none_or(is_wanted)
     }
 
-    /// Returns the cluster's feature level, and what its nodes report to this one.
+    /// Returns the cluster's feature level, and the versions that its nodes report to this one.
     pub(crate) fn level_survey(&self) -> LevelSurvey {
         let reports = self.sightings.current().versions.clone();
         self.groups.catalog().replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports))

@@ -20,7 +20,7 @@ const IDLE_CAPACITY_MAX: usize = 64;
 pub(super) struct InFlight<F: Future>(Arc<Mutex<State<F>>>);
 
 /// The end that takes outcomes, in the order of their requests. Only the oldest future is polled, so each must only
-/// wait for what happens elsewhere.
+/// wait for work that is driven elsewhere.
 pub(super) struct Outcomes<F: Future>(Arc<Mutex<State<F>>>);
 
 struct State<F: Future> {
@@ -40,7 +40,7 @@ pub(super) fn channel<F: Future>(requests_max: usize) -> (InFlight<F>, Outcomes<
 }
 
 impl<F: Future + Unpin> InFlight<F> {
-    /// Waits until there is room for a request. Returns false if nobody takes outcomes any more.
+    /// Waits for capacity for one request. Returns false if the reader of the outcomes is gone.
     pub(super) async fn room(&self) -> bool {
         // A stream that always finds requests must still let other tasks run.
         cooperative(poll_fn(|cx| self.poll_until(cx, |state| !state.is_full()))).await
@@ -56,7 +56,7 @@ impl<F: Future + Unpin> InFlight<F> {
         self.add(MaybeDone::Future(request));
     }
 
-    /// Adds a last outcome, which needs no room.
+    /// Adds a final outcome, regardless of capacity.
     pub(super) fn end_with(self, outcome: F::Output) {
         self.add(MaybeDone::Done(outcome));
     }
@@ -123,7 +123,7 @@ impl<F: Future> State<F> {
         self.requests.len() >= self.requests_max
     }
 
-    /// Makes a change, and returns the writer if that has ended its wait for room.
+    /// Applies a change, and returns the writer's waker if the queue was full and no longer is.
     fn make_room(&mut self, change: impl FnOnce(&mut Self)) -> Option<Waker> {
         let was_full = self.is_full();
         change(self);

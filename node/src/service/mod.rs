@@ -1,4 +1,4 @@
-//! What clients can ask of a node, in no particular protocol.
+//! The service layer: a node's client calls, independent of protocol.
 //!
 //! A listener decodes a request, describes its caller in a [`RequestContext`], calls the [`Service`], and maps the
 //! result or [`Error`] to its protocol. Logins, permissions, quotas, name resolution, partitions, topics, admission and
@@ -172,7 +172,7 @@ impl Service {
         self.access.wait_first_admin().await;
     }
 
-    /// Takes note of the addresses at which the node listens, and logs what leaves it open.
+    /// Records the node's listen addresses, and logs a warning for each missing protection.
     pub fn warn_if_open(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
         self.security.announce(listeners);
     }

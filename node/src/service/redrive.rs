@@ -152,7 +152,7 @@ impl Redrive<'_> {
         let (service, context) = (self.service, self.context);
         let messages_max = Some(self.request.messages_max).filter(|max| (1..MESSAGES_MAX).contains(max));
         let messages_max = messages_max.unwrap_or(MESSAGES_MAX);
-        // A round is paid for afterwards, so it must not be far larger than what the quota allows during a call.
+        // A round is charged afterwards, so it must not far exceed the quota's allowance for one call.
         let mut round_max =
             if Quotas::limits_rate(context, &service.guard.access()) { 1 } else { MESSAGES_MAX };
         while let Some(span) = cursor.spans.iter_mut().find(|span| !span.is_finished()) {

@@ -39,7 +39,7 @@ pub(super) struct QueueRef {
     pub partitions_before: u32,
 }
 
-/// What messages are published to.
+/// The kind of destination of a publish.
 pub(super) enum Destination {
     Queue,
     Topic,
@@ -94,7 +94,7 @@ impl SharedCatchUp {
         Self { resolver: Resolver::new(handles), last_attempt: Mutex::default() }
     }
 
-    /// Like [`Resolver::catch_up_catalog`]. All that ask during one attempt share the next.
+    /// Like [`Resolver::catch_up_catalog`]. Callers that arrive during one attempt share the next attempt.
     pub(super) async fn catch_up(&self) -> bool {
         let asked_at = Instant::now();
         let mut last = self.last_attempt.lock().await;
@@ -158,7 +158,7 @@ impl Resolver {
         })
     }
 
-    /// Returns what a name means to a publisher: of a queue and a topic, the older one.
+    /// Resolves a name for a publisher. If a queue and a topic share the name, the older one wins.
     pub(super) fn known_destination(&self, name: &str) -> Option<Destination> {
         self.with_catalog(|catalog| {
             if catalog.means_topic(name) {
@@ -178,8 +178,8 @@ impl Resolver {
         catalog.with_catalog(|catalog| Some(QueueRef::new(name, catalog.queue(name)?)))
     }
 
-    /// Waits for a while until this node's catalog has everything that was confirmed before the call. Returns whether
-    /// it does: then what is not in it does not exist.
+    /// Waits, with a timeout, until this node's catalog has every change confirmed before the call. Returns whether it
+    /// has: if so, anything missing from the catalog does not exist.
     pub(super) async fn catch_up_catalog(&self) -> bool {
         let catch_up = async {
             let catalog = self.groups.catalog();
@@ -187,12 +187,12 @@ impl Resolver {
             catalog.replica().wait_applied(index).await;
             Some(())
         };
-        // Without a leader to ask, what this node knows is the best answer there is.
+        // Without a leader to ask, local state is the best available answer.
         matches!(tokio::time::timeout(CATCH_UP_MAX, Box::pin(catch_up)).await, Ok(Some(())))
     }
 
-    /// Waits for a while until this node's replicas of these shards have everything that was confirmed before the call.
-    /// A follower usually lags, because its leader holds back what no confirm waits for.
+    /// Waits, with a timeout, until this node's replicas of these shards have everything that was confirmed before the
+    /// call. A follower usually lags, because its leader holds back entries that no confirm waits for.
     pub(super) async fn catch_up_replicas(&self, shards: BTreeSet<ShardId>) {
         let replicas: Vec<_> = self
             .groups
@@ -205,7 +205,7 @@ impl Resolver {
                 group.replica().wait_applied(index).await;
             }
         });
-        // Without a leader that answers, what this node knows is the best answer there is.
+        // Without a leader that answers, local state is the best available answer.
         let _ = tokio::time::timeout(REPLICAS_CATCH_UP_MAX, futures::future::join_all(caught_up)).await;
     }
 

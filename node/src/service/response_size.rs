@@ -17,7 +17,7 @@ pub(super) const STREAMED_BYTES: usize = 512 << 10;
 /// The most bytes of answers to settlements that share a response with deliveries.
 pub(super) const SETTLED_BYTES: usize = 64 << 10;
 
-/// The largest piece of a batch. It fits behind whatever a response on a stream has gathered.
+/// The largest piece of a batch. It always fits after the items already gathered for a streamed response.
 const PIECE_BYTES_MAX: usize = 3 << 20;
 
 const _: () = assert!(DEAD_LETTER_BYTES_MAX < PIECE_BYTES_MAX);
@@ -46,7 +46,7 @@ impl<B: Message> Packer<B> {
     pub(super) fn push(&mut self, batch: B) {
         let bytes = item_bytes(&batch);
         self.bytes += bytes;
-        // A large message goes alone: a client that cannot take it still gets what came before.
+        // A large message goes alone: a client that cannot take it still gets the earlier messages.
         let joins = self.bytes_in_last < STREAMED_BYTES
             && self.bytes_in_last + bytes <= ITEMS_BYTES_MAX - SETTLED_BYTES;
         match self.responses.last_mut().filter(|_| joins) {
@@ -132,8 +132,8 @@ pub(super) fn queue(queue: &mut Queue) {
     }
 }
 
-/// Empties the sentences of as many failures as it takes for all to fit an answer, from the last failure on. The
-/// failures themselves stay: what an answer does not name counts as settled.
+/// Clears the error texts of failures, last first, until all fit in an answer. The failures themselves stay: a message
+/// that an answer does not list counts as settled.
 pub(super) fn failures<T: Message>(failures: &mut [T], sentence: fn(&mut T) -> &mut String) {
     let mut excess = failures.iter().map(item_bytes).sum::<usize>().saturating_sub(ITEMS_BYTES_MAX);
     for failure in failures.iter_mut().rev() {

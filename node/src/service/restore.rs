@@ -144,7 +144,7 @@ impl Service {
         let head = self.current_restore(context, backup).await?;
         let shard_count = self.handles.shard_count;
         let offsets = self.with_restoring_catalog(|catalog| {
-            // Ids are those of one attempt, which may have ended since it was looked up.
+            // Ids belong to one attempt, which may have ended since it was looked up.
             let is_current = head.stage == RestoreStage::Defined && catalog.restore_head() == Some(&head);
             is_current.then(|| piece::translate(&mut piece, catalog, &head, shard_count))
         });

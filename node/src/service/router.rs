@@ -149,7 +149,7 @@ impl Router {
             let answer = serve(request.for_queue(partition.clone())).await;
             answers.push(answer.map_err(|refused| Merge::refused(partition, refused, &answers))?);
             if answers.len() == partitions.len() {
-                // Partitions may have been added meanwhile. They started with what the others had then.
+                // Partitions may have been added meanwhile. They started with the others' state at that time.
                 partitions = self.resolver.current_partition_names(request.queue()).await;
             }
         }

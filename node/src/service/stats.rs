@@ -58,7 +58,7 @@ pub struct GroupStats {
     pub dropped_total: u64,
 }
 
-/// What a queue and its groups have carried while this node led them.
+/// The traffic of a queue and its groups while this node led them.
 #[derive(Debug, Default)]
 pub(crate) struct QueueTraffic {
     pub(crate) published: u64,
@@ -96,7 +96,7 @@ impl NodeHandles {
         queues
     }
 
-    /// Returns what each shard has carried while this node led it, whether it does now or not.
+    /// Returns each shard's traffic while this node led it, including shards that it no longer leads.
     pub(crate) fn traffic_by_shard(&self) -> Vec<(ShardId, Traffic)> {
         let shards = self.groups.iter().skip(1);
         shards
@@ -115,7 +115,7 @@ impl NodeHandles {
         })
     }
 
-    /// Returns what each shard that this node leads has dropped.
+    /// Returns the drop counts of each shard that this node leads.
     #[must_use]
     pub fn drops_by_shard(&self) -> Vec<(ShardId, DropCounts)> {
         let led = self.groups.iter().skip(1).filter(|group| group.is_leader());
@@ -160,7 +160,7 @@ impl GroupStats {
         }
     }
 
-    /// Returns how many messages are ready for the next consumer with room.
+    /// Returns how many messages are ready for the next consumer with credit.
     #[must_use]
     pub fn ready_messages(&self) -> u64 {
         // The stats are not all counted at the same moment.

@@ -50,7 +50,7 @@ impl<T: Send + 'static> Responder<T> {
         }
     }
 
-    /// Sends a response. The caller bounds those that it sends without demand.
+    /// Sends a response. The caller must bound the responses that it sends without demand.
     pub(super) fn send(&mut self, response: T) {
         self.has_demand = false;
         // Fails when the client is gone.

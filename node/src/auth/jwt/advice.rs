@@ -34,7 +34,7 @@ pub(super) fn no_user(subject: &str, access: &Access) -> String {
     )
 }
 
-/// Whoever chose the subject must not choose what an administrator's shell runs.
+/// Quotes text for a shell, so that an untrusted subject cannot inject commands into an administrator's shell.
 fn shell_word(text: &str) -> String {
     if text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:/@+,".contains(&byte)) {
         return text.to_owned();

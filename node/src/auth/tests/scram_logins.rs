@@ -1,4 +1,4 @@
-//! Tests of logins by SCRAM: what unknown users are sent, and which failures lock whom out.
+//! Tests of SCRAM logins: challenges for unknown users, and which failures lock out which clients.
 
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -52,7 +52,7 @@ impl Node {
         (challenge.salt().to_vec(), challenge.iterations())
     }
 
-    /// Returns what a client with this id answers to a new challenge.
+    /// Returns the response to a new challenge from a client with this id.
     fn answer(&self, mechanism: Mechanism, client_id: &str, user: &str, password: &str) -> Credentials {
         let (kdf, mac) = match mechanism {
             Mechanism::Sha256 => (pbkdf2::PBKDF2_HMAC_SHA256, hmac::HMAC_SHA256),

@@ -77,7 +77,7 @@ impl AccessAdmin {
         self.writer.on_leader(context, request, local).await
     }
 
-    /// Creates a user. Succeeds also if the user is exactly what the call would create, so that it can be repeated.
+    /// Creates a user. Also succeeds if an identical user exists, so that the call is idempotent.
     pub(in crate::service) async fn create_user(
         &self,
         context: &RequestContext,
@@ -367,8 +367,8 @@ impl AccessAdmin {
         context.until_deadline(async { Ok(ListDefaultQueueTypesResponse { namespaces }) }).await
     }
 
-    /// Brings into the catalog what this node's files demand: the first administrator, `auth.required`, and the
-    /// requests of `skein-node reset-password` in `data_dir`. Runs until it is dropped.
+    /// Reconciles the catalog with this node's files: the first administrator, `auth.required`, and the requests of
+    /// `skein-node reset-password` in `data_dir`. Runs until it is dropped.
     pub(in crate::service) fn reconcile(&self, data_dir: PathBuf) -> impl Future<Output = ()> + Send + use<> {
         self.reconciler().run(data_dir)
     }

@@ -40,7 +40,7 @@ impl CatalogWriter {
         }
     }
 
-    /// Waits for a while until every reachable node has applied what this one has.
+    /// Waits, with a timeout, until every reachable node has reached this node's applied index of the catalog.
     pub(in crate::service) async fn propagate(&self) {
         let NodeHandles { node: this, groups, sightings, transport, .. } = &*self.handles;
         let index = *groups.catalog().replica().applied_index().current();

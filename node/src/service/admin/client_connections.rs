@@ -1,4 +1,4 @@
-//! Knows the clients that are connected to this node, and lists those of the cluster.
+//! Tracks this node's client connections, and lists the connections of the whole cluster.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use crate::service::{Error, NodeHandles, Origin, Principal, RequestContext, rout
 /// The most connections in one page. With the longest names, that is about 1 MiB.
 const PAGE_MAX: u32 = 1_000;
 
-/// The most that is kept of what a client calls itself.
+/// The longest stored prefix of a client's self-reported name.
 const CLIENT_NAME_BYTES_MAX: usize = 256;
 
 /// The connections of clients.

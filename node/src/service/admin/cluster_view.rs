@@ -73,7 +73,7 @@ impl ClusterView {
         described.unwrap_or_else(|| self.local.describe_replica(queue))
     }
 
-    /// Adds what other nodes know of the queues in a list. What cannot be found out stays unknown.
+    /// Adds counts from other nodes to the listed queues. Counts that cannot be fetched stay unknown.
     async fn add_counts(
         &self,
         context: &RequestContext,

@@ -361,7 +361,7 @@ impl Found {
     }
 }
 
-/// What listeners read of declarations, by this node's catalog. The caller has passed the guard for the queue.
+/// Declaration lookups for listeners, in this node's catalog. The caller has passed the guard for the queue.
 impl Service {
     /// Returns how long a consumer may hold a message of a queue, if an argument or a policy says so.
     #[must_use]

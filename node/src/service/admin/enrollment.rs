@@ -47,7 +47,7 @@ impl EnrollmentAdmin {
         }
     }
 
-    /// Shows the CAs to anybody, and gives a node that is invited and has not joined all that it needs to join.
+    /// Returns the CAs to any caller. An invited node that has not joined also gets everything it needs to join.
     pub(in crate::service) async fn enroll(
         &self,
         context: &RequestContext,
@@ -87,7 +87,7 @@ impl EnrollmentAdmin {
         }
         // Below the seventh feature level nothing can be recorded, and no token grants the key.
         if invitation.is_some() {
-            // The leader refuses what is forwarded for an anonymous client.
+            // The leader refuses calls forwarded for an anonymous client.
             let own = RequestContext { remote_addr: None, ..context.delegated() };
             let with_ca_key = self.invitations.record(&own, record).await?.with_ca_key;
             if let Some(authority) = signer.filter(|_| with_ca_key) {

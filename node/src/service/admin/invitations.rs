@@ -189,7 +189,7 @@ impl InvitationAdmin {
     }
 }
 
-/// Returns what the catalog knows a token by.
+/// Returns the secret by which the catalog identifies a token.
 pub(super) fn secret_of(token: &str) -> Result<String, Error> {
     let damaged = |error: PkiError| token_invalid(error.to_string());
     Ok(JoinToken::secret_of(token).map_err(damaged)?.into_owned())

@@ -1,4 +1,4 @@
-//! Describes queues and groups by what this node holds of them.
+//! Describes queues and groups from this node's local state.
 
 use std::sync::Arc;
 

@@ -67,7 +67,7 @@ impl PolicyAdmin {
         retry::across_leaders(&self.handles, context, attempt).await
     }
 
-    /// Deletes a policy, and takes back what it has set.
+    /// Deletes a policy, and reverts the settings that it applied.
     pub(in crate::service) async fn delete(
         &self,
         context: &RequestContext,

@@ -1,4 +1,4 @@
-//! Tells what leaves the nodes of the cluster open, or is about to shut them out.
+//! Warns of conditions that leave the cluster's nodes unprotected, or are about to lock them out.
 
 use std::{
     net::SocketAddr,
@@ -35,7 +35,7 @@ pub(in crate::service) struct SecurityAdmin {
     exposed_at: OnceLock<SocketAddr>,
 }
 
-/// What a node's warnings depend on, apart from its certificates.
+/// The inputs to a node's security warnings, apart from its certificates.
 #[derive(Debug, Clone, Copy)]
 struct Posture {
     exposed_at: Option<SocketAddr>,
@@ -59,7 +59,7 @@ impl SecurityAdmin {
         }
     }
 
-    /// Takes note of the addresses at which the node listens, and logs what leaves it open. For a node that starts.
+    /// Records the node's listen addresses, and logs a warning for each missing protection. Called at startup.
     pub(in crate::service) fn announce(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
         if let Some(exposed) =
             listeners.into_iter().find(|address| !address.ip().to_canonical().is_loopback())

@@ -166,7 +166,7 @@ pub(in crate::service) fn update(
     if current.declaration.is_none() {
         return check(queue, merged);
     }
-    // A declaration has wider ranges. What it has set is not checked again, unless it changes.
+    // A declaration has wider ranges. Its values are not checked again unless they change.
     let keeps_ttl = merged.message_ttl_ms == current.message_ttl_ms.unwrap_or_default();
     let keeps_expiry = merged.expires_ms == current.expires_ms.unwrap_or_default();
     let drops_oldest = merged.overflow() == OverflowChoice::DropOldest;

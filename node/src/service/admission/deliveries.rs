@@ -69,7 +69,7 @@ pub(in crate::service) struct Reservation {
 #[derive(Clone, Default)]
 pub struct Charge(Option<Arc<Reservation>>);
 
-/// A response with messages, and what it costs.
+/// A response with messages, and its charge against the delivery budget.
 pub struct Charged<T> {
     /// The response.
     pub response: T,

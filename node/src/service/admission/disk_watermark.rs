@@ -65,7 +65,7 @@ impl DiskWatermark {
     }
 }
 
-/// Checks that a quorum has free space. A follower cannot refuse what its leader sends, and one with a full disk stops
+/// Checks that a quorum has free space. A follower cannot refuse its leader's entries, and one with a full disk stops
 /// for good. A node that does not answer is not counted on while others are low.
 fn check(
     node: NodeId,

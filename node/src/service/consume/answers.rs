@@ -1,7 +1,7 @@
 //! Collects the answers to a stream's settlements until its client reads them.
 //!
 //! A worker that has prefetched many messages acks for a long time before it reads again. Its acks must take effect
-//! meanwhile, since they renew the leases of what it has prefetched.
+//! meanwhile, since they renew the leases of its prefetched messages.
 
 use std::{
     collections::VecDeque,

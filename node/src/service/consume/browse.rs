@@ -111,9 +111,9 @@ struct Reading {
     reader: BudgetedReader,
     /// Messages published before this time are skipped. May be in the future if the caller follows.
     from_time_ms: u64,
-    /// Which messages are wanted; `None` for all.
+    /// The filter that messages must match; `None` for all messages.
     filter: Option<Filter>,
-    /// Set if only parked messages are wanted: those of one group, or of any.
+    /// Set to read only parked messages: parked by one group, or by any.
     parked_by: Option<Option<GroupId>>,
     /// How many messages are still wanted.
     left: u64,
@@ -234,7 +234,7 @@ impl Reading {
         (blocks, bytes)
     }
 
-    /// Returns the offset to go on at, if the response has no room for all of the blocks.
+    /// Returns the offset to resume at, if not all blocks fit in the response.
     async fn read_blocks(
         &mut self,
         blocks: Vec<Located>,

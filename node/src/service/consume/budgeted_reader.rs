@@ -1,7 +1,7 @@
-//! Keeps what a stream reads, and its read-ahead, within the node's budget for deliveries.
+//! Keeps a stream's reads, and its read-ahead, within the node's delivery budget.
 //!
-//! The size of a Kafka batch tells little about that of its messages. So these are read only as far as room was
-//! reserved for them, and a reader that meets some reserves such room for its next response.
+//! The size of a Kafka batch says little about the size of its messages. So they are read only up to the reserved
+//! capacity, and a reader that encounters such a batch reserves capacity for its next response.
 
 use skein_proto::ids::QueueId;
 
@@ -16,7 +16,7 @@ pub(super) struct BudgetedReader {
     pub bodies: BodyReader,
     budget: DeliveryBudget,
     read_ahead: Option<Reservation>,
-    /// How many bytes of converted messages the current response still has room for.
+    /// The current response's remaining capacity for converted messages, in bytes.
     room_bytes: usize,
     /// Set if a Kafka batch was met since the last reservation: the size of its first message that was not read.
     next_bytes: Option<usize>,
@@ -45,7 +45,7 @@ impl BudgetedReader {
         Ok(piece)
     }
 
-    /// Whether the last read has left messages for lack of room.
+    /// Whether the last read left messages unread because the reserved capacity ran out.
     pub(super) fn is_short(&self) -> bool {
         self.next_bytes.is_some_and(|next_bytes| next_bytes > 0)
     }

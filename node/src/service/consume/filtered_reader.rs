@@ -20,8 +20,8 @@ use crate::{
     shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind},
 };
 
-/// When messages that could not be read are delivered again: as seldom as other replicas are asked for what no replica
-/// has. Until then they hold up no others.
+/// The redelivery delay for unreadable messages. It equals the interval at which other replicas are asked again for
+/// data that no replica has. Meanwhile these messages block no others.
 const UNREADABLE_AGAIN_AFTER_MS: u32 = 60_000;
 
 /// One consumer's reader.
@@ -171,8 +171,8 @@ impl FilteredReader {
         self.delivery.leave_unseen(consumer, unsent.iter().map(range)).await;
     }
 
-    /// Acks the messages that were read and are not wanted, and returns whether there were any. If the acks cannot be
-    /// replicated, this node stops leading, and the messages are read again under the next leader.
+    /// Acks the messages that were read and do not match the filter, and returns whether there were any. If the acks
+    /// cannot be replicated, this node stops leading, and the messages are read again under the next leader.
     pub(super) async fn ack_unmatched(&mut self) -> bool {
         let items = std::mem::take(&mut self.unmatched);
         let has_any = !items.is_empty();

@@ -1,4 +1,4 @@
-//! What a consumer holds and has settled, so that the node can resume it with the next leader.
+//! Tracks a consumer's unacked messages and settlements, to resume it with the next leader.
 
 use std::{collections::VecDeque, mem};
 
@@ -84,7 +84,7 @@ impl Ledger {
         self.unanswered.push_back(Unanswered { settle: settle.clone(), attempts, ranges });
     }
 
-    /// Forgets what the consumer has not seen: others may have it by the time of a claim.
+    /// Forgets deliveries that the consumer has not seen: other consumers may hold them by the time of a claim.
     pub(super) fn on_leave(&mut self, leave: &Leave) {
         let seen: OffsetSet = leave.seen.iter().map(|range| range_of(Some(*range))).collect();
         let unseen: Vec<_> = self.held.iter().flat_map(|(range, _)| seen.gaps(range)).collect();
@@ -96,7 +96,7 @@ impl Ledger {
         self.unanswered_ranges -= self.unanswered.pop_front().map_or(0, |answered| answered.ranges);
     }
 
-    /// Returns what to claim from the next leader; `None` before the first subscription.
+    /// Returns the leases to claim from the next leader; `None` before the first subscription.
     pub(super) fn claim(&self) -> Option<Resume> {
         let (consumer_id, run) = self.identity?;
         let mut held: OffsetSet = self.held.iter().map(|(range, _)| range).collect();
@@ -123,7 +123,7 @@ impl Ledger {
     }
 
     /// Takes a leader's answer to the claim, and returns the settlements to send again. Each is sent, even if nothing
-    /// is left of it, so that the client gets its answers in order. The leader itself reports what is lost.
+    /// is left of it, so that the client gets its answers in order. The leader itself reports lost leases.
     pub(super) fn on_subscribed(&mut self, subscribed: &Subscribed) -> Vec<StreamSettle> {
         let set = |ranges: &[RangeRequest]| {
             ranges.iter().map(|range| range_of(Some(*range))).collect::<OffsetSet>()

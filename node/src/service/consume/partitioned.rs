@@ -34,7 +34,7 @@ impl AllPartitions<'_> {
         let wait = Duration::from_millis(u64::from(request.wait_ms)).min(WAIT_MAX);
         let deadline = Instant::now() + wait;
         if self.any_partition_lacks_group(&request.queue, &request.group).await {
-            // Create it in all partitions now, before any of them frees what its other groups have acked.
+            // Create it in all partitions now, before any of them frees messages that its other groups have acked.
             let create = CreateGroupRequest {
                 queue: request.queue.clone(),
                 group: request.group.clone(),
@@ -137,7 +137,7 @@ impl AllPartitions<'_> {
             let tokens = tokens_of(&of_partition);
             let answer = match self.consuming.settle_with_queue(self.context, of_partition).await {
                 Ok(answer) => answer,
-                // What other partitions have settled stays settled, and must not be reported as failed.
+                // Settlements in other partitions remain in effect, and must not be reported as failed.
                 Err(error) => {
                     SettleResponse { failures: tokens.map(|token| failed(token, &error)).collect() }
                 }
@@ -170,8 +170,8 @@ impl AllPartitions<'_> {
         Some(self.node.expansion.local_progress(&queue, 0, group).is_none_or(|progress| progress.has_unacked))
     }
 
-    /// Returns those of the partitions that may have messages for a group, although no replica here shows any. Asks the
-    /// leaders, or only those of partitions without a replica here.
+    /// Returns the partitions that may have messages for a group, although no replica here shows any. With `all`, asks
+    /// every leader; otherwise only the leaders of partitions without a replica here.
     async fn may_have_unacked(&self, partitions: Vec<u32>, request: &ReceiveRequest, all: bool) -> Vec<u32> {
         let ReceiveRequest { queue, group, .. } = request;
         let asked = partitions.into_iter().map(|partition| async move {

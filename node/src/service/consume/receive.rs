@@ -89,7 +89,7 @@ impl Subscriptions {
         let items_max = credit.messages as usize;
         let mut stopping = self.handles.stopping.clone();
         tokio::select! {
-            // Hand out what is there at once, before looking at the clock.
+            // Deliver available messages at once, before checking the deadline.
             biased;
             count = subscription.outbox().receive(&mut items, items_max) => if count == 0 {
                 return Err(errors::leader_moved());
@@ -106,7 +106,7 @@ impl Subscriptions {
         Box::pin(self.read(context, reader, answer, items)).await
     }
 
-    /// Fills an answer within the node's budget, and gives back what it does not hold.
+    /// Fills an answer within the node's budget, and releases the messages that it leaves out.
     async fn read(
         &self,
         context: &RequestContext,
@@ -191,7 +191,7 @@ impl Drop for Unsent {
     }
 }
 
-/// Messages that were handed out, by what becomes of them.
+/// Leased messages, grouped by outcome.
 #[derive(Default)]
 struct Answer {
     term: u64,

@@ -128,7 +128,7 @@ impl Subscriber {
         }
     }
 
-    /// Returns what the next leader is told after the settlements.
+    /// Returns the requests to resend to the next leader after the settlements.
     fn repeated(&self) -> impl Iterator<Item = Request> {
         let polls = iter::repeat_n(Request::Poll(Poll {}), self.unanswered_polls);
         let cancels = iter::repeat_n(Request::Cancel(Cancel {}), self.unanswered_cancels);
@@ -211,7 +211,7 @@ impl Subscriber {
         upstream.unsent.push_back(request);
     }
 
-    /// Notes a response, and takes out what would tell the client of a change of leader.
+    /// Records a response, and strips the fields that would reveal a leader change to the client.
     fn on_response(&mut self, response: &mut ConsumeResponse, upstream: &mut Upstream) -> Result<(), Error> {
         self.failover.recovered();
         self.ledger.on_group_consumers(response.group_consumers);

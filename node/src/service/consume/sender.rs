@@ -53,7 +53,7 @@ pub(super) struct Sender {
     pub questions: WhenWoken<ReceiverStream<Question>>,
     /// The question that is answered next.
     pub question: Option<Question>,
-    /// What the next response tells besides deliveries and answers.
+    /// The next response's fields other than deliveries and answers.
     pub next: ConsumeResponse,
     /// Deliveries that are taken from the outbox, and not sent yet.
     pub items: Vec<OutboxItem>,
@@ -63,7 +63,7 @@ pub(super) struct Sender {
 /// A request whose answer has its place among the deliveries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Question {
-    /// The consumer is cancelled. The answer follows what is in its outbox.
+    /// The consumer is cancelled. The answer follows the deliveries in its outbox.
     Cancel,
     /// The answer shares a response with its message, so that a lost stream loses both or neither.
     Poll,
@@ -79,7 +79,7 @@ pub(super) enum Update {
 enum End {
     ByClient,
     Failed(Error),
-    /// The client cannot be sent what it was handed, which goes to others at no cost of an attempt.
+    /// The consumer's messages cannot be sent to the client. They go to other consumers without using an attempt.
     Undeliverable(Error),
 }
 
@@ -111,7 +111,7 @@ impl Sender {
         };
         let error =
             unless_stopping(&mut stopping, sending).await.unwrap_or_else(|| Some(errors::shutting_down()));
-        // What the consumer holds goes to others now, not only when the client has read the last response.
+        // Release the consumer's unacked messages now, not only when the client has read the last response.
         drop(self.subscription);
         while self.answers.unread_count() > 0 {
             let (settled, _) = self.answers.take();
@@ -144,7 +144,7 @@ impl Sender {
         }
     }
 
-    /// Collects what is to be sent until the listener asks for it. Settlements go on meanwhile.
+    /// Collects the next response's content until the listener asks for it. Settlements go on meanwhile.
     async fn gather(&mut self, responder: &mut Deliveries) -> Result<(), End> {
         let (mut turns, mut stalled_at) = (0, None);
         loop {

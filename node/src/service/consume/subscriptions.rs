@@ -60,7 +60,7 @@ impl Subscriptions {
         Ok((key, delivery, subscription))
     }
 
-    /// Refuses what a node of an older version would ignore, if it came to lead.
+    /// Refuses a feature that a node of an older version would ignore if it became leader.
     pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
         let level = || self.handles.groups.catalog().feature_level();
         if level() < FeatureLevel::FOURTH {

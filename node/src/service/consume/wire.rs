@@ -1,4 +1,4 @@
-//! Checks what clients ask for on a consume stream, and puts answers into the form in which they are sent.
+//! Validates the requests on a consume stream, and converts answers to their wire form.
 
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},

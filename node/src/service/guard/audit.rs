@@ -101,7 +101,7 @@ impl Audit {
 impl Drop for Change<'_> {
     fn drop(&mut self) {
         let Self { audit, context, call, parameters, failure } = self;
-        // Whoever could log in answers for all its attempts.
+        // Every attempt by an authenticated caller is logged.
         if failure.is_none() || context.login.is_some() || audit.admits_refusal() {
             let (user, from) = (user_of(context), context.remote_addr.map(display));
             let (namespace, parameters) = (&*context.namespace, shortened(parameters));

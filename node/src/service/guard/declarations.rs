@@ -1,4 +1,5 @@
-//! What the requests of `Declarations` need. These are RabbitMQ's rules, so that its permissions can be imported.
+//! The permissions that `Declarations` requests need. These are RabbitMQ's rules, so that its permissions can be
+//! imported.
 
 use skein_proto::node::{self, Arguments, DeclaredBinding, value::Kind};
 
@@ -68,7 +69,7 @@ rules! {
     node::ListPoliciesRequest: |_| vec![Use::Other(Need::Namespace)];
 }
 
-/// Returns what it takes to send messages along a route. Without a key, any queue may be named.
+/// Returns the permission needed to send messages along a route. Without a key, any queue may be named.
 pub(super) fn route(topic: &str, key: Option<&[u8]>) -> Need {
     match topic {
         "" => Need::ByName(key.map(|key| String::from_utf8_lossy(key).into_owned())),

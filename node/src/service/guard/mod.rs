@@ -1,5 +1,5 @@
-//! Stands before every call of a client, whatever its listener: authenticates, authorises, audits, counts connections,
-//! and confines names to the caller's namespace. Calls that other nodes forward have passed the guard there.
+//! Intercepts every client call, from any listener: authenticates, authorises, audits, counts connections, and confines
+//! names to the caller's namespace. Calls that other nodes forward have passed the guard there.
 
 mod access_view;
 mod audit;
@@ -65,7 +65,7 @@ pub(super) struct Guard {
     denied: Counter,
 }
 
-/// A call that was allowed, with all that is needed to decide again.
+/// An authorised call, with the data needed to authorise it again.
 struct Grant {
     context: RequestContext,
     call: &'static str,
@@ -390,7 +390,7 @@ impl Guard {
         Ok(Grant { context: context.clone(), call, needs, access })
     }
 
-    /// Checks and qualifies the names that a request uses, and returns what it needs. `catalog` replaces this node's.
+    /// Checks and qualifies a request's names, and returns the permissions it needs. `catalog` replaces this node's.
     async fn qualify(
         &self,
         context: &RequestContext,

@@ -76,7 +76,7 @@ impl OpenCalls {
 }
 
 impl Revocable {
-    /// Ends the call with this error. What it had under way may still take effect.
+    /// Ends the call with this error. Its in-flight operations may still take effect.
     pub(super) fn revoke(&self, cause: Error) {
         let _ = self.cause.set(cause.with_unknown_effect());
         self.directions.iter().for_each(AbortHandle::abort);

@@ -1,4 +1,4 @@
-//! The one place that decides what a user may do. Whatever no role or permission allows is denied.
+//! The only place that makes authorisation decisions. An action is denied unless a role or permission allows it.
 
 use skein_proto::{names, node::Reason};
 use wildmatch::WildMatchPattern;
@@ -11,7 +11,7 @@ use crate::{
 /// `*` stands for any text. The wildcard for one character is turned off: no pattern has a control character.
 type Pattern = WildMatchPattern<'*', '\0'>;
 
-/// What is done with a queue or topic.
+/// An operation on a queue or topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::service) enum Action {
     /// Seeing its settings and counts, which any permission on it allows.
@@ -44,10 +44,10 @@ const DEFAULT_EXCHANGE: &str = "amq.default";
 /// Whose rights apply.
 #[derive(Clone, Copy)]
 pub(in crate::service) enum Rights<'a> {
-    /// Those of an anonymous client where no authentication is required: all.
+    /// All rights: for an anonymous client where no authentication is required.
     All,
     Of(&'a User),
-    /// Those of a user that was deleted during its call.
+    /// No rights: for a user that was deleted during its call.
     None,
 }
 
@@ -81,7 +81,7 @@ impl<'a> Rights<'a> {
         }
     }
 
-    /// Refuses a need that is not met, and says what would meet it.
+    /// Refuses an unmet need, with an error that explains how to meet it.
     pub(super) fn check(self, need: &Need, namespace: &str, has_given_password: bool) -> Result<(), Error> {
         let name = if let Self::Of(user) = self { user.name.as_str() } else { "" };
         let lack = match need {

@@ -1,4 +1,5 @@
-//! What each request needs, and where it names queues and topics. `docs/security.md` has the same as a table.
+//! The permissions that each request needs, and the fields that name queues and topics. `docs/security.md` has the same
+//! as a table.
 
 use std::fmt::Debug;
 

@@ -39,7 +39,7 @@ pub(super) struct RouteFollower {
 struct Plan {
     /// Each letter as a batch.
     batches: Vec<Bytes>,
-    /// What becomes of each letter if no queue takes it.
+    /// The outcome of each dead letter if no queue accepts it.
     fates: Vec<Fate>,
     targets: BTreeMap<QueueId, Target>,
 }

@@ -201,7 +201,7 @@ impl LeaderProbes {
         }
     }
 
-    /// Returns the leaders that refuse a call. All that ask during one round share the next.
+    /// Returns the leaders that refuse a call. Callers that arrive during one round share the next round.
     async fn probe(&self) -> BTreeSet<NodeId> {
         let asked_at = Instant::now();
         let mut last = self.last_round.lock().await;

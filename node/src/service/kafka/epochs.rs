@@ -21,7 +21,7 @@ const QUEUES_PER_RESTORE: u64 = 1 << 10;
 /// across that point gets a lower epoch, as it does in Kafka.
 const QUEUES_UNTIL_WRAP: u64 = 1 << 20;
 
-/// What decides the leader and the leader epoch of a partition.
+/// The values that determine the leader and the leader epoch of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Placement {
     pub(crate) shard: ShardId,

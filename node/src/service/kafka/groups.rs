@@ -131,7 +131,7 @@ fn group_refusal(error: &Error) -> ResponseError {
 /// Returns Kafka's error for a refusal of the guard.
 fn refusal(error: &Error, denied: ResponseError) -> ResponseError {
     match error.kind() {
-        // What is not found is the caller's namespace.
+        // `NotFound` refers to the caller's namespace.
         ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => denied,
         ErrorKind::InvalidArgument => ResponseError::InvalidGroupId,
         _ => ResponseError::CoordinatorNotAvailable,

@@ -1,4 +1,4 @@
-//! What Kafka clients ask of a node. They find leaders themselves, so nothing on a message's path is forwarded.
+//! The calls of Kafka clients. They find leaders themselves, so nothing on a message's path is forwarded.
 
 mod admin;
 mod cluster;

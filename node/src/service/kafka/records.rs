@@ -39,7 +39,7 @@ const INFLATIONS_MAX: usize = 4;
 /// The most searches by time at once. Each holds a block and its read-ahead, and may read for long.
 const SEARCHES_MAX: usize = 8;
 
-/// What the calls about records share on one node.
+/// Per-node state shared by the record calls.
 pub(super) struct Records {
     expansion: Expansion,
     watermark: DiskWatermark,

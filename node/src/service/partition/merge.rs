@@ -117,7 +117,7 @@ pub(in crate::service) fn describe(
     let mut whole = QueueInfo {
         name: queue.to_owned(),
         settings: Some(settings?),
-        // Counts of only some partitions would be taken for those of all.
+        // A sum over only some partitions would be mistaken for the queue's total.
         counts: are_known.then_some(counts),
         ..QueueInfo::default()
     };
@@ -125,7 +125,7 @@ pub(in crate::service) fn describe(
     Some(whole)
 }
 
-/// Adds what a consumer holds and may hold in another partition. It stands by only if it does in all.
+/// Adds a consumer's leases and credit in another partition. It is on standby only if it is so in all partitions.
 fn add_consumer(sum: &mut GroupConsumer, more: &GroupConsumer) {
     sum.leased_messages += more.leased_messages;
     sum.leased_bytes += more.leased_bytes;

@@ -124,7 +124,7 @@ fn too_large() -> Error {
     Error::new(ErrorKind::InvalidArgument, Reason::BatchTooLarge, message)
 }
 
-/// Returns what to propose for one of the queues.
+/// Returns one queue's part of the proposal.
 fn part(
     queue: &QueueRef,
     batch: Bytes,

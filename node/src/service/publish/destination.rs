@@ -1,4 +1,4 @@
-//! Decides what the name in a publish means: a queue, a partitioned queue, a topic or a reply address.
+//! Resolves the name in a publish to a queue, a partitioned queue, a topic or a reply address.
 
 use skein_proto::{
     features::FeatureLevel,
@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// What a request says besides the name.
+/// A request's constraints on its destination, besides the name.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Wanted {
     to_topic: bool,
@@ -50,7 +50,7 @@ impl Wanted {
     ) -> Result<Found, Error> {
         resolver::check_queue_name(name)?;
         self.check(resolver, context).await?;
-        // Any node routes a topic's messages by itself, so what it forwards is for a queue.
+        // Any node routes a topic's messages by itself, so a forwarded publish is for a queue.
         let is_for_queue = self.queue_id != 0 || context.origin == Origin::Peer;
         let known = |catalog: &Catalog| self.known(catalog, name, is_for_queue).transpose();
         if let Some(found) = resolver.with_catalog(known) {

@@ -135,7 +135,8 @@ impl Publishing {
         Ok(permit.hold_for(Box::pin(resuming::start(self, context, open, batches)).await?))
     }
 
-    /// Opens a stream of what another node routes from a topic to the queues of a shard that this node leads.
+    /// Opens a stream for the shares that another node routes from a topic to the queues of a shard that this node
+    /// leads.
     ///
     /// # Errors
     /// When the stream cannot be opened.

@@ -58,7 +58,7 @@ pub(in crate::service) enum Source {
     Redrive,
 }
 
-/// What a queue's settings mean for a batch.
+/// The rules for a batch, derived from its queue's settings.
 pub(in crate::service) struct Rules {
     pub limits: MessageLimits,
     pub allowances: Allowances,
@@ -274,7 +274,7 @@ impl Submission {
     }
 }
 
-/// Returns what a batch costs while it is in flight. Messages that topics route are kept track of one by one.
+/// Returns the bytes charged for a batch in flight. Messages routed by a topic are tracked individually.
 pub(super) const fn admitted_bytes(batch: &[u8], routed_count: usize) -> usize {
     batch.len() + routed_count * size_of::<MessageMeta>()
 }
@@ -350,7 +350,7 @@ fn each_message(
     batch: &[u8],
     with_ids: bool,
 ) -> Result<Vec<MessageMeta>, Error> {
-    // Queues remember the places, so there must not be ever more of them.
+    // Queues remember these indexes, so their range must be bounded.
     let is_possible = places.last().is_none_or(|last| (*last as usize) < limits::BATCH_MESSAGES_MAX);
     if places.len() != runs.len() || !is_possible || !places.is_sorted_by(|before, after| before < after) {
         let message = "the places of a routed batch are not one for each message, rising, within a batch";

@@ -37,7 +37,7 @@ const MAILBOX_BYTES_MAX: usize = 16 << 20;
 /// none.
 const NODE_BYTES: usize = 64 << 20;
 
-/// What a reply costs besides its bytes.
+/// The overhead charged per reply, in addition to its bytes.
 const REPLY_OVERHEAD_BYTES: usize = 64;
 
 /// No more replies are added to a call to another node once it would exceed this size.
@@ -64,7 +64,7 @@ pub(super) struct Replies {
     boot: u64,
     mailboxes: Mutex<BTreeMap<Arc<str>, Arc<Mutex<Unread>>>>,
     unread: Arc<Budget>,
-    /// What waits for the call that is under way to a node. Its publishers' windows bound it.
+    /// Replies queued behind the call in flight to each node. Bounded by their publishers' windows.
     outgoing: Mutex<BTreeMap<NodeId, VecDeque<Addressed>>>,
 }
 

@@ -168,8 +168,8 @@ pub(in crate::service) async fn next_batch(
     }
 }
 
-/// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
-/// The task that reads the responses does this, which saves each confirm a wake-up.
+/// Answers batches in order, combining all whose outcome is known. The first refused batch ends the stream. The task
+/// that reads the responses does this, which saves each confirm a wake-up.
 fn answers(opened: PublishOpened, queue: String, waiting: Outcomes<Pending>) -> Responses<PublishResponse> {
     let (mut waiting, mut refusal) = (Some(waiting), None);
     let next = move |cx: &mut Context<'_>| {

@@ -20,7 +20,7 @@ use crate::{
     telemetry::Metrics,
 };
 
-/// How often stored bytes are measured. A quota is exceeded by what is published in about this time.
+/// How often stored bytes are measured. A quota is exceeded by the bytes published in about this time.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);
 
 /// The longest that a unary publish waits for its turn. It holds its batch meanwhile, which a stream does not.
@@ -45,7 +45,7 @@ pub(super) struct Quotas {
 }
 
 impl Holder {
-    /// Returns what it is, its name and its quota; `None` if it has been deleted.
+    /// Returns the holder's kind, name and quota; `None` if it has been deleted.
     fn find(self, access: &Access) -> Option<(&'static str, &str, Quota)> {
         match self {
             Self::User(id) => access.user_by_id(id).map(|user| ("user", user.name.as_str(), user.quota)),
@@ -138,7 +138,7 @@ impl Quotas {
         })
     }
 
-    /// Tells another node what a shard stores.
+    /// Reports a shard's storage usage to another node.
     pub(super) async fn shard_usage(
         &self,
         context: &RequestContext,

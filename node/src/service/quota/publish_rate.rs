@@ -14,7 +14,7 @@ use crate::{
     broker::{Access, Quota},
 };
 
-/// A publisher that was idle may send at once what its rate allows in this many seconds.
+/// The burst allowance of a publisher that was idle, in seconds at its permitted rate.
 const BURST_S: f64 = 1.0;
 
 /// The longest sleep of a publisher that waits, after which it sees whether its quota has changed.

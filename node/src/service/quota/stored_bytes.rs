@@ -1,4 +1,4 @@
-//! Adds up, over all shards, what each namespace and the queues of each user store.
+//! Sums the stored bytes of each namespace and of each user's queues over all shards.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ pub(super) struct StoredBytes {
     groups: Arc<RaftGroups>,
     router: Router,
     shard_count: u32,
-    /// What was last heard of each shard. It stands while the shard does not answer.
+    /// Last reported usage per shard; reused while the shard is unreachable.
     usages: Mutex<BTreeMap<ShardId, ShardUsageResponse>>,
     full: RwLock<Full>,
 }
@@ -90,7 +90,7 @@ impl StoredBytes {
         *self.full.write().unwrap_or_else(PoisonError::into_inner) = full;
     }
 
-    /// Returns what this node's replica of a shard stores.
+    /// Returns the storage usage of this node's replica of a shard.
     pub(super) fn local_usage(&self, request: ShardUsageRequest) -> Result<ShardUsageResponse, Error> {
         let shard = ShardId::new(request.shard_id);
         let group = self.groups.get(shard).filter(|group| shard != ShardId::CATALOG && group.is_here());

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-/// What is left to do, in the order in which it is done.
+/// The remaining spans, in processing order.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Cursor {
     pub spans: Vec<Span>,

@@ -20,7 +20,7 @@ pub(super) fn is_selected(message: &Message, reason: &str, headers: &BTreeMap<St
         && headers.iter().all(|(name, value)| message.headers.get(name) == Some(value))
 }
 
-/// Returns the name of the queue that a dead letter came from. Whoever has published it may have written anything.
+/// Returns the name of the queue that a dead letter came from. It is untrusted: a publisher can set any value.
 pub(super) fn origin(message: &Message) -> Option<&str> {
     text(message, HEADER_QUEUE).or(message.deaths.first().map(|death| death.queue.as_str()))
 }

@@ -37,7 +37,7 @@ use crate::{
 };
 
 /// This many messages with consecutive offsets share a producer: a queue remembers 10,000 producers. It is also the
-/// most that a round moves. This and the two salts are those of older clients, whose moves are thus recognised.
+/// most that a round moves. This and the two salts match older clients, whose moves are thus recognised.
 const PART_MESSAGES: u32 = 256;
 const PART_PRODUCER_SALT: u64 = 0x7265_6472_7061_7274;
 const SINGLE_PRODUCER_SALT: u64 = 0x7265_6472_6976_6521;
@@ -56,7 +56,7 @@ const SUSPEND_FOR: Duration = Duration::from_millis(250);
 const SEND_WAIT_MAX: Duration = Duration::from_secs(5);
 const SEND_AGAIN_AFTER: Duration = Duration::from_millis(50);
 
-/// The most rounds at once on a node. Each holds the block that it reads, and what it moves.
+/// The most rounds at once on a node. Each holds the block that it reads, and the messages that it moves.
 const ROUNDS_AT_ONCE: usize = 16;
 
 impl Call for RedriveRoundRequest {
@@ -147,7 +147,7 @@ impl Round {
         }
         let delivery = self.rounds.shards.delivery(self.source.shard).await?;
         let suspension = delivery.suspend(self.source.id).await.ok_or_else(errors::leader_moved)?;
-        // In a task of its own, so that what is published is also removed if the caller goes away.
+        // In a task of its own, so that published messages are also removed if the caller goes away.
         let moving = tasks::spawn(async move { (self.move_all(suspension, letters).await, slot).0 });
         moving.await.map_err(|_| errors::shutting_down())?
     }
@@ -243,7 +243,7 @@ impl Round {
         Ok(target)
     }
 
-    /// Moves those of the letters that still wait in the queue.
+    /// Moves the given letters that still wait in the queue.
     async fn move_all(
         mut self,
         mut suspension: Suspension,
@@ -264,8 +264,8 @@ impl Round {
         }
     }
 
-    /// Sends letters in order, until one fails or the time is up. Returns those that are stored, and a failure that
-    /// may pass.
+    /// Sends letters in order, until one fails or the time is up. Returns the offsets of the stored letters, and any
+    /// transient failure.
     async fn send_all(&mut self, letters: &[Letter]) -> (OffsetSet, Option<Error>) {
         let (began, mut moved, mut failure) = (Instant::now(), OffsetSet::new(), None);
         let (mut rest, mut count_max) = (letters, usize::MAX);
@@ -370,7 +370,7 @@ impl Round {
         if let Some(group) = group.filter(|_| has_level) {
             let sent = Box::pin(publishing.send_to_group(context, request.clone(), group)).await;
             let lacks_group = sent.as_ref().is_err_and(|it| it.reason() == Some(Reason::GroupNotFound));
-            // Whoever names the queue wants the message there, even if its group is gone.
+            // A caller that names the queue wants the message there, even if its group is gone.
             if !lacks_group || self.request.to.is_empty() || count > 1 {
                 return sent;
             }

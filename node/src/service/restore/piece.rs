@@ -20,7 +20,7 @@ use crate::{
     service::kafka::coordinator_shard,
 };
 
-/// The largest piece: the largest batch, and what is said about it.
+/// The largest piece: the largest batch plus its metadata.
 const PIECE_BYTES_MAX: usize = LARGE_BATCH_BYTES_MAX + 1_024;
 
 /// The largest piece of the catalog: a topic with the most bindings, twice over.

@@ -1,6 +1,6 @@
-//! Brings into the catalog what a node's own files demand: the first administrator, required authentication, and a new
-//! password for an administrator. Whoever can write those files is trusted, so none of this needs a login.
-//! Also gives the catalog its decoy secret, which the deterministic core cannot draw.
+//! Reconciles the catalog with a node's own files: the first administrator, required authentication, and a new password
+//! for an administrator. Anyone who can write those files is trusted, so none of this needs a login. Also gives the
+//! catalog its decoy secret, which the deterministic core cannot draw.
 
 use std::{
     path::{Path, PathBuf},

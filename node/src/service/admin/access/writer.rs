@@ -40,7 +40,7 @@ impl AccessWriter {
         self.handles.groups.catalog().feature_level() >= FeatureLevel::THIRD
     }
 
-    /// Waits for a while until this node knows all that was confirmed before the call. Returns whether it does.
+    /// Waits, with a timeout, until this node has every change confirmed before the call. Returns whether it has.
     pub(super) async fn catch_up(&self) -> bool {
         self.resolver.catch_up_catalog().await
     }

@@ -176,7 +176,7 @@ impl CatalogCalls {
         Ok(())
     }
 
-    /// Returns what its shards still have to close.
+    /// Deletes a queue from the catalog. Returns the queue or partitions that their shards still have to close.
     async fn delete_one(&self, queue: &QueueToDelete) -> Result<Vec<QueueRef>, Error> {
         let QueueToDelete { name, queue_id, is_retired } = queue;
         let open = if *is_retired { Vec::new() } else { known_parts(&self.resolver, name) };

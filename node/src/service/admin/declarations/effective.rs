@@ -29,7 +29,7 @@ pub(super) fn settings(declaration: QueueDeclaration) -> Settings {
     let [priority_max, _] = sources.counts("max-priority");
     Settings {
         max_deliveries: if is_quorum { sources.max_deliveries() } else { u32::MAX },
-        // RabbitMQ drops what exceeds the limit of a quorum queue. Nobody relies on losing a message.
+        // RabbitMQ drops messages that exceed a quorum queue's limit. Nobody relies on losing a message.
         drop_exhausted: !is_quorum,
         message_ttl_ms: sources.least("message-ttl").map(span_ms),
         expires_ms: if is_quorum { policy_expires_ms.or(expires_ms) } else { sources.least("expires") }
@@ -50,7 +50,7 @@ pub(super) fn settings(declaration: QueueDeclaration) -> Settings {
 }
 
 /// Returns a queue's settings under another policy; `None` if the queue is not declared, or has that policy already.
-/// Only those change that the two policies make differ, so what an operator has set otherwise stays.
+/// Only settings that differ between the two policies change, so an operator's other changes are preserved.
 pub(in crate::service::admin) fn with_policy(current: &Settings, policy: &Bytes) -> Option<Settings> {
     let declaration = current.declaration.as_ref().filter(|declaration| declaration.policy != *policy)?;
     let before = settings(declaration.clone());
@@ -85,7 +85,7 @@ pub(super) fn consumer_timeout(declaration: &QueueDeclaration) -> Option<Duratio
     Sources::of(declaration).least("consumer-timeout").map(Duration::from_millis)
 }
 
-/// What a queue's arguments and its policy say. Keys are those of policies: without `x-`.
+/// A queue's arguments and its policy's definition. Keys are spelled as in policies: without `x-`.
 struct Sources {
     queue_type: QueueType,
     arguments: Arguments,

@@ -1,4 +1,4 @@
-//! Keeps exclusive queues to their connections, and deletes them when those end.
+//! Restricts each exclusive queue to its owning connection, and deletes it when that connection ends.
 //!
 //! A node deletes the queues of its own connections, also of those before its last start. The catalog's leader deletes
 //! the queues of nodes that cannot. Both go by the catalog, so nothing is lost when a leader dies in between.
@@ -101,7 +101,7 @@ impl ExclusiveQueues {
         is_deleted()
     }
 
-    /// Deletes the queues of the caller's connection, which is closing. What fails is left to the reconciler.
+    /// Deletes the queues of the caller's connection, which is closing. Failed deletions are left to the reconciler.
     pub(super) async fn release(&self, context: &RequestContext) {
         let Some(connection) = self.connections.end(context) else { return };
         let queues = self.to_delete(|catalog| {
@@ -198,7 +198,7 @@ pub(super) fn owner(settings: &Settings) -> Option<ConnectionId> {
     settings.declaration.as_ref()?.exclusive_to
 }
 
-/// What is known of a node that owns queues.
+/// The liveness of a node that owns queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     /// It is reachable, or has not been silent for long.

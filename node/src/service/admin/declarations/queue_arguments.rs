@@ -166,7 +166,7 @@ pub(super) fn check_equivalent(name: &str, received: &Declaration, settings: &Se
     check(name, received)
 }
 
-/// A queue that was created natively agrees with every declaration whose arguments ask for what it does.
+/// A natively created queue is compatible with any declaration whose arguments match its settings.
 fn check_against_settings(queue: &str, given: &Arguments, settings: &Settings) -> Result<(), Error> {
     let integer = |number: u64| Kind::Integer(i64::try_from(number).unwrap_or(i64::MAX));
     let text = |text: &str| Kind::Text(text.to_owned().into());

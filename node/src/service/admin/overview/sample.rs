@@ -174,7 +174,7 @@ pub(super) fn add_overview(sum: &mut GetOverviewResponse, more: GetOverviewRespo
     sum.parked_messages += more.parked_messages;
     sum.totals =
         Some(combine(sum.totals.unwrap_or_default(), more.totals.unwrap_or_default(), u64::saturating_add));
-    // The rates of only some nodes would be taken for those of all.
+    // A sum over only some nodes would be mistaken for the cluster's rates.
     sum.rates = sum.rates.zip(more.rates).map(|(one, other)| TrafficRates {
         published: one.published + other.published,
         delivered: one.delivered + other.delivered,

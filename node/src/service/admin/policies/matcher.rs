@@ -68,7 +68,7 @@ impl Matcher {
         self.find_for_queue(name, queue_type).map(|candidate| &candidate.policy)
     }
 
-    /// Returns what a queue keeps of its policy: the keys that decide its settings, encoded.
+    /// Returns the part of its policy that a queue stores: the keys that decide its settings, encoded.
     pub(in crate::service::admin) fn queue_definition(&self, name: &str, queue_type: QueueType) -> Bytes {
         let Some(candidate) = self.find_for_queue(name, queue_type) else { return Bytes::new() };
         let mut definition = candidate.definition.clone();

@@ -1,7 +1,7 @@
-//! Brings the settings of declared queues to what the policies say.
+//! Reconciles the settings of declared queues with the policies.
 //!
-//! Each queue records the definition that its settings reflect. So any leader of the catalog sees what is left to do,
-//! also for a queue that was declared while its policy changed.
+//! Each queue records the definition that its settings reflect. So any leader of the catalog sees which queues still
+//! need updating, including one that was declared while its policy changed.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -111,7 +111,7 @@ impl TopicAdmin {
         };
         match tokio::time::timeout(LEADER_WAIT_MAX, Box::pin(self.read_current(context, &list))).await {
             Ok(current) => current,
-            // Without a quorum, operators still need to see what there was.
+            // Without a quorum, operators still need to see the last known state.
             Err(_) => self.handles.groups.catalog().replica().with_catalog(list),
         }
     }

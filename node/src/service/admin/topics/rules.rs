@@ -112,7 +112,7 @@ const fn routing_name(routing: Routing) -> &'static str {
     }
 }
 
-/// Checks what can be told of a binding without the catalog.
+/// Validates a binding as far as is possible without the catalog.
 pub(super) fn binding(binding: Option<&wire::DeclaredBinding>) -> Result<NamedBinding, Error> {
     let binding = binding.ok_or_else(|| errors::invalid_setting("the request has no binding"))?;
     let wire::DeclaredBinding { source, destination, to_topic, key, arguments } = binding.clone();

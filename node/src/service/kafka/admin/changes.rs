@@ -129,7 +129,7 @@ impl Service {
         })
     }
 
-    /// Changes a topic's configuration. With `replaces`, what the changes do not set goes back to its default.
+    /// Changes a topic's configuration. With `replaces`, each key that the changes do not set reverts to its default.
     pub(crate) async fn configure_kafka_topic(
         &self,
         context: &RequestContext,

@@ -24,7 +24,7 @@ const SEGMENT_BYTES: &str = "segment.bytes";
 const SEGMENT_MS: &str = "segment.ms";
 const TIMESTAMP_DIFFERENCE_MAX_MS: &str = "message.timestamp.difference.max.ms";
 
-/// Those that Kafka 4 has removed, or hides. They are described only where they are set.
+/// Configuration keys that Kafka 4 has removed, or hides. They are described only where they are set.
 const UNLISTED: [&str; 4] =
     [DOWNCONVERSION, FORMAT_VERSION, INTERNAL_SEGMENT_BYTES, TIMESTAMP_DIFFERENCE_MAX_MS];
 
@@ -175,7 +175,7 @@ impl ConfigDefinition {
         }
     }
 
-    /// Whether it changes what a node does. The others are only recorded.
+    /// Whether this key affects a node's behaviour. Other keys are only recorded.
     pub(crate) fn has_effect(&self) -> bool {
         let mapped =
             [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];

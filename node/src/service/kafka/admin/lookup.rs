@@ -38,7 +38,7 @@ pub(crate) struct TopicView {
     pub partitions: Vec<Placement>,
 }
 
-/// What a caller may do with a topic that it may see.
+/// A caller's permissions on a topic that is visible to it.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct TopicRights {
     pub may_publish: bool,
@@ -235,7 +235,7 @@ impl Service {
     }
 }
 
-/// What becomes of a topic that this node does not know.
+/// How to handle a topic that this node does not know.
 #[derive(Debug, Clone, Copy)]
 enum Missing {
     Unknown,

@@ -15,7 +15,7 @@ use super::{
 };
 use crate::broker::{self, Settings};
 
-/// What producing and deleting records need of a topic's configuration.
+/// The part of a topic's configuration needed to produce and delete records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct TopicConfig {
     /// The largest batch, as it is sent.
@@ -49,7 +49,7 @@ pub(crate) enum ConfigOperation {
     Subtract,
 }
 
-/// What `cleanup.policy` says.
+/// The parsed value of `cleanup.policy`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Policy {
     compacts: bool,
@@ -70,7 +70,7 @@ impl TopicConfig {
 }
 
 impl ConfigOverrides {
-    /// Returns what is recorded, corrected where the settings have been changed natively.
+    /// Returns the recorded overrides, corrected where the settings have been changed natively.
     pub(super) fn of(settings: &Settings) -> Self {
         let mut overrides = Self(settings.kafka_config.clone());
         let policy = Policy::in_effect(settings);
@@ -110,7 +110,7 @@ impl ConfigOverrides {
         for change in changes {
             self.change(*change).map_err(invalid)?;
         }
-        // Not for what a native change has brought about.
+        // Compare the lags only if this request names one: a native change may have caused the conflict.
         let is_named = |name: &str| changes.iter().any(|change| change.name == name);
         if (is_named(MIN_COMPACTION_LAG_MS) || is_named(MAX_COMPACTION_LAG_MS))
             && number(&self.0, MIN_COMPACTION_LAG_MS) > number(&self.0, MAX_COMPACTION_LAG_MS)
@@ -133,8 +133,8 @@ impl ConfigOverrides {
         }
     }
 
-    /// Returns the settings and the fields of the update that gives a queue this configuration. It names only what
-    /// differs, so that concurrent changes of other configurations stay.
+    /// Returns the settings and the fields of the update that gives a queue this configuration. It names only the
+    /// fields that differ, so that concurrent changes of other configurations are preserved.
     pub(super) fn into_update(self, current: &Settings) -> (QueueSettings, Vec<String>) {
         let (mut wanted, actual) = (self.mapped(), Mapped::of(current));
         if current.retention == broker::Retention::UntilAcked && self.get(RETENTION_MS).is_none() {
@@ -157,7 +157,7 @@ impl ConfigOverrides {
         let definition = || ConfigDefinition::of(name);
         let value = match operation {
             ConfigOperation::Set => definition()?.check(value)?,
-            // Of any name, as in Kafka: MirrorMaker deletes all that has its default in the source, whatever that is.
+            // Any name is accepted, as in Kafka: MirrorMaker deletes every key that has its default in the source.
             ConfigOperation::Delete => {
                 self.0.remove(name);
                 return Ok(());

@@ -78,7 +78,7 @@ impl Service {
         if is_visible { Ok(described) } else { Err(ResponseError::TopicAuthorizationFailed) }
     }
 
-    /// Returns what the caller may do with a group, as Kafka's set of bits.
+    /// Returns the caller's authorised operations on a group, as Kafka's bit set.
     pub(crate) fn operations_on_group(&self, context: &RequestContext, group: &str) -> i32 {
         let access = self.guard.access();
         let rights = Rights::of(&context.principal, &access);

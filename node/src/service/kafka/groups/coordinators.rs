@@ -154,7 +154,7 @@ impl Slot {
         term.run().await;
     }
 
-    /// Waits until this node leads and has applied all that its predecessors wrote. Returns whether that has groups.
+    /// Waits until this node leads and has applied all earlier leaders' entries. Returns whether the shard has groups.
     async fn has_groups(&self) -> bool {
         let mut delivery = self.server.delivery();
         // Cannot fail: the server is at hand.

@@ -16,7 +16,7 @@ pub(super) const SWEEP_EVERY: Duration = Duration::from_secs(600);
 /// Keeps the first sweep of a term out of the failover.
 pub(super) const FIRST_SWEEP_AFTER: Duration = Duration::from_secs(30);
 
-/// What a sweep judges by.
+/// The inputs to one expiry sweep.
 struct Sweep {
     now_ms: u64,
     queues: BTreeSet<QueueId>,
@@ -38,7 +38,7 @@ pub(super) fn sweep(term: &Term, handles: &NodeHandles) {
         next_queue: catalog.next_queue(),
     });
     for name in term.names("").unwrap_or_default() {
-        // What is refused for lack of room is left to the next sweep.
+        // A group that is skipped because of backpressure is left to the next sweep.
         let _ = term.with(|groups| groups.pending.admit().map(|()| sweep.visit(term, groups, &name)));
     }
 }

@@ -13,7 +13,7 @@ use crate::service::{
 struct CallerTopics<'a> {
     service: &'a Service,
     context: &'a RequestContext,
-    /// The catalog's revision when the request came. What is looked up later is at least as new.
+    /// The catalog's revision when the request came. Later lookups are at least as new.
     version: u64,
     /// The caller's regular expression with its topics, if the coordinator has asked for them.
     matched: Option<(String, Matched)>,

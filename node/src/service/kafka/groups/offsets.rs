@@ -258,7 +258,7 @@ impl Service {
         verdicts
     }
 
-    /// Leaves out the queues that their shards have closed. Only a catalog that is behind has those.
+    /// Omits queues that their shards have closed, which only a lagging catalog still lists.
     fn queues_of(&self, context: &RequestContext, partitions: &[Partition<'_>]) -> Vec<Option<QueueId>> {
         let queues: Vec<Option<QueueRef>> = self.with_topics(context, |topics| {
             let find =

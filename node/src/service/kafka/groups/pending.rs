@@ -14,10 +14,10 @@ const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 /// Requests that add a change are refused beyond this many bytes: several of the largest states or commits.
 const PENDING_BYTES_MAX: usize = 16 << 20;
 
-/// About what a change takes besides its contents.
+/// The approximate overhead of a change, excluding its contents.
 const CHANGE_BYTES: usize = 512;
 
-/// About what an offset takes besides its metadata.
+/// The approximate size of an offset, excluding its metadata.
 const OFFSET_BYTES: usize = 64;
 
 type Verdict = Result<(), ResponseError>;
@@ -87,7 +87,7 @@ impl Pending {
         Receipt(receipt)
     }
 
-    /// Returns what a reply to a member must wait for; `None` if the group's state is replicated.
+    /// Returns the receipt that a reply to a member must wait for; `None` if the group's state is replicated.
     pub(super) fn state_receipt(&self, group: &str) -> Option<Receipt> {
         Some(Receipt(self.changes[self.last_state(group)?].verdict.subscribe()))
     }
@@ -112,7 +112,7 @@ impl Pending {
         due
     }
 
-    /// Ends the oldest change in flight, and tells those who wait for it.
+    /// Completes the oldest change in flight, and notifies its waiters.
     pub(super) fn settle(&mut self, verdict: Verdict) -> Option<Settled> {
         self.in_flight = self.in_flight.checked_sub(1)?;
         let change = self.changes.pop_front()?;

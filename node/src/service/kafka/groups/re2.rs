@@ -1,7 +1,7 @@
 //! Compiles the regular expressions of subscriptions, which are in the dialect of RE2/J. Matching takes linear time.
 //!
-//! Rust's dialect differs in what it accepts (`\Q`, literal braces, octal escapes) and in what it means (`\w`, `[[a]`,
-//! `[a&&b]`), so this parses the text itself. The result is only for names of topics: short, ASCII, and of one line.
+//! Rust's dialect differs in syntax (`\Q`, literal braces, octal escapes) and in semantics (`\w`, `[[a]`, `[a&&b]`), so
+//! this parses the text itself. The result is only for names of topics: short, ASCII, and of one line.
 
 use std::collections::BTreeSet;
 
@@ -118,7 +118,7 @@ impl<'a> Parser<'a> {
         Ok(Some((min, max)))
     }
 
-    /// Adds what comes next: nothing for flags, and one item for each quoted character.
+    /// Parses the next element. Adds nothing for flags, and one item for each quoted character.
     fn item(&mut self, items: &mut Vec<Hir>) -> Parsed<()> {
         let looks = [
             ("^", Look::Start),
@@ -302,7 +302,7 @@ impl<'a> Parser<'a> {
         self.rest.strip_prefix(text).map(|rest| self.rest = rest).is_some()
     }
 
-    /// Takes all up to and with `end`, and returns what was before it.
+    /// Consumes the input up to and including `end`, and returns the text before `end`.
     fn take_until(&mut self, end: &str) -> Option<&'a str> {
         let (taken, rest) = self.rest.split_once(end)?;
         self.rest = rest;

@@ -1,6 +1,6 @@
 //! One shard's coordinator for one term: the groups in memory, and the task that replicates their changes.
 //!
-//! Requests run on their own tasks under a lock, so a heartbeat that changes nothing is answered without a handover.
+//! Requests run on their own tasks under a lock, so a heartbeat that changes nothing needs no task switch.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -46,7 +46,7 @@ pub(super) struct Term {
 pub(super) struct Groups {
     pub coordinator: Coordinator,
     pub pending: Pending,
-    /// Those who wait for a reply. The coordinator keeps at most a few tickets for each member.
+    /// The requests waiting for a reply. The coordinator keeps at most a few tickets for each member.
     tickets: BTreeMap<Ticket, oneshot::Sender<HeldReply>>,
     next_ticket: u64,
     /// The generation or epoch of each group, as last stored.
@@ -86,7 +86,7 @@ impl Term {
         Some(Self { raft, handles, number, groups: Mutex::new(Some(groups)), wake: Notify::new() })
     }
 
-    /// Reads or changes the groups, and carries out what the coordinator has decided meanwhile.
+    /// Reads or changes the groups, and carries out the decisions that the coordinator made meanwhile.
     pub(super) fn with<T>(
         &self,
         act: impl FnOnce(&mut Groups) -> Result<T, ResponseError>,
@@ -126,7 +126,7 @@ impl Term {
         });
     }
 
-    /// Reads what the shard has replicated of a group.
+    /// Reads a group's replicated state from the shard.
     pub(super) fn stored<T>(&self, group: &str, read: impl FnOnce(&CoordinatedGroup) -> T) -> Option<T> {
         self.raft.replica().with_messages(|shard| shard.coordinated_group(group).map(read))
     }
@@ -136,7 +136,7 @@ impl Term {
         millis(self.handles.clock.monotonic())
     }
 
-    /// Answers NOT_COORDINATOR to all that waits, and to all that comes.
+    /// Answers all pending and future requests with NOT_COORDINATOR.
     pub(super) fn end(&self) {
         *self.groups.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }

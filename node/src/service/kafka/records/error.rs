@@ -50,7 +50,7 @@ pub(crate) enum PartitionError {
     Failed(#[from] Error),
 }
 
-/// What a topic's configuration does not allow of a record.
+/// A way in which a record violates its topic's configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum RecordFault {
     NullKey,

@@ -1,4 +1,4 @@
-//! Serves a Fetch: one wait over many partitions, and then one read of all that they have.
+//! Serves a Fetch: one wait over many partitions, and then one read of their available records.
 
 use std::{
     pin::{Pin, pin},
@@ -54,7 +54,7 @@ pub(crate) struct FetchLimits {
     pub(crate) is_old_client: bool,
 }
 
-/// What a Fetch has read of one partition.
+/// The records that a Fetch has read from one partition.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FetchedRecords {
     /// The first offset of the partition, and the one after its last.
@@ -64,7 +64,7 @@ pub(crate) struct FetchedRecords {
     pub(crate) batches: Bytes,
 }
 
-/// What the Fetches of one node share.
+/// State shared by all Fetches on one node.
 #[derive(Default)]
 pub(super) struct FetchState {
     served: AtomicU64,
@@ -146,7 +146,7 @@ impl Service {
             }
             let (Bounds { start, end }, batches) = (cursor.bounds.unwrap_or_default(), out.split().freeze());
             bytes += batches.len();
-            // What was read before a damaged block is returned. The next Fetch begins with that block.
+            // Return the batches read before a damaged block. The next Fetch begins with that block.
             let failure = cursor.failure.take().filter(|_| batches.is_empty());
             results[cursor.place] = failure.map_or(Ok(FetchedRecords { start, end, batches }), Err);
         }
@@ -180,7 +180,7 @@ impl Service {
                 return;
             }
             let Some(appended) = &waiter else {
-                // Another round follows, for what has come since the last.
+                // Another round follows, for records appended since the last one.
                 let appended = Arc::new(Notify::new());
                 for of_shard in cursors.chunk_by(Cursor::shares_shard) {
                     let queues = of_shard.iter().map(|cursor| cursor.led.queue.id);

@@ -22,13 +22,13 @@ const FAULTS_MAX: usize = 1_000;
 const CHECKED_INLINE_BYTES_MAX: usize = 2 << 20;
 const CONVERTED_INLINE_BYTES_MAX: usize = 128 << 10;
 
-/// What an entry spends at most on describing one converted message, in bytes.
+/// The most bytes of metadata that an entry uses for one converted message.
 const META_BYTES_MAX: usize = 24;
 
 /// A record up to this size fits into a native message, however its headers grow there.
 const SURELY_CONVERTIBLE_BYTES: usize = limits::LARGE_MESSAGE_BYTES_MAX / 8;
 
-/// What a queue's settings mean for a batch that arrives now.
+/// The rules for a batch that arrives now, derived from its queue's settings.
 #[derive(Debug, Clone)]
 pub(super) struct Intake {
     bytes_max: usize,
@@ -50,7 +50,7 @@ pub(super) struct Accepted {
     pub(super) batch: Bytes,
     /// Empty unless it was converted.
     pub(super) messages: Vec<MessageMeta>,
-    /// What it costs of the budget of bytes in flight.
+    /// Its charge against the budget of bytes in flight.
     pub(super) cost_bytes: usize,
     /// The traces to continue.
     pub(super) parents: Vec<(u32, TraceParent)>,

@@ -58,7 +58,7 @@ impl Service {
         listed
     }
 
-    /// Returns the leader epoch and the end of each key's partition. What was applied is never cut off, so that is
+    /// Returns the leader epoch and the end of each key's partition. Applied records are never truncated, so that is
     /// where every epoch may be taken to end.
     pub(crate) async fn kafka_epoch_ends(
         &self,

@@ -248,8 +248,8 @@ impl Service {
     }
 }
 
-/// Refuses the partitions whose shards no quorum confirms this node to lead. The others then have all that was
-/// confirmed before.
+/// Refuses each partition for whose shard no quorum confirms this node as leader. The remaining partitions then have
+/// every previously confirmed record.
 pub(super) async fn confirm_partitions(found: &mut [Found<'_>]) {
     let servers = found.iter().flatten().map(|led| led.server).collect();
     let deposed = deposed_among(servers).await;
@@ -286,7 +286,7 @@ pub(super) fn refuse_repeated(found: &mut [Found<'_>]) {
     }
 }
 
-/// Returns the term in which this node leads a shard, once it has applied all that earlier leaders have stored.
+/// Returns the term in which this node leads a shard, once it has applied all entries of earlier leaders.
 fn serving_term(server: &ShardServer) -> Option<u64> {
     let delivery = server.delivery();
     let term = delivery.current().as_ref().map(DeliveryHandle::term);

@@ -12,7 +12,7 @@ const BLOCKS_MAX: usize = 16_384;
 /// The most bytes of a batch that covers a hole.
 const COVER_BYTES: usize = 78;
 
-/// What a Fetch wants of one partition.
+/// A Fetch's start offset and byte limit for one partition.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct FetchFrom {
     pub(crate) offset: i64,
@@ -27,12 +27,12 @@ pub(super) struct Plan {
     pub(super) bytes: usize,
     /// Whether the limits of the whole response have left a block out.
     pub(super) is_full: bool,
-    /// What partitions have not used of their own limits, because their next block is larger.
+    /// The bytes of per-partition limits left unused because the next block did not fit.
     unused_bytes: usize,
     bytes_max: usize,
 }
 
-/// What a response has of one partition.
+/// One partition's part of a response.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) enum Share {
     #[default]
@@ -59,8 +59,8 @@ impl Plan {
         self.is_full || self.bytes.saturating_add(self.unused_bytes) >= bytes_min
     }
 
-    /// Adds those `blocks` of a partition that fit. They are all that have messages in `wanted`. The first block of a
-    /// response always fits, or its consumer would be stuck.
+    /// Adds as many of a partition's `blocks` as fit. `blocks` yields every block with messages in `wanted`. The first
+    /// block of a response always fits, or its consumer would be stuck.
     pub(super) fn add(
         &mut self,
         blocks: impl Iterator<Item = Block>,

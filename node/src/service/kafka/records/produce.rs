@@ -65,7 +65,7 @@ struct InFlight {
     may_resume: bool,
 }
 
-/// What a partition's state means for a batch.
+/// The partition state needed to accept a batch.
 struct Prepared {
     intake: Intake,
     /// The first offset of the partition.

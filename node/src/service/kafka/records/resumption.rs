@@ -34,7 +34,7 @@ pub(super) struct SequencedBatch {
     count: u32,
 }
 
-/// What one node knows of batches that may have been overtaken.
+/// One node's record of batches that may have been overtaken.
 #[derive(Default)]
 pub(super) struct Resumptions(Mutex<State>);
 

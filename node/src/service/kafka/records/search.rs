@@ -22,7 +22,7 @@ pub(super) struct Hit {
     pub(super) timestamp_ms: i64,
 }
 
-/// Which of the records that are not too early is wanted.
+/// Which record to select among those at or after the timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Goal {
     First,

@@ -1,4 +1,4 @@
-//! Tests what is decided about batches and blocks without a node.
+//! Tests the batch and block logic that runs without a node.
 
 use bytes::{Bytes, BytesMut};
 use prost::Message as _;

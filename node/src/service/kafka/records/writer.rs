@@ -15,8 +15,8 @@ use crate::{
 /// properties.
 const RECORD_GROWTH_BYTES: usize = 160;
 
-/// After a control record, sarama takes a Fetch for each offset of the hole. That is too slow for what a work queue may
-/// have acked at its end. A batch of duplicates leaves no more than this.
+/// After a control record, sarama takes a Fetch for each offset of the hole. That is too slow for the range that a work
+/// queue may have acked at its end. A batch of duplicates leaves a hole of at most this size.
 const SHORT_HOLE_OFFSETS_MAX: u64 = skein_proto::limits::BATCH_MESSAGES_MAX as u64;
 
 /// The records of one partition in a response.
@@ -35,7 +35,7 @@ impl<'a> RecordWriter<'a> {
         Self { out, native: None, bytes_max, is_first }
     }
 
-    /// Writes what fits of a slice, given its whole block. Returns whether that was all of it.
+    /// Writes as much of a slice as fits, given its whole block. Returns whether the entire slice was written.
     pub(super) fn push(&mut self, slice: &BlockSlice, block: &[u8], settings: &Settings) -> bool {
         if records::is_record_batch(block) {
             let fits = self.has_room(block.len());

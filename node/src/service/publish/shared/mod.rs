@@ -34,7 +34,7 @@ const OUTAGE_MAX: Duration = Duration::from_secs(60);
 /// How long a reader waits for other clients' messages. They may be held up by a full disk, which it is about to free.
 const READER_WAIT_MAX: Duration = Duration::from_millis(500);
 
-/// With fewer producers, those of deleted queues are not looked for.
+/// Below this many producers, the producers of deleted queues are not swept.
 const SWEEP_PRODUCERS_MIN: usize = 256;
 
 /// Where a message goes.
@@ -104,7 +104,7 @@ impl SharedProducers {
         (self.waiting_for_memory.is_used_up() || self.unconfirmed.is_used_up()).then_some("low on memory")
     }
 
-    /// Passes messages on, behind those that the target has got before.
+    /// Sends messages to a target, ordered after its earlier messages.
     fn send(&self, publishing: &Publishing, target: Target, runs: &mut dyn Iterator<Item = Run>) {
         let (queue, is_whole) = match target {
             Target::Queue(queue) => (queue, true),

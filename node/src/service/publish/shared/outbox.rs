@@ -19,7 +19,7 @@ use super::{
 };
 use crate::service::{Error, ErrorKind, publish::Publishing};
 
-/// The most that a publisher has unconfirmed: what it sends at 100 MB/s while a slow fsync takes 80 ms.
+/// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
 const WINDOW_BYTES: usize = 8 << 20;
 
 /// The most that one transaction holds: three of the largest messages, or 50,000 of 1 KiB.
@@ -31,7 +31,7 @@ const TRANSACTION_BYTES_MAX: usize = 64 << 20;
 pub struct Finished {
     /// All messages up to this number have their outcome.
     pub last_number: u64,
-    /// Those that are not stored in all their queues, in no order, and once for each queue. Each is told once.
+    /// One refusal per message and queue that did not store it, in no order. Each is reported once.
     pub refusals: Vec<Refusal>,
 }
 
@@ -121,8 +121,8 @@ impl Outbox {
         self.end_transaction();
     }
 
-    /// Publishers that have nothing in flight get the second half of the node's budget, so that those which wait for
-    /// one shard do not stop all others.
+    /// Publishers that have nothing in flight get the second half of the node's budget, so that publishers waiting for
+    /// one shard do not block all others.
     pub(super) fn has_room(&self) -> bool {
         let budget = &self.publishing.0.shared.unconfirmed;
         if self.flights.is_empty() {

@@ -47,7 +47,7 @@ const SILENT_PERIODS_MAX: u32 = 3;
 /// The pause before a leader that has no memory or disk space is asked again.
 const BACKPRESSURE_PAUSE: Duration = Duration::from_millis(250);
 
-/// How long a node that stops goes on sending what it has accepted.
+/// How long a stopping node keeps sending the messages that it has accepted.
 const STOP_GRACE: Duration = Duration::from_secs(1);
 
 /// The producer of one queue.
@@ -87,7 +87,7 @@ impl Producer {
         Arc::new(Self { queue, is_whole, state: Mutex::default() })
     }
 
-    /// Adds messages behind those that it has.
+    /// Appends messages to the backlog.
     pub(super) fn push(self: Arc<Self>, publishing: &Publishing, runs: &mut dyn Iterator<Item = Run>) {
         let mut state = self.state();
         runs.for_each(|run| state.backlog.push(run));
@@ -332,7 +332,7 @@ impl Driver {
     }
 }
 
-/// What follows a failed stream.
+/// The recovery action after a stream fails.
 #[derive(Debug, PartialEq, Eq)]
 enum Step {
     /// The queue is deleted, and its messages with it: all count as stored, unless it has a successor.

@@ -28,7 +28,7 @@ pub struct Publisher {
     context: Arc<RequestContext>,
     routes: Routes,
     outbox: Outbox,
-    /// Those of the current message.
+    /// The current message's targets.
     targets: Vec<Target>,
 }
 
@@ -59,7 +59,7 @@ impl Publisher {
         }
     }
 
-    /// Returns the buffer to which the next message is appended, as a batch of one. What it holds already must stay.
+    /// Returns the buffer to which the next message is appended, as a batch of one. Its contents must be preserved.
     pub fn buffer(&mut self) -> &mut BytesMut {
         self.outbox.staging.buffer()
     }
@@ -119,8 +119,8 @@ impl Publisher {
         self.outbox.is_in_flight()
     }
 
-    /// Sends what has gathered, and waits for the next outcome. If nothing is in flight, waits only until the node has
-    /// memory for more. Can be cancelled.
+    /// Sends the staged messages, and waits for the next outcome. If nothing is in flight, waits only until the node
+    /// has memory for more. Can be cancelled.
     pub async fn wait(&mut self) -> Finished {
         self.outbox.wait().await
     }

@@ -26,7 +26,7 @@ const TOPICS_MAX: usize = 32;
 /// The most keys and targets that are remembered, together: 300 KiB with the longest keys.
 const REMEMBERED_MAX: usize = 1_024;
 
-/// What a message is routed by, besides its topic and its headers.
+/// The keys that route a message, in addition to its topic and its headers.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Keys<'a> {
     pub(super) key: &'a [u8],
@@ -45,14 +45,15 @@ pub(super) struct Routes {
     service: Arc<Service>,
     context: Arc<RequestContext>,
     catalog_changes: watch::Receiver<u64>,
-    /// Those that the client may publish to.
+    /// The topics that the client may publish to.
     topics: Vec<Topic>,
     selected: usize,
     remembered: usize,
     is_paced: bool,
-    /// Whether the catalog has caught up during this burst of messages. What it lacks then, it lacked when they came.
+    /// Whether the catalog has caught up during this burst of messages. After a catch-up, a missing route was also
+    /// missing when the burst arrived.
     has_caught_up: bool,
-    /// Whether the node was found to be in touch with the cluster during this burst.
+    /// Whether the node's connectivity to the cluster was confirmed during this burst.
     is_in_touch: bool,
 }
 
@@ -185,7 +186,7 @@ impl Routes {
         if is_internal { Err(internal_topic(name)) } else { Ok(is_delayed) }
     }
 
-    /// Returns what a key of the default topic names.
+    /// Returns the target that a key of the default topic names.
     async fn look_up_key(&mut self, key: &[u8]) -> Result<Option<Target>, Error> {
         self.authorize("", key).await?;
         let Some(name) = str::from_utf8(key).ok().filter(|name| limits::is_valid_name(name)) else {
@@ -221,7 +222,7 @@ impl Routes {
             return Err(errors::topic_not_found(topic.local_name()));
         }
         targets.extend(queues.into_iter().map(Target::Queue));
-        // Before the route is remembered, so that those which are need no check.
+        // Check before caching the route, so that cached routes need no check.
         self.require_key(keys, targets)?;
         if is_by_key {
             self.remember(keys.key.into(), targets.as_slice().into());
@@ -302,7 +303,7 @@ impl Topic {
     }
 }
 
-/// Returns what has this qualified name. A reply address counts if its node is one of the cluster.
+/// Returns the target with this qualified name. A reply address counts if its node belongs to the cluster.
 fn named(catalog: &Catalog, name: &str) -> Option<Target> {
     if let Some(queue) = catalog.queue(name) {
         let is_partition = queue.settings.partitions > 0;

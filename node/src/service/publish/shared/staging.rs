@@ -11,13 +11,13 @@ use super::{
     flight::{Flight, Run},
 };
 
-/// The most messages of a chunk: a quarter of what a batch may have, so that several runs share one.
+/// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.
 const CHUNK_MESSAGES_MAX: u64 = 4_096;
 
 /// The cost at which a chunk is full, however few bytes it has: a quarter of a publisher's window.
 const CHUNK_COST_MAX: usize = 2 << 20;
 
-/// What a run costs besides its bytes.
+/// The overhead charged per run, in addition to its bytes.
 const RUN_COST: usize = 128;
 
 /// Queues share the bytes of a message until it is sent. Each costs this part of them, which bounds the work that a

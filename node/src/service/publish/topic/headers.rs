@@ -15,7 +15,7 @@ const TEXT_TAG: u8 = (4 << 3) | 2;
 /// The headers of one message.
 pub(super) struct Headers<'a> {
     values: skein_amqp::Headers<'a>,
-    /// Those of a native message are all text.
+    /// Whether the values are typed. A native message's headers are all text.
     have_types: bool,
 }
 

@@ -14,7 +14,7 @@ pub(super) fn matching<'a>(bindings: &'a TopicBindings, key: &[u8], matched: &mu
     tree.reach(Some(Place::Root), &mut reached);
     for word in key.split(|&byte| byte == b'.').filter(|_| !key.is_empty()) {
         for place in reached.drain(..) {
-            // The places after further `#` came with this one and stay too. Looking for them again, also by a word
+            // The prefixes after further `#` came with this one and stay too. Looking for them again, also by a word
             // that is `#` itself, would cost the square of their number.
             if place.words().rsplit(|&byte| byte == b'.').next() == Some(b"#") {
                 next.push(place);
@@ -69,7 +69,7 @@ impl<'a> Tree<'a> {
         first.key.get(..self.buffer.len()).filter(|words| **words == *self.buffer).map(Place::After)
     }
 
-    /// Adds a place, and those after each `#` that may stand for no word.
+    /// Adds a prefix, and the prefixes after each `#` that may stand for no word.
     fn reach(&mut self, mut place: Option<Place<'a>>, reached: &mut Vec<Place<'a>>) {
         while let Some(here) = place {
             reached.push(here);

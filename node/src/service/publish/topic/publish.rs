@@ -382,7 +382,7 @@ impl TopicSession {
 
 /// Returns the producer id to use with a topic's queues. It is different for each topic, so that a producer that
 /// publishes to several topics, or to a queue as well, has separate sequences in each of them. 0 if the producer asks
-/// for no deduplication. It depends on the topic's name and not on its id: what was published before the topic was
+/// for no deduplication. It depends on the topic's name and not on its id: batches published before the topic was
 /// deleted and created again may be sent again after that.
 fn producer_at(topic: &str, producer: u64) -> u64 {
     if producer == 0 {
@@ -416,7 +416,7 @@ fn partly(refused: Error) -> Error {
     }
 }
 
-/// Answers batches in order, all those at once that have their outcome. The first that was refused ends the stream.
+/// Answers batches in order, combining all whose outcome is known. The first refused batch ends the stream.
 async fn answer(waiting: mpsc::Receiver<Confirmed>, responses: Confirms, confirmed: ConfirmedCount) {
     let max = limits::PRODUCER_BATCHES_IN_FLIGHT_MAX;
     let mut outcomes = ReceiverStream::new(waiting).buffered(max).ready_chunks(max);

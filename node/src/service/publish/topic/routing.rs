@@ -33,7 +33,7 @@ pub(super) struct RoutingTable {
     alternate: Option<QueueId>,
 }
 
-/// A binding that is found by a key or a pattern, and what else it asks for.
+/// A binding that is found by a key or a pattern, with any additional filter.
 #[derive(Debug)]
 struct Bound {
     queue: QueueId,
@@ -167,7 +167,7 @@ impl Words {
         reached.into_iter().flat_map(|place| &place.here).for_each(visit);
     }
 
-    /// Adds this place, and those after a `#` that stands for no word.
+    /// Adds this node, and the nodes after a `#` that stands for no word.
     fn reach<'a>(&'a self, reached: &mut Vec<&'a Self>) {
         reached.push(self);
         if let Some(after) = &self.any_number {

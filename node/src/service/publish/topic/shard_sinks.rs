@@ -1,4 +1,4 @@
-//! Takes a topic's messages to its unpartitioned queues: what the queues of one shard get of a batch travels together.
+//! Sends a topic's messages to its unpartitioned queues. A batch's shares for one shard are sent together.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -18,8 +18,8 @@ use crate::{
     },
 };
 
-/// The most bytes of shares that travel together, unless one alone has more: what an entry of the log should hold. A
-/// batch that many queues get is many times its own size.
+/// The most bytes of shares per request, unless a single share is larger: the target size of a log entry. Fan-out to
+/// many queues multiplies a batch's size.
 const REQUEST_BYTES_MAX: usize = 1 << 20;
 
 /// The most shares that travel together: a quarter of the commands that an entry should hold.

@@ -1,4 +1,4 @@
-//! Keeps what routing derives from the catalog and would be costly to derive for each message.
+//! Caches routing data that would be costly to derive from the catalog for each message.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use crate::{
     service::admin::policies,
 };
 
-/// Below this many tables, those of deleted topics are left alone.
+/// Below this many tables, the tables of deleted topics are not swept.
 const SWEEP_MIN: usize = 64;
 
 /// The most topics whose matches with policies are kept: more than can be declared at once.
@@ -59,8 +59,9 @@ impl RoutingTables {
         table
     }
 
-    /// Returns the qualified name of the topic that gets what no binding of this one matches. It need not exist. An
-    /// argument takes precedence over a policy, and policies leave out topics that were created without a declaration.
+    /// Returns the qualified name of the topic that gets the messages that no binding of this one matches. It need not
+    /// exist. An argument takes precedence over a policy, and policies leave out topics that were created without a
+    /// declaration.
     pub(super) fn alternate(&self, catalog: &Catalog, name: &str) -> Option<String> {
         let (namespace, _) = names::split(name);
         if let Some(declared) = &catalog.topic_declaration(name)?.alternate {

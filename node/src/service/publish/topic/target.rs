@@ -102,7 +102,7 @@ impl Connector {
         }
     }
 
-    /// Opens a stream to a leader. Also returns what its first response says is stored already.
+    /// Opens a stream to a leader. Also returns the batches that its first response reports as already stored.
     pub(super) async fn connect<Q: Message + 'static>(
         &self,
         leader: &Remote,

@@ -42,7 +42,7 @@ impl RoutingTables {
     }
 }
 
-/// What is known of the message.
+/// The known parts of the message being routed.
 struct Subject<'a> {
     key: &'a [u8],
     extra_keys: Vec<&'a [u8]>,
@@ -56,7 +56,7 @@ struct Found<'a> {
     queues: &'a mut Vec<QueueId>,
     /// The topics that were reached from others.
     seen: BTreeSet<TopicId>,
-    /// Those among them that have not been visited yet.
+    /// The topics in `seen` that have not been visited yet.
     pending: Vec<TopicId>,
 }
 
