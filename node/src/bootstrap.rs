@@ -13,7 +13,7 @@
 //! lists later initialise nothing, since a shard whose replicas have moved on would get a second leader.
 //!
 //! A node with a fresh directory that finds its cluster formed refuses to start: it has lost its log, and an empty one
-//! would let a quorum forget what it confirmed.
+//! would let a quorum forget confirmed entries.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

@@ -9,7 +9,7 @@ use std::{
 #[derive(Clone)]
 pub struct Clock(Arc<dyn TimeSource>);
 
-/// What a [`Clock`] reads the time from.
+/// The source of a [`Clock`]'s time.
 pub trait TimeSource: Send + Sync {
     /// Time since some fixed moment; never goes back.
     fn monotonic(&self) -> Duration;

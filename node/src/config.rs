@@ -43,7 +43,7 @@ pub enum ConfigError {
     Unreadable {
         /// The file.
         path: PathBuf,
-        /// What the operating system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// Not TOML, or a field that does not exist or has the wrong type.
@@ -51,7 +51,7 @@ pub enum ConfigError {
     Malformed {
         /// The file.
         path: PathBuf,
-        /// What is wrong, with the line.
+        /// The parse error, with its line.
         source: Box<toml::de::Error>,
     },
     /// A value that is out of range or contradicts another one.
@@ -111,7 +111,7 @@ pub struct Limits {
     pub in_flight_bytes_max: u32,
     /// The largest message, encoded, in bytes.
     pub message_bytes_max: usize,
-    /// Publishes are refused while the disk has less room than this, in bytes; 0 chooses a value that suits the disk.
+    /// Publishes are refused while the disk has fewer free bytes than this; 0 chooses a value that suits the disk.
     pub disk_low_bytes: u64,
 }
 

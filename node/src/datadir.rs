@@ -32,7 +32,7 @@ const CHECKPOINT_DIR: &str = "checkpoint";
 const FORMAT: u32 = 2;
 
 /// The version while the cluster has the first feature level: the only one that the first release opens. That release
-/// would silently drop what later levels have stored.
+/// would silently drop data stored at later levels.
 const FORMAT_AT_FIRST_LEVEL: u32 = 1;
 
 /// A data directory that this process has locked.
@@ -107,7 +107,7 @@ pub enum DataDirError {
         dir: PathBuf,
         /// The operation that failed.
         doing: &'static str,
-        /// What the operating system says.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// Another process has locked it.
@@ -124,7 +124,7 @@ pub enum DataDirError {
     Unreadable {
         /// The file.
         file: PathBuf,
-        /// What is wrong with it.
+        /// The parse error.
         source: serde_json::Error,
     },
     /// A newer version wrote it.
@@ -190,9 +190,9 @@ pub enum DataDirError {
     OtherShards {
         /// The directory.
         dir: PathBuf,
-        /// What the cluster was formed with.
+        /// The count that the cluster was bootstrapped with.
         found: u32,
-        /// What the configuration says.
+        /// The count in the configuration.
         configured: u32,
     },
 }

@@ -1,4 +1,4 @@
-//! Watches how much room the data directory's disk has, and reports when it is too little to take publishes.
+//! Watches the free space on the data directory's disk, and reports when it is too little to take publishes.
 
 use std::{io, path::PathBuf, sync::Arc, time::Duration};
 
@@ -16,18 +16,18 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// The default mark is this part of the disk: 5 %.
 const MARK_PART: u64 = 20;
 
-/// The highest default mark: on large disks, 5 % would be far more than acks and what is in flight can need.
+/// The highest default watermark: on large disks, 5 % would be far more than acks and in-flight writes can need.
 const MARK_BYTES_MAX: u64 = 1 << 30;
 
-/// The lowest default mark, in segments. On small disks, 5 % would be less than what the log takes in one step: a
+/// The lowest default watermark, in segments. On small disks, 5 % would be less than the log allocates at once: a
 /// segment is reserved as a whole, well before it is written to, and acks go on for a while after the last publish.
 const MARK_SEGMENTS_MIN: u64 = 4;
 
 /// Publishing resumes this part of the mark above it, so that it does not start and stop with every segment.
 const RESUME_PART: u64 = 8;
 
-/// Snapshots may use half of what publishes leave free: installing one is what frees the space of the state before it.
-/// The other half is for what is written between two looks at the disk.
+/// Snapshots may use half of the space below the watermark, since installing one frees the previous state's space. The
+/// other half absorbs the writes between two checks of the disk.
 const SNAPSHOT_PART: u64 = 2;
 
 /// The state of a node's disk.
@@ -62,7 +62,7 @@ impl DiskState {
     }
 }
 
-/// The disk to watch, and what its mark depends on.
+/// The disk to watch, and the parameters of its watermark.
 pub struct Watched {
     /// The disk.
     pub disk: Arc<dyn Disk>,

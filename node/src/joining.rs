@@ -73,8 +73,8 @@ pub async fn join_in(
     find_owner(env, &config.clone().into(), token, dir).await
 }
 
-/// Like [`join_in`], and adds to the configuration what the node got from its cluster: certificates, whether clients
-/// must log in, and the members.
+/// Like [`join_in`], and adds the node's enrollment to the configuration: certificates, whether clients must log in,
+/// and the members.
 ///
 /// # Errors
 /// See [`JoinError`].
@@ -91,7 +91,7 @@ pub async fn join_node(
     Ok(owner)
 }
 
-/// Adds to the configuration what the node got from its cluster, if it has joined one. Only reads.
+/// Adds the node's enrollment to the configuration, if it has joined a cluster. Writes nothing.
 pub(crate) fn add_enrollment(
     env: &Env,
     config: &mut NodeConfig,

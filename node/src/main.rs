@@ -14,7 +14,7 @@ use skein_node::{program, tasks, telemetry};
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// How often the allocator is asked to return what has been free for long enough.
+/// How often the allocator is asked to return memory that has been free for long enough.
 const PURGE_EVERY: Duration = Duration::from_secs(1);
 
 /// A node of Skein, a replicated message queue.

@@ -57,7 +57,7 @@ use crate::{
     watches::ReadWatch as _,
 };
 
-/// What a leader may have sent to a follower before the first of it is on disk there: 64 requests of 1 MiB.
+/// The most bytes in flight from a leader to a follower before any is on disk there: 64 requests of 1 MiB.
 const FOLLOWED_BYTES_MAX: u64 = 64 << 20;
 
 /// Why a node could not start.
@@ -73,7 +73,7 @@ pub enum StartError {
         field: &'static str,
         /// The address.
         address: std::net::SocketAddr,
-        /// What the operating system says.
+        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// A member's address is malformed.
@@ -141,7 +141,7 @@ pub enum NodeFailure {
     /// A raft group stopped.
     #[error(transparent)]
     Group(#[from] GroupFailure),
-    /// The upkeep of the groups failed.
+    /// The maintenance of the groups failed.
     #[error(transparent)]
     Upkeep(#[from] MaintenanceError),
     /// The node was removed from the cluster.
@@ -178,7 +178,7 @@ pub struct Node {
     /// Dropping it tells the service to end its streams.
     serving: DropGuard,
     listeners: Listeners,
-    /// The controllers, and what else runs until the groups have stopped.
+    /// The controllers, and the other tasks that run until the groups have stopped.
     background: TaskGroup,
     failures: mpsc::UnboundedReceiver<NodeFailure>,
     dir: DataDir,
@@ -392,7 +392,7 @@ fn open_log(
     Ok(log)
 }
 
-/// Watches the disk's room until there are no more listeners.
+/// Watches the disk's free space until there are no more listeners.
 fn watch_disk(
     env: &Env,
     config: &Config,
@@ -417,7 +417,7 @@ struct Peers<'a> {
     members: &'a Members,
 }
 
-/// Returns what the raft groups need. Their failures are passed on to `failures`.
+/// Returns the dependencies of the raft groups. Their failures are passed on to `failures`.
 fn registry_deps(
     config: &Config,
     owner: &NodeIdentity,
@@ -472,7 +472,7 @@ fn build_handles(
     let owner = controllers.owner.clone();
     let (sightings, activities) = controllers.start(groups, &connections, &transport, &clock, &watches.disk);
     let in_flight_bytes_max = config.limits.in_flight_bytes_max;
-    // What this node takes as a follower waits as well, and is no reason to refuse what it leads.
+    // The backlog includes this node's writes as a follower, which must not make it refuse publishes as a leader.
     let followed_bytes_max = u64::from(owner.shards) * FOLLOWED_BYTES_MAX;
     let bytes_max = u64::from(in_flight_bytes_max) + followed_bytes_max;
     let write_backlog = WriteBacklog { bytes: log.waiting_bytes(), bytes_max };

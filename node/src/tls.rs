@@ -69,7 +69,7 @@ pub struct TlsError {
     problem: String,
 }
 
-/// What a listener speaks inside TLS.
+/// The protocol that a listener speaks inside TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Protocol {
     Http1,

@@ -110,10 +110,10 @@ fn remove_unfinished(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Makes the store read as it is on disk. If an fsync failed, the process ended, but the kernel keeps what it could not
-/// write in memory and takes it for written. The next process would build on it, purge the log that it seems to cover,
-/// and lose all that with the next reboot. This way it finds out now, while the log still has everything. Source:
-/// Rebello and others, "Can Applications Recover from fsync Failures?", USENIX ATC 2020.
+/// Evicts the store from the page cache. If an fsync failed, the process ended, but the kernel keeps the unwritten
+/// pages and marks them clean. The next process would build on them, purge the log that they seem to cover, and lose
+/// all that with the next reboot. This way it finds out now, while the log still has everything. Source: Rebello and
+/// others, "Can Applications Recover from fsync Failures?", USENIX ATC 2020.
 #[expect(clippy::disallowed_methods, reason = "sled's files are beside the disk that the log is on")]
 fn forget_unwritten(dir: &Path) -> io::Result<()> {
     for entry in fs::read_dir(dir)? {
@@ -123,7 +123,7 @@ fn forget_unwritten(dir: &Path) -> io::Result<()> {
             continue;
         }
         let file = File::open(entry.path())?;
-        // Only what is written can be forgotten.
+        // Only clean pages can be evicted.
         file.sync_all()?;
         #[cfg(target_os = "linux")]
         if USES_LINUX_CALLS {

@@ -133,7 +133,7 @@ impl Checkpoints {
         Ok(Self { store, slots })
     }
 
-    /// Opens one shard's checkpoint. What a snapshot left behind that was cut off is removed.
+    /// Opens one shard's checkpoint. Removes any records staged by an interrupted snapshot.
     ///
     /// # Errors
     /// When sled cannot open it.

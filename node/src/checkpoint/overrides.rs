@@ -38,7 +38,7 @@ unsafe extern "C" fn pwrite64(
         return -1;
     }
     let part = libc::iovec { iov_base: bytes.cast_mut(), iov_len: count };
-    // SAFETY: the one part is what the caller vouches for, and it is only read.
+    // SAFETY: the only part is the caller's buffer, which the caller guarantees is valid, and it is only read.
     unsafe { libc::pwritev64(file, &raw const part, 1, offset) }
 }
 

@@ -193,7 +193,7 @@ impl Default for LogFile {
             lag_bytes_max: unwritten(1 << 30),
             // A quarter of a gigabit network. At twice as much, publishers waited up to three times as long as usual.
             snapshot_bytes_per_s: unwritten(32 << 20),
-            // A hundredth of what a slow disk reads; ten GiB take twenty minutes.
+            // A hundredth of a slow disk's read rate; ten GiB take twenty minutes.
             scrub_bytes_per_s: 8 << 20,
             scrub_every_s: 3_600,
         }

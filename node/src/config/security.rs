@@ -1,4 +1,4 @@
-//! The sections `[tls]` and `[auth]`: where their files are, and what contradicts itself in them.
+//! The sections `[tls]` and `[auth]`: their file paths, and checks for contradictory settings.
 
 use std::path::{Path, PathBuf};
 

@@ -116,7 +116,7 @@ impl FaultyDisk {
         self.lock().faults.clear();
     }
 
-    /// Switches the power off and on. Any part of what was not synced may be lost. Earlier file handles no longer work.
+    /// Switches the power off and on. Any data that was not fsynced may be lost. Earlier file handles no longer work.
     pub fn restart(&self) {
         let mut twin = self.lock();
         twin.lose_what_is_not_durable();

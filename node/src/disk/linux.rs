@@ -1,4 +1,4 @@
-//! What [`RealDisk`](super::RealDisk) does better with the calls of Linux.
+//! Linux-specific optimisations for [`RealDisk`](super::RealDisk).
 #![allow(clippy::disallowed_methods, reason = "this module is where files are touched")]
 
 use std::{

@@ -85,7 +85,7 @@ pub trait Disk: Send + Sync + 'static {
     /// See [`create_dir_all`](Disk::create_dir_all).
     fn remove(&self, path: &Path) -> io::Result<()>;
 
-    /// Cuts a file off after `bytes`, which gives the rest of its space back. What was there can no longer be read,
+    /// Truncates a file to `bytes`, which frees the rest of its space. The truncated data can no longer be read,
     /// through open handles either. A loss of power may undo that.
     ///
     /// # Errors
@@ -98,7 +98,7 @@ pub trait Disk: Send + Sync + 'static {
     /// See [`create_dir_all`](Disk::create_dir_all).
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 
-    /// Returns how much room there is on the file system of the directory.
+    /// Returns the free space on the file system of the directory.
     ///
     /// # Errors
     /// See [`create_dir_all`](Disk::create_dir_all).
@@ -108,7 +108,7 @@ pub trait Disk: Send + Sync + 'static {
 /// The free and total space of a file system.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FreeSpace {
-    /// What an unprivileged process may still use.
+    /// The bytes available to an unprivileged process.
     pub free_bytes: u64,
     /// The file system's size.
     pub total_bytes: u64,

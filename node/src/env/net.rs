@@ -41,11 +41,11 @@ pub trait Listener: Send + 'static {
 
 /// One end of a connection. Dropping it closes the connection.
 pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
-    /// Makes dropping the socket reset the connection, and discard what the other end has not taken yet.
+    /// Makes dropping the socket reset the connection, and discard data that the other end has not received yet.
     fn reset_on_drop(&self);
 }
 
-/// Makes one write of what HTTP/2 writes to a socket during a turn of the runtime.
+/// Coalesces HTTP/2's writes to a socket during one turn of the runtime into a single write.
 pub(crate) fn coalesce<S: AsyncWrite + Unpin>(socket: S) -> Coalescing<S> {
     Coalescing::new(socket, tasks::wake_after_turn)
 }

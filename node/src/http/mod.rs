@@ -138,7 +138,7 @@ fn why_not_ready(HttpState { api, clients, has_caught_up, .. }: &HttpState) -> O
         return Some(format!("no leader in shard {shards}"));
     }
     if !has_caught_up.load(Ordering::Relaxed) {
-        // Whoever restarts the nodes one after the other must wait for this: the next one may be needed until then.
+        // A rolling restart must wait for this: until then, the next node may still be needed.
         if let Some(shards) = all_but(&RaftGroup::has_caught_up) {
             return Some(format!("catching up in shard {shards}"));
         }

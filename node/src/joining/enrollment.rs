@@ -1,4 +1,4 @@
-//! What a node gets from a cluster with TLS before it joins, and keeps in its data directory.
+//! Enrollment: the data that a node gets from a cluster with TLS before it joins, and stores in its data directory.
 //!
 //! The cluster binds the token to the first key that it sees, so the key is on disk before it is sent. The record is
 //! written after the files that it vouches for, and the node joins after that. So after a crash there is either no
@@ -127,7 +127,7 @@ impl Enrollment {
         }
     }
 
-    /// Adds to the configuration of `node` what its file lacks.
+    /// Fills in the settings of `node` that its configuration file lacks.
     pub(super) fn apply(self, env: &Env, node: NodeId, config: &mut NodeConfig) {
         let name = self.name();
         if name.node != node {

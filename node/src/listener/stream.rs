@@ -1,4 +1,4 @@
-//! What the listeners have in common whose clients keep a connection, and log in once for it.
+//! Code shared by the listeners whose clients keep a connection open and log in once per connection.
 
 use std::time::Duration;
 

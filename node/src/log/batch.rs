@@ -17,7 +17,7 @@ pub(super) struct AlignedBuffer {
 }
 
 impl AlignedBuffer {
-    /// Returns the first `bytes` of the buffer, which must be whole blocks. They still hold what earlier use left.
+    /// Returns the first `bytes` of the buffer, which must be whole blocks. They still hold stale data.
     pub(super) fn take(&mut self, bytes: usize) -> &mut [u8] {
         assert_eq!(bytes, pad_to_block(bytes), "writes are whole blocks");
         let is_too_small = self.start + bytes > self.storage.len();

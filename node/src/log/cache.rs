@@ -9,7 +9,7 @@ use skein_proto::ids::ShardId;
 
 use super::{Entry, Log};
 
-/// What an entry counts besides its payload: its struct, its place in a queue, and the payload's reference count.
+/// An entry's cost besides its payload: its struct, its place in a queue, and the payload's reference count.
 const ENTRY_OVERHEAD_BYTES: usize = 96;
 
 /// The newest bytes of the log stay even if they are [released](TailCache::release). A new leader looks for the end of
@@ -19,7 +19,7 @@ const RESERVED_BYTES: u64 = 4 << 20;
 /// How much the log grows between two reports that more entries may be released.
 const GROWTH_STEP_BYTES: u64 = 1 << 20;
 
-/// Unused room for entries that a shard may keep, besides a share in proportion to its entries: 64 KiB.
+/// Unused capacity for entries that a shard may keep, besides a share in proportion to its entries: 64 KiB.
 const SPARE_ENTRIES_MAX: usize = 1_024;
 
 /// The entries among the newest bytes of the log, except those that were released. Released entries make no room for

@@ -1,5 +1,4 @@
-//! The log's side of compaction: finds what each segment holds, rewrites what is still needed of one, and retires
-//! segments.
+//! The log's side of compaction: surveys segments, rewrites their live parts, and retires segments.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -200,7 +199,7 @@ impl Log {
         let may_go = |id: &SegmentId| {
             surveyed.iter().any(|survey| survey.id == *id && survey.is_sealed && !survey.has_raft_entries)
         };
-        // What can be retired now can be retired later: nothing is added to it, and purge points only rise.
+        // A segment that can be retired stays so: nothing is added to it, and purge points only rise.
         let retired: Vec<_> = segments.iter().copied().filter(may_go).collect();
         if !retired.is_empty() {
             let numbers: Vec<_> = retired.iter().map(|id| id.0).collect();
@@ -275,7 +274,7 @@ struct Rewrite<'a> {
     pace: &'a mut dyn FnMut(usize) -> ControlFlow<()>,
     chunk: Vec<Record>,
     chunk_bytes: usize,
-    /// What was read and written since `pace` was called.
+    /// The bytes read and written since `pace` was called.
     handled_bytes: usize,
     bytes: u64,
 }
@@ -289,8 +288,8 @@ impl Rewrite<'_> {
         span.map_or(0..0, |span| span.first..span.end)
     }
 
-    /// Checks that everything can be read which the segment may hold, here or elsewhere. Otherwise, what is missing
-    /// would be left behind without a word.
+    /// Checks that every live part that the segment may hold is readable, here or elsewhere. Otherwise, missing parts
+    /// would be dropped silently.
     fn check_none_missing(
         &self,
         live: &mut dyn FnMut(ShardId, Range<u64>) -> Vec<Part>,

@@ -1,4 +1,4 @@
-//! What can go wrong with the log, one type per operation.
+//! The log's errors, one type per operation.
 
 use std::{fmt, io, path::PathBuf};
 
@@ -13,9 +13,9 @@ use super::SegmentId;
 pub struct LogFailure {
     /// The file or directory concerned.
     pub path: PathBuf,
-    /// What was being done.
+    /// The operation that failed.
     pub operation: Operation,
-    /// What the file system said.
+    /// The file system's error message.
     pub reason: String,
 }
 
@@ -79,9 +79,9 @@ pub enum OpenError {
     Io {
         /// The file or directory concerned.
         path: PathBuf,
-        /// What was being done.
+        /// The action that failed.
         action: &'static str,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
     /// A later version of Skein wrote the segment.
@@ -109,7 +109,7 @@ pub enum OpenError {
         offset: u64,
         /// The shard whose record is damaged, if that is known.
         shard: Option<ShardId>,
-        /// What is wrong there.
+        /// The kind of damage.
         damage: Damage,
     },
     /// The writer's thread could not be started, or its first segment could not be written.
@@ -117,7 +117,7 @@ pub enum OpenError {
     Failed(#[from] LogFailure),
 }
 
-/// What is wrong at a place in a segment.
+/// The kind of damage at a position in a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Damage {
     /// The header of a segment that is in use cannot be read.
@@ -242,7 +242,7 @@ pub enum ReadError {
     Io {
         /// The segment.
         path: PathBuf,
-        /// What the file system said.
+        /// The underlying I/O error.
         source: io::Error,
     },
 }

@@ -28,9 +28,9 @@ const SPARE_SUFFIX: &str = ".spare";
 /// Segment numbers have as many digits as the largest u64, so that names sort like numbers.
 const NAME_DIGITS: usize = 20;
 
-/// How much of a file's space is given back at a time, and the pause before more follows. File systems often pass on to
-/// the disk what is free, and everything else that is written waits for that: 45 ms for 64 MiB at once, and hardly
-/// longer than usual for small parts.
+/// How much of a file's space is freed at a time, and the pause before more follows. File systems often send the disk
+/// discards for freed blocks, and all other writes wait for that: 45 ms for 64 MiB at once, and hardly longer than
+/// usual for small parts.
 const GIVE_BACK_BYTES: u64 = 4 << 20;
 const GIVE_BACK_EVERY: Duration = Duration::from_millis(10);
 
@@ -44,7 +44,7 @@ pub(super) struct SegmentFiles {
     pub(super) direct_io: bool,
     /// Files of retired segments, by the number they had.
     pub(super) spares: Vec<SegmentNumber>,
-    /// The bytes of all spares, and what is left of the file that is being removed.
+    /// The bytes of all spares, and the remainder of the file that is being removed.
     pub(super) spare_bytes: Arc<AtomicU64>,
     /// The file that is being removed, and how many bytes it still has.
     pub(super) shrinking: Option<(PathBuf, u64)>,

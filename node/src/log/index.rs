@@ -150,7 +150,7 @@ impl Index {
     }
 
     /// Applies the metadata of a shard from the start of the active segment. If all earlier segments are there, it must
-    /// match what they said; if some were retired, it is all that is left of what they said.
+    /// match the state replayed from them; if some were retired, it is the only record of that state.
     fn apply_state(&mut self, shard: ShardId, payload: &[u8]) -> Option<()> {
         let metadata = decode_metadata(payload)?;
         let follows = self.follows;

@@ -56,7 +56,7 @@ pub struct SegmentReport {
     pub kept_count: u64,
     /// The entries of each shard that it has something of.
     pub shards: Vec<ShardShare>,
-    /// What is wrong with it.
+    /// The faults found in it.
     pub faults: Vec<SegmentFault>,
 }
 

@@ -131,7 +131,7 @@ pub struct EntryId {
     pub index: u64,
 }
 
-/// What is known of a shard apart from its entries.
+/// A shard's state, apart from its entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ShardState {
     /// The vote that was last given to [`Log::save_vote`].
@@ -153,7 +153,7 @@ pub struct LogStats {
     pub segment_count: usize,
     /// Spare files, kept for new segments.
     pub spare_segment_count: usize,
-    /// The bytes of these files, and what is left of one that is being removed. They are as good as free.
+    /// The bytes of these files, and the remainder of one that is being removed. They are as good as free.
     pub spare_bytes: u64,
     /// Bytes written to disk since the log was opened, padding and indexes included.
     pub bytes_written: u64,
@@ -301,7 +301,7 @@ impl Log {
         self.lost.as_ref().map_or(Ok(()), |file| file.remove())
     }
 
-    /// Returns a shard's state, including what is not durable yet; the default for a shard that was never written to.
+    /// Returns a shard's state, including changes not durable yet; the default for a shard that was never written to.
     #[must_use]
     pub fn shard_state(&self, shard: ShardId) -> ShardState {
         self.shared
@@ -436,7 +436,7 @@ impl Log {
     }
 
     /// Reads a shard's entries from the start of `range` up to its end, the end of the log, or `bytes_max` of payload,
-    /// but at least one. What is not in the cache is read from disk, which blocks: on an async thread, try
+    /// but at least one. Uncached entries are read from disk, which blocks: on an async thread, try
     /// [`read_cached`](Self::read_cached) first. An empty range reads nothing.
     ///
     /// # Errors
@@ -470,7 +470,7 @@ impl Log {
         self.enqueue(self.shared.lock(), records, Some(done));
     }
 
-    /// Reads what is left of a committed entry, purged or not, and of some entries after it, up to `bytes_max` of
+    /// Reads the retained parts of a committed entry, purged or not, and of some entries after it, up to `bytes_max` of
     /// payload. Blocks.
     ///
     /// # Errors
@@ -518,7 +518,7 @@ impl Log {
         &self.shared.sync_times
     }
 
-    /// Writes what is queued and stops. Later appends through other handles fail; reads still work.
+    /// Writes the queued records and stops. Later appends through other handles fail; reads still work.
     pub fn close(self) {
         self.thread.stop();
     }

@@ -7,8 +7,8 @@ use std::{
 
 use skein_proto::ids::ShardId;
 
-/// How many ranges of indexes are distinguished in what a segment keeps of older entries. The remains of a shard from
-/// two segments usually form about this many. The more ranges there are, the less often a segment is searched in vain.
+/// The most index ranges that describe a segment's retained parts. The retained parts of a shard from two segments
+/// usually form about this many. The more ranges there are, the less often a segment is searched in vain.
 const KEPT_RANGES_MAX: usize = 8;
 
 /// Where a segment's records lie.

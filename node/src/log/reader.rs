@@ -45,7 +45,7 @@ enum Lookup {
     Found(Found),
     /// The segment does not have the entry.
     Nothing,
-    /// The segment was retired: what is still needed of it lies elsewhere.
+    /// The segment was retired: its live parts are elsewhere.
     Retired,
 }
 
@@ -77,7 +77,7 @@ impl Shared {
             let some = match self.read_some(shard, next..range.end, bytes_max.saturating_sub(bytes)) {
                 Ok(some) => some,
                 Err(error) if entries.is_empty() => return Err(error),
-                // What was read is good; the caller gets the error when it asks for the rest.
+                // The entries read so far are valid; the caller gets the error when it asks for the rest.
                 Err(_) => break,
             };
             let fits = |entry: &Entry| bytes.saturating_add(entry.payload.len()) <= bytes_max;
@@ -291,8 +291,8 @@ impl Shared {
         }
     }
 
-    /// Whether a segment is still part of the log. Otherwise its file may have been reused: what was read there means
-    /// nothing.
+    /// Whether a segment is still part of the log. Otherwise its file may have been reused: data read from it is
+    /// invalid.
     pub(super) fn has(&self, segment: &Arc<Segment>) -> bool {
         self.lock().slots.get(&segment.number).is_some_and(|slot| Arc::ptr_eq(&slot.segment, segment))
     }

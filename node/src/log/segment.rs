@@ -44,7 +44,7 @@ pub(super) enum IndexPlace {
     Rebuilt(Arc<SegmentPositions>),
 }
 
-/// What was read where a batch should be.
+/// The result of reading at a position where a batch is expected.
 pub(super) enum FoundBatch {
     /// A batch, with the places in `bytes` of all its records, and of those whose payload is damaged. If there are any
     /// of the latter, the batch may also be one whose write was cut off.
@@ -66,8 +66,8 @@ pub(super) fn read_header(file: &dyn DiskFile) -> io::Result<Result<SegmentHeade
 }
 
 impl Segment {
-    /// Fills the buffer from `offset`. What the disk cannot read is left as zeros, which match no checksum: it is
-    /// damaged like anything else, and what is around it is not.
+    /// Fills the buffer from `offset`. Unreadable ranges are left as zeros, which match no checksum: they count as
+    /// ordinary damage, and the surrounding data stays usable.
     pub(super) fn read_readable(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
         match self.file.read_at(buffer, offset) {
             Err(error) if is_unreadable(&error) => {}
@@ -179,7 +179,7 @@ impl Segment {
     }
 }
 
-/// Whether the disk works, but cannot read what is at this place.
+/// Whether the disk works, but cannot read this position.
 fn is_unreadable(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::IO)
 }

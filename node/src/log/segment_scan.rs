@@ -155,8 +155,8 @@ pub(super) fn has_later(segment: &Segment, from: u64, number: u64) -> Result<boo
     Ok(found.is_some())
 }
 
-/// Whether the log went on before the index at `offset`, which has this batch number. Then the write of that index was
-/// cut off once, and what was missing of it came later, from the next attempt to seal the segment, cut off as well.
+/// Whether the log went on before the index at `offset`, which has this batch number. If so, the write of that index
+/// was torn, and its missing bytes came from the next attempt to seal the segment, which was torn as well.
 pub(super) fn has_whole_before(segment: &Segment, offset: u64, number: u64) -> Result<bool, OpenError> {
     let find = || match find_batch(segment, BLOCK_BYTES as u64, number)? {
         Some((at, _)) if at < offset => segment.read_batch(at).map(Some),

@@ -74,7 +74,7 @@ pub(super) struct Shared {
 
 /// Everything that the lock protects. The lock is never held while waiting for the disk.
 pub(super) struct State {
-    /// Every shard as its users see it, including what is queued.
+    /// Every shard as its users see it, including queued records.
     pub(super) all_metadata: BTreeMap<ShardId, ShardMetadata>,
     /// Every shard as it is on disk. A live entry is here or in the cache; where both have it, the cache is newer.
     pub(super) index: Index,
@@ -85,7 +85,7 @@ pub(super) struct State {
     /// [waiting](Log::waiting_bytes), and send a follower no more than 64 requests of 1 MiB per shard before the first
     /// is on disk there.
     queue: VecDeque<Item>,
-    /// Shards whose commit position is newer than what is queued or on disk.
+    /// Shards whose commit position is newer than the one queued or on disk.
     committed_unsaved: BTreeSet<ShardId>,
     writer_waits: bool,
     closing: bool,
@@ -222,8 +222,8 @@ impl Shared {
         }
     }
 
-    /// Queues a vote right after what is queued for its shard, before what is queued for others: candidates do not wait
-    /// for long, and the disk may have much to write.
+    /// Queues a vote right after its shard's queued records, ahead of other shards' records: candidates do not wait for
+    /// long, and the disk may have much to write.
     pub(super) fn enqueue_vote(self: &Arc<Self>, mut state: MutexGuard<'_, State>, vote: Record, done: Done) {
         if !state.is_writable() {
             return self.enqueue(state, std::iter::empty(), Some(done), Urgency::Now);
@@ -248,7 +248,7 @@ impl Shared {
         }
     }
 
-    /// Returns a function that makes the writer stop because of a failure, ahead of what is queued.
+    /// Returns a function that makes the writer stop because of a failure, ahead of the queued records.
     pub(super) fn stopper(self: &Arc<Self>) -> impl FnOnce(LogFailure) + use<> {
         let shared = Arc::clone(self);
         move |failure| {

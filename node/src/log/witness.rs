@@ -1,9 +1,9 @@
 //! Notices that the log's last write is gone, and remembers it until the other replicas have made up for it.
 //!
 //! Recovery drops a last batch that is not intact. That is right for a torn write, but the batch may also have been
-//! durable, acknowledged, and damaged later. What is left of it shows that it was there. If nothing is left, the
-//! witness does: a file with the number of the newest durable batch. It is written after each batch and never fsynced,
-//! so it costs no wait for the disk, and is never ahead of the log.
+//! durable, acknowledged, and damaged later. Its remains show that it was there. If nothing is left, the durable marker
+//! does: a file with the number of the newest durable batch. It is written after each batch and never fsynced, so it
+//! costs no wait for the disk, and is never ahead of the log.
 
 use std::{
     collections::BTreeMap,
@@ -44,7 +44,7 @@ pub struct LostWrite {
     shards: Option<BTreeMap<u32, Option<(u64, u64)>>>,
 }
 
-/// What a lost write held of one shard.
+/// One shard's part of a lost write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lost {
     /// Entries up to this one, and no vote.
@@ -76,7 +76,7 @@ impl LostWrite {
         self.was_durable
     }
 
-    /// Returns what the write held of a shard; `None` if it held nothing that a peer may count on.
+    /// Returns a shard's part of the write; `None` if it held nothing that a peer may count on.
     #[must_use]
     pub fn of(&self, shard: ShardId) -> Option<Lost> {
         let Some(shards) = &self.shards else { return Some(Lost::Unknown) };
@@ -162,7 +162,7 @@ impl LostFile {
     }
 }
 
-/// Returns what is known of batch `number`, which would lie at the `tail`. Batches up to `durable` were durable.
+/// Looks for a lost write of batch `number`, which would lie at the `tail`. Batches up to `durable` were durable.
 fn examine(tail: Option<(&Segment, u64)>, number: u64, durable: u64) -> Result<Option<LostWrite>, OpenError> {
     let was_durable = durable >= number;
     let unknown = LostWrite { was_durable, shards: None };

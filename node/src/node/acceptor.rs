@@ -79,7 +79,7 @@ pub(super) struct Acceptor {
     accepted_count: usize,
 }
 
-/// What the tasks of a listener's pending connections share.
+/// State shared by the tasks of a listener's pending connections.
 struct Entrance {
     serves: Serves,
     opener: Opener,
@@ -178,8 +178,8 @@ impl Entrance {
         }
     }
 
-    /// Returns what a connection that has begun to speak takes, and until when it may be pending. `None` if it is
-    /// closed at once: its client tries another node.
+    /// Returns the admission of a connection that has sent its first bytes, and until when it may be pending. `None` if
+    /// it is closed at once: its client tries another node.
     async fn admit(
         &self,
         encryption: &Encryption,

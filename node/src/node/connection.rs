@@ -29,7 +29,7 @@ pub(super) const PENDING_BYTES_MAX: usize = 64 << 10;
 /// A socket whose reads and writes fail once its token is cancelled, and that cancels the token when it is dropped.
 pub(super) struct Connection {
     socket: Box<dyn Socket>,
-    /// What was read from the socket before the server got it.
+    /// The bytes read from the socket before the server got it.
     received: Bytes,
     accepted: Accepted,
     /// One for each direction, since different tasks may wait for them.
@@ -39,7 +39,7 @@ pub(super) struct Connection {
     budget: Option<ReadBudget>,
 }
 
-/// What the requests of a connection know about it.
+/// The connection details available to each of its requests.
 #[derive(Clone)]
 pub(super) struct Accepted {
     pub(super) info: ConnectionInfo,

@@ -38,7 +38,7 @@ pub(super) struct Slots {
     warnings: LogLimit,
 }
 
-/// What one connection takes of its listener. Its calls decide what becomes of it.
+/// One connection's claim on its listener's capacity. Its calls decide whether it gets a slot.
 pub(super) struct Admission {
     held: Mutex<Held>,
     slots: Slots,

@@ -22,7 +22,7 @@ use crate::{
 /// The most dead nodes whose shards wait for new leaders.
 const DEATHS_MAX: usize = 16;
 
-/// What the controllers need, besides the groups and the connections.
+/// The controllers' dependencies, besides the groups and the connections.
 pub(super) struct Controllers<'a> {
     pub(super) owner: &'a NodeIdentity,
     pub(super) local: LocalNode,
@@ -33,7 +33,7 @@ pub(super) struct Controllers<'a> {
 }
 
 impl Controllers<'_> {
-    /// Starts the controllers. Returns the health of the other nodes, and what is being done about replicas.
+    /// Starts the controllers. Returns the health of the other nodes, and the replica changes in progress.
     pub(super) fn start(
         self,
         groups: &Arc<RaftGroups>,

@@ -1,4 +1,4 @@
-//! Gives the HTTP API what it needs of the node: its services, its names, and the connection of each request.
+//! Connects the HTTP API to the node: its services, its names, and the connection of each request.
 
 use axum::{extract::connect_info::Connected, serve::IncomingStream};
 use tokio::sync::watch;

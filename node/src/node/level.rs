@@ -1,5 +1,5 @@
-//! What the cluster's feature level means for starting and stopping: a new cluster gets its level before it serves, and
-//! the data directory records the level, so that older versions refuse it.
+//! Handles the cluster's feature level at startup and shutdown: a new cluster gets its level before it serves, and the
+//! data directory records the level, so that older versions refuse it.
 
 use std::{sync::Arc, time::Duration};
 

@@ -39,8 +39,8 @@ use crate::{
 /// How long to wait for connections to close at the end: their streams have been told by then.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
 
-/// How long AMQP connections have to close before the service stops: a second for what they have read, and a moment
-/// for the answers of their clients.
+/// How long AMQP connections have to close before the service stops: a second for the requests already read, and a
+/// moment for the answers of their clients.
 const AMQP_CLOSE_WAIT_MAX: Duration = Duration::from_millis(1_500);
 
 /// Clients may take this part of the files that the process may open. The log and the checkpoints cannot go on without
@@ -260,8 +260,8 @@ impl Listeners {
         self.acceptor(port, serves, pending_limits(files_max() / STREAM_PORT_PART))
     }
 
-    /// Stops accepting AMQP connections, and gives the open ones a moment to finish what they have read. They need the
-    /// service for that, and for deleting their exclusive queues.
+    /// Stops accepting AMQP connections, and gives the open ones a moment to finish the requests already read. They
+    /// need the service for that, and for deleting their exclusive queues.
     pub(super) async fn close_amqp(&self) {
         self.amqp_stopping.cancel();
         self.amqp_connections.close();

@@ -16,7 +16,7 @@ use crate::{
     tls::{self, Caller, HANDSHAKE_RECORD, NodeTls, Protocol, TlsMode},
 };
 
-/// What an HTTP/2 client sends first. The server has no timer until it has read that.
+/// The HTTP/2 client preface. The server has no timer until it has read that.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 
 /// The most that is waited for of an HTTP request's head: enough for a JWT of 8 KiB.
@@ -37,7 +37,7 @@ pub(super) struct Opener {
 /// A connection that has begun to speak its listener's protocol, or something that the server will refuse.
 pub(super) struct Opened {
     pub(super) socket: Box<dyn Socket>,
-    /// What has been read of that.
+    /// The bytes already read from the socket.
     pub(super) received: Bytes,
     pub(super) encryption: Encryption,
 }

@@ -30,7 +30,7 @@ struct Shared {
     /// An evicted connection keeps its permit until it is closed, so the pool bounds open files too.
     free: Arc<Semaphore>,
     entries: Mutex<Entries>,
-    /// What the connections in it are, for the log.
+    /// A description of the pool's connections, for log lines.
     what: &'static str,
     warnings: LogLimit,
 }
@@ -51,7 +51,7 @@ struct Entries {
     next_number: u64,
 }
 
-/// When each connection entered, and what closes it; oldest first.
+/// When each connection entered, and the token that closes it; oldest first.
 type OfSource = BTreeMap<u64, (Instant, CancellationToken)>;
 
 /// An address, after the count of its connections and the number of the oldest.

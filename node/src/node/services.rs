@@ -63,7 +63,7 @@ pub(super) struct Services {
     http2_streams_max: u32,
 }
 
-/// Returns the services of the node, and what reports their health. Those for clients answer once `clients` is open.
+/// Returns the services of the node, and their health reporter. The client services answer once `clients` is open.
 pub(super) async fn services(
     peers: PeerService,
     identity: &watch::Receiver<Identity>,

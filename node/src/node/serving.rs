@@ -21,7 +21,7 @@ use crate::{
 /// How long a new cluster waits for its first administrator before it answers clients all the same.
 const FIRST_ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);
 
-/// What the service needs, besides the parts of the node.
+/// The service's dependencies, besides the parts of the node.
 pub(super) struct Serving<'a> {
     pub(super) authenticator: Authenticator,
     pub(super) slot: ServiceSlot,
@@ -32,7 +32,7 @@ pub(super) struct Serving<'a> {
 }
 
 impl Serving<'_> {
-    /// Starts the service, and returns what the HTTP listener reads.
+    /// Starts the service, and returns the HTTP listener's state.
     pub(super) fn start(
         self,
         config: &NodeConfig,

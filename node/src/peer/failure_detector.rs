@@ -48,8 +48,8 @@ const SUSPECT_FOR: Duration = Duration::from_secs(1);
 /// How often to check a suspect.
 const SUSPECT_RETRY_EVERY: Duration = Duration::from_millis(5);
 
-/// A suspect is gone if it does not accept a connection within this many times what accepting one took while it lived.
-/// A container that is gone refuses no connections: packets to it just vanish.
+/// A suspect is gone if it does not accept a connection within this multiple of its connect time while it was alive. A
+/// container that is gone refuses no connections: packets to it just vanish.
 const PROBE_TIMEOUT_FACTOR: u32 = 4;
 
 /// The least time to wait for a suspect, however near the node is: this node may itself be late.
@@ -70,7 +70,7 @@ pub struct PeerHealth {
     pub low_on_disk: BTreeSet<NodeId>,
     /// The nodes that neither answer nor refuse: they are frozen, partitioned or switched off.
     pub silent: BTreeSet<NodeId>,
-    /// What the reachable nodes report about their software, and those that answer but are too old for the cluster.
+    /// The versions reported by reachable nodes, and by nodes that answer but are too old for the cluster.
     pub versions: BTreeMap<NodeId, NodeVersion>,
 }
 
@@ -116,7 +116,7 @@ pub struct FailureDetector {
     pub clock: Clock,
     /// Receives the shards that the other nodes lead.
     pub groups: Arc<RaftGroups>,
-    /// What is known of the other nodes.
+    /// The health of the other nodes.
     pub sightings: watch::Sender<PeerHealth>,
     /// Receives each node whose process has died.
     pub deaths: mpsc::Sender<NodeId>,

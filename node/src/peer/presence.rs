@@ -19,7 +19,7 @@ pub struct Presence {
     pub clock: Clock,
     /// Receives the shards that the other nodes lead.
     pub groups: Arc<RaftGroups>,
-    /// What is known of the other nodes.
+    /// The health of the other nodes.
     pub sightings: watch::Sender<PeerHealth>,
     /// Receives each node whose process has died.
     pub deaths: mpsc::Sender<NodeId>,

@@ -26,7 +26,7 @@ const SETTINGS: u8 = 4;
 /// The network divides its timeout among the addresses of a name, so it is given more than a probe waits in all.
 const NETWORK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
-/// What a probe found.
+/// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Probed {
     /// An HTTP/2 server greeted.

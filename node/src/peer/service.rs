@@ -51,7 +51,7 @@ pub struct Identity {
     pub members: Members,
     /// The nodes of the cluster, once its catalog lists them.
     pub roster: Option<MemberList>,
-    /// What this node reports about its software.
+    /// The software version that this node reports.
     pub version: NodeVersion,
     /// The highest feature level that the cluster is known to have reached. The catalog's replica may lag behind it.
     pub cluster_level: FeatureLevel,

@@ -311,7 +311,7 @@ fn incomplete(error: convert::Incomplete) -> Status {
     Status::internal(error.to_string())
 }
 
-/// Converts the error of a snapshot call. The peer may have no room for a snapshot.
+/// Converts the error of a snapshot call. The peer may lack the disk space for a snapshot.
 fn snapshot_error(node: NodeId, status: &Status) -> TransportError {
     match status.code() {
         Code::ResourceExhausted => TransportError::NoRoom { node, reason: status.message().to_owned() },

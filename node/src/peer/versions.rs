@@ -1,4 +1,4 @@
-//! What nodes report about their software, and whether the cluster's feature level can be raised.
+//! The nodes' software versions, and whether the cluster's feature level can be raised.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,7 +9,7 @@ use crate::broker::{Catalog, MemberState};
 /// The most characters of a version that are kept: more than any release has.
 const VERSION_CHARS_MAX: usize = 64;
 
-/// What a node reports about its software.
+/// The software version that a node reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeVersion {
     /// Its release. Empty for the first one, which reports nothing.
@@ -27,7 +27,7 @@ pub struct NodeVersion {
 pub struct LevelSurvey {
     /// The cluster's level.
     pub current: FeatureLevel,
-    /// The nodes that have joined, with what they report at the moment.
+    /// The nodes that have joined, with their currently reported versions.
     nodes: BTreeMap<NodeId, Option<NodeVersion>>,
 }
 

@@ -29,7 +29,7 @@ const DAY_S: i64 = 86_400;
 pub struct Authority {
     certificate: Certificate,
     key: PrivateKey,
-    /// The CA and those above it, without the root: what a server sends after its own certificate.
+    /// The CA and its issuers, without the root: the chain that a server sends after its own certificate.
     intermediates: Vec<Certificate>,
 }
 
@@ -121,7 +121,7 @@ impl Authority {
         self.sign(&params, key)
     }
 
-    /// Returns what the certificates of nodes and users share. None outlives the CA, so that its date tells the truth.
+    /// Returns the parameters common to node and user certificates. None outlives the CA, so its expiry is accurate.
     fn leaf(&self, env: &Env, unit: &str, name: &str, days: u32) -> Result<CertificateParams, PkiError> {
         let now_s = now_s(env);
         if self.certificate.not_after_s <= now_s {

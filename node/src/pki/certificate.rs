@@ -1,4 +1,4 @@
-//! Reads what a certificate says. It verifies nothing.
+//! Parses a certificate's fields. It verifies nothing.
 
 use std::net::IpAddr;
 

@@ -27,7 +27,7 @@ pub struct PrivateKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicKey(pub(super) SubjectPublicKeyInfo);
 
-/// What a signing request proves.
+/// The verified contents of a certificate signing request.
 pub(crate) struct SigningRequest {
     pub key: PublicKey,
     /// The data directory that the owner of the key will join from.

@@ -18,7 +18,7 @@ const BYTES_MAX: usize = 8_192;
 /// The content of a join token.
 #[derive(Clone, PartialEq, Eq)]
 pub struct JoinToken {
-    /// What the catalog knows the invitation by.
+    /// The secret that identifies the invitation in the catalog.
     pub secret: String,
     /// The fingerprint of the CA that signs the members' certificates.
     pub ca: Fingerprint,

@@ -45,7 +45,7 @@ pub struct BackupOptions {
     json: bool,
 }
 
-/// What became of one shard.
+/// The result of backing up one shard.
 enum Outcome {
     Written { end: ShardSummary, uncommitted_count: u64, cut_short: Option<String> },
     Missing { why: String, queues: Vec<String> },

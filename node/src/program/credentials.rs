@@ -49,7 +49,7 @@ pub(super) struct NodeEntry<'a> {
     pub kafka: Option<&'a str>,
 }
 
-/// What a client of a secure cluster needs.
+/// The CA and credentials for a client of a secure cluster.
 #[derive(Serialize)]
 pub(super) struct AdminLogin {
     pub ca: PathBuf,

@@ -181,7 +181,7 @@ fn resolve(address: &str) -> Option<SocketAddr> {
 }
 
 /// Raises the limit of open files. A node has a file open for each segment of its log, and a connection for each
-/// client; what a shell allows by default is reached within some 60 GiB.
+/// client; a shell's default limit is reached within some 60 GiB.
 fn raise_file_limit() {
     let limit = getrlimit(Resource::Nofile);
     let raised = Rlimit { current: limit.maximum, maximum: limit.maximum };
@@ -236,8 +236,8 @@ async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Resul
     }
 }
 
-/// Ends the process at once, without another write: what is in memory may be ahead of what is on disk, and the other
-/// nodes have what was confirmed.
+/// Ends the process at once, without another write: the state in memory may be ahead of the disk, and the other nodes
+/// have all confirmed entries.
 fn fail(failure: &NodeFailure) -> ! {
     if let NodeFailure::Removed { .. } = failure {
         tracing::error!(%failure, "the node stops");

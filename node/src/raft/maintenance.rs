@@ -69,7 +69,7 @@ pub(super) struct Scheduler {
 #[derive(Clone, Copy)]
 struct LogGrowth {
     at: Duration,
-    /// Without what compaction wrote again.
+    /// Excludes the bytes rewritten by compaction.
     log_bytes: u64,
 }
 

@@ -74,7 +74,7 @@ pub struct RegistryDeps {
     pub repairs: Repairs,
     /// Calls to peers.
     pub transport: Arc<dyn Transport>,
-    /// Is told what this node knows of the catalog before any group starts, and again before the other groups start:
+    /// Called with this node's copy of the catalog before any group starts, and again before the other groups start:
     /// they may need repairs from nodes that only the catalog names.
     pub on_catalog: Box<dyn Fn(&Catalog) + Send + Sync>,
     /// The node's clock.
@@ -265,7 +265,7 @@ impl RaftGroups {
         &self.repairs
     }
 
-    /// What came of comparing this node's replicas with the others.
+    /// The results of comparing this node's replicas with the others.
     #[must_use]
     pub fn comparisons(&self) -> &Comparisons {
         &self.comparisons
@@ -337,7 +337,7 @@ impl RaftGroups {
     }
 }
 
-/// Starts what runs for the node's life: heartbeats, scrubbing, recovery, rebuilding and the comparison of digests.
+/// Starts the node's permanent tasks: heartbeats, scrubbing, recovery, rebuilding and the comparison of digests.
 fn start_background(deps: &RegistryDeps, groups: Vec<Arc<RaftGroup>>) -> Arc<Comparisons> {
     let RegistryDeps { log, transport, .. } = deps;
     // Otherwise tokio would interrupt it after some number of groups.

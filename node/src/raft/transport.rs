@@ -123,7 +123,7 @@ pub trait Transport: Send + Sync + 'static {
         pieces: SnapshotPieces,
     ) -> BoxFuture<'static, Result<SnapshotAnswers, TransportError>>;
 
-    /// Asks a peer for what it still has of a committed entry; `None` if it has nothing, or nothing intact.
+    /// Asks a peer for its retained parts of a committed entry; `None` if it has nothing, or nothing intact.
     /// `committed_term` is the entry's term if this node knows the entry to be committed, which the peer may not know.
     fn fetch_entry(
         &self,

@@ -134,7 +134,7 @@ pub enum SnapshotPiece {
     ValuePart(Bytes),
     /// Records of the state.
     Records(Vec<StoredRecord>),
-    /// The last piece, with the numbers of what was sent on this stream.
+    /// The last piece, with the counts of the items sent on this stream.
     End {
         /// Entries.
         entry_count: u64,

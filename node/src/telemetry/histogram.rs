@@ -34,7 +34,7 @@ impl Histogram {
         self.0.observe(took.as_secs_f64());
     }
 
-    /// Returns what was counted so far. Slow: the library shows its counts only by encoding them.
+    /// Returns the counts so far. Slow: the library shows its counts only by encoding them.
     #[must_use]
     pub fn counted(&self) -> Counted {
         let metrics = Metrics::default();

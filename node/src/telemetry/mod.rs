@@ -40,7 +40,7 @@ pub enum TelemetryError {
     Filter {
         /// The variable's value.
         given: String,
-        /// What is wrong with it.
+        /// The parse error.
         why: ParseError,
     },
     /// `SKEIN_LOG_FORMAT` is not a format.

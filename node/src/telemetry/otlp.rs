@@ -29,7 +29,7 @@ const REQUEST_SPANS_MAX: usize = 1_024;
 /// How long a span waits for others to share its request.
 const LINGER: Duration = Duration::from_millis(200);
 
-/// A wall clock that differs more from what the monotonic clock predicts was set, and is followed.
+/// If the wall clock deviates more than this from the monotonic clock, it was stepped, and its new time is adopted.
 const CLOCK_STEP_MIN: Duration = Duration::from_millis(5);
 
 /// The encoded requests that a collector is to get.

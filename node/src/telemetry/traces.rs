@@ -4,8 +4,8 @@
 //! | span | from, to |
 //! |---|---|
 //! | `message` | all of it |
-//! | `queue` | checked and admitted; proposed, with what else waited |
-//! | `replicate` | proposed; on disk on a majority, and applied here |
+//! | `queue` | checked and admitted; proposed, with the other queued commands |
+//! | `replicate` | proposed; on disk on a quorum, and applied here |
 //! | `append` | handed to this node's log; on its disk |
 //! | `wait` | applied; handed out to a consumer |
 //! | `hold` | handed out; acked |

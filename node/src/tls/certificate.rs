@@ -1,4 +1,4 @@
-//! What a certificate says: whose it is, and until when. Nothing here checks a signature.
+//! Parses a certificate's subject and expiry. Nothing here checks a signature.
 
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -6,7 +6,7 @@ use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
 use crate::pki::NodeName;
 
-/// Two weeks leave time to renew by hand, and are less than what cert-manager leaves of 90 days.
+/// Two weeks leave time to renew by hand, and are less than cert-manager's renewal margin for 90 days.
 const WARN_BEFORE_S: u64 = 14 * 24 * 3_600;
 
 /// The last second that RFC 3339 can write.

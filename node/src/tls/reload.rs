@@ -28,7 +28,7 @@ type Read = Result<Contents, TlsError>;
 
 pub(super) struct Reloader {
     tls: NodeTls,
-    /// What was refused last, so that it is logged and counted once.
+    /// The last read that was refused, so that it is logged and counted once.
     refused: Option<Read>,
 }
 

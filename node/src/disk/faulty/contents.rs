@@ -1,4 +1,4 @@
-//! What a file holds, and what of it survives a loss of power.
+//! A file's contents, and the part of them that survives a loss of power.
 
 use std::collections::BTreeSet;
 
@@ -9,7 +9,7 @@ pub(super) const SECTOR_BYTES: usize = 512;
 pub(super) struct Contents {
     pub(super) bytes: Vec<u8>,
     pub(super) durable: Vec<u8>,
-    /// Sectors that differ from what is durable.
+    /// Sectors that differ from the durable contents.
     pub(super) dirty: BTreeSet<usize>,
     /// Sectors that cannot be read until they are written again.
     pub(super) unreadable: BTreeSet<usize>,

@@ -98,7 +98,7 @@ struct Sample {
 }
 
 impl Counter<'_> {
-    /// Returns the counts of each queue; `None` for one that is gone. Fails rather than report what may be too low.
+    /// Returns the counts of each queue; `None` for one that is gone. Fails rather than risk an undercount.
     pub(super) async fn count(&self, queues: &[Counted<'_>]) -> Result<Vec<Option<Counts>>, Refusal> {
         if queues.len() > PAGE_ITEMS_MAX {
             let _alone = self.sampler.counting_many.lock().await;

@@ -15,7 +15,7 @@ pub(super) const PAGE_ITEMS_MAX: usize = 500;
 /// The most items of a listing without pages: some tens of megabytes.
 const ITEMS_MAX: usize = 100_000;
 
-/// What is asked for. As in RabbitMQ, only `page` turns pages and the filter on, whatever `pagination` says.
+/// A listing's query. As in RabbitMQ, only `page` turns on paging and the filter, regardless of `pagination`.
 #[derive(Debug, Default)]
 pub(super) struct Query {
     page: Option<Page>,

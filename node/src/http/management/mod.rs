@@ -37,7 +37,7 @@ const LISTINGS_MAX: usize = 8;
 /// Decides by its address whether a client may call itself `guest`.
 pub(super) type GuestRule = Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>;
 
-/// What the requests to one node share.
+/// State shared by all management requests to a node.
 pub(super) struct Management {
     sampler: Sampler,
     listings: Semaphore,

@@ -22,7 +22,7 @@ use super::{
 };
 use crate::service::{NodeHandles, RequestContext, Service};
 
-/// The release whose API this follows. Tools decide by it what they may ask.
+/// The release whose API this follows. Tools use it to decide which requests are supported.
 const RABBITMQ_VERSION: &str = "4.2.0";
 
 /// The reads of one caller.

@@ -36,8 +36,8 @@ impl Channel {
         })
     }
 
-    /// Serves the inbox until it is finished, or a request fails. When this returns, what the channel has published is
-    /// stored, and what it has left unacked is back in its queues.
+    /// Serves the inbox until it is finished, or a request fails. When this returns, the channel's publishes are
+    /// stored, and its unacked messages are back in their queues.
     pub(super) async fn run(mut self: Box<Self>, inbox: Inbox) -> Result<(), Exception> {
         let served = self.serve(&inbox).await;
         inbox.finish();

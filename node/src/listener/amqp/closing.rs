@@ -1,7 +1,7 @@
 //! Decides the steps by which a connection ends.
 //!
-//! The channels serve what was read, then the exclusive queues are deleted, and then the client is told. The socket
-//! may be gone long before that, and an error is not kept from the client for as long as the cleanup can take.
+//! The channels serve the requests already read, then the exclusive queues are deleted, and then the client is told.
+//! The socket may be gone long before that, and an error is reported without waiting for a slow cleanup.
 
 use std::time::Duration;
 
@@ -44,7 +44,7 @@ enum CloseOk {
     Sent,
 }
 
-/// What the connection looks like.
+/// The connection's current status.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Observed {
     pub(super) have_channels_ended: bool,
@@ -55,10 +55,10 @@ pub(super) struct Observed {
     pub(super) written_at: Instant,
 }
 
-/// What the connection is to do.
+/// The connection's next action.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Step {
-    /// Drop what is left of the channels, and delete the exclusive queues.
+    /// Drop the remaining channels, and delete the exclusive queues.
     Release,
     /// Send `connection.close`, and nothing of the channels after it.
     SendClose(Exception),

@@ -29,7 +29,7 @@ use super::{
 };
 use crate::{listener::stream::Counted, service::Error};
 
-/// The most reads before the channels run. What they bring goes into the same batches.
+/// The most reads before the channels run. Their messages go into the same batches.
 const READS_MAX: usize = 4;
 
 /// No more is read while a client leaves so many bytes of answers unread, beyond the room of its output. The first
@@ -211,7 +211,7 @@ impl Connection {
                     Poll::Ready(false) => {
                         self.input = Input::Ended;
                         self.begin_closing();
-                        // Nobody will settle what is delivered from now on.
+                        // Further deliveries would never be settled.
                         self.wire.output.seal();
                     }
                 },
@@ -291,7 +291,7 @@ impl Connection {
             match self.wire.write(cx) {
                 Ok(0) => {}
                 Ok(_) => self.liveness.written_at = now,
-                // What the client has sent before it left is still read.
+                // Input that the client sent before it disconnected is still read.
                 Err(_) => {
                     self.is_writable = false;
                     self.wire.shut_down(cx);

@@ -243,7 +243,7 @@ impl Consumers {
         self.tags.rollback();
     }
 
-    /// Sends what was settled since the last call, as one settlement for each stream.
+    /// Sends the acks and nacks since the last call, as one settlement for each stream.
     pub(super) fn flush(&mut self) {
         self.streams.flush(|id| {
             self.turns.insert(id);
@@ -281,7 +281,7 @@ impl Consumers {
         self.drain_until(Consumer::is_answered).await
     }
 
-    /// Cancels the consumers, requeues what is unacked, and waits until that is done. Writes nothing.
+    /// Cancels the consumers, requeues unacked messages, and waits until that is done. Writes nothing.
     pub(super) async fn close(&mut self) {
         if let Some(tag) = self.replies.tag().map(str::to_owned) {
             self.replies.cancel(&tag);

@@ -20,10 +20,10 @@ use super::{
     meter::{Charge, Meter},
 };
 
-/// What a node has for unfinished messages beyond their connections' own memory: 16 of the largest.
+/// A node's budget for unfinished messages beyond their connections' own memory: 16 of the largest.
 pub(super) const NODE_BYTES_MAX: usize = 256 << 20;
 
-/// What each connection has for itself, so that ordinary messages never wait for large ones.
+/// Each connection's own budget, so that ordinary messages never wait for large ones.
 const OWN_BYTES_MAX: usize = 256 << 10;
 
 /// The most of one connection, whose channels may take turns with their frames: three of the largest, and some.
@@ -120,7 +120,7 @@ impl Content {
         !matches!(self, Self::None)
     }
 
-    /// Copies what has arrived, so that it does not keep whole reads in memory while other channels go on.
+    /// Copies the bytes received so far, so that they do not pin whole read buffers while other channels go on.
     pub(super) fn detach(&mut self) {
         let copy = |bytes: &mut Bytes| *bytes = Bytes::copy_from_slice(bytes);
         let method = match self {

@@ -1,4 +1,4 @@
-//! What the parts of a channel know about it, and about its connection.
+//! The channel and connection context shared by the parts of a channel.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -27,12 +27,12 @@ pub(super) struct ChannelContext {
     reply_address: Arc<Mutex<Option<Bytes>>>,
 }
 
-/// What a client has said and agreed to in its handshake, and the node's limits for it.
+/// A client's properties and negotiated parameters from the handshake, and the node's limits for it.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Client {
     /// The name under which it has logged in, also if that is `guest`.
     pub(super) user: String,
-    /// What its library calls itself, such as `py-amqp`.
+    /// The name of its library, such as `py-amqp`.
     pub(super) product: String,
     /// The `connection_name` that the application has chosen, or nothing.
     pub(super) name: String,

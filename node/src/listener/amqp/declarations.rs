@@ -25,7 +25,7 @@ pub(super) struct Declarations {
     last_queue: Option<ShortString>,
 }
 
-/// What a method is answered with; nothing if the client does not wait for it.
+/// The reply to a method; nothing if the client does not wait for it.
 pub(super) type Answer = Result<Option<AMQPClass>, Exception>;
 
 impl Declarations {
@@ -41,8 +41,8 @@ impl Declarations {
         self.last_queue.clone().ok_or_else(|| Exception::new(Code::NotFound, "no previously declared queue"))
     }
 
-    /// Gives what other channels have just published to a queue a moment to arrive. Applications publish without
-    /// confirms on one channel and count or purge on another, which works with RabbitMQ.
+    /// Waits briefly for other channels' in-flight publishes to a queue. Applications publish without confirms on one
+    /// channel and count or purge on another, which works with RabbitMQ.
     pub(super) async fn wait_for_publishes(&self, queue: &str) {
         Box::pin(self.context.service.wait_for_publishes(&self.context.request, queue)).await;
     }

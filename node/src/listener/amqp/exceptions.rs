@@ -6,7 +6,7 @@ use skein_proto::node::Reason;
 use super::context::ChannelContext;
 use crate::service::{Error, ErrorKind};
 
-/// What a call was about.
+/// The resource that a call refers to.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Subject<'a> {
     Queue(&'a str),
@@ -14,7 +14,7 @@ pub(super) enum Subject<'a> {
     None,
 }
 
-/// Returns what closes the channel, or the connection, whose call has failed.
+/// Maps a failed call's error to the exception that closes its channel or connection.
 pub(super) fn refusal(error: &Error, context: &ChannelContext, subject: Subject<'_>) -> Exception {
     let code = code_of(error);
     let resource = match subject {

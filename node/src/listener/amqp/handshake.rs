@@ -24,7 +24,7 @@ use crate::{
     service::{ErrorKind, OpenConnection, Principal, RequestContext, Service},
 };
 
-/// What clients sent before the specification had its own header.
+/// The protocol header that clients sent before the specification had its own.
 const OLD_PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x01\x01\x00\x09";
 
 /// The largest frame before the limits are agreed, as with RabbitMQ.
@@ -36,7 +36,7 @@ const HANDSHAKE_WAIT_MAX: Duration = Duration::from_secs(10);
 /// How long a refused client has to read why. Closing with unread bytes would reset the connection.
 const LINGER: Duration = Duration::from_secs(1);
 
-/// The most that is kept of what a client says about itself.
+/// The length to which a client's description of itself is truncated.
 const DESCRIPTION_BYTES_MAX: usize = 255;
 
 /// The extensions of the protocol that nodes have.
@@ -204,7 +204,7 @@ impl Handshake<'_> {
         }
     }
 
-    /// Writes what there is, and reads until `take` finds what it needs.
+    /// Writes pending output, and reads until `take` returns a value.
     async fn receive<T>(
         &mut self,
         mut take: impl FnMut(&mut Wire) -> Result<Option<T>, Exception>,

@@ -26,7 +26,7 @@ const VALUE_OVERHEAD_BYTES: usize = 128;
 /// A smaller message that has to wait is copied: it would keep all of its read in memory.
 const COPY_BELOW_BYTES: usize = 4 << 10;
 
-/// What a client asks of a channel.
+/// A client's request to a channel.
 pub(super) enum Request {
     /// With its part of the node's memory for large messages, if it has needed any.
     Publish(Published, Option<OwnedSemaphorePermit>),

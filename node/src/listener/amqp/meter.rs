@@ -1,4 +1,4 @@
-//! Counts what is in use, until its holder drops it.
+//! Tracks usage: each charge counts until it is dropped.
 
 use std::sync::{
     Arc,

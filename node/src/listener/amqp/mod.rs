@@ -1,8 +1,8 @@
 //! AMQP 0-9-1, as RabbitMQ speaks it.
 //!
-//! One task serves a connection. It reads frames, passes them to their channels, lets the channels run, and writes what
-//! they have put out. A channel is a future within that task, so a message changes no thread on its way, and a channel
-//! that waits holds up no other.
+//! One task serves a connection. It reads frames, passes them to their channels, lets the channels run, and writes
+//! their output. A channel is a future within that task, so a message changes no thread on its way, and a channel that
+//! waits holds up no other.
 
 mod channel;
 mod channels;

@@ -11,13 +11,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use tokio::sync::Notify;
 
-/// With so many bytes unwritten there is no room. Enough to keep a socket busy between two turns of the channels.
+/// The write backlog at which backpressure begins. Enough to keep a socket busy between two turns of the channels.
 const UNWRITTEN_BYTES_MAX: u64 = 256 << 10;
 
 /// Where channels put their frames. Clones share it.
 ///
-/// Appending never waits or fails. What keeps it bounded is that deliveries wait for room, and that no request is read
-/// while far too much is unwritten.
+/// Appending never waits or fails. Backpressure bounds the buffer: deliveries wait for capacity, and no request is read
+/// while the write backlog is far over its limit.
 #[derive(Clone, Default)]
 pub(super) struct Output(Arc<Shared>);
 
@@ -140,7 +140,7 @@ impl Output {
         self.0.progress.notify_waiters();
     }
 
-    /// Frees what is unwritten, because the socket has failed.
+    /// Frees the write backlog, because the socket has failed.
     pub(super) fn abandon(&self) {
         let mut state = self.state();
         (state.appended_bytes, state.charged_bytes) = (state.written_bytes, 0);

@@ -96,7 +96,7 @@ impl Publishes {
         }
     }
 
-    /// Sends what has gathered, because the client's input is drained.
+    /// Sends the buffered messages, because the client's input is drained.
     pub(super) fn flush(&mut self) {
         if let Some(publisher) = &mut self.publisher {
             publisher.flush();
@@ -139,7 +139,7 @@ impl Publishes {
         Ok(())
     }
 
-    /// Waits until what was published has its outcome, and tells the client nothing.
+    /// Waits until every publish has its outcome, and tells the client nothing.
     pub(super) async fn close(&mut self) {
         let Some(mut publisher) = self.publisher.take() else { return };
         publisher.flush();
@@ -241,7 +241,7 @@ fn publisher<'a>(slot: &'a mut Option<Box<Publisher>>, context: &ChannelContext)
     slot.get_or_insert_with(|| Box::new(context.service.publisher(&context.request)))
 }
 
-/// Checks what a message says about its sender, appends it to the buffer, and returns its keys of CC and BCC.
+/// Checks a message's sender properties, appends it to the buffer, and returns its CC and BCC keys.
 fn append<'a>(
     prepared: Prepared<'a>,
     context: &ChannelContext,

@@ -1,4 +1,4 @@
-//! What all AMQP connections of a node have in common.
+//! State shared by all AMQP connections of a node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -64,7 +64,7 @@ impl Shared {
         metrics.register("skein_amqp_connection_errors_total", errors, self.errors.clone());
     }
 
-    /// Waits until the node serves no clients, and returns what it tells them.
+    /// Waits until the node serves no clients, and returns the exception to send them.
     pub(super) async fn unavailable(&self) -> Exception {
         let explanation = tokio::select! {
             biased;

@@ -69,7 +69,7 @@ impl Wire {
         })
     }
 
-    /// Drops what was received, and what will be.
+    /// Discards buffered and future input.
     pub(super) fn discard_input(&mut self) {
         (self.received, self.is_garbled) = (BytesMut::new(), true);
     }
@@ -116,7 +116,7 @@ impl Wire {
         !self.needs_flush && self.output.unwritten_bytes() == 0
     }
 
-    /// Ends the output, without waiting for the client. What is unwritten is lost.
+    /// Ends the output, without waiting for the client. The write backlog is lost.
     pub(super) fn shut_down(&mut self, cx: &mut Context<'_>) {
         if !self.is_flushed() {
             // Otherwise the kernel would keep the send buffer for a client that does not read.

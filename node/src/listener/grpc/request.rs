@@ -32,7 +32,7 @@ pub(super) fn describe_caller(headers: &HeaderMap, extensions: &Extensions) -> R
     let remote_addr = connection.map(|connection| connection.remote_addr).or_else(of_tonic);
     let timeout = headers.get("grpc-timeout").and_then(|timeout| parse_timeout(timeout.to_str().ok()?));
     let mut context = RequestContext::client(Principal::Anonymous, remote_addr).with_timeout(timeout);
-    // HTTP/2 cannot take back what it has buffered for one stream, so the whole connection is closed.
+    // HTTP/2 cannot take back data buffered for one stream, so the whole connection is closed.
     context.evict = connection.map(|connection| connection.closed.clone());
     if let Some(encoded) = headers.get(NAMESPACE_METADATA).filter(|encoded| !encoded.is_empty()) {
         let namespace =

@@ -26,7 +26,7 @@ pub(super) struct Page {
     messages_max: usize,
     entries: BTreeMap<Place, Entry>,
     bytes: usize,
-    /// The first message that has found no room. No later one gets any, so that the page has no gaps.
+    /// The first message that did not fit. No later one is added, so that the page has no gaps.
     cut: Option<Place>,
     /// For each partition, the offset of the first message that is not in the page.
     next_offsets: Vec<u64>,
@@ -176,7 +176,7 @@ impl Page {
         ])
     }
 
-    /// Offers the next message of the latest partition. Returns whether later ones of it may find room.
+    /// Offers the next message of the latest partition. Returns whether later ones of it may still fit.
     fn offer(&mut self, message: ReceivedMessage, parked_at_ms: u64) -> bool {
         let index = self.next_offsets.len() - 1;
         let place = (message.published_at_ms, index, message.offset);

@@ -1,4 +1,4 @@
-//! Bounds what the requests of the API take of a node: their number, their bytes, and the time of its async threads.
+//! Limits the API's requests on a node: their number, their bytes, and their time on async threads.
 
 use std::{
     collections::BTreeMap,
@@ -13,7 +13,7 @@ use tokio::sync::Semaphore;
 use super::failure::Failure;
 use crate::{service::ErrorKind, tasks};
 
-/// What a node allows: long polls for some thousand workers, and several of the largest bodies.
+/// The limit per node: long polls for some thousand workers, and several of the largest bodies.
 const NODE_MAX: Used = Used { requests: 4_096, bytes: 256 << 20 };
 
 /// One address cannot shut the others out.
@@ -45,7 +45,7 @@ struct Used {
     bytes: usize,
 }
 
-/// What one request takes, until it is dropped.
+/// One request's share of the budget, released on drop.
 pub(super) struct Share {
     budget: Budget,
     address: IpAddr,

@@ -14,7 +14,7 @@ use crate::{env::net::ConnectionInfo, tasks, watches::UpdateWatch as _};
 /// connection, so that they close it first.
 const IDLE_MAX: Duration = Duration::from_mins(2);
 
-/// What the requests of one connection share. Cheap to clone.
+/// State shared by the requests of one connection. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct HttpConnection(Arc<Shared>);
 

@@ -9,7 +9,7 @@ use skein_proto::node::Reason;
 use super::{arguments, failure::Failure, messages};
 use crate::service::ErrorKind;
 
-/// The longest text of a filter: twice what its 64 conditions can have.
+/// The longest text of a filter: twice the maximum size of its 64 conditions.
 const FILTER_BYTES_MAX: usize = 256 << 10;
 
 /// Reads a message. `at` is its place in the request, such as `settings.compaction`; empty for the request itself.

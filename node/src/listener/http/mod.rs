@@ -44,7 +44,7 @@ use crate::service::ServiceSlot;
 
 const PREFIX: &str = "/api/v1";
 
-/// What every answer of the API and the console tells browsers.
+/// The browser security headers on every response of the API and the console.
 const SECURITY_HEADERS: [(&str, &str); 6] = [
     (
         "content-security-policy",

@@ -16,7 +16,7 @@ use super::{
 
 pub(super) const PATH: &str = "/openapi.json";
 
-/// What does not follow from the schema.
+/// The parts of the OpenAPI document that cannot be derived from the schema.
 const BASE: &str = include_str!("openapi.json");
 
 static DOCUMENT: LazyLock<Bytes> = LazyLock::new(|| to_json::text(&generate()).into());

@@ -9,7 +9,7 @@ use super::{
     body, failure::Failure, from_json::must_be, messages::PLAIN_KEYS, request::Given, routes::Action,
 };
 
-/// What `curl -d` sends unless it is told otherwise. It says nothing about the body.
+/// The default content type of `curl -d`. It says nothing about the body.
 const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 
 /// The headers of W3C Trace Context, and the longest that are passed on: each message of a batch gets a copy.
@@ -87,7 +87,7 @@ fn continue_trace<'a>(messages: impl Iterator<Item = &'a mut Message>, headers: 
     });
     let trace: Vec<_> = trace.collect();
     for message in messages {
-        // What AMQP or Kafka gave a message repeats its headers, and would contradict new ones.
+        // A message's AMQP or Kafka properties repeat its headers, and would contradict new ones.
         let is_native = message.amqp_properties.is_empty() && message.kafka.is_none();
         if is_native && !message.headers.contains_key(TRACE_HEADERS[0]) {
             message.headers.extend(trace.iter().cloned());

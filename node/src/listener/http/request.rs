@@ -40,7 +40,7 @@ impl Given {
             },
         };
         if matches!(self.route.method, "PUT" | "PATCH") && !self.names_change(&fields) {
-            // It would reset what the route changes, such as a password or a quota.
+            // It would reset the route's setting, such as a password or a quota.
             return Err(Failure::invalid(
                 "the request names nothing to change; send the new values as a JSON object",
             ));
@@ -116,7 +116,7 @@ fn insert(
     let field = message.get_field_by_name(name).ok_or_else(unknown)?;
     let value =
         if schema::is_compound(&field) { body::parse(text.as_bytes(), parameter)? } else { text.into() };
-    // The body may repeat what the path says, as an object does that was read before.
+    // The body may repeat a path parameter, as when a client sends back an object that it has read.
     let is_same =
         |old: &Json| old.is_null() || old == text || old.as_u64().is_some_and(|old| text.parse() == Ok(old));
     match fields.insert(name.to_owned(), value) {

@@ -1,4 +1,4 @@
-//! What the handler of one request knows of its connection.
+//! The connection context of one request's handler.
 
 use std::sync::Arc;
 

@@ -202,7 +202,7 @@ async fn fixed_config(
         (BROKER, _) if changes && !call.service.is_kafka_cluster_admin(context) => {
             Err(TopicError::refused(ResponseError::ClusterAuthorizationFailed, "this needs the role admin"))
         }
-        // What is set for all brokers while they run.
+        // The dynamic configuration shared by all brokers.
         (BROKER, "") => Ok(Vec::new()),
         (BROKER, _) => broker_config(call, name),
         (GROUP, "") => Err(invalid_request("name a group")),
@@ -280,7 +280,7 @@ async fn alter(
         return call.service.configure_kafka_topic(context, name, (&changes, replaces), validate_only).await;
     }
     let fixed = fixed_config(call, context, (alteration.resource_type, name), true).await?;
-    // Tools that apply a desired state ask for what holds already.
+    // Tools that apply a desired state also set values that are already in effect.
     let holds = |change: &ConfigChange<'_>| match change.operation {
         ConfigOperation::Delete => true,
         ConfigOperation::Set => {

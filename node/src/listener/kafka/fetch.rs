@@ -26,7 +26,7 @@ const HINTS_FROM: i16 = 16;
 /// The last version that kafka-go and kafkajs know.
 const OLD_CLIENTS_UNTIL: i16 = 11;
 
-/// Returns the response, and what it takes of the delivery budget until it is written.
+/// Returns the response, and its charges to the delivery budget, which last until it is written.
 pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchResponse, Vec<Charge>) {
     if request.session_epoch > 0 {
         return (

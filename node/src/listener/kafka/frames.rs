@@ -37,7 +37,7 @@ const STALL_MAX: Duration = Duration::from_secs(10);
 /// The length of a frame, and the key of its request.
 const PREFIX_BYTES: usize = 4 + 2;
 
-/// The least room for a read.
+/// The minimum buffer capacity for a read.
 const READ_BYTES_MIN: usize = 512;
 
 /// The memory of all large frames of a node, in bytes.
@@ -67,7 +67,7 @@ pub(super) struct Writer<'a, W> {
     socket: W,
     buffer: BytesMut,
     memory: &'a FrameMemory,
-    /// What the buffered records cost the delivery budget.
+    /// The buffered records' charges to the delivery budget.
     charges: Vec<Charge>,
 }
 
@@ -168,7 +168,7 @@ impl<'a, W: AsyncWrite + Unpin> Writer<'a, W> {
         Self { socket, buffer: BytesMut::new(), memory, charges: Vec::new() }
     }
 
-    /// Adds a response, and writes what has gathered if that is much.
+    /// Buffers a response, and flushes if the buffer is large.
     pub(super) async fn push(
         &mut self,
         header: &Header,

@@ -29,7 +29,7 @@ use crate::{
 
 /// How long a SASL exchange may take, with the client's hashing.
 const EXCHANGE_WAIT_MAX: Duration = Duration::from_secs(30);
-/// How long a client that is denied has to close first. kafka-python drops what it reads together with the end.
+/// How long a client that is denied has to close first. kafka-python drops data that it reads together with EOF.
 const LINGER_MAX: Duration = Duration::from_millis(250);
 
 /// A connection that is admitted to its namespace.

@@ -1,4 +1,4 @@
-//! What the responses about partitions share: their error codes, and the hints at new leaders (KIP-951).
+//! Common parts of the responses about partitions: error codes, and the hints at new leaders (KIP-951).
 
 use std::time::Duration;
 

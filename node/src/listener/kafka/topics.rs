@@ -25,7 +25,7 @@ use crate::service::{
     kafka::{ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError, TopicKey},
 };
 
-/// For requests that name no timeout, or ask not to wait: many failovers, and half of what clients wait for an answer.
+/// For requests that name no timeout, or ask not to wait: many failovers, and half of the clients' request timeout.
 pub(super) const TIMEOUT_DEFAULT: Duration = Duration::from_secs(15);
 
 /// Other timeouts are brought within these bounds. A shorter one would end most calls before they are proposed.
@@ -38,7 +38,7 @@ const MESSAGE_CHARS_MAX: usize = 1_000;
 /// The most topics of one `CreateTopics`, whose answer lists all configurations of each. Kafka takes no more either.
 const NEW_TOPICS_MAX: usize = 10_000;
 
-/// What a request names, once, and whether it names it several times.
+/// A deduplicated item of a request, and whether the request repeats it.
 pub(super) struct Named<T> {
     pub(super) item: T,
     is_repeated: bool,

@@ -51,7 +51,7 @@ pub enum ForwardError {
     Refused(Failure),
 }
 
-/// What comes next on a call.
+/// The next event on a call.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Received {
     /// A message.

@@ -221,7 +221,7 @@ impl Replies {
         }
     }
 
-    /// Waits for what comes next.
+    /// Waits for the call's next event.
     ///
     /// # Errors
     /// When the call has failed, after the messages that came before.
@@ -244,7 +244,7 @@ impl Replies {
         }
     }
 
-    /// Lets the leader send what it has announced.
+    /// Grants the leader credit for the bytes that it has announced.
     pub fn grant(&self) {
         if let Source::Link(receiver) = &self.source {
             receiver.grant();

@@ -152,7 +152,7 @@ impl Link {
         Ok(opened.into_iter().map(call).collect())
     }
 
-    /// Returns the frames for the other end. Each item holds what has gathered since the one before.
+    /// Returns the frames for the other end. Each item holds the frames queued since the one before.
     pub(super) fn frames(&self) -> impl Stream<Item = ForwardFrames> + Send + use<> {
         let link = self.clone();
         stream::poll_fn(move |context| link.state().poll_frames(context))
@@ -383,7 +383,7 @@ impl Drop for CallSender {
 }
 
 impl CallReceiver {
-    /// Waits for what comes next. Can be cancelled.
+    /// Waits for the call's next event. Can be cancelled.
     ///
     /// # Errors
     /// When the call has failed, after the messages that came before.
@@ -398,13 +398,13 @@ impl CallReceiver {
         .await
     }
 
-    /// Lets the other end send what it has announced.
+    /// Grants the other end credit for the bytes that it has announced.
     pub fn grant(&self) {
         self.link.state().update(self.id, |call| call.receiving.grant());
     }
 
-    /// Waits for the next request. Grants what is announced, and a wide window from then on. `None` at the end, for
-    /// whatever reason.
+    /// Waits for the next request. Grants credit for announced bytes, and a wide window from then on. `None` at
+    /// the end, for whatever reason.
     pub async fn message(&mut self) -> Option<Bytes> {
         loop {
             match self.next().await.ok()? {

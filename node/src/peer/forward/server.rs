@@ -16,7 +16,7 @@ use crate::tasks;
 /// A call that another node forwards.
 #[non_exhaustive]
 pub struct IncomingCall {
-    /// What it is for.
+    /// The call's purpose and caller.
     pub header: CallHeader,
     /// The client's messages.
     pub requests: CallReceiver,

@@ -67,7 +67,7 @@ impl SendWindow {
         self.queued <= self.limit
     }
 
-    /// Drops what is not sent yet.
+    /// Drops the unsent data.
     pub(super) fn discard(&mut self) {
         self.pending.clear();
         self.queued = self.sent;

@@ -14,7 +14,7 @@ const PORT_COUNT: u16 = 100;
 /// A port that was free, and that no other local cluster takes while this value lives.
 pub(super) struct ProtocolPort {
     pub(super) address: String,
-    /// The TCP port is free while its node is down. Whoever holds the UDP port of that number may use it.
+    /// The TCP port is free while its node is down. Binding the UDP port of the same number reserves it.
     _claim: UdpSocket,
 }
 

@@ -60,7 +60,7 @@ pub(super) fn text(out: &mut dyn Write, report: &Report<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Says what the checkpoints do not cover. The log has it all the same.
+/// Reports the state that the checkpoints do not cover. The log has it all the same.
 fn unsaved(out: &mut dyn Write, report: &Report<'_>, shards: &[ShardReport]) -> io::Result<()> {
     let Ok(states) = report.states else { return Ok(()) };
     let (mut without, mut behind) = (Vec::new(), Vec::new());

@@ -158,7 +158,7 @@ impl PlannedNode {
             None => (host.clone(), None),
         };
         let clients = format!("{client_host}:{}", client_port.unwrap_or(ports[0]));
-        // Whoever moves the other ports may run several clusters on one machine.
+        // A non-default port may mean that there are several clusters on one machine.
         let optional = |given: Option<u16>, usual| {
             let first = given.unwrap_or(if options.port.get() == GRPC_PORT { usual } else { 0 });
             NonZero::new(first).filter(|_| !options.existing).map(port).transpose()
@@ -166,7 +166,7 @@ impl PlannedNode {
         let (amqp_port, kafka_port) =
             (optional(options.amqp_port, AMQP_PORT)?, optional(options.kafka_port, KAFKA_PORT)?);
         let kafka = kafka_port.map(|port| format!("{client_host}:{port}"));
-        // A port in --clients is translated on the way, and nothing says what becomes of this one.
+        // A port in --clients is translated on the way, and the mapping of the AMQP port is unknown.
         let amqp_host = if client_port.is_some() { &host } else { &client_host };
         let amqp = amqp_port.map(|port| format!("{amqp_host}:{port}"));
         let mut hosts = vec![host.clone(), client_host];
@@ -253,7 +253,7 @@ fn host_and_port(text: &str) -> anyhow::Result<(Host, Option<u16>)> {
     }
 }
 
-/// Returns what two hosts have in common if their nodes cannot use the same port.
+/// Returns a key that is equal for two hosts if their nodes cannot use the same port.
 fn machine(host: &Host) -> Host {
     if host.is_loopback() { Host::Ip(listen_ip(host, false)) } else { host.clone() }
 }

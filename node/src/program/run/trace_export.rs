@@ -31,7 +31,7 @@ const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 /// An answer has at most a sentence about rejected spans.
 const ANSWER_BYTES_MAX: usize = 64 << 10;
 
-/// The exporting thread. Dropping this sends what is left, and ends it.
+/// The exporting thread. Dropping this sends the remaining spans, and ends the thread.
 pub(super) struct TraceExport {
     stop: CancellationToken,
     thread: Option<JoinHandle<()>>,

@@ -1,4 +1,4 @@
-//! A running openraft instance and the shard's data: what every part of a group works on.
+//! A running openraft instance and the shard's data, shared by all parts of a group.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 

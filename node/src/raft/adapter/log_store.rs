@@ -23,8 +23,8 @@ use crate::{
     telemetry::TRACES,
 };
 
-/// The most bytes of entries in one AppendEntries, except that one entry always goes. Matches what the proposer puts
-/// into one entry, so that a follower that keeps up gets entries one by one, and one that lags gets few at a time.
+/// The most bytes of entries in one AppendEntries, except that one entry always goes. Matches the proposer's entry size
+/// limit, so that a follower that keeps up gets entries one by one, and one that lags gets few at a time.
 const APPEND_BYTES_MAX: usize = 1 << 20;
 
 /// How often a damaged entry is read again until it is repaired.

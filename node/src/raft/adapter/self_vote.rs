@@ -1,8 +1,8 @@
 //! Lets a candidate request votes while its vote for itself is still being fsynced.
 //!
 //! openraft writes that vote first and asks the others then. So [`LogStore`](super::log_store::LogStore) reports at
-//! once that it is written, and openraft learns of no answer, and sends no entry, before it is. Until then nobody knows
-//! more of this node's candidacy than that it asks, and it may forget that without harm.
+//! once that it is written, and openraft learns of no answer, and sends no entry, before it is. Until then peers have
+//! seen only this node's vote requests, and it may forget the self-vote without harm.
 
 use std::{
     sync::{
@@ -42,7 +42,7 @@ impl SelfVote {
         }
     }
 
-    /// Notes that entries are being appended. Call what this returns with the result.
+    /// Notes that entries are being appended. Call the returned closure with the result.
     pub(crate) fn begin_append(&self) -> impl FnOnce(&Result<(), LogFailure>) + Send + use<> {
         self.appends.fetch_add(1, Ordering::AcqRel);
         let appends = Arc::clone(&self.appends);
@@ -61,7 +61,7 @@ impl SelfVote {
         self.appends.load(Ordering::Acquire) == 0 && *self.votes.current() == 0
     }
 
-    /// Notes that a vote for this node is being written. Call what this returns with the result. `None` if the vote
+    /// Notes that a vote for this node is being written. Call the returned closure with the result. `None` if the vote
     /// must be waited for.
     pub(crate) fn begin_vote(&self) -> Option<impl FnOnce(Result<(), LogFailure>) + Send + use<>> {
         if !self.is_all_written() || self.was_slow.swap(false, Ordering::Relaxed) {

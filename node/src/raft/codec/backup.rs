@@ -73,7 +73,7 @@ impl PieceEncoder {
         Ok(Some(wire::BackupPiece { shard_id, number, is_last, items, feature_level }.encode_to_vec().into()))
     }
 
-    /// Returns what the pieces hold, once the last one is made.
+    /// Returns the totals of all pieces, once the last one is made.
     #[must_use]
     pub const fn totals(&self) -> BackupTotals {
         self.exporter.totals()

@@ -1,6 +1,6 @@
 //! Sums up the records of a checkpoint, so that damage shows and replicas can be compared.
 //!
-//! The sums do not depend on the order of the records, so each save updates them by what it changes.
+//! The sums do not depend on the order of the records, so each save updates them incrementally.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ pub(crate) type EncodedChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
 pub(crate) struct Digest {
     /// Covers every stored byte.
     pub stored: Tally,
-    /// Covers what is the same on all replicas at one index.
+    /// Covers the state that is identical on all replicas at one index.
     pub replicated: u64,
 }
 

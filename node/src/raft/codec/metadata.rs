@@ -1,4 +1,4 @@
-//! Encodes what raft keeps in the log besides commands: votes, commit positions, memberships, and the kinds of entries.
+//! Encodes raft's metadata in the log: votes, commit positions, memberships, and the kinds of entries.
 //!
 //! An entry's payload shows its kind, without a byte spent on commands. An empty payload is a leader's blank entry; one
 //! that begins with 0, which no protobuf message can, is a membership; every other payload is an `EntryBody`.

@@ -62,7 +62,7 @@ mod part {
     pub(super) const IDS: u8 = 5;
 }
 
-/// The byte after [`kind::ACCESS`] in the keys of what users need to log in, and nodes to join.
+/// The byte after [`kind::ACCESS`] in the keys of the records for user logins and node joins.
 mod login {
     pub(super) const DECOY_SECRET: u8 = 1;
     pub(super) const JWT_SUBJECTS: u8 = 2;
@@ -147,7 +147,7 @@ fn encode_access_key(key: AccessKey, bytes: &mut Vec<u8>) {
     bytes.extend(id.into_iter().flat_map(u64::to_be_bytes));
 }
 
-/// Reads what follows [`kind::ACCESS`].
+/// Decodes the rest of a key after [`kind::ACCESS`].
 fn decode_access_key(rest: &[u8]) -> Option<AccessKey> {
     let user = |id: &[u8]| id.try_into().ok().map(u64::from_be_bytes).map(UserId::new);
     match rest {

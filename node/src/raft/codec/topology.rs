@@ -1,4 +1,4 @@
-//! Encodes and decodes the commands and records of what applications have declared.
+//! Encodes and decodes the commands and records of declarations.
 //!
 //! Bytes are copied when they are decoded: a slice would keep its whole entry in memory.
 

@@ -1,5 +1,5 @@
-//! Decides whether a replica may vote and stand for election. One that may lack what it has acknowledged, or whose
-//! state is wrong, could otherwise undo what a quorum has committed.
+//! Decides whether a replica may vote and stand for election. One that may lack entries that it has acknowledged, or
+//! whose state is wrong, could otherwise undo committed entries.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -17,7 +17,7 @@ use crate::{
 /// One replica's part in elections.
 pub(crate) struct Eligibility {
     handle: Arc<RaftHandle>,
-    /// What the replica may have lost with the log's last write, until it has recovered.
+    /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
     pub(super) lost: watch::Sender<Option<Lost>>,
     /// Whether the node lets the replica stand for election, provided that it is intact.
     is_allowed: Mutex<bool>,
@@ -30,7 +30,7 @@ impl Eligibility {
         Self { handle, lost, is_allowed: Mutex::new(false) }
     }
 
-    /// What the replica may have lost, now and while it recovers.
+    /// Watches the replica's part of a possibly lost write while it recovers.
     pub(crate) fn lost(&self) -> watch::Receiver<Option<Lost>> {
         self.lost.subscribe()
     }
@@ -104,7 +104,7 @@ impl Eligibility {
         self.handle.raft.runtime_config().elect(*known && self.is_intact());
     }
 
-    /// Whether a vote for this candidate could undo what the replica acknowledged before it lost a write.
+    /// Whether a vote for this candidate could undo entries that the replica acknowledged before it lost a write.
     fn must_withhold(&self, request: &VoteRequest) -> bool {
         match *self.lost.current() {
             None => false,

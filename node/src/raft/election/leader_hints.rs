@@ -48,7 +48,7 @@ impl LeaderHints {
         self.newest.subscribe()
     }
 
-    /// Notes what a node announces: that it leads the shard, or that it does not.
+    /// Records a node's announcement: that it leads the shard, or that it does not.
     pub(crate) fn note(&self, from: NodeId, announced: Option<&LeaderAnnouncement>) {
         let now = announced.map(|announced| LeaderHint { leader: from, announced: announced.clone() });
         self.newest.send_if_modified(|known| {

@@ -1,4 +1,4 @@
-//! Starts openraft for a group, from what this node's log and checkpoint hold.
+//! Starts openraft for a group, from this node's log and checkpoint.
 
 use std::sync::Arc;
 
@@ -19,8 +19,8 @@ use crate::{
     },
 };
 
-/// Starts openraft, which applies what is known to be committed and reads the rest of the log. If other replicas have
-/// other entries in place of one that is damaged, openraft starts without the entries that were replaced.
+/// Starts openraft, which applies the entries known to be committed and reads the rest of the log. If other replicas
+/// have other entries in place of one that is damaged, openraft starts without the entries that were replaced.
 pub(crate) async fn open(
     node: NodeId,
     timers: Timers,

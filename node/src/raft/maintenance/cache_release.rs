@@ -12,7 +12,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(500);
 /// A shard skips one pass for this many of its queues, since a release asks each of them.
 const QUEUES_PER_SKIPPED_PASS: usize = 128;
 
-/// The most passes that a shard skips because it has a backlog: half of what a cache holds by default.
+/// The most passes that a shard skips because it has a backlog: half of the default cache size.
 const BACKOFF_PASSES_MAX: usize = 16;
 
 /// Makes a pass over all shards whenever the log has grown by about 1 MiB.

@@ -1,7 +1,7 @@
 //! Log compaction. The log knows where entries lie, and the shards' states know which parts of them some consumer group
 //! may still need. A segment without such parts is retired; a segment with few is rewritten first.
 //!
-//! No segment is retired that a saved checkpoint refers to. A pass first asks what is needed, then checkpoints every
+//! No segment is retired that a saved checkpoint refers to. A pass first finds the live parts, then checkpoints every
 //! shard, and only then retires segments. The next pass finds parts that have lost their last reader in between.
 
 use std::{
@@ -33,8 +33,8 @@ const RANGES_AT_ONCE: usize = 16;
 /// A segment is rewritten if less than one part in this many is needed. That writes at most as many bytes as it frees.
 const NEEDED_PART: u64 = 2;
 
-/// The same while the log grows fast. Publishers need the disk more than anyone needs the space, and what is needed now
-/// may soon be acked.
+/// The same while the log grows fast. Publishers need the disk more than anyone needs the space, and messages that are
+/// live now may soon be acked.
 const NEEDED_PART_WHEN_BUSY: u64 = 4;
 
 /// How many segments are rewritten in one pass. Limits how long checkpoints wait for it. If there are more, the next
@@ -234,8 +234,8 @@ fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure) -> Plan {
     plan
 }
 
-/// Adds what a group needs of each segment. Segments that may hold entries from a snapshot, to which no state refers
-/// yet, count as needed entirely.
+/// Adds a group's live bytes in each segment. Segments that may hold entries from a snapshot, to which no state refers
+/// yet, count as entirely live.
 fn add_live_bytes(log: &Log, group: &RaftGroup, segments: &[SegmentSurvey], live_bytes: &mut [u64]) {
     let staged = match group.receiver.has_staged() {
         true => log.segments_with_kept(group.shard()),

@@ -23,14 +23,14 @@ const ASK_EVERY: Duration = Duration::from_secs(1);
 /// The digests that other nodes have, by shard and index.
 type Answers = BTreeMap<(ShardId, u64), BTreeMap<NodeId, u64>>;
 
-/// What came of the comparisons since the node started.
+/// The results of digest comparisons since the node started.
 #[derive(Debug, Default)]
 pub struct Comparisons {
     agreed: AtomicU64,
     mismatched: AtomicU64,
 }
 
-/// What the other voters say of a digest.
+/// The other voters' verdict on a digest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Verdict {
     /// A quorum has the same, this replica included.

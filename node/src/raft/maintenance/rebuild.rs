@@ -22,7 +22,7 @@ pub(crate) async fn keep_intact(group: Arc<RaftGroup>, transport: Arc<dyn Transp
         group.eligibility.refresh();
         group.transfer.step_down().await;
         if let Err(error) = group.receiver.discard().await {
-            // Whatever has failed stops the node.
+            // The underlying failure stops the node.
             tracing::error!(shard = %group.shard(), %error, "a wrong state was not discarded");
             return;
         }

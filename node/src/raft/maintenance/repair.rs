@@ -1,9 +1,9 @@
 //! Repairs damaged entries of this node's log: fetches them from a peer and writes them again.
 //!
 //! A replica with a damaged entry that may yet be repaired neither votes, nor stands for election, nor keeps leading:
-//! it might be counted on for what it has lost. If every other replica answers that it cannot help either, the entry is
-//! lost. Its messages are refused, and the replica takes part again, since staying away would bring nothing back. The
-//! other replicas are still asked again from time to time: one may have received the entry since, or been repaired.
+//! it might be counted on for the damaged entry. If every other replica answers that it cannot help either, the entry
+//! is lost. Its messages are refused, and the replica takes part again, since staying away would bring nothing back.
+//! The other replicas are still asked again from time to time: one may have received the entry since, or been repaired.
 
 mod replaced;
 mod source;
@@ -213,7 +213,7 @@ impl Repairer {
         peers
     }
 
-    /// Whether the entry is still needed: raft needs what it has not purged, and the state needs what some consumer
+    /// Whether the entry is still needed: raft needs unpurged entries, and the state needs messages that some consumer
     /// group may still read.
     fn is_needed(&self, replica: &Replica, index: u64) -> bool {
         self.is_in_raft(replica.shard(), index) || !replica.live_parts(index..index + 1).is_empty()

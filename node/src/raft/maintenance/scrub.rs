@@ -43,7 +43,7 @@ async fn scrub_segment(log: &Log, repairs: &Repairs, scrubbing: Scrubbing, segme
         Ok(damaged) => damaged.into_iter().for_each(|record| repairs.report(record.shard, record.index)),
         // The segment was retired meanwhile.
         Err(ReadError::NoSegment { .. }) => {}
-        // A reader that needs what is in the segment meets the same error.
+        // A reader that needs the segment's data meets the same error.
         Err(error) => tracing::warn!(%segment, %error, "a segment cannot be scrubbed"),
     }
 }

@@ -11,8 +11,8 @@ const SPARES_MIN: u64 = 1;
 /// The most that are kept on a disk that is short of space. Spares count as free space, but only the log can use them.
 const SPARES_MAX_WHEN_TIGHT: u64 = 4;
 
-/// The most that are kept otherwise: with default settings, what is retired at once when a node that was away has
-/// caught up.
+/// The most spares otherwise: with default settings, the number of segments retired at once when a node that was away
+/// has caught up.
 const SPARES_MAX: u64 = 24;
 
 /// Returns how many spares to keep if the log is expected to grow by `growth_bytes` soon.

@@ -100,8 +100,8 @@ impl ReplicaRemoval {
             && !self.handle.replica().is_hollow()
     }
 
-    /// Discards what this node has of the shard, if the shard's leader says that this node has no replica. Returns
-    /// false if the caller should try again later.
+    /// Discards this node's data for the shard, if the shard's leader says that this node has no replica. Returns false
+    /// if the caller should try again later.
     pub(crate) async fn remove(&self, transport: &dyn Transport) -> bool {
         // Set before the leader is asked, so that no entries arrive afterwards.
         self.is_being_removed.store(true, Ordering::Release);

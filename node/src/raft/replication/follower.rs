@@ -36,7 +36,7 @@ const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
 /// Takes one shard's entries from its leader.
 pub(crate) struct Follower {
     pub handle: Arc<RaftHandle>,
-    /// What the replica may have lost with the log's last write, until it has recovered.
+    /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
     pub lost: watch::Receiver<Option<Lost>>,
     /// Set while the replica is being removed, and must take no entries.
     pub is_being_removed: Arc<AtomicBool>,
@@ -143,8 +143,8 @@ impl Follower {
     }
 
     /// Returns a check that a leader agrees with the entries that this replica has applied. openraft takes that for
-    /// granted. If it does not, disks have lost more than Raft allows, and this replica may have the only copy of what
-    /// was confirmed. So the node stops.
+    /// granted. If it does not, disks have lost more than Raft allows, and this replica may have the only copy of
+    /// confirmed entries. So the node stops.
     fn agreement_check(&self) -> impl Fn(&AppendRequest) -> bool + Send + use<> {
         let (shard, log, failures) =
             (self.handle.shard, self.handle.store.log.clone(), self.handle.failures.clone());

@@ -16,17 +16,17 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(crate) struct LaggingFollowers(BTreeMap<NodeId, Noted>);
 
-/// What a follower lacked.
+/// A follower's lag at one point in time.
 #[derive(Debug, Clone, Copy)]
 struct Noted {
     at: Duration,
     bytes: u64,
-    /// What it lacked at the last check, which was later.
+    /// Its lag at the most recent check.
     last_bytes: u64,
 }
 
 impl LaggingFollowers {
-    /// Takes note of what these followers lack now, in bytes, and forgets all others. Returns those to be abandoned.
+    /// Records these followers' current lag, in bytes, and forgets all others. Returns the followers to abandon.
     pub(crate) fn note(&mut self, now: Duration, lacking: &BTreeMap<NodeId, u64>) -> BTreeSet<NodeId> {
         self.0.retain(|node, _| lacking.contains_key(node));
         let mut abandoned = BTreeSet::new();

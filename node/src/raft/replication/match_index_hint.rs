@@ -20,7 +20,7 @@ use skein_proto::ids::NodeId;
 
 use crate::raft::wire::{AppendRequest, AppendResult, VoteRequest, VoteResponse};
 
-/// What the other replicas of a shard said about their logs when this node last stood for election. Clones share it.
+/// Where the other replicas' logs ended, from their vote responses in this node's last election. Clones share it.
 #[derive(Clone, Default)]
 pub(crate) struct MatchIndexHints(Arc<Mutex<BTreeMap<NodeId, MatchIndexHint>>>);
 
@@ -41,7 +41,7 @@ impl MatchIndexHints {
             && response.granted
             && !request.pre_vote
         {
-            // What follows this node's last entry is new, and no step of the bisection.
+            // Entries after this node's last one are new, and not steps of the bisection.
             let common = 0..own.index.min(theirs.index.saturating_add(1));
             self.lock().insert(voter, MatchIndexHint { term: request.vote.term, common });
         }
@@ -53,7 +53,7 @@ impl MatchIndexHints {
     }
 
     /// Answers a step of the bisection in the follower's place. `None` if the follower must be asked, now and from now
-    /// on: the step is beyond what it has said, or no further than the one before, which means that it is the last.
+    /// on: the step is beyond its hint, or no further than the one before, which means that it is the last.
     pub(crate) fn answer(&self, follower: NodeId, request: &AppendRequest) -> Option<AppendResult> {
         // Any answer to a request without entries is a sign of life. It is no step either.
         if request.entries.is_empty() {

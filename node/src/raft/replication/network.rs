@@ -51,13 +51,13 @@ const BACKOFF_FIRST: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_millis(500);
 
 /// How long to wait before sending a snapshot again to a peer whose disk was too full for it. Space is not freed within
-/// seconds, and each time the peer looks through what it has of the snapshot.
+/// seconds, and each time the peer scans the part of the snapshot that it already has.
 const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 
-/// For how long a snapshot's entries may keep the sender's checkpoint as it is, and with it the log after that. The
-/// state, which comes last and is small, always does. When the time is over, the entries are sent to their end, and the
-/// next snapshot brings a newer state and what has been added meanwhile. It may take longer by this factor, so that in
-/// the end even a receiver gets there that hardly keeps up.
+/// How long sending a snapshot's entries may pin the sender's checkpoint, and with it the log after that. The state,
+/// which comes last and is small, always pins it. After the timeout, the remaining entries are sent, and the next
+/// snapshot brings a newer state and the entries added meanwhile. Its timeout is longer by this factor, so that even a
+/// receiver that hardly keeps up finishes eventually.
 const SNAPSHOT_HELD_FIRST: Duration = Duration::from_secs(30);
 const SNAPSHOT_HELD_FACTOR: u32 = 4;
 
@@ -95,7 +95,7 @@ impl Network {
         self.heartbeat_acks.clone()
     }
 
-    /// What holds back this network's appends.
+    /// The pacer that delays this network's appends.
     pub(crate) fn pacer(&self) -> Pacer {
         self.pacer.clone()
     }
@@ -369,7 +369,7 @@ fn pause(failed_before: u32) -> Duration {
 #[cfg(feature = "planted-bugs")]
 const SENT_LATER_BY: Duration = Duration::from_millis(2);
 
-/// How many requests may be delayed at a time. More are lost, which is what a planted bug may do.
+/// How many requests may be delayed at a time. More are lost, which is acceptable for a planted bug.
 #[cfg(feature = "planted-bugs")]
 const SENT_LATER_MAX: usize = 65_536;
 

@@ -29,8 +29,8 @@ const SPARE_WAIT_MAX: Duration = Duration::from_millis(50);
 /// If nothing is committed for this long, another replica may have stalled, and the spare gets its entries.
 const HEDGE_AFTER: Duration = Duration::from_millis(10);
 
-/// Entries of this size or number are sent at once: joining more would save little, and a new leader has to send what
-/// the spare lacks before it confirms anything.
+/// Entries of this size or number are sent at once: joining more would save little, and a new leader has to send the
+/// spare follower its missing entries before it confirms anything.
 const HELD_BYTES_MAX: usize = 256 << 10;
 const HELD_ENTRIES_MAX: usize = 64;
 
@@ -124,7 +124,7 @@ impl Pacer {
         }
     }
 
-    /// Sends the spare what is held for it, and all further entries at once until an answer is late again.
+    /// Sends the spare its buffered entries, and all further entries at once until an answer is late again.
     pub(crate) fn recall_spare(&self) {
         let spare = self.lock().spare.take();
         if let Some(waker) = spare.and_then(|spare| spare.waker) {

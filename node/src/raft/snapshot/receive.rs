@@ -63,7 +63,7 @@ pub enum ReceiveError {
     /// The stream ended before the state. Entries that came are kept for a while.
     #[error("the state is still to come, with another snapshot")]
     Unfinished,
-    /// Pieces are out of order, or their number is not what the end says.
+    /// Pieces are out of order, or their number differs from the count in the last piece.
     #[error("the snapshot is incomplete: {0}")]
     NotWhole(&'static str),
     /// The position of the state cannot be decoded.
@@ -104,7 +104,7 @@ pub(crate) struct SnapshotReceiver {
     /// Held by the stream that is being received, until its snapshot is installed: before that, the state does not know
     /// the entries that came with it. A new stream waits for the end of the old one, which its sender has abandoned.
     turn: Arc<tokio::sync::Mutex<()>>,
-    /// An unfinished stream has brought what is needed of the entries up to this one into the log; 0 for none.
+    /// The index up to which an unfinished stream has written the entries' live parts to the log; 0 for none.
     staged_index: AtomicU64,
     /// When such a stream last brought some, in milliseconds of the monotonic clock; 0 for never. Entries that were
     /// here already count: the next stream must be able to continue after them too.
@@ -268,14 +268,14 @@ impl SnapshotReceiver {
     }
 
     /// Writes to the checkpoints, on a blocking thread. The node must stop if that fails: later writes, of any shard,
-    /// might wait forever for what sled could not write.
+    /// might wait forever for data that sled could not write.
     async fn write<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> Result<T, CheckpointError> + Send + 'static,
     ) -> Result<T, ReceiveError> {
         let written = tasks::spawn_blocking(work).await.expect("writing a checkpoint does not panic");
         if let Err(error) = &written {
-            // What sled says, such as that the disk is full, is only in the source.
+            // sled's own message, such as that the disk is full, is only in the source.
             let source = std::error::Error::source(error).map(|source| format!(": {source}"));
             let reason = format!("{error}{}", source.unwrap_or_default());
             // Nobody listens once the node is stopping.
@@ -423,13 +423,13 @@ impl SnapshotReceiver {
 #[derive(Debug, Default)]
 struct DiskBudget {
     taken_bytes: u64,
-    /// What was taken since the last reading of the free space, and that reading.
+    /// The bytes reserved since the last reading of the free space, and that reading.
     unseen_bytes: u64,
     seen: DiskState,
 }
 
 impl DiskBudget {
-    /// Reserves disk space for records, unless that would use up what snapshots have to leave free.
+    /// Reserves disk space for records, unless that would use up the space that snapshots have to leave free.
     fn take(&mut self, bytes: u64, disk: DiskState, spare_bytes: u64) -> Result<(), ReceiveError> {
         if disk != self.seen {
             (self.seen, self.unseen_bytes) = (disk, 0);

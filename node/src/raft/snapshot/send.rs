@@ -201,7 +201,7 @@ impl SnapshotSender {
 
     /// Reads the entry at `index` and those of `wanted` that lie near it, and removes them from `wanted`. An entry that
     /// cannot be read is repaired first. If no replica has it any more, it is removed from `wanted` and left out: the
-    /// receiver refuses its messages, as this node does. What is no longer needed is left out too.
+    /// receiver refuses its messages, as this node does. Entries that are no longer live are left out too.
     async fn read(
         &self,
         index: u64,
@@ -223,7 +223,7 @@ impl SnapshotSender {
             };
             let needed = self.store.replica.live_parts(unreadable..unreadable + 1);
             if wanted.get(&unreadable) != Some(&needed) {
-                // What has lost its last reader since may be gone, and is no damage.
+                // A part that has since lost its last reader may be gone; that is not damage.
                 wanted.remove(&unreadable);
                 if !needed.is_empty() {
                     wanted.insert(unreadable, needed);

@@ -116,7 +116,7 @@ impl Repairs {
         damaged.iter().filter(|(_, damage)| is_wanted(**damage)).map(|(entry, _)| *entry).collect()
     }
 
-    /// Notes what became of a damaged entry: `None` if it is repaired or no longer needed. Returns its state before.
+    /// Records the outcome for a damaged entry: `None` if it is repaired or no longer needed. Returns its state before.
     pub(in crate::raft) fn settle(&self, entry: (ShardId, u64), outcome: Option<Damage>) -> Option<Damage> {
         let mut damaged = self.lock();
         let before = match outcome {

@@ -453,7 +453,7 @@ impl Replica {
         self.advance(state, id);
     }
 
-    /// Takes what a checkpoint must save.
+    /// Takes the changes that a checkpoint must save.
     pub(in crate::raft) fn take_changes(&self) -> Changes {
         let mut state = self.lock();
         state.bytes_since_checkpoint = 0;

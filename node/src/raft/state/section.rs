@@ -65,7 +65,7 @@ impl Section {
         encoder.next_piece(&mut next_record, &mut read)
     }
 
-    /// Returns what the pieces hold, once the last one is made.
+    /// Returns a summary of all pieces, once the last one is made.
     pub(crate) fn summary(&self) -> ShardSummary {
         let totals = self.encoder.totals();
         ShardSummary {

@@ -77,7 +77,7 @@ impl ShardStore {
     /// messages is refused.
     pub(crate) fn copy_without_messages(&self, other: &Self) -> Result<(Staged, Changing), io::Error> {
         let position = other.checkpoint.position().map_err(io::Error::other)?;
-        // Read only once, so that what is checked is what is copied.
+        // Read only once, so that the same records are checked and copied.
         let records = other.checkpoint.records().collect::<Result<Vec<_>, _>>().map_err(io::Error::other)?;
         let stored = records.iter().cloned().map(Ok);
         let loaded = load::machine_of(self.replica.shard(), position.as_deref(), stored, None);

@@ -1,4 +1,4 @@
-//! Append requests on their way to a follower, and what ends them.
+//! Append requests on their way to a follower, and the guard that ends them.
 
 use std::{
     collections::BTreeSet,
@@ -21,9 +21,9 @@ use crate::{raft::wire::AppendRequest, watches::ReadWatch as _};
 /// its own because the compiler cannot see that a future holding a boxed stream of any lifetime is `Send`.
 pub struct AppendRequests(Shared);
 
-/// Held by whatever waits for the answers. Dropping it ends the requests and drops the openraft stream that they come
-/// from, wherever [`AppendRequests`] is by then. Otherwise a connection to a node that stands still would keep that
-/// stream for as long as the connection lives, and openraft opens no other stream of requests meanwhile.
+/// Held by the task that waits for the answers. Dropping it ends the requests and drops the openraft stream that they
+/// come from, wherever [`AppendRequests`] is by then. Otherwise a connection to a stalled node would keep that stream
+/// for as long as the connection lives, and openraft opens no other stream of requests meanwhile.
 pub(crate) struct Awaited(Shared);
 
 type Shared = Arc<Mutex<Requests>>;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use skein_amqp::{Code, Exception, arguments, types::FieldTable};
 use skein_proto::node::value::Kind;
 
-/// What a consumer has asked for. As with RabbitMQ, arguments that mean nothing to any queue are ignored.
+/// A consumer's arguments. As with RabbitMQ, arguments that mean nothing to any queue are ignored.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Arguments {
     pub(super) priority: i32,

@@ -26,7 +26,7 @@ struct Batch {
     charge: Charge,
 }
 
-/// What is known of earlier deliveries of a message.
+/// A message's delivery history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct History {
     pub(super) delivery_count: u32,

@@ -17,7 +17,7 @@ use super::{
 /// A consumer's turn ends after this many bytes.
 const TURN_BYTES: usize = 64 << 10;
 
-/// What a client has asked for.
+/// The consumer options that a client has requested.
 #[derive(Clone)]
 pub(super) struct Terms {
     /// `None` for the consumer that serves `basic.get` on a queue.
@@ -34,9 +34,9 @@ pub(super) struct Terms {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
     Active,
-    /// What the leader has sent is still delivered.
+    /// Messages that the leader has already sent are still delivered.
     Cancelling,
-    /// It only keeps the leases of what the client has yet to settle.
+    /// It only keeps the leases of the client's unacked messages.
     Cancelled,
     /// Its streams are ending.
     Released,
@@ -85,7 +85,7 @@ impl Consumer {
         feed
     }
 
-    /// Whether what it holds counts towards a prefetch.
+    /// Whether its unacked messages count towards a prefetch limit.
     pub(super) const fn is_limited(&self) -> bool {
         self.terms.tag.is_some() && !self.terms.no_ack
     }
@@ -117,7 +117,7 @@ impl Consumer {
         limit.saturating_sub(self.unacked_count()).min(channel_allowance)
     }
 
-    /// Tells the leaders what the client has settled, and how much it takes.
+    /// Sends the client's settlements and credit to the leaders.
     pub(super) fn flush(&mut self, of_channel: Allowance) {
         if self.state == State::Cancelled && self.unacked_count() == 0 {
             return self.release();
@@ -196,7 +196,7 @@ impl Consumer {
 
     /// Requeues all that the client has not settled, and ends the streams.
     pub(super) fn release(&mut self) {
-        // First, or it would be delivered what it requeues.
+        // Cancel first, or the requeued messages would be redelivered to this consumer.
         self.cancel();
         self.state = State::Released;
         self.subscriptions.iter_mut().for_each(Subscription::release);

@@ -11,8 +11,8 @@ use skein_proto::node::{ConsumeRequest, consume_request::Request};
 
 use crate::service::Requests;
 
-/// The sending end. Sending never waits: each settlement ends a delivery, so what a consumer may hold bounds them, and
-/// a credit replaces the one that waits. Dropping it ends the requests.
+/// The sending end. Sending never waits: each settlement ends a delivery, so the limit on unacked messages bounds them,
+/// and a credit replaces the pending one. Dropping it ends the requests.
 pub(super) struct Mailbox(Arc<Mutex<State>>);
 
 #[derive(Default)]

@@ -27,7 +27,7 @@ use crate::service::{Charged, Error, ErrorKind};
 /// How long the stream that serves `basic.get` stays open without messages, in case there is another.
 const GETTER_IDLE_MAX: Duration = Duration::from_secs(5);
 
-/// What [`Streams::next`] has waited for.
+/// An event returned by [`Streams::next`].
 pub(super) enum Event {
     Response(Feed, Box<Charged<ConsumeResponse>>),
     End(Source, Option<Error>),
@@ -143,8 +143,8 @@ impl Streams {
         self.consumers.iter().filter(|(_, consumer)| !consumer.is_answered()).map(|(id, _)| *id).collect()
     }
 
-    /// Reads a consumer's streams whatever their backlog, as far as they owe an answer or are ending. The credit bounds
-    /// what comes before it.
+    /// Resumes reading a consumer's streams that owe an answer or are ending, regardless of their backlog. The credit
+    /// bounds the deliveries that arrive first.
     pub(super) fn read_on(&mut self, id: u64) {
         for subscription in self.consumers.get_mut(&id).into_iter().flat_map(|found| &mut found.subscriptions)
         {
@@ -270,7 +270,7 @@ impl Streams {
         }
     }
 
-    /// Returns the channel's prefetch, less what `count` counts for each consumer that it limits.
+    /// Returns the channel's prefetch, minus the `count` of each consumer that it limits.
     fn prefetch_less(&self, count: impl Fn(&Consumer) -> u64) -> u64 {
         if self.prefetch == 0 {
             return u64::MAX;

@@ -78,7 +78,7 @@ pub(super) struct Subscription {
     /// The responses, while they are not read because of the backlog.
     pub(super) paused: Option<Feed>,
     pub(super) backlog: Backlog,
-    /// What the client was sent, until its settlement is sent too.
+    /// The offsets delivered to the client whose settlement has not been sent yet.
     held: OffsetSet,
     /// How many of those the client has not settled.
     unacked_count: u64,
@@ -100,7 +100,7 @@ pub(super) struct Subscription {
     is_open: bool,
     /// Whether a poll or a cancel has no answer yet.
     is_asking: bool,
-    /// Whether the leader has taken back all but what the client has. Deliveries that still come are void.
+    /// Whether the leader has taken back all messages not sent to the client. Later deliveries are void.
     pub(super) has_left: bool,
     pub(super) has_ended: bool,
 }
@@ -240,8 +240,8 @@ impl Subscription {
         }
     }
 
-    /// Sends what the client has settled. A few acks wait for the answer to the last settlement instead, if the
-    /// consumer has credit to spare: a client that acks one by one would cost a command each.
+    /// Sends the client's settlements. A few acks wait for the answer to the last settlement instead, if the consumer
+    /// has credit to spare: a client that acks one by one would cost a command each.
     pub(super) fn flush(&mut self) {
         let unsent_count = self.held.len().saturating_sub(self.unacked_count);
         let can_wait = !self.is_answered()
@@ -298,7 +298,7 @@ impl Subscription {
         self.send(Request::Cancel(Cancel {}));
     }
 
-    /// Gives back what the client has not been sent, as if it had never been delivered. No more deliveries come.
+    /// Gives back the messages not yet sent to the client, as if they had never been delivered. Deliveries stop.
     pub(super) fn leave(&mut self) {
         (self.backlog, self.has_left) = (Backlog::default(), true);
         let seen = self.held.iter().map(on_wire).take(RESUME_RANGES_MAX).collect();
@@ -340,7 +340,7 @@ impl Subscription {
     }
 }
 
-/// AMQP limits no bytes. The window does, for what the client has not been sent.
+/// AMQP has no byte limit. The window bounds the bytes not yet sent to the client.
 fn credit_for(messages: u64) -> Credit {
     Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX).min(CREDIT_MESSAGES_MAX), bytes: u64::MAX }
 }

@@ -18,7 +18,7 @@ pub(super) struct Source {
     pub(super) partition: usize,
 }
 
-/// What a client does with messages that it was delivered.
+/// How a client settles delivered messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::listener::amqp) enum Settle {
     Ack,
@@ -53,7 +53,7 @@ pub(super) struct Tags {
     last: u64,
     /// By the last tag of each run, so that an ack of its first message changes it in place.
     unacked: BTreeMap<u64, Run>,
-    /// What the open transaction has settled, with the last tag of each run. `None` without transactions.
+    /// The open transaction's settlements, with the last tag of each run. `None` without transactions.
     uncommitted: Option<Vec<(u64, Run, Settle)>>,
 }
 
@@ -147,7 +147,7 @@ impl Tags {
         Ok(())
     }
 
-    /// Takes all that is outstanding, also in a transaction. What that has settled stays for its commit.
+    /// Takes all unacked runs, even during a transaction. The transaction's settlements remain until its commit.
     pub(super) fn take_all(&mut self) -> impl Iterator<Item = Run> + use<> {
         mem::take(&mut self.unacked).into_values()
     }
@@ -156,12 +156,12 @@ impl Tags {
         self.uncommitted.get_or_insert_default();
     }
 
-    /// Takes what the transaction has settled.
+    /// Takes the transaction's settlements.
     pub(super) fn commit(&mut self) -> Vec<(u64, Run, Settle)> {
         self.uncommitted.as_mut().map(mem::take).unwrap_or_default()
     }
 
-    /// Makes what the transaction has settled outstanding again.
+    /// Discards the transaction's settlements, so that their messages are unacked again.
     pub(super) fn rollback(&mut self) {
         let undone = self.commit();
         self.unacked.extend(undone.into_iter().map(|(last, run, _)| (last, run)));

@@ -45,7 +45,7 @@ pub(super) fn encode_key_of(key: RestoreKey, bytes: &mut Vec<u8>) {
     bytes.extend(id.to_be_bytes());
 }
 
-/// Reads what follows the kind of a key.
+/// Decodes the rest of a key after its kind.
 pub(super) fn decode_part(rest: &[u8]) -> Result<RestoreKey, DecodeError> {
     let length = || DecodeError::KeyLength(1 + rest.len());
     let (&part, id) = rest.split_first().ok_or_else(length)?;

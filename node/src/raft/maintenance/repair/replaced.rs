@@ -34,7 +34,7 @@ impl Repairer {
         };
         for at in (0..=index).rev().take_while(|at| !is_known(*at)).take(COMPARED_MAX) {
             let term = term_at(&self.log, shard, at)?;
-            // Without a term, a peer gives only what it knows to be committed.
+            // Without a term, a peer returns only entries that it knows to be committed.
             match self.transport.fetch_entry(peer, shard, at, None).await {
                 Ok(Some(entry)) if entry.index == at => return (entry.term != term).then_some(at),
                 Ok(_) => {}

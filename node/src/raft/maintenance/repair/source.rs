@@ -28,8 +28,8 @@ impl RepairSource {
         Self { log: log.clone(), repairs: repairs.clone() }
     }
 
-    /// Returns what this node has of a committed entry; `None` if it has nothing, or nothing intact. A peer that knows
-    /// the entry to be committed passes its term: an entry with the same index and term is the same entry.
+    /// Returns this node's retained parts of a committed entry; `None` if it has nothing, or nothing intact. A peer
+    /// that knows the entry to be committed passes its term: an entry with the same index and term is the same entry.
     ///
     /// # Errors
     /// If neither this node nor the peer knows whether the entry is committed.
