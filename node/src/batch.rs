@@ -237,7 +237,7 @@ pub fn encoded_messages(batch: &[u8]) -> impl Iterator<Item = (&[u8], &[u8])> {
     })
 }
 
-/// Splits a checked batch into parts whose messages are all wanted, or all not. Shares the batch's memory.
+/// Splits a checked batch into parts whose messages all match, or all do not. Shares the batch's memory.
 pub fn split(batch: &Bytes, wants: impl Fn(&[u8]) -> bool) -> Vec<(bool, u32, Bytes)> {
     let mut parts: Vec<(bool, u32, std::ops::Range<usize>)> = Vec::new();
     let mut rest = &batch[..];
@@ -283,7 +283,7 @@ pub fn without_later_fields(mut rest: &[u8]) -> Vec<u8> {
     }
 }
 
-/// Returns what a message says about its delivery, and what else decides whether it is accepted.
+/// Returns a message's delivery fields, and the other attributes needed to validate it.
 fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryFields, Facts)> {
     let mut delivery = DeliveryFields::default();
     let mut facts = Facts::default();

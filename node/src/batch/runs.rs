@@ -5,7 +5,7 @@ use skein_proto::limits;
 use super::{Allowances, BatchError, MessageLimits};
 use crate::broker::{BatchRun, Properties};
 
-/// What a message says about its delivery.
+/// The fields of a message that control its delivery.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct DeliveryFields {
     pub(super) ttl_ms: u64,
@@ -16,7 +16,7 @@ pub(super) struct DeliveryFields {
     pub(super) key_slot: u16,
 }
 
-/// What else decides whether a message is accepted.
+/// The attributes of a message, besides its delivery fields, that validation needs.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct Facts {
     pub(super) is_from_amqp: bool,

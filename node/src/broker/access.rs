@@ -45,13 +45,13 @@ pub struct User {
     pub id: UserId,
     /// Its name.
     pub name: String,
-    /// What it may do in all namespaces.
+    /// Its role, which applies in all namespaces.
     pub role: Role,
     /// `None` if it cannot log in with a password.
     pub password: Option<PasswordVerifier>,
     /// Its API tokens, by name.
     pub tokens: BTreeMap<String, ApiToken>,
-    /// What it may do, by namespace.
+    /// Its permissions, by namespace.
     pub permissions: BTreeMap<String, Permission>,
     /// Its limits.
     pub quota: Quota,
@@ -82,7 +82,7 @@ pub struct Permission {
     pub regex: bool,
 }
 
-/// What verifies a password, whether it is sent as it is or proved by SCRAM.
+/// Verifies a password, whether it is sent in plain text or proved by SCRAM.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PasswordVerifier {
     /// For SCRAM-SHA-256, and for passwords that are sent as they are.
@@ -109,7 +109,7 @@ impl ScramVerifier {
     }
 }
 
-/// What a server stores of a password, by RFC 5802.
+/// The server-side credentials derived from a password, per RFC 5802.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ScramVerifier {
     /// The iterations of PBKDF2.

@@ -17,7 +17,7 @@ pub(crate) struct ActiveSegment {
 }
 
 impl ActiveSegment {
-    /// Returns what compaction spares, if it is from `cleanup.policy`.
+    /// Returns the segment exempt from compaction, if compaction was set by `cleanup.policy`.
     pub(crate) fn for_compaction(settings: &Settings) -> Option<Self> {
         Self::of(settings).filter(|_| Self::spares_last_record(settings))
     }
@@ -27,14 +27,14 @@ impl ActiveSegment {
         settings.kafka_config.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"))
     }
 
-    /// Returns what `max_age_ms` spares, if it is from `retention.ms`.
+    /// Returns the segment exempt from `max_age_ms`, if that limit was set by `retention.ms`.
     pub(super) fn for_max_age(settings: &Settings) -> Option<Self> {
         // A queue's least limit is 1.
         let recorded_ms = number(settings, "retention.ms")?.max(1);
         Self::of(settings).filter(|_| settings.max_age_ms == Some(recorded_ms))
     }
 
-    /// Returns what `max_bytes` spares, if it is from `retention.bytes`. With 0, Kafka drops its active segment too.
+    /// Returns the segment exempt from `max_bytes`, if set by `retention.bytes`. With 0, Kafka drops that segment too.
     pub(super) fn for_max_bytes(settings: &Settings) -> Option<Self> {
         let recorded = number(settings, "retention.bytes")?;
         Self::of(settings).filter(|_| settings.max_bytes == Some(recorded))

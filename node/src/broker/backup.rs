@@ -64,7 +64,7 @@ impl BackupItem {
     }
 }
 
-/// What a backup holds of one shard.
+/// The totals of one shard's section of a backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupTotals {

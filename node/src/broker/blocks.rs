@@ -15,7 +15,7 @@ use crate::offsets::OffsetRange;
 /// whenever its end grows and large enough that a million blocks are only 4,000 records.
 pub const PAGE_BLOCKS: u64 = 256;
 
-/// Unused room for pages that a queue may keep, besides a share in proportion to its pages: about 2 KiB.
+/// Spare page capacity that a queue may keep, besides a share in proportion to its pages: about 2 KiB.
 const SPARE_PAGES_MAX: usize = 16;
 
 /// A published batch: consecutive messages of a queue, stored together.

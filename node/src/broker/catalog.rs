@@ -543,8 +543,7 @@ impl Catalog {
         is_missing.then_some(CatalogOutcome::Access(AccessOutcome::NamespaceNotFound))
     }
 
-    /// Refuses settings whose dead-letter queue does not exist, or would lead messages back to where they were given
-    /// up.
+    /// Refuses settings whose dead-letter queue does not exist, or would form a dead-letter cycle.
     fn refuse_dead_letter_queue(&self, name: &str, settings: &Settings) -> Option<CatalogOutcome> {
         let mut next = settings.dead_letter_queue.as_deref();
         while let Some(dead_letter_queue) = next {

@@ -1,4 +1,4 @@
-//! The changes of a queue from the fourth feature level on, and what a leader tells its successor of consumers.
+//! Queue changes from the fourth feature level on, and the consumer summary that a leader leaves its successor.
 
 use skein_proto::ids::{GroupId, Offset, ProducerId, Sequence};
 
@@ -11,11 +11,11 @@ use crate::offsets::OffsetRange;
 pub enum QueueChange {
     /// Appends messages like [`Command::PublishEach`](super::Command::PublishEach), with a closer look at the limits.
     Publish(FittedPublish),
-    /// Replaces what is known of a group's consumers.
+    /// Replaces a group's consumer summary.
     Summarize {
         /// The group.
         group: GroupId,
-        /// What its leader knows.
+        /// The leader's current summary.
         summary: ConsumerSummary,
     },
     /// Declares ready messages dead, because the group has more of them than the queue's limits allow.
@@ -33,14 +33,14 @@ pub enum QueueChange {
         group: GroupId,
         /// The sequence of the last dead letter that is done.
         up_to: Sequence,
-        /// Those that the route led nowhere. They count as dropped.
+        /// Dead letters that were routed to no queue. They count as dropped.
         unroutable: Vec<Sequence>,
-        /// Those that wait on, behind all others and with new sequences.
+        /// Dead letters that keep waiting: they move behind all others and get new sequences.
         postponed: Vec<Sequence>,
     },
     /// Retires the queue, as its leader has decided. Dead letters that wait can still be moved.
     Retire {
-        /// The offset of the next message. If the queue has another, it stays. `None`: whatever was published.
+        /// Retires the queue only if this is its next offset. `None`: regardless of any publishes.
         if_ends_at: Option<Offset>,
     },
     /// Appends a batch of a Kafka producer. Needs the fifth feature level.
@@ -110,7 +110,7 @@ pub struct FittedPublish {
     pub body_lengths: Vec<u32>,
 }
 
-/// What a leader replicates of a group's consumers. It changes when they come and go, not with each delivery.
+/// The replicated summary of a group's consumers. It changes when they come and go, not with each delivery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConsumerSummary {
     /// How many streams the group has, polling and cancelled ones too. The next leader waits for them.

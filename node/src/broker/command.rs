@@ -11,7 +11,7 @@ use super::{
 };
 use crate::offsets::OffsetRange;
 
-/// What an entry says besides its commands.
+/// The metadata of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct EntryMeta {
     /// Its index in the shard's log.
@@ -150,7 +150,7 @@ pub enum Command {
         /// How often the group had been moved when the messages were delivered. If it was moved since, nothing happens.
         seek_count: u32,
     },
-    /// Drops what the queue has kept too long.
+    /// Drops the queue's messages that are past their retention time.
     Trim {
         /// The queue to trim.
         queue: QueueId,
@@ -180,14 +180,14 @@ pub enum Command {
     Change {
         /// The queue.
         queue: QueueId,
-        /// What happens to it.
+        /// The change to apply.
         change: QueueChange,
     },
     /// Changes what is stored of the Kafka groups that this shard's leader coordinates. Needs the fifth feature level.
     Coordinate {
         /// The coordinator's raft term. Nothing happens if an earlier command had a higher one.
         term: u64,
-        /// What happens.
+        /// The change to apply.
         change: Coordination,
     },
     /// Stores a piece of a backup in queues that [`Command::OpenQueue`] opens later. Needs the sixth feature level.
@@ -371,7 +371,7 @@ pub enum CatalogCommand {
         /// As in [`CatalogCommand::CreateQueue`].
         colocated_with: Option<String>,
     },
-    /// Changes what applications have declared.
+    /// Changes the declared topology.
     Topology(TopologyCommand),
     /// Reserves ids for Kafka producers. Needs the fifth feature level.
     AllocateProducerIds {
@@ -382,7 +382,7 @@ pub enum CatalogCommand {
     Restore {
         /// The id of the backup.
         backup: String,
-        /// What happens.
+        /// The step to take.
         step: RestoreStep,
     },
 }

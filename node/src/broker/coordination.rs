@@ -1,4 +1,4 @@
-//! What a shard stores of the Kafka groups that its leader coordinates: their opaque state, and committed offsets.
+//! Storage for the Kafka groups that a shard's leader coordinates: their opaque state, and committed offsets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -147,7 +147,7 @@ impl CoordinatedGroups {
         Outcome::Coordinated
     }
 
-    /// Takes offsets of a backup. Those that the group has stay, so that a repeated piece changes nothing.
+    /// Imports offsets from a backup. The group's existing offsets stay, so that a repeated piece changes nothing.
     pub(super) fn adopt(
         &mut self,
         name: &str,

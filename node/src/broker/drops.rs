@@ -39,7 +39,7 @@ pub struct DropCounts(pub [u64; DropReason::ALL.len()]);
 /// Messages that are not delivered any more, and went to no dead-letter queue.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Loss {
-    /// Those that are gone.
+    /// How many were dropped, by reason.
     pub dropped: DropCounts,
     /// How many were parked.
     pub parked: u64,
@@ -50,7 +50,7 @@ pub struct Loss {
 pub struct Losses {
     /// By queue, and by group unless they concern the whole queue.
     pub by_source: BTreeMap<(QueueId, Option<GroupId>), Loss>,
-    /// Those of all further queues and groups.
+    /// The combined losses of all other queues and groups.
     pub others: Loss,
 }
 

@@ -4,7 +4,7 @@ use skein_proto::ids::{GroupId, Offset, QueueId};
 
 use crate::offsets::OffsetRange;
 
-/// Something that changed what can be delivered.
+/// A state change that affects delivery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Event {
     /// A queue was opened, or took new settings.
@@ -24,7 +24,7 @@ pub enum Event {
         /// The offset after the last message.
         next_offset: Offset,
     },
-    /// A group was moved: what is known of its deliveries is void.
+    /// A group was moved: its earlier deliveries are void.
     GroupMoved {
         /// The queue.
         queue: QueueId,

@@ -39,7 +39,7 @@ pub struct Group {
     filter: Option<Arc<[u8]>>,
 }
 
-/// What is known of a message that came back.
+/// The redelivery state of a returned message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Returned {
     /// How often it was delivered.
@@ -48,7 +48,7 @@ pub struct Returned {
     pub not_before_ms: u64,
 }
 
-/// What became of messages that came back, or that the group may not keep.
+/// The outcome for messages that were returned, or that the group may not keep.
 #[derive(Debug, Default)]
 pub(super) struct TakenBack {
     /// Messages to deliver again.
@@ -67,7 +67,7 @@ pub(super) struct TakenBack {
     pub(super) loss: Loss,
 }
 
-/// When to give a message up, and what to do then.
+/// When a message becomes dead, and how it is handled then.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct DeadLetterPolicy {
     pub(super) max_deliveries: u32,
@@ -217,8 +217,8 @@ impl Group {
         ends.into_iter().flatten().fold(self.acked_floor, Offset::max)
     }
 
-    /// Returns the messages below [`Group::untouched_from`] that are neither acked nor dead, with what is known of
-    /// them. Messages that never came back have 0 attempts.
+    /// Returns the messages below [`Group::untouched_from`] that are neither acked nor dead, with their redelivery
+    /// state. Messages that never came back have 0 attempts.
     #[must_use]
     pub fn deliverable(&self) -> OffsetRuns<Returned> {
         let touched = OffsetRange::between(self.acked_floor, self.untouched_from());
@@ -301,7 +301,7 @@ impl Group {
         policy: DeadLetterPolicy,
         taken: &mut TakenBack,
     ) {
-        // Some may have been dropped while they were on their way back. Whoever waits for them must be told.
+        // Some may have been dropped while their return was pending. Report them, so that nothing waits for them.
         let open: OffsetSet = self.open_in(back.range).collect();
         taken.dead.extend(open.gaps(back.range));
         let range = back.range.intersect(OffsetRange::between(self.acked_floor, next_offset));
@@ -328,7 +328,7 @@ impl Group {
         taken: &mut TakenBack,
     ) {
         let range = range.intersect(OffsetRange::between(self.acked_floor, next_offset));
-        // Attempt 0 stands for no delivery, so that what is known of earlier deliveries counts.
+        // Attempt 0 means no delivery, so the attempt count of earlier deliveries applies.
         let back = Return { range, attempt: 0, not_before_ms: 0, rejected: false };
         for (range, returned) in self.merge_attempts(back, range) {
             self.declare_part_dead(range, returned.attempts, reason, next_offset, policy, taken);
@@ -407,7 +407,7 @@ impl Group {
         moved.into_iter().map(|run| run.range).collect()
     }
 
-    /// Returns those of the dead letters up to a sequence that are among `sequences`, and still wait.
+    /// Returns the waiting dead letters whose sequence is in `sequences` and at most `up_to`.
     pub(super) fn dead_letters_among(&self, up_to: Sequence, sequences: &[Sequence]) -> Vec<DeadLetter> {
         let sequences: BTreeSet<_> =
             sequences.iter().copied().filter(|sequence| *sequence <= up_to).collect();
@@ -530,7 +530,7 @@ impl Group {
         self.acked.gaps(range)
     }
 
-    /// Returns the parts of `range` that are neither acked nor dead, with what is known of them after this return. An
+    /// Returns the parts of `range` that are neither acked nor dead, with their redelivery state after this return. An
     /// older return that arrives late changes nothing.
     fn merge_attempts(&self, back: Return, range: OffsetRange) -> Vec<(OffsetRange, Returned)> {
         let new = Returned { attempts: back.attempt, not_before_ms: back.not_before_ms };

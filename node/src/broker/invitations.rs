@@ -49,7 +49,7 @@ pub struct Enrollment {
 pub struct InvitationCommand {
     /// The secret of the join token: a new one, except for an enrollment. Empty for a revocation.
     pub token: String,
-    /// What happens.
+    /// The change to apply.
     pub change: InvitationChange,
 }
 
@@ -78,7 +78,7 @@ pub enum InvitationChange {
     },
 }
 
-/// What became of an [`InvitationCommand`], or why an invitation does not allow a [`NodeCommand::Join`].
+/// The outcome of an [`InvitationCommand`], or why an invitation does not allow a [`NodeCommand::Join`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum InvitationOutcome {

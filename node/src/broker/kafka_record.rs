@@ -34,11 +34,11 @@ pub enum KafkaKey {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum KafkaStateRecord {
-    /// What concerns a whole queue.
+    /// Queue-wide Kafka state.
     Queue(KafkaQueueRecord),
     /// A producer of a queue.
     Producer(KafkaProducerRecord),
-    /// What concerns all groups that a shard stores.
+    /// State shared by all groups that a shard stores.
     Coordinator {
         /// The highest term of a coordinator.
         term: u64,
@@ -49,7 +49,7 @@ pub enum KafkaStateRecord {
     Group {
         /// Its qualified name.
         name: String,
-        /// What its coordinator has stored.
+        /// The opaque state that its coordinator has stored.
         state: Bytes,
         /// When that was.
         stored_at_ms: u64,
@@ -63,7 +63,7 @@ pub enum KafkaStateRecord {
     },
 }
 
-/// What a queue has besides its [`QueueRecord`](super::QueueRecord).
+/// A queue's Kafka state, stored beside its [`QueueRecord`](super::QueueRecord).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KafkaQueueRecord {
     /// Offsets without messages at the start of the log. They count only while they end at the queue's first offset.
@@ -76,7 +76,7 @@ pub struct KafkaQueueRecord {
     pub highest_forgotten: Option<u64>,
 }
 
-/// What is remembered of a Kafka producer.
+/// The deduplication state of a Kafka producer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct KafkaProducerRecord {
     /// The epoch of its newest batch.

@@ -45,7 +45,7 @@ impl LiveTally {
         self.slot(first) == self.slot(last)
     }
 
-    /// Adds what is needed of the entry at `index`, and of others in the same slot.
+    /// Adds the live data of the entry at `index`, and of other entries in the same slot.
     pub(super) fn add(&mut self, index: u64, live: Live) {
         let slot = self.slot(index);
         self.slots[slot].add(live);

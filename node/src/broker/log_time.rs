@@ -30,7 +30,7 @@ impl LogTime {
             // This clock is behind, or an earlier one was ahead: only its progress counts.
             next.passed_ms = self.passed_ms.saturating_add(leader_ms.saturating_sub(self.leader_ms));
         } else {
-            // What a clock that was behind has counted since is part of this, and must not be counted twice.
+            // This interval includes any time that a lagging clock has counted since; do not count that twice.
             let since_highest_ms = leader_ms - self.highest_ms;
             let passed_ms = self.passed_at_highest_ms.saturating_add(since_highest_ms);
             next.passed_ms = self.passed_ms.max(passed_ms);

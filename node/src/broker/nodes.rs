@@ -112,7 +112,7 @@ pub enum NodeCommand {
     },
 }
 
-/// What became of a [`NodeCommand`].
+/// The outcome of a [`NodeCommand`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NodeOutcome {
     /// It was done.

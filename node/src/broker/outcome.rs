@@ -1,10 +1,10 @@
-//! What became of a command.
+//! The outcomes of commands.
 
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence, ShardId};
 
 use super::{AccessOutcome, NodeOutcome, PublishedBatch, RestoreOutcome, Settings, TopologyOutcome};
 
-/// What became of a [`Command`](super::Command).
+/// The outcome of a [`Command`](super::Command).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Outcome {
     /// The queue is open.
@@ -103,7 +103,7 @@ pub enum Outcome {
     Settled,
     /// The dead letters are acked.
     DeadLettersMoved,
-    /// What the queue had kept too long was dropped.
+    /// Messages past their retention time were dropped.
     Trimmed,
     /// The shard has at least this feature level.
     FeatureLevelRaised,
@@ -122,7 +122,7 @@ pub enum Outcome {
     Restore(RestoreOutcome),
 }
 
-/// What became of a [`CatalogCommand`](super::CatalogCommand).
+/// The outcome of a [`CatalogCommand`](super::CatalogCommand).
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
 pub enum CatalogOutcome {

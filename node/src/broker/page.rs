@@ -36,7 +36,7 @@ pub(super) struct Page {
     saved: Saved,
 }
 
-/// What the newest checkpoint has of a page.
+/// The state of a page in the newest checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Saved {
     Nothing,
@@ -120,7 +120,7 @@ impl Page {
         self.blocks_from_row(0)
     }
 
-    /// Returns the kept blocks, for callers that look at many pages once: what is read from disk is not kept in memory.
+    /// Returns the retained blocks, for one-off scans of many pages: rows read from disk are not cached.
     pub(super) fn scan(&self) -> impl Iterator<Item = Block> {
         let passing = self.read_past();
         let kept = passing.is_none().then(|| self.blocks());

@@ -21,7 +21,7 @@ pub const PRODUCER_IDLE_MAX_MS: u64 = 24 * 60 * 60 * 1_000;
 /// each of 16 bytes, this bounds a queue's memory for them at some 10 MiB, not counting what topics route.
 pub const QUEUE_PRODUCERS_MAX: usize = 10_000;
 
-/// The most ranges of places that a queue remembers of what topics route to it; beyond that, the producer that was idle
+/// The most position ranges that a queue remembers for topic-routed batches; beyond that, the producer that was idle
 /// longest is forgotten as well. At some 50 bytes each that is 50 MB. A single producer cannot have as many: it has at
 /// most 64 batches, each with half as many ranges as messages.
 const ROUTED_RANGES_MAX: usize = 1_000_000;
@@ -51,12 +51,12 @@ pub(super) enum SequenceCheck {
     },
 }
 
-/// What to store of a batch that a topic routes here.
+/// Which messages of a topic-routed batch to store.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RoutedCheck {
     /// The messages at these places; empty if all are stored already.
     Store(OffsetSet),
-    /// It is so old that what was stored of it is forgotten.
+    /// The batch is so old that the queue has forgotten which of its messages were stored.
     TooOld,
     /// A batch that was sent here before it is missing.
     Gap {
@@ -103,8 +103,8 @@ impl Producers {
         check
     }
 
-    /// Returns what to store of a batch that a topic routes here, with messages at these places, and notes that the
-    /// producer is alive. Its batches come in order, but not all of them come here.
+    /// Returns which of the messages at these positions of a topic-routed batch to store, and notes that the producer
+    /// is alive. Its batches come in order, but not all of them come here.
     pub(super) fn check_routed(
         &mut self,
         id: ProducerId,
@@ -151,7 +151,7 @@ impl Producers {
         producer.recent.push_back(batch);
     }
 
-    /// Returns the places of what is stored of the newest batches that topics routed here from a producer, by sequence.
+    /// Returns the positions of the stored messages in a producer's newest topic-routed batches, by sequence.
     pub(super) fn routed_by(&self, id: ProducerId) -> impl Iterator<Item = (Sequence, &OffsetSet)> {
         let producer = self.by_id.get(&id).into_iter();
         producer.flat_map(|producer| producer.routed.iter().map(|(sequence, places)| (*sequence, places)))

@@ -1,6 +1,6 @@
 //! How to treat a message, as far as that is not the same for its whole queue.
 
-/// What a message says about its delivery. Ordinary messages say nothing, and need no space for it.
+/// A message's delivery properties. Ordinary messages have none, and need no space for them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Properties {
     /// How long it may wait, from when it was published or became due; 0 for the queue's time to live.

@@ -98,7 +98,7 @@ pub struct Waiting {
     pub key_slot: u16,
 }
 
-/// What an entry says about deliveries that ended.
+/// The acks and returns in a log entry.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Settlement<'a> {
     /// The raft index of the entry.
@@ -326,12 +326,12 @@ impl Queue {
     }
 
     pub(super) fn raise_feature_level(&mut self, level: FeatureLevel) {
-        // What was not saved differs between replicas.
+        // State that was not checkpointed differs between replicas.
         (self.drops, self.producers.has_forgotten) = self.saved_losses();
         self.feature_level = level;
     }
 
-    /// Returns what it has dropped and whether it has forgotten a producer, as far as records of its level say.
+    /// Returns its drop counts and whether it has forgotten a producer, if checkpoints at its level store them.
     fn saved_losses(&self) -> (DropCounts, bool) {
         let is_saved = self.feature_level >= FeatureLevel::SECOND;
         if is_saved { (self.drops, self.producers.has_forgotten) } else { Default::default() }
@@ -363,7 +363,7 @@ impl Queue {
         self.blocks.tally_live(tally);
     }
 
-    /// Takes a name and settings, unless they are older than those it has. Returns what it dropped because of them.
+    /// Applies a name and settings, unless they are older than the current ones. Returns the resulting drops.
     pub(super) fn reopen(
         &mut self,
         name: &str,
@@ -426,7 +426,7 @@ impl Queue {
 
     /// Changes the filter of a group.
     pub(super) fn update_group(&mut self, id: GroupId, filter: &[u8]) -> Outcome {
-        // Dead letters are moved only if the group wants them. Those that wait were wanted under the present filter.
+        // Dead letters are moved only if they match the group's filter. The waiting ones matched the current filter.
         let would_lose = |group: &Group| {
             group.dead_letter_count() > 0 && group.filter().map_or(&[][..], |kept| kept) != filter
         };

@@ -106,7 +106,7 @@ pub enum Record {
     Restore(RestoreRecord),
 }
 
-/// What concerns a whole shard.
+/// Shard-wide state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardRecord {
     /// The time of the newest entry.
@@ -117,11 +117,11 @@ pub struct ShardRecord {
     pub closed_queues: Vec<(QueueId, QueueId)>,
     /// The level whose rules the shard applies.
     pub feature_level: FeatureLevel,
-    /// What its queues have dropped since the second level.
+    /// Its queues' drop counts since the second feature level.
     pub drops: DropCounts,
 }
 
-/// What concerns a whole queue.
+/// Queue-wide state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueueRecord {
     /// Its name.
@@ -150,7 +150,7 @@ pub struct QueueRecord {
     pub first_id: u64,
     /// All additions of partitions to its whole queue, first to last.
     pub growths: Vec<Growth>,
-    /// What it has dropped since the second feature level.
+    /// Its drop counts since the second feature level.
     pub drops: DropCounts,
     /// Whether it has forgotten a producer since the second feature level.
     pub has_forgotten_producers: bool,
@@ -191,7 +191,7 @@ pub struct PageRecord {
     pub blocks: Vec<Block>,
 }
 
-/// What is remembered of a producer.
+/// The deduplication state of a producer.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ProducerRecord {
     /// The sequence of its newest batch.
@@ -213,10 +213,10 @@ pub struct IdsRecord {
     pub ids: Vec<(u64, IdHash)>,
 }
 
-/// What tells the ready messages of a queue from the others, and their size. Absent before the fourth feature level.
+/// The state needed to identify and size a queue's ready messages. Absent before the fourth feature level.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ReadyRecord {
-    /// What leaders have replicated of the consumers, by rising group.
+    /// The replicated consumer summaries, in ascending order of group.
     pub summaries: Vec<(GroupId, ConsumerSummary)>,
     /// How many bytes of each message are not its body.
     pub overheads: Vec<(OffsetRange, u32)>,
@@ -231,7 +231,7 @@ pub struct RoutedBatch {
     pub places: Vec<OffsetRange>,
 }
 
-/// What concerns the whole catalog.
+/// Catalog-wide state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CatalogRecord {
     /// The id of the next queue.

@@ -49,7 +49,7 @@ pub enum RestoreStep {
     Abort,
 }
 
-/// What became of a step of a restore.
+/// The outcome of a step of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RestoreOutcome {
@@ -76,7 +76,7 @@ pub enum RestoreOutcome {
     Invalid(String),
 }
 
-/// What a shard contributes to keeping Kafka's offsets within their restored partitions.
+/// A shard's report, used to keep Kafka's offsets within their restored partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RestoreSurvey {

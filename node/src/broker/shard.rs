@@ -39,7 +39,7 @@ pub struct Shard {
     replicated_index: u64,
     /// Ids are not used again: a command that opens one of these comes from a node that does not know of the deletion.
     closed_queues: ClosedQueues,
-    /// Boxed, since a tree that is added to at its end has almost as much room as it uses.
+    /// Boxed, since a tree that grows at its end leaves almost half of its capacity unused.
     queues: BTreeMap<QueueId, Box<Queue>>,
     /// The queues that drop messages after some time, or expire themselves. Derived from `queues`.
     aging_queues: BTreeSet<QueueId>,
@@ -54,7 +54,7 @@ pub struct Shard {
     traffic: ShardTraffic,
     common_settings: CommonSettings,
     coordinated: CoordinatedGroups,
-    /// Says which of `queues` are being restored. Only what concerns storage sees those.
+    /// Tracks which of `queues` are being restored. Only storage operations see these queues.
     staging: Staging,
     observer: Option<Observed>,
     /// Queues that changed since the last checkpoint.
@@ -192,7 +192,7 @@ impl Shard {
         self.time.highest_ms
     }
 
-    /// Returns what its queues have carried while this node served them.
+    /// Returns its queues' traffic counts for the time that this node served them.
     pub(crate) const fn traffic(&self) -> &ShardTraffic {
         &self.traffic
     }

@@ -8,7 +8,7 @@ pub(super) const SPANS_MAX: usize = 256;
 /// A span grows until reading it costs this much. Full indexes join spans, which are then larger.
 const SPAN_COST_BYTES: u64 = 256 << 10;
 
-/// What finding and reading a batch costs besides its bytes.
+/// The fixed cost of finding and reading a batch, added to its size.
 const BATCH_COST_BYTES: u64 = 1 << 10;
 
 /// Bounds of the timestamps from an offset up to the next span.

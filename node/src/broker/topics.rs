@@ -36,7 +36,7 @@ pub struct Binding {
     pub filter: Vec<u8>,
 }
 
-/// What became of a change of a topic's bindings.
+/// The outcome of a change of a topic's bindings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Bound {
     Changed,

@@ -1,4 +1,4 @@
-//! What applications have declared beside queues: topics, bindings and policies.
+//! The topology that applications declare besides queues: topics, bindings and policies.
 
 mod bindings;
 mod command;
@@ -62,7 +62,7 @@ pub static IMPLICIT_TOPICS: [(&str, TopicDeclaration); 5] = [
     ("amq.topic", TopicDeclaration::plain(Routing::Topic)),
 ];
 
-/// What a topic that was created without a declaration counts as.
+/// The declaration assumed for a topic that was created without one.
 static UNDECLARED: TopicDeclaration = TopicDeclaration::plain(Routing::Topic);
 
 impl TopicDeclaration {
@@ -87,7 +87,7 @@ impl TopicDeclaration {
         IMPLICIT_TOPICS.iter().find(|(implicit, _)| *implicit == local).map(|(_, declaration)| declaration)
     }
 
-    /// Returns what the topic of this qualified name counts as if it was created without a declaration.
+    /// Returns the declaration assumed for the topic of this qualified name if it was created without one.
     pub(super) fn assumed(name: &str) -> &'static Self {
         Self::implicit(name).unwrap_or(&UNDECLARED)
     }

@@ -1,4 +1,4 @@
-//! Counts what a shard's queues have carried while this node served them. Not part of the replicated state.
+//! Counts the traffic of a shard's queues while this node serves them. Not part of the replicated state.
 //!
 //! Only the leader counts, and it keeps its counts when it is deposed. So each message is counted by one node, and no
 //! count jumps when leadership moves.

@@ -32,8 +32,8 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// reachable and had free disk space.
 const QUIET_FOR: Duration = Duration::from_secs(15);
 
-/// How much longer a node waits for each node that leads more: what that node gives away may be enough. Longer than it
-/// takes all nodes to count.
+/// A node's extra wait for each node that leads more shards, whose leadership transfers may be enough. Longer than all
+/// nodes need to count the leaders.
 const TURN: Duration = Duration::from_secs(2);
 
 /// A node that should lead nothing gives its shards to nodes that have been reachable for this long.
@@ -51,13 +51,13 @@ pub struct LeaderBalance {
     pub steady: ReachableSince,
     /// The state of this node's disk.
     pub disk: watch::Receiver<DiskState>,
-    /// What is known of the other nodes, including their disks.
+    /// The health of the other nodes, including their disks.
     pub sightings: watch::Receiver<PeerHealth>,
     /// The time.
     pub clock: Clock,
 }
 
-/// What decides which nodes lead.
+/// The nodes' eligibility for leadership.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Candidates {
     /// The members that have the catalog, and are not drained.

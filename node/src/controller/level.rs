@@ -18,7 +18,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 pub struct LevelReconciler {
     /// This node's replicas.
     pub groups: Arc<RaftGroups>,
-    /// What the nodes report. A report ends with its stream, so none is left of a node that was downgraded since.
+    /// The nodes' health reports. A report ends with its stream, so none survives a node's downgrade.
     pub sightings: watch::Receiver<PeerHealth>,
     /// What this node tells its peers.
     pub identity: watch::Sender<Identity>,

@@ -130,7 +130,7 @@ impl MemberListReconciler {
         }
     }
 
-    /// Whether no shard has a replica on a node, according to what a quorum of each shard has agreed on up to now. This
+    /// Whether no shard has a replica on a node, according to the latest membership agreed by each shard's quorum. This
     /// node's leader hints may be stale or missing, and all other nodes refuse a node that is forgotten.
     async fn has_left(&self, node: NodeId) -> bool {
         for group in self.groups.iter() {

@@ -54,7 +54,7 @@ struct Actual {
     is_retired: bool,
 }
 
-/// What turns the queues of a shard into the wanted ones.
+/// The changes that bring a shard's queues to the desired state.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Difference {
     commands: Vec<Command>,
@@ -112,8 +112,8 @@ async fn reconcile(groups: &RaftGroups, reached: &mut BTreeMap<ShardId, Reached>
     all_done
 }
 
-/// Brings a shard's queues from where they were to what the catalog says now. Looks at the queues that have changed
-/// since and at those that were retired, or at all of them if the changes are not known. `None` if a proposal failed.
+/// Reconciles a shard's queues with the current catalog. Checks the queues that have changed since `before` and the
+/// retired ones, or all queues if the changes are not known. `None` if a proposal failed.
 async fn reconcile_shard(
     catalog: &RaftGroup,
     group: &RaftGroup,
@@ -173,13 +173,13 @@ impl Actual {
     }
 }
 
-/// Returns what this shard must know of a queue. `None` if the queue belongs to another shard.
+/// Returns a queue's desired state in this shard. `None` if the queue belongs to another shard.
 fn wanted_in<'a>(shard: ShardId, (name, queue): (&'a str, &'a CatalogQueue)) -> Option<Wanted<'a>> {
     (queue.shard == shard).then_some((queue.queue, name, queue))
 }
 
-/// Returns what turns the actual queues, sorted by id, into the wanted ones. Leaves queues from `next` on alone: they
-/// were created after the state of the catalog that this node knows.
+/// Returns the changes that turn the actual queues, sorted by id, into the desired ones. Leaves queues from `next` on
+/// alone: they were created after the state of the catalog that this node knows.
 fn difference<'a>(wanted: impl Iterator<Item = Wanted<'a>>, actual: &[Actual], next: QueueId) -> Difference {
     let mut open = Vec::new();
     let mut retired = BTreeSet::new();

@@ -36,7 +36,7 @@ struct Stays {
 }
 
 impl ReachableSince {
-    /// Follows what this node sees of the others, for the node's life.
+    /// Tracks the peers' health for the lifetime of this node.
     #[must_use]
     pub fn follow(mut sightings: watch::Receiver<PeerHealth>, clock: Clock) -> Self {
         let steady = Self { clock, stays: Arc::default() };

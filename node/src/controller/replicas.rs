@@ -30,7 +30,7 @@ const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// A node must have been reachable for this long to count: one that comes and goes is left alone.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
 
-/// What is being done about shards, in words. Shards that are as they should be have no entry.
+/// A description of the current activity per shard. Shards in their desired state have no entry.
 pub type Activities = BTreeMap<ShardId, String>;
 
 /// Reconciles the shards' membership with the catalog's placement.
@@ -45,7 +45,7 @@ pub struct ReplicaReconciler {
     pub shard_count: u32,
     /// How long each node has been reachable.
     pub steady: ReachableSince,
-    /// What is known of the other nodes, including their disks.
+    /// The health of the other nodes, including their disks.
     pub sightings: watch::Receiver<PeerHealth>,
     /// Where the reconciler reports what is being done.
     pub activities: watch::Sender<Activities>,
@@ -111,7 +111,7 @@ impl ReplicaReconciler {
         });
     }
 
-    /// Returns what the catalog wants. `None` while this node's catalog does not know the cluster's nodes.
+    /// Returns the desired state. `None` while this node's catalog does not know the cluster's nodes.
     fn desired(&self) -> Option<DesiredState> {
         let desired = self.groups.catalog().replica().with_catalog(|catalog| {
             DesiredState::of(&catalog.nodes().collect(), catalog.placement(self.shard_count))
@@ -119,8 +119,8 @@ impl ReplicaReconciler {
         desired.wanted.values().any(|nodes| !nodes.is_empty()).then_some(desired)
     }
 
-    /// Whether a step is still right by what is known now, and by what the catalog's leader knows: the steps before it
-    /// may have taken seconds.
+    /// Whether a step is still valid in the current state, after catching up with the catalog's leader: the steps
+    /// before it may have taken seconds.
     async fn is_still_right(&self, group: &RaftGroup, step: &Step) -> bool {
         if matches!(step, Step::Wait(_)) || !self.groups.catalog().catch_up(self.transport.as_ref()).await {
             return false;
@@ -130,8 +130,8 @@ impl ReplicaReconciler {
     }
 
     /// Returns the nodes that have a replica of any shard other than the catalog, as far as this node knows. While it
-    /// has no leader hint for some shard, returns all nodes of the catalog. Nodes learn from the catalog what is
-    /// wanted, so they leave it last.
+    /// has no leader hint for some shard, returns all nodes of the catalog. Nodes learn the desired state from the
+    /// catalog, so they leave it last.
     fn used_by_others(&self) -> BTreeSet<NodeId> {
         let mut used = BTreeSet::new();
         for group in self.groups.iter().filter(|group| group.shard() != ShardId::CATALOG) {

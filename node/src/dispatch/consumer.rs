@@ -43,7 +43,7 @@ pub(super) struct Consumer {
     pub(super) idle_until_ms: Option<u64>,
     /// Whether that time has passed. Isolation then does not apply to it until it holds nothing.
     pub(super) is_exempt: bool,
-    /// How many isolated messages it holds, by what speaks against them.
+    /// How many isolated messages it holds, by suspicion.
     isolated: BTreeMap<Suspicion, u64>,
     leases: BTreeMap<Offset, Lease>,
     held_messages: u64,
@@ -104,7 +104,7 @@ impl Consumer {
         self.credit.messages.saturating_sub(held)
     }
 
-    /// Returns how many messages with this suspicion isolation lets it take. If none: what forbids it.
+    /// Returns how many messages with this suspicion isolation lets it take. If none: the suspicion that blocks it.
     pub(super) fn room_beside(&self, offered: Option<Suspicion>) -> Result<u32, Suspicion> {
         let strictest = self.isolated.keys().next().copied().into_iter().chain(offered).min();
         let Some(strictest) = strictest.filter(|_| !self.is_exempt || self.holds_nothing()) else {

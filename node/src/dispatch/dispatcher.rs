@@ -283,7 +283,7 @@ impl Dispatcher {
         Ok(())
     }
 
-    /// Hands a consumer only what it polls for from now on. It no longer counts as one, and keeps its leases.
+    /// From now on, delivers to a consumer only when it polls. It no longer counts as a consumer, but keeps its leases.
     pub fn cancel(&mut self, id: ConsumerId) {
         let Some(consumer) = self.consumers.get_mut(&id) else { return };
         let key = consumer.key;
@@ -295,7 +295,7 @@ impl Dispatcher {
         self.work.insert(key);
     }
 
-    /// Sets how much a consumer may hold. It keeps what it holds above that.
+    /// Sets a consumer's credit. It keeps any leases that exceed the new credit.
     pub fn set_credit(&mut self, id: ConsumerId, credit: Credit) {
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.credit = credit;
@@ -452,8 +452,8 @@ impl Dispatcher {
         steady.chain(wall).min()
     }
 
-    /// Gives a consumer a turn if it can take messages, and takes its turn away if not. To be called whenever its
-    /// credit or what it holds has changed: that may unblock it.
+    /// Adds a consumer to the round robin if it can take messages, and removes it if not. Call this whenever its credit
+    /// or its leases change: that may unblock it.
     fn offer_turn(&mut self, id: ConsumerId) {
         let Some(consumer) = self.consumers.get_mut(&id) else {
             return;

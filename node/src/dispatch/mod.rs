@@ -211,12 +211,12 @@ pub struct GroupRun {
     pub seek_count: u32,
 }
 
-/// What a consumer claims that comes back from an earlier leader.
+/// The leases from an earlier leader that a reconnecting consumer claims.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Claim {
     /// The messages that were delivered to it, and that it has not settled as far as it knows.
     pub held: Vec<OffsetRange>,
-    /// Those of them that it has returned without an answer, with the attempts in which they were delivered to it.
+    /// The claimed messages that it has returned without getting an answer, each with its delivery attempt.
     pub returned: OffsetRuns<u32>,
     /// How many consumers its group had, itself included; 0 when it does not know.
     pub group_consumers: u32,

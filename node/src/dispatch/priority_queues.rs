@@ -16,7 +16,7 @@ pub(super) struct PriorityQueues {
     by_priority: BTreeMap<u8, OffsetRuns<u32>>,
     /// The share of lower priorities.
     lower_percent: u32,
-    /// What lower priorities have not yet had of their share, in hundredths of a message. Less than 100.
+    /// The share still owed to lower priorities, in hundredths of a message. Less than 100.
     owed_percent: u32,
 }
 
@@ -113,7 +113,7 @@ impl PriorityQueues {
         if !is_highest {
             self.owed_percent -= 100 - self.lower_percent;
         } else if self.by_priority.len() > 1 {
-            // Never more than what makes the lower priorities come next.
+            // The range never extends past the point at which the lower priorities are due.
             let count = u32::try_from(range.count).unwrap_or(u32::MAX);
             self.owed_percent += count.saturating_mul(self.lower_percent);
         }

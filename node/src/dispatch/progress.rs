@@ -1,4 +1,4 @@
-//! How far a consumer has got with what it prefetched, as far as its settlements show.
+//! A consumer's progress through its prefetched messages, inferred from its settlements.
 //!
 //! Each message that is delivered to a consumer has a *place*: 0 for the first, 1 for the next, and so on. When the
 //! consumer settles a message, those at later places may only have waited for it, so their leases begin again. Those at

@@ -65,7 +65,7 @@ impl Round<'_> {
         }
     }
 
-    /// Gives a consumer the next message, whatever its credit and whoever's turn it is.
+    /// Gives a consumer the next message, ignoring its credit and the round robin.
     pub(super) fn hand_one(&mut self, id: ConsumerId) -> Option<Delivery> {
         let queue = self.key.queue;
         loop {

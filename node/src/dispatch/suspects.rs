@@ -12,7 +12,7 @@ const ISOLATION_DIVISOR: u64 = 8;
 const PATIENCE_MS: u64 = 1_000;
 const PATIENCE_DOUBLINGS_MAX: u32 = 12;
 
-/// What speaks against a message. The strictest is the least.
+/// The isolation imposed on a suspect message. The strictest sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Suspicion {
     /// The most messages that a consumer may hold while this is one of them.
@@ -25,7 +25,7 @@ pub(super) struct Suspicion {
 #[derive(Debug, Default)]
 pub(super) struct Suspects {
     all: OffsetRuns<Suspicion>,
-    /// Those that keep being there when consumers die, even in isolation. Each consumer that joins asks for them.
+    /// Suspects whose consumers keep dying, even in isolation. Looked up for each consumer that joins.
     persistent: OffsetSet,
 }
 

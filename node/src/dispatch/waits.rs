@@ -5,7 +5,7 @@ use super::Credit;
 /// The messages of a group that are neither leased nor settled, by what they wait for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct Waits {
-    /// What keeps ready messages from consumers, and how many they are. `None` if they are about to be delivered.
+    /// Why ready messages are not being delivered, and their count. `None` if they are about to be delivered.
     pub(crate) ready: Option<(Obstacle, u64)>,
     /// Messages behind an unsettled one with the same key.
     pub(crate) behind_key: u64,
@@ -15,7 +15,7 @@ pub(crate) struct Waits {
     pub(crate) scheduled: Delayed,
 }
 
-/// What keeps ready messages from consumers.
+/// Why ready messages are not being delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Obstacle {
     /// A new leader waits for the consumers of the old one.
@@ -36,7 +36,7 @@ pub(crate) struct Delayed {
     pub(crate) next_due_ms: u64,
 }
 
-/// What a consumer holds and may hold.
+/// A consumer's unacked messages and its credit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct ConsumerLoad {
     pub(crate) held_messages: u64,

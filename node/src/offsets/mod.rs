@@ -1,4 +1,4 @@
-//! Ranges of offsets, and sets and maps made of them, which store what is true of a run of messages only once.
+//! Ranges of offsets, and sets and maps made of them, which store one entry per run of messages.
 
 mod range;
 mod runs;

@@ -6,7 +6,7 @@ use crate::{
     dispatch::{ConsumerId, Dispatcher, GroupKey},
 };
 
-/// What an event leads to outside of the dispatcher.
+/// The effects of an event outside the dispatcher.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Effects {
     /// Consumers that the dispatcher no longer knows: their streams end.

@@ -35,7 +35,7 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 /// entries are larger than a read.
 const READS_MAX: usize = 16;
 
-/// An entry is remembered if it exceeds a batch by no more than this, in bytes: what other commands may add to it.
+/// An entry is remembered if it exceeds a batch by no more than this, in bytes: an allowance for other commands.
 const REMEMBERED_EXTRA_BYTES: usize = 1 << 20;
 
 /// The most reads from disk at once for a shard. Each holds whole entries, and thousands of streams may want the same.
@@ -312,7 +312,7 @@ impl BodyReader {
         }
     }
 
-    /// Reads what is left of a slice that is gone as a whole, because some of its blocks are not kept any more. Returns
+    /// Reads the remaining parts of a slice that cannot be read whole, because some of its blocks were freed. Returns
     /// the first offset of each part, how many messages it has, and their batch.
     ///
     /// # Errors

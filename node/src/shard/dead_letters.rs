@@ -345,8 +345,8 @@ async fn within<T, E: Into<MoveError>>(
     time::timeout(wait_max, step).await.map_err(|_| MoveError::Late)?.map_err(Into::into)
 }
 
-/// Reads the first letters of a round, at least one, and returns each with what `prepare` makes of its message, which
-/// also tells the size of that. A letter that the group does not want has nothing.
+/// Reads the first letters of a round, at least one, and returns each with its message as converted by `prepare`, which
+/// also reports the converted size. A letter that does not match the group's filter has no message.
 async fn read_round<T>(
     bodies: &Bodies,
     client: &dyn InternalClient,
@@ -366,8 +366,8 @@ async fn read_round<T>(
             // The dead letters before it need not wait for it.
             Err(_) => break,
         };
-        // What the group does not want is dropped without a trace, as its delivery would have been skipped. Whether it
-        // wants what nobody can read is not known.
+        // A message that does not match the group's filter is dropped silently, as its delivery would have been
+        // skipped. An unreadable message cannot be tested against the filter.
         let is_wanted = |message: &Bytes| matches.as_ref().is_none_or(|matches| matches(message));
         if !message.as_ref().is_none_or(is_wanted) {
             read.push((letter.sequence, None));
@@ -410,16 +410,16 @@ fn for_route(round: &Round, route: &DeadLetterRoute, letter: &DeadLetter, encode
     message
 }
 
-/// Returns what is moved in the place of a message that no replica can read any more: it must not vanish without a
-/// trace, and the dead letters behind it do not wait for it.
+/// Returns the placeholder that is moved instead of a message that no replica can read any more: it must not vanish
+/// without a trace, and the dead letters behind it do not wait for it.
 fn damaged() -> Bytes {
     let headers = [(dead_letter::HEADER_DAMAGED.to_owned(), Bytes::from_static(b"true"))].into();
     Message { headers, ..Message::default() }.encode_to_vec().into()
 }
 
-/// Returns what to add, encoded, at the end of the message: header fields, which protobuf merges with those that it
-/// has, and zeros for the times at which it would expire or be due, which replace those before them. These times are
-/// over, and must not count in the dead-letter queue.
+/// Returns the encoded fields to append to the message: header fields, which protobuf merges with those that it has,
+/// and zeros for the times at which it would expire or be due, which replace those before them. These times are over,
+/// and must not count in the dead-letter queue.
 fn origin(round: &Round, letter: &DeadLetter, message: batch::Fields<'_>) -> Vec<u8> {
     let given_up = letter.given_up;
     let headers = [

@@ -141,7 +141,7 @@ impl Deletions {
         let (group, client) = (Arc::clone(&self.group), Arc::clone(&self.client));
         self.deleting.insert(queue);
         let deletion = tasks::spawn(async move {
-            // Those that cannot be moved go with the queue.
+            // Dead letters that cannot be moved are deleted with the queue.
             let _ = time::timeout(DEAD_LETTERS_WAIT_MAX, dead_letters_moved(&group, queue)).await;
             let deleted = time::timeout(DELETE_WAIT_MAX, client.delete(name.clone(), queue)).await;
             let (namespace, name) = (names::namespace(&name), names::local(&name));

@@ -84,7 +84,7 @@ const REQUESTS_PER_TURN: usize = 256;
 /// The most settlements being replicated. Further ones wait in the mailbox, and their consumers with them.
 const SETTLES_IN_FLIGHT_MAX: usize = 1_024;
 
-/// How often queues are checked for what they have kept too long.
+/// How often queues are checked for messages past their retention time.
 const TRIM_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Once one consumer has come back, a new leader waits for the others for this part of the grace: all lost their
@@ -118,7 +118,7 @@ enum Turn {
 pub(super) struct DeliveryEnv {
     pub(super) clock: Clock,
     pub(super) random: Random,
-    /// How long a new leader holds back what the old one may have delivered, for its consumers to come back.
+    /// How long a new leader withholds messages that the old one may have delivered, so that consumers can reconnect.
     pub(super) grace: Duration,
 }
 
@@ -138,7 +138,7 @@ pub(super) struct Deliverer {
     resuming: BTreeSet<ConsumerId>,
     /// Told of groups whose dead letters wait to be moved.
     dead_letters: mpsc::UnboundedSender<GroupKey>,
-    /// When to check queues for what they have kept too long, by the steady clock; `None` while no queue ages.
+    /// When to check queues for messages past retention, by the steady clock; `None` while no queue ages.
     next_trim_ms: Option<u64>,
     idle: IdleQueues,
     /// Told of queues that are no longer used.
@@ -281,9 +281,9 @@ impl Deliverer {
         true
     }
 
-    /// Gives up everything, and tells the callers that wait for a settlement what became of it. Ends only then: if this
-    /// node leads again soon, the next task must not begin before these settlements are applied, or it would deliver
-    /// what they have acked.
+    /// Stops delivering, and reports each pending settlement's outcome to its caller. Returns only then: if this node
+    /// leads again soon, the next task must not begin before these settlements are applied, or it would redeliver the
+    /// acked messages.
     async fn end(self, mut mailbox: mpsc::Receiver<Request>) {
         mailbox.close();
         while let Ok(request) = mailbox.try_recv() {
@@ -406,8 +406,8 @@ impl Deliverer {
                 if matches!(subscribe.mode, JoinMode::ToStay { resume: Some(_), .. })
                     && !self.settling.is_empty() =>
             {
-                // The settlements under way may include messages that the consumer claims. What still comes on its
-                // former stream does not count.
+                // Pending settlements may include messages that the consumer claims. Later settlements on its former
+                // stream do not count.
                 self.resuming.insert(subscribe.mode.before());
                 self.settling.push_back(future::ready(Turn::Resumes(subscribe)).boxed());
             }
@@ -631,7 +631,7 @@ impl Deliverer {
         }
     }
 
-    /// Makes queues drop what they have kept too long, and reports queues that are no longer used.
+    /// Makes queues drop messages past their retention time, and reports queues that are no longer used.
     async fn trim(&mut self, now: Now) {
         let replica = Arc::clone(self.group.replica());
         let (is_aging, due) = replica.with_messages(|shard| {
@@ -663,7 +663,7 @@ impl Deliverer {
             let stored = StoredMessages(shard);
             let mut expired = self.dispatcher.take_expired(now, &stored);
             self.dispatcher.poll(now, &stored, deliveries);
-            // Those that were spared on arrival, and that no consumer has taken.
+            // Expire the messages that were spared on arrival, and that no consumer has taken.
             expired.extend(self.dispatcher.take_expired(now, &stored));
             self.hand_over(shard, deliveries);
             expired
@@ -690,7 +690,7 @@ impl Deliverer {
         let mut last: Option<OutboxItem> = None;
         let parts = deliveries.iter().flat_map(|delivery| {
             let below = self.tracked.get(&delivery.key).map_or(Offset::ZERO, TrackedGroup::delivered_below);
-            // What may have been delivered before is sent apart from the rest.
+            // Possible redeliveries are sent separately from the rest.
             delivery.split_at(below).map(move |part| (part, below))
         });
         for (delivery, delivered_below) in parts {

@@ -23,7 +23,7 @@ impl Departures {
         Self { sender, receiver, batch: Vec::new(), requests_ahead: None }
     }
 
-    /// Returns what an outbox reports its consumer's departure to.
+    /// Returns the channel on which an outbox reports its consumer's departure.
     pub(super) fn sender(&self) -> mpsc::UnboundedSender<ConsumerId> {
         self.sender.clone()
     }

@@ -1,5 +1,5 @@
-//! Scans the messages of filtered groups that have no consumers, so that those that a group does not want are not kept
-//! for it.
+//! Scans the messages of filtered groups that have no consumers, so that messages are not retained for a group whose
+//! filter they do not match.
 //!
 //! With consumers, their streams come across such messages and ack them. Without, this task reads on in the background,
 //! a little at a time. The dispatcher remembers how far it got; a new leader begins again at the first message that the
@@ -43,7 +43,7 @@ pub(super) const RANGES_MAX: usize = 2_000;
 pub(super) struct FilterScan {
     pub(super) run: GroupRun,
     pub(super) filter: Arc<[u8]>,
-    /// Where they are in the queue. What else is there needs no scanning.
+    /// The offsets that they span. Other messages in this range need no scanning.
     pub(super) range: OffsetRange,
     /// Where they are stored.
     blocks: Vec<BlockSlice>,
@@ -75,7 +75,7 @@ pub(super) fn plan_scan(shard: &Shard, run: GroupRun, range: OffsetRange) -> Opt
     Some(FilterScan { run, filter, range, blocks })
 }
 
-/// Scans whatever the delivery task names. Ends with it.
+/// Runs the scans that the delivery task assigns, until that task ends.
 pub(super) async fn run(bodies: Bodies, client: Arc<dyn InternalClient>, delivery: DeliveryHandle) {
     while let Some(mut scan) = delivery.next_filter_scan().await {
         let unwanted = find_unwanted(&bodies, &*client, &mut scan).await;
@@ -85,8 +85,8 @@ pub(super) async fn run(bodies: Bodies, client: Arc<dyn InternalClient>, deliver
     }
 }
 
-/// Reads the messages, and returns those that the group does not want. If some cannot be read for now, the range ends
-/// before them.
+/// Reads the messages, and returns the ones that do not match the filter. If some cannot be read for now, the range
+/// ends before them.
 async fn find_unwanted(bodies: &Bodies, client: &dyn InternalClient, scan: &mut FilterScan) -> OffsetSet {
     let matches = client.filter(&scan.filter);
     // A new one each time, since a reader keeps what it has read in memory.
@@ -101,7 +101,7 @@ async fn find_unwanted(bodies: &Bodies, client: &dyn InternalClient, scan: &mut 
         };
         let parts = match parts {
             Ok(parts) => parts,
-            // Whether the group wants what nobody can read is not known.
+            // An unreadable message cannot be tested against the filter.
             Err(_) if bodies.is_lost(block.index) => continue,
             Err(_) => {
                 scan.range = OffsetRange::between(scan.range.first, range_of(block).first);

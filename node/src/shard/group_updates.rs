@@ -22,7 +22,7 @@ const SIZE_INTERVAL_MIN: Duration = Duration::from_millis(100);
 /// consumer has the exact one.
 const SIZE_INTERVAL_PER_CONSUMER: Duration = Duration::from_millis(1);
 
-/// What the consumers of a group are told.
+/// An update sent to the consumers of a group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GroupUpdate {
     /// How many consumers the group has.

@@ -60,7 +60,7 @@ impl JoinError {
     }
 }
 
-/// A consumer of a group. Dropping it returns what it holds; detaching it does not.
+/// A consumer of a group. Dropping it returns its unacked messages; detaching it does not.
 pub struct Subscription {
     subscribed: Subscribed,
     delivery: DeliveryHandle,
@@ -75,9 +75,9 @@ pub enum JoinMode {
     ToStay {
         /// Consumers with a higher priority take messages first.
         priority: i32,
-        /// What it claims, if it has come back.
+        /// The leases that it claims, if it is reconnecting.
         resume: Option<Claim>,
-        /// What people call it.
+        /// Its display name.
         name: String,
     },
 }
@@ -97,14 +97,14 @@ impl JoinMode {
         }
     }
 
-    /// Whether what it claims belongs to another run of the group than this one.
+    /// Whether its claim belongs to another run of the group than this one.
     pub(super) fn is_from_before(&self, run: GroupRun) -> bool {
         let Self::ToStay { resume: Some(claim), .. } = self else { return false };
         claim.run.is_some_and(|claimed| claimed != run)
     }
 }
 
-/// What has become of the messages that a consumer held on a stream that was lost.
+/// The current state of the messages that were unacked on a consumer's lost stream.
 #[derive(Debug, Default)]
 pub struct Resumed {
     /// The messages that it holds again.
@@ -172,7 +172,7 @@ pub enum SettleError {
     OutcomeUnknown,
 }
 
-/// What only the leader knows of a group.
+/// A group's counts that only the leader knows.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct GroupCounts {
     /// Messages held by consumers.
@@ -188,7 +188,7 @@ pub struct GroupCounts {
 /// A consumer of a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct GroupConsumer {
-    /// What people call it.
+    /// Its display name.
     pub name: String,
     /// The messages that it holds.
     pub leased_messages: u64,
@@ -204,7 +204,7 @@ pub(crate) struct Inspection {
     pub(crate) waits: Waits,
 }
 
-/// What a new consumer gets.
+/// The reply to a new consumer's subscription.
 pub(super) struct Subscribed {
     pub(super) consumer: ConsumerId,
     pub(super) run: GroupRun,
@@ -230,15 +230,15 @@ pub(super) enum Request {
         consumer: ConsumerId,
         credit: Credit,
     },
-    /// The consumer wants no more, and has looked only at `seen` of what it holds.
+    /// Stops delivery to the consumer. Of its unacked messages, it has looked only at `seen`.
     Leave {
         consumer: ConsumerId,
         seen: Vec<OffsetRange>,
-        /// Whether the consumer says so itself. If not, `seen` is what it may have looked at.
+        /// Whether the consumer reported `seen` itself. If not, `seen` has all messages that it may have looked at.
         is_reported: bool,
         done: oneshot::Sender<()>,
     },
-    /// The consumer no longer counts as one, and keeps its stream and what it holds.
+    /// The consumer no longer counts as one, and keeps its stream and its leases.
     Cancel {
         consumer: ConsumerId,
         done: oneshot::Sender<()>,
@@ -257,7 +257,7 @@ pub(super) enum Request {
         key: GroupKey,
         reply: oneshot::Sender<(u64, u64)>,
     },
-    /// The consumer wants no more, but keeps what it holds.
+    /// Stops delivery to the consumer, which keeps its leases.
     Detach {
         consumer: ConsumerId,
         done: oneshot::Sender<()>,
@@ -302,7 +302,7 @@ impl DeliveryHandle {
         self.term
     }
 
-    /// Adds a consumer to a group: a new one, or one that has come back and resumes what it holds.
+    /// Adds a consumer to a group: a new one, or one that has come back and resumes its leases.
     ///
     /// # Errors
     /// See [`SubscribeError`].
@@ -339,7 +339,7 @@ impl DeliveryHandle {
         Ok(Subscription { subscribed, delivery: self.clone() })
     }
 
-    /// Changes what a consumer may hold.
+    /// Changes a consumer's credit.
     pub async fn set_credit(&self, consumer: ConsumerId, credit: Credit) {
         self.send(Request::SetCredit { consumer, credit }).await;
     }
@@ -425,7 +425,7 @@ impl DeliveryHandle {
         answer.await.unwrap_or_default()
     }
 
-    /// Hands nothing to a consumer any more, and gives others what it holds but has not looked at. Returns once done.
+    /// Stops delivering to a consumer, and releases the messages that it has not seen to others. Returns once done.
     pub async fn leave(&self, consumer: ConsumerId, seen: Vec<OffsetRange>) {
         self.leave_with(consumer, seen, true).await;
     }
@@ -437,7 +437,7 @@ impl DeliveryHandle {
         let _ = left.await;
     }
 
-    /// Hands nothing to a consumer any more, and gives others these messages that it holds, as if they had never been
+    /// Stops delivering to a consumer, and releases these unacked messages to others, as if they had never been
     /// delivered. Returns when that is done.
     pub async fn leave_unseen(&self, consumer: ConsumerId, unseen: impl IntoIterator<Item = OffsetRange>) {
         let unseen: OffsetSet = unseen.into_iter().collect();
@@ -469,7 +469,7 @@ impl DeliveryHandle {
         }
     }
 
-    /// Returns what only the leader knows of a group.
+    /// Returns a group's counts that only the leader knows.
     pub async fn counts(&self, key: GroupKey) -> GroupCounts {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Counts { key, reply }).await;
@@ -509,8 +509,7 @@ impl DeliveryHandle {
         answer.await.ok()
     }
 
-    /// Acks what a group does not want of the messages that were scanned for it. Returns once that is replicated, or
-    /// cannot be.
+    /// Acks the scanned messages that do not match the group's filter. Returns once that is replicated, or cannot be.
     pub(super) async fn scanned(&self, scanned: FilterScan, unwanted: OffsetSet) {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Scanned { scanned, unwanted, reply }).await;
@@ -537,7 +536,7 @@ impl Subscription {
         self.subscribed.run
     }
 
-    /// Returns what has become of the messages that it held before.
+    /// Returns the current state of the messages that were unacked on its previous stream.
     #[must_use]
     pub fn resumed(&self) -> &Resumed {
         &self.subscribed.resumed

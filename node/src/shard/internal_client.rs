@@ -1,4 +1,4 @@
-//! What the background tasks of a shard need from the rest of the cluster.
+//! The interface through which a shard's background tasks call the rest of the cluster.
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -17,7 +17,7 @@ pub trait InternalClient: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<(), InternalClientError>>;
 
     /// Publishes messages to the queues that a dead-letter route leads to: to each once, however often this is called
-    /// for it. Returns what has become of each message.
+    /// for it. Returns the outcome for each message.
     fn route(&self, _letters: RoutedLetters) -> BoxFuture<'static, Result<Vec<Fate>, InternalClientError>> {
         Box::pin(async {
             Err(InternalClientError("this client cannot follow dead-letter routes".to_owned()))
@@ -68,7 +68,7 @@ pub struct RoutedLetters {
     pub messages: Vec<(u32, Message)>,
 }
 
-/// What has become of a dead letter on its route.
+/// The outcome of routing a dead letter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fate {
     /// All queues that want it have stored it.

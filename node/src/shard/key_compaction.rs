@@ -44,7 +44,7 @@ pub(super) const CONCURRENT_PASSES_MAX: usize = 2;
 /// millisecond.
 const LIMITS: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 18, ranges: 512, blocks: 16_384 };
 
-/// The least time between two looks at a shard's queues, and what each queue adds to it: a look locks the shard.
+/// The minimum interval between checks of a shard's queues, and its increase per queue: a check locks the shard.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 const LOOK_PAUSE_PER_QUEUE: Duration = Duration::from_micros(100);
 
@@ -66,7 +66,7 @@ pub(super) struct Cleaner {
 /// Why a pass has ended early.
 #[derive(Debug, thiserror::Error)]
 enum PassError {
-    /// A command is ignored while a queue has no compaction, so what the pass has found may still be there.
+    /// A command is ignored while a queue has no compaction, so the dead messages found by the pass may remain.
     #[error("the queue was changed or deleted")]
     Changed,
     #[error(transparent)]

@@ -144,7 +144,7 @@ pub(super) struct OutboxSender {
 }
 
 /// The consumer's end of an outbox. Dropping it, at whatever point, tells the delivery task that the consumer is gone
-/// and that what it holds is free.
+/// and that its leases can be released.
 pub struct Outbox {
     consumer: ConsumerId,
     shared: Arc<Shared>,
@@ -213,7 +213,7 @@ impl Outbox {
         self.shared.lock().delivered_below.unwrap_or(Offset::ZERO)
     }
 
-    /// From here on, what was handed out stays leased when the outbox is dropped.
+    /// From here on, delivered messages stay leased when the outbox is dropped.
     pub(super) fn keep_leases(&mut self) {
         self.gone = None;
     }

@@ -8,7 +8,7 @@ use crate::{
     offsets::OffsetRange,
 };
 
-/// The most ranges of one kind in one command. An entry stays well below what a peer takes in one message.
+/// The most ranges of one kind in one command. An entry stays well below a peer's message size limit.
 pub(super) const COMMAND_RANGES_MAX: usize = 4_096;
 
 /// How some messages of one group's deliveries ended.

@@ -38,7 +38,7 @@ const DEAD_LETTERS_WAIT_STEP: Duration = Duration::from_millis(20);
 pub(crate) struct Suspension {
     group: Arc<RaftGroup>,
     queue: QueueId,
-    /// What connected consumers held when it began, in the groups that a redrive takes messages from.
+    /// Messages leased to connected consumers at its start, in the groups that a redrive takes messages from.
     held: OffsetSet,
     /// Whether an older client is redriving the queue.
     is_legacy_group_in_use: bool,

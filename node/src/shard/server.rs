@@ -25,7 +25,7 @@ use crate::{
     watches::UpdateWatch as _,
 };
 
-/// The pause before asking again whether this node leads: a new leader needs one round trip to a majority.
+/// The pause before asking again whether this node leads: a new leader needs one round trip to a quorum.
 const CONFIRM_AGAIN_AFTER: Duration = Duration::from_millis(5);
 
 /// One message shard on this node.
@@ -143,7 +143,7 @@ impl ShardServer {
             Arc::clone(client),
             pending,
         ));
-        // The leaders before have reported what this node applied as a follower.
+        // Earlier leaders have reported the losses that this node applied as a follower.
         drop(self.group.replica().with_messages(Shard::take_losses));
         let parking_timer = tasks::spawn(parking::run(Arc::clone(&self.group), self.env.clock.clone()));
         let cleaner = tasks::spawn(self.cleaner().run());

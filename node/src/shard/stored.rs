@@ -1,4 +1,4 @@
-//! What the dispatcher needs to know of the core: the messages that are stored, and where groups stand.
+//! The dispatcher's view of the core: the stored messages, and the groups' positions.
 
 use skein_proto::ids::{Offset, QueueId};
 

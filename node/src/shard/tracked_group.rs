@@ -1,8 +1,8 @@
-//! What a leader replicates of a group's consumers, and what its successor makes of it.
+//! The consumer summary that a leader replicates for a group, and how its successor uses it.
 //!
 //! Leases are not replicated. The leader keeps a [`ConsumerSummary`] ahead of its deliveries instead: how many streams
 //! there are, and a *window* of the oldest open messages, beyond which nothing is delivered. If all streams resume, the
-//! next leader knows who holds what. If one stays away, what lay in the window may have been delivered.
+//! next leader knows all leases. If one does not, any message in the window may have been delivered.
 
 use skein_proto::ids::{GroupId, Offset};
 
@@ -51,7 +51,7 @@ pub(super) struct TrackedGroup {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) struct InFlight {
     pub(super) messages: u64,
-    /// Those of them that are to be delivered again at once.
+    /// How many of them are to be delivered again at once.
     pub(super) requeued: u64,
 }
 
@@ -229,7 +229,7 @@ fn window_end(queue: &Queue, group: GroupId, window: u64) -> Offset {
     if !is_delivered_in_order(queue, first) {
         return end;
     }
-    // Those that came back may have been passed over.
+    // Returned messages may have been passed over.
     let mut left = window.saturating_add(group.returned_count());
     for range in group.open_in(OffsetRange::between(first, end)) {
         if range.count >= left {

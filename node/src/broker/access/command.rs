@@ -15,7 +15,7 @@ pub enum AccessCommand {
     CreateUser {
         /// Its name.
         name: String,
-        /// What it may do in all namespaces.
+        /// Its role, which applies in all namespaces.
         role: Role,
         /// `None` if it cannot log in with a password.
         password: Option<PasswordVerifier>,
@@ -66,7 +66,7 @@ pub enum AccessCommand {
         /// Without patterns, the permission is removed.
         permission: Permission,
     },
-    /// Adds an API token. Tokens that had expired when it was created give up their name and their place to it.
+    /// Adds an API token. Tokens that had expired when it was created release their name and slot for it.
     CreateToken {
         /// The user, by the id that is part of the token's secret.
         user: UserId,
@@ -129,7 +129,7 @@ pub enum AccessCommand {
     Invitation(InvitationCommand),
 }
 
-/// What became of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
+/// The outcome of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AccessOutcome {

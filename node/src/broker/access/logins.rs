@@ -1,4 +1,4 @@
-//! What logins need beside a user's password and tokens: JWT subjects, replaced passwords, and the decoy secret.
+//! Login state besides a user's password and tokens: JWT subjects, replaced passwords, and the decoy secret.
 
 use std::collections::{BTreeMap, BTreeSet};
 

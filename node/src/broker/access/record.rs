@@ -29,11 +29,11 @@ pub enum AccessKey {
     Owner(QueueId),
 }
 
-/// One piece of what the third feature level adds to the catalog.
+/// One record of the access-control state, which the third feature level adds to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AccessRecord {
-    /// What concerns all users and namespaces.
+    /// State shared by all users and namespaces.
     Head {
         /// The id of the next user.
         next_user: UserId,

@@ -21,7 +21,7 @@ const FIRST_USER: UserId = UserId::new(1);
 /// The default namespace has the id before it.
 const FIRST_NAMESPACE: NamespaceId = NamespaceId::new(1);
 
-/// What a name or a pattern counts beyond its bytes: more than its framing in a record or a response.
+/// The overhead charged per name or pattern: more than its framing in a record or a response.
 const TEXT_OVERHEAD_BYTES: usize = 8;
 
 /// The outcome of a command; an error if it was refused.

@@ -263,8 +263,8 @@ impl Catalog {
         self.auto_delete(sources);
     }
 
-    /// Of these topics, which have lost a binding, deletes those that go with their last one. That may take the last
-    /// binding of others.
+    /// Deletes each auto-delete topic in `sources` that has lost its last binding. This can cascade, by removing the
+    /// last binding of other topics.
     pub(super) fn auto_delete(&mut self, mut sources: BTreeSet<TopicId>) {
         while let Some(source) = sources.pop_first() {
             let goes = |topic: &Topic| self.declaration_of(topic).auto_delete && !self.is_source(topic);
@@ -280,7 +280,7 @@ impl Catalog {
         self.is_declared_topic(topic.id) && TopicDeclaration::implicit(&topic.name).is_some()
     }
 
-    /// Deletes what does not keep a namespace from being deleted: its implicit topics and its policies.
+    /// Deletes a namespace's implicit topics and policies, which do not block its deletion.
     pub(super) fn clear_namespace(&mut self, namespace: &str) {
         for (name, _) in &IMPLICIT_TOPICS {
             if let Some(topic) = self.topics.get(&names::qualify(namespace, name)).map(|topic| topic.id) {

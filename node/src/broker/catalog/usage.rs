@@ -38,7 +38,7 @@ impl Usage {
         self.owners.iter().map(|(queue, owner)| (*queue, *owner))
     }
 
-    /// Returns the quota that has no room for `added` more queues beside the one of this qualified name.
+    /// Returns the quota that `added` more queues would exceed, beside the queue of this qualified name.
     pub(super) fn refuse(
         &self,
         access: &Access,

@@ -52,7 +52,7 @@ impl Each<'_> {
     }
 }
 
-/// What becomes of the offsets of messages that are not stored.
+/// Whether messages that are not stored still use up offsets.
 #[derive(Debug, Clone, Copy)]
 enum Gaps {
     /// The next message takes them.
@@ -115,7 +115,7 @@ impl Queue {
         if self.has_room(batch) { Ok(None) } else { Err(Outcome::QueueFull) }
     }
 
-    /// Returns the places of what is stored of the newest batches that topics routed here from a producer, by sequence.
+    /// Returns the positions of the stored messages in a producer's newest topic-routed batches, by sequence.
     pub fn routed_by(&self, producer: ProducerId) -> impl Iterator<Item = (Sequence, &OffsetSet)> {
         self.producers.routed_by(producer)
     }
@@ -140,8 +140,8 @@ impl Queue {
         if is_forgotten { Outcome::ProducerForgotten } else { Outcome::SequenceGap { expected } }
     }
 
-    /// Appends the first messages of a batch that there is room for, possibly none. The batch uses up its sequence,
-    /// and has that many messages from then on.
+    /// Appends the longest prefix of a batch that fits, possibly empty. The batch uses up its sequence, and has that
+    /// many messages from then on.
     pub(in crate::broker) fn publish_prefix(&mut self, each: Each<'_>, batch: Batch<'_>) -> Outcome {
         let sizes: Vec<_> = each.sized().map(|(_, size)| size).collect();
         let messages = &each.messages[..self.fitting_count(&sizes)];
@@ -229,8 +229,8 @@ impl Queue {
         }
     }
 
-    /// Returns those of these places whose messages are new, and the ids that these have. A message is not new if the
-    /// queue remembers its id, or if a message before it in the batch has the same id.
+    /// Returns the positions in `places` whose messages are new, and their ids. A message is not new if the queue
+    /// remembers its id, or if a message before it in the batch has the same id.
     fn without_known_ids(
         &self,
         messages: &[MessageMeta],

@@ -146,8 +146,8 @@ impl Queue {
         self.blocks.spill(self.id, bytes, spill)
     }
 
-    /// Drops the page that was restored last from memory, unless there is room for it besides `taken_bytes`. Returns
-    /// the bytes that are taken then.
+    /// Spills the last restored page, unless it fits in the memory budget on top of `taken_bytes`. Returns the new
+    /// total of bytes in memory.
     pub(in crate::broker) fn spill_restored(&mut self, spill: &Spill, taken_bytes: u64) -> u64 {
         let bytes = taken_bytes + self.blocks.last_row_bytes();
         if bytes <= spill.keep_bytes {

@@ -8,7 +8,7 @@ use crate::{
     offsets::{OffsetRange, OffsetSet},
 };
 
-/// What a compaction has dropped.
+/// The messages that a compaction has dropped.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Compacted {
     /// Lowest first. They include the holes between the dropped blocks.

@@ -87,8 +87,8 @@ impl Queue {
         reached_ms.map_or(self.first_offset, |timestamp_ms| self.time_floor(timestamp_ms))
     }
 
-    /// Whether a batch is ahead of what the queue knows of its producer, which may have sent the batches in between to
-    /// an earlier queue of this name.
+    /// Whether a batch is ahead of the last known sequence of its producer, which may have sent the batches in between
+    /// to an earlier queue of this name.
     pub(crate) fn has_missed_batches(&self, batch: RecordProducer) -> bool {
         self.kafka
             .as_ref()

@@ -10,7 +10,7 @@ pub struct PartitionProgress {
     pub partitions: u32,
     /// Whether it is older than the newer one, and has recorded the expansion barrier.
     pub has_grown: bool,
-    /// Whether the group has nothing left of what now belongs to the newer one.
+    /// Whether the group has no messages left whose keys now belong to the newer partition.
     pub is_done: bool,
     /// Whether it has the group.
     pub has_group: bool,

@@ -56,7 +56,7 @@ impl ReadyState {
 }
 
 impl Queue {
-    /// Returns what a leader has replicated of a group's consumers, if anything.
+    /// Returns a group's replicated consumer summary, if any.
     #[must_use]
     pub fn consumer_summary(&self, group: GroupId) -> Option<ConsumerSummary> {
         self.ready.as_ref()?.summaries.get(&group).copied()
@@ -163,7 +163,7 @@ impl Queue {
         }
     }
 
-    /// Declares messages dead that a group has no room for; `None` if there is no such group.
+    /// Declares messages dead because a group is over its limit; `None` if there is no such group.
     pub(in crate::broker) fn overflow(
         &mut self,
         id: GroupId,

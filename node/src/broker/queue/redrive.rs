@@ -1,7 +1,7 @@
 //! A queue's part in a redrive: which messages can be moved, removing those that were, and storing one for one group.
 //!
-//! Earlier versions consumed a dead-letter queue in the *legacy group* `skein-redrive`, whose acks tell what they have
-//! moved. Below the seventh feature level, it still does that where nothing else can.
+//! Earlier versions consumed a dead-letter queue in the *legacy group* `skein-redrive`, whose acks mark the moved
+//! messages. Below the seventh feature level, they still do where no other record is possible.
 
 use skein_proto::{
     ids::{GroupId, Offset},
@@ -50,7 +50,7 @@ impl Queue {
         self.redriven.gaps(OffsetRange::between(first, self.next_offset)).next()
     }
 
-    /// Returns how many messages are kept and have not left the queue by a redrive: those that people are shown.
+    /// Returns the message count shown to users: retained messages that have not left the queue by a redrive.
     pub(crate) fn listed_count(&self) -> u64 {
         self.message_count() - self.hidden_count_in(self.stored_range())
     }
@@ -70,7 +70,7 @@ impl Queue {
         self.own_groups().filter(|group| self.is_redriven_for(group))
     }
 
-    /// Returns what each group has to ack of messages that were redriven.
+    /// Returns the ranges of redriven messages that each group has to ack.
     pub(crate) fn redrive_acks(&self, moved: &OffsetSet) -> Vec<(GroupId, Vec<OffsetRange>)> {
         let acks_of = |group: &Group| {
             (group.id(), moved.iter().flat_map(|range| group.droppable_in(range)).collect::<Vec<_>>())
@@ -152,8 +152,8 @@ impl Queue {
         self.changed_groups.insert(REDRIVEN_RECORD);
     }
 
-    /// Acks messages that were just appended, for all groups but one. The legacy group keeps them too: its ack would
-    /// say that they were moved on. So does a group that lags in a compacted queue, where they replace what it lacks.
+    /// Acks newly appended messages for all groups but one. Also exempt are the legacy group, whose ack would mark them
+    /// as moved, and a lagging group of a compacted queue, where they replace messages that it has not consumed.
     pub(in crate::broker) fn reserve_for(&mut self, recipient: GroupId, range: OffsetRange) {
         let next_offset = self.next_offset;
         let needs_them = |group: &Group| {

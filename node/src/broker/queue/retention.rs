@@ -1,4 +1,4 @@
-//! Retention: a queue drops what all groups have acked, and what its limits do not allow.
+//! Retention: a queue drops messages that all groups have acked, or that exceed its limits.
 
 use skein_proto::features::FeatureLevel;
 
@@ -23,7 +23,7 @@ const SETTLED_RANGES_MAX: usize = 4_096;
 pub(super) const BLOCK_MESSAGES_MAX: usize = 1 << 18;
 
 impl Queue {
-    /// Whether there is room for another batch. There always is if the oldest messages are dropped to make room.
+    /// Whether another batch fits. It always does if the queue drops its oldest messages on overflow.
     pub(super) fn has_room(&self, batch: &Batch<'_>) -> bool {
         if !self.settings.rejects_when_full() || is_planted(Bug::LimitIgnored) {
             return true;
@@ -42,7 +42,7 @@ impl Queue {
             && (has_room_for(messages) || self.exact_count().is_some_and(has_room_for))
     }
 
-    /// Returns how many of the messages with these sizes there is room for, from the first on.
+    /// Returns how many of the messages with these sizes fit, counting from the first.
     pub(super) fn fitting_count(&self, sizes: &[u32]) -> usize {
         if !self.settings.rejects_when_full() || is_planted(Bug::LimitIgnored) {
             return sizes.len();
@@ -88,7 +88,7 @@ impl Queue {
                 Retention::Limits => group.drop_below(floor, next_offset, &mut taken.loss.dropped),
                 Retention::UntilAcked => {
                     taken.has_dead_letters = false;
-                    // Parked messages make room like all others.
+                    // Parked messages are evicted like all others.
                     group.unpark(dropped, u64::MAX);
                     group.declare_dead(dropped, DeadLetterReason::Overflow, next_offset, policy, &mut taken);
                     if taken.has_dead_letters {
@@ -151,7 +151,7 @@ impl Queue {
         }
     }
 
-    /// Returns what counts towards the limits, by whole blocks. Fewer messages may count: see [`Queue::exact_count`].
+    /// Returns the usage against the limits, by whole blocks. Fewer messages may count: see [`Queue::exact_count`].
     fn counted(&self) -> Sums {
         self.sums_from(self.length_floor)
     }
@@ -191,9 +191,9 @@ impl Queue {
         }
     }
 
-    /// Returns the parts of `range` that count towards the limit: what some group has not acked. What a group declared
-    /// dead counts until it is in the dead-letter queue, but only if the queue refuses publishes. Dropping others in
-    /// its place would make no room. Parked messages always count. Without groups, all but redriven messages count.
+    /// Returns the parts of `range` that count towards the limit: messages that some group has not acked. A dead
+    /// message counts until it is in the dead-letter queue, but only if the queue refuses publishes: dropping others
+    /// instead would free no space. Parked messages always count. Without groups, all but redriven messages count.
     fn counting_in(&self, range: OffsetRange) -> OffsetSet {
         if self.groups.is_empty() {
             return self.redriven.gaps(range).collect();

@@ -23,7 +23,7 @@ impl Shard {
         self.drops
     }
 
-    /// Takes what was dropped or parked since the last call.
+    /// Takes the counts of messages dropped or parked since the last call.
     pub fn take_losses(&mut self) -> Losses {
         std::mem::take(&mut self.losses)
     }
@@ -37,7 +37,7 @@ impl Shard {
 
     pub(super) fn raise_feature_level(&mut self, level: FeatureLevel) -> Outcome {
         if level > self.feature_level() {
-            // What was not saved differs between replicas.
+            // State that was not checkpointed differs between replicas.
             self.drops = self.saved_drops();
             self.raised_to = Some(level);
             self.queues.values_mut().for_each(|queue| queue.raise_feature_level(level));

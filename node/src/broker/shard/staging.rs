@@ -11,7 +11,7 @@ use crate::broker::{
     restore::require,
 };
 
-/// What a shard knows of restores.
+/// A shard's restore state.
 #[derive(Debug, Default)]
 pub(super) struct Staging {
     /// These stay for good, so that a piece that comes late changes nothing.
@@ -150,7 +150,7 @@ impl Shard {
     }
 
     fn begin_section(&mut self, source: ShardId, attempt: u64) -> Section {
-        // What an earlier restore has left.
+        // Close the queues left by an earlier restore.
         for (id, _) in self.staging.queues_of(source) {
             self.close_queue(id);
         }

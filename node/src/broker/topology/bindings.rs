@@ -37,7 +37,7 @@ pub struct DeclaredBinding {
     pub arguments: Box<[u8]>,
 }
 
-/// What tells the bindings of one topic apart, in the order in which they sort: key, destination and arguments.
+/// The identity of a binding within its topic, in sort order: key, destination and arguments.
 type Parts<'a> = (&'a [u8], Destination, &'a [u8]);
 
 /// The declared bindings of one topic, each with the number of its record.

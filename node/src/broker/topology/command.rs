@@ -1,11 +1,11 @@
-//! The commands that change what is declared, and their outcomes. Names of queues and topics are qualified.
+//! The commands that change the topology, and their outcomes. Names of queues and topics are qualified.
 
 use bytes::Bytes;
 
 use super::{Policy, TopicDeclaration};
 use crate::broker::Settings;
 
-/// A change of what applications have declared.
+/// A change to the declared topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[expect(clippy::large_enum_variant, reason = "no larger than the other commands of the catalog")]
 pub enum TopologyCommand {
@@ -70,7 +70,7 @@ pub struct NamedBinding {
     pub arguments: Bytes,
 }
 
-/// What became of a [`TopologyCommand`].
+/// The outcome of a [`TopologyCommand`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TopologyOutcome {
     /// The change was made.
@@ -96,7 +96,7 @@ pub enum TopologyOutcome {
     TooMany(TopologyLimit),
 }
 
-/// A limit on what is declared. Every replica must enforce the same, so changing one needs a feature level.
+/// A limit on the topology. Every replica must enforce the same, so changing one needs a feature level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TopologyLimit {
     /// The declared topics of a cluster.

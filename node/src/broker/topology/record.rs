@@ -1,4 +1,4 @@
-//! What is declared, cut into the records of a checkpoint.
+//! The declared topology, split into checkpoint records.
 
 use skein_proto::ids::{QueueId, TopicId};
 
@@ -15,7 +15,7 @@ pub enum TopologyKey {
     Policy(u64),
 }
 
-/// One piece of what is declared.
+/// One record of the declared topology.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TopologyRecord {
     /// Under [`TopologyKey::Topic`].

@@ -12,7 +12,7 @@ use super::{
     TopologyLimit, TopologyOutcome, TopologyRecord,
 };
 
-/// What is declared, by ids. The catalog looks up the names.
+/// The declared topology, by ids. The catalog looks up the names.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Topology {
     /// Each declaration, and the queue that had the topic's name before the topic.
@@ -23,7 +23,7 @@ pub(in crate::broker) struct Topology {
     by_destination: BTreeMap<(Destination, u64), Arc<DeclaredBinding>>,
     /// Namespaces without policies are left out.
     policies: BTreeMap<String, Policies>,
-    /// What counts towards [`TopologyLimit::Bytes`].
+    /// The size counted towards [`TopologyLimit::Bytes`].
     bytes: usize,
     /// The records that have changed since the last checkpoint; `None` for those that are gone.
     changed: BTreeMap<TopologyKey, Option<TopologyRecord>>,
@@ -56,12 +56,12 @@ impl Topology {
         self.policies.get(namespace).into_iter().flat_map(Policies::values).map(|(_, policy)| policy)
     }
 
-    /// Returns the limit that leaves no room for this topic.
+    /// Returns the limit that adding this topic would exceed.
     pub(in crate::broker) fn refuse_topic(&self, declaration: &TopicDeclaration) -> Option<TopologyLimit> {
         self.refuse(TopologyLimit::Topics, self.topics.len(), declaration.arguments.len())
     }
 
-    /// Returns the limit that leaves no room for a binding with this many bytes of key and arguments.
+    /// Returns the limit that a new binding with this many bytes of key and arguments would exceed.
     pub(in crate::broker) fn refuse_binding(&self, bytes: usize) -> Option<TopologyLimit> {
         self.refuse(TopologyLimit::Bindings, self.by_destination.len(), bytes)
     }

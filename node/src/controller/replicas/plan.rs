@@ -1,5 +1,5 @@
-//! Decides the next step that brings a shard's replicas to where the catalog wants them. Pure: what is known goes in,
-//! one step comes out.
+//! Decides the next step that brings a shard's replicas to the catalog's placement. A pure function from the known
+//! state to one step.
 //!
 //! A replica is added as a learner, becomes a voter once it has caught up, and is removed when those that stay can
 //! carry the shard without it. No step leaves the shard without a quorum that is reachable and up to date.
@@ -10,7 +10,7 @@ use skein_proto::ids::NodeId;
 
 use crate::raft::ReplicaSet;
 
-/// What is known when the next step is decided. This node leads the shard.
+/// The inputs for deciding the next step. This node leads the shard.
 #[derive(Debug, Clone)]
 pub(super) struct Known<'a> {
     /// This node.
@@ -22,11 +22,11 @@ pub(super) struct Known<'a> {
     /// Leaving nodes, each with the node that takes its place.
     pub replaced: &'a [(NodeId, NodeId)],
     /// Leaving nodes that must keep their replica of this shard for now, even if it no longer counts: other shards
-    /// still have replicas on them, and these nodes must hear from this shard what is wanted.
+    /// still have replicas on them, and these nodes must learn the desired state from this shard.
     pub held: &'a BTreeSet<NodeId>,
     /// Nodes that should lead nothing.
     pub drained: &'a BTreeSet<NodeId>,
-    /// Nodes that give away what they lead while others have free disk space: their disks are nearly full.
+    /// Nodes whose disks are nearly full. They transfer their leaderships as long as others have free disk space.
     pub low_on_disk: &'a BTreeSet<NodeId>,
     /// The nodes that have been reachable for a while.
     pub steady: &'a BTreeSet<NodeId>,
@@ -158,7 +158,7 @@ impl Known<'_> {
     fn remove(&self) -> Option<Step> {
         let voters = &self.replicas.voters;
         let mut wait = None;
-        // Those that are down go first: one more that fails could otherwise be one too many.
+        // Remove voters that are down first: otherwise one more failure could cost the quorum.
         let mut unwanted: Vec<_> = voters.difference(self.wanted).copied().collect();
         unwanted.sort_by_key(|voter| self.fit.contains(voter));
         for leaving in unwanted {

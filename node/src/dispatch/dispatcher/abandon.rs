@@ -1,10 +1,10 @@
 //! Ends leases that their consumer has not settled, because their time is over or it is gone, and decides which of the
 //! messages have spent an attempt.
 //!
-//! Only those have that the consumer has evidently begun: the ones that it passed, the one that it stopped at, and the
-//! ones that it reported when it left. If it may have died, a last attempt is spent only by a message that it held
-//! alone, and all that it held are suspects. None of this holds for a consumer that counts what it has prefetched: all
-//! of its messages spend an attempt.
+//! A message spends an attempt only if the consumer has evidently begun it: it passed it, stopped at it, or reported it
+//! on leaving. If the consumer may have died, all its unacked messages become suspects, and a message spends its last
+//! attempt only if it was the only one. None of this applies to a consumer that counts prefetched messages: all of its
+//! messages spend an attempt.
 
 use std::collections::BTreeMap;
 

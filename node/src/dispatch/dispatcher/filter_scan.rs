@@ -40,8 +40,8 @@ impl Dispatcher {
         None
     }
 
-    /// Notes that a range was scanned for a group, and takes out what is `unwanted` of it. Returns what it took; the
-    /// core has to ack it. The rest is held by a consumer or on its way back to the core, and is scanned again if it
+    /// Notes that a range was scanned for a group, and removes its `unwanted` messages. Returns the removed ones, which
+    /// the core has to ack. The rest is leased to a consumer or on its way back to the core, and is scanned again if it
     /// comes back.
     pub fn finish_filter_scan(
         &mut self,

@@ -70,7 +70,7 @@ impl Dispatcher {
             self.consumers.get_mut(&id).filter(|consumer| consumer.options.polls && !consumer.detached)?;
         let key = consumer.key;
         let group = self.groups.get_mut(&key).filter(|group| !group.is_waiting())?;
-        // It cannot wait for room, so neither its credit nor isolation applies.
+        // A poll cannot wait for capacity, so neither its credit nor isolation applies.
         consumer.credit.bytes = u64::MAX;
         consumer.is_exempt = true;
         let mut round = Round {

@@ -8,11 +8,11 @@ use crate::{
     offsets::OffsetSet,
 };
 
-/// How many times its credit a consumer may claim. It claims what it holds, which is within its credit, and what it has
-/// settled without an answer: each of those settlements had made room for as much again.
+/// How many times its credit a consumer may claim. It claims its unacked messages, which are within its credit, and its
+/// unanswered settlements, each of which had freed credit for as many messages again.
 const CLAIMED_CREDITS_MAX: u32 = 8;
 
-/// What a consumer that has come back continues with.
+/// The state that a reconnected consumer resumes with.
 #[derive(Debug)]
 pub struct Resumption {
     /// The messages that it holds again.
@@ -22,12 +22,12 @@ pub struct Resumption {
 }
 
 impl Dispatcher {
-    /// Gives a consumer that has come back what it held on a stream that is lost, if no other consumer has it and it is
-    /// not settled, up to a few times its credit. Its former id takes and settles nothing any more; what else it held
-    /// counts as never delivered.
+    /// Restores a reconnected consumer's leases from its lost stream, up to a few times its credit, except for messages
+    /// that are settled or leased to another consumer. Its former id can no longer take or settle messages; that id's
+    /// other messages count as never delivered.
     ///
-    /// What it has returned in an attempt that has ended is left to others: an earlier leader may have delivered it to
-    /// one of them, who has yet to come back.
+    /// Messages that it returned in an attempt that has ended are left to other consumers: an earlier leader may have
+    /// delivered them to one that has yet to reconnect.
     ///
     /// If the group is in its grace period, that now lasts until `others_until_ms` at most, by the steady clock, so
     /// that the other consumers can come back as well. It ends early when all have.
@@ -54,7 +54,7 @@ impl Dispatcher {
             self.timers.set(key, group.sort_for(key.queue, last_claimed, stored), stored);
         }
         let until_ms = now.steady_ms.saturating_add(u64::from(group.rules().lease_ms));
-        // The credit of these says nothing about what they hold: it may have been lowered, or does not apply.
+        // Credit does not bound these consumers' leases: it may have been lowered, or does not apply.
         let is_unbounded = consumer.options.polls || consumer.options.counts_prefetched;
         let most = if is_unbounded {
             u32::MAX

@@ -23,8 +23,8 @@ impl Dispatcher {
         self.settle(id, range, Settle::Return, steady_ms)
     }
 
-    /// Ends a consumer's leases like [`Dispatcher::nack_at`], and treats what could be delivered of the range as if
-    /// the consumer had held that as well. Returns only what the core has to take back.
+    /// Ends a consumer's leases like [`Dispatcher::nack_at`], and treats the range's deliverable messages as leased to
+    /// it as well. Returns only the messages that the core has to take back.
     pub fn nack_all_at(
         &mut self,
         id: ConsumerId,
@@ -139,7 +139,7 @@ impl Dispatcher {
         }
         refuse(&mut settlements, OffsetRange::between(reached, range.end()), group.fresh_from);
         if !how.is_extension() && settlements.iter().any(|(_, result)| *result == Err(Refusal::LeaseLost)) {
-            // It is working through deliveries whose leases have expired, and what it holds waits behind those.
+            // It is working through deliveries whose leases have expired, and its unacked messages wait behind them.
             consumer.progress.renew(consumer.progress.passed_below(), steady_ms, group.lease_ms());
         }
         if group.rules().by_key {

@@ -44,7 +44,7 @@ impl KeyQueues {
             *budget = budget.saturating_sub(read.count);
             reached = read.end();
             for Waiting { range, key_slot, .. } in self.read(read, queue, stored) {
-                // A key queue that is further behind must not miss what lies before this reading.
+                // A key queue that is further behind must not miss the messages before the range read here.
                 if self.span(key_slot).is_some_and(|other| other.first >= span.first)
                     && let stop @ None = stops.entry(key_slot).or_default()
                 {

@@ -1,6 +1,6 @@
-//! Hands out at once everything that a group can deliver, if its consumers can take all of it. Priorities then do not
-//! decide who gets what, only what is sent first: each consumer gets adjacent messages, whatever their priorities,
-//! which are acked and freed together.
+//! Hands out at once everything that a group can deliver, if its consumers can take all of it. Priorities then decide
+//! only the send order, not the assignment: each consumer gets adjacent messages, whatever their priorities, which are
+//! acked and freed together.
 
 use std::{
     cmp::Reverse,
@@ -47,7 +47,7 @@ impl Round<'_> {
     }
 
     /// Returns everything that can be delivered, by offset; `None` unless the consumers can take all of it. Each of
-    /// them must have room for all of the bytes, so that it fits whichever consumer gets what.
+    /// them must have credit for all of the bytes, so that any assignment fits.
     fn all_that_can_be_taken(&self) -> Option<VecDeque<Piece>> {
         let queues = self.group.by_priority().filter(|_| !self.group.round_robin.has_blocked())?;
         // Each consumer gets a message at least, so those further back get none.

@@ -10,7 +10,7 @@ const ATTEMPTS_WITHOUT_DELAY: u32 = 3;
 const FIRST_DELAY_MS: u32 = 100;
 const DELAY_MAX_MS: u32 = 60_000;
 
-/// What waits after a nack.
+/// The backoff after a nack: for the message, or for its whole group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Wait {
     /// The message, which later ones overtake.
@@ -19,7 +19,7 @@ pub(super) enum Wait {
     Group { pause_ms: u32 },
 }
 
-/// Returns what waits, and how long, after a message was nacked in this attempt.
+/// Returns the scope and length of the backoff after a message was nacked in this attempt.
 pub(super) fn wait_after_nack(settings: &Settings, attempt: u32) -> Wait {
     let set = settings.redelivery;
     if set.delay_ms > 0 || attempt <= ATTEMPTS_WITHOUT_DELAY || attempt >= settings.max_deliveries {

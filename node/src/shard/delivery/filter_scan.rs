@@ -1,4 +1,4 @@
-//! Tells the scanner what to look at, and acks for a group what it does not want.
+//! Assigns ranges to the filter scan, and acks the messages that do not match a group's filter.
 
 use std::sync::Arc;
 

@@ -28,7 +28,7 @@ use crate::{
 pub(super) struct Settling {
     /// `None` if it was not about one group.
     key: Option<GroupKey>,
-    /// What it has ended, if its group is tracked.
+    /// Counts of the messages that it settles, if its group is tracked.
     ended: InFlight,
     result: Result<CommandOutcome, ProposeError>,
     unsettled: Vec<Unsettled>,
@@ -108,7 +108,7 @@ impl Deliverer {
         for back in returned {
             let Returned { key, range, attempt, is_spent } = back;
             let not_before_ms = if is_spent { not_before_ms(key, attempt) } else { 0 };
-            // Also those that spend no attempt go through the log, so that they do not overtake the others.
+            // Returns that spend no attempt also go through the log, so that they do not overtake the others.
             let back = Return { range, attempt: back.spent_attempts(), not_before_ms, rejected: false };
             by_group.entry(key).or_default().returns.push(back);
         }

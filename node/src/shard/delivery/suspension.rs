@@ -43,7 +43,7 @@ impl Deliverer {
         self.touched.insert(queue);
     }
 
-    /// Keeps each group of a queue from delivering what it has acked of a range.
+    /// Keeps each group of a queue from delivering the messages in a range that it has acked.
     pub(super) fn skip_acked(&mut self, shard: &Shard, queue: QueueId, range: OffsetRange) {
         for group in shard.queue(queue).into_iter().flat_map(|stored| stored.groups()) {
             for acked in group.acked_in(range) {

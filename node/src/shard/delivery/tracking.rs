@@ -24,7 +24,7 @@ pub(super) struct Joining {
 }
 
 impl Deliverer {
-    /// Takes over what earlier leaders have replicated of a queue's consumers.
+    /// Takes over the consumer summaries that earlier leaders replicated for a queue.
     pub(super) fn take_over(&mut self, queue: &Queue, now_ms: u64) {
         if queue.is_retired() {
             self.move_dead_letters_of(queue);

@@ -40,7 +40,7 @@ pub(super) struct Record {
     pub(super) is_tombstone: bool,
 }
 
-/// What a whole pass has left behind.
+/// The result of a complete pass.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
     /// What it costs to read the clean part.
@@ -183,7 +183,7 @@ impl Pass {
     }
 
     pub(super) fn summary(&self) -> Summary {
-        // What they hid may be gone now.
+        // The older messages that these tombstones hid may be gone now.
         let freed = self.first_held.filter(|_| self.has_dropped_shared);
         Summary { clean_cost: self.clean_cost, first_tombstone: freed.or(self.first_young) }
     }

@@ -13,7 +13,7 @@ use crate::{clock::millis, offsets::OffsetRange};
 /// How much a pass reads in a second. The unit of cost is a byte.
 const COST_PER_S: u64 = 64 << 20;
 
-/// What a message costs besides its bytes: finding it, hashing its key, and looking that up.
+/// The fixed cost per message, added to its size: finding it, hashing its key, and looking that up.
 const MESSAGE_COST: u64 = 128;
 
 /// The least wait for a pass, in which a burst of messages ends.
@@ -28,7 +28,7 @@ const RETRY_AFTER_MS: u64 = 30_000;
 /// A tombstone stays up to one part in so many longer than it must. Bounds the marks, and the passes for tombstones.
 const MARK_PARTS: u64 = 16;
 
-/// What the schedule needs to know of a queue.
+/// The queue state that the schedule depends on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct QueueView {
     pub(super) cleaned_below: Offset,
@@ -44,7 +44,7 @@ pub(super) struct QueueView {
     pub(super) tombstone_ms: u64,
 }
 
-/// What a leader knows of one queue. Times are by the monotonic clock.
+/// A leader's compaction schedule for one queue. Times are by the monotonic clock.
 #[derive(Debug)]
 pub(super) struct Schedule {
     /// By each time, the queue was clean below the offset. A tombstone's time counts from there and not from its

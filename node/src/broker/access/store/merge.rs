@@ -6,7 +6,7 @@ use skein_proto::{features::FeatureLevel, ids::UserId, limits::USER_JWT_SUBJECTS
 
 use super::{Access, AccessKey, AccessStore, QueueType, Quota, User};
 
-/// What a merge has done.
+/// The result of a merge.
 #[derive(Debug, Default)]
 pub(in crate::broker) struct Merged {
     /// The id that each user has here, by its id in the backup.
