@@ -13,7 +13,7 @@ use skein_proto::limits;
 
 pub use self::{allowances::Allowances, fields::Fields};
 use self::{
-    runs::{DeliveryFields, Facts, Runs},
+    runs::{DeliveryFields, MessageAttributes, Runs},
     wire::{MESSAGE_TAG, skip, take_delimited, take_message, take_tag, take_varint},
 };
 use crate::broker::{BatchRun, MessageMeta, Properties};
@@ -284,9 +284,9 @@ pub fn without_later_fields(mut rest: &[u8]) -> Vec<u8> {
 }
 
 /// Returns a message's delivery fields, and the other attributes needed to validate it.
-fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryFields, Facts)> {
+fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryFields, MessageAttributes)> {
     let mut delivery = DeliveryFields::default();
-    let mut facts = Facts::default();
+    let mut facts = MessageAttributes::default();
     let mut amqp_properties = &[][..];
     while !rest.is_empty() {
         let (field, wire_type) = take_tag(&mut rest)?;
@@ -321,7 +321,7 @@ fn check_message(mut rest: &[u8], is_dead_letter: bool) -> Option<(DeliveryField
     // AMQP consumers get these bytes as they are.
     let is_sound = amqp_properties.len() <= AMQP_PROPERTY_BYTES_MAX
         && skein_amqp::Properties::parse(amqp_properties).is_some();
-    is_sound.then_some((delivery, Facts { is_from_amqp: true, ..facts }))
+    is_sound.then_some((delivery, MessageAttributes { is_from_amqp: true, ..facts }))
 }
 
 /// A `Death`: fields 1, 2 and 5 are strings, 6 is bytes, and the others up to 8 are numbers.

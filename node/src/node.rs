@@ -33,7 +33,8 @@ use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{
-    controllers::Controllers, listeners::Listeners, local::LocalNode, services::services, serving::Serving,
+    controllers::Controllers, listeners::Listeners, local::LocalNode, services::services,
+    serving::ServiceDeps,
 };
 use crate::{
     auth::{AuthConfigError, Authenticator},
@@ -249,7 +250,7 @@ impl Node {
             Controllers { owner: &owner, local, identity, failures: failed, tasks: &background };
         let handles = build_handles(config, controllers, &groups, &log, connections, transport, watches);
         let serving =
-            Serving { authenticator, slot: late.service.clone(), health, is_founding, owner: &owner };
+            ServiceDeps { authenticator, slot: late.service.clone(), health, is_founding, owner: &owner };
         let start = |metrics| serving.start(&node_config, &handles, &log, &background, metrics);
         listeners.serve_late(late_ports, &env, &node_config, &late.service, &identity_watch, start);
         let (drain, identity, serving) = (config.drain, identity_watch, stopping.drop_guard());

@@ -17,43 +17,43 @@ thread_local! {
 /// The checked form of `borrow`.
 pub(crate) trait ReadWatch<T> {
     /// Borrows the current value. Within a larger expression, it stays borrowed until the statement ends.
-    fn current(&self) -> Current<'_, T>;
+    fn current(&self) -> WatchRef<'_, T>;
 }
 
 /// The checked form of `borrow_and_update`.
 pub(crate) trait UpdateWatch<T> {
     /// Borrows the current value, and marks it as seen.
-    fn current_and_update(&mut self) -> Current<'_, T>;
+    fn current_and_update(&mut self) -> WatchRef<'_, T>;
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the checked form")]
 impl<T> ReadWatch<T> for watch::Receiver<T> {
     #[track_caller]
-    fn current(&self) -> Current<'_, T> {
-        Current::new(|| self.borrow())
+    fn current(&self) -> WatchRef<'_, T> {
+        WatchRef::new(|| self.borrow())
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the checked form")]
 impl<T> ReadWatch<T> for watch::Sender<T> {
     #[track_caller]
-    fn current(&self) -> Current<'_, T> {
-        Current::new(|| self.borrow())
+    fn current(&self) -> WatchRef<'_, T> {
+        WatchRef::new(|| self.borrow())
     }
 }
 
 #[expect(clippy::disallowed_methods, reason = "this is the checked form")]
 impl<T> UpdateWatch<T> for watch::Receiver<T> {
     #[track_caller]
-    fn current_and_update(&mut self) -> Current<'_, T> {
-        Current::new(|| self.borrow_and_update())
+    fn current_and_update(&mut self) -> WatchRef<'_, T> {
+        WatchRef::new(|| self.borrow_and_update())
     }
 }
 
 /// The borrowed value of a channel.
-pub(crate) struct Current<'a, T>(watch::Ref<'a, T>);
+pub(crate) struct WatchRef<'a, T>(watch::Ref<'a, T>);
 
-impl<'a, T> Current<'a, T> {
+impl<'a, T> WatchRef<'a, T> {
     #[track_caller]
     fn new(borrow: impl FnOnce() -> watch::Ref<'a, T>) -> Self {
         assert_none_held();
@@ -64,7 +64,7 @@ impl<'a, T> Current<'a, T> {
     }
 }
 
-impl<T> Deref for Current<'_, T> {
+impl<T> Deref for WatchRef<'_, T> {
     type Target = T;
 
     fn deref(&self) -> &T {
@@ -72,7 +72,7 @@ impl<T> Deref for Current<'_, T> {
     }
 }
 
-impl<T> Drop for Current<'_, T> {
+impl<T> Drop for WatchRef<'_, T> {
     fn drop(&mut self) {
         if cfg!(debug_assertions) {
             HELD_AT.set(None);

@@ -70,10 +70,10 @@ struct State {
     right: Cache<Fingerprint, Login>,
     wrong: Cache<Fingerprint, ()>,
     /// Bounded by the queue of `Passwords`.
-    hashing: BTreeMap<Fingerprint, Pending>,
+    hashing: BTreeMap<Fingerprint, PendingLogin>,
 }
 
-type Pending = watch::Receiver<Option<Result<Login, LoginError>>>;
+type PendingLogin = watch::Receiver<Option<Result<Login, LoginError>>>;
 
 #[derive(Clone, Copy)]
 struct Attempt {
@@ -212,7 +212,7 @@ impl PasswordLogins {
         attempt: Attempt,
         user: Option<&User>,
         password: &str,
-    ) -> Result<Pending, LoginError> {
+    ) -> Result<PendingLogin, LoginError> {
         state.count_miss(attempt, self.clock.monotonic());
         let ticket = self.passwords.enqueue(Source::Login(attempt.address))?;
         let (verifier, password) = (self.verifier_of(user).clone(), password.to_owned());

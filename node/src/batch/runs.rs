@@ -18,7 +18,7 @@ pub(super) struct DeliveryFields {
 
 /// The attributes of a message, besides its delivery fields, that validation needs.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Facts {
+pub(super) struct MessageAttributes {
     pub(super) is_from_amqp: bool,
     pub(super) extra_key_count: u64,
     pub(super) is_tombstone: bool,
@@ -31,10 +31,10 @@ impl DeliveryFields {
         &mut self,
         limits: &MessageLimits,
         allowances: Allowances,
-        facts: Facts,
+        facts: MessageAttributes,
         position: usize,
     ) -> Result<(), BatchError> {
-        let Facts { is_from_amqp, extra_key_count, is_tombstone, body_bytes } = facts;
+        let MessageAttributes { is_from_amqp, extra_key_count, is_tombstone, body_bytes } = facts;
         let delay_ms_max = allowances.delay_ms_max(is_from_amqp);
         let bounds = [
             ("ttl_ms", self.ttl_ms, delay_ms_max),

@@ -181,9 +181,10 @@ impl Exporter {
                 page.blocks.into_iter().map(|block| BackupItem::Block(queue, block)).collect()
             }
             Record::Ids(mut page) => {
-                let kept = (page.first_number..).zip(page.ids).filter(|(number, _)| *number >= first_id);
-                page.ids =
-                    kept.map(|(_, (at_ms, id))| (self.time.passed_ms.saturating_sub(at_ms), id)).collect();
+                let retained = (page.first_number..).zip(page.ids).filter(|(number, _)| *number >= first_id);
+                page.ids = retained
+                    .map(|(_, (at_ms, id))| (self.time.passed_ms.saturating_sub(at_ms), id))
+                    .collect();
                 vec![item(Record::Ids(page))]
             }
             // Native producers never change clusters. Those of dead letters and redrives have derived ids, and would

@@ -7,7 +7,7 @@ use skein_proto::ids::{Offset, QueueId};
 use super::{
     BlockSpan, PageRecord, Properties, SavedPages, Spill,
     live::LiveTally,
-    page::{Page, Place, Sums},
+    page::{BlockPosition, Page, Sums},
 };
 use crate::offsets::OffsetRange;
 
@@ -93,12 +93,12 @@ impl Blocks {
     }
 
     /// Returns the place of the first block.
-    pub(super) fn front(&self) -> Option<Place> {
+    pub(super) fn front(&self) -> Option<BlockPosition> {
         Some(self.pages.front()?.first_place())
     }
 
     /// Returns the place of the last block.
-    pub(super) fn back(&self) -> Option<Place> {
+    pub(super) fn back(&self) -> Option<BlockPosition> {
         Some(self.pages.back()?.last_place())
     }
 
@@ -307,8 +307,8 @@ impl Blocks {
 
     /// Returns the pages that the newest checkpoint has.
     pub(super) fn saved_pages(&self) -> impl Iterator<Item = u64> {
-        let kept = self.pages.iter().filter(|page| page.is_saved()).map(Page::number);
-        kept.chain(self.gone_pages.iter().copied())
+        let retained = self.pages.iter().filter(|page| page.is_saved()).map(Page::number);
+        retained.chain(self.gone_pages.iter().copied())
     }
 
     /// Returns the memory of the pages' rows, in bytes.

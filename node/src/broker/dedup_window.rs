@@ -62,7 +62,7 @@ impl DedupWindow {
         self.known.contains(&id) && !is_planted(Bug::IdForgotten)
     }
 
-    pub(super) fn has_room(&self, count: usize) -> bool {
+    pub(super) fn has_capacity(&self, count: usize) -> bool {
         self.order.len() + count <= QUEUE_IDS_MAX
     }
 

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use skein_proto::ids::{GroupId, Offset, Sequence};
 
-use self::{dead_letters::DeadLetters, parked::Parked};
+use self::{dead_letters::DeadLetters, parked::ParkedMessages};
 pub use self::{
     dead_letters::{DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun},
     parked::PARKED_RANGES_MAX,
@@ -30,7 +30,7 @@ pub struct Group {
     returned: OffsetRuns<Returned>,
     dead_letters: DeadLetters,
     /// Dead, and not acked, so that the queue keeps them.
-    parked: Parked,
+    parked: ParkedMessages,
     dead_lettered_total: u64,
     dropped_total: u64,
     /// How often the group was moved.
@@ -50,7 +50,7 @@ pub struct Returned {
 
 /// The outcome for messages that were returned, or that the group may not keep.
 #[derive(Debug, Default)]
-pub(super) struct TakenBack {
+pub(super) struct ReturnOutcome {
     /// Messages to deliver again.
     pub(super) redeliver: Vec<(OffsetRange, Returned)>,
     /// Messages that are not delivered again.
@@ -88,7 +88,7 @@ impl Group {
             acked: OffsetSet::new(),
             returned: OffsetRuns::new(),
             dead_letters: DeadLetters::starting_at(Sequence::FIRST),
-            parked: Parked::default(),
+            parked: ParkedMessages::default(),
             dead_lettered_total: 0,
             dropped_total: 0,
             seek_count: 0,
@@ -299,7 +299,7 @@ impl Group {
         back: Return,
         next_offset: Offset,
         policy: DeadLetterPolicy,
-        taken: &mut TakenBack,
+        taken: &mut ReturnOutcome,
     ) {
         // Some may have been dropped while their return was pending. Report them, so that nothing waits for them.
         let open: OffsetSet = self.open_in(back.range).collect();
@@ -325,7 +325,7 @@ impl Group {
         reason: DeadLetterReason,
         next_offset: Offset,
         policy: DeadLetterPolicy,
-        taken: &mut TakenBack,
+        taken: &mut ReturnOutcome,
     ) {
         let range = range.intersect(OffsetRange::between(self.acked_floor, next_offset));
         // Attempt 0 means no delivery, so the attempt count of earlier deliveries applies.
@@ -342,7 +342,7 @@ impl Group {
         reason: DeadLetterReason,
         next_offset: Offset,
         policy: DeadLetterPolicy,
-        taken: &mut TakenBack,
+        taken: &mut ReturnOutcome,
     ) {
         taken.dead.push(range);
         if policy.has_dead_letter_queue {
@@ -366,7 +366,7 @@ impl Group {
         range: OffsetRange,
         reason: DropReason,
         next_offset: Offset,
-        taken: &mut TakenBack,
+        taken: &mut ReturnOutcome,
     ) {
         self.ack(range, next_offset);
         self.dropped_total += range.count;
@@ -388,8 +388,8 @@ impl Group {
         now_ms: u64,
         park_ms: u64,
         next_offset: Offset,
-    ) -> TakenBack {
-        let mut taken = TakenBack::default();
+    ) -> ReturnOutcome {
+        let mut taken = ReturnOutcome::default();
         let expired: Vec<_> = self.parked.expired(now_ms, park_ms).collect();
         for range in expired {
             self.drop_part(range, DropReason::ParkingExpired, next_offset, &mut taken);
@@ -506,7 +506,7 @@ impl Group {
             acked: record.acked.into_iter().collect(),
             returned: record.returned.into_iter().collect(),
             dead_letters,
-            parked: Parked(record.parked.into_iter().collect()),
+            parked: ParkedMessages(record.parked.into_iter().collect()),
             dead_lettered_total: record.dead_lettered_total,
             dropped_total: record.dropped_total,
             seek_count: record.seek_count,

@@ -4,7 +4,7 @@
 
 use skein_proto::ids::Offset;
 
-use super::{Block, BlockSpan, Properties, page::Place};
+use super::{Block, BlockSpan, Properties, page::BlockPosition};
 
 /// The number of fields of a [`Block`].
 const FIELDS: usize = 10;
@@ -67,7 +67,7 @@ impl Packed {
     }
 
     /// Returns where the block of a row lies. Reads no more than a binary search needs.
-    pub(super) fn place(&self, row: usize) -> Place {
+    pub(super) fn place(&self, row: usize) -> BlockPosition {
         let mut at = FIELDS * 64 + row * self.row_bits();
         let mut next = |field: usize| {
             let value = self.words[field] + read(&self.words, at, self.widths[field]);
@@ -77,7 +77,7 @@ impl Packed {
         let (index, first, published_at_ms) = (next(0), next(1), next(2));
         at += usize::from(self.widths[3]) + usize::from(self.widths[4]);
         let count = self.words[5] + read(&self.words, at, self.widths[5]);
-        Place { index, first: Offset::new(first), end: Offset::new(first + count), published_at_ms }
+        BlockPosition { index, first: Offset::new(first), end: Offset::new(first + count), published_at_ms }
     }
 
     /// Returns the heap memory that it takes, in bytes.

@@ -29,16 +29,16 @@ pub(super) struct Page {
     number: u64,
     rows: Rows,
     /// The rows that are kept. Removing a row from this set is cheaper than packing the others again.
-    kept: RowSet,
+    retained: RowSet,
     /// The first and the last row that are kept. Pages are searched by them, more often than anything else is done.
-    ends: Option<(Place, Place)>,
+    ends: Option<(BlockPosition, BlockPosition)>,
     sums: Sums,
-    saved: Saved,
+    saved: CheckpointState,
 }
 
 /// The state of a page in the newest checkpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Saved {
+enum CheckpointState {
     Nothing,
     /// It lacks blocks, or has some that are gone.
     Outdated,
@@ -48,7 +48,7 @@ enum Saved {
 
 /// Where a block lies: the fields that blocks are searched by.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Place {
+pub(super) struct BlockPosition {
     pub(super) index: u64,
     pub(super) first: Offset,
     pub(super) end: Offset,
@@ -70,10 +70,10 @@ impl Page {
         Self {
             number,
             rows: Rows::Open(Vec::new()),
-            kept: RowSet::default(),
+            retained: RowSet::default(),
             ends: None,
             sums: Sums::default(),
-            saved: Saved::Nothing,
+            saved: CheckpointState::Nothing,
         }
     }
 
@@ -83,7 +83,7 @@ impl Page {
         for &block in &record.blocks {
             page.push(block);
         }
-        page.saved = Saved::Current;
+        page.saved = CheckpointState::Current;
         page
     }
 
@@ -100,12 +100,12 @@ impl Page {
     }
 
     /// Returns the place of the first kept block.
-    pub(super) fn first_place(&self) -> Place {
+    pub(super) fn first_place(&self) -> BlockPosition {
         self.ends.expect("only pages with blocks are asked").0
     }
 
     /// Returns the place of the last kept block.
-    pub(super) fn last_place(&self) -> Place {
+    pub(super) fn last_place(&self) -> BlockPosition {
         self.ends.expect("only pages with blocks are asked").1
     }
 
@@ -123,23 +123,30 @@ impl Page {
     /// Returns the retained blocks, for one-off scans of many pages: rows read from disk are not cached.
     pub(super) fn scan(&self) -> impl Iterator<Item = Block> {
         let passing = self.read_past();
-        let kept = passing.is_none().then(|| self.blocks());
-        passing.into_iter().flatten().chain(kept.into_iter().flatten())
+        let retained = passing.is_none().then(|| self.blocks());
+        passing.into_iter().flatten().chain(retained.into_iter().flatten())
     }
 
     /// Returns the kept blocks like [`Page::scan`], from the first one on for which `is_before` is false. It must be
     /// true up to some block, and false from there on.
-    pub(super) fn scan_after(&self, is_before: impl Fn(&Place) -> bool) -> impl Iterator<Item = Block> {
+    pub(super) fn scan_after(
+        &self,
+        is_before: impl Fn(&BlockPosition) -> bool,
+    ) -> impl Iterator<Item = Block> {
         let passing = self.read_past();
         let first_row = passing.is_none().then(|| self.rows.partition_point(&is_before));
-        let kept = first_row.map(|row| self.blocks_from_row(row));
-        let passing = passing.into_iter().flatten().skip_while(move |block| is_before(&Place::of(block)));
-        kept.into_iter().flatten().chain(passing)
+        let retained = first_row.map(|row| self.blocks_from_row(row));
+        let passing =
+            passing.into_iter().flatten().skip_while(move |block| is_before(&BlockPosition::of(block)));
+        retained.into_iter().flatten().chain(passing)
     }
 
     /// Returns the kept blocks from the first one on for which `is_before` is false. It must be true up to some block,
     /// and false from there on.
-    pub(super) fn blocks_after(&self, is_before: impl Fn(&Place) -> bool) -> impl Iterator<Item = Block> {
+    pub(super) fn blocks_after(
+        &self,
+        is_before: impl Fn(&BlockPosition) -> bool,
+    ) -> impl Iterator<Item = Block> {
         self.blocks_from_row(self.rows.partition_point(is_before))
     }
 
@@ -153,9 +160,9 @@ impl Page {
         let Rows::Open(rows) = &mut self.rows else {
             unreachable!("the last page is closed when it has its last block");
         };
-        self.kept.insert(rows.len());
+        self.retained.insert(rows.len());
         rows.push(block);
-        let place = Place::of(&block);
+        let place = BlockPosition::of(&block);
         self.ends = Some((self.ends.map_or(place, |(first, _)| first), place));
         self.sums += Sums::of(&block);
         self.touch();
@@ -164,7 +171,7 @@ impl Page {
     /// Packs the page, to which nothing will be appended any more.
     pub(super) fn close(&mut self) {
         self.rows = Rows::Packed(Packed::new(&self.blocks().collect::<Vec<_>>()));
-        self.kept = RowSet::first(self.rows.len());
+        self.retained = RowSet::first(self.rows.len());
     }
 
     /// Drops the blocks that lie entirely in `range`. The next checkpoint has to write that.
@@ -192,24 +199,27 @@ impl Page {
 
     /// Drops the rows from memory, if the newest checkpoint, which `pages` reads, has all of them.
     pub(super) fn spill(&mut self, queue: QueueId, pages: &Arc<dyn SavedPages>) {
-        if self.saved != Saved::Current || matches!(self.rows, Rows::Open(_)) || self.heap_bytes() == 0 {
+        if self.saved != CheckpointState::Current
+            || matches!(self.rows, Rows::Open(_))
+            || self.heap_bytes() == 0
+        {
             return;
         }
-        let (first, row_count) = (self.first_place().first, self.kept.len());
+        let (first, row_count) = (self.first_place().first, self.retained.len());
         let spilled = Spilled::new(Arc::clone(pages), queue, self.number, first, row_count);
         self.rows = Rows::Spilled(Box::new(spilled));
-        self.kept = RowSet::first(row_count);
+        self.retained = RowSet::first(row_count);
     }
 
     /// Whether a checkpoint has something under this page's number.
     pub(super) fn is_saved(&self) -> bool {
-        self.saved != Saved::Nothing
+        self.saved != CheckpointState::Nothing
     }
 
     /// Returns what a checkpoint needs to write, if anything, and assumes that it is written.
     pub(super) fn take_change(&mut self) -> Option<PageRecord> {
-        let is_changed = self.saved != Saved::Current;
-        self.saved = Saved::Current;
+        let is_changed = self.saved != CheckpointState::Current;
+        self.saved = CheckpointState::Current;
         is_changed.then(|| self.record())
     }
 
@@ -228,7 +238,7 @@ impl Page {
 
     /// Drops all blocks, without looking at any.
     fn clear(&mut self) {
-        self.kept = RowSet::default();
+        self.retained = RowSet::default();
         self.ends = None;
         self.sums = Sums::default();
     }
@@ -242,23 +252,23 @@ impl Page {
     }
 
     fn blocks_from_row(&self, row: usize) -> impl Iterator<Item = Block> {
-        let next = |&row: &usize| self.kept.first_from(row + 1);
-        std::iter::successors(self.kept.first_from(row), next).map(|row| self.rows.get(row))
+        let next = |&row: &usize| self.retained.first_from(row + 1);
+        std::iter::successors(self.retained.first_from(row), next).map(|row| self.rows.get(row))
     }
 
     fn drop_rows(&mut self, first_row: usize, end: Offset) {
-        let mut next = self.kept.first_from(first_row);
+        let mut next = self.retained.first_from(first_row);
         while let Some(row) = next {
             let block = self.rows.get(row);
             if block.end() > end {
                 break;
             }
-            self.kept.remove(row);
+            self.retained.remove(row);
             self.sums -= Sums::of(&block);
-            next = self.kept.first_from(row + 1);
+            next = self.retained.first_from(row + 1);
         }
         let place = |row: Option<usize>| row.map(|row| self.rows.place(row));
-        self.ends = place(self.kept.first_from(0)).zip(place(self.kept.last()));
+        self.ends = place(self.retained.first_from(0)).zip(place(self.retained.last()));
         // Only at half, so that packing the kept rows costs no more than dropping the others did.
         if !self.is_empty() && self.sums.blocks * 2 <= self.rows.len() as u64 {
             self.compact();
@@ -270,15 +280,15 @@ impl Page {
         match &self.rows {
             Rows::Open(_) => {
                 self.rows = Rows::Open(self.blocks().collect());
-                self.kept = RowSet::first(self.rows.len());
+                self.retained = RowSet::first(self.rows.len());
             }
             Rows::Packed(_) | Rows::Spilled(_) => self.close(),
         }
     }
 
     fn touch(&mut self) {
-        if self.saved == Saved::Current {
-            self.saved = Saved::Outdated;
+        if self.saved == CheckpointState::Current {
+            self.saved = CheckpointState::Outdated;
         }
     }
 }
@@ -300,9 +310,9 @@ impl Rows {
         }
     }
 
-    fn place(&self, row: usize) -> Place {
+    fn place(&self, row: usize) -> BlockPosition {
         match self {
-            Self::Open(rows) => Place::of(&rows[row]),
+            Self::Open(rows) => BlockPosition::of(&rows[row]),
             Self::Packed(packed) => packed.place(row),
             Self::Spilled(spilled) => spilled.rows().place(row),
         }
@@ -323,11 +333,11 @@ impl Rows {
     }
 
     /// Returns the first row for which `is_before` is false. It must be true up to some row, and false from there on.
-    fn partition_point(&self, is_before: impl Fn(&Place) -> bool) -> usize {
+    fn partition_point(&self, is_before: impl Fn(&BlockPosition) -> bool) -> usize {
         self.partition_point_below(self.len(), is_before)
     }
 
-    fn partition_point_below(&self, end: usize, is_before: impl Fn(&Place) -> bool) -> usize {
+    fn partition_point_below(&self, end: usize, is_before: impl Fn(&BlockPosition) -> bool) -> usize {
         let (mut low, mut high) = (0, end);
         while low < high {
             let middle = usize::midpoint(low, high);
@@ -341,7 +351,7 @@ impl Rows {
     }
 }
 
-impl Place {
+impl BlockPosition {
     const fn of(block: &Block) -> Self {
         let Block { index, first, published_at_ms, .. } = *block;
         Self { index, first, end: block.end(), published_at_ms }

@@ -25,14 +25,14 @@ use skein_proto::{
 };
 
 pub(super) use self::{
-    append::{Batch, Each},
+    append::{Batch, PerMessageBatch},
     redrive::REDRIVEN_RECORD,
 };
 pub use self::{expansion_barrier::Growth, partition_progress::PartitionProgress};
 use self::{kafka::KafkaState, ready::ReadyState};
 use super::{
     Block, BlockSlice, BlockSpan, DeadLetterReason, DropCounts, Group, LivePart, LogTime, Outcome, Position,
-    Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::TakenBack,
+    Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::ReturnOutcome,
     live::LiveTally, producers::Producers,
 };
 use crate::{
@@ -370,15 +370,15 @@ impl Queue {
         settings: Arc<Settings>,
         revision: u64,
         (index, time): (u64, LogTime),
-    ) -> TakenBack {
+    ) -> ReturnOutcome {
         if revision < self.settings_revision {
-            return TakenBack::default();
+            return ReturnOutcome::default();
         }
         if revision > self.settings_revision {
             self.used_index = index;
         }
         name.clone_into(&mut self.name);
-        self.note_growth(settings.partitions);
+        self.note_expansion_barrier(settings.partitions);
         self.settings = settings;
         self.settings_revision = revision;
         self.forget_ids(time);
@@ -529,20 +529,20 @@ impl Queue {
         id: GroupId,
         settlement: Settlement<'_>,
         now_ms: u64,
-    ) -> Option<TakenBack> {
+    ) -> Option<ReturnOutcome> {
         let Settlement { index, acks, returns, expired, seek_count } = settlement;
         self.used_index = index;
         let policy = self.dead_letter_policy(now_ms);
         let next_offset = self.next_offset;
         if self.groups.get(&id)?.seek_count() != seek_count {
             // The messages were delivered before the group was moved.
-            return Some(TakenBack::default());
+            return Some(ReturnOutcome::default());
         }
         let taken = self.change_group(id, |group| {
             for &range in acks {
                 group.ack(range, next_offset);
             }
-            let mut taken = TakenBack::default();
+            let mut taken = ReturnOutcome::default();
             for &back in returns {
                 group.take_back(back, next_offset, policy, &mut taken);
             }

@@ -23,9 +23,9 @@ use super::{
     Outcome, Position, PublishPart, PublishedBatch, Queue, RecordKey, Returned, Settings,
     closed_queues::ClosedQueues,
     coordination::CoordinatedGroups,
-    group::TakenBack,
+    group::ReturnOutcome,
     live::LiveTally,
-    queue::{Batch, Each, Settlement},
+    queue::{Batch, PerMessageBatch, Settlement},
     settings::CommonSettings,
     traffic::ShardTraffic,
 };
@@ -56,7 +56,7 @@ pub struct Shard {
     coordinated: CoordinatedGroups,
     /// Tracks which of `queues` are being restored. Only storage operations see these queues.
     staging: Staging,
-    observer: Option<Observed>,
+    observer: Option<PendingEvents>,
     /// Queues that changed since the last checkpoint.
     changed_queues: BTreeSet<QueueId>,
     /// Records of queues that were closed since the last checkpoint.
@@ -66,7 +66,7 @@ pub struct Shard {
 
 /// What happened since the dispatcher last asked. It asks after every entry, whose commands bound the size.
 #[derive(Debug, Default)]
-struct Observed {
+struct PendingEvents {
     events: Vec<Event>,
     appended: BTreeMap<QueueId, Offset>,
     /// Messages that were appended for one group, and acked for the others.
@@ -203,7 +203,7 @@ impl Shard {
 
     /// Starts or stops collecting events. Events that were collected before are dropped.
     pub fn observe(&mut self, on: bool) {
-        self.observer = on.then(Observed::default);
+        self.observer = on.then(PendingEvents::default);
     }
 
     /// Takes the events since the last call. An observer asks after each entry, so that events do not pile up.
@@ -248,7 +248,7 @@ impl Shard {
                 let batch =
                     Batch { index, time: self.time, span: *block, count, runs: &[], max_timestamp_ms: None };
                 let (producer, routed, partitions) = (*producer, *routed, *partitions);
-                let each = Each { producer, routed, messages, partitions, body_lengths: &[] };
+                let each = PerMessageBatch { producer, routed, messages, partitions, body_lengths: &[] };
                 self.append(*queue, batch, |queue| queue.publish_each(each, batch))
             }
             Command::PublishTogether { producer, parts } => self.publish_together(index, *producer, parts),
@@ -404,11 +404,11 @@ impl Shard {
         };
         let before = queue.next_offset();
         // Only duplicates take offsets without being stored.
-        let kept_before = queue.settings().dedup_window_ms.map(|_| queue.message_count());
+        let retained_before = queue.settings().dedup_window_ms.map(|_| queue.message_count());
         let outcome = take(queue);
         let next_offset = queue.next_offset();
-        let stored =
-            kept_before.map_or(next_offset.since(before), |kept| queue.message_count().saturating_sub(kept));
+        let stored = retained_before
+            .map_or(next_offset.since(before), |kept| queue.message_count().saturating_sub(kept));
         if next_offset != before || matches!(outcome, Outcome::Published { duplicate: false, .. }) {
             let taken = queue.enforce_limits(batch.time.highest_ms);
             self.traffic.count_published(id, stored);
@@ -481,7 +481,7 @@ impl Shard {
     }
 
     /// Notes events for messages that came back to a group, or died.
-    fn note_taken_back(&mut self, id: QueueId, group: GroupId, taken_back: TakenBack) {
+    fn note_taken_back(&mut self, id: QueueId, group: GroupId, taken_back: ReturnOutcome) {
         self.note_loss(id, Some(group), taken_back.loss);
         for (range, returned) in taken_back.redeliver {
             let Returned { attempts, not_before_ms } = returned;
@@ -496,7 +496,7 @@ impl Shard {
     }
 
     /// Notes events for what a queue dropped because of its limits.
-    fn note_dropped(&mut self, id: QueueId, taken: TakenBack) {
+    fn note_dropped(&mut self, id: QueueId, taken: ReturnOutcome) {
         self.note_loss(id, None, taken.loss);
         if let Some(below) = taken.dropped_below {
             self.note(Event::Purged { queue: id, below });

@@ -32,12 +32,12 @@ use crate::offsets::OffsetRange;
 
 /// A shard whose checkpoints go into a map.
 #[derive(Default)]
-struct Checkpointed {
+struct CheckpointedShard {
     shard: Shard,
     store: BTreeMap<RecordKey, Record>,
 }
 
-impl Checkpointed {
+impl CheckpointedShard {
     fn checkpoint(&mut self) {
         for (key, record) in self.shard.take_changes() {
             match record {
@@ -83,11 +83,11 @@ impl SavedPages for SavedRecords {
 struct Step {
     time_ms: u64,
     commands: Vec<Command>,
-    after: After,
+    after: AfterEntry,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq)]
-enum After {
+enum AfterEntry {
     Nothing,
     Checkpoint,
     Restart,
@@ -287,8 +287,7 @@ fn command() -> impl Strategy<Value = Command> {
 
 /// Begins with an open queue and a group, so that most of what follows finds them.
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let after =
-        prop_oneof![3 => Just(After::Nothing), 1 => Just(After::Checkpoint), 1 => Just(After::Restart)];
+    let after = prop_oneof![3 => Just(AfterEntry::Nothing), 1 => Just(AfterEntry::Checkpoint), 1 => Just(AfterEntry::Restart)];
     // Clocks that are days off change nothing: see the model, which forgets no producer.
     let time_ms = prop_oneof![4 => 0..1_000_u64, 1 => 0..3 * PRODUCER_IDLE_MAX_MS];
     let step = (time_ms, vec(command(), 1..5), after).prop_map(|(time_ms, commands, after)| Step {
@@ -308,7 +307,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         let open = Command::OpenQueue { queue, name: "a".into(), settings, revision: 0 };
         let create =
             Command::CreateGroup { queue, name: "a".into(), start: Position::First, filter: Vec::new() };
-        steps.insert(0, Step { time_ms: 5, commands: vec![open, create], after: After::Nothing });
+        steps.insert(0, Step { time_ms: 5, commands: vec![open, create], after: AfterEntry::Nothing });
         steps
     })
 }
@@ -325,7 +324,7 @@ fn meta(index: u64, time_ms: u64) -> EntryMeta {
 proptest! {
     #[test]
     fn core_matches_a_naive_model(steps in steps(), entries in vec(entries(), 0..6)) {
-        let mut core = Checkpointed::default();
+        let mut core = CheckpointedShard::default();
         let mut model = Model::default();
         for (index, step) in (1..).zip(&steps) {
             for command in step.commands.chunks(1) {
@@ -335,9 +334,9 @@ proptest! {
                 model.check(&core.shard, &entries);
             }
             match step.after {
-                After::Nothing => model.check(&Shard::restore(core.shard.records()).unwrap(), &entries),
-                After::Checkpoint => core.checkpoint(),
-                After::Restart => core.restart(),
+                AfterEntry::Nothing => model.check(&Shard::restore(core.shard.records()).unwrap(), &entries),
+                AfterEntry::Checkpoint => core.checkpoint(),
+                AfterEntry::Restart => core.restart(),
             }
             model.check(&core.shard, &entries);
         }
@@ -347,15 +346,15 @@ proptest! {
     fn restarts_and_observers_change_nothing(steps in steps()) {
         let mut steady = Shard::new();
         steady.observe(true);
-        let mut restarted = Checkpointed::default();
+        let mut restarted = CheckpointedShard::default();
         for (index, step) in (1..).zip(&steps) {
             let outcomes = steady.apply(meta(index, step.time_ms), &step.commands);
             steady.take_events();
             prop_assert_eq!(restarted.shard.apply(meta(index, step.time_ms), &step.commands), outcomes);
             match step.after {
-                After::Nothing => {}
-                After::Checkpoint => restarted.checkpoint(),
-                After::Restart => restarted.restart(),
+                AfterEntry::Nothing => {}
+                AfterEntry::Checkpoint => restarted.checkpoint(),
+                AfterEntry::Restart => restarted.restart(),
             }
             prop_assert_eq!(dump(&steady), dump(&restarted.shard));
         }
@@ -370,7 +369,7 @@ proptest! {
     fn pages_survive_restarts(steps in vec((0..400_u64, 0..600_u64, 0..3_u8), 1..12)) {
         let queue = QueueId::new(1);
         let group = GroupId::new(1);
-        let mut restarted = Checkpointed::default();
+        let mut restarted = CheckpointedShard::default();
         let open = Command::OpenQueue { queue, name: "a".into(), settings: settings(9, None), revision: 0 };
         let create = Command::CreateGroup { queue, name: "a".into(), start: Position::First, filter: Vec::new() };
         restarted.shard.apply(meta(1, 0), &[open, create]);

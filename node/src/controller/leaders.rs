@@ -80,23 +80,23 @@ impl LeaderBalance {
         let mut quiet_since = self.clock.monotonic();
         loop {
             ticks.tick().await;
-            let seen = (self.led(), self.candidates());
+            let seen = (self.known_leaders(), self.candidates());
             if seen != known {
                 (known, quiet_since) = (seen, self.clock.monotonic());
             }
-            let (led, candidates) = &known;
+            let (known_leaders, candidates) = &known;
             if let Some(why) = candidates.why_none(self.node) {
                 self.give_all(candidates, why).await;
                 continue;
             }
             let quiet_for = self.clock.monotonic().saturating_sub(quiet_since);
-            if quiet_for >= QUIET_FOR + TURN * turn(self.node, led) {
-                self.even_out(&candidates.with_room()).await;
+            if quiet_for >= QUIET_FOR + TURN * turn(self.node, known_leaders) {
+                self.even_out(&candidates.with_disk_space()).await;
             }
         }
     }
 
-    fn led(&self) -> KnownLeaders {
+    fn known_leaders(&self) -> KnownLeaders {
         self.groups.iter().map(|group| (group.shard(), group.leadership().current().leader)).collect()
     }
 
@@ -123,8 +123,9 @@ impl LeaderBalance {
         let placement = self.groups.placement();
         for group in self.groups.iter().filter(|group| group.is_leader()) {
             let takers = candidates.takers(self.node, &group.replica_set().voters);
-            let led = self.led();
-            let rank = |node: &NodeId| (candidates.low_on_disk.contains(node), count(&led, *node), *node);
+            let known_leaders = self.known_leaders();
+            let rank =
+                |node: &NodeId| (candidates.low_on_disk.contains(node), count(&known_leaders, *node), *node);
             if let Some(to) =
                 self.successors(group, &placement, &takers, STEADY_AFTER).into_iter().min_by_key(rank)
             {
@@ -160,14 +161,14 @@ impl LeaderBalance {
     /// Returns the leader of each shard and the nodes that could succeed it, as all nodes know them. `None` while a
     /// shard has no leader. A node whose replica is about to go is none of them: it would hand leadership on at once.
     fn leaders(&self, placement: &Placement, may_lead: &BTreeSet<NodeId>) -> Option<Leaders> {
-        let led = |group: &Arc<RaftGroup>| {
+        let known_leaders = |group: &Arc<RaftGroup>| {
             let leader = group.leadership().current().leader?;
             let stay = placement.get(&group.shard())?;
             let mut successors = &(&group.known_replicas().voters & may_lead) & stay;
             successors.remove(&leader);
             Some((group.shard(), leaders::ShardLeader { leader, successors }))
         };
-        self.groups.iter().map(led).collect()
+        self.groups.iter().map(known_leaders).collect()
     }
 
     /// Returns the other nodes that could take over a shard from this node at once.
@@ -216,26 +217,26 @@ impl Candidates {
             return self.may_lead.clone();
         }
         // Under another leader, too, publishes are refused unless a quorum has free disk space.
-        let has_majority = voters.difference(&self.low_on_disk).count() > voters.len() / 2;
-        if has_majority { self.with_room() } else { BTreeSet::new() }
+        let has_quorum = voters.difference(&self.low_on_disk).count() > voters.len() / 2;
+        if has_quorum { self.with_disk_space() } else { BTreeSet::new() }
     }
 
     /// The nodes among which leaders are spread evenly.
-    fn with_room(&self) -> BTreeSet<NodeId> {
+    fn with_disk_space(&self) -> BTreeSet<NodeId> {
         &self.may_lead - &self.low_on_disk
     }
 }
 
-fn count(led: &KnownLeaders, node: NodeId) -> usize {
-    led.values().filter(|leader| **leader == Some(node)).count()
+fn count(known_leaders: &KnownLeaders, node: NodeId) -> usize {
+    known_leaders.values().filter(|leader| **leader == Some(node)).count()
 }
 
 /// Returns how many nodes give leaders away before this one does: those that lead more, and those that lead the same
 /// number and have a lower id.
-fn turn(node: NodeId, led: &KnownLeaders) -> u32 {
-    let own = count(led, node);
-    let others: BTreeSet<_> = led.values().flatten().filter(|other| **other != node).collect();
-    let leads_more = |other: &&NodeId| (count(led, **other), node) > (own, **other);
+fn turn(node: NodeId, known_leaders: &KnownLeaders) -> u32 {
+    let own = count(known_leaders, node);
+    let others: BTreeSet<_> = known_leaders.values().flatten().filter(|other| **other != node).collect();
+    let leads_more = |other: &&NodeId| (count(known_leaders, **other), node) > (own, **other);
     others.into_iter().filter(leads_more).map(|_| 1).sum()
 }
 
@@ -248,9 +249,9 @@ fn own_move(
     may_lead: &BTreeSet<NodeId>,
     fit: impl Fn(ShardId) -> BTreeSet<NodeId>,
 ) -> Option<Move> {
-    let own = leaders.iter().map(|(shard, led)| {
-        let successors = if led.leader == node { fit(*shard) } else { BTreeSet::new() };
-        (*shard, leaders::ShardLeader { leader: led.leader, successors })
+    let own = leaders.iter().map(|(shard, known_leaders)| {
+        let successors = if known_leaders.leader == node { fit(*shard) } else { BTreeSet::new() };
+        (*shard, leaders::ShardLeader { leader: known_leaders.leader, successors })
     });
     let own: Leaders = own.collect();
     let agreed = || {

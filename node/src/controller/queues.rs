@@ -44,11 +44,11 @@ const SHARD_WAIT_MAX: Duration = Duration::from_secs(1);
 const IN_FLIGHT_MAX: usize = 256;
 
 /// The part of the catalog's record of a queue that the queue's shard must know.
-type Wanted<'a> = (QueueId, &'a str, &'a CatalogQueue);
+type DesiredQueue<'a> = (QueueId, &'a str, &'a CatalogQueue);
 
 /// A queue as its shard has it.
 #[derive(Debug, Clone, Copy)]
-struct Actual {
+struct ActualQueue {
     queue: QueueId,
     settings_revision: u64,
     is_retired: bool,
@@ -65,7 +65,7 @@ struct Difference {
 
 /// The catalog revision that a shard's queues have been brought to since this node leads the shard.
 #[derive(Debug, Clone)]
-struct Reached {
+struct ReconciledRevision {
     term: u64,
     revision: u64,
     /// The queues that are not there yet, because they are retired.
@@ -90,7 +90,11 @@ pub async fn reconcile_queues(groups: Arc<RaftGroups>, clock: Clock) {
 }
 
 /// Returns false if some shard is not as it should be yet.
-async fn reconcile(groups: &RaftGroups, reached: &mut BTreeMap<ShardId, Reached>, now: Duration) -> bool {
+async fn reconcile(
+    groups: &RaftGroups,
+    reached: &mut BTreeMap<ShardId, ReconciledRevision>,
+    now: Duration,
+) -> bool {
     let catalog = groups.catalog();
     let led: Vec<_> = groups.iter().skip(1).filter(|group| group.is_leader()).collect();
     // All shards at once, and each with a time limit: a shard without a quorum holds up no other.
@@ -117,13 +121,13 @@ async fn reconcile(groups: &RaftGroups, reached: &mut BTreeMap<ShardId, Reached>
 async fn reconcile_shard(
     catalog: &RaftGroup,
     group: &RaftGroup,
-    before: Option<Reached>,
+    before: Option<ReconciledRevision>,
     now: Duration,
-) -> Option<Reached> {
+) -> Option<ReconciledRevision> {
     let term = group.leadership().current().term;
     let before = before.filter(|before| before.term == term && now < before.all_at + LOOK_AT_ALL_EVERY);
     let (changed, revision) = catalog.replica().with_catalog(|catalog| {
-        let changed_since = |before: &Reached| {
+        let changed_since = |before: &ReconciledRevision| {
             let changed = catalog.queues_changed_since(before.revision)?;
             Some(&changed | &before.retired)
         };
@@ -132,9 +136,11 @@ async fn reconcile_shard(
     // The shard is read before the catalog, so that the catalog is the newer of the two: opening an open queue and
     // closing a closed one do no harm.
     let actual: Vec<_> = group.replica().with_messages(|shard| match &changed {
-        Some(changed) => changed.iter().filter_map(|queue| shard.queue(*queue)).map(Actual::of).collect(),
+        Some(changed) => {
+            changed.iter().filter_map(|queue| shard.queue(*queue)).map(ActualQueue::of).collect()
+        }
         // A queue that a restore has staged has the oldest settings: it is opened if it is wanted, or else closed.
-        None => shard.stored_queues().map(Actual::of).collect(),
+        None => shard.stored_queues().map(ActualQueue::of).collect(),
     });
     let shard = group.shard();
     let Difference { commands, retired } = catalog.replica().with_catalog(|catalog| match &changed {
@@ -142,11 +148,11 @@ async fn reconcile_shard(
             let name_of = |queue: &QueueId| catalog.queue_name(*queue);
             let known =
                 changed.iter().filter_map(name_of).filter_map(|name| Some((name, catalog.queue(name)?)));
-            difference(known.filter_map(|queue| wanted_in(shard, queue)), &actual, catalog.next_queue())
+            difference(known.filter_map(|queue| desired_in(shard, queue)), &actual, catalog.next_queue())
         }
         None => {
-            let wanted = catalog.queues().filter_map(|queue| wanted_in(shard, queue));
-            difference(wanted, &actual, catalog.next_queue())
+            let desired = catalog.queues().filter_map(|queue| desired_in(shard, queue));
+            difference(desired, &actual, catalog.next_queue())
         }
     });
     let commands: Vec<_> = raise_of(group).into_iter().chain(commands).collect();
@@ -155,7 +161,7 @@ async fn reconcile_shard(
         .collect::<Vec<_>>()
         .await;
     let all_at = before.filter(|_| changed.is_some()).map_or(now, |before| before.all_at);
-    outcomes.iter().all(is_done).then_some(Reached { term, revision, retired, all_at })
+    outcomes.iter().all(is_done).then_some(ReconciledRevision { term, revision, retired, all_at })
 }
 
 /// Whether a command took effect. A queue may have been retired just before it, which the next look finds.
@@ -163,7 +169,7 @@ fn is_done(outcome: &Result<CommandOutcome, ProposeError>) -> bool {
     outcome.as_ref().is_ok_and(|outcome| *outcome != CommandOutcome::Shard(Outcome::Retired))
 }
 
-impl Actual {
+impl ActualQueue {
     const fn of(queue: &Queue) -> Self {
         Self {
             queue: queue.id(),
@@ -174,23 +180,27 @@ impl Actual {
 }
 
 /// Returns a queue's desired state in this shard. `None` if the queue belongs to another shard.
-fn wanted_in<'a>(shard: ShardId, (name, queue): (&'a str, &'a CatalogQueue)) -> Option<Wanted<'a>> {
+fn desired_in<'a>(shard: ShardId, (name, queue): (&'a str, &'a CatalogQueue)) -> Option<DesiredQueue<'a>> {
     (queue.shard == shard).then_some((queue.queue, name, queue))
 }
 
 /// Returns the changes that turn the actual queues, sorted by id, into the desired ones. Leaves queues from `next` on
 /// alone: they were created after the state of the catalog that this node knows.
-fn difference<'a>(wanted: impl Iterator<Item = Wanted<'a>>, actual: &[Actual], next: QueueId) -> Difference {
+fn difference<'a>(
+    desired: impl Iterator<Item = DesiredQueue<'a>>,
+    actual: &[ActualQueue],
+    next: QueueId,
+) -> Difference {
     let mut open = Vec::new();
     let mut retired = BTreeSet::new();
     let mut surplus: BTreeSet<_> =
         actual.iter().map(|actual| actual.queue).filter(|&queue| queue < next).collect();
-    for (queue, name, CatalogQueue { settings, settings_revision, .. }) in wanted {
+    for (queue, name, CatalogQueue { settings, settings_revision, .. }) in desired {
         surplus.remove(&queue);
         let place = actual.binary_search_by_key(&queue, |actual| actual.queue);
         match place.map(|place| actual[place]) {
             Ok(actual) if actual.settings_revision >= *settings_revision => {}
-            Ok(Actual { is_retired: true, .. }) => drop(retired.insert(queue)),
+            Ok(ActualQueue { is_retired: true, .. }) => drop(retired.insert(queue)),
             _ => {
                 let (name, settings) = (name.to_owned(), Settings::clone(settings));
                 open.push(Command::OpenQueue { queue, name, settings, revision: *settings_revision });
@@ -208,7 +218,7 @@ mod tests {
     use super::*;
     use crate::{
         broker::CatalogCommand,
-        raft::testing::{Alone, QUEUE, SHARD},
+        raft::testing::{IsolatedNode, QUEUE, SHARD},
     };
 
     const SOON: Duration = Duration::from_secs(30);
@@ -223,9 +233,9 @@ mod tests {
             (format!("queue-{id}"), known)
         };
         let known = [(1, 0), (2, 7), (4, 3), (5, 4), (6, 9)].map(as_known);
-        let wanted = known.iter().map(|(name, known)| (known.queue, name.as_str(), known));
+        let desired = known.iter().map(|(name, known)| (known.queue, name.as_str(), known));
         let actual = [(2, 8, true), (3, 0, true), (5, 1, true), (6, 2, false), (7, 0, false)];
-        let actual = actual.map(|(id, settings_revision, is_retired)| Actual {
+        let actual = actual.map(|(id, settings_revision, is_retired)| ActualQueue {
             queue: queue(id),
             settings_revision,
             is_retired,
@@ -238,7 +248,7 @@ mod tests {
         };
         let commands = vec![Command::CloseQueue { queue: queue(3) }, open(1, 0), open(4, 3), open(6, 9)];
         let expected = Difference { commands, retired: BTreeSet::from([queue(5)]) };
-        assert_eq!(difference(wanted, &actual, queue(7)), expected);
+        assert_eq!(difference(desired, &actual, queue(7)), expected);
     }
 
     async fn change_catalog(groups: &RaftGroups, command: CatalogCommand) {
@@ -248,7 +258,7 @@ mod tests {
     /// The clock stands still, so that nobody looks at all queues again.
     #[tokio::test]
     async fn a_retired_queue_gets_its_new_settings_once_it_is_kept_after_all() {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         node.lead().await;
         let (groups, clock) = (Arc::new(node.groups), Clock::from_source(node.time));
         let shard = groups.get(SHARD).unwrap();

@@ -23,12 +23,12 @@ const SHORT_STAY: Duration = Duration::from_secs(10);
 #[derive(Clone)]
 pub struct ReachableSince {
     clock: Clock,
-    stays: Arc<Mutex<BTreeMap<NodeId, Stays>>>,
+    reachability: Arc<Mutex<BTreeMap<NodeId, Reachability>>>,
 }
 
 /// When one node was reachable, by the monotonic clock.
 #[derive(Debug, Default)]
-struct Stays {
+struct Reachability {
     /// `None` while it is not reachable.
     since: Option<Duration>,
     /// How many of its last stays were short, in a row.
@@ -38,15 +38,15 @@ struct Stays {
 impl ReachableSince {
     /// Tracks the peers' health for the lifetime of this node.
     #[must_use]
-    pub fn follow(mut sightings: watch::Receiver<PeerHealth>, clock: Clock) -> Self {
-        let steady = Self { clock, stays: Arc::default() };
+    pub fn follow(mut peer_health: watch::Receiver<PeerHealth>, clock: Clock) -> Self {
+        let steady = Self { clock, reachability: Arc::default() };
         let follower = steady.clone();
         tasks::spawn(async move {
             loop {
-                let reachable = sightings.current_and_update().reachable.clone();
+                let reachable = peer_health.current_and_update().reachable.clone();
                 follower.note(&reachable);
                 // An error means that the node is stopping.
-                if sightings.changed().await.is_err() {
+                if peer_health.changed().await.is_err() {
                     return;
                 }
             }
@@ -56,22 +56,28 @@ impl ReachableSince {
 
     fn note(&self, reachable: &BTreeSet<NodeId>) {
         let now = self.clock.monotonic();
-        let mut stays = self.stays.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reachability = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
         for node in reachable {
-            stays.entry(*node).or_default();
+            reachability.entry(*node).or_default();
         }
-        stays.iter_mut().for_each(|(node, stays)| stays.note(now, reachable.contains(node)));
+        reachability
+            .iter_mut()
+            .for_each(|(node, reachability)| reachability.note(now, reachable.contains(node)));
     }
 
     /// Returns the nodes that have been reachable for at least this long, and do not flap.
     pub(super) fn for_at_least(&self, long: Duration) -> BTreeSet<NodeId> {
         let now = self.clock.monotonic();
-        let stays = self.stays.lock().unwrap_or_else(PoisonError::into_inner);
-        stays.iter().filter(|(_, stays)| stays.is_steady(now, long)).map(|(node, _)| *node).collect()
+        let reachability = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
+        reachability
+            .iter()
+            .filter(|(_, reachability)| reachability.is_steady(now, long))
+            .map(|(node, _)| *node)
+            .collect()
     }
 }
 
-impl Stays {
+impl Reachability {
     fn note(&mut self, now: Duration, is_reachable: bool) {
         if is_reachable {
             self.since.get_or_insert(now);
@@ -93,15 +99,17 @@ mod tests {
 
     /// Returns after how many seconds a node counts that has stayed for these before, if two are asked for.
     fn steady_after_s(stays_s: &[u64]) -> u64 {
-        let (mut stays, mut now) = (Stays::default(), Duration::ZERO);
+        let (mut reachability, mut now) = (Reachability::default(), Duration::ZERO);
         for stay_s in stays_s {
-            stays.note(now, true);
+            reachability.note(now, true);
             now += Duration::from_secs(*stay_s);
-            stays.note(now, false);
-            assert!(!stays.is_steady(now, Duration::ZERO));
+            reachability.note(now, false);
+            assert!(!reachability.is_steady(now, Duration::ZERO));
         }
-        stays.note(now, true);
-        (0..60).find(|s| stays.is_steady(now + Duration::from_secs(*s), Duration::from_secs(2))).unwrap()
+        reachability.note(now, true);
+        (0..60)
+            .find(|s| reachability.is_steady(now + Duration::from_secs(*s), Duration::from_secs(2)))
+            .unwrap()
     }
 
     #[test]

@@ -15,7 +15,7 @@ use skein_proto::{
 };
 use tokio::sync::watch;
 
-use self::plan::{Known, Reason, Step};
+use self::plan::{PlanInputs, Reason, Step};
 use super::reachable_since::ReachableSince;
 use crate::{
     broker::{ClusterNode, MemberState, Placement, place},
@@ -54,7 +54,7 @@ pub struct ReplicaReconciler {
 /// Which nodes should have replicas.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct DesiredState {
-    wanted: Placement,
+    desired_nodes: Placement,
     /// Leaving nodes, each with the node that takes its place.
     replaced: Vec<(NodeId, NodeId)>,
     /// Nodes that should lead nothing.
@@ -116,7 +116,7 @@ impl ReplicaReconciler {
         let desired = self.groups.catalog().replica().with_catalog(|catalog| {
             DesiredState::of(&catalog.nodes().collect(), catalog.placement(self.shard_count))
         });
-        desired.wanted.values().any(|nodes| !nodes.is_empty()).then_some(desired)
+        desired.desired_nodes.values().any(|nodes| !nodes.is_empty()).then_some(desired)
     }
 
     /// Whether a step is still valid in the current state, after catching up with the catalog's leader: the steps
@@ -146,20 +146,20 @@ impl ReplicaReconciler {
 
     fn next(&self, group: &RaftGroup, desired: &DesiredState) -> Step {
         let replicas = group.replica_set();
-        let Some(wanted) = desired.wanted.get(&group.shard()) else { return Step::Settled };
-        if !replicas.is_changing && replicas.learners.is_empty() && replicas.voters == *wanted {
+        let Some(desired_nodes) = desired.desired_nodes.get(&group.shard()) else { return Step::Settled };
+        if !replicas.is_changing && replicas.learners.is_empty() && replicas.voters == *desired_nodes {
             return Step::Settled;
         }
         let steady = self.steady.for_at_least(STEADY_AFTER);
         let held = if group.shard() == ShardId::CATALOG { self.used_by_others() } else { BTreeSet::new() };
         let fit: BTreeSet<_> = group.caught_up().intersection(&steady).copied().chain([self.node]).collect();
-        let replaced = desired.replaced.iter().filter(|(_, by)| wanted.contains(by));
+        let replaced = desired.replaced.iter().filter(|(_, by)| desired_nodes.contains(by));
         let replaced: Vec<_> = replaced.copied().collect();
         let low_on_disk = self.sightings.current().low_on_disk.clone();
-        let known = Known {
+        let known = PlanInputs {
             leader: self.node,
             replicas: &replicas,
-            wanted,
+            desired_nodes,
             replaced: &replaced,
             held: &held,
             drained: &desired.drained,
@@ -223,8 +223,8 @@ pub fn placed_at_first(nodes: impl Iterator<Item = NodeId>, shard_count: u32) ->
 }
 
 impl DesiredState {
-    fn of(nodes: &BTreeMap<NodeId, &ClusterNode>, wanted: Placement) -> Self {
-        let mut desired = Self { wanted, ..Self::default() };
+    fn of(nodes: &BTreeMap<NodeId, &ClusterNode>, desired_nodes: Placement) -> Self {
+        let mut desired = Self { desired_nodes, ..Self::default() };
         for (id, node) in nodes {
             if node.standing == MemberState::Member {
                 // A node that replaces a lost replacement also takes the place of the node before that.

@@ -15,7 +15,7 @@ use super::{Access, DirLock, Disk, DiskFile, FreeSpace, WRITE_ALIGNMENT_BYTES};
 
 /// The faulty file system. Clones share their files.
 #[derive(Clone)]
-pub struct FaultyDisk(Arc<Mutex<Twin>>);
+pub struct FaultyDisk(Arc<Mutex<FaultyState>>);
 
 /// How a change fails.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -29,7 +29,7 @@ pub enum Fault {
 }
 
 #[derive(Default)]
-struct Twin {
+struct FaultyState {
     files: Vec<Contents>,
     names: BTreeMap<PathBuf, usize>,
     durable_names: BTreeMap<PathBuf, usize>,
@@ -62,7 +62,7 @@ enum NameChange {
 impl FaultyDisk {
     /// Creates an empty disk. The seed determines what a loss of power destroys.
     pub fn new(seed: u64) -> Self {
-        Self(Arc::new(Mutex::new(Twin { random: seed, has_power: true, ..Twin::default() })))
+        Self(Arc::new(Mutex::new(FaultyState { random: seed, has_power: true, ..FaultyState::default() })))
     }
 
     /// Returns how many changes (writes, syncs, and changes of names) were requested.
@@ -166,22 +166,22 @@ impl FaultyDisk {
             unreadable: file.unreadable.clone(),
             ..Contents::default()
         });
-        Self(Arc::new(Mutex::new(Twin {
+        Self(Arc::new(Mutex::new(FaultyState {
             files: files.collect(),
             names: twin.names.clone(),
             durable_names: twin.names.clone(),
             random: twin.random,
             has_power: true,
-            ..Twin::default()
+            ..FaultyState::default()
         })))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Twin> {
+    fn lock(&self) -> MutexGuard<'_, FaultyState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Twin {
+impl FaultyState {
     fn next_random(&mut self) -> u64 {
         // splitmix64
         self.random = self.random.wrapping_add(0x9e37_79b9_7f4a_7c15);
@@ -382,13 +382,13 @@ struct FaultyFile {
 }
 
 impl FaultyFile {
-    fn lock(&self) -> io::Result<MutexGuard<'_, Twin>> {
+    fn lock(&self) -> io::Result<MutexGuard<'_, FaultyState>> {
         let twin = self.disk.lock();
         twin.powered()?;
         if twin.boot == self.boot { Ok(twin) } else { Err(io::Error::other("opened before the restart")) }
     }
 
-    fn begin_change<'a>(&'a self) -> io::Result<(MutexGuard<'a, Twin>, Option<Fault>)> {
+    fn begin_change<'a>(&'a self) -> io::Result<(MutexGuard<'a, FaultyState>, Option<Fault>)> {
         assert!(self.is_writable, "the file was opened to be read");
         let mut twin = self.lock()?;
         let count = twin.change_count;

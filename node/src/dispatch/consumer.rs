@@ -26,8 +26,8 @@ pub(super) struct Consumer {
     pub(super) priority: i32,
     /// One that was cancelled polls from then on.
     pub(super) options: ConsumerOptions,
-    /// Its part of its group's `held_max`.
-    pub(super) held_max: u64,
+    /// Its part of its group's `unacked_max`.
+    pub(super) unacked_max: u64,
     /// Whether it takes no more messages. It is then forgotten when its last lease ends.
     pub(super) detached: bool,
     /// Where it is in its group's round robin, which alone sets this.
@@ -73,7 +73,7 @@ impl Consumer {
             credit,
             priority,
             options: ConsumerOptions::default(),
-            held_max: 0,
+            unacked_max: 0,
             detached: false,
             slot: None,
             before: None,
@@ -105,14 +105,14 @@ impl Consumer {
     }
 
     /// Returns how many messages with this suspicion isolation lets it take. If none: the suspicion that blocks it.
-    pub(super) fn room_beside(&self, offered: Option<Suspicion>) -> Result<u32, Suspicion> {
+    pub(super) fn capacity_beside(&self, offered: Option<Suspicion>) -> Result<u32, Suspicion> {
         let strictest = self.isolated.keys().next().copied().into_iter().chain(offered).min();
         let Some(strictest) = strictest.filter(|_| !self.is_exempt || self.holds_nothing()) else {
             return Ok(u32::MAX);
         };
-        match strictest.held_max.saturating_sub(u32::try_from(self.held_messages).unwrap_or(u32::MAX)) {
+        match strictest.unacked_max.saturating_sub(u32::try_from(self.held_messages).unwrap_or(u32::MAX)) {
             0 => Err(strictest),
-            room => Ok(room),
+            capacity => Ok(capacity),
         }
     }
 
@@ -199,7 +199,7 @@ impl Consumer {
     }
 
     /// Ends the lowest lease that has messages in `range`. A lease that reaches beyond is split: `ended` is the part
-    /// inside, and `kept` are the parts that continue.
+    /// inside, and `remaining` are the parts that continue.
     pub(super) fn end_in(&mut self, range: OffsetRange) -> Option<EndedLease> {
         let straddling = self
             .leases
@@ -213,11 +213,11 @@ impl Consumer {
         let whole = self.end(first)?;
         let (before, rest) = whole.split_at(range.first);
         let (ended, after) = rest.split_at(range.end());
-        let kept = [before, after].map(|part| (!part.range.is_empty()).then_some(part));
-        for part in kept.into_iter().flatten() {
+        let remaining = [before, after].map(|part| (!part.range.is_empty()).then_some(part));
+        for part in remaining.into_iter().flatten() {
             self.grant(part);
         }
-        Some(EndedLease { whole, ended, kept })
+        Some(EndedLease { whole, ended, remaining })
     }
 
     /// Ends all leases.
@@ -237,7 +237,7 @@ pub(super) struct EndedLease {
     /// The part that ended.
     pub(super) ended: Lease,
     /// The parts before and after it that continue.
-    pub(super) kept: [Option<Lease>; 2],
+    pub(super) remaining: [Option<Lease>; 2],
 }
 
 impl Lease {

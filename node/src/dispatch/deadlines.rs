@@ -35,9 +35,9 @@ impl Deadlines {
     }
 
     /// Replaces the deadline of a lease by those of its parts that continue.
-    pub(super) fn split_lease(&mut self, id: ConsumerId, EndedLease { whole, kept, .. }: &EndedLease) {
+    pub(super) fn split_lease(&mut self, id: ConsumerId, EndedLease { whole, remaining, .. }: &EndedLease) {
         self.leases.remove(&(whole.until_ms, id, whole.range.first));
-        for part in kept.iter().flatten() {
+        for part in remaining.iter().flatten() {
             self.leases.insert((part.until_ms, id, part.range.first));
         }
     }

@@ -272,7 +272,7 @@ impl Dispatcher {
         }
         let mut consumer = Consumer::new(key, credit, priority);
         consumer.options = options;
-        group.update_held_max(&mut consumer);
+        group.update_unacked_max(&mut consumer);
         group.counting += u32::from(options.counts_prefetched);
         group.has_begun = true;
         group.consumers.insert(id);
@@ -290,7 +290,7 @@ impl Dispatcher {
         let Some(group) = self.groups.get_mut(&key) else { return };
         consumer.options.polls = true;
         group.unattach(id, consumer);
-        group.update_held_max(consumer);
+        group.update_unacked_max(consumer);
         self.choose_active(key);
         self.work.insert(key);
     }
@@ -300,7 +300,7 @@ impl Dispatcher {
         if let Some(consumer) = self.consumers.get_mut(&id) {
             consumer.credit = credit;
             if let Some(group) = self.groups.get_mut(&consumer.key) {
-                group.update_held_max(consumer);
+                group.update_unacked_max(consumer);
             }
             self.offer_turn(id);
         }
@@ -316,7 +316,7 @@ impl Dispatcher {
         let returned = self.abandon_all(id, &mut consumer);
         if let Some(group) = self.groups.get_mut(&key) {
             group.consumers.remove(&id);
-            group.held_max -= consumer.held_max;
+            group.unacked_max -= consumer.unacked_max;
             group.counting -= u32::from(consumer.options.counts_prefetched);
             if let Some(before) = consumer.before
                 && group.back.get(&before) == Some(&id)
@@ -548,7 +548,7 @@ impl Dispatcher {
 
 /// Returns the parts of a leased range that are kept, each within one block, with their bytes. Ends the lease on the
 /// others, which no group needs any more.
-fn kept_parts(
+fn retained_parts(
     group: &mut Group,
     queue: QueueId,
     range: OffsetRange,

@@ -81,7 +81,7 @@ pub(super) struct Group {
     /// How many consumers count what they have prefetched.
     pub(super) counting: u32,
     /// The most messages that all consumers hold, until one of them gets more credit.
-    pub(super) held_max: u64,
+    pub(super) unacked_max: u64,
     /// Whether consumers have come.
     pub(super) has_begun: bool,
     pub(super) delivered_total: u64,
@@ -129,7 +129,7 @@ impl Group {
             preferred: None,
             exclusive: None,
             counting: 0,
-            held_max: 0,
+            unacked_max: 0,
             has_begun: false,
             delivered_total: 0,
         }
@@ -161,11 +161,12 @@ impl Group {
     }
 
     /// Notes how many messages a consumer may hold from now on; a polling one, with its next message.
-    pub(super) fn update_held_max(&mut self, consumer: &mut Consumer) {
+    pub(super) fn update_unacked_max(&mut self, consumer: &mut Consumer) {
         let (held, _) = consumer.held();
-        let held_max =
+        let unacked_max =
             if consumer.options.polls { held + 1 } else { held.max(consumer.credit.messages.into()) };
-        self.held_max = self.held_max - std::mem::replace(&mut consumer.held_max, held_max) + held_max;
+        self.unacked_max =
+            self.unacked_max - std::mem::replace(&mut consumer.unacked_max, unacked_max) + unacked_max;
     }
 
     /// Stops counting a consumer as one, and takes it out of the round robin.
@@ -235,8 +236,8 @@ impl Group {
         budget: &mut u64,
     ) -> NewTimers {
         // There may be a long stretch without messages, such as those that were published twice.
-        let kept = stored.next_kept(queue, self.fresh_from).unwrap_or(self.next_offset);
-        self.advance_fresh(kept.clamp(self.fresh_from, self.next_offset));
+        let retained = stored.next_kept(queue, self.fresh_from).unwrap_or(self.next_offset);
+        self.advance_fresh(retained.clamp(self.fresh_from, self.next_offset));
         *budget = budget.saturating_sub(LOOKAHEAD_STEP);
         self.sort_ahead(queue, LOOKAHEAD_STEP, stored)
     }
@@ -440,8 +441,8 @@ impl Group {
         timers
     }
 
-    /// Sorts the fresh messages; if only keys matter, no more than `room`.
-    fn sort_ahead(&mut self, queue: QueueId, room: u64, stored: &dyn Stored) -> NewTimers {
+    /// Sorts the fresh messages; if only keys matter, no more than `capacity`.
+    fn sort_ahead(&mut self, queue: QueueId, capacity: u64, stored: &dyn Stored) -> NewTimers {
         const FRESH: Ready = Ready { attempts: 0, not_before_ms: 0 };
         let mut timers = NewTimers::default();
         if !stored.is_ordinary(queue) {
@@ -452,7 +453,7 @@ impl Group {
         }
         let end = match (stored.is_ordinary(queue), self.rules.by_key) {
             (true, false) => self.fresh_from,
-            (true, true) => self.next_offset.min(OffsetRange::new(self.fresh_from, room).end()),
+            (true, true) => self.next_offset.min(OffsetRange::new(self.fresh_from, capacity).end()),
             (false, _) => self.next_offset,
         };
         let fresh = OffsetRange::between(self.fresh_from, end);

@@ -59,11 +59,11 @@ pub(super) struct KeyQueues {
 #[derive(Debug, Clone, Copy)]
 struct Member {
     slot: u16,
-    place: Place,
+    place: MessageState,
 }
 
 #[derive(Debug, Clone, Copy)]
-enum Place {
+enum MessageState {
     /// It waits, and was delivered this often.
     Waits { attempts: u32 },
     /// It holds up its key queue: a consumer has it, or it is on its way back from one, or delayed after that.
@@ -118,8 +118,8 @@ impl KeyQueues {
     /// Returns the messages of a range that wait in key queues, with their attempts.
     pub(super) fn overlapping(&self, range: OffsetRange) -> impl Iterator<Item = (Offset, u32)> {
         self.messages.range(offsets(range)).filter_map(|(&offset, member)| match member.place {
-            Place::Waits { attempts } => Some((offset, attempts)),
-            Place::Out => None,
+            MessageState::Waits { attempts } => Some((offset, attempts)),
+            MessageState::Out => None,
         })
     }
 
@@ -132,7 +132,7 @@ impl KeyQueues {
     pub(super) fn insert(&mut self, slot: u16, range: OffsetRange, attempts: u32) {
         for offset in each(range) {
             self.forget(offset);
-            self.messages.insert(offset, Member { slot, place: Place::Waits { attempts } });
+            self.messages.insert(offset, Member { slot, place: MessageState::Waits { attempts } });
             self.waiting_count += 1;
             self.change_queue(slot, |key_queue| {
                 key_queue.waiting.insert(offset);
@@ -162,12 +162,12 @@ impl KeyQueues {
         let waiting = self.key_queues.get(&slot).map(|key_queue| &key_queue.waiting);
         let length = waiting.map_or(0, BTreeSet::len) as u64;
         let share = (LOOKAHEAD_MESSAGES_MAX / self.key_queues.len().max(1) as u64).min(self.key_queue_max.0);
-        let shared_room =
+        let shared_capacity =
             share.saturating_sub(length).min(LOOKAHEAD_MESSAGES_MAX.saturating_sub(self.waiting_count));
         // A key queue that is full of later messages cannot go on without this one.
         let comes_first = waiting.and_then(BTreeSet::first).is_some_and(|first| range.first < *first);
-        let room = shared_room.max(KEY_QUEUE_MIN.saturating_sub(length)).max(comes_first.into());
-        let (taken, rest) = range.split_at(range.first.plus(room));
+        let capacity = shared_capacity.max(KEY_QUEUE_MIN.saturating_sub(length)).max(comes_first.into());
+        let (taken, rest) = range.split_at(range.first.plus(capacity));
         self.backlog.remove(taken);
         self.insert(slot, taken, 0);
         rest
@@ -187,9 +187,10 @@ impl KeyQueues {
                 self.forget(offset);
                 continue;
             }
-            match self.messages.insert(offset, Member { slot, place: Place::Out }).map(|was| was.place) {
-                Some(Place::Out) => {}
-                Some(Place::Waits { .. }) => {
+            match self.messages.insert(offset, Member { slot, place: MessageState::Out }).map(|was| was.place)
+            {
+                Some(MessageState::Out) => {}
+                Some(MessageState::Waits { .. }) => {
                     self.waiting_count -= 1;
                     self.change_queue(slot, |key_queue| {
                         key_queue.waiting.remove(&offset);
@@ -204,23 +205,23 @@ impl KeyQueues {
     /// Takes out a waiting message, which holds up its key queue from now on. Returns false if it does not wait.
     pub(super) fn take(&mut self, offset: Offset) -> bool {
         let member = self.messages.get(&offset);
-        let Some(&Member { slot, place: Place::Waits { .. } }) = member else { return false };
+        let Some(&Member { slot, place: MessageState::Waits { .. } }) = member else { return false };
         self.hold(slot, OffsetRange::new(offset, 1));
         true
     }
 
     /// Removes the messages of a range that hold up their key queues: they are done.
     pub(super) fn finish(&mut self, range: OffsetRange) {
-        self.forget_those(range, |place| matches!(place, Place::Out));
+        self.forget_those(range, |place| matches!(place, MessageState::Out));
     }
 
     /// Removes the messages of a range that wait.
     pub(super) fn remove(&mut self, range: OffsetRange) {
-        self.forget_those(range, |place| matches!(place, Place::Waits { .. }));
+        self.forget_those(range, |place| matches!(place, MessageState::Waits { .. }));
         self.backlog.remove(range);
     }
 
-    fn forget_those(&mut self, range: OffsetRange, is_meant: impl Fn(Place) -> bool) {
+    fn forget_those(&mut self, range: OffsetRange, is_meant: impl Fn(MessageState) -> bool) {
         let members = self.messages.range(offsets(range));
         let meant: Vec<_> =
             members.filter(|(_, member)| is_meant(member.place)).map(|(&offset, _)| offset).collect();
@@ -231,13 +232,13 @@ impl KeyQueues {
     fn forget(&mut self, offset: Offset) {
         let Some(Member { slot, place }) = self.messages.remove(&offset) else { return };
         match place {
-            Place::Waits { .. } => {
+            MessageState::Waits { .. } => {
                 self.waiting_count -= 1;
                 self.change_queue(slot, |key_queue| {
                     key_queue.waiting.remove(&offset);
                 });
             }
-            Place::Out => self.change_queue(slot, |key_queue| key_queue.out_count -= 1),
+            MessageState::Out => self.change_queue(slot, |key_queue| key_queue.out_count -= 1),
         }
     }
 
@@ -267,7 +268,7 @@ impl KeyQueues {
             self.open.remove(&before);
         }
         if let Some(after) = after
-            && let Some(&Member { place: Place::Waits { attempts }, .. }) = self.messages.get(&after)
+            && let Some(&Member { place: MessageState::Waits { attempts }, .. }) = self.messages.get(&after)
         {
             self.open.insert(after, attempts);
         }

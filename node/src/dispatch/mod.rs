@@ -21,7 +21,7 @@ mod waits;
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
 pub use dispatcher::{Dispatcher, Resumption};
-pub(crate) use waits::{ConsumerLoad, Delayed, Obstacle, Waits};
+pub(crate) use waits::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
 
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
@@ -91,7 +91,7 @@ pub(crate) struct Occupancy {
     /// How many consumers count what they have prefetched.
     pub(crate) counting: u32,
     /// The most messages that all consumers hold, until one of them gets more credit.
-    pub(crate) held_max: u64,
+    pub(crate) unacked_max: u64,
     /// Whether a message is ready that comes before one that is held.
     pub(crate) is_overtaken: bool,
     pub(crate) is_exclusive: bool,

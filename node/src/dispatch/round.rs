@@ -96,7 +96,7 @@ impl Round<'_> {
             let (_, suspicion) = self.group.suspects.first_alike(work.range);
             Requirement {
                 bytes: self.stored.fit(self.key.queue, work.range.first, 1, 0).map_or(0, |(_, bytes)| bytes),
-                held_max: suspicion.map_or(u32::MAX, |suspicion| suspicion.held_max),
+                unacked_max: suspicion.map_or(u32::MAX, |suspicion| suspicion.unacked_max),
             }
         });
         loop {
@@ -133,17 +133,17 @@ impl Round<'_> {
         let consumer =
             self.consumers.get_mut(&id).expect("a consumer is looked up before it is delivered to");
         let (alike, suspicion) = self.group.suspects.first_alike(work.range);
-        let room = match consumer.room_beside(suspicion) {
-            Ok(room) => room,
+        let capacity = match consumer.capacity_beside(suspicion) {
+            Ok(capacity) => capacity,
             Err(strictest) => {
                 let until_ms = consumer.idle_until_ms.get_or_insert(self.steady_ms + strictest.patience_ms());
                 self.deadlines.idling.insert((*until_ms, id));
                 let held =
-                    u32::try_from(consumer.held().0).ok().filter(|_| consumer.room_beside(None).is_ok());
+                    u32::try_from(consumer.held().0).ok().filter(|_| consumer.capacity_beside(None).is_ok());
                 return Attempt::Blocked(Blocked::Isolation { held: held.unwrap_or(u32::MAX) });
             }
         };
-        let count_max = u32::try_from(alike.count).unwrap_or(u32::MAX).min(count_max).min(room);
+        let count_max = u32::try_from(alike.count).unwrap_or(u32::MAX).min(count_max).min(capacity);
         let fit = self.stored.fit(self.key.queue, work.range.first, count_max, consumer.bytes_left());
         let Some((count, bytes)) = fit.filter(|&(count, _)| count > 0) else {
             return Attempt::Missing;

@@ -50,7 +50,7 @@ pub(super) enum Blocked {
 pub(super) struct Requirement {
     pub(super) bytes: u64,
     /// The consumer must hold fewer messages than this.
-    pub(super) held_max: u32,
+    pub(super) unacked_max: u32,
 }
 
 impl RoundRobin {
@@ -139,7 +139,7 @@ impl Level {
 
     fn unblocked_by(&self, requirement: Requirement) -> Option<ConsumerId> {
         let roomiest = self.short_of_bytes.last().filter(|(left, _)| *left >= requirement.bytes);
-        let emptiest = self.isolated.first().filter(|(held, _)| *held < requirement.held_max);
+        let emptiest = self.isolated.first().filter(|(held, _)| *held < requirement.unacked_max);
         roomiest.map(|&(_, id)| id).or(emptiest.map(|&(_, id)| id))
     }
 }

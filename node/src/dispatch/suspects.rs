@@ -16,7 +16,7 @@ const PATIENCE_DOUBLINGS_MAX: u32 = 12;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Suspicion {
     /// The most messages that a consumer may hold while this is one of them.
-    pub(super) held_max: u32,
+    pub(super) unacked_max: u32,
     /// How many consumers died while they held it.
     pub(super) deaths: u32,
 }
@@ -31,7 +31,7 @@ pub(super) struct Suspects {
 
 impl Suspicion {
     /// Most deaths have nothing to do with messages, so the first one slows nothing down.
-    const FIRST: Self = Self { held_max: u32::MAX, deaths: 1 };
+    const FIRST: Self = Self { unacked_max: u32::MAX, deaths: 1 };
 
     pub(super) fn patience_ms(self) -> u64 {
         PATIENCE_MS << self.deaths.saturating_sub(2).min(PATIENCE_DOUBLINGS_MAX)
@@ -57,12 +57,12 @@ impl Suspects {
         }
     }
 
-    /// Notes that a consumer died with these messages among `held_count`.
-    pub(super) fn add(&mut self, range: OffsetRange, held_count: u64) {
-        let batch = u32::try_from(held_count / ISOLATION_DIVISOR).unwrap_or(u32::MAX).max(1);
+    /// Notes that a consumer died with these messages among `unacked_count`.
+    pub(super) fn add(&mut self, range: OffsetRange, unacked_count: u64) {
+        let batch = u32::try_from(unacked_count / ISOLATION_DIVISOR).unwrap_or(u32::MAX).max(1);
         let again = |(run, known): (OffsetRange, &Suspicion)| {
-            let (held_max, deaths) = (known.held_max.min(batch), known.deaths.saturating_add(1));
-            (run, Suspicion { held_max, deaths })
+            let (unacked_max, deaths) = (known.unacked_max.min(batch), known.deaths.saturating_add(1));
+            (run, Suspicion { unacked_max, deaths })
         };
         let known: Vec<_> = self.all.overlapping(range).map(again).collect();
         self.all.insert(range, Suspicion::FIRST);
@@ -74,7 +74,7 @@ impl Suspects {
         if let Some((_, &suspicion)) = self.all.get(message.first)
             && (suspicion.deaths > 1 || is_nearly_exhausted)
         {
-            self.raise(message, Suspicion { held_max: 1, ..suspicion });
+            self.raise(message, Suspicion { unacked_max: 1, ..suspicion });
         }
     }
 
@@ -87,7 +87,7 @@ impl Suspects {
     /// Suspicion only grows, until it is cleared.
     fn raise(&mut self, range: OffsetRange, suspicion: Suspicion) {
         self.all.insert(range, suspicion);
-        if suspicion.held_max == 1 && suspicion.deaths > 2 {
+        if suspicion.unacked_max == 1 && suspicion.deaths > 2 {
             self.persistent.insert(range);
         }
     }

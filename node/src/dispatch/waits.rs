@@ -10,9 +10,9 @@ pub(crate) struct Waits {
     /// Messages behind an unsettled one with the same key.
     pub(crate) behind_key: u64,
     /// Messages that were returned with a delay.
-    pub(crate) backoff: Delayed,
+    pub(crate) backoff: DelayedMessages,
     /// Messages whose first delivery is not due.
-    pub(crate) scheduled: Delayed,
+    pub(crate) scheduled: DelayedMessages,
 }
 
 /// Why ready messages are not being delivered.
@@ -30,7 +30,7 @@ pub(crate) enum Obstacle {
 
 /// Messages that are not due.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Delayed {
+pub(crate) struct DelayedMessages {
     pub(crate) count: u64,
     /// When the first is due, by the wall clock; 0 if there is none.
     pub(crate) next_due_ms: u64,
@@ -47,7 +47,7 @@ pub(crate) struct ConsumerLoad {
     pub(crate) is_standby: bool,
 }
 
-impl Delayed {
+impl DelayedMessages {
     pub(super) fn add(&mut self, count: u64, due_ms: u64) {
         self.next_due_ms = if self.count == 0 { due_ms } else { self.next_due_ms.min(due_ms) };
         self.count += count;

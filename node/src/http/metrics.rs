@@ -44,7 +44,7 @@ pub(super) async fn metrics(State(state): State<HttpState>, RawQuery(query): Raw
     ([(CONTENT_TYPE, Metrics::CONTENT_TYPE)], scrape.into_text() + &state.metrics.to_text())
 }
 
-type Single = (&'static str, Kind, &'static str, u64);
+type ScalarMetric = (&'static str, Kind, &'static str, u64);
 
 fn add_node(scrape: &mut Scrape, state: &HttpState) {
     let groups = &state.api.groups;
@@ -52,7 +52,7 @@ fn add_node(scrape: &mut Scrape, state: &HttpState) {
     let repairs = groups.repairs().counts();
     let installed = groups.iter().map(|group| group.snapshots_installed()).sum();
     let moving = state.api.activities.current().len() as u64;
-    let singles: [Single; 10] = [
+    let singles: [ScalarMetric; 10] = [
         (
             "skein_admission_in_flight_bytes",
             Gauge,
@@ -110,7 +110,7 @@ fn add_node(scrape: &mut Scrape, state: &HttpState) {
 fn add_clients(scrape: &mut Scrape, state: &HttpState) {
     let Some(service) = state.clients.as_ref().and_then(|clients| clients.service().ok()) else { return };
     let (streams, deliveries) = (service.streams(), service.deliveries());
-    let singles: [Single; 6] = [
+    let singles: [ScalarMetric; 6] = [
         (
             "skein_streams",
             Gauge,
@@ -166,7 +166,7 @@ fn add_tls(scrape: &mut Scrape, state: &HttpState) {
 fn add_disk(scrape: &mut Scrape, state: &HttpState) {
     let log = state.log.stats();
     let disk = *state.api.disk.current();
-    let singles: [Single; 10] = [
+    let singles: [ScalarMetric; 10] = [
         ("skein_log_written_bytes_total", Counter, "Bytes written to the log.", log.bytes_written),
         (
             "skein_log_rewritten_bytes_total",
@@ -204,7 +204,7 @@ fn add_disk(scrape: &mut Scrape, state: &HttpState) {
 fn add_integrity(scrape: &mut Scrape, state: &HttpState) {
     let groups = &state.api.groups;
     let count = |is: fn(&RaftGroup) -> bool| groups.iter().filter(|group| is(group)).count() as u64;
-    let singles: [Single; 5] = [
+    let singles: [ScalarMetric; 5] = [
         (
             "skein_replicas_recovering",
             Gauge,
@@ -239,7 +239,7 @@ fn add_integrity(scrape: &mut Scrape, state: &HttpState) {
     add_all(scrape, &singles);
 }
 
-fn add_all(scrape: &mut Scrape, singles: &[Single]) {
+fn add_all(scrape: &mut Scrape, singles: &[ScalarMetric]) {
     for &(name, kind, help, value) in singles {
         scrape.single(name, kind, help, value);
     }

@@ -7,4 +7,4 @@ pub(crate) mod http;
 pub(crate) mod kafka;
 mod stream;
 
-pub(crate) use self::stream::Incoming;
+pub(crate) use self::stream::IncomingConnection;

@@ -21,7 +21,7 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A connection that a port has accepted.
-pub(crate) struct Incoming {
+pub(crate) struct IncomingConnection {
     pub(crate) socket: Box<dyn Socket>,
     pub(crate) info: ConnectionInfo,
     /// Whether it speaks plain text to a node that requires TLS.
@@ -36,7 +36,7 @@ pub(crate) struct Incoming {
 pub(super) struct CutOff(watch::Sender<bool>);
 
 /// Counts one in a gauge, until it is dropped.
-pub(super) struct Counted(Gauge);
+pub(super) struct GaugeGuard(Gauge);
 
 /// Repeats a call without effect for a while, as long as it says that it may succeed later.
 pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
@@ -72,14 +72,14 @@ impl CutOff {
     }
 }
 
-impl Counted {
+impl GaugeGuard {
     pub(super) fn new(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }
 }
 
-impl Drop for Counted {
+impl Drop for GaugeGuard {
     fn drop(&mut self) {
         self.0.dec();
     }

@@ -29,7 +29,7 @@ const SPARE_ENTRIES_MAX: usize = 1_024;
 #[derive(Debug)]
 pub(super) struct TailCache {
     /// The entries of each shard, without a gap and up to its newest.
-    shards: BTreeMap<ShardId, VecDeque<Cached>>,
+    shards: BTreeMap<ShardId, VecDeque<CachedEntry>>,
     bytes: usize,
     bytes_max: usize,
     /// How many entries were ever added.
@@ -41,7 +41,7 @@ pub(super) struct TailCache {
 }
 
 #[derive(Debug)]
-struct Cached {
+struct CachedEntry {
     /// How many entries were added before this one.
     stamp: u64,
     /// The bytes of those entries.
@@ -66,7 +66,7 @@ impl Log {
     }
 }
 
-impl Cached {
+impl CachedEntry {
     fn bytes(&self) -> usize {
         self.entry.payload.len() + ENTRY_OVERHEAD_BYTES
     }
@@ -95,7 +95,7 @@ impl TailCache {
 
     /// Adds an entry that is not on disk yet. It must follow the shard's newest cached entry, if there is one.
     pub(super) fn push(&mut self, shard: ShardId, entry: Entry) {
-        let cached = Cached { stamp: self.pushed_count, bytes_before: self.pushed_bytes, entry };
+        let cached = CachedEntry { stamp: self.pushed_count, bytes_before: self.pushed_bytes, entry };
         self.pushed_count += 1;
         self.pushed_bytes += cached.bytes() as u64;
         self.bytes += cached.bytes();
@@ -175,26 +175,29 @@ impl TailCache {
             .collect()
     }
 
-    fn horizon(&self, newest_bytes: u64) -> Horizon {
-        Horizon { written_count: self.written_count, bytes: self.pushed_bytes.saturating_sub(newest_bytes) }
+    fn horizon(&self, newest_bytes: u64) -> ReleaseBoundary {
+        ReleaseBoundary {
+            written_count: self.written_count,
+            bytes: self.pushed_bytes.saturating_sub(newest_bytes),
+        }
     }
 }
 
 /// The place in the log before which entries may leave the cache.
 #[derive(Clone, Copy)]
-struct Horizon {
+struct ReleaseBoundary {
     written_count: u64,
     bytes: u64,
 }
 
-impl Horizon {
-    fn has_passed(self, cached: &Cached) -> bool {
+impl ReleaseBoundary {
+    fn has_passed(self, cached: &CachedEntry) -> bool {
         cached.stamp < self.written_count && cached.bytes_before < self.bytes
     }
 }
 
 /// Drops entries from the front for as long as they are `unwanted`, and returns their bytes.
-fn drop_oldest(entries: &mut VecDeque<Cached>, unwanted: impl Fn(&Cached) -> bool) -> usize {
+fn drop_oldest(entries: &mut VecDeque<CachedEntry>, unwanted: impl Fn(&CachedEntry) -> bool) -> usize {
     let mut bytes = 0;
     while let Some(cached) = entries.pop_front_if(|cached| unwanted(cached)) {
         bytes += cached.bytes();

@@ -342,7 +342,7 @@ impl Rewrite<'_> {
         parts: &[Part],
     ) -> Result<(), RewriteError> {
         let is_lost = is_planted(Bug::RewriteLoses) && record.0.is_multiple_of(4);
-        if is_lost || self.are_kept_later(shard, parts) {
+        if is_lost || self.are_retained_later(shard, parts) {
             return Ok(());
         }
         // Whole records are read, and checked, however few of their parts are needed.
@@ -372,11 +372,11 @@ impl Rewrite<'_> {
 
     /// Whether a later segment has these parts, from a repair or from an earlier attempt that was cut off. Only later
     /// ones count: two segments that are rewritten and retired together would otherwise each rely on the other.
-    fn are_kept_later(&self, shard: ShardId, parts: &[Part]) -> bool {
+    fn are_retained_later(&self, shard: ShardId, parts: &[Part]) -> bool {
         let is_candidate = {
             let state = self.log.shared.lock();
             let indexed = state.index.shard(shard);
-            let mut segments = indexed.into_iter().flat_map(|indexed| indexed.kept_in(parts[0].index));
+            let mut segments = indexed.into_iter().flat_map(|indexed| indexed.retained_in(parts[0].index));
             segments.any(|number| number > self.segment.number)
         };
         is_candidate && self.log.shared.has_later(shard, parts, self.segment.number)

@@ -31,8 +31,8 @@ const NAME_DIGITS: usize = 20;
 /// How much of a file's space is freed at a time, and the pause before more follows. File systems often send the disk
 /// discards for freed blocks, and all other writes wait for that: 45 ms for 64 MiB at once, and hardly longer than
 /// usual for small parts.
-const GIVE_BACK_BYTES: u64 = 4 << 20;
-const GIVE_BACK_EVERY: Duration = Duration::from_millis(10);
+const SHRINK_STEP_BYTES: u64 = 4 << 20;
+const SHRINK_EVERY: Duration = Duration::from_millis(10);
 
 /// The files of one log.
 pub(super) struct SegmentFiles {
@@ -165,7 +165,7 @@ impl SegmentFiles {
         prepared: &Sender<Result<PreparedSegment, LogFailure>>,
     ) -> Result<(), LogFailure> {
         loop {
-            let pause = if self.has_too_many() { GIVE_BACK_EVERY } else { Duration::MAX };
+            let pause = if self.has_too_many() { SHRINK_EVERY } else { Duration::MAX };
             match jobs.recv_timeout(pause) {
                 Ok(Job::Prepare(number)) => match self.prepare(number) {
                     Err(failure) if failure.operation == Operation::Sync => return Err(failure),
@@ -175,13 +175,13 @@ impl SegmentFiles {
                 Ok(Job::Enlarge(number, bytes)) => drop(prepared.send(self.prepare_again(number, bytes))),
                 Ok(Job::Retire(number)) => self.retire(number)?,
                 Ok(Job::LimitSpares(count_max)) => self.spare_segments_max = count_max,
-                Err(RecvTimeoutError::Timeout) => self.give_back(GIVE_BACK_BYTES)?,
+                Err(RecvTimeoutError::Timeout) => self.shrink_file(SHRINK_STEP_BYTES)?,
                 Err(RecvTimeoutError::Disconnected) => break,
             }
         }
         // Nothing is written any more that would have to wait.
         while self.has_too_many() {
-            self.give_back(u64::MAX)?;
+            self.shrink_file(u64::MAX)?;
         }
         Ok(())
     }
@@ -197,7 +197,7 @@ impl SegmentFiles {
     }
 
     /// Gives back up to `bytes_max` of the space of a file that is not wanted.
-    fn give_back(&mut self, bytes_max: u64) -> Result<(), LogFailure> {
+    fn shrink_file(&mut self, bytes_max: u64) -> Result<(), LogFailure> {
         let (path, bytes) = match self.shrinking.take() {
             Some(shrinking) => shrinking,
             None => {
@@ -348,7 +348,7 @@ mod tests {
     use super::*;
     use crate::disk::faulty::FaultyDisk;
 
-    const SEGMENT_BYTES: u64 = 2 * GIVE_BACK_BYTES + 4096;
+    const SEGMENT_BYTES: u64 = 2 * SHRINK_STEP_BYTES + 4096;
 
     fn files(disk: &FaultyDisk, spare_segments_max: usize) -> SegmentFiles {
         let disk = Arc::new(disk.clone());
@@ -365,12 +365,12 @@ mod tests {
         files.retire(number).unwrap();
         let mut left = Vec::new();
         while files.has_too_many() {
-            files.give_back(GIVE_BACK_BYTES).unwrap();
+            files.shrink_file(SHRINK_STEP_BYTES).unwrap();
             let noted = files.spare_bytes.load(Ordering::Relaxed);
             left.push((segment.reader.bytes().unwrap(), noted));
         }
         // The last part goes with the name.
-        assert_eq!(left, [(GIVE_BACK_BYTES + 4096, GIVE_BACK_BYTES + 4096), (4096, 4096), (4096, 0)]);
+        assert_eq!(left, [(SHRINK_STEP_BYTES + 4096, SHRINK_STEP_BYTES + 4096), (4096, 4096), (4096, 0)]);
         assert!(disk.names().is_empty());
     }
 
@@ -383,7 +383,7 @@ mod tests {
         files.prepare(first).unwrap();
         files.retire(first).unwrap();
         files.spare_segments_max = 0;
-        files.give_back(GIVE_BACK_BYTES).unwrap();
+        files.shrink_file(SHRINK_STEP_BYTES).unwrap();
         disk.restart();
         let mut files = self::files(&disk, 1);
         files.scan_dir().unwrap();

@@ -424,7 +424,7 @@ pub(super) fn decode_batch(
                 damaged.push((at, record));
                 record
             }
-            Err(unsound) => return Err(unsound),
+            Err(corruption) => return Err(corruption),
         };
         records_checksum = crc32c::crc32c_append(records_checksum, &bytes[at..at + 4]);
         records.push((at, record));

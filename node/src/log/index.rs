@@ -266,7 +266,7 @@ impl IndexedShard {
     }
 
     /// Returns the segments that may have kept parts of this entry, newest first.
-    pub(super) fn kept_in(&self, index: u64) -> impl Iterator<Item = SegmentNumber> {
+    pub(super) fn retained_in(&self, index: u64) -> impl Iterator<Item = SegmentNumber> {
         self.kept.iter().rev().filter(move |(_, ranges)| ranges.contains(index)).map(|(number, _)| *number)
     }
 

@@ -24,7 +24,7 @@ pub(super) const TERM_RUN_BYTES: usize = 16;
 /// The size of every entry of the segment.
 pub(super) const POSITION_BYTES: usize = 8;
 /// The size of every kept record of an older entry.
-pub(super) const KEPT_POSITION_BYTES: usize = 8 + POSITION_BYTES;
+pub(super) const RETAINED_POSITION_BYTES: usize = 8 + POSITION_BYTES;
 const SHARD_COUNT_BYTES: usize = 4;
 
 const HAS_VOTE: u32 = 1;
@@ -88,7 +88,7 @@ fn metadata_bytes(index: &Index) -> usize {
 /// Returns the encoded size of the positions in the index.
 pub(super) fn position_bytes(index: &Index) -> usize {
     let bytes = |ShardPositions { entries, kept }: &ShardPositions| {
-        POSITION_BYTES * entries.list.len() + KEPT_POSITION_BYTES * kept.len()
+        POSITION_BYTES * entries.list.len() + RETAINED_POSITION_BYTES * kept.len()
     };
     index.positions().shards.values().map(bytes).sum()
 }

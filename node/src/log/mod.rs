@@ -60,10 +60,10 @@ use batch::AlignedBuffer;
 use files::{SegmentAllocator, SegmentFiles};
 use format::{BLOCK_BYTES, Record, SegmentNumber};
 use index::Index;
-use recovery::{Recovered, recover};
+use recovery::{RecoveredLog, recover};
 use segment::{IndexPlace, Slot};
 use state::{Shared, State, Urgency};
-use witness::{LostFile, Witness};
+use witness::{DurableMarker, LostFile};
 use writer::{ActiveSegment, SealReserve, SegmentStart, Writer};
 
 /// The smallest segment: room for a header, some batches and an index.
@@ -252,10 +252,11 @@ impl Log {
             ..SegmentFiles::to_read(disk, dir)
         };
         let mut recovered = recover(&mut files)?.unwrap_or_else(|| new_log(random));
-        let (witness, lost) = is_witnessed.then(|| Witness::open(&files, &recovered)).transpose()?.unzip();
+        let (witness, lost) =
+            is_witnessed.then(|| DurableMarker::open(&files, &recovered)).transpose()?.unzip();
         let mut buffer = AlignedBuffer::default();
         let active = activate(&mut files, &mut recovered, &mut buffer)?;
-        let Recovered { log_id, index, slots, next_batch, damaged, .. } = recovered;
+        let RecoveredLog { log_id, index, slots, next_batch, damaged, .. } = recovered;
 
         let state = State::new(index, slots, cache_bytes);
         let shared = Arc::new(Shared::new(dir.to_owned(), segment_bytes, damaged, spare_bytes, state));
@@ -487,7 +488,7 @@ impl Log {
     /// Like [`read_kept`](Self::read_kept), but only if the entry is in memory.
     #[must_use]
     pub fn read_kept_cached(&self, shard: ShardId, index: u64) -> Option<KeptEntry> {
-        self.shared.lock().cached_kept(shard, index)
+        self.shared.lock().cached_retained(shard, index)
     }
 
     /// Reads a part of a committed entry, wherever it lies. Blocks.
@@ -539,8 +540,8 @@ impl fmt::Debug for Log {
     }
 }
 
-fn new_log(random: &Random) -> Recovered {
-    Recovered {
+fn new_log(random: &Random) -> RecoveredLog {
+    RecoveredLog {
         log_id: random.u64(),
         index: Index::new(SegmentNumber::new(0)),
         slots: BTreeMap::new(),
@@ -553,7 +554,7 @@ fn new_log(random: &Random) -> Recovered {
 /// Continues the newest segment, or starts the next one if it is sealed.
 fn activate(
     files: &mut SegmentFiles,
-    recovered: &mut Recovered,
+    recovered: &mut RecoveredLog,
     buffer: &mut AlignedBuffer,
 ) -> Result<ActiveSegment, OpenError> {
     if let (Some(tail), Some((_, slot))) = (recovered.tail, recovered.slots.last_key_value()) {

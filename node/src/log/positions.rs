@@ -9,7 +9,7 @@ use skein_proto::ids::ShardId;
 
 /// The most index ranges that describe a segment's retained parts. The retained parts of a shard from two segments
 /// usually form about this many. The more ranges there are, the less often a segment is searched in vain.
-const KEPT_RANGES_MAX: usize = 8;
+const RETAINED_RANGES_MAX: usize = 8;
 
 /// Where a segment's records lie.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -154,7 +154,7 @@ impl KeptRanges {
             self.list[at].end = next.end;
             self.list.remove(at + 1);
         }
-        if self.list.len() > KEPT_RANGES_MAX {
+        if self.list.len() > RETAINED_RANGES_MAX {
             self.join_nearest();
         }
     }
@@ -180,7 +180,7 @@ mod tests {
             let mut ranges = KeptRanges::default();
             for index in &indexes {
                 ranges.insert(*index);
-                prop_assert!(ranges.list.len() <= KEPT_RANGES_MAX);
+                prop_assert!(ranges.list.len() <= RETAINED_RANGES_MAX);
                 prop_assert!(ranges.list.is_sorted_by(|one, next| one.end < next.start));
             }
             prop_assert!(indexes.iter().all(|index| ranges.contains(*index)));

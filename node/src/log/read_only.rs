@@ -8,7 +8,7 @@ use skein_proto::ids::ShardId;
 use super::{
     Entry, KeptEntry, Log, OpenError, Part, ReadError, ShardState,
     files::SegmentFiles,
-    recovery::{Recovered, examine},
+    recovery::{RecoveredLog, examine},
     shard_metadata::ShardMetadata,
     state::{Shared, State},
 };
@@ -28,7 +28,7 @@ impl LogReader {
     /// Opens a log that no process has open, as a node would find it. `None` if there is none.
     pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Option<Self>, OpenError> {
         let Some(examined) = examine(&mut SegmentFiles::to_read(disk, dir))? else { return Ok(None) };
-        let Recovered { index, slots, damaged, .. } = examined.into_recovered();
+        let RecoveredLog { index, slots, damaged, .. } = examined.into_recovered();
         let mut state = State::new(index, slots, 0);
         state.remove_retired_segments();
         Ok(Some(Self(Arc::new(Shared::new(dir.to_owned(), 0, damaged, Arc::default(), state)))))

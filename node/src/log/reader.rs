@@ -34,7 +34,7 @@ pub(super) struct Found {
 
 /// A segment in which an entry, or parts of it, may be found.
 #[derive(Clone, Copy)]
-struct Place {
+struct CandidateSegment {
     segment: SegmentNumber,
     kind: Kind,
     limits: Limits,
@@ -139,7 +139,7 @@ impl Shared {
     ) -> Result<Vec<KeptEntry>, ReadError> {
         loop {
             let limits = Limits { end: u64::MAX, bytes_max };
-            if let Some(entry) = self.lock().cached_kept(shard, index) {
+            if let Some(entry) = self.lock().cached_retained(shard, index) {
                 return Ok(vec![entry]);
             }
             let mut miss = None;
@@ -159,7 +159,7 @@ impl Shared {
     pub(super) fn read_part(&self, shard: ShardId, part: Part) -> Result<Bytes, ReadError> {
         let Part { index, position, length } = part;
         loop {
-            let cached = self.lock().cached_kept(shard, index);
+            let cached = self.lock().cached_retained(shard, index);
             if let Some(bytes) = cached.and_then(|entry| entry.parts.get(position, length)) {
                 return Ok(bytes);
             }
@@ -197,7 +197,7 @@ impl Shared {
 
     /// Reads a kept record that has all of `entry`, and some records after it; `None` if there is none.
     fn read_same(&self, shard: ShardId, entry: &KeptEntry, limits: Limits) -> Option<Vec<KeptEntry>> {
-        let is_candidate = self.lock().index.shard(shard)?.kept_in(entry.index).next().is_some();
+        let is_candidate = self.lock().index.shard(shard)?.retained_in(entry.index).next().is_some();
         let visit = |found: Found| {
             let read = if found.kind == Kind::Kept { found.read(shard).ok()? } else { return None };
             has_all(&read, entry).then_some(read)
@@ -216,7 +216,7 @@ impl Shared {
     }
 
     /// Whether parts of an entry were kept in a later segment than this one. They are all that was needed at that time.
-    pub(super) fn is_kept_later(&self, shard: ShardId, index: u64, than: SegmentNumber) -> bool {
+    pub(super) fn is_retained_later(&self, shard: ShardId, index: u64, than: SegmentNumber) -> bool {
         self.any_place(shard, index, |found, _| found.kind == Kind::Kept && found.segment.number > than)
     }
 
@@ -260,7 +260,7 @@ impl Shared {
     }
 
     /// Looks at one place, and reads the segment's index first if necessary.
-    fn lookup(&self, shard: ShardId, index: u64, place: Place) -> Result<Lookup, ReadError> {
+    fn lookup(&self, shard: ShardId, index: u64, place: CandidateSegment) -> Result<Lookup, ReadError> {
         let (segment, offset) = {
             let mut state = self.lock();
             let Some(slot) = state.slots.get(&place.segment) else { return Ok(Lookup::Retired) };
@@ -337,16 +337,17 @@ impl State {
     }
 
     /// Returns the entry if it is in memory.
-    pub(super) fn cached_kept(&self, shard: ShardId, index: u64) -> Option<KeptEntry> {
+    pub(super) fn cached_retained(&self, shard: ShardId, index: u64) -> Option<KeptEntry> {
         let entry = self.cache.read(shard, index..index.saturating_add(1), usize::MAX).pop()?;
         Some(KeptEntry { index, term: entry.term, parts: Parts::whole(entry.payload) })
     }
 
     /// Returns the segments in which an entry, or parts of it, may be found.
-    fn places(&self, shard: ShardId, index: u64, limits: Limits) -> Vec<Place> {
+    fn places(&self, shard: ShardId, index: u64, limits: Limits) -> Vec<CandidateSegment> {
         let Some(indexed) = self.index.shard(shard) else { return Vec::new() };
-        let kept = indexed.kept_in(index).map(|segment| Place { segment, kind: Kind::Kept, limits });
-        let appended = indexed.span(index).map(|span| Place {
+        let kept =
+            indexed.retained_in(index).map(|segment| CandidateSegment { segment, kind: Kind::Kept, limits });
+        let appended = indexed.span(index).map(|span| CandidateSegment {
             segment: span.segment,
             kind: Kind::Entry,
             limits: Limits { end: limits.end.min(span.end), ..limits },
@@ -355,7 +356,7 @@ impl State {
     }
 }
 
-impl Place {
+impl CandidateSegment {
     /// Looks the entry up in the segment's index. A record that must be in this segment, or may have been in a part
     /// that can no longer be read, counts as damaged if it is not found.
     fn lookup(

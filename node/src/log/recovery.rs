@@ -17,15 +17,15 @@ use super::{
     index::{Inconsistent, Index},
     segment::{FoundBatch, IndexPlace, Segment, Slot},
     segment_scan::{
-        Found, Newest, check_none_later, damaged, find_batch, has_later, has_whole_before, io_error,
-        open_newest, open_segment, open_started,
+        NewestSegment, ScannedSegment, check_none_later, damaged, find_batch, has_later, has_whole_before,
+        io_error, open_newest, open_segment, open_started,
     },
     writer::write_durably,
 };
 use crate::planted::{Bug, is_planted};
 
 /// The log found in a directory.
-pub(super) struct Recovered {
+pub(super) struct RecoveredLog {
     pub(super) log_id: u64,
     pub(super) index: Index,
     pub(super) slots: BTreeMap<SegmentNumber, Slot>,
@@ -37,7 +37,7 @@ pub(super) struct Recovered {
 }
 
 /// How far the intact batches of a segment reach.
-struct Scanned {
+struct ScanExtent {
     next_batch: u64,
     /// Where the next batch would go.
     end: u64,
@@ -48,16 +48,16 @@ struct Scanned {
 }
 
 /// A log without unrepairable damage, as it was found.
-pub(super) struct Examined {
-    recovered: Recovered,
+pub(super) struct ExaminedLog {
+    recovered: RecoveredLog,
     /// Where the newest batch starts in the newest segment.
     newest_batch: u64,
     /// The segment that was prepared but not started, if there is one.
     prepared: Option<Segment>,
 }
 
-impl Examined {
-    pub(super) fn into_recovered(self) -> Recovered {
+impl ExaminedLog {
+    pub(super) fn into_recovered(self) -> RecoveredLog {
         self.recovered
     }
 
@@ -68,8 +68,8 @@ impl Examined {
 }
 
 /// Reads the log and prepares it for new writes; `None` if there is none yet. Refusing a damaged log changes nothing.
-pub(super) fn recover(files: &mut SegmentFiles) -> Result<Option<Recovered>, OpenError> {
-    let Some(Examined { mut recovered, newest_batch, prepared }) = examine(files)? else {
+pub(super) fn recover(files: &mut SegmentFiles) -> Result<Option<RecoveredLog>, OpenError> {
+    let Some(ExaminedLog { mut recovered, newest_batch, prepared }) = examine(files)? else {
         if let Some(number) = files.scan_dir().map_err(io_error(&files.dir, "list"))?.first() {
             files.disk.remove(&files.segment_path(*number)).map_err(io_error(&files.dir, "clear"))?;
         }
@@ -90,7 +90,7 @@ pub(super) fn recover(files: &mut SegmentFiles) -> Result<Option<Recovered>, Ope
 }
 
 /// Reads the log without changing it. `None` if there is none, or one whose only segment was never started.
-pub(super) fn examine(files: &mut SegmentFiles) -> Result<Option<Examined>, OpenError> {
+pub(super) fn examine(files: &mut SegmentFiles) -> Result<Option<ExaminedLog>, OpenError> {
     let numbers = files.scan_dir().map_err(io_error(&files.dir, "list"))?;
     let Some((&newest, older)) = numbers.split_last() else {
         return Ok(None);
@@ -100,11 +100,11 @@ pub(super) fn examine(files: &mut SegmentFiles) -> Result<Option<Examined>, Open
         found.push(open_started(files, *number, found.first())?);
     }
     let prepared = match open_newest(files, newest, found.first())? {
-        Newest::Started(started) => {
+        NewestSegment::Started(started) => {
             found.push(started);
             None
         }
-        Newest::NotStarted(prepared) => Some(prepared),
+        NewestSegment::NotStarted(prepared) => Some(prepared),
     };
     let Some(log_id) = found.first().map(|first| first.header.log_id) else {
         if newest != SegmentNumber::FIRST {
@@ -129,13 +129,13 @@ pub(super) fn examine(files: &mut SegmentFiles) -> Result<Option<Examined>, Open
     if let Some(segment) = &prepared {
         check_none_later(segment, 0, recovered.next_batch)?;
     }
-    Ok(Some(Examined { recovered, newest_batch, prepared }))
+    Ok(Some(ExaminedLog { recovered, newest_batch, prepared }))
 }
 
 /// Checks that every segment that was not retired is there, and that a prepared segment follows the newest of them.
 fn check_none_missing(
     files: &SegmentFiles,
-    recovered: &Recovered,
+    recovered: &RecoveredLog,
     prepared: Option<SegmentNumber>,
 ) -> Result<(), OpenError> {
     let newest = recovered.index.active();
@@ -151,7 +151,7 @@ fn check_none_missing(
 
 /// Applies the segments in order.
 struct Recovery {
-    recovered: Recovered,
+    recovered: RecoveredLog,
     /// Where the newest batch starts in the newest segment.
     newest_batch: u64,
 }
@@ -159,7 +159,7 @@ struct Recovery {
 impl Recovery {
     fn new(log_id: u64, first_batch: u64) -> Self {
         let index = Index::new(SegmentNumber::new(0));
-        let recovered = Recovered {
+        let recovered = RecoveredLog {
             log_id,
             index,
             slots: BTreeMap::new(),
@@ -170,7 +170,7 @@ impl Recovery {
         Self { recovered, newest_batch: 0 }
     }
 
-    fn run(mut self, found: Vec<Found>) -> Result<Self, OpenError> {
+    fn run(mut self, found: Vec<ScannedSegment>) -> Result<Self, OpenError> {
         let newest = found.last().map(|found| found.segment.number);
         let mut headers = found.iter().skip(1).map(|found| found.header).collect::<Vec<_>>().into_iter();
         for found in found {
@@ -183,11 +183,11 @@ impl Recovery {
     /// Applies one segment. `next` is the header of the next segment that exists.
     fn take_segment(
         &mut self,
-        found: Found,
+        found: ScannedSegment,
         next: Option<SegmentHeader>,
         is_newest: bool,
     ) -> Result<(), OpenError> {
-        let Found { segment, header } = found;
+        let ScannedSegment { segment, header } = found;
         let follows = segment.number == self.recovered.index.active().next();
         let is_expected = match follows {
             true => header.first_batch == self.recovered.next_batch,
@@ -205,12 +205,12 @@ impl Recovery {
             None => self.take_batches(&segment, next, is_newest)?,
         };
         self.recovered.tail = match place {
-            Place::Sealed(_) => None,
-            Place::Open { tail } => Some(tail),
+            SealState::Sealed(_) => None,
+            SealState::Open { tail } => Some(tail),
         };
         let index = match place {
-            Place::Sealed(index) => index,
-            Place::Open { .. } => IndexPlace::Active,
+            SealState::Sealed(index) => index,
+            SealState::Open { .. } => IndexPlace::Active,
         };
         self.recovered.slots.insert(segment.number, Slot { segment: Arc::new(segment), index });
         Ok(())
@@ -218,7 +218,7 @@ impl Recovery {
 
     /// Applies a sealed segment's index without reading its records; `None` if it is not sealed or its index is
     /// damaged.
-    fn take_index(&mut self, segment: &Segment, is_newest: bool) -> Result<Option<Place>, OpenError> {
+    fn take_index(&mut self, segment: &Segment, is_newest: bool) -> Result<Option<SealState>, OpenError> {
         let read = || match segment.read_index_offset()? {
             Some(offset) => Ok(segment.read_index(offset)?.map(|(number, block)| (offset, number, block))),
             None => Ok(None),
@@ -233,7 +233,7 @@ impl Recovery {
         applied.map_err(|problem| inconsistent(&segment.path, offset, problem))?;
         self.recovered.next_batch = number + 1;
         self.newest_batch = offset;
-        Ok(Some(Place::Sealed(IndexPlace::OnDisk { offset })))
+        Ok(Some(SealState::Sealed(IndexPlace::OnDisk { offset })))
     }
 
     /// Reads all batches of a segment that is not sealed, or whose index cannot be read.
@@ -242,19 +242,19 @@ impl Recovery {
         segment: &Segment,
         next: Option<SegmentHeader>,
         is_newest: bool,
-    ) -> Result<Place, OpenError> {
+    ) -> Result<SealState, OpenError> {
         let scanned = self.scan(segment, is_newest)?;
         self.recovered.next_batch = scanned.next_batch;
         self.newest_batch = scanned.last_offset;
         if let Some(offset) = scanned.index_offset {
-            return Ok(Place::Sealed(IndexPlace::OnDisk { offset }));
+            return Ok(SealState::Sealed(IndexPlace::OnDisk { offset }));
         }
         if is_newest {
             if !is_planted(Bug::DamageEndsLog) {
                 check_none_later(segment, scanned.end, scanned.next_batch)?;
             }
             tracing::info!(segment = %segment.path.display(), tail = scanned.end, "the log continues here");
-            return Ok(Place::Open { tail: scanned.end });
+            return Ok(SealState::Open { tail: scanned.end });
         }
         let later = || find_batch(segment, scanned.end, scanned.next_batch + 1);
         let is_whole = match next.filter(|next| next.segment == segment.number.next()) {
@@ -273,12 +273,12 @@ impl Recovery {
         tracing::warn!(segment = %segment.path.display(), "an index is damaged; it was rebuilt");
         self.recovered.next_batch += 1;
         let positions = Arc::new(self.recovered.index.positions().clone());
-        Ok(Place::Sealed(IndexPlace::Rebuilt(positions)))
+        Ok(SealState::Sealed(IndexPlace::Rebuilt(positions)))
     }
 
-    fn scan(&mut self, segment: &Segment, is_newest: bool) -> Result<Scanned, OpenError> {
+    fn scan(&mut self, segment: &Segment, is_newest: bool) -> Result<ScanExtent, OpenError> {
         let start = BLOCK_BYTES as u64;
-        let mut scanned = Scanned {
+        let mut scanned = ScanExtent {
             next_batch: self.recovered.next_batch,
             end: start,
             last_offset: start,
@@ -352,7 +352,7 @@ impl Recovery {
 }
 
 /// Whether a segment is sealed, or still open for writes.
-enum Place {
+enum SealState {
     Sealed(IndexPlace),
     Open { tail: u64 },
 }

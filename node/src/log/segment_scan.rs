@@ -17,7 +17,7 @@ use crate::disk::Access;
 const SEARCH_BYTES: usize = 1 << 20;
 
 /// A segment whose header was read.
-pub(super) struct Found {
+pub(super) struct ScannedSegment {
     pub(super) segment: Segment,
     pub(super) header: SegmentHeader,
 }
@@ -26,8 +26,8 @@ pub(super) struct Found {
 pub(super) fn open_started(
     files: &SegmentFiles,
     number: SegmentNumber,
-    first: Option<&Found>,
-) -> Result<Found, OpenError> {
+    first: Option<&ScannedSegment>,
+) -> Result<ScannedSegment, OpenError> {
     let path = files.segment_path(number);
     let header = read_known_header(files, &path)?.ok_or_else(|| damaged(&path, 0, Damage::Header))?;
     if header.segment != number {
@@ -40,11 +40,11 @@ pub(super) fn open_started(
     if segment.bytes != header.segment_bytes {
         return Err(damaged(&path, 0, Damage::Header));
     }
-    Ok(Found { segment, header })
+    Ok(ScannedSegment { segment, header })
 }
 
-pub(super) enum Newest {
-    Started(Found),
+pub(super) enum NewestSegment {
+    Started(ScannedSegment),
     /// The segment was prepared only, or its first write was cut off.
     NotStarted(SegmentNumber),
 }
@@ -54,8 +54,8 @@ pub(super) enum Newest {
 pub(super) fn open_newest(
     files: &SegmentFiles,
     number: SegmentNumber,
-    first: Option<&Found>,
-) -> Result<Newest, OpenError> {
+    first: Option<&ScannedSegment>,
+) -> Result<NewestSegment, OpenError> {
     let path = files.segment_path(number);
     let header = read_known_header(files, &path)?.filter(|header| header.segment == number);
     if let Some(header) = header {
@@ -65,11 +65,11 @@ pub(super) fn open_newest(
             FoundBatch::Sound { header: batch, damaged, .. }
                 if batch.number == header.first_batch && damaged.is_empty() =>
             {
-                return Ok(Newest::Started(found));
+                return Ok(NewestSegment::Started(found));
             }
             // Recovery reads the batch again, in order, and reports what is wrong with it.
             FoundBatch::UnknownKind { number, .. } if number == header.first_batch => {
-                return Ok(Newest::Started(found));
+                return Ok(NewestSegment::Started(found));
             }
             _ if first.is_none() => {
                 let from = BLOCK_BYTES as u64;
@@ -80,7 +80,7 @@ pub(super) fn open_newest(
     } else if first.is_none() {
         check_nothing_followed(files, number)?;
     }
-    Ok(Newest::NotStarted(number))
+    Ok(NewestSegment::NotStarted(number))
 }
 
 /// Checks that a log whose only segment has an unreadable header had just been created when it crashed: its first batch

@@ -70,7 +70,7 @@ impl Log {
             let lost = indexes.filter(|index| found.and_then(|found| found.entries.get(*index)).is_none());
             missing.extend(lost.map(|index| DamagedRecord { shard, index }));
         }
-        missing.retain(|lost| !self.shared.is_kept_later(lost.shard, lost.index, segment.number));
+        missing.retain(|lost| !self.shared.is_retained_later(lost.shard, lost.index, segment.number));
         missing
     }
 
@@ -98,7 +98,7 @@ impl Log {
             }
             Err(Miss::Corruption { index, .. }) => {
                 let is_replaced = kind == Kind::Entry && !self.is_latest(shard, index, segment);
-                if !is_replaced && !self.shared.is_kept_later(shard, index, segment.number) {
+                if !is_replaced && !self.shared.is_retained_later(shard, index, segment.number) {
                     damaged.push(DamagedRecord { shard, index });
                 }
                 Ok(1)

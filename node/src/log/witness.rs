@@ -21,18 +21,18 @@ use super::{
     error::{LogFailure, OpenError, Operation},
     files::SegmentFiles,
     format::{BLOCK_BYTES, Kind, PlacedRecord, is_remnant_of},
-    recovery::Recovered,
+    recovery::RecoveredLog,
     segment::{FoundBatch, Segment},
     segment_scan::io_error,
     writer::write_durably,
 };
 use crate::disk::{self, Access, Disk, DiskFile};
 
-const WITNESS_FILE: &str = "witness";
+const MARKER_FILE: &str = "witness";
 const LOST_FILE: &str = "lost-write.json";
 
 /// The log's id and a batch number, followed by their checksum.
-const WITNESS_BYTES: usize = 8 + 8 + 4;
+const MARKER_BYTES: usize = 8 + 8 + 4;
 
 /// A write that recovery dropped, and that may have been acknowledged.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,7 +54,7 @@ pub enum Lost {
 }
 
 /// The open witness file.
-pub(super) struct Witness {
+pub(super) struct DurableMarker {
     file: Arc<dyn DiskFile>,
     path: PathBuf,
     log_id: u64,
@@ -101,14 +101,14 @@ impl LostWrite {
     }
 }
 
-impl Witness {
+impl DurableMarker {
     /// Looks for a lost write in a log that was just recovered, and records it durably before anything overwrites the
     /// evidence. Also returns a write that was lost earlier, if that is not made up for yet.
     pub(super) fn open(
         files: &SegmentFiles,
-        recovered: &Recovered,
+        recovered: &RecoveredLog,
     ) -> Result<(Self, Option<LostFile>), OpenError> {
-        let (path, log_id) = (files.dir.join(WITNESS_FILE), recovered.log_id);
+        let (path, log_id) = (files.dir.join(MARKER_FILE), recovered.log_id);
         let durable = read(files.disk.as_ref(), &path, log_id).map_err(io_error(&path, "read"))?;
         let tail = recovered.slots.last_key_value().zip(recovered.tail);
         let tail = tail.map(|((_, slot), tail)| (&*slot.segment, tail));
@@ -142,7 +142,7 @@ impl Witness {
 
     /// Notes that a batch is durable. Call it before anything in the batch is acknowledged.
     pub(super) fn note(&self, batch: u64) -> Result<(), LogFailure> {
-        let mut bytes = [0; WITNESS_BYTES];
+        let mut bytes = [0; MARKER_BYTES];
         bytes[..8].copy_from_slice(&self.log_id.to_le_bytes());
         bytes[8..16].copy_from_slice(&batch.to_le_bytes());
         let checksum = crc32c::crc32c(&bytes[..16]);
@@ -198,7 +198,7 @@ fn read(disk: &dyn Disk, path: &Path, log_id: u64) -> io::Result<Option<u64>> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         file => file?,
     };
-    let mut bytes = [0; WITNESS_BYTES];
+    let mut bytes = [0; MARKER_BYTES];
     let is_ours = file.read_at(&mut bytes, 0).is_ok()
         && bytes[..8] == log_id.to_le_bytes()
         && bytes[16..] == crc32c::crc32c(&bytes[..16]).to_le_bytes();
@@ -283,7 +283,7 @@ mod tests {
     fn an_intact_log_has_lost_nothing_with_or_without_its_witness() {
         let dir = damaged(entry, |_, _| {});
         assert_eq!(lost(dir.path()), None);
-        fs::write(dir.path().join(WITNESS_FILE), b"short").unwrap();
+        fs::write(dir.path().join(MARKER_FILE), b"short").unwrap();
         assert_eq!(lost(dir.path()), None);
     }
 
@@ -311,7 +311,7 @@ mod tests {
     fn every_flipped_bit_of_the_headers_is_noticed_without_the_witness() {
         for at in 0..64 {
             let dir = damaged(entry, |block, _| block[at] ^= 1 << (at % 8));
-            fs::remove_file(dir.path().join(WITNESS_FILE)).unwrap();
+            fs::remove_file(dir.path().join(MARKER_FILE)).unwrap();
             assert!(matches!(lost(dir.path()), Some((false, Some(_), _))), "byte {at}");
         }
     }
@@ -336,7 +336,7 @@ mod tests {
     fn a_new_log_takes_its_id_from_the_given_randomness() {
         let disk = FaultyDisk::new(1);
         append(&open_seeded(&disk, 7), 0, LAST);
-        let witnessed = |seed| read(&disk, &Path::new("log").join(WITNESS_FILE), Random::seeded(seed).u64());
+        let witnessed = |seed| read(&disk, &Path::new("log").join(MARKER_FILE), Random::seeded(seed).u64());
         assert!(witnessed(7).unwrap().is_some());
         assert!(witnessed(8).unwrap().is_none());
     }

@@ -19,11 +19,11 @@ use super::{
         pad_to_block,
     },
     index::Index,
-    index_block::{self, KEPT_POSITION_BYTES, POSITION_BYTES, SHARD_BYTES, TERM_RUN_BYTES},
+    index_block::{self, POSITION_BYTES, RETAINED_POSITION_BYTES, SHARD_BYTES, TERM_RUN_BYTES},
     segment::{IndexPlace, Segment, Slot},
     segment_set::RUN_BYTES,
     state::{Item, Shared},
-    witness::Witness,
+    witness::DurableMarker,
 };
 use crate::{
     clock::Clock,
@@ -43,7 +43,7 @@ pub(super) struct Writer {
     /// Measures how long the disk takes. No decision depends on it.
     pub(super) clock: Clock,
     pub(super) on_failure: Box<dyn Fn(LogFailure) + Send>,
-    pub(super) witness: Option<Witness>,
+    pub(super) witness: Option<DurableMarker>,
     /// Held for as long as there may be writes.
     pub(super) _dir_lock: DirLock,
 }
@@ -331,7 +331,7 @@ impl SealReserve {
         let record_bytes = match record.kind {
             Kind::Entry if known == Some(&Some(record.term)) => POSITION_BYTES,
             Kind::Entry => POSITION_BYTES + TERM_RUN_BYTES,
-            Kind::Kept => KEPT_POSITION_BYTES,
+            Kind::Kept => RETAINED_POSITION_BYTES,
             Kind::Vote | Kind::Committed => record.payload.len(),
             // Each retired segment may leave a gap. The payload has 8 bytes for each segment.
             Kind::Retire => record.payload.len() / 8 * RUN_BYTES,

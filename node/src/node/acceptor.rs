@@ -51,7 +51,7 @@ pub(super) struct PendingLimits {
 }
 
 /// What a listener serves.
-pub(super) enum Serves {
+pub(super) enum ListenerKind {
     Grpc {
         slots: Slots,
         requires_authentication: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -70,7 +70,7 @@ pub(super) enum Serves {
 /// Accepts connections, and returns them once they have begun to speak.
 pub(super) struct Acceptor {
     listener: Box<dyn Listener>,
-    entrance: Arc<Entrance>,
+    accept_state: Arc<AcceptState>,
     silent: PendingPool,
     /// Bounded by the slots and the pool, of which each connection in it has a part.
     ready: mpsc::UnboundedReceiver<Connection>,
@@ -80,8 +80,8 @@ pub(super) struct Acceptor {
 }
 
 /// State shared by the tasks of a listener's pending connections.
-struct Entrance {
-    serves: Serves,
+struct AcceptState {
+    serves: ListenerKind,
     opener: Opener,
     speaking: PendingPool,
     ready: mpsc::UnboundedSender<Connection>,
@@ -90,30 +90,30 @@ struct Entrance {
 impl Acceptor {
     pub(super) fn new(
         listener: Box<dyn Listener>,
-        serves: Serves,
+        serves: ListenerKind,
         limits: PendingLimits,
         tls: Option<NodeTls>,
         close_all: CancellationToken,
     ) -> Self {
         let (protocol, speaking) = match serves {
-            Serves::Grpc { .. } => (Protocol::Http2, "connections without a login or beyond the limit"),
-            Serves::Stream { protocol: Protocol::Kafka, .. } => {
+            ListenerKind::Grpc { .. } => (Protocol::Http2, "connections without a login or beyond the limit"),
+            ListenerKind::Stream { protocol: Protocol::Kafka, .. } => {
                 (Protocol::Kafka, "Kafka connections without a login or beyond the limit")
             }
-            Serves::Stream { protocol, .. } => {
+            ListenerKind::Stream { protocol, .. } => {
                 (protocol, "AMQP connections without a login or beyond the limit")
             }
-            Serves::Http(_) => (Protocol::Http1, "HTTP connections"),
+            ListenerKind::Http(_) => (Protocol::Http1, "HTTP connections"),
         };
         let (sender, ready) = mpsc::unbounded_channel();
-        let entrance = Arc::new(Entrance {
+        let accept_state = Arc::new(AcceptState {
             serves,
             opener: Opener::new(protocol, tls, limits.handshakes),
             speaking: PendingPool::new(limits.speaking, speaking),
             ready: sender,
         });
         let silent = PendingPool::new(limits.silent, "connections that are silent or wait for a handshake");
-        Self { listener, entrance, silent, ready, close_all, accepted_count: 0 }
+        Self { listener, accept_state, silent, ready, close_all, accepted_count: 0 }
     }
 
     /// Cancel-safe, but for the connection that it may be accepting.
@@ -134,7 +134,7 @@ impl Acceptor {
             };
             let closed = self.close_all.child_token();
             let pending = self.silent.enter(remote_addr.ip(), &closed).await;
-            tasks::spawn(Arc::clone(&self.entrance).receive((socket, remote_addr), closed, pending));
+            tasks::spawn(Arc::clone(&self.accept_state).receive((socket, remote_addr), closed, pending));
             self.accepted_count += 1;
             if self.accepted_count.is_multiple_of(BURST) {
                 tokio::task::yield_now().await;
@@ -148,7 +148,7 @@ impl Acceptor {
     }
 }
 
-impl Entrance {
+impl AcceptState {
     /// Looks after a connection for as long as it is pending.
     async fn receive(
         self: Arc<Self>,
@@ -189,9 +189,9 @@ impl Entrance {
     ) -> Option<(Admission, Instant)> {
         let pending = || self.speaking.enter(remote_addr.ip(), closed);
         let (slots, requires_authentication) = match &self.serves {
-            Serves::Grpc { slots, requires_authentication }
-            | Serves::Stream { slots, requires_authentication, .. } => (slots, requires_authentication),
-            Serves::Http(slots) => {
+            ListenerKind::Grpc { slots, requires_authentication }
+            | ListenerKind::Stream { slots, requires_authentication, .. } => (slots, requires_authentication),
+            ListenerKind::Http(slots) => {
                 let admission = slots.pending(pending().await, false);
                 admission.admitted().cancel();
                 return Some((admission, deadline));
@@ -204,7 +204,7 @@ impl Entrance {
             return Some((admission, deadline));
         }
         // An AMQP client is told of the limit, at the end of its handshake.
-        if !slots.has_peer_reserve() && matches!(self.serves, Serves::Grpc { .. }) {
+        if !slots.has_peer_reserve() && matches!(self.serves, ListenerKind::Grpc { .. }) {
             return None;
         }
         Some((slots.pending(pending().await, false), deadline.min(Instant::now() + PROBATION)))

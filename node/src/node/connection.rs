@@ -15,7 +15,7 @@ use tonic::transport::server::Connected;
 
 use super::{
     connection_limit::Admission,
-    opening::{Encryption, Opened},
+    opening::{Encryption, OpenedSocket},
 };
 use crate::{
     env::net::{ConnectionInfo, Socket},
@@ -31,17 +31,17 @@ pub(super) struct Connection {
     socket: Box<dyn Socket>,
     /// The bytes read from the socket before the server got it.
     received: Bytes,
-    accepted: Accepted,
+    accepted: ConnectionContext,
     /// One for each direction, since different tasks may wait for them.
-    read_closed: Closed,
-    write_closed: Closed,
+    read_closed: CloseSignal,
+    write_closed: CloseSignal,
     /// `None` once the connection is no longer pending.
     budget: Option<ReadBudget>,
 }
 
 /// The connection details available to each of its requests.
 #[derive(Clone)]
-pub(super) struct Accepted {
+pub(super) struct ConnectionContext {
     pub(super) info: ConnectionInfo,
     pub(super) encryption: Encryption,
     pub(super) admission: Arc<Admission>,
@@ -54,9 +54,9 @@ struct ReadBudget {
     lifted: Pin<Box<WaitForCancellationFutureOwned>>,
 }
 
-struct Closed(Pin<Box<WaitForCancellationFutureOwned>>);
+struct CloseSignal(Pin<Box<WaitForCancellationFutureOwned>>);
 
-impl Closed {
+impl CloseSignal {
     /// Fails if the token is cancelled. Otherwise the task is woken when it is.
     fn check(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         match self.0.as_mut().poll(cx) {
@@ -68,32 +68,32 @@ impl Closed {
 
 impl Connection {
     pub(super) fn new(
-        opened: Opened,
+        opened: OpenedSocket,
         remote_addr: SocketAddr,
         closed: CancellationToken,
         admission: Admission,
     ) -> Self {
-        let Opened { socket, received, encryption } = opened;
+        let OpenedSocket { socket, received, encryption } = opened;
         let client_certificate = match &encryption {
             Encryption::Tls(Caller::User(name)) => Some(Arc::clone(name)),
             _ => None,
         };
         let [read_closed, write_closed] =
-            [(); 2].map(|()| Closed(Box::pin(closed.clone().cancelled_owned())));
+            [(); 2].map(|()| CloseSignal(Box::pin(closed.clone().cancelled_owned())));
         let lifted = Box::pin(admission.admitted().clone().cancelled_owned());
         let budget =
             Some(ReadBudget { bytes_left: PENDING_BYTES_MAX.saturating_sub(received.len()), lifted });
         let authenticated = CancellationToken::new();
         let info = ConnectionInfo { remote_addr, closed, client_certificate, authenticated };
         let listing = Listing::new(matches!(encryption, Encryption::Tls(_)));
-        let accepted = Accepted { info, encryption, admission: Arc::new(admission), listing };
+        let accepted = ConnectionContext { info, encryption, admission: Arc::new(admission), listing };
         Self { socket, received, accepted, read_closed, write_closed, budget }
     }
 }
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let Accepted { info, admission, .. } = &self.accepted;
+        let ConnectionContext { info, admission, .. } = &self.accepted;
         if info.closed.is_cancelled() {
             // Otherwise the kernel would keep the send buffer for a client that does not read, and not tell it.
             self.socket.reset_on_drop();
@@ -110,9 +110,9 @@ impl Socket for Connection {
 }
 
 impl Connected for Connection {
-    type ConnectInfo = Accepted;
+    type ConnectInfo = ConnectionContext;
 
-    fn connect_info(&self) -> Accepted {
+    fn connect_info(&self) -> ConnectionContext {
         self.accepted.clone()
     }
 }

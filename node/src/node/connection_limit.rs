@@ -40,7 +40,7 @@ pub(super) struct Slots {
 
 /// One connection's claim on its listener's capacity. Its calls decide whether it gets a slot.
 pub(super) struct Admission {
-    held: Mutex<Held>,
+    held: Mutex<AdmissionState>,
     slots: Slots,
     /// Whether only an authenticated call earns it a slot.
     needs_authentication: bool,
@@ -56,7 +56,7 @@ pub(super) struct Admission {
 /// A call on a pending connection, until it is answered.
 pub(super) struct PendingCall(Arc<Admission>);
 
-enum Held {
+enum AdmissionState {
     Pending {
         _pending: Pending,
     },
@@ -102,10 +102,10 @@ impl Slots {
     }
 
     pub(super) fn pending(&self, pending: Pending, needs_authentication: bool) -> Admission {
-        self.admission(Held::Pending { _pending: pending }, needs_authentication)
+        self.admission(AdmissionState::Pending { _pending: pending }, needs_authentication)
     }
 
-    fn admission(&self, held: Held, needs_authentication: bool) -> Admission {
+    fn admission(&self, held: AdmissionState, needs_authentication: bool) -> Admission {
         Admission {
             held: Mutex::new(held),
             slots: self.clone(),
@@ -117,7 +117,7 @@ impl Slots {
         }
     }
 
-    fn take_regular(&self) -> Option<Held> {
+    fn take_regular(&self) -> Option<AdmissionState> {
         let permit = self.limits.iter().find_map(ConnectionLimit::try_take);
         if permit.is_none() && self.warnings.allows() {
             tracing::warn!(
@@ -125,7 +125,7 @@ impl Slots {
                  limits.connections_max and the limit of open files (ulimit -Hn)"
             );
         }
-        permit.map(|permit| Held::Regular { _permit: permit })
+        permit.map(|permit| AdmissionState::Regular { _permit: permit })
     }
 }
 
@@ -133,11 +133,11 @@ impl Admission {
     /// Moves a pending connection into the reserve for peers or, if that is full, into a regular slot.
     pub(super) fn admit_peer(&self) {
         let mut held = self.held();
-        if !matches!(*held, Held::Pending { .. }) {
+        if !matches!(*held, AdmissionState::Pending { .. }) {
             return;
         }
         let reserved = self.slots.peers.as_ref().and_then(ConnectionLimit::try_take);
-        let reserved = reserved.map(|permit| Held::Peer { _permit: permit });
+        let reserved = reserved.map(|permit| AdmissionState::Peer { _permit: permit });
         if let Some(slot) = reserved.or_else(|| self.slots.take_regular()) {
             *held = slot;
             self.admitted.cancel();
@@ -149,9 +149,9 @@ impl Admission {
     pub(super) fn admit_client(&self, connection: &ConnectionInfo) -> bool {
         let mut held = self.held();
         match *held {
-            Held::Regular { .. } => return true,
-            Held::Nothing => return false,
-            Held::Pending { .. } | Held::Peer { .. } => {}
+            AdmissionState::Regular { .. } => return true,
+            AdmissionState::Nothing => return false,
+            AdmissionState::Pending { .. } | AdmissionState::Peer { .. } => {}
         }
         let Some(slot) = self.slots.take_regular() else { return false };
         if !self.needs_authentication || connection.authenticated.is_cancelled() {
@@ -180,7 +180,7 @@ impl Admission {
     }
 
     pub(super) fn release(&self) {
-        *self.held() = Held::Nothing;
+        *self.held() = AdmissionState::Nothing;
     }
 
     /// Gives the connection a slot once it has authenticated, and closes it if it has none by the deadline.
@@ -210,7 +210,7 @@ impl Admission {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, Held> {
+    fn held(&self) -> MutexGuard<'_, AdmissionState> {
         self.held.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -38,7 +38,7 @@ struct Shared {
 type Rank = (usize, Reverse<u64>);
 
 /// Takes a connection out of the queue when it is closed.
-struct Waiting<'a>(&'a Shared, Rank);
+struct QueueGuard<'a>(&'a Shared, Rank);
 
 impl HandshakeQueue {
     /// Must run within a tokio runtime.
@@ -52,7 +52,7 @@ impl HandshakeQueue {
         let rank = (connection.count_of_source().min(BUSY_FROM), Reverse(connection.number()));
         let (begin, begun) = oneshot::channel();
         self.shared.waiting().insert(rank, begin);
-        let _waiting = Waiting(&self.shared, rank);
+        let _waiting = QueueGuard(&self.shared, rank);
         self.shared.has_waiting.notify_one();
         // The sender is not dropped before it has sent.
         let _ = begun.await;
@@ -85,7 +85,7 @@ impl Shared {
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for QueueGuard<'_> {
     fn drop(&mut self) {
         self.0.waiting().remove(&self.1);
     }

@@ -4,7 +4,7 @@ use axum::{extract::connect_info::Connected, serve::IncomingStream};
 use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
-use super::{acceptor::Acceptor, connection::Accepted};
+use super::{acceptor::Acceptor, connection::ConnectionContext};
 use crate::{
     config::NodeConfig,
     listener::{
@@ -31,7 +31,7 @@ pub(super) fn build(
 
 impl Connected<IncomingStream<'_, Acceptor>> for HttpConnection {
     fn connect_info(stream: IncomingStream<'_, Acceptor>) -> Self {
-        let Accepted { info, admission, .. } = stream.io().connect_info();
+        let ConnectionContext { info, admission, .. } = stream.io().connect_info();
         Self::new(info, move |info| admission.admit_client(info))
     }
 }

@@ -9,8 +9,8 @@ use tonic::transport::server::Connected as _;
 
 use super::{
     StartError,
-    acceptor::{Acceptor, PendingLimits, Serves},
-    connection::{Accepted, Connection},
+    acceptor::{Acceptor, ListenerKind, PendingLimits},
+    connection::{Connection, ConnectionContext},
     connection_limit::{ConnectionLimit, Slots},
     http_api,
     opening::Encryption,
@@ -24,7 +24,7 @@ use crate::{
     },
     http::{self, HttpState},
     listener::{
-        Incoming,
+        IncomingConnection,
         amqp::AmqpListener,
         http::{HttpApi, HttpConnection},
         kafka::KafkaListener,
@@ -125,9 +125,9 @@ async fn listen(
     env.network().listen(address).await.map_err(|source| StartError::Listen { field, address, source })
 }
 
-fn incoming(connection: Connection) -> Incoming {
-    let Accepted { info, encryption, admission, .. } = connection.connect_info();
-    Incoming {
+fn incoming(connection: Connection) -> IncomingConnection {
+    let ConnectionContext { info, encryption, admission, .. } = connection.connect_info();
+    IncomingConnection {
         socket: Box::new(connection),
         info: info.clone(),
         lacks_tls: encryption == Encryption::Missing,
@@ -185,7 +185,8 @@ impl Listeners {
             let requires_authentication = Arc::clone(&requires_authentication);
             let limits =
                 pending_limits(if role == ListenerRole::Peers { files / PEER_PORT_PART } else { files });
-            let acceptor = self.acceptor(listener, Serves::Grpc { slots, requires_authentication }, limits);
+            let acceptor =
+                self.acceptor(listener, ListenerKind::Grpc { slots, requires_authentication }, limits);
             self.tasks.spawn_graceful(services.serve(acceptor, role, self.closed()));
         };
         let Some(peer_port) = ports.peers else {
@@ -252,7 +253,7 @@ impl Listeners {
     }
 
     fn stream_acceptor(&self, port: Box<dyn Listener>, protocol: Protocol, slot: ServiceSlot) -> Acceptor {
-        let serves = Serves::Stream {
+        let serves = ListenerKind::Stream {
             protocol,
             slots: Slots::new([self.clients.clone()]),
             requires_authentication: Arc::new(move || slot.requires_authentication()),
@@ -271,7 +272,7 @@ impl Listeners {
     fn serve_http(&self, listener: Box<dyn Listener>, api: HttpApi, state: HttpState) {
         let limits =
             PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
-        let serves = Serves::Http(Slots::new([self.clients.clone()]));
+        let serves = ListenerKind::Http(Slots::new([self.clients.clone()]));
         let (acceptor, closed) = (self.acceptor(listener, serves, limits), self.closed());
         let service = api.router(http::router(state)).into_make_service_with_connect_info::<HttpConnection>();
         self.tasks.spawn_graceful(async move {
@@ -283,7 +284,7 @@ impl Listeners {
         });
     }
 
-    fn acceptor(&self, listener: Box<dyn Listener>, serves: Serves, limits: PendingLimits) -> Acceptor {
+    fn acceptor(&self, listener: Box<dyn Listener>, serves: ListenerKind, limits: PendingLimits) -> Acceptor {
         Acceptor::new(listener, serves, limits, self.tls.clone(), self.close_all.clone())
     }
 

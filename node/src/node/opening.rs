@@ -35,7 +35,7 @@ pub(super) struct Opener {
 }
 
 /// A connection that has begun to speak its listener's protocol, or something that the server will refuse.
-pub(super) struct Opened {
+pub(super) struct OpenedSocket {
     pub(super) socket: Box<dyn Socket>,
     /// The bytes already read from the socket.
     pub(super) received: Bytes,
@@ -65,7 +65,7 @@ impl Opener {
         (mut socket, remote_addr): (Box<dyn Socket>, SocketAddr),
         closed: &CancellationToken,
         pending: &mut Pending,
-    ) -> io::Result<Opened> {
+    ) -> io::Result<OpenedSocket> {
         let received = self.read_beginning(&mut socket).await?;
         let encryption = match &self.tls {
             Some(tls) if received.first() == Some(&HANDSHAKE_RECORD) => {
@@ -75,7 +75,7 @@ impl Opener {
                 let accepted = Box::pin(tls.accept(socket, received, self.protocol)).await;
                 let (mut socket, caller) = accepted.inspect_err(|error| self.report(remote_addr, error))?;
                 let received = self.read_beginning(&mut socket).await?.freeze();
-                return Ok(Opened { socket, received, encryption: Encryption::Tls(caller) });
+                return Ok(OpenedSocket { socket, received, encryption: Encryption::Tls(caller) });
             }
             Some(tls) if tls.config().mode == TlsMode::Require => Encryption::Missing,
             _ => Encryption::None,
@@ -85,7 +85,7 @@ impl Opener {
             Box::pin(tls::hang_up(socket)).await;
             return Err(io::ErrorKind::ConnectionAborted.into());
         }
-        Ok(Opened { socket, received: received.freeze(), encryption })
+        Ok(OpenedSocket { socket, received: received.freeze(), encryption })
     }
 
     /// Reads the preface of HTTP/2, the head of an HTTP/1 request or the header of AMQP, or until it is clear that this

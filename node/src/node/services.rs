@@ -193,7 +193,7 @@ mod tests {
             memory::{MemoryNetwork, REMOTE_ADDR},
         },
         node::{
-            acceptor::{PendingLimits, Serves},
+            acceptor::{ListenerKind, PendingLimits},
             connection_limit::{ConnectionLimit, Slots},
         },
         peer::{Members, NodeVersion, dial},
@@ -225,7 +225,7 @@ mod tests {
         let network: Arc<dyn Network> = Arc::new(MemoryNetwork::default());
         let listener = network.listen(([127, 0, 0, 1], 7).into()).await.unwrap();
         let slots = Slots::new([ConnectionLimit::new(2)]);
-        let serves = Serves::Grpc { slots, requires_authentication: Arc::new(|| false) };
+        let serves = ListenerKind::Grpc { slots, requires_authentication: Arc::new(|| false) };
         let limits = PendingLimits { silent: 2, handshakes: 2, speaking: 2 };
         let acceptor = Acceptor::new(listener, serves, limits, None, CancellationToken::new());
         tasks::spawn(services.serve(acceptor, ListenerRole::Shared, CancellationToken::new()));

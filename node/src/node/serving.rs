@@ -22,7 +22,7 @@ use crate::{
 const FIRST_ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// The service's dependencies, besides the parts of the node.
-pub(super) struct Serving<'a> {
+pub(super) struct ServiceDeps<'a> {
     pub(super) authenticator: Authenticator,
     pub(super) slot: ServiceSlot,
     pub(super) health: HealthReporter,
@@ -31,7 +31,7 @@ pub(super) struct Serving<'a> {
     pub(super) owner: &'a NodeIdentity,
 }
 
-impl Serving<'_> {
+impl ServiceDeps<'_> {
     /// Starts the service, and returns the HTTP listener's state.
     pub(super) fn start(
         self,

@@ -28,9 +28,9 @@ const LIMIT: Duration = Duration::from_secs(60);
 /// How far the nodes' clocks are ahead of the real one.
 const AHEAD: Duration = Duration::from_secs(1_000 * 24 * 3_600);
 
-struct Ahead(Clock);
+struct FutureClock(Clock);
 
-impl TimeSource for Ahead {
+impl TimeSource for FutureClock {
     fn monotonic(&self) -> Duration {
         self.0.monotonic()
     }
@@ -82,7 +82,7 @@ impl World {
         let disk = FaultyDisk::new(self.seed);
         disk.set_free_space(Some(FreeSpace { free_bytes: 1 << 40, total_bytes: 1 << 40 }));
         let env = Env::new(
-            Clock::from_source(Arc::new(Ahead(Clock::real()))),
+            Clock::from_source(Arc::new(FutureClock(Clock::real()))),
             Random::seeded(self.seed + u64::from(node)),
             Arc::new(disk.clone()),
             Arc::clone(&self.network),

@@ -132,7 +132,7 @@ impl Connections {
     /// Whether no process answers at a node's address. One that takes a connection and says nothing is not gone.
     pub async fn is_gone(&self, node: NodeId, within: Duration) -> bool {
         let Some(address) = self.address(node) else { return false };
-        probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::Probed::Gone
+        probe::probe(self.env.network().as_ref(), &address, within, within).await == probe::ProbeResult::Gone
     }
 
     /// Returns a peer's certificate, as DER, if it completes a handshake in time. That works with any version.

@@ -21,7 +21,7 @@ use crate::{
 /// The error for a peer's message that lacks a required field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("a peer's {message} lacks its {field}; do all nodes run the same version?")]
-pub(super) struct Incomplete {
+pub(super) struct MissingField {
     message: &'static str,
     field: &'static str,
 }
@@ -30,8 +30,8 @@ pub(super) fn required<T>(
     value: Option<T>,
     message: &'static str,
     field: &'static str,
-) -> Result<T, Incomplete> {
-    value.ok_or(Incomplete { message, field })
+) -> Result<T, MissingField> {
+    value.ok_or(MissingField { message, field })
 }
 
 pub(super) fn vote_to_proto(vote: Vote) -> peer::Vote {
@@ -64,7 +64,7 @@ pub(super) fn append_to_proto(request: AppendRequest) -> peer::AppendRequest {
     }
 }
 
-pub(super) fn append_from_proto(request: peer::AppendRequest) -> Result<AppendRequest, Incomplete> {
+pub(super) fn append_from_proto(request: peer::AppendRequest) -> Result<AppendRequest, MissingField> {
     let message = "AppendRequest";
     let entry = |entry: peer::LogEntry| {
         let id = required(entry.id, message, "entries.id")?;
@@ -89,7 +89,7 @@ pub(super) fn append_result_to_proto(result: AppendResult) -> peer::AppendRespon
     peer::AppendResponse { result: Some(result) }
 }
 
-pub(super) fn append_result_from_proto(response: peer::AppendResponse) -> Result<AppendResult, Incomplete> {
+pub(super) fn append_result_from_proto(response: peer::AppendResponse) -> Result<AppendResult, MissingField> {
     use peer::append_response::Result as Proto;
     Ok(match required(response.result, "AppendResponse", "result")? {
         Proto::Matched(matched) => AppendResult::Matched(matched.log_id.map(id_from_proto)),
@@ -108,7 +108,7 @@ pub(super) fn vote_request_to_proto(request: VoteRequest) -> peer::VoteRequest {
     }
 }
 
-pub(super) fn vote_request_from_proto(request: peer::VoteRequest) -> Result<VoteRequest, Incomplete> {
+pub(super) fn vote_request_from_proto(request: peer::VoteRequest) -> Result<VoteRequest, MissingField> {
     Ok(VoteRequest {
         shard: ShardId::new(request.shard_id),
         vote: vote_from_proto(required(request.vote, "VoteRequest", "vote")?),
@@ -126,7 +126,7 @@ pub(super) fn vote_response_to_proto(response: VoteResponse) -> peer::VoteRespon
     }
 }
 
-pub(super) fn vote_response_from_proto(response: peer::VoteResponse) -> Result<VoteResponse, Incomplete> {
+pub(super) fn vote_response_from_proto(response: peer::VoteResponse) -> Result<VoteResponse, MissingField> {
     Ok(VoteResponse {
         vote: vote_from_proto(required(response.vote, "VoteResponse", "vote")?),
         granted: response.vote_granted,
@@ -145,7 +145,7 @@ pub(super) fn transfer_to_proto(request: TransferRequest) -> peer::TransferLeade
 
 pub(super) fn transfer_from_proto(
     request: peer::TransferLeaderRequest,
-) -> Result<TransferRequest, Incomplete> {
+) -> Result<TransferRequest, MissingField> {
     Ok(TransferRequest {
         shard: ShardId::new(request.shard_id),
         from: vote_from_proto(required(request.from_leader, "TransferLeaderRequest", "from_leader")?),
@@ -154,7 +154,7 @@ pub(super) fn transfer_from_proto(
     })
 }
 
-pub(super) fn led_to_proto(led: LeaderAnnouncement) -> peer::LedShard {
+pub(super) fn announcement_to_proto(led: LeaderAnnouncement) -> peer::LedShard {
     let ids = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(NodeId::get).collect();
     let ReplicaSet { voters, learners, old_voters, is_changing } = led.replicas;
     let replicas = peer::ReplicaSet {
@@ -171,7 +171,7 @@ pub(super) fn led_to_proto(led: LeaderAnnouncement) -> peer::LedShard {
     }
 }
 
-pub(super) fn led_from_proto(led: peer::LedShard) -> LeaderAnnouncement {
+pub(super) fn announcement_from_proto(led: peer::LedShard) -> LeaderAnnouncement {
     let ids = |nodes: Vec<u64>| nodes.into_iter().map(NodeId::new).collect();
     let peer::ReplicaSet { voter_node_ids, learner_node_ids, old_voter_node_ids, is_changing } =
         led.replicas.unwrap_or_default();
@@ -201,7 +201,7 @@ pub(super) fn look_from_proto(look: peer::PartitionLook) -> PartitionProgress {
     PartitionProgress { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before }
 }
 
-pub(super) fn standing_to_proto(shard: ShardId, standing: ReplicaStatus) -> peer::Standing {
+pub(super) fn replica_status_to_proto(shard: ShardId, standing: ReplicaStatus) -> peer::Standing {
     peer::Standing {
         shard_id: shard.get(),
         vote: Some(vote_to_proto(standing.vote)),
@@ -209,7 +209,9 @@ pub(super) fn standing_to_proto(shard: ShardId, standing: ReplicaStatus) -> peer
     }
 }
 
-pub(super) fn standing_from_proto(standing: peer::Standing) -> Result<(ShardId, ReplicaStatus), Incomplete> {
+pub(super) fn replica_status_from_proto(
+    standing: peer::Standing,
+) -> Result<(ShardId, ReplicaStatus), MissingField> {
     let vote = vote_from_proto(required(standing.vote, "Standing", "vote")?);
     let last = standing.last_log_id.map(id_from_proto);
     Ok((ShardId::new(standing.shard_id), ReplicaStatus { vote, last }))

@@ -143,7 +143,7 @@ mod tests {
         env::net::memory::MemoryNetwork,
         tls::{
             Protocol,
-            testing::{Files, Issued},
+            testing::{Files, IssuedCertificate},
         },
     };
 
@@ -173,7 +173,8 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_call_was_never_sent_if_the_handshake_fails_and_a_frozen_node_is_silent() {
-        let (network, ca): (Arc<dyn Network>, _) = (Arc::new(MemoryNetwork::default()), Issued::ca("ca"));
+        let (network, ca): (Arc<dyn Network>, _) =
+            (Arc::new(MemoryNetwork::default()), IssuedCertificate::ca("ca"));
         let tls = Files::new(&ca.node(1), &ca.cert).load(1).unwrap();
         let mut listener = network.listen(([127, 0, 0, 1], 1).into()).await.unwrap();
         let call = async || {

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 
 use super::{
     Connections, Identity, NodeVersion, convert, identity_check,
-    probe::{self, Probed},
+    probe::{self, ProbeResult},
 };
 use crate::{
     clock::Clock,
@@ -240,7 +240,7 @@ impl FailureDetector {
             tracing::info!(%node, "heartbeats from the node have resumed");
         }
         self.connections.record_heartbeat(node, self.clock.monotonic());
-        let led: Vec<_> = heartbeat.led.into_iter().map(convert::led_from_proto).collect();
+        let led: Vec<_> = heartbeat.led.into_iter().map(convert::announcement_from_proto).collect();
         self.groups.note_announcements(node, &led);
         self.record(node, Some((heartbeat.low_on_disk, NodeVersion::from_proto(heartbeat.version))));
     }
@@ -287,7 +287,7 @@ impl FailureDetector {
         let Some(address) = self.connections.address(node) else { return true };
         probe::probe(self.connections.env().network().as_ref(), &address, probe_timeout, GREETING_TIMEOUT)
             .await
-            == Probed::Gone
+            == ProbeResult::Gone
     }
 
     /// Measures how long to wait for a node to accept a connection, while it is still reachable.

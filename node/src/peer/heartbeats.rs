@@ -89,7 +89,7 @@ impl Link {
     async fn run(self, mut waiting: mpsc::Receiver<(AppendRequest, Answer)>) {
         while let Some((request, answer)) = waiting.recv().await {
             let (requests, outgoing) = mpsc::channel(WAITING_MAX);
-            let mut unanswered = Unanswered::default();
+            let mut unanswered = PendingAppends::default();
             // Cannot fail: the channel is empty and its receiver is here.
             let _ = requests.try_send(unanswered.add(request, answer));
             match self.open(outgoing).await {
@@ -107,7 +107,7 @@ impl Link {
         let unreachable = |reason: String| TransportError::Unreachable { node, reason };
         let peer = self.connections.peer(node);
         let mut client = peer.ok_or_else(|| unreachable("it is not a member".to_owned()))?;
-        let opened = client.append_each(Outgoing(outgoing)).await;
+        let opened = client.append_each(OutgoingAppends(outgoing)).await;
         Ok(opened.map_err(|status| unreachable(status.message().to_owned()))?.into_inner())
     }
 
@@ -117,7 +117,7 @@ impl Link {
         waiting: &mut mpsc::Receiver<(AppendRequest, Answer)>,
         requests: mpsc::Sender<AppendEachRequest>,
         mut answers: Streaming<AppendEachResponse>,
-        mut unanswered: Unanswered,
+        mut unanswered: PendingAppends,
     ) {
         loop {
             tokio::select! {
@@ -138,12 +138,12 @@ impl Link {
 
 /// The appends of one stream that are not answered yet, by number.
 #[derive(Default)]
-struct Unanswered {
+struct PendingAppends {
     next: u64,
     answers: BTreeMap<u64, Answer>,
 }
 
-impl Unanswered {
+impl PendingAppends {
     fn add(&mut self, request: AppendRequest, answer: Answer) -> AppendEachRequest {
         let number = self.next;
         self.next += 1;
@@ -172,9 +172,9 @@ impl Unanswered {
 }
 
 /// A stream whose type contains no lifetime; see [`AppendRequests`](crate::raft::AppendRequests).
-struct Outgoing(mpsc::Receiver<AppendEachRequest>);
+struct OutgoingAppends(mpsc::Receiver<AppendEachRequest>);
 
-impl Stream for Outgoing {
+impl Stream for OutgoingAppends {
     type Item = AppendEachRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Self::Item>> {
@@ -202,7 +202,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_shard_that_takes_long_holds_no_other_one_up() {
-        let mut unanswered = Unanswered::default();
+        let mut unanswered = PendingAppends::default();
         let requests: Vec<_> =
             (1..=3).map(|shard| unanswered.add(request(shard), oneshot::channel().0)).collect();
         let answer = |append: AppendMessage| match append.shard_id {
@@ -217,7 +217,7 @@ mod tests {
 
     #[tokio::test]
     async fn each_answer_reaches_who_asked_in_whatever_order_they_come() {
-        let mut unanswered = Unanswered::default();
+        let mut unanswered = PendingAppends::default();
         let mut ask = |shard| {
             let (answer, answered) = oneshot::channel();
             (unanswered.add(request(shard), answer).number, answered)

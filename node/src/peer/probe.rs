@@ -28,7 +28,7 @@ const NETWORK_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 
 /// The result of a probe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Probed {
+pub(super) enum ProbeResult {
     /// An HTTP/2 server greeted.
     Alive,
     /// The connection stays open, and nothing comes: the node may be slow, frozen or cut off.
@@ -52,17 +52,19 @@ pub(super) async fn probe(
     address: &str,
     accepted_within: Duration,
     greeted_within: Duration,
-) -> Probed {
-    let Some(mut connection) = connect(network, address, accepted_within).await else { return Probed::Gone };
+) -> ProbeResult {
+    let Some(mut connection) = connect(network, address, accepted_within).await else {
+        return ProbeResult::Gone;
+    };
     let mut header = [0; FRAME_HEADER_BYTES];
     let greeted = async {
         connection.write_all(CLIENT_PREFACE).await?;
         connection.read_exact(&mut header).await
     };
     match time::timeout(greeted_within, greeted).await {
-        Ok(Ok(_)) if header[FRAME_TYPE_AT] == SETTINGS => Probed::Alive,
-        Ok(_) => Probed::Gone,
-        Err(_) => Probed::Silent,
+        Ok(Ok(_)) if header[FRAME_TYPE_AT] == SETTINGS => ProbeResult::Alive,
+        Ok(_) => ProbeResult::Gone,
+        Err(_) => ProbeResult::Silent,
     }
 }
 
@@ -94,7 +96,7 @@ mod tests {
             server.add_routes(Routes::default()).serve_with_incoming(TcpListenerStream::new(listener)).await
         };
         tokio::select! {
-            probed = probe(&Tcp, &address, accepted_within, LIMIT) => assert_eq!(probed, Probed::Alive),
+            probed = probe(&Tcp, &address, accepted_within, LIMIT) => assert_eq!(probed, ProbeResult::Alive),
             ended = late => panic!("the server ended: {ended:?}"),
         }
     }
@@ -105,7 +107,7 @@ mod tests {
         network.silence("silent:1");
         for (address, takes) in [("refuses:1", Duration::ZERO), ("silent:1", LIMIT)] {
             let began = time::Instant::now();
-            assert_eq!(probe(&network, address, LIMIT, LIMIT).await, Probed::Gone);
+            assert_eq!(probe(&network, address, LIMIT, LIMIT).await, ProbeResult::Gone);
             assert_eq!(began.elapsed(), takes, "{address}");
         }
     }
@@ -113,7 +115,7 @@ mod tests {
     #[tokio::test]
     async fn a_frozen_process_is_not_gone() {
         let (_accepts_nothing, address) = listener().await;
-        assert_eq!(probe(&Tcp, &address, LIMIT, Duration::from_millis(50)).await, Probed::Silent);
+        assert_eq!(probe(&Tcp, &address, LIMIT, Duration::from_millis(50)).await, ProbeResult::Silent);
     }
 
     #[tokio::test]
@@ -129,7 +131,7 @@ mod tests {
                 }
             };
             let (probed, ()) = tokio::join!(probe(&Tcp, &address, LIMIT, LIMIT), relay);
-            assert_eq!(probed, Probed::Gone, "{last_word:?} {resets}");
+            assert_eq!(probed, ProbeResult::Gone, "{last_word:?} {resets}");
         }
     }
 }

@@ -201,7 +201,7 @@ impl Peer for PeerService {
                     changed = disk.changed() => changed.ok()?,
                 }
                 let low_on_disk = disk.current_and_update().is_low;
-                let led = groups.announcements().into_iter().map(convert::led_to_proto).collect();
+                let led = groups.announcements().into_iter().map(convert::announcement_to_proto).collect();
                 let heartbeat = AttendResponse { low_on_disk, led, ..AttendResponse::default() };
                 Some((heartbeat, (groups, (ticks, disk, leaders))))
             });
@@ -236,7 +236,7 @@ impl Peer for PeerService {
         for shard_id in request.into_inner().shard_ids {
             let group = self.group(shard_id)?;
             if let Some(standing) = group.replica_status().await {
-                standings.push(convert::standing_to_proto(group.shard(), standing));
+                standings.push(convert::replica_status_to_proto(group.shard(), standing));
             }
         }
         Ok(Response::new(StandingsResponse { standings }))
@@ -424,7 +424,7 @@ fn append_answer(result: Result<AppendResult, NeedsSnapshot>) -> Result<AppendRe
     result.map(convert::append_result_to_proto).map_err(needs_snapshot)
 }
 
-fn invalid(error: convert::Incomplete) -> Status {
+fn invalid(error: convert::MissingField) -> Status {
     Status::invalid_argument(error.to_string())
 }
 

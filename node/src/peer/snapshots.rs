@@ -7,7 +7,7 @@ use bytes::Bytes;
 use skein_proto::{ids::ShardId, peer};
 use tonic::Status;
 
-use super::convert::{Incomplete, required, vote_from_proto, vote_to_proto};
+use super::convert::{MissingField, required, vote_from_proto, vote_to_proto};
 use crate::{
     log::{KeptEntry, Parts},
     raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord},
@@ -46,7 +46,7 @@ pub(super) fn piece_to_proto(piece: SnapshotPiece) -> peer::SnapshotPiece {
 
 pub(super) fn piece_from_proto(piece: peer::SnapshotPiece) -> Result<SnapshotPiece, Status> {
     use peer::snapshot_piece::Piece as Proto;
-    let invalid = |error: Incomplete| Status::invalid_argument(error.to_string());
+    let invalid = |error: MissingField| Status::invalid_argument(error.to_string());
     let piece = required(piece.piece, "SnapshotPiece", "piece").map_err(invalid)?;
     Ok(match piece {
         Proto::Begin(begin) => SnapshotPiece::Begin(SnapshotBegin {
@@ -83,7 +83,7 @@ pub(super) fn answer_to_proto(answer: SnapshotAnswer) -> peer::SnapshotAnswer {
     peer::SnapshotAnswer { answer: Some(answer) }
 }
 
-pub(super) fn answer_from_proto(answer: peer::SnapshotAnswer) -> Result<SnapshotAnswer, Incomplete> {
+pub(super) fn answer_from_proto(answer: peer::SnapshotAnswer) -> Result<SnapshotAnswer, MissingField> {
     use peer::snapshot_answer::Answer as Proto;
     Ok(match required(answer.answer, "SnapshotAnswer", "answer")? {
         Proto::StagedIndex(index) => SnapshotAnswer::Staged { index },
@@ -99,7 +99,7 @@ pub(super) fn entry_to_proto(entry: &KeptEntry) -> peer::KeptEntry {
     }
 }
 
-pub(super) fn entry_from_proto(entry: peer::KeptEntry) -> Result<KeptEntry, Incomplete> {
+pub(super) fn entry_from_proto(entry: peer::KeptEntry) -> Result<KeptEntry, MissingField> {
     // No entry has the last index: no range of indexes could end after it.
     let id = required(entry.id.filter(|id| id.index < u64::MAX), "KeptEntry", "id")?;
     let parts = entry.parts.into_iter().map(|part| (part.position, part.bytes)).collect();

@@ -187,7 +187,7 @@ impl Transport for PeerTransport {
         self.call(to, move |mut client| async move {
             let shard_ids = shards.into_iter().map(ShardId::get).collect();
             let answer = client.standings(peer::StandingsRequest { shard_ids }).await?.into_inner();
-            let standings = answer.standings.into_iter().map(convert::standing_from_proto);
+            let standings = answer.standings.into_iter().map(convert::replica_status_from_proto);
             standings.collect::<Result<_, _>>().map_err(incomplete)
         })
     }
@@ -307,7 +307,7 @@ impl Transport for PeerTransport {
     }
 }
 
-fn incomplete(error: convert::Incomplete) -> Status {
+fn incomplete(error: convert::MissingField) -> Status {
     Status::internal(error.to_string())
 }
 

@@ -18,7 +18,7 @@ use skein_proto::{
 use super::stopped::{self, StoppedDir};
 use crate::{
     clock::Clock,
-    raft::{Remedy, Replayed, Section},
+    raft::{Remedy, ReplayedShard, Section},
     random::Random,
 };
 
@@ -103,8 +103,8 @@ fn write(dir: &StoppedDir, mut writer: BackupWriter) -> anyhow::Result<(BackupSu
     Ok((writer.finish()?, outcomes))
 }
 
-fn write_shard(writer: &mut BackupWriter, replayed: Replayed) -> anyhow::Result<Outcome> {
-    let Replayed { state, last_entry_at_ms, uncommitted_count, cut_short } = replayed;
+fn write_shard(writer: &mut BackupWriter, replayed: ReplayedShard) -> anyhow::Result<Outcome> {
+    let ReplayedShard { state, last_entry_at_ms, uncommitted_count, cut_short } = replayed;
     let (shard, mut section) = (state.shard(), Section::new(state));
     // There is nobody to repair an entry from.
     while let Some(piece) = section.next_piece(&|_| Remedy::Replace)? {

@@ -106,7 +106,7 @@ async fn run(options: &DemoOptions) -> anyhow::Result<()> {
     let consumer = tasks::spawn(consume(client.clone(), Arc::clone(&ledger)));
     let publisher = tasks::spawn(publish(client.clone(), Arc::clone(&ledger), options.rate, publishing));
 
-    let mut scene = Scene {
+    let mut scene = KillPhase {
         cluster: &mut cluster,
         client: &client,
         shard,
@@ -157,7 +157,7 @@ fn kills_asked_for(options: &DemoOptions) -> u64 {
 }
 
 /// The part of the demonstration in which leaders are killed.
-struct Scene<'a> {
+struct KillPhase<'a> {
     cluster: &'a mut LocalCluster,
     client: &'a Client,
     shard: ShardId,
@@ -166,7 +166,7 @@ struct Scene<'a> {
     clock: &'a Clock,
 }
 
-impl Scene<'_> {
+impl KillPhase<'_> {
     async fn play(&mut self, options: &DemoOptions) -> anyhow::Result<u64> {
         let start = self.clock.monotonic();
         let asked_for = kills_asked_for(options);

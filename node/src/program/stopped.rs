@@ -16,7 +16,7 @@ use crate::{
     datadir::NodeIdentity,
     disk::{DirLock, Disk as _, RealDisk},
     log::LogReader,
-    raft::{FrozenState, Replayed, StoppedNode},
+    raft::{FrozenState, ReplayedShard, StoppedNode},
     random::Random,
 };
 
@@ -43,7 +43,7 @@ impl StoppedDir {
     }
 
     /// Returns the catalog, without which the other shards mean nothing.
-    pub(super) fn catalog(&self) -> anyhow::Result<Replayed> {
+    pub(super) fn catalog(&self) -> anyhow::Result<ReplayedShard> {
         let catalog = self.node.replay(ShardId::CATALOG).context("the catalog cannot be read")?;
         catalog.context("this node has no catalog: it had not joined yet, or was rebuilding its state")
     }

@@ -144,13 +144,13 @@ mod tests {
         broker::{Command, QueuePart, Record, RecordKey, Settings},
         raft::{
             codec::Proposed,
-            testing::{Alone, QUEUE},
+            testing::{IsolatedNode, QUEUE},
         },
     };
 
     #[tokio::test]
     async fn a_frozen_state_has_what_was_confirmed_before_and_keeps_it() {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         node.lead().await;
         let (group, freezer) = (node.group(), node.group().freezer());
         let settings = Settings::default();

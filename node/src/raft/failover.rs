@@ -77,7 +77,7 @@ impl FastFailover {
         }
     }
 
-    async fn elect_leaders(&self, dead: NodeId, mut orphans: Vec<Orphan>) {
+    async fn elect_leaders(&self, dead: NodeId, mut orphans: Vec<LeaderlessShard>) {
         if orphans.is_empty() {
             return;
         }
@@ -92,19 +92,19 @@ impl FastFailover {
             }
         }
         for orphan in orphans {
-            let Orphan { group, status, .. } = &orphan;
+            let LeaderlessShard { group, status, .. } = &orphan;
             let living = group.voters().into_iter().filter(|voter| ![self.node, dead].contains(voter));
             // A replica that did not answer is assumed to have the same log as this one.
             let status_of = |node: NodeId| others.get(&node)?.get(&group.shard());
             let last_of = |node| status_of(node).map_or(status.last, |status| status.last);
             let others: Vec<_> = living.map(|node| (node, last_of(node))).collect();
-            let turn = Turn::new(group.shard(), (self.node, status.last), &others);
+            let turn = ElectionOrder::new(group.shard(), (self.node, status.last), &others);
             tasks::spawn(campaign(orphan, turn));
         }
     }
 
     /// Returns the shards that a dead node led, as far as this node knows, with the status of its own replicas.
-    async fn orphans(&self, dead: NodeId) -> Vec<Orphan> {
+    async fn orphans(&self, dead: NodeId) -> Vec<LeaderlessShard> {
         let mut orphans = Vec::new();
         for group in self.groups.iter() {
             let current = *group.leadership().current();
@@ -113,7 +113,7 @@ impl FastFailover {
                 continue;
             }
             if let Some(status) = group.replica_status().await {
-                orphans.push(Orphan { group: Arc::clone(group), term: current.term, status });
+                orphans.push(LeaderlessShard { group: Arc::clone(group), term: current.term, status });
             }
         }
         orphans
@@ -123,10 +123,10 @@ impl FastFailover {
     async fn ask_others(
         &self,
         dead: NodeId,
-        orphans: &[Orphan],
+        orphans: &[LeaderlessShard],
     ) -> BTreeMap<NodeId, BTreeMap<ShardId, ReplicaStatus>> {
         let mut questions: BTreeMap<NodeId, Vec<ShardId>> = BTreeMap::new();
-        for Orphan { group, .. } in orphans {
+        for LeaderlessShard { group, .. } in orphans {
             for voter in group.voters().into_iter().filter(|voter| ![self.node, dead].contains(voter)) {
                 questions.entry(voter).or_default().push(group.shard());
             }
@@ -140,7 +140,7 @@ impl FastFailover {
 }
 
 /// A shard whose leader is dead.
-struct Orphan {
+struct LeaderlessShard {
     group: Arc<RaftGroup>,
     /// The term in which the dead node led.
     term: u64,
@@ -149,9 +149,9 @@ struct Orphan {
 }
 
 /// Reads the status of this node's replicas again. Returns whether any has changed.
-async fn refresh_statuses(orphans: &mut [Orphan]) -> bool {
+async fn refresh_statuses(orphans: &mut [LeaderlessShard]) -> bool {
     let mut has_grown = false;
-    for Orphan { group, status, .. } in orphans {
+    for LeaderlessShard { group, status, .. } in orphans {
         // A replica that may no longer lead finds that out when its turn comes.
         if let Some(now) = group.replica_status().await {
             has_grown |= std::mem::replace(status, now) != now;
@@ -162,7 +162,7 @@ async fn refresh_statuses(orphans: &mut [Orphan]) -> bool {
 
 /// When a replica stands for election, among those that might.
 #[derive(Debug, Clone, Copy)]
-struct Turn {
+struct ElectionOrder {
     /// How many of the others should rather lead than this replica: the longest log first, then the lowest seat.
     rank: u32,
     /// The replica's place in the order of node ids. That order begins elsewhere in each shard, so that the dead node's
@@ -172,7 +172,7 @@ struct Turn {
     of: u32,
 }
 
-impl Turn {
+impl ElectionOrder {
     fn new(shard: ShardId, own: (NodeId, Option<EntryId>), others: &[(NodeId, Option<EntryId>)]) -> Self {
         let all = || others.iter().copied().chain([own]);
         let of = all().map(|_| 1).sum();
@@ -201,8 +201,8 @@ impl Turn {
 }
 
 /// Stands for election whenever it is this replica's turn, until the shard has a leader or the last attempt has failed.
-async fn campaign(orphan: Orphan, turn: Turn) {
-    let Orphan { group, term: dead_term, .. } = orphan;
+async fn campaign(orphan: LeaderlessShard, turn: ElectionOrder) {
+    let LeaderlessShard { group, term: dead_term, .. } = orphan;
     let mut leadership = group.leadership();
     let mut voted_in = dead_term;
     let mut attempt = 0;
@@ -237,7 +237,7 @@ mod tests {
     }
 
     fn rank(own: (NodeId, Option<EntryId>), others: &[(NodeId, Option<EntryId>)]) -> u32 {
-        Turn::new(ShardId::CATALOG, own, others).rank
+        ElectionOrder::new(ShardId::CATALOG, own, others).rank
     }
 
     #[test]
@@ -247,7 +247,7 @@ mod tests {
         for ranks in [[0, 1, 2], [2, 0, 1], [1, 2, 0], [0, 0, 0]] {
             let mut status_of = BTreeSet::new();
             for (seat, rank) in (0..).zip(ranks) {
-                let turn = Turn { rank, seat, of: 3 };
+                let turn = ElectionOrder { rank, seat, of: 3 };
                 let first = if ranks == [0, 0, 0] { 1 } else { 0 };
                 for attempt in first..ATTEMPTS_MAX {
                     let pauses: Duration = (0..=attempt).map(|attempt| turn.pause(attempt)).sum();
@@ -257,7 +257,11 @@ mod tests {
             let status_of: Vec<_> = status_of.into_iter().collect();
             assert!(status_of.windows(2).all(|pair| pair[1] - pair[0] >= TURN), "{ranks:?}: {status_of:?}");
         }
-        assert_eq!(Turn { rank: 0, seat: 2, of: 3 }.at(0), Duration::ZERO, "the first one does not wait");
+        assert_eq!(
+            ElectionOrder { rank: 0, seat: 2, of: 3 }.at(0),
+            Duration::ZERO,
+            "the first one does not wait"
+        );
     }
 
     #[test]
@@ -272,8 +276,9 @@ mod tests {
     #[test]
     fn replicas_with_equal_logs_share_the_shards() {
         let (one, other) = (replica(1, 2, 10), replica(3, 2, 10));
-        let ranks =
-            |own, other| [2, 5, 8, 11].map(|shard| Turn::new(ShardId::new(shard), own, &[other]).rank);
+        let ranks = |own, other| {
+            [2, 5, 8, 11].map(|shard| ElectionOrder::new(ShardId::new(shard), own, &[other]).rank)
+        };
         assert_eq!(ranks(one, other), [0, 1, 0, 1]);
         assert_eq!(ranks(other, one), [1, 0, 1, 0]);
     }

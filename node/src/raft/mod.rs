@@ -77,7 +77,7 @@ pub use state::{
 pub(crate) use state::{
     frozen::{FrozenError, FrozenState},
     section::{Remedy, Section},
-    stopped::{Replayed, StoppedNode},
+    stopped::{ReplayedShard, StoppedNode},
 };
 #[cfg(any(test, feature = "fuzzing"))]
 pub(crate) use testing::fuzz;

@@ -48,7 +48,7 @@ pub(super) struct BackupReads {
 }
 
 /// One shard on its way to a client.
-struct Sending {
+struct ShardBackupSender {
     handles: Arc<NodeHandles>,
     shard: ShardId,
     repairs: Repairs,
@@ -120,7 +120,8 @@ impl BackupReads {
         tracing::info!(%shard, index = state.last().index, "a backup reads the shard");
         let (responder, responses) = Responder::new();
         let (handles, reads) = (Arc::clone(&self.handles), Arc::clone(&self.reads));
-        let sending = Sending { handles, shard, repairs: group.repairs().clone(), reads, responder };
+        let sending =
+            ShardBackupSender { handles, shard, repairs: group.repairs().clone(), reads, responder };
         tasks::spawn(sending.run(Section::new(state)));
         Ok(permit.hold_for(responses))
     }
@@ -133,7 +134,7 @@ impl BackupReads {
     }
 }
 
-impl Sending {
+impl ShardBackupSender {
     /// Goes on if another node becomes the leader: the frozen state is committed all the same.
     async fn run(mut self, section: Section) {
         let (gone, mut stopping) = (self.responder.closed(), self.handles.stopping.clone());

@@ -11,7 +11,7 @@ use skein_proto::{
 };
 
 use super::{
-    Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::Enter,
+    Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::OpenNamespace,
     resolver::Resolver, shards::LocalShards,
 };
 use crate::{
@@ -66,7 +66,7 @@ impl Service {
     /// When the user has no permission there, there is no such namespace, or the feature level is too low.
     pub async fn open_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
         require_fourth_level(&self.handles, "this protocol").await?;
-        let call = self.guard.open(context, "Connect", &mut Enter).await?;
+        let call = self.guard.open(context, "Connect", &mut OpenNamespace).await?;
         let revoked = call.answer(future::pending::<Result<Error, Error>>());
         Ok(OpenConnection(revoked.map(|ended| ended.unwrap_or_else(|cause| cause)).fuse().boxed()))
     }

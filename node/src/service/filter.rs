@@ -42,14 +42,14 @@ pub(super) enum Word {
 
 /// Checks a new filter, and encodes it as groups and bindings keep it; empty if there is none.
 pub(super) fn encode(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Error> {
-    let encoded = encode_kept(filter)?;
+    let encoded = encode_for_lookup(filter)?;
     filter.map_or(Ok(()), check_wildcards)?;
     Ok(encoded)
 }
 
 /// Encodes a filter for comparison with stored filters. Stored filters may contain other brokers' wildcards, which they
 /// treat as plain words.
-pub(super) fn encode_kept(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Error> {
+pub(super) fn encode_for_lookup(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Error> {
     match filter {
         Some(filter) => Filter::new(filter).map(|_| filter.encode_to_vec()),
         None => Ok(Vec::new()),
@@ -57,8 +57,8 @@ pub(super) fn encode_kept(filter: Option<&wire::Filter>) -> Result<Vec<u8>, Erro
 }
 
 /// Decodes a filter that a group keeps.
-pub(super) fn decode(kept: &[u8]) -> Option<wire::Filter> {
-    wire::Filter::decode(kept).ok()
+pub(super) fn decode(stored_filter: &[u8]) -> Option<wire::Filter> {
+    wire::Filter::decode(stored_filter).ok()
 }
 
 impl Filter {
@@ -277,9 +277,13 @@ mod tests {
             let refused = encode(Some(&filter(choice))).unwrap_err();
             assert!(refused.message().contains("write `#`"), "{refused}");
         }
-        let kept = decode(&encode_kept(Some(&filter(pattern()))).unwrap()).unwrap().filter.unwrap();
+        let stored_filter =
+            decode(&encode_for_lookup(Some(&filter(pattern()))).unwrap()).unwrap().filter.unwrap();
         let message = |key: &'static str| Message { key: key.into(), ..Message::default() };
-        assert!(wants(kept.clone(), &message("orders.>")) && !wants(kept, &message("orders.eu")));
+        assert!(
+            wants(stored_filter.clone(), &message("orders.>"))
+                && !wants(stored_filter, &message("orders.eu"))
+        );
     }
 
     #[test]

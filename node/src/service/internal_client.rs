@@ -13,7 +13,7 @@ use skein_proto::{
 
 use self::dead_letter_route::RouteFollower;
 use super::{
-    Error, Publishing, RequestContext, Service,
+    Error, PublishService, RequestContext, Service,
     filter::{self, Filter},
     resolver::Resolver,
 };
@@ -56,9 +56,9 @@ impl InternalClient for Service {
             .boxed()
     }
 
-    fn filter(&self, kept: &[u8]) -> FilterPredicate {
+    fn filter(&self, stored_filter: &[u8]) -> FilterPredicate {
         // The filter was checked before it was replicated.
-        let filter = filter::decode(kept).and_then(|filter| Filter::new(&filter).ok());
+        let filter = filter::decode(stored_filter).and_then(|filter| Filter::new(&filter).ok());
         Box::new(move |message| filter.as_ref().is_none_or(|filter| filter.matches(&Fields::of(message))))
     }
 
@@ -78,7 +78,7 @@ impl InternalClient for Service {
 
 /// Sends each message to the partition that it belongs to; those with the same key go one after the other.
 async fn send_to_partitions(
-    publishing: &Publishing,
+    publishing: &PublishService,
     queue: &str,
     letters: &DeadLetterBatch,
 ) -> Result<(), Error> {
@@ -98,7 +98,7 @@ async fn send_to_partitions(
 /// Sends messages one after the other. Their partition may change meanwhile. So each message has a producer id of
 /// its own, by which a partition that has the message already recognizes it.
 async fn send_in_turn(
-    publishing: &Publishing,
+    publishing: &PublishService,
     queue: &str,
     letters: &DeadLetterBatch,
     messages: Vec<&(u32, Bytes)>,

@@ -50,10 +50,10 @@ use self::{
         OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
     backup::BackupReads,
-    consume::Consuming,
+    consume::ConsumeService,
     guard::Guard,
     partition::Expansion,
-    publish::Publishing,
+    publish::PublishService,
     quota::Quotas,
     redrive::Rounds,
     router::Router,
@@ -78,8 +78,8 @@ use crate::{auth::Authenticator, config::AuthConfig, telemetry::Metrics};
 pub struct Service {
     guard: Guard,
     quotas: Arc<Quotas>,
-    publishing: Publishing,
-    consuming: Consuming,
+    publishing: PublishService,
+    consuming: ConsumeService,
     rounds: Rounds,
     queues: QueueAdmin,
     declarations: QueueDeclarations,
@@ -124,11 +124,11 @@ impl Service {
         let deliveries = DeliveryBudget::new(limits.delivery_bytes_max);
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
-        let publishing = Publishing::new(&handles, &router, &expansion, &streams, &quotas);
+        let publishing = PublishService::new(&handles, &router, &expansion, &streams, &quotas);
         Self {
             rounds: Rounds::new(&handles, &publishing),
             publishing,
-            consuming: Consuming::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
+            consuming: ConsumeService::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
             queues: QueueAdmin::new(&handles, &router, &expansion),
             declarations: QueueDeclarations::new(&handles, &router),
             policies: PolicyAdmin::new(&handles, &router),

@@ -156,12 +156,12 @@ impl Redrive<'_> {
         let mut round_max =
             if Quotas::limits_rate(context, &service.guard.access()) { 1 } else { MESSAGES_MAX };
         while let Some(span) = cursor.spans.iter_mut().find(|span| !span.is_finished()) {
-            let room =
+            let messages_left =
                 messages_max.saturating_sub(self.progress.moved.saturating_add(self.progress.duplicates));
-            if room == 0 {
+            if messages_left == 0 {
                 break;
             }
-            let round = match self.round(span, room.min(round_max)).await {
+            let round = match self.round(span, messages_left.min(round_max)).await {
                 Ok(round) => round,
                 Err(error) => {
                     self.failover.pause_after(error).await?;

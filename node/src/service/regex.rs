@@ -19,10 +19,10 @@ const BACKTRACKS_MAX: usize = 100_000;
 const COMPILED_BYTES_MAX: usize = 1 << 20;
 
 /// The most expressions that are kept. Each takes some kilobytes.
-const KEPT_MAX: usize = 4_096;
+const CACHED_MAX: usize = 4_096;
 
 /// A compiled expression depends on nothing but its text, so all nodes of a process may share these.
-static KEPT: Mutex<BTreeMap<String, Arc<Regex>>> = Mutex::new(BTreeMap::new());
+static CACHE: Mutex<BTreeMap<String, Arc<Regex>>> = Mutex::new(BTreeMap::new());
 
 /// A regular expression in Perl's syntax, which may match any part of a name.
 #[derive(Debug)]
@@ -30,16 +30,16 @@ pub(crate) struct Regex(fancy_regex::Regex);
 
 /// Compiles an expression, unless that has been done.
 pub(crate) fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
-    let kept = || KEPT.lock().unwrap_or_else(PoisonError::into_inner);
-    if let Some(regex) = kept().get(pattern) {
+    let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
+    if let Some(regex) = cache().get(pattern) {
         return Ok(Arc::clone(regex));
     }
     let regex = Arc::new(build(pattern)?);
-    let mut kept = kept();
-    if kept.len() >= KEPT_MAX {
-        kept.pop_first();
+    let mut cache = cache();
+    if cache.len() >= CACHED_MAX {
+        cache.pop_first();
     }
-    kept.insert(pattern.to_owned(), Arc::clone(&regex));
+    cache.insert(pattern.to_owned(), Arc::clone(&regex));
     Ok(regex)
 }
 

@@ -24,7 +24,7 @@ const _: () = assert!(DEAD_LETTER_BYTES_MAX < PIECE_BYTES_MAX);
 const _: () = assert!(SETTLED_BYTES + STREAMED_BYTES + PIECE_BYTES_MAX < ITEMS_BYTES_MAX);
 
 /// Messages that passed a filter, with consecutive offsets.
-pub(super) struct Matched {
+pub(super) struct MatchedMessages {
     pub first: Offset,
     pub count: u32,
     pub batch: Bytes,
@@ -77,7 +77,7 @@ pub(super) fn item_bytes(item: &impl Message) -> usize {
 }
 
 /// Cuts a batch between messages, into batches that fit a response on a stream. Shares the batch's memory.
-pub(super) fn pieces(whole: Matched) -> impl Iterator<Item = Matched> {
+pub(super) fn pieces(whole: MatchedMessages) -> impl Iterator<Item = MatchedMessages> {
     let mut left = Some(whole);
     std::iter::from_fn(move || {
         let mut rest = left.take()?;
@@ -88,7 +88,7 @@ pub(super) fn pieces(whole: Matched) -> impl Iterator<Item = Matched> {
         let (first, batch) = (rest.first, rest.batch.split_to(length));
         (rest.first, rest.count) = (first.plus(count.into()), rest.count.saturating_sub(count));
         left = Some(rest).filter(|rest| count > 0 && rest.count > 0);
-        Some(Matched { first, count, batch })
+        Some(MatchedMessages { first, count, batch })
     })
 }
 
@@ -154,13 +154,15 @@ mod tests {
     fn a_large_batch_is_cut_between_messages_and_nothing_is_lost() {
         let sizes = [1 << 20, 2 << 20, 10, 2 << 20, 1 << 19];
         let batch: Bytes = sizes.map(|size| batch::single(&vec![0; size], &[])).concat().into();
-        let cut: Vec<_> = pieces(Matched { first: Offset::new(7), count: 5, batch: batch.clone() }).collect();
+        let cut: Vec<_> =
+            pieces(MatchedMessages { first: Offset::new(7), count: 5, batch: batch.clone() }).collect();
         let places: Vec<_> = cut.iter().map(|piece| (piece.first.get(), piece.count)).collect();
         assert_eq!(places, [(7, 1), (8, 2), (10, 2)]);
         assert!(cut.iter().all(|piece| batch::messages(&piece.batch).count() == piece.count as usize));
         assert!(cut.iter().flat_map(|piece| piece.batch.iter()).eq(batch.iter()));
         let batch = batch::single(&[], &[]).repeat(20_000).into();
-        let counts = pieces(Matched { first: Offset::ZERO, count: 20_000, batch }).map(|piece| piece.count);
+        let counts =
+            pieces(MatchedMessages { first: Offset::ZERO, count: 20_000, batch }).map(|piece| piece.count);
         assert!(counts.eq([16_384, 3_616]));
     }
 

@@ -16,7 +16,7 @@ use skein_proto::{
 use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub(super) use self::conversions::Conversions;
-use self::conversions::Converted;
+use self::conversions::ConvertedBatch;
 use crate::{
     batch,
     broker::{BlockSlice, Shard},
@@ -50,19 +50,19 @@ const COPIED_BYTES_MAX: usize = READ_AHEAD_BYTES / 4;
 pub struct Bodies {
     log: Log,
     group: Arc<RaftGroup>,
-    reads: Arc<Mutex<VecDeque<Read>>>,
+    reads: Arc<Mutex<VecDeque<ReadAheadEntries>>>,
     read_slots: Arc<Semaphore>,
     conversions: Arc<Conversions>,
 }
 
 /// Entries that were read from disk together, by index.
-type Read = Arc<Vec<KeptEntry>>;
+type ReadAheadEntries = Arc<Vec<KeptEntry>>;
 
 /// Reads one stream's messages.
 pub struct BodyReader {
     bodies: Bodies,
     /// The entries that it used last.
-    ahead: Read,
+    ahead: ReadAheadEntries,
 }
 
 /// The first messages of a slice.
@@ -76,7 +76,7 @@ pub(crate) struct Piece {
 /// The block of a slice.
 enum Source {
     Native(Bytes),
-    Kafka(Arc<Converted>),
+    Kafka(Arc<ConvertedBatch>),
 }
 
 /// Why messages could not be read.
@@ -129,7 +129,7 @@ impl Bodies {
     }
 
     /// Returns the entry at `index` and some of those after it, from disk, unless they were read lately.
-    async fn read_entries(&self, index: u64) -> Result<Read, BodyError> {
+    async fn read_entries(&self, index: u64) -> Result<ReadAheadEntries, BodyError> {
         if let Some(read) = self.recent(index) {
             return Ok(read);
         }
@@ -152,7 +152,7 @@ impl Bodies {
         Ok(read)
     }
 
-    fn recent(&self, index: u64) -> Option<Read> {
+    fn recent(&self, index: u64) -> Option<ReadAheadEntries> {
         self.with_reads(|reads| {
             let place = reads.iter().position(|read| place_of(read, index).is_some())?;
             let read = reads.remove(place)?;
@@ -161,7 +161,7 @@ impl Bodies {
         })
     }
 
-    fn with_reads<T>(&self, act: impl FnOnce(&mut VecDeque<Read>) -> T) -> T {
+    fn with_reads<T>(&self, act: impl FnOnce(&mut VecDeque<ReadAheadEntries>) -> T) -> T {
         act(&mut self.reads.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
@@ -306,7 +306,7 @@ impl BodyReader {
                 if kept.iter().map(|block| block.take).sum::<u32>() < slice.take {
                     return Err(BodyError::Gone { shard, index });
                 }
-                self.kept_blocks(index, &kept).await
+                self.retained_blocks(index, &kept).await
             }
             block => block,
         }
@@ -336,7 +336,7 @@ impl BodyReader {
 
     /// Reads blocks of an entry that the core keeps, but that were not found as one block. Either they lay side by
     /// side, and have been kept separately since; or the log has lost them, and another replica has them.
-    async fn kept_blocks(&mut self, index: u64, blocks: &[BlockSlice]) -> Result<Bytes, BodyError> {
+    async fn retained_blocks(&mut self, index: u64, blocks: &[BlockSlice]) -> Result<Bytes, BodyError> {
         match self.concatenated(blocks).await {
             Err(BodyError::Gone { .. }) => {}
             all => return all,
@@ -392,12 +392,12 @@ fn place_of(read: &[KeptEntry], index: u64) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::raft::testing::{Alone, BATCH_BYTES, QUEUE, send, snapshot_without_entries, stored};
+    use crate::raft::testing::{BATCH_BYTES, IsolatedNode, QUEUE, send, snapshot_without_entries, stored};
 
     #[tokio::test]
     async fn a_kept_message_that_the_log_has_lost_comes_from_another_replica() {
         for theirs in [None, Some(stored())] {
-            let node = Alone::start(theirs.clone()).await;
+            let node = IsolatedNode::start(theirs.clone()).await;
             send(node.group(), snapshot_without_entries()).await.unwrap();
             let locate = |shard: &mut Shard| shard.locate(QUEUE, Offset::new(0), 1).unwrap();
             let slice = node.group().replica().with_messages(locate);

@@ -28,7 +28,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use self::routed::{Patience, Verdict};
+use self::routed::{RoundOutcome, StallTimer};
 pub use super::internal_client::{Fate, RoutedLetters};
 // Former names. A type alias could neither be implemented nor used as a constructor.
 #[doc(hidden)]
@@ -97,7 +97,7 @@ enum MoveError {
 }
 
 /// A group whose dead letters have to be moved.
-struct Waiting {
+struct PendingGroup {
     key: GroupKey,
     /// How many are moved at once at most: fewer after a failure, since a queue that is nearly full takes some of them.
     letters_max: usize,
@@ -105,7 +105,7 @@ struct Waiting {
     not_before: Instant,
     /// Whether it waits only because the route leads nowhere for any of its letters. It may for a new one.
     wakes_early: bool,
-    patience: Patience,
+    stall_timer: StallTimer,
 }
 
 /// Where a queue's dead letters go.
@@ -136,7 +136,7 @@ pub(super) async fn run(
     client: Arc<dyn InternalClient>,
     mut pending: mpsc::UnboundedReceiver<GroupKey>,
 ) {
-    let mut waiting: VecDeque<Waiting> = VecDeque::new();
+    let mut waiting: VecDeque<PendingGroup> = VecDeque::new();
     // The groups with a round under way. They are looked at again afterwards, whether or not they are named meanwhile.
     let mut busy = BTreeSet::new();
     let mut moving = FuturesUnordered::new();
@@ -167,7 +167,7 @@ pub(super) async fn run(
                 Some(key) => match waiting.iter_mut().find(|waiting| waiting.key == key) {
                     Some(known) if known.wakes_early => known.not_before = Instant::now(),
                     Some(_) => {}
-                    None => waiting.push_back(Waiting::new(key)),
+                    None => waiting.push_back(PendingGroup::new(key)),
                 },
                 None => return,
             },
@@ -184,12 +184,12 @@ pub(super) async fn run(
 }
 
 /// Tells the operator of letters that wait, or that a full queue has missed. Dropped ones are logged with all drops.
-fn report_obstacle(round: &Round, verdict: &Verdict, limit: &LogLimit) {
+fn report_obstacle(round: &Round, verdict: &RoundOutcome, limit: &LogLimit) {
     let Destination::Route(route) = &round.to else { return };
     let obstacle = match verdict {
-        Verdict { met_full_queue: true, is_blocked: true, .. } => "dead letters wait for a full queue",
-        Verdict { met_full_queue: true, .. } => "a full queue has refused dead letters",
-        Verdict { is_progress: false, .. } => "dead letters wait, because their route leads nowhere",
+        RoundOutcome { met_full_queue: true, is_blocked: true, .. } => "dead letters wait for a full queue",
+        RoundOutcome { met_full_queue: true, .. } => "a full queue has refused dead letters",
+        RoundOutcome { is_progress: false, .. } => "dead letters wait, because their route leads nowhere",
         _ => return,
     };
     if limit.allows() {
@@ -203,18 +203,18 @@ pub(crate) fn send_wait_max(bytes: usize) -> Duration {
     STEP_WAIT_MAX + Duration::from_secs((bytes >> 20) as u64)
 }
 
-impl Waiting {
+impl PendingGroup {
     fn new(key: GroupKey) -> Self {
-        let (letters_max, patience) = (PART_LETTERS as usize, Patience::default());
-        Self { key, letters_max, not_before: Instant::now(), wakes_early: false, patience }
+        let (letters_max, stall_timer) = (PART_LETTERS as usize, StallTimer::default());
+        Self { key, letters_max, not_before: Instant::now(), wakes_early: false, stall_timer }
     }
 
     /// Returns the entry for a group's next round, after one has ended.
-    fn after(mut self, round: &Round, moved: Result<Verdict, MoveError>) -> Self {
+    fn after(mut self, round: &Round, moved: Result<RoundOutcome, MoveError>) -> Self {
         let now = Instant::now();
         self.wakes_early = moved.as_ref().is_ok_and(|verdict| round.is_last && !verdict.met_full_queue);
         let (letters_max, pause) = match moved {
-            Ok(verdict) => (self.letters_max * 2, self.patience.after(&verdict, now)),
+            Ok(verdict) => (self.letters_max * 2, self.stall_timer.after(&verdict, now)),
             Err(error) => {
                 tracing::warn!(
                     namespace = names::namespace(&round.from_queue),
@@ -273,7 +273,7 @@ async fn move_round(
     key: GroupKey,
     round: &Round,
     to_queue: &str,
-) -> Result<Verdict, MoveError> {
+) -> Result<RoundOutcome, MoveError> {
     let read = read_round(bodies, client, key.queue, round, |letter, message| {
         let batch = with_origin(round, letter, message);
         (batch.len(), batch)
@@ -295,7 +295,7 @@ async fn move_round(
     let moved = Command::DeadLettersMoved { queue: key.queue, group: key.group, up_to };
     group.freezer().allow_removal().await;
     within(STEP_WAIT_MAX, group.propose(Proposed::shard(&moved))).await?;
-    Ok(Verdict { up_to: Some(up_to), is_progress: true, ..Verdict::default() })
+    Ok(RoundOutcome { up_to: Some(up_to), is_progress: true, ..RoundOutcome::default() })
 }
 
 /// Moves dead letters along a route.
@@ -303,10 +303,10 @@ async fn route_round(
     group: &RaftGroup,
     bodies: &Bodies,
     client: &dyn InternalClient,
-    waiting: &Waiting,
+    waiting: &PendingGroup,
     round: &Round,
     route: &DeadLetterRoute,
-) -> Result<Verdict, MoveError> {
+) -> Result<RoundOutcome, MoveError> {
     let key = waiting.key;
     let read = read_round(bodies, client, key.queue, round, |letter, message| {
         let message = for_route(round, route, letter, message);
@@ -314,7 +314,7 @@ async fn route_round(
     });
     let read = within(STEP_WAIT_MAX, read).await?;
     let is_last = round.is_last && read.len() == round.letters.len();
-    let is_wanted: Vec<_> = read.iter().map(|(sequence, message)| (*sequence, message.is_some())).collect();
+    let is_match: Vec<_> = read.iter().map(|(sequence, message)| (*sequence, message.is_some())).collect();
     let letters = RoutedLetters {
         namespace: names::split(&round.from_queue).0.to_owned(),
         topic: route.topic.clone(),
@@ -324,9 +324,9 @@ async fn route_round(
     };
     // The client bounds the wait for each queue; there may be thousands.
     let mut fates = client.route(letters).await?.into_iter();
-    let fate_of = |(sequence, is_wanted)| (sequence, if is_wanted { fates.next() } else { None });
-    let fates: Vec<_> = is_wanted.into_iter().map(fate_of).collect();
-    let mut verdict = waiting.patience.judge(&fates, route.hold_unroutable, is_last, Instant::now());
+    let fate_of = |(sequence, is_match)| (sequence, if is_match { fates.next() } else { None });
+    let fates: Vec<_> = is_match.into_iter().map(fate_of).collect();
+    let mut verdict = waiting.stall_timer.judge(&fates, route.hold_unroutable, is_last, Instant::now());
     if let Some(up_to) = verdict.up_to {
         let (unroutable, postponed) =
             (std::mem::take(&mut verdict.dropped), std::mem::take(&mut verdict.postponed));
@@ -368,8 +368,8 @@ async fn read_round<T>(
         };
         // A message that does not match the group's filter is dropped silently, as its delivery would have been
         // skipped. An unreadable message cannot be tested against the filter.
-        let is_wanted = |message: &Bytes| matches.as_ref().is_none_or(|matches| matches(message));
-        if !message.as_ref().is_none_or(is_wanted) {
+        let is_match = |message: &Bytes| matches.as_ref().is_none_or(|matches| matches(message));
+        if !message.as_ref().is_none_or(is_match) {
             read.push((letter.sequence, None));
             continue;
         }
@@ -491,14 +491,14 @@ mod tests {
     use super::*;
     use crate::{
         broker::DeadLetterInfo,
-        raft::testing::{Alone, QUEUE, send, snapshot_without_entries},
+        raft::testing::{IsolatedNode, QUEUE, send, snapshot_without_entries},
         shard::bodies::Conversions,
     };
 
     /// FilterPredicate no message, and has no other answer.
-    struct Unwilling;
+    struct NoMatchClient;
 
-    impl InternalClient for Unwilling {
+    impl InternalClient for NoMatchClient {
         fn publish(
             &self,
             _: String,
@@ -522,7 +522,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_no_replica_can_read_leaves_an_empty_dead_letter() {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         send(node.group(), snapshot_without_entries()).await.unwrap();
         let slice = node.group().replica().with_messages(|shard| shard.locate(QUEUE, Offset::ZERO, 1));
         let given_up = DeadLetterInfo { attempts: 3, reason: DeadLetterReason::Expired, at_ms: 5 };
@@ -537,7 +537,7 @@ mod tests {
             filter: Some(Arc::new([1])),
         };
         let bodies = Bodies::new(node.log.clone(), Arc::clone(node.group()), Conversions::new());
-        let read = read_round(&bodies, &Unwilling, QUEUE, &round, |letter, message| {
+        let read = read_round(&bodies, &NoMatchClient, QUEUE, &round, |letter, message| {
             (message.len(), with_origin(&round, letter, message))
         });
         let [(Sequence::FIRST, Some(batch))] = &read.await.unwrap()[..] else { panic!("no letter") };

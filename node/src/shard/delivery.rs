@@ -38,10 +38,10 @@ use tokio::{
 };
 
 use self::{
-    lifetime::Retiring,
+    lifetime::RetireResult,
     ready::ready_count,
-    settle::{Settling, answer, redelivery_delay_ms},
-    tracking::{Joining, keys_of},
+    settle::{SettlementResult, answer, redelivery_delay_ms},
+    tracking::{PendingConsumer, keys_of},
 };
 use super::{
     apply_events::{Effects, add_all_groups, apply_event},
@@ -51,13 +51,13 @@ use super::{
     group_updates::GroupMembers,
     handle::{
         DeliveryHandle, GroupCounts, Inspection, JoinError, JoinMode, Request, Resumed, SettleError,
-        Subscribe, SubscribeError, Subscribed, Unsettled,
+        Subscribe, SubscribeError, SubscribeReply, Unsettled,
     },
     internal_client::InternalClient,
     outbox::{OutboxItem, OutboxSender, outbox},
     pending_settlements::later,
     questions::Question,
-    queue_expiry::{IdleQueues, Unused},
+    queue_expiry::{IdleQueues, UnusedQueue},
     redrive::Suspension,
     stored::StoredMessages,
     tracked_group::TrackedGroup,
@@ -104,9 +104,9 @@ const SUSPECT_JITTER_MS: u64 = 200;
 const IDLE_SLEEP_MAX: Duration = Duration::from_secs(60);
 
 /// A step that waits until everything before it has been replicated.
-enum Turn {
-    Settled(Settling),
-    Retired(Retiring),
+enum OrderedStep {
+    Settled(SettlementResult),
+    Retired(RetireResult),
     /// A consumer that has come back is told which of its settlements took effect.
     Resumes(Subscribe),
     /// A redrive may take messages.
@@ -133,7 +133,7 @@ pub(super) struct Deliverer {
     next_consumer: u64,
     departures: Departures,
     /// The settlements that are being replicated, in order, and the requests that wait for them.
-    settling: VecDeque<BoxFuture<'static, Turn>>,
+    settling: VecDeque<BoxFuture<'static, OrderedStep>>,
     /// The former ids of consumers that have come back, and wait for settlements under way.
     resuming: BTreeSet<ConsumerId>,
     /// Told of groups whose dead letters wait to be moved.
@@ -142,11 +142,11 @@ pub(super) struct Deliverer {
     next_trim_ms: Option<u64>,
     idle: IdleQueues,
     /// Told of queues that are no longer used.
-    unused: watch::Sender<Vec<Unused>>,
+    unused: watch::Sender<Vec<UnusedQueue>>,
     /// Set while the scanner waits for something to do.
     scanner: Option<oneshot::Sender<FilterScan>>,
     tracked: BTreeMap<GroupKey, TrackedGroup>,
-    joining: BTreeMap<GroupKey, Vec<Joining>>,
+    joining: BTreeMap<GroupKey, Vec<PendingConsumer>>,
     /// The queues to look at in this turn, before and after their messages are handed out.
     touched: BTreeSet<QueueId>,
     /// In the order in which they came. Each has a caller that waits for it.
@@ -164,7 +164,7 @@ pub(super) fn start(
     term: u64,
     client: Arc<dyn InternalClient>,
     dead_letters: mpsc::UnboundedSender<GroupKey>,
-    unused: watch::Sender<Vec<Unused>>,
+    unused: watch::Sender<Vec<UnusedQueue>>,
     deposed: oneshot::Receiver<()>,
 ) -> (DeliveryHandle, tokio::task::JoinHandle<()>) {
     let (requests, mailbox) = mpsc::channel(MAILBOX_MAX);
@@ -259,18 +259,18 @@ impl Deliverer {
     }
 
     /// Takes `first`, and the settlements that are replicated by now. Returns false if this task must end.
-    fn on_turns(&mut self, mut first: Option<Turn>) -> bool {
+    fn on_turns(&mut self, mut first: Option<OrderedStep>) -> bool {
         while let Some(turn) = first.take().or_else(|| next_turn(&mut self.settling).now_or_never()) {
             match turn {
-                Turn::Settled(settling) => {
+                OrderedStep::Settled(settling) => {
                     if !self.on_settled(settling) {
                         return false;
                     }
                 }
-                Turn::Retired(retiring) => return self.on_retired(retiring),
+                OrderedStep::Retired(retiring) => return self.on_retired(retiring),
                 // If the caller is gone, the suspension is dropped, which ends it.
-                Turn::Suspended(suspension, reply) => _ = reply.send(suspension),
-                Turn::Resumes(subscribe) => {
+                OrderedStep::Suspended(suspension, reply) => _ = reply.send(suspension),
+                OrderedStep::Resumes(subscribe) => {
                     self.on_events();
                     self.resuming.remove(&subscribe.mode.before());
                     self.on_subscribe(subscribe);
@@ -299,9 +299,9 @@ impl Deliverer {
         let mut settling = self.settling;
         while !settling.is_empty() {
             match next_turn(&mut settling).await {
-                Turn::Settled(settling) => _ = answer(settling),
-                Turn::Retired(retiring) => _ = retiring.answer(),
-                Turn::Resumes(_) | Turn::Suspended(..) => {}
+                OrderedStep::Settled(settling) => _ = answer(settling),
+                OrderedStep::Retired(retiring) => _ = retiring.answer(),
+                OrderedStep::Resumes(_) | OrderedStep::Suspended(..) => {}
             }
         }
     }
@@ -409,7 +409,7 @@ impl Deliverer {
                 // Pending settlements may include messages that the consumer claims. Later settlements on its former
                 // stream do not count.
                 self.resuming.insert(subscribe.mode.before());
-                self.settling.push_back(future::ready(Turn::Resumes(subscribe)).boxed());
+                self.settling.push_back(future::ready(OrderedStep::Resumes(subscribe)).boxed());
             }
             Request::Subscribe(subscribe) => self.on_subscribe(subscribe),
             Request::SetCredit { consumer, credit } => {
@@ -444,8 +444,8 @@ impl Deliverer {
             }
             Request::Settle { key, items, reply } => self.settle(key, items, reply).await,
             Request::NextFilterScan { reply } => self.scanner = Some(reply),
-            Request::Scanned { scanned, unwanted, reply } => {
-                self.on_scanned(&scanned, &unwanted, reply).await;
+            Request::Scanned { scanned, unmatched, reply } => {
+                self.on_scanned(&scanned, &unmatched, reply).await;
             }
             Request::Inspect { key, reply } => _ = reply.send(self.inspect(key)),
             Request::ConsumerCounts { reply } => _ = reply.send(self.dispatcher.consumer_counts().collect()),
@@ -545,11 +545,11 @@ impl Deliverer {
             let expected = self.dispatcher.expected(key);
             let lease_ms = self.lease_ms(key);
             let updates = name.map(|name| self.members.join(key, (consumer, name), expected, lease_ms));
-            Subscribed { consumer, run, outbox, resumed, updates }
+            SubscribeReply { consumer, run, outbox, resumed, updates }
         });
         match subscribed {
             Ok(subscribed) if waits => {
-                self.joining.entry(key).or_default().push(Joining { credit, subscribed, reply });
+                self.joining.entry(key).or_default().push(PendingConsumer { credit, subscribed, reply });
             }
             // If the caller is gone, the outbox is dropped, here or there, which reports the consumer as gone.
             subscribed => _ = reply.send(subscribed),
@@ -741,7 +741,7 @@ impl Deliverer {
 }
 
 /// Waits for the oldest step, or for ever if there is none. Cancel safe.
-async fn next_turn(settling: &mut VecDeque<BoxFuture<'static, Turn>>) -> Turn {
+async fn next_turn(settling: &mut VecDeque<BoxFuture<'static, OrderedStep>>) -> OrderedStep {
     future::poll_fn(|cx| {
         let Some(oldest) = settling.front_mut() else { return Poll::Pending };
         let turn = ready!(oldest.poll_unpin(cx));

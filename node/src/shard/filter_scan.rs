@@ -78,20 +78,20 @@ pub(super) fn plan_scan(shard: &Shard, run: GroupRun, range: OffsetRange) -> Opt
 /// Runs the scans that the delivery task assigns, until that task ends.
 pub(super) async fn run(bodies: Bodies, client: Arc<dyn InternalClient>, delivery: DeliveryHandle) {
     while let Some(mut scan) = delivery.next_filter_scan().await {
-        let unwanted = find_unwanted(&bodies, &*client, &mut scan).await;
+        let unmatched = find_unmatched(&bodies, &*client, &mut scan).await;
         let pause = if scan.range.is_empty() { RETRY_PAUSE } else { PAUSE };
-        delivery.scanned(scan, unwanted).await;
+        delivery.scanned(scan, unmatched).await;
         time::sleep(pause).await;
     }
 }
 
 /// Reads the messages, and returns the ones that do not match the filter. If some cannot be read for now, the range
 /// ends before them.
-async fn find_unwanted(bodies: &Bodies, client: &dyn InternalClient, scan: &mut FilterScan) -> OffsetSet {
+async fn find_unmatched(bodies: &Bodies, client: &dyn InternalClient, scan: &mut FilterScan) -> OffsetSet {
     let matches = client.filter(&scan.filter);
     // A new one each time, since a reader keeps what it has read in memory.
     let mut reader = bodies.reader();
-    let mut unwanted = OffsetSet::new();
+    let mut unmatched = OffsetSet::new();
     for block in &scan.blocks {
         let queue = scan.run.key.queue;
         let parts = match reader.read(queue, block).await {
@@ -109,16 +109,16 @@ async fn find_unwanted(bodies: &Bodies, client: &dyn InternalClient, scan: &mut 
             }
         };
         for (mut first, _, batch) in parts {
-            for (is_wanted, count, _) in batch::split(&batch, &matches) {
+            for (is_match, count, _) in batch::split(&batch, &matches) {
                 let part = OffsetRange::new(first, count.into());
-                if !is_wanted {
-                    unwanted.insert(part);
+                if !is_match {
+                    unmatched.insert(part);
                 }
                 first = part.end();
             }
         }
     }
-    unwanted
+    unmatched
 }
 
 fn range_of(block: &BlockSlice) -> OffsetRange {

@@ -62,7 +62,7 @@ impl JoinError {
 
 /// A consumer of a group. Dropping it returns its unacked messages; detaching it does not.
 pub struct Subscription {
-    subscribed: Subscribed,
+    subscribed: SubscribeReply,
     delivery: DeliveryHandle,
 }
 
@@ -205,7 +205,7 @@ pub(crate) struct Inspection {
 }
 
 /// The reply to a new consumer's subscription.
-pub(super) struct Subscribed {
+pub(super) struct SubscribeReply {
     pub(super) consumer: ConsumerId,
     pub(super) run: GroupRun,
     pub(super) outbox: Outbox,
@@ -220,7 +220,7 @@ pub(super) struct Subscribe {
     pub(super) credit: Credit,
     pub(super) mode: JoinMode,
     pub(super) options: ConsumerOptions,
-    pub(super) reply: oneshot::Sender<Result<Subscribed, JoinError>>,
+    pub(super) reply: oneshot::Sender<Result<SubscribeReply, JoinError>>,
 }
 
 /// A request to the delivery task.
@@ -286,7 +286,7 @@ pub(super) enum Request {
     /// The messages were scanned, and the group does not want some of them.
     Scanned {
         scanned: FilterScan,
-        unwanted: OffsetSet,
+        unmatched: OffsetSet,
         reply: oneshot::Sender<Result<Vec<Unsettled>, SettleError>>,
     },
 }
@@ -510,9 +510,9 @@ impl DeliveryHandle {
     }
 
     /// Acks the scanned messages that do not match the group's filter. Returns once that is replicated, or cannot be.
-    pub(super) async fn scanned(&self, scanned: FilterScan, unwanted: OffsetSet) {
+    pub(super) async fn scanned(&self, scanned: FilterScan, unmatched: OffsetSet) {
         let (reply, answer) = oneshot::channel();
-        self.send(Request::Scanned { scanned, unwanted, reply }).await;
+        self.send(Request::Scanned { scanned, unmatched, reply }).await;
         // After an error, this node stops leading, and the next leader scans them again.
         let _ = answer.await;
     }
@@ -568,7 +568,7 @@ impl Subscription {
 
     /// Ends the deliveries. Messages that were handed out stay leased, and are in the outbox that is returned.
     pub async fn detach(self) -> Outbox {
-        let Subscribed { consumer, mut outbox, .. } = self.subscribed;
+        let SubscribeReply { consumer, mut outbox, .. } = self.subscribed;
         let (done, detached) = oneshot::channel();
         self.delivery.send(Request::Detach { consumer, done }).await;
         // Fails when the delivery task is gone, and with it everything that was leased.

@@ -209,10 +209,10 @@ fn first_young(
 impl Scan<'_> {
     async fn run(&mut self, mut pass: Pass, view: &QueueView) -> Result<Pass, PassError> {
         let mut range = view.old;
-        while !range.is_empty() && pass.has_room() {
+        while !range.is_empty() && pass.has_capacity() {
             pass = self.step(pass, &mut range, Pass::map).await?;
         }
-        if pass.has_room() {
+        if pass.has_capacity() {
             pass.extend_to(view.old.end());
         }
         range = OffsetRange::between(Offset::ZERO, pass.end());

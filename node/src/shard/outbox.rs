@@ -98,7 +98,7 @@ impl OutboxItem {
 /// What the two ends of an outbox share. Not a tokio channel, which allocates 32 items up front: some 5 KiB for each
 /// idle consumer.
 #[derive(Default)]
-struct Shared(Mutex<State>);
+struct SharedState(Mutex<State>);
 
 #[derive(Default)]
 struct State {
@@ -110,7 +110,7 @@ struct State {
     delivered_below: Option<Offset>,
 }
 
-impl Shared {
+impl SharedState {
     fn lock(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -138,7 +138,7 @@ impl State {
 
 /// The delivery task's end of an outbox.
 pub(super) struct OutboxSender {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     /// The place after the last message whose lease has expired. Leases of unsent messages expire in order.
     lapsed_below: Arc<AtomicU64>,
 }
@@ -147,7 +147,7 @@ pub(super) struct OutboxSender {
 /// and that its leases can be released.
 pub struct Outbox {
     consumer: ConsumerId,
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
     gone: Option<mpsc::UnboundedSender<ConsumerId>>,
 }
 
@@ -155,7 +155,7 @@ pub(super) fn outbox(
     consumer: ConsumerId,
     gone: mpsc::UnboundedSender<ConsumerId>,
 ) -> (OutboxSender, Outbox) {
-    let shared = Arc::<Shared>::default();
+    let shared = Arc::<SharedState>::default();
     (
         OutboxSender { shared: Arc::clone(&shared), lapsed_below: Arc::default() },
         Outbox { consumer, shared, gone: Some(gone) },

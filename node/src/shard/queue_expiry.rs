@@ -14,10 +14,10 @@ use crate::{
 
 /// The queues that expire when they are unused, and since when they have been unused.
 #[derive(Debug, Default)]
-pub(super) struct IdleQueues(BTreeMap<QueueId, Idle>);
+pub(super) struct IdleQueues(BTreeMap<QueueId, IdlePeriod>);
 
 #[derive(Debug, Clone, Copy)]
-struct Idle {
+struct IdlePeriod {
     /// By the steady clock, so that a wall clock that jumps deletes nothing.
     since_ms: u64,
     /// The entry by which the queue was last used.
@@ -30,7 +30,7 @@ const DELETE_WAIT_MAX: Duration = Duration::from_secs(2);
 
 /// A queue to delete.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Unused {
+pub(super) struct UnusedQueue {
     pub(super) name: String,
     pub(super) queue: QueueId,
     used_index: u64,
@@ -46,7 +46,7 @@ impl IdleQueues {
         queues: impl Iterator<Item = &'a Queue>,
         is_in_use: impl Fn(QueueId) -> bool,
         now_ms: u64,
-    ) -> Vec<Unused> {
+    ) -> Vec<UnusedQueue> {
         let mut seen = BTreeMap::new();
         let mut unused = Vec::new();
         for queue in queues {
@@ -59,9 +59,9 @@ impl IdleQueues {
             let known = self.0.get(&id).filter(|idle| idle.used_index == used_index && !is_in_use(id));
             let since_ms = known.map_or(now_ms, |idle| idle.since_ms);
             if is_retired || now_ms.saturating_sub(since_ms) >= expires_ms {
-                unused.push(Unused { name: queue.name().to_owned(), queue: id, used_index, is_retired });
+                unused.push(UnusedQueue { name: queue.name().to_owned(), queue: id, used_index, is_retired });
             }
-            seen.insert(id, Idle { since_ms, used_index });
+            seen.insert(id, IdlePeriod { since_ms, used_index });
         }
         self.0 = seen;
         unused
@@ -80,7 +80,7 @@ impl IdleQueues {
 pub(super) async fn run(
     group: Arc<RaftGroup>,
     client: Arc<dyn InternalClient>,
-    mut unused: watch::Receiver<Vec<Unused>>,
+    mut unused: watch::Receiver<Vec<UnusedQueue>>,
 ) {
     while unused.changed().await.is_ok() {
         let named = unused.current_and_update().clone();
@@ -114,9 +114,9 @@ pub(super) async fn run(
 async fn delete(
     group: &RaftGroup,
     client: &dyn InternalClient,
-    unused: &Unused,
+    unused: &UnusedQueue,
 ) -> Result<bool, InternalClientError> {
-    let &Unused { ref name, queue, used_index, is_retired } = unused;
+    let &UnusedQueue { ref name, queue, used_index, is_retired } = unused;
     let propose = async |command| {
         let outcome = group.propose(Proposed::shard(&command)).await;
         outcome.map_err(|error| InternalClientError(error.to_string()))
@@ -152,7 +152,7 @@ mod tests {
         shard.apply(EntryMeta { index: 1, leader_time_ms: 500, replicated_index: 0 }, &commands);
     }
 
-    fn ids(unused: &[Unused]) -> Vec<u64> {
+    fn ids(unused: &[UnusedQueue]) -> Vec<u64> {
         unused.iter().map(|unused| unused.queue.get()).collect()
     }
 
@@ -192,6 +192,6 @@ mod tests {
         shard.apply(EntryMeta { index: 2, leader_time_ms: 500, replicated_index: 0 }, &[retire]);
         let shard = Shard::restore(shard.records()).unwrap();
         let unused = IdleQueues::default().check(shard.queues(), |_| false, 1_000);
-        assert!(matches!(unused[..], [Unused { is_retired: true, .. }]), "{unused:?}");
+        assert!(matches!(unused[..], [UnusedQueue { is_retired: true, .. }]), "{unused:?}");
     }
 }

@@ -33,7 +33,7 @@ const LATER_IDS_MAX: u64 = 1 << 32;
 pub(super) struct TrackedGroup {
     /// The newest summary, which may still be on its way.
     proposed: ConsumerSummary,
-    in_flight: InFlight,
+    in_flight: InFlightCounts,
     /// When the first and the last requeue were proposed, since there was none in flight.
     requeue_streak_ms: (u64, u64),
     /// How many streams were lost and have not resumed, and until when they may, by the steady clock.
@@ -49,7 +49,7 @@ pub(super) struct TrackedGroup {
 
 /// Messages whose end is proposed, and not applied yet.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct InFlight {
+pub(super) struct InFlightCounts {
     pub(super) messages: u64,
     /// How many of them are to be delivered again at once.
     pub(super) requeued: u64,
@@ -57,7 +57,7 @@ pub(super) struct InFlight {
 
 /// A group's consumers as they are now.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Census {
+pub(super) struct ConsumerCounts {
     pub(super) streams: u32,
     pub(super) newest: ConsumerId,
     pub(super) occupancy: Occupancy,
@@ -74,7 +74,7 @@ impl TrackedGroup {
             proposed: stored,
             delivered_below,
             had_consumer,
-            in_flight: InFlight::default(),
+            in_flight: InFlightCounts::default(),
             requeue_streak_ms: (0, 0),
             missing: 0,
             missing_until_ms: 0,
@@ -121,7 +121,7 @@ impl TrackedGroup {
         self.missing_until_ms = now_ms + RETURN_WAIT_MS;
     }
 
-    pub(super) const fn on_proposed(&mut self, ended: InFlight, now_ms: u64) {
+    pub(super) const fn on_proposed(&mut self, ended: InFlightCounts, now_ms: u64) {
         if ended.requeued > 0 {
             let first_ms = if self.in_flight.requeued > 0 { self.requeue_streak_ms.0 } else { now_ms };
             self.requeue_streak_ms = (first_ms, now_ms);
@@ -130,7 +130,7 @@ impl TrackedGroup {
         self.in_flight.requeued += ended.requeued;
     }
 
-    pub(super) const fn on_applied(&mut self, ended: InFlight) {
+    pub(super) const fn on_applied(&mut self, ended: InFlightCounts) {
         self.in_flight.messages = self.in_flight.messages.saturating_sub(ended.messages);
         self.in_flight.requeued = self.in_flight.requeued.saturating_sub(ended.requeued);
     }
@@ -162,15 +162,15 @@ impl TrackedGroup {
     }
 
     /// Whether the next leader would know of all that the consumers may be handed now.
-    pub(super) fn is_covered(&self, census: &Census, stored: ConsumerSummary) -> bool {
-        let Census { streams, occupancy, joining, .. } = census;
+    pub(super) fn is_covered(&self, census: &ConsumerCounts, stored: ConsumerSummary) -> bool {
+        let ConsumerCounts { streams, occupancy, joining, .. } = census;
         occupancy.counting == 0
             || (stored.streams >= streams.saturating_sub(*joining) && stored.window >= self.need(occupancy))
     }
 
     /// Returns the summary to replicate, unless it is the last one. `exempt` is that of the summary.
-    pub(super) fn next_summary(&mut self, census: &Census, exempt: u64) -> Option<ConsumerSummary> {
-        let Census { streams, newest, occupancy, joining_credit, .. } = *census;
+    pub(super) fn next_summary(&mut self, census: &ConsumerCounts, exempt: u64) -> Option<ConsumerSummary> {
+        let ConsumerCounts { streams, newest, occupancy, joining_credit, .. } = *census;
         if !occupancy.is_in_grace {
             (self.delivered_below, self.window_end) = (self.delivered_below(), None);
         }
@@ -200,7 +200,7 @@ impl TrackedGroup {
 
     /// Returns how many of the oldest messages that are open on other replicas the consumers may have got.
     const fn need(&self, occupancy: &Occupancy) -> u64 {
-        occupancy.held_max.saturating_add(self.in_flight.messages)
+        occupancy.unacked_max.saturating_add(self.in_flight.messages)
     }
 
     /// Returns a window with room to spare, so that a larger one is mostly replicated before it is needed.
@@ -252,15 +252,15 @@ fn is_delivered_in_order(queue: &Queue, from: Offset) -> bool {
 mod tests {
     use super::*;
 
-    fn census(streams: u32, newest: u64, held_max: u64) -> Census {
-        let occupancy = Occupancy { counting: streams, held_max, ..Occupancy::default() };
-        Census { streams, newest: ConsumerId::new(newest), occupancy, joining: 0, joining_credit: 0 }
+    fn census(streams: u32, newest: u64, unacked_max: u64) -> ConsumerCounts {
+        let occupancy = Occupancy { counting: streams, unacked_max, ..Occupancy::default() };
+        ConsumerCounts { streams, newest: ConsumerId::new(newest), occupancy, joining: 0, joining_credit: 0 }
     }
 
     #[test]
     fn the_window_stays_ahead_of_acks_in_flight_and_is_replicated_only_a_few_times() {
         let mut tracked = TrackedGroup::new(ConsumerSummary::default());
-        let (census, ack) = (census(1, 7, 10), InFlight { messages: 1, requeued: 0 });
+        let (census, ack) = (census(1, 7, 10), InFlightCounts { messages: 1, requeued: 0 });
         assert!(!tracked.is_covered(&census, ConsumerSummary::default()));
         let mut summaries = vec![tracked.next_summary(&census, 0).unwrap()];
         for _ in 0..100 {
@@ -269,11 +269,11 @@ mod tests {
                 assert!(tracked.is_covered(&census, *summaries.last().unwrap()));
                 summaries.extend(tracked.next_summary(&census, 0));
             }
-            tracked.on_applied(InFlight { messages: 50, requeued: 0 });
+            tracked.on_applied(InFlightCounts { messages: 50, requeued: 0 });
             summaries.extend(tracked.next_summary(&census, 0));
         }
         assert!(summaries.len() <= 5, "{summaries:?}");
-        tracked.on_proposed(InFlight { messages: 1_000, requeued: 0 }, 0);
+        tracked.on_proposed(InFlightCounts { messages: 1_000, requeued: 0 }, 0);
         assert!(!tracked.is_covered(&census, *summaries.last().unwrap()));
     }
 
@@ -281,7 +281,7 @@ mod tests {
     fn a_consumer_that_joins_holds_up_no_other() {
         let mut tracked = TrackedGroup::new(ConsumerSummary::default());
         let before = tracked.next_summary(&census(1, 7, 10), 0).unwrap();
-        let joining = Census { joining: 1, joining_credit: 500, ..census(2, 8, 10) };
+        let joining = ConsumerCounts { joining: 1, joining_credit: 500, ..census(2, 8, 10) };
         assert!(tracked.is_covered(&joining, before) && !is_counted(before, ConsumerId::new(8)));
         let after = tracked.next_summary(&joining, 0).unwrap();
         assert!(tracked.is_covered(&census(2, 8, 510), after) && is_counted(after, ConsumerId::new(8)));
@@ -301,7 +301,7 @@ mod tests {
     #[test]
     fn a_group_does_not_wait_for_requeues_that_never_end() {
         let mut tracked = TrackedGroup::new(ConsumerSummary::default());
-        let requeue = InFlight { messages: 1, requeued: 1 };
+        let requeue = InFlightCounts { messages: 1, requeued: 1 };
         for (now_ms, waits) in [(1_000, true), (1_099, true), (1_100, false)] {
             tracked.on_proposed(requeue, now_ms);
             assert_eq!(tracked.awaits_requeued(), waits);

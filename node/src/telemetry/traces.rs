@@ -42,23 +42,23 @@ pub struct Traces {
     one_in: AtomicU64,
     taken: AtomicU64,
     followed_count: AtomicUsize,
-    followed: Mutex<Vec<Followed>>,
+    followed: Mutex<Vec<TracedBatch>>,
     exported: OnceLock<MessageSpans>,
 }
 
 #[derive(Debug)]
-struct Followed {
+struct TracedBatch {
     id: TraceId,
     queue: QueueId,
     whole: Span,
     /// Ends when it is dropped.
     _stage: Span,
-    at: Place,
+    at: BatchLocation,
 }
 
 /// Where a traced batch is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Place {
+enum BatchLocation {
     Queued,
     /// In the entry whose body is at this address in memory.
     Proposed {
@@ -132,7 +132,7 @@ impl Traces {
             if followed.len() >= FOLLOWED_MAX {
                 followed.remove(0);
             }
-            followed.push(Followed { id, queue, whole, _stage: stage, at: Place::Queued });
+            followed.push(TracedBatch { id, queue, whole, _stage: stage, at: BatchLocation::Queued });
         });
         Some(id)
     }
@@ -145,8 +145,8 @@ impl Traces {
         let body = body.as_ptr() as usize;
         self.advance(
             |followed| followed.id == id,
-            |Followed { whole, .. }| {
-                Some((info_span!(parent: whole, "replicate", trace = id.0), Place::Proposed { body }))
+            |TracedBatch { whole, .. }| {
+                Some((info_span!(parent: whole, "replicate", trace = id.0), BatchLocation::Proposed { body }))
             },
         );
     }
@@ -154,9 +154,9 @@ impl Traces {
     /// Notes that an entry is handed to the log. If it holds a traced batch, returns a span to drop once the entry is
     /// on disk.
     pub fn append(&self, body: &Bytes) -> Option<Span> {
-        let place = Place::Proposed { body: body.as_ptr() as usize };
+        let place = BatchLocation::Proposed { body: body.as_ptr() as usize };
         self.any()?.iter().find(|followed| followed.at == place).map(|followed| {
-            let Followed { id, whole, .. } = followed;
+            let TracedBatch { id, whole, .. } = followed;
             info_span!(parent: whole, "append", trace = id.0)
         })
     }
@@ -168,12 +168,12 @@ impl Traces {
         }
         self.advance(
             |followed| followed.id == id,
-            |Followed { whole, .. }| {
+            |TracedBatch { whole, .. }| {
                 whole.record("offset", first.get());
                 whole.record("count", count);
                 Some((
                     info_span!(parent: whole, "wait", trace = id.0),
-                    Place::Stored { first, is_held: false },
+                    BatchLocation::Stored { first, is_held: false },
                 ))
             },
         );
@@ -186,10 +186,10 @@ impl Traces {
         }
         self.advance(
             |followed| followed.lies_in(queue, &range),
-            |Followed { id, whole, at, .. }| match *at {
-                Place::Stored { first, is_held: false } => Some((
+            |TracedBatch { id, whole, at, .. }| match *at {
+                BatchLocation::Stored { first, is_held: false } => Some((
                     info_span!(parent: whole, "hold", trace = id.0),
-                    Place::Stored { first, is_held: true },
+                    BatchLocation::Stored { first, is_held: true },
                 )),
                 _ => None,
             },
@@ -215,15 +215,15 @@ impl Traces {
     }
 
     /// Returns the traced batches, `None` if there are none. That case costs a single load.
-    fn any(&self) -> Option<MutexGuard<'_, Vec<Followed>>> {
+    fn any(&self) -> Option<MutexGuard<'_, Vec<TracedBatch>>> {
         (self.followed_count.load(Ordering::Relaxed) > 0).then(|| self.lock())
     }
 
     /// Moves the batches that are meant to their next stage.
     fn advance(
         &self,
-        is_meant: impl Fn(&Followed) -> bool,
-        next: impl Fn(&Followed) -> Option<(Span, Place)>,
+        is_meant: impl Fn(&TracedBatch) -> bool,
+        next: impl Fn(&TracedBatch) -> Option<(Span, BatchLocation)>,
     ) {
         let Some(mut all) = self.any() else { return };
         for followed in all.iter_mut().filter(|followed| is_meant(followed)) {
@@ -233,21 +233,21 @@ impl Traces {
         }
     }
 
-    fn change(&self, change: impl FnOnce(&mut Vec<Followed>)) {
+    fn change(&self, change: impl FnOnce(&mut Vec<TracedBatch>)) {
         let mut followed = self.lock();
         change(&mut followed);
         self.followed_count.store(followed.len(), Ordering::Relaxed);
     }
 
-    fn lock(&self) -> MutexGuard<'_, Vec<Followed>> {
+    fn lock(&self) -> MutexGuard<'_, Vec<TracedBatch>> {
         self.followed.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Followed {
+impl TracedBatch {
     /// Whether the batch's first message is one of these.
     fn lies_in(&self, queue: QueueId, range: &Range<Offset>) -> bool {
-        let is_there = matches!(self.at, Place::Stored { first, .. } if range.contains(&first));
+        let is_there = matches!(self.at, BatchLocation::Stored { first, .. } if range.contains(&first));
         is_there && self.queue == queue
     }
 }
@@ -258,7 +258,7 @@ mod tests {
 
     const QUEUE: QueueId = QueueId::new(3);
 
-    fn places(traces: &Traces) -> Vec<Place> {
+    fn places(traces: &Traces) -> Vec<BatchLocation> {
         traces.lock().iter().map(|followed| followed.at).collect()
     }
 
@@ -281,9 +281,9 @@ mod tests {
         let first = Offset::new(10);
         let range = |from, to| Offset::new(from)..Offset::new(to);
         traces.deliver(QUEUE, range(11, 14));
-        assert_eq!(places(&traces), [Place::Stored { first, is_held: false }]);
+        assert_eq!(places(&traces), [BatchLocation::Stored { first, is_held: false }]);
         traces.deliver(QUEUE, range(10, 14));
-        assert_eq!(places(&traces), [Place::Stored { first, is_held: true }]);
+        assert_eq!(places(&traces), [BatchLocation::Stored { first, is_held: true }]);
         traces.ack(QueueId::new(4), range(10, 14));
         assert_eq!(places(&traces).len(), 1, "another queue's");
         traces.ack(QUEUE, range(0, 11));

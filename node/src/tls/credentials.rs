@@ -37,15 +37,15 @@ pub(super) struct Credentials {
     pub(super) name: NodeName,
     pub(super) expiries: Vec<Expiry>,
     key: Arc<CertifiedKey>,
-    nodes: Trusted,
-    users: Option<Trusted>,
+    nodes: TrustedCas,
+    users: Option<TrustedCas>,
     http1: Arc<ServerConfig>,
     http2: Arc<ServerConfig>,
     without_alpn: Arc<ServerConfig>,
 }
 
 /// The CAs of one file.
-struct Trusted {
+struct TrustedCas {
     roots: Arc<RootCertStore>,
     clients: Arc<dyn ClientCertVerifier>,
     expiry: Expiry,
@@ -54,9 +54,9 @@ struct Trusted {
 impl Credentials {
     pub(super) fn new(contents: Contents, config: &TlsConfig, clock: &Clock) -> Result<Self, TlsError> {
         let key = Arc::new(certified_key(&contents, config)?);
-        let nodes = Trusted::new("ca", &config.ca, &contents.ca)?;
+        let nodes = TrustedCas::new("ca", &config.ca, &contents.ca)?;
         let users = config.client_ca.as_ref().zip(contents.client_ca.as_ref());
-        let users = users.map(|(path, file)| Trusted::new("client_ca", path, file)).transpose()?;
+        let users = users.map(|(path, file)| TrustedCas::new("client_ca", path, file)).transpose()?;
         let name = check_own(&key.cert, &nodes, config, clock)?;
         let own = first_expiry("cert", &config.cert, &key.cert)?;
         let expiries =
@@ -113,7 +113,8 @@ impl Credentials {
     /// Returns who has completed a handshake with this chain, which proves that it has the key.
     pub(super) fn identify(&self, chain: &[CertificateDer<'_>], clock: &Clock) -> Caller {
         let Some((leaf, rest)) = chain.split_first() else { return Caller::Unknown };
-        let has_signed = |by: &Trusted| by.clients.verify_client_cert(leaf, rest, verify::now(clock)).is_ok();
+        let has_signed =
+            |by: &TrustedCas| by.clients.verify_client_cert(leaf, rest, verify::now(clock)).is_ok();
         match certificate::subject(leaf) {
             Subject::Node(name) if name.cluster == self.name.cluster && has_signed(&self.nodes) => {
                 Caller::Node(name.node)
@@ -124,7 +125,7 @@ impl Credentials {
     }
 }
 
-impl Trusted {
+impl TrustedCas {
     fn new(field: &'static str, path: &Path, file: &[u8]) -> Result<Self, TlsError> {
         let certificates = pem::certificates(file).map_err(|error| TlsError::new(field, path, error))?;
         let expiry = first_expiry(field, path, &certificates)?;
@@ -169,7 +170,7 @@ fn certified_key(contents: &Contents, config: &TlsConfig) -> Result<CertifiedKey
 /// Checks the node's own certificate as its peers will, in both directions, and returns whom it names.
 fn check_own(
     chain: &[CertificateDer<'_>],
-    nodes: &Trusted,
+    nodes: &TrustedCas,
     config: &TlsConfig,
     clock: &Clock,
 ) -> Result<NodeName, TlsError> {

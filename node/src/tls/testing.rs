@@ -18,7 +18,7 @@ use crate::{
 
 /// A certificate and its key, as PEM.
 #[derive(Clone)]
-pub(crate) struct Issued {
+pub(crate) struct IssuedCertificate {
     pub(crate) cert: String,
     pub(crate) key: String,
 }
@@ -46,7 +46,7 @@ pub(crate) fn ca_params(name: &str) -> CertificateParams {
     params
 }
 
-impl Issued {
+impl IssuedCertificate {
     pub(crate) fn ca(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
         Self { cert: ca_params(name).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
@@ -65,7 +65,7 @@ impl Issued {
 }
 
 impl Files {
-    pub(crate) fn new(own: &Issued, ca: &str) -> Self {
+    pub(crate) fn new(own: &IssuedCertificate, ca: &str) -> Self {
         let network = Arc::new(MemoryNetwork::default());
         let env = Env::new(Clock::real(), Random::seeded(1), Arc::new(FaultyDisk::new(1)), network);
         let [cert, key, ca_path] = ["cert", "key", "ca"].map(|name| Path::new("tls").join(name));

@@ -9,7 +9,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::{
     reload::Reloader,
-    testing::{Files, Issued, ca_params, params},
+    testing::{Files, IssuedCertificate, ca_params, params},
     verify::{NodeVerifier, PROVIDER},
     *,
 };
@@ -33,12 +33,12 @@ async fn shake(client: Arc<ClientConfig>, server: &NodeTls) -> Result<Caller, St
 }
 
 /// Returns a client that trusts any node.
-fn client(own: Option<&Issued>, version: &'static SupportedProtocolVersion) -> Arc<ClientConfig> {
+fn client(own: Option<&IssuedCertificate>, version: &'static SupportedProtocolVersion) -> Arc<ClientConfig> {
     let builder =
         ClientConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_protocol_versions(&[version]);
     let verifier = Arc::new(NodeVerifier { roots: None, cluster: None, node: None });
     let builder = builder.unwrap().dangerous().with_custom_certificate_verifier(verifier);
-    let Some(Issued { cert, key }) = own else { return Arc::new(builder.with_no_client_auth()) };
+    let Some(IssuedCertificate { cert, key }) = own else { return Arc::new(builder.with_no_client_auth()) };
     let (chain, key) =
         (pem::certificates(cert.as_bytes()).unwrap(), pem::private_key(key.as_bytes()).unwrap());
     Arc::new(builder.with_client_auth_cert(chain, key).unwrap())
@@ -52,13 +52,13 @@ fn node(id: u64) -> Result<Caller, String> {
     Ok(Caller::Node(NodeId::new(id)))
 }
 
-fn refusal(own: &Issued, ca: &str) -> String {
+fn refusal(own: &IssuedCertificate, ca: &str) -> String {
     Files::new(own, ca).load(1).err().expect("it is refused").to_string()
 }
 
 #[tokio::test]
 async fn files_are_read_as_editors_and_shells_leave_them() {
-    let (other, root) = (Issued::ca("other"), Issued::ca("root"));
+    let (other, root) = (IssuedCertificate::ca("other"), IssuedCertificate::ca("root"));
     let intermediate = root.sign(&ca_params("intermediate"));
     let own = intermediate.node(1);
     let forms: [fn(&[&str]) -> String; 6] = [
@@ -71,9 +71,10 @@ async fn files_are_read_as_editors_and_shells_leave_them() {
     ];
     for form in forms {
         let ca = form(&[&other.cert, &root.cert]);
-        let apart = Issued { cert: form(&[&own.cert, &intermediate.cert]), key: form(&[&own.key]) };
+        let apart =
+            IssuedCertificate { cert: form(&[&own.cert, &intermediate.cert]), key: form(&[&own.key]) };
         let both = form(&[&own.cert, &own.key, &intermediate.cert]);
-        for own in [apart, Issued { cert: both.clone(), key: both }] {
+        for own in [apart, IssuedCertificate { cert: both.clone(), key: both }] {
             let tls = Files::new(&own, &ca).load(1).unwrap();
             assert_eq!(calls(&tls, Some(1), &tls).await, node(1));
         }
@@ -107,7 +108,7 @@ async fn keys_and_certificates_are_read_as_openssl_writes_them() {
             "req -x509 -text -key node.key -CA ca.crt -CAkey ca.key -subj /CN=node -addext basicConstraints=CA:FALSE \
              -addext subjectAltName=DNS:node,URI:{NODE_1}"
         );
-        Issued { cert: openssl(&request, "node.crt"), key }
+        IssuedCertificate { cert: openssl(&request, "node.crt"), key }
     };
     let forms = [
         ("genpkey -algorithm ed25519", "BEGIN PRIVATE KEY"),
@@ -127,34 +128,40 @@ async fn keys_and_certificates_are_read_as_openssl_writes_them() {
     assert!(refusal(&own, &ca).contains("is none of RSA with 2048 to 4096 bits, ECDSA P-256"));
     for encrypt in ["pkey", "rsa -traditional"] {
         let key = openssl(&format!("{encrypt} -in ca.key -aes128 -passout pass:word"), "encrypted.key");
-        assert!(refusal(&Issued { key, ..own.clone() }, &ca).starts_with("tls.key tls/key is encrypted"));
+        assert!(
+            refusal(&IssuedCertificate { key, ..own.clone() }, &ca)
+                .starts_with("tls.key tls/key is encrypted")
+        );
     }
 }
 
 #[test]
 fn a_refusal_names_the_file_and_the_cause() {
-    let ca = Issued::ca("ca");
+    let ca = IssuedCertificate::ca("ca");
     let good = ca.node(1);
     let changed = |change: fn(&mut rcgen::CertificateParams)| {
         let mut params = params("node", &[NODE_1]);
         change(&mut params);
         ca.sign(&params)
     };
-    let with_cert = |cert: String| Issued { cert, ..good.clone() };
+    let with_cert = |cert: String| IssuedCertificate { cert, ..good.clone() };
     let cases = [
         (
-            Issued { key: ca.node(1).key, ..good.clone() },
+            IssuedCertificate { key: ca.node(1).key, ..good.clone() },
             "key tls/key does not match the first certificate in tls/cert",
         ),
-        (Issued { key: good.cert.clone(), ..good.clone() }, "key tls/key has no block BEGIN PRIVATE KEY"),
+        (
+            IssuedCertificate { key: good.cert.clone(), ..good.clone() },
+            "key tls/key has no block BEGIN PRIVATE KEY",
+        ),
         (with_cert(String::new()), "cert tls/cert has no block BEGIN CERTIFICATE"),
         (with_cert(format!("{}{}", &good.cert[..200], ca.cert)), "cert tls/cert is cut off"),
         (with_cert(good.cert.replacen("MII", "M?I", 1)), "cert tls/cert has a block that is not valid PEM"),
         (ca.sign(&params("node", &[])), "cert tls/cert names no node"),
         (ca.sign(&params("node", &[NODE_1, "skein://flock/node/2"])), "cert tls/cert names no node"),
         (ca.node(2), "cert tls/cert is the certificate of node 2, and this is node 1"),
-        (Issued::ca("other").node(1), "cert tls/cert is not signed by tls.ca tls/ca"),
-        (Issued::ca("ca").node(1), "cert tls/cert is not signed by tls.ca tls/ca"),
+        (IssuedCertificate::ca("other").node(1), "cert tls/cert is not signed by tls.ca tls/ca"),
+        (IssuedCertificate::ca("ca").node(1), "cert tls/cert is not signed by tls.ca tls/ca"),
         (
             changed(|own| own.not_after = date_time_ymd(2001, 2, 3)),
             "cert tls/cert has expired at 2001-02-03T00:00:00Z",
@@ -180,8 +187,10 @@ fn a_refusal_names_the_file_and_the_cause() {
 
 #[tokio::test]
 async fn a_node_talks_only_to_the_node_that_it_means() {
-    let (ca, other_ca) = (Issued::ca("ca"), Issued::ca("other"));
-    let load = |own: &Issued, id| Files::new(own, &[&*ca.cert, &other_ca.cert].concat()).load(id).unwrap();
+    let (ca, other_ca) = (IssuedCertificate::ca("ca"), IssuedCertificate::ca("other"));
+    let load = |own: &IssuedCertificate, id| {
+        Files::new(own, &[&*ca.cert, &other_ca.cert].concat()).load(id).unwrap()
+    };
     let (first, second) = (Files::new(&ca.node(1), &ca.cert).load(1).unwrap(), load(&ca.node(2), 2));
     assert_eq!(calls(&first, Some(2), &second).await, node(1));
     assert_eq!(calls(&first, None, &second).await, node(1));
@@ -204,7 +213,7 @@ async fn a_node_talks_only_to_the_node_that_it_means() {
 
 #[tokio::test]
 async fn a_certificate_is_good_only_for_what_its_ca_is_trusted_with() {
-    let (ca, client_ca) = (Issued::ca("ca"), Issued::ca("clients"));
+    let (ca, client_ca) = (IssuedCertificate::ca("ca"), IssuedCertificate::ca("clients"));
     let files = || Files::new(&ca.node(1), &ca.cert);
     let servers = [files(), files().with_client_ca(&client_ca.cert), files().with_client_ca(&ca.cert)];
     let servers = servers.map(|files| files.load(1).unwrap());
@@ -234,7 +243,7 @@ async fn a_certificate_is_good_only_for_what_its_ca_is_trusted_with() {
 
 #[tokio::test]
 async fn each_listener_agrees_to_the_protocols_that_it_serves() {
-    let ca = Issued::ca("ca");
+    let ca = IssuedCertificate::ca("ca");
     let tls = Files::new(&ca.node(1), &ca.cert).load(1).unwrap();
     for (offered, served_by) in
         [("h2", Protocol::Http2), ("http/1.1", Protocol::Http1), ("http/1.0", Protocol::Http1)]
@@ -252,7 +261,7 @@ async fn each_listener_agrees_to_the_protocols_that_it_serves() {
 
 #[tokio::test(start_paused = true)]
 async fn changed_files_are_used_once_they_fit_together() {
-    let (old, new) = (Issued::ca("old"), Issued::ca("new"));
+    let (old, new) = (IssuedCertificate::ca("old"), IssuedCertificate::ca("new"));
     let files = Files::new(&old.node(1), &old.cert);
     let tls = files.load(1).unwrap();
     let mut reloader = Reloader::new(tls.clone());
@@ -289,7 +298,7 @@ async fn changed_files_are_used_once_they_fit_together() {
 
 #[test]
 fn the_first_expiry_of_each_file_is_reported_and_warned_of_two_weeks_before() {
-    let (ca, now_s) = (Issued::ca("ca"), Clock::real().wall_ms() / 1_000);
+    let (ca, now_s) = (IssuedCertificate::ca("ca"), Clock::real().wall_ms() / 1_000);
     let in_days = |days: u64| now_s + days * 24 * 3_600;
     let expiring = |mut params: rcgen::CertificateParams, days| {
         params.not_after = OffsetDateTime::from_unix_timestamp(in_days(days).cast_signed()).unwrap();

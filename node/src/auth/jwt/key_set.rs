@@ -39,14 +39,14 @@ const NO_USABLE_KEY: &str =
 type Keys = Vec<Arc<Key>>;
 
 pub(in crate::auth) struct KeySet {
-    current: watch::Receiver<Loaded>,
+    current: watch::Receiver<LoadedKeys>,
     faulty: Gauge,
     _reloading: TaskGroup,
 }
 
 /// The keys in force.
 #[derive(Default)]
-struct Loaded {
+struct LoadedKeys {
     keys: Keys,
     /// What is wrong with the file.
     fault: Option<String>,
@@ -58,7 +58,7 @@ struct Reloader {
     /// The content that is in force; `None` if the last read found no key set.
     last: Option<Vec<u8>>,
     failed_read_count: u32,
-    current: watch::Sender<Loaded>,
+    current: watch::Sender<LoadedKeys>,
     faulty: Gauge,
 }
 
@@ -70,7 +70,7 @@ impl KeySet {
         if loaded.keys.is_empty() {
             return Err(loaded.fault.unwrap_or_default());
         }
-        let ((sender, current), faulty) = (watch::channel(Loaded::default()), Gauge::default());
+        let ((sender, current), faulty) = (watch::channel(LoadedKeys::default()), Gauge::default());
         let reloader = Reloader {
             disk: Arc::clone(env.disk()),
             path: path.to_owned(),
@@ -144,18 +144,18 @@ impl Reloader {
             }
             false => (Keys::new(), "no JWT is accepted".to_owned()),
         };
-        self.replace(Loaded { keys, fault: Some(format!("{cause}; {effect}")) });
+        self.replace(LoadedKeys { keys, fault: Some(format!("{cause}; {effect}")) });
     }
 
     /// An empty set is taken too: the only key may be the one that has leaked.
-    fn replace(&self, Loaded { keys, fault }: Loaded) {
+    fn replace(&self, LoadedKeys { keys, fault }: LoadedKeys) {
         let old = self.current.current().keys.clone();
         // Logins refer to their keys, so a key that stays must remain the same object.
         let keep = |key: Arc<Key>| old.iter().find(|old| **old == key).cloned().unwrap_or(key);
         let keys: Keys = keys.into_iter().map(keep).collect();
         old.iter().filter(|key| !keys.contains(key)).for_each(|key| key.mark_removed());
         self.faulty.set(i64::from(fault.is_some()));
-        let before = self.current.send_replace(Loaded { keys, fault: fault.clone() });
+        let before = self.current.send_replace(LoadedKeys { keys, fault: fault.clone() });
         if let Some(fault) = fault.filter(|fault| before.fault.as_ref() != Some(fault)) {
             tracing::warn!(path = ?self.path, %fault, "the JWT key set is faulty");
         }
@@ -172,7 +172,7 @@ fn read(disk: &dyn Disk, path: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Fails only if the text is no key set. Keys that cannot be used are skipped, as RFC 7517 asks in section 5.
-fn parse(bytes: &[u8]) -> Result<Loaded, String> {
+fn parse(bytes: &[u8]) -> Result<LoadedKeys, String> {
     let bytes = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(bytes);
     let not_a_set =
         |cause: &str| format!("it is not a JSON Web Key Set, as the issuer's jwks_uri serves ({cause})");
@@ -195,5 +195,5 @@ fn parse(bytes: &[u8]) -> Result<Loaded, String> {
     faults.truncate(SKIPPED_NAMED_MAX);
     faults.extend((more > 0).then(|| format!("{more} more are skipped")));
     faults.extend(keys.is_empty().then(|| format!("{NO_USABLE_KEY}, so no JWT is accepted")));
-    Ok(Loaded { keys, fault: (!faults.is_empty()).then(|| faults.join("; ")) })
+    Ok(LoadedKeys { keys, fault: (!faults.is_empty()).then(|| faults.join("; ")) })
 }

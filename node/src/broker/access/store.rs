@@ -25,7 +25,7 @@ const FIRST_NAMESPACE: NamespaceId = NamespaceId::new(1);
 const TEXT_OVERHEAD_BYTES: usize = 8;
 
 /// The outcome of a command; an error if it was refused.
-type Applied = Result<AccessOutcome, AccessOutcome>;
+type AccessResult = Result<AccessOutcome, AccessOutcome>;
 
 /// The owner of the catalog's [`Access`], which it copies only to change it while a reader holds it.
 #[derive(Debug)]
@@ -180,7 +180,7 @@ impl AccessStore {
         role: Role,
         password: Option<&PasswordVerifier>,
         quota: Quota,
-    ) -> Applied {
+    ) -> AccessResult {
         if self.access.user(name).is_some() {
             return Err(AccessOutcome::UserExists);
         }
@@ -199,7 +199,7 @@ impl AccessStore {
         name: &str,
         now_ms: u64,
         change: impl FnOnce(&mut User) -> Result<(), AccessOutcome>,
-    ) -> Applied {
+    ) -> AccessResult {
         let before = self.access.user(name).ok_or(AccessOutcome::UserNotFound)?;
         let mut after = before.clone();
         change(&mut after)?;
@@ -217,7 +217,7 @@ impl AccessStore {
         Ok(AccessOutcome::Changed)
     }
 
-    fn delete_user(&mut self, name: &str) -> Applied {
+    fn delete_user(&mut self, name: &str) -> AccessResult {
         let user = self.access.user(name).ok_or(AccessOutcome::UserNotFound)?;
         if self.is_indispensable(user) {
             return Err(AccessOutcome::NoAdmin);
@@ -245,7 +245,7 @@ impl AccessStore {
         access.users.insert(user.name.clone(), user);
     }
 
-    fn create_namespace(&mut self, name: &str, quota: Quota) -> Applied {
+    fn create_namespace(&mut self, name: &str, quota: Quota) -> AccessResult {
         if self.access.namespace(name).is_some() {
             return Ok(AccessOutcome::Unchanged);
         }
@@ -262,7 +262,7 @@ impl AccessStore {
         self.put_namespace(Namespace { id, name: name.to_owned(), quota });
     }
 
-    fn update_namespace(&mut self, name: &str, quota: Quota) -> Applied {
+    fn update_namespace(&mut self, name: &str, quota: Quota) -> AccessResult {
         let namespace = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?;
         if namespace.quota == quota {
             return Ok(AccessOutcome::Unchanged);
@@ -271,7 +271,7 @@ impl AccessStore {
         Ok(AccessOutcome::Changed)
     }
 
-    fn set_default_queue_type(&mut self, name: &str, queue_type: QueueType) -> Applied {
+    fn set_default_queue_type(&mut self, name: &str, queue_type: QueueType) -> AccessResult {
         let namespace = self.access.namespace(name).ok_or(AccessOutcome::NamespaceNotFound)?.clone();
         if self.access.default_queue_type(name) == queue_type {
             return Ok(AccessOutcome::Unchanged);
@@ -285,7 +285,7 @@ impl AccessStore {
         Ok(AccessOutcome::Changed)
     }
 
-    fn delete_namespace(&mut self, name: &str) -> Applied {
+    fn delete_namespace(&mut self, name: &str) -> AccessResult {
         if name == DEFAULT_NAMESPACE {
             return Err(AccessOutcome::NamespaceInUse);
         }
@@ -318,7 +318,7 @@ impl AccessStore {
         }
     }
 
-    fn require_authentication(&mut self, is_required: bool) -> Applied {
+    fn require_authentication(&mut self, is_required: bool) -> AccessResult {
         if self.access.is_authentication_required == is_required {
             return Ok(AccessOutcome::Unchanged);
         }

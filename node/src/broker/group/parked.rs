@@ -15,9 +15,9 @@ const TIME_PARTS: u64 = 64;
 
 /// Parked messages, each with the core's time when it was parked.
 #[derive(Debug, Default)]
-pub(super) struct Parked(pub(super) OffsetRuns<u64>);
+pub(super) struct ParkedMessages(pub(super) OffsetRuns<u64>);
 
-impl Parked {
+impl ParkedMessages {
     pub(super) fn push(&mut self, range: OffsetRange, now_ms: u64, park_ms: u64) {
         let part = |at_ms: u64| at_ms / (park_ms / TIME_PARTS).max(1);
         let before = range.first.get().checked_sub(1).map(Offset::new);

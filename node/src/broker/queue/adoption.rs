@@ -22,8 +22,8 @@ impl Queue {
         settings: Arc<Settings>,
         feature_level: FeatureLevel,
     ) -> Result<Self, &'static str> {
-        let is_sound = |growth: &Growth| {
-            growth.from < growth.to && growth.to <= PARTITIONS_MAX && growth.at <= head.next_offset
+        let is_sound = |barrier: &Growth| {
+            barrier.from < barrier.to && barrier.to <= PARTITIONS_MAX && barrier.at <= head.next_offset
         };
         let are_sound = head.growths.len() <= PARTITIONS_MAX as usize && head.growths.iter().all(is_sound);
         require(are_sound, "its expansion barriers are impossible")?;
@@ -91,16 +91,16 @@ impl Queue {
         record: &IdsRecord,
         time: LogTime,
     ) -> Result<(), &'static str> {
-        require(self.ids.has_room(record.ids.len()), "it remembers too many ids")?;
+        require(self.ids.has_capacity(record.ids.len()), "it remembers too many ids")?;
         let mut ids = record.ids.iter();
         let are_new = ids.all(|&(age_ms, id)| self.ids.adopt(id, time.passed_ms.saturating_sub(age_ms)));
         require(are_new, "it remembers an id twice")
     }
 
     /// Forgets additions of partitions that came after the catalog was backed up.
-    pub(in crate::broker) fn forget_growths_beyond(&mut self, partitions: u32) {
+    pub(in crate::broker) fn forget_barriers_beyond(&mut self, partitions: u32) {
         if partitions < self.settings.partitions {
-            self.growths.retain(|growth| growth.to <= partitions);
+            self.growths.retain(|barrier| barrier.to <= partitions);
         }
     }
 }

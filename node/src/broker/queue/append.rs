@@ -32,7 +32,7 @@ pub(in crate::broker) struct Batch<'a> {
 
 /// A batch whose messages are checked one by one, and where it comes from.
 #[derive(Debug, Clone, Copy)]
-pub(in crate::broker) struct Each<'a> {
+pub(in crate::broker) struct PerMessageBatch<'a> {
     pub(in crate::broker) producer: Option<(ProducerId, Sequence)>,
     pub(in crate::broker) routed: Option<Routed>,
     pub(in crate::broker) messages: &'a [MessageMeta],
@@ -42,7 +42,7 @@ pub(in crate::broker) struct Each<'a> {
     pub(in crate::broker) body_lengths: &'a [u32],
 }
 
-impl Each<'_> {
+impl PerMessageBatch<'_> {
     /// Returns each message, with the bytes that it counts towards the limit.
     fn sized(&self) -> impl Iterator<Item = (&MessageMeta, u32)> {
         let size = |index: usize, message: &MessageMeta| {
@@ -85,7 +85,7 @@ impl Queue {
         if let Some(refused) = self.check_partitions(partitions) {
             return refused;
         }
-        if !self.has_room(&batch) {
+        if !self.has_capacity(&batch) {
             return Outcome::QueueFull;
         }
         let first = self.next_offset;
@@ -112,7 +112,7 @@ impl Queue {
                 Some(refused) => return Err(refused),
             }
         }
-        if self.has_room(batch) { Ok(None) } else { Err(Outcome::QueueFull) }
+        if self.has_capacity(batch) { Ok(None) } else { Err(Outcome::QueueFull) }
     }
 
     /// Returns the positions of the stored messages in a producer's newest topic-routed batches, by sequence.
@@ -142,12 +142,16 @@ impl Queue {
 
     /// Appends the longest prefix of a batch that fits, possibly empty. The batch uses up its sequence, and has that
     /// many messages from then on.
-    pub(in crate::broker) fn publish_prefix(&mut self, each: Each<'_>, batch: Batch<'_>) -> Outcome {
+    pub(in crate::broker) fn publish_prefix(
+        &mut self,
+        each: PerMessageBatch<'_>,
+        batch: Batch<'_>,
+    ) -> Outcome {
         let sizes: Vec<_> = each.sized().map(|(_, size)| size).collect();
         let messages = &each.messages[..self.fitting_count(&sizes)];
         let count = u32::try_from(messages.len()).expect("no more than the messages of a batch");
         if count > 0 {
-            return self.publish_each(Each { messages, ..each }, Batch { count, ..batch });
+            return self.publish_each(PerMessageBatch { messages, ..each }, Batch { count, ..batch });
         }
         self.used_index = batch.index;
         let (first, elapsed_ms) = (self.next_offset, batch.time.elapsed_ms);
@@ -162,10 +166,10 @@ impl Queue {
     }
 
     /// Appends those messages of a batch that are not here yet.
-    pub(in crate::broker) fn publish_each(&mut self, each: Each<'_>, batch: Batch<'_>) -> Outcome {
+    pub(in crate::broker) fn publish_each(&mut self, each: PerMessageBatch<'_>, batch: Batch<'_>) -> Outcome {
         self.used_index = batch.index;
         self.forget_ids(batch.time);
-        let Each { producer, routed, messages, partitions, .. } = each;
+        let PerMessageBatch { producer, routed, messages, partitions, .. } = each;
         let missing = match self.missing_places(each, batch.time.elapsed_ms) {
             Ok(missing) => missing,
             Err(outcome) => return outcome,
@@ -186,7 +190,7 @@ impl Queue {
                 return Outcome::QueueFull;
             }
         }
-        if !self.ids.has_room(ids.len()) {
+        if !self.ids.has_capacity(ids.len()) {
             return Outcome::TooManyIds;
         }
         ids.into_iter().for_each(|id| self.ids.insert(id, batch.time.passed_ms));
@@ -212,7 +216,7 @@ impl Queue {
     }
 
     /// Returns the places of a batch that its producer has not stored here yet, or else the outcome of the batch.
-    fn missing_places(&mut self, each: Each<'_>, elapsed_ms: u64) -> Result<OffsetSet, Outcome> {
+    fn missing_places(&mut self, each: PerMessageBatch<'_>, elapsed_ms: u64) -> Result<OffsetSet, Outcome> {
         let places: OffsetSet =
             each.messages.iter().map(|message| OffsetRange::new(message.offset(), 1)).collect();
         let Some((id, sequence)) = each.producer else { return Ok(places) };
@@ -255,7 +259,13 @@ impl Queue {
     }
 
     /// Appends the messages at these places, with one block for each part that is treated alike.
-    fn append_messages(&mut self, batch: &Batch<'_>, each: Each<'_>, places: &OffsetSet, gaps: Gaps) {
+    fn append_messages(
+        &mut self,
+        batch: &Batch<'_>,
+        each: PerMessageBatch<'_>,
+        places: &OffsetSet,
+        gaps: Gaps,
+    ) {
         if !places.is_empty() {
             self.index_time(batch);
         }

@@ -167,8 +167,8 @@ impl Queue {
         if self.blocks.back().is_some_and(|back| back.end > self.next_offset) {
             return Err("the queue has blocks after its end");
         }
-        let first_kept = self.blocks.front().map_or(self.next_offset, |front| front.first);
-        if first_kept > self.first_offset || self.message_count() != message_count {
+        let first_retained = self.blocks.front().map_or(self.next_offset, |front| front.first);
+        if first_retained > self.first_offset || self.message_count() != message_count {
             return Err("blocks are missing");
         }
         let lowest_floor = self.groups().map(Group::acked_floor).min();

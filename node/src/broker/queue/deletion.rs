@@ -10,7 +10,7 @@ use crate::{
 
 /// The messages that a compaction has dropped.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Compacted {
+pub(in crate::broker) struct CompactionResult {
     /// Lowest first. They include the holes between the dropped blocks.
     pub(in crate::broker) ranges: Vec<OffsetRange>,
     /// The parked messages and waiting dead letters among them.
@@ -41,15 +41,19 @@ impl Queue {
     }
 
     /// Drops the blocks whose kept messages are all dead, and acks them for every group.
-    pub(in crate::broker) fn compact(&mut self, dead: &[OffsetRange], cleaned_below: Offset) -> Compacted {
+    pub(in crate::broker) fn compact(
+        &mut self,
+        dead: &[OffsetRange],
+        cleaned_below: Offset,
+    ) -> CompactionResult {
         if self.settings.compaction.is_none() {
-            return Compacted::default();
+            return CompactionResult::default();
         }
         let cleaned_below = cleaned_below.min(self.next_offset).max(self.cleaned_below());
         self.change_kafka().cleaned_below = cleaned_below;
-        let kept = OffsetRange::between(self.first_offset, self.next_offset);
+        let retained = OffsetRange::between(self.first_offset, self.next_offset);
         // Joined first, since a block may lie in several.
-        let dead: OffsetSet = dead.iter().map(|range| range.intersect(kept)).collect();
+        let dead: OffsetSet = dead.iter().map(|range| range.intersect(retained)).collect();
         let ranges = dead.iter().map(|range| self.blocks_inside(range));
         let ranges: Vec<_> = ranges.filter(|range| !range.is_empty()).collect();
         let mut losses = Vec::new();
@@ -59,7 +63,7 @@ impl Queue {
         }
         ranges.iter().for_each(|range| self.blocks.drop_inside(*range));
         self.pass_over(&ranges);
-        Compacted { ranges, losses }
+        CompactionResult { ranges, losses }
     }
 
     /// Returns a range of kept offsets without the blocks that have other kept messages too.

@@ -37,7 +37,7 @@ impl Queue {
         if self.settings.partitions <= newer {
             return None;
         }
-        Some(self.growth_to(newer).map_or(Offset::ZERO, |growth| growth.at))
+        Some(self.growth_to(newer).map_or(Offset::ZERO, |barrier| barrier.at))
     }
 
     /// Whether a group is done with all messages of keys that now belong to a newer partition, so that it may get their
@@ -58,10 +58,10 @@ impl Queue {
     /// Returns the addition that brought a newer partition; `None` for one that was there from the beginning.
     #[must_use]
     pub fn growth_to(&self, newer: u32) -> Option<Growth> {
-        self.growths().find(|growth| (growth.from..growth.to).contains(&newer))
+        self.growths().find(|barrier| (barrier.from..barrier.to).contains(&newer))
     }
 
-    pub(super) fn note_growth(&mut self, to: u32) {
+    pub(super) fn note_expansion_barrier(&mut self, to: u32) {
         let from = self.settings.partitions;
         if from > 0 && to > from {
             self.growths.push(Growth { from, to, at: self.next_offset });

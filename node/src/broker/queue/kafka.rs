@@ -2,7 +2,7 @@
 
 use skein_proto::ids::Offset;
 
-use super::{Batch, Each, Queue};
+use super::{Batch, PerMessageBatch, Queue};
 use crate::{
     broker::{
         KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord, LogTime, Outcome, PublishedBatch,
@@ -116,7 +116,8 @@ impl Queue {
         let outcome = if messages.is_empty() {
             self.publish(None, 0, batch)
         } else {
-            let each = Each { producer: None, routed: None, messages, partitions: 0, body_lengths: &[] };
+            let each =
+                PerMessageBatch { producer: None, routed: None, messages, partitions: 0, body_lengths: &[] };
             match self.publish_each(each, batch) {
                 // Kafka's protocol cannot tell a producer that.
                 Outcome::Deduplicated { first_offset, count, discarded } => {

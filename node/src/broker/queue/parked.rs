@@ -4,7 +4,7 @@ use skein_proto::ids::{GroupId, Offset};
 
 use super::Queue;
 use crate::{
-    broker::{Group, Unpark, group::TakenBack},
+    broker::{Group, Unpark, group::ReturnOutcome},
     offsets::OffsetRange,
 };
 
@@ -28,7 +28,7 @@ impl Queue {
     }
 
     /// Drops the messages that have been parked for as long as the queue allows.
-    pub(in crate::broker) fn drop_expired_parked(&mut self, now_ms: u64) -> Vec<(GroupId, TakenBack)> {
+    pub(in crate::broker) fn drop_expired_parked(&mut self, now_ms: u64) -> Vec<(GroupId, ReturnOutcome)> {
         let (park_ms, next_offset) = (self.settings.park_ms, self.next_offset);
         let due = self.groups().filter(|group| group.has_expired_parked(now_ms, park_ms));
         let due: Vec<_> = due.map(Group::id).collect();

@@ -50,7 +50,7 @@ impl Queue {
             has_group: known.is_some(),
             has_unacked: known.is_none_or(|group| group.backlog_count(self.next_offset()) > 0),
             groups: self.groups().map(|group| (group.name().to_owned(), filter(group))).collect(),
-            counts_before: self.growths().map(|growth| growth.from).collect(),
+            counts_before: self.growths().map(|barrier| barrier.from).collect(),
         }
     }
 

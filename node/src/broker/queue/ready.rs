@@ -10,8 +10,8 @@ use skein_proto::ids::{GroupId, Offset, Sequence};
 use super::Queue;
 use crate::{
     broker::{
-        ConsumerSummary, DeadLetterReason, DropCounts, Group, Loss, ReadyRecord, Retention, group::TakenBack,
-        restore::require,
+        ConsumerSummary, DeadLetterReason, DropCounts, Group, Loss, ReadyRecord, Retention,
+        group::ReturnOutcome, restore::require,
     },
     offsets::{OffsetRange, OffsetRuns},
 };
@@ -103,8 +103,8 @@ impl Queue {
         let open =
             group.backlog_count(self.next_offset) - if may_wait { 0 } else { group.dead_letter_count() };
         let (mut messages, mut passing) = (open.saturating_sub(exempt), exempt.saturating_sub(open));
-        let has_room = self.kept_bytes() + sizes.iter().copied().map(u64::from).sum::<u64>() <= bytes_max;
-        let mut bytes = if has_room { 0 } else { self.bytes_behind(group, exempt, messages) };
+        let has_capacity = self.kept_bytes() + sizes.iter().copied().map(u64::from).sum::<u64>() <= bytes_max;
+        let mut bytes = if has_capacity { 0 } else { self.bytes_behind(group, exempt, messages) };
         let fitting = sizes.iter().take_while(|&&size| {
             let fits = messages < messages_max && bytes.saturating_add(size.into()) <= bytes_max;
             if passing > 0 {
@@ -170,9 +170,9 @@ impl Queue {
         ranges: &[OffsetRange],
         seek_count: u32,
         now_ms: u64,
-    ) -> Option<TakenBack> {
+    ) -> Option<ReturnOutcome> {
         let (policy, next_offset) = (self.dead_letter_policy(now_ms), self.next_offset);
-        let mut taken = TakenBack::default();
+        let mut taken = ReturnOutcome::default();
         self.change_group(id, |group| {
             if group.seek_count() == seek_count {
                 for &range in ranges {

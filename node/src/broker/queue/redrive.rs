@@ -120,9 +120,9 @@ impl Queue {
             return false;
         }
         let all = self.stored_range();
-        let mut kept = self.waiting_for(&legacy, all);
-        self.waiting_for(&others, all).iter().for_each(|range| kept.remove(range));
-        !kept.is_empty()
+        let mut retained = self.waiting_for(&legacy, all);
+        self.waiting_for(&others, all).iter().for_each(|range| retained.remove(range));
+        !retained.is_empty()
     }
 
     /// Whether the legacy group doubles dead letters, or keeps what AMQP clients have acked, and can be deleted.

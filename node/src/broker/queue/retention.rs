@@ -5,7 +5,7 @@ use skein_proto::features::FeatureLevel;
 use super::{
     super::{
         ActiveSegment, Block, DropCounts, DropReason, Overflow, Retention,
-        group::{DeadLetterPolicy, TakenBack},
+        group::{DeadLetterPolicy, ReturnOutcome},
         page::Sums,
     },
     Batch, DeadLetterReason, Group, Offset, OffsetRange, Queue,
@@ -24,7 +24,7 @@ pub(super) const BLOCK_MESSAGES_MAX: usize = 1 << 18;
 
 impl Queue {
     /// Whether another batch fits. It always does if the queue drops its oldest messages on overflow.
-    pub(super) fn has_room(&self, batch: &Batch<'_>) -> bool {
+    pub(super) fn has_capacity(&self, batch: &Batch<'_>) -> bool {
         if !self.settings.rejects_when_full() || is_planted(Bug::LimitIgnored) {
             return true;
         }
@@ -35,11 +35,12 @@ impl Queue {
                 && self.fitting_behind_ready(&sizes.collect::<Vec<_>>()) == count;
         }
         let Sums { messages, bytes, .. } = self.counted();
-        let fits =
-            |kept: u64, more: u32, max: Option<u64>| max.is_none_or(|max| kept + u64::from(more) <= max);
-        let has_room_for = |messages: u64| fits(messages, batch.count, self.settings.max_messages);
+        let fits = |retained: u64, more: u32, max: Option<u64>| {
+            max.is_none_or(|max| retained + u64::from(more) <= max)
+        };
+        let has_capacity_for = |messages: u64| fits(messages, batch.count, self.settings.max_messages);
         fits(bytes, batch.span.length, self.settings.max_bytes)
-            && (has_room_for(messages) || self.exact_count().is_some_and(has_room_for))
+            && (has_capacity_for(messages) || self.exact_count().is_some_and(has_capacity_for))
     }
 
     /// Returns how many of the messages with these sizes fit, counting from the first.
@@ -70,14 +71,14 @@ impl Queue {
     }
 
     /// Drops what is too old or exceeds the limits.
-    pub(in crate::broker) fn enforce_limits(&mut self, now_ms: u64) -> TakenBack {
+    pub(in crate::broker) fn enforce_limits(&mut self, now_ms: u64) -> ReturnOutcome {
         let too_old = self.too_old(now_ms);
         let floor = too_old.max(self.too_much()).max(self.too_large(now_ms));
         if floor <= self.length_floor {
-            return TakenBack::default();
+            return ReturnOutcome::default();
         }
         let dropped = OffsetRange::between(self.length_floor, floor);
-        let mut taken = TakenBack { dropped_below: Some(floor), ..TakenBack::default() };
+        let mut taken = ReturnOutcome { dropped_below: Some(floor), ..ReturnOutcome::default() };
         if self.groups.is_empty() {
             taken.loss.dropped = self.drops_without_groups(too_old.max(self.length_floor), floor);
         }
@@ -246,7 +247,7 @@ impl Queue {
             return self.length_floor;
         }
         let Sums { messages, bytes, .. } = self.counted();
-        let over = |kept: u64, max: Option<u64>| max.map_or(0, |max| kept.saturating_sub(max));
+        let over = |retained: u64, max: Option<u64>| max.map_or(0, |max| retained.saturating_sub(max));
         let mut messages = over(messages, self.settings.max_messages);
         let mut bytes = over(bytes, self.settings.max_bytes);
         if bytes > 0 && self.segment_for_max_bytes().is_some() {
@@ -325,9 +326,9 @@ impl Queue {
     /// Frees everything that no group needs, wherever it lies.
     pub(super) fn free_all_acked(&mut self) {
         self.free_acked();
-        let kept = OffsetRange::between(self.first_offset, self.next_offset);
-        self.free_holes([kept]);
-        self.free_redriven([kept]);
+        let retained = OffsetRange::between(self.first_offset, self.next_offset);
+        self.free_holes([retained]);
+        self.free_redriven([retained]);
     }
 
     /// Frees redriven messages of a queue without groups, among the blocks that these ranges touch.
@@ -364,9 +365,9 @@ impl Queue {
         if self.groups.is_empty() || self.settings.retention == Retention::Limits {
             return;
         }
-        let kept = OffsetRange::between(self.first_offset, self.next_offset);
+        let retained = OffsetRange::between(self.first_offset, self.next_offset);
         // Usually no range is left here, since acks come in order: what lies below all groups' floors is free already.
-        let acked = acked.into_iter().map(|range| range.intersect(kept));
+        let acked = acked.into_iter().map(|range| range.intersect(retained));
         let mut acked: Vec<_> = acked.filter(|range| !range.is_empty()).collect();
         acked.sort_unstable_by_key(|range| range.first);
         // Look at whole blocks, each once: many acks of single messages fall into one block.

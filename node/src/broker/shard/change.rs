@@ -2,7 +2,7 @@
 
 use skein_proto::ids::{GroupId, Offset, QueueId};
 
-use super::{Batch, Each, Event, Outcome, Shard};
+use super::{Batch, Event, Outcome, PerMessageBatch, Shard};
 use crate::{
     broker::{FittedPublish, Group, QueueChange, RecordsPublish},
     offsets::OffsetRange,
@@ -100,7 +100,7 @@ impl Shard {
             publish;
         let count = u32::try_from(messages.len()).unwrap_or(u32::MAX);
         let batch = Batch { index, time: self.time, span: block, count, runs: &[], max_timestamp_ms: None };
-        let each = Each { producer, routed, messages, partitions, body_lengths };
+        let each = PerMessageBatch { producer, routed, messages, partitions, body_lengths };
         let mut reserved = None;
         let outcome = self.append(id, batch, |queue| {
             let first = queue.next_offset();

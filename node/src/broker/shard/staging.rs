@@ -107,7 +107,7 @@ impl Shard {
             return false;
         }
         let Some(queue) = self.change_queue(id) else { return false };
-        queue.forget_growths_beyond(settings.partitions);
+        queue.forget_barriers_beyond(settings.partitions);
         if queue.has_parked() {
             self.parking_queues.insert(id);
         }

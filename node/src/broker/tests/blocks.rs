@@ -66,21 +66,21 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 /// Blocks, a list of the same, and the pages that a checkpoint has.
-struct Checked {
+struct CheckedBlocks {
     blocks: Blocks,
     list: Vec<Block>,
     last: Block,
-    saved: Arc<SavedHere>,
+    saved: Arc<InMemoryPages>,
 }
 
 /// What a checkpoint has, and how often it was asked for a page.
 #[derive(Debug, Default)]
-struct SavedHere {
+struct InMemoryPages {
     pages: Mutex<BTreeMap<u64, PageRecord>>,
     reads: AtomicUsize,
 }
 
-impl SavedPages for SavedHere {
+impl SavedPages for InMemoryPages {
     fn read(&self, queue: QueueId, page: u64) -> PageRecord {
         assert_eq!(queue, QUEUE);
         self.reads.fetch_add(1, Ordering::Relaxed);
@@ -88,13 +88,13 @@ impl SavedPages for SavedHere {
     }
 }
 
-impl SavedHere {
+impl InMemoryPages {
     fn spill(self: &Arc<Self>, keep_bytes: u64) -> Spill {
         Spill { pages: Arc::clone(self) as _, keep_bytes }
     }
 }
 
-impl Checked {
+impl CheckedBlocks {
     fn new() -> Self {
         let span = BlockSpan { position: 0, length: 0 };
         let last = Block {
@@ -203,7 +203,7 @@ proptest! {
         entries in vec((0..3_000_u64, 0..2_000_u64), 0..8),
     ) {
         let entries: Vec<_> = entries.into_iter().map(|(first, count)| first..first + count).collect();
-        let mut checked = Checked::new();
+        let mut checked = CheckedBlocks::new();
         for step in &steps {
             checked.run(step);
             checked.check(range_of(offsets.0, offsets.1), &entries);
@@ -271,7 +271,7 @@ fn a_block_takes_few_bytes() {
 #[test]
 fn spilled_pages_take_next_to_nothing_and_are_read_when_they_are_needed() {
     const BLOCKS: u64 = 1_000 * PAGE_BLOCKS;
-    let mut checked = Checked::new();
+    let mut checked = CheckedBlocks::new();
     (0..BLOCKS).for_each(|n| checked.blocks.push(busy(n, 1)));
     let full_bytes = checked.blocks.memory_bytes();
     let spill = checked.saved.spill(0);

@@ -301,7 +301,7 @@ fn no_partition_gives_messages_up_to_itself() {
     };
     check(&mut catalog, [(creation, CatalogOutcome::DeadLetterQueueNotFound)]);
 
-    let give_up_to = |dead_letter_queue| CatalogCommand::UpdateQueue {
+    let dead_letter_to = |dead_letter_queue| CatalogCommand::UpdateQueue {
         name: "a".into(),
         expected: Settings { partitions: 2, ..settings(2, None) },
         settings: Settings { partitions: 2, ..settings(2, Some(dead_letter_queue)) },
@@ -310,9 +310,9 @@ fn no_partition_gives_messages_up_to_itself() {
     let steps = [
         (partitioned("a", 2), created(1, 1)),
         (create("b", Some("a")), created(3, 1)),
-        (give_up_to("a"), CatalogOutcome::DeadLetterQueueCycle),
-        (give_up_to("a/1"), CatalogOutcome::DeadLetterQueueCycle),
-        (give_up_to("b"), CatalogOutcome::DeadLetterQueueCycle),
+        (dead_letter_to("a"), CatalogOutcome::DeadLetterQueueCycle),
+        (dead_letter_to("a/1"), CatalogOutcome::DeadLetterQueueCycle),
+        (dead_letter_to("b"), CatalogOutcome::DeadLetterQueueCycle),
     ];
     check(&mut catalog, steps);
 }

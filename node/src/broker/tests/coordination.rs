@@ -52,7 +52,7 @@ fn groups_and_offsets_are_bounded_and_deleting_makes_room() {
 
 #[test]
 fn names_states_and_metadata_count_as_bytes_also_after_a_restart() {
-    let mut core = Checkpointed::default();
+    let mut core = CheckpointedShard::default();
     assert_eq!(apply(&mut core.shard, store("a", vec![0; COORDINATED_BYTES_MAX - 6])), Outcome::Coordinated);
     assert_eq!(apply(&mut core.shard, commit("b", [1], Some("four"))), Outcome::Coordinated);
     core.restart();
@@ -120,7 +120,7 @@ fn apply_plainly(groups: &mut Groups, change: Coordination, at_ms: u64) {
 proptest! {
     #[test]
     fn groups_match_a_plain_model_through_restarts(steps in vec((0..12_u64, coordination(), 0..4_u8), 1..40)) {
-        let (mut steady, mut restarted) = (Shard::new(), Checkpointed::default());
+        let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         let (mut model, mut highest_term) = (Groups::new(), 0);
         for (index, (term, change, after)) in (1..).zip(steps) {
             let term = index / 4 + u64::from(term > 0);

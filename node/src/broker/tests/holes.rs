@@ -190,7 +190,7 @@ fn purging_empties_a_queue_with_holes() {
 
 #[test]
 fn a_checkpoint_has_the_same_holes() {
-    let mut core = Checkpointed { shard: shard(600, None), ..Checkpointed::default() };
+    let mut core = CheckpointedShard { shard: shard(600, None), ..CheckpointedShard::default() };
     core.checkpoint();
     ack(&mut core.shard, FIRST, 600, 2);
     let page = |number| RecordKey::Queue { queue: QUEUE, part: QueuePart::Page(number) };

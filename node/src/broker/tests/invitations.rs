@@ -19,13 +19,13 @@ const FOUR: NodeId = NodeId::new(4);
 const FIVE: NodeId = NodeId::new(5);
 
 /// A catalog that is restored from its checkpoint after every command.
-struct Restarting {
+struct RestartingCatalog {
     catalog: Catalog,
     store: BTreeMap<RecordKey, Record>,
     now_ms: u64,
 }
 
-impl Restarting {
+impl RestartingCatalog {
     fn at_level(level: FeatureLevel) -> Self {
         let mut new = Self { catalog: Catalog::new(), store: BTreeMap::new(), now_ms: 1_000 };
         new.run(CatalogCommand::Node(found()));
@@ -95,7 +95,7 @@ impl Restarting {
 
 #[test]
 fn the_first_enrollment_binds_the_token_and_may_be_repeated() {
-    let mut catalog = Restarting::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
     catalog.invite("a", None);
     assert_eq!([catalog.enroll("", "key"), catalog.enroll("guess", "key")], [Node(TokenUnknown); 2]);
     assert_eq!(
@@ -116,7 +116,7 @@ fn the_first_enrollment_binds_the_token_and_may_be_repeated() {
 
 #[test]
 fn a_token_expires_by_the_time_of_the_entry_unless_its_node_has_joined() {
-    let mut catalog = Restarting::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
     catalog.invite("a", None);
     catalog.invite("b", None);
     catalog.now_ms += HOUR_MS - 1;
@@ -129,7 +129,7 @@ fn a_token_expires_by_the_time_of_the_entry_unless_its_node_has_joined() {
 
 #[test]
 fn only_an_expired_token_is_revoked_and_no_clock_brings_it_back() {
-    let mut catalog = Restarting::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
     for token in ["a", "b"] {
         catalog.invite(token, None);
         catalog.enroll(token, "key");
@@ -146,7 +146,7 @@ fn only_an_expired_token_is_revoked_and_no_clock_brings_it_back() {
 
 #[test]
 fn a_renewal_voids_the_token_and_any_certificate_and_keeps_the_seat() {
-    let mut catalog = Restarting::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
     catalog.invite("a", Some(3));
     catalog.now_ms += HOUR_MS;
     assert_eq!(catalog.renew("b", FOUR, true), Node(Invited(FOUR)));
@@ -166,7 +166,7 @@ fn a_renewal_voids_the_token_and_any_certificate_and_keeps_the_seat() {
 
 #[test]
 fn only_the_latest_removed_nodes_that_got_the_key_stay_on_record_and_no_backup_has_them() {
-    let mut catalog = Restarting::at_level(FeatureLevel::SEVENTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SEVENTH);
     for id in 4..=80 {
         let token = id.to_string();
         let invited = catalog.change(&token, InvitationChange::InviteWithCaKey { replaces: None });
@@ -185,7 +185,7 @@ fn only_the_latest_removed_nodes_that_got_the_key_stay_on_record_and_no_backup_h
 
 #[test]
 fn below_the_seventh_level_nothing_is_stored_and_the_hour_begins_with_the_raise() {
-    let mut catalog = Restarting::at_level(FeatureLevel::SIXTH);
+    let mut catalog = RestartingCatalog::at_level(FeatureLevel::SIXTH);
     catalog.invite("a", None);
     catalog.invite("b", None);
     catalog.now_ms += 9 * HOUR_MS;

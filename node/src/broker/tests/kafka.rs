@@ -53,7 +53,7 @@ const fn gap(expected: u64) -> Outcome {
 /// A shard with one queue, which is restored from its checkpoint before each entry.
 #[derive(Default)]
 struct Core {
-    saved: Checkpointed,
+    saved: CheckpointedShard,
     index: u64,
     time_ms: u64,
 }
@@ -406,7 +406,7 @@ fn check_searches(queue: &Queue, timestamps_ms: &[i64]) {
 proptest! {
     #[test]
     fn restarts_change_nothing_at_the_fifth_level(steps in steps(), choices in vec(0..4_u8, 7)) {
-        let (mut steady, mut restarted) = (Shard::new(), Checkpointed::default());
+        let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         let mut choices = choices.into_iter().cycle();
         let (mut timestamps_ms, mut log_start) = (Vec::new(), Offset::ZERO);
         for (index, step) in (1..).zip(steps) {
@@ -430,9 +430,9 @@ proptest! {
                 log_start = queue.log_start_offset();
             }
             match step.after {
-                After::Nothing => {}
-                After::Checkpoint => restarted.checkpoint(),
-                After::Restart => restarted.restart(),
+                AfterEntry::Nothing => {}
+                AfterEntry::Checkpoint => restarted.checkpoint(),
+                AfterEntry::Restart => restarted.restart(),
             }
             prop_assert_eq!(dump(&steady), dump(&restarted.shard));
         }

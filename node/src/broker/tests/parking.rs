@@ -238,14 +238,14 @@ pub(super) fn parking_steps() -> impl Strategy<Value = Vec<Step>> {
 proptest! {
     #[test]
     fn parked_messages_stay_stored_and_restarts_change_nothing(steps in parking_steps()) {
-        let (mut steady, mut restarted) = (Shard::new(), Checkpointed::default());
+        let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         for (index, step) in (1..).zip(&steps) {
             let outcomes = steady.apply(meta(index, step.time_ms), &step.commands);
             prop_assert_eq!(restarted.shard.apply(meta(index, step.time_ms), &step.commands), outcomes);
             match step.after {
-                After::Nothing => {}
-                After::Checkpoint => restarted.checkpoint(),
-                After::Restart => restarted.restart(),
+                AfterEntry::Nothing => {}
+                AfterEntry::Checkpoint => restarted.checkpoint(),
+                AfterEntry::Restart => restarted.restart(),
             }
             prop_assert_eq!(dump(&steady), dump(&restarted.shard));
             prop_assert_eq!(steady.parking_due(step.time_ms), restarted.shard.parking_due(step.time_ms));

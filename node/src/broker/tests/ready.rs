@@ -27,11 +27,11 @@ fn change(change: QueueChange) -> Command {
 }
 
 /// A shard with one queue, which is restored from its checkpoint after each command.
-struct Core(Checkpointed, u64);
+struct Core(CheckpointedShard, u64);
 
 impl Core {
     fn new(settings: Settings) -> Self {
-        let mut core = Self(Checkpointed::default(), 0);
+        let mut core = Self(CheckpointedShard::default(), 0);
         core.open(settings);
         core
     }
@@ -268,7 +268,7 @@ fn at_fourth_level(command: Command, choice: u8) -> Command {
 proptest! {
     #[test]
     fn restarts_change_nothing_at_the_fourth_level(steps in steps(), choices in vec(0..4_u8, 7)) {
-        let (mut steady, mut restarted) = (Shard::new(), Checkpointed::default());
+        let (mut steady, mut restarted) = (Shard::new(), CheckpointedShard::default());
         let mut choices = choices.into_iter().cycle();
         for (index, step) in (1..).zip(steps) {
             let commands = step.commands.into_iter().zip(&mut choices);
@@ -276,9 +276,9 @@ proptest! {
             let outcomes = steady.apply(meta(index, step.time_ms), &commands);
             prop_assert_eq!(restarted.shard.apply(meta(index, step.time_ms), &commands), outcomes);
             match step.after {
-                After::Nothing => {}
-                After::Checkpoint => restarted.checkpoint(),
-                After::Restart => restarted.restart(),
+                AfterEntry::Nothing => {}
+                AfterEntry::Checkpoint => restarted.checkpoint(),
+                AfterEntry::Restart => restarted.restart(),
             }
             prop_assert_eq!(dump(&steady), dump(&restarted.shard));
         }

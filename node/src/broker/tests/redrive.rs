@@ -8,12 +8,12 @@ use crate::broker::{Compaction, FittedPublish, Overflow, Queue, QueueChange};
 const QUEUE: QueueId = QueueId::new(1);
 
 /// A shard with one queue, which is restored from its checkpoint after each command.
-struct Core(Checkpointed, u64);
+struct Core(CheckpointedShard, u64);
 
 impl Core {
     /// The queue has three blocks of three messages.
     fn new(settings: Settings, groups: &[&str]) -> Self {
-        let mut core = Self(Checkpointed::default(), 0);
+        let mut core = Self(CheckpointedShard::default(), 0);
         core.apply(Command::OpenQueue { queue: QUEUE, name: "a".into(), settings, revision: 1 });
         groups.iter().for_each(|name| core.create_group(name));
         let block = BlockSpan { position: 1, length: 30 };

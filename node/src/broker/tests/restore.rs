@@ -172,12 +172,12 @@ fn history() -> impl Strategy<Value = Vec<Step>> {
 }
 
 /// Returns the state after these steps, with a checkpoint of it, and an empty shard that has seen the same clocks.
-fn source_and_target(steps: &[Step]) -> (Checkpointed, Checkpointed) {
-    let (mut source, mut target) = (Checkpointed::default(), Checkpointed::default());
+fn source_and_target(steps: &[Step]) -> (CheckpointedShard, CheckpointedShard) {
+    let (mut source, mut target) = (CheckpointedShard::default(), CheckpointedShard::default());
     for (index, step) in (1..).zip(steps) {
         source.shard.apply(meta(index, step.time_ms), &[&[RAISE][..], &step.commands[..]].concat());
         target.shard.apply(meta(index, step.time_ms), &[RAISE]);
-        if step.after != After::Nothing {
+        if step.after != AfterEntry::Nothing {
             source.checkpoint();
         }
     }
@@ -247,7 +247,7 @@ proptest! {
                 });
                 prop_assert_eq!(outcome, expected, "{:?}", command);
             }
-            if step.after == After::Restart {
+            if step.after == AfterEntry::Restart {
                 target.restart();
             }
             prop_assert_eq!(behaviour(&target.shard), behaviour(&source.shard));
@@ -348,7 +348,7 @@ fn a_group_whose_parked_ranges_were_split_beyond_their_limit_keeps_all_of_them()
 #[test]
 fn a_later_restore_discards_what_an_earlier_one_has_staged_and_fences_it() {
     let pieces = pieces(SOURCE, &export(shard_with(3, 0).records()), 9);
-    let mut target = Checkpointed::default();
+    let mut target = CheckpointedShard::default();
     let nothing = RestoreOutcome::Reached { next_piece: 0, is_whole: false };
     assert_eq!(stage(&mut target.shard, 1, 0, 1, &pieces[1]), nothing, "the first piece is missing");
     assert_eq!(stage(&mut target.shard, 2, 0, 1, &pieces[0]), reached(&pieces[0]));
@@ -383,7 +383,7 @@ fn kafka_offsets_come_without_members_and_epochs_and_never_replace_newer_ones() 
     source.apply(meta(1, 5), &[commit(4), Command::Coordinate { term: 1, change: store }]);
     let piece = pieces(SOURCE, &export(source.records()), 9).remove(0);
 
-    let mut target = Checkpointed::default();
+    let mut target = CheckpointedShard::default();
     assert_eq!(stage(&mut target.shard, 1, 60, 0, &piece), RestoreOutcome::Changed);
     target.restart();
     let group = target.shard.coordinated_group("readers").unwrap();
@@ -400,7 +400,7 @@ fn kafka_offsets_are_lowered_to_the_ends_of_their_restored_queues_only_once() {
     let at_five = CommittedOffset { offset: 5, leader_epoch: -1, metadata: None, at_ms: 0 };
     let offsets = queues.map(|queue| (queue, at_five.clone())).to_vec();
     let items = [BackupItem::Offsets("readers".into(), offsets.clone())];
-    let mut target = Checkpointed::default();
+    let mut target = CheckpointedShard::default();
     stage(&mut target.shard, 1, 0, 0, &pieces(SOURCE, &items, 9)[0]);
 
     let probe = BackupPiece { source: ShardId::CATALOG, number: u64::MAX, is_last: false, items: Vec::new() };

@@ -42,7 +42,7 @@ type Parts<'a> = (&'a [u8], Destination, &'a [u8]);
 
 /// The declared bindings of one topic, each with the number of its record.
 #[derive(Debug, Default)]
-pub struct TopicBindings(BTreeMap<Stored, u64>);
+pub struct TopicBindings(BTreeMap<BindingEntry, u64>);
 
 impl TopicBindings {
     /// Returns all bindings, in order.
@@ -62,14 +62,14 @@ impl TopicBindings {
         destination: Destination,
         arguments: &[u8],
     ) -> impl Iterator<Item = &'a DeclaredBinding> + use<'a> {
-        let first: &dyn Sorted = &(key, destination, arguments);
-        self.0.range::<dyn Sorted, _>((Included(first), Unbounded)).map(|(stored, _)| &*stored.0)
+        let first: &dyn BindingSortKey = &(key, destination, arguments);
+        self.0.range::<dyn BindingSortKey, _>((Included(first), Unbounded)).map(|(stored, _)| &*stored.0)
     }
 
     /// Whether there is this binding.
     #[must_use]
     pub fn contains(&self, key: &[u8], destination: Destination, arguments: &[u8]) -> bool {
-        self.0.contains_key::<dyn Sorted>(&(key, destination, arguments))
+        self.0.contains_key::<dyn BindingSortKey>(&(key, destination, arguments))
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -78,12 +78,12 @@ impl TopicBindings {
 
     /// Returns false if the binding was there.
     pub(super) fn insert(&mut self, binding: Arc<DeclaredBinding>, number: u64) -> bool {
-        self.0.insert(Stored(binding), number).is_none()
+        self.0.insert(BindingEntry(binding), number).is_none()
     }
 
     /// Removes a binding, and returns its number.
     pub(super) fn remove(&mut self, binding: &DeclaredBinding) -> Option<u64> {
-        self.0.remove::<dyn Sorted>(&(&*binding.key, binding.destination, &*binding.arguments))
+        self.0.remove::<dyn BindingSortKey>(&(&*binding.key, binding.destination, &*binding.arguments))
     }
 
     pub(super) fn into_numbered(self) -> impl Iterator<Item = (u64, Arc<DeclaredBinding>)> {
@@ -92,59 +92,59 @@ impl TopicBindings {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-struct Stored(Arc<DeclaredBinding>);
+struct BindingEntry(Arc<DeclaredBinding>);
 
 /// Lets the map be searched with borrowed parts, so that a search allocates nothing.
-trait Sorted {
+trait BindingSortKey {
     fn parts(&self) -> Parts<'_>;
 }
 
-impl Sorted for Stored {
+impl BindingSortKey for BindingEntry {
     fn parts(&self) -> Parts<'_> {
         (&self.0.key, self.0.destination, &self.0.arguments)
     }
 }
 
-impl Sorted for Parts<'_> {
+impl BindingSortKey for Parts<'_> {
     fn parts(&self) -> Parts<'_> {
         *self
     }
 }
 
-impl<'a> Borrow<dyn Sorted + 'a> for Stored {
-    fn borrow(&self) -> &(dyn Sorted + 'a) {
+impl<'a> Borrow<dyn BindingSortKey + 'a> for BindingEntry {
+    fn borrow(&self) -> &(dyn BindingSortKey + 'a) {
         self
     }
 }
 
-impl Ord for Stored {
+impl Ord for BindingEntry {
     fn cmp(&self, other: &Self) -> Ordering {
         self.parts().cmp(&other.parts())
     }
 }
 
-impl PartialOrd for Stored {
+impl PartialOrd for BindingEntry {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl Ord for dyn Sorted + '_ {
+impl Ord for dyn BindingSortKey + '_ {
     fn cmp(&self, other: &Self) -> Ordering {
         self.parts().cmp(&other.parts())
     }
 }
 
-impl PartialOrd for dyn Sorted + '_ {
+impl PartialOrd for dyn BindingSortKey + '_ {
     fn partial_cmp(&self, other: &Self) -> Option<Ordering> {
         Some(self.cmp(other))
     }
 }
 
-impl PartialEq for dyn Sorted + '_ {
+impl PartialEq for dyn BindingSortKey + '_ {
     fn eq(&self, other: &Self) -> bool {
         self.parts() == other.parts()
     }
 }
 
-impl Eq for dyn Sorted + '_ {}
+impl Eq for dyn BindingSortKey + '_ {}

@@ -26,7 +26,7 @@ fn who_is_low_on_disk_leads_nothing_while_a_majority_has_room() {
     assert_eq!(low(&[]).why_none(NodeId::new(3)), None);
     assert!(low(&[3]).why_none(NodeId::new(3)).is_some());
     assert_eq!(takers(&low(&[3]), 3), set(&[1, 2]));
-    assert_eq!(low(&[3]).with_room(), set(&[1, 2]), "nor is it given anything");
+    assert_eq!(low(&[3]).with_disk_space(), set(&[1, 2]), "nor is it given anything");
     assert_eq!(takers(&low(&[2, 3]), 3), set(&[]), "node 1 would refuse publishes as well");
     assert_eq!(takers(&low(&[1, 2, 3]), 3), set(&[]));
 }
@@ -40,9 +40,9 @@ fn who_is_drained_gives_all_also_to_those_that_are_low_on_disk() {
 
 #[test]
 fn who_leads_most_has_the_first_turn() {
-    let led: KnownLeaders =
+    let known_leaders: KnownLeaders =
         (0..).map(ShardId::new).zip([1, 2, 2, 3, 3].map(|node| Some(NodeId::new(node)))).collect();
-    assert_eq!([1, 2, 3, 4].map(|node| turn(NodeId::new(node), &led)), [2, 0, 1, 3]);
+    assert_eq!([1, 2, 3, 4].map(|node| turn(NodeId::new(node), &known_leaders)), [2, 0, 1, 3]);
 }
 
 /// Gives the nodes turns until none has a move left, and returns the number of moves. `unfit` lists the nodes that do
@@ -58,19 +58,22 @@ fn settle(leaders: &mut Leaders, may_lead: &BTreeSet<NodeId>, unfit: &BTreeSet<(
             own_move(*node, leaders, may_lead, fit)
         });
         let Some(Move { shard, from, to }) = next else { return moved };
-        let led = leaders.get_mut(&shard).unwrap();
-        assert!(led.leader == from && led.successors.remove(&to) && is_fit(shard, &to));
+        let known_leaders = leaders.get_mut(&shard).unwrap();
+        assert!(known_leaders.leader == from && known_leaders.successors.remove(&to) && is_fit(shard, &to));
         if may_lead.contains(&from) {
-            led.successors.insert(from);
+            known_leaders.successors.insert(from);
         }
-        led.leader = to;
+        known_leaders.leader = to;
         moved += 1;
         assert!(moved <= leaders.len() * may_lead.len(), "it does not end");
     }
 }
 
 fn counts(leaders: &Leaders, may_lead: &BTreeSet<NodeId>) -> Vec<usize> {
-    may_lead.iter().map(|node| leaders.values().filter(|led| led.leader == *node).count()).collect()
+    may_lead
+        .iter()
+        .map(|node| leaders.values().filter(|known_leaders| known_leaders.leader == *node).count())
+        .collect()
 }
 
 /// Returns how uneven the most even spread is that the replicas allow: the least sum of squares.
@@ -128,7 +131,7 @@ proptest! {
         settle(&mut leaders.clone(), &may_lead, &unfit);
         settle(&mut leaders, &may_lead, &BTreeSet::new());
         let choices: Vec<BTreeSet<_>> =
-            leaders.values().map(|led| led.successors.iter().copied().chain([led.leader]).collect()).collect();
+            leaders.values().map(|known_leaders| known_leaders.successors.iter().copied().chain([known_leaders.leader]).collect()).collect();
         let least = least_squares(&choices.iter().collect::<Vec<_>>(), &mut BTreeMap::new());
         let counts = counts(&leaders, &may_lead);
         prop_assert_eq!(counts.iter().map(|count| count * count).sum::<usize>(), least, "{:?}", counts);

@@ -12,13 +12,13 @@ use crate::raft::ReplicaSet;
 
 /// The inputs for deciding the next step. This node leads the shard.
 #[derive(Debug, Clone)]
-pub(super) struct Known<'a> {
+pub(super) struct PlanInputs<'a> {
     /// This node.
     pub leader: NodeId,
     /// The nodes that have a replica.
     pub replicas: &'a ReplicaSet,
     /// The nodes that should have a replica.
-    pub wanted: &'a BTreeSet<NodeId>,
+    pub desired_nodes: &'a BTreeSet<NodeId>,
     /// Leaving nodes, each with the node that takes its place.
     pub replaced: &'a [(NodeId, NodeId)],
     /// Leaving nodes that must keep their replica of this shard for now, even if it no longer counts: other shards
@@ -106,14 +106,15 @@ impl fmt::Display for Reason {
     }
 }
 
-impl Known<'_> {
+impl PlanInputs<'_> {
     /// The next step.
     pub(super) fn next(&self) -> Step {
         let ReplicaSet { voters, learners, is_changing, .. } = self.replicas;
         if *is_changing {
             return Step::SetVoters(voters.clone());
         }
-        let is_left = |learner: &&NodeId| !self.wanted.contains(learner) && !self.held.contains(learner);
+        let is_left =
+            |learner: &&NodeId| !self.desired_nodes.contains(learner) && !self.held.contains(learner);
         if let Some(learner) = learners.iter().find(is_left) {
             return Step::Drop(*learner);
         }
@@ -132,7 +133,7 @@ impl Known<'_> {
     fn promote(&self) -> Option<Step> {
         let ReplicaSet { voters, learners, .. } = self.replicas;
         let mut wait = None;
-        for &learner in learners.intersection(self.wanted) {
+        for &learner in learners.intersection(self.desired_nodes) {
             if !self.fit.contains(&learner) {
                 let why = self.why_unfit(learner);
                 // One that catches up may need help, whichever others are not there.
@@ -159,21 +160,21 @@ impl Known<'_> {
         let voters = &self.replicas.voters;
         let mut wait = None;
         // Remove voters that are down first: otherwise one more failure could cost the quorum.
-        let mut unwanted: Vec<_> = voters.difference(self.wanted).copied().collect();
-        unwanted.sort_by_key(|voter| self.fit.contains(voter));
-        for leaving in unwanted {
+        let mut surplus: Vec<_> = voters.difference(self.desired_nodes).copied().collect();
+        surplus.sort_by_key(|voter| self.fit.contains(voter));
+        for leaving in surplus {
             let by = self.replaced.iter().find(|(gone, _)| *gone == leaving).map(|(_, by)| *by);
             if let Some(by) = by.filter(|by| !voters.contains(by)) {
                 wait.get_or_insert(Reason::BeforeReplacement { leaving, by });
                 continue;
             }
-            if voters.len() <= self.wanted.len() {
+            if voters.len() <= self.desired_nodes.len() {
                 // The replica that should vote in its place does not do so yet; the other steps wait for that.
                 continue;
             }
             let mut target = voters.clone();
             target.remove(&leaving);
-            let can_lead = |node: &&NodeId| self.wanted.contains(node) && self.fit.contains(node);
+            let can_lead = |node: &&NodeId| self.desired_nodes.contains(node) && self.fit.contains(node);
             let successor = target.iter().filter(can_lead).min_by_key(|node| self.would_give_away(**node));
             match successor {
                 Some(successor) if leaving == self.leader => return Some(Step::HandOver(*successor)),
@@ -192,7 +193,7 @@ impl Known<'_> {
 
     /// Says which node keeps a replica that does not count.
     fn hold(&self) -> Option<Step> {
-        let held = self.replicas.learners.difference(self.wanted).next()?;
+        let held = self.replicas.learners.difference(self.desired_nodes).next()?;
         Some(Step::Wait(Reason::LastOfAll(*held)))
     }
 
@@ -200,11 +201,11 @@ impl Known<'_> {
     fn add(&self) -> Option<Step> {
         let ReplicaSet { voters, learners, .. } = self.replicas;
         let is_copied = |learner: &&NodeId| self.steady.contains(learner) && !self.fit.contains(learner);
-        if let Some(learner) = learners.intersection(self.wanted).find(is_copied) {
+        if let Some(learner) = learners.intersection(self.desired_nodes).find(is_copied) {
             return Some(Step::Wait(Reason::CatchesUp(*learner)));
         }
         let has_one = |node: &NodeId| voters.contains(node) || learners.contains(node);
-        let missing: Vec<_> = self.wanted.iter().copied().filter(|node| !has_one(node)).collect();
+        let missing: Vec<_> = self.desired_nodes.iter().copied().filter(|node| !has_one(node)).collect();
         let there = missing.iter().find(|node| self.steady.contains(node));
         let there = there.map(|node| Step::Add(*node));
         there.or_else(|| Some(Step::Wait(Reason::NotThere(*missing.first()?))))

@@ -114,23 +114,23 @@ fn after_death(
         return after_timeout(group, consumer, leases, returned);
     }
     // Leases that expire one after the other were held together all the same.
-    let held_count = consumer.held().0 + leases.iter().map(|lease| lease.range.count).sum::<u64>();
-    consumer.abandoned_count = consumer.abandoned_count.max(held_count);
-    let (held_count, max_deliveries) = (consumer.abandoned_count, group.rules().max_deliveries);
+    let unacked_count = consumer.held().0 + leases.iter().map(|lease| lease.range.count).sum::<u64>();
+    consumer.abandoned_count = consumer.abandoned_count.max(unacked_count);
+    let (unacked_count, max_deliveries) = (consumer.abandoned_count, group.rules().max_deliveries);
     let oldest = leases.iter().map(|lease| lease.place).min();
     leases.sort_unstable_by_key(|lease| lease.range.first);
     for lease in leases {
         let Lease { range, attempt, place, .. } = lease;
-        let begun_count = match held_count == 1 || consumer.has_seen_all {
+        let begun_count = match unacked_count == 1 || consumer.has_seen_all {
             true => range.count,
             false => consumer.progress.begun_count(place, range.count),
         };
-        group.suspects.add(range, held_count);
+        group.suspects.add(range, unacked_count);
         if oldest == Some(place) && begun_count > 0 {
             let is_nearly_exhausted = attempt.saturating_add(1) >= max_deliveries;
             group.suspects.single_out(OffsetRange::new(range.first, 1), is_nearly_exhausted);
         }
-        let is_spared = attempt >= max_deliveries && held_count > 1;
+        let is_spared = attempt >= max_deliveries && unacked_count > 1;
         give_back(group, consumer, lease, if is_spared { 0 } else { begun_count }, returned);
     }
 }

@@ -56,9 +56,9 @@ impl Dispatcher {
         &mut self,
         key: GroupKey,
         range: OffsetRange,
-        unwanted: &OffsetSet,
+        unmatched: &OffsetSet,
         stored: &dyn Stored,
     ) -> Vec<OffsetRange> {
-        self.finish_filter_scan(key, range, unwanted, stored)
+        self.finish_filter_scan(key, range, unmatched, stored)
     }
 }

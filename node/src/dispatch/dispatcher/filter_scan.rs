@@ -40,18 +40,18 @@ impl Dispatcher {
         None
     }
 
-    /// Notes that a range was scanned for a group, and removes its `unwanted` messages. Returns the removed ones, which
+    /// Notes that a range was scanned for a group, and removes its `unmatched` messages. Returns the removed ones, which
     /// the core has to ack. The rest is leased to a consumer or on its way back to the core, and is scanned again if it
     /// comes back.
     pub fn finish_filter_scan(
         &mut self,
         key: GroupKey,
         range: OffsetRange,
-        unwanted: &OffsetSet,
+        unmatched: &OffsetSet,
         stored: &dyn Stored,
     ) -> Vec<OffsetRange> {
         let Some(group) = self.groups.get_mut(&key) else { return Vec::new() };
-        let taken: OffsetSet = unwanted.iter().flat_map(|part| group.pass_over(part)).collect();
+        let taken: OffsetSet = unmatched.iter().flat_map(|part| group.pass_over(part)).collect();
         group.scanned.insert(range);
         self.timers.set(key, group.sort(key.queue, stored), stored);
         // The next messages may be small enough for a consumer for which these were too large.

@@ -59,7 +59,7 @@ impl Dispatcher {
         if let Some(consumer) = self.consumers.get_mut(&id)
             && let Some(group) = self.groups.get_mut(&consumer.key)
         {
-            group.update_held_max(consumer);
+            group.update_unacked_max(consumer);
         }
     }
 

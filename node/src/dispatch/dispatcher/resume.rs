@@ -2,7 +2,7 @@
 
 use skein_proto::{ids::Offset, limits::GROUP_CONSUMERS_MAX};
 
-use super::{Dispatcher, kept_parts};
+use super::{Dispatcher, retained_parts};
 use crate::{
     dispatch::{Claim, ConsumerId, GroupKey, Now, Stored, group::Work},
     offsets::OffsetSet,
@@ -67,7 +67,7 @@ impl Dispatcher {
         for range in claim.held.iter().flat_map(|range| done.gaps(*range)) {
             let left = most.saturating_sub(u32::try_from(consumer.held().0).unwrap_or(u32::MAX));
             for Work { range, attempt } in group.resume(range, left) {
-                for (part, bytes) in kept_parts(group, key.queue, range, stored) {
+                for (part, bytes) in retained_parts(group, key.queue, range, stored) {
                     let lease = consumer.next_lease(part, attempt, bytes, until_ms);
                     consumer.grant(lease);
                     // It lost its stream, not its life.
@@ -77,7 +77,7 @@ impl Dispatcher {
                 }
             }
         }
-        group.update_held_max(consumer);
+        group.update_unacked_max(consumer);
         // The group does not wait for a consumer without a former id, such as one whose first attempt has failed.
         if claim.before != ConsumerId::NOBODY {
             consumer.before = Some(claim.before);

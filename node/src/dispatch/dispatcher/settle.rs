@@ -15,12 +15,12 @@ use crate::{
 impl Dispatcher {
     /// Ends leases whose messages are done.
     pub fn ack_at(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
-        self.settle(id, range, Settle::Finish, steady_ms)
+        self.settle(id, range, LeaseAction::Finish, steady_ms)
     }
 
     /// Ends leases whose messages the core has to take back.
     pub fn nack_at(&mut self, id: ConsumerId, range: OffsetRange, steady_ms: u64) -> Settlements {
-        self.settle(id, range, Settle::Return, steady_ms)
+        self.settle(id, range, LeaseAction::Return, steady_ms)
     }
 
     /// Ends a consumer's leases like [`Dispatcher::nack_at`], and treats the range's deliverable messages as leased to
@@ -60,7 +60,7 @@ impl Dispatcher {
         lease_ms: u32,
         steady_ms: u64,
     ) -> Settlements {
-        self.settle(id, range, Settle::Extend { lease_ms }, steady_ms)
+        self.settle(id, range, LeaseAction::Extend { lease_ms }, steady_ms)
     }
 
     /// Notes that a consumer which has left has looked at all that it still holds, by its own report.
@@ -99,7 +99,13 @@ impl Dispatcher {
         self.offer_turn_to_active(key);
     }
 
-    fn settle(&mut self, id: ConsumerId, range: OffsetRange, how: Settle, steady_ms: u64) -> Settlements {
+    fn settle(
+        &mut self,
+        id: ConsumerId,
+        range: OffsetRange,
+        how: LeaseAction,
+        steady_ms: u64,
+    ) -> Settlements {
         let mut settlements = Vec::new();
         let Some(consumer) = self.consumers.get_mut(&id) else {
             refuse(&mut settlements, range, range.end());
@@ -114,15 +120,15 @@ impl Dispatcher {
             self.deadlines.split_lease(id, &split);
             let ended = split.ended;
             match how {
-                Settle::Finish => {
+                LeaseAction::Finish => {
                     group.leased.remove(ended.range);
                     group.finish(ended.range);
                 }
-                Settle::Return => {
+                LeaseAction::Return => {
                     group.give_back(ended.range);
                     group.suspects.clear(ended.range);
                 }
-                Settle::Extend { lease_ms } => {
+                LeaseAction::Extend { lease_ms } => {
                     let until_ms = steady_ms + u64::from(lease_ms);
                     let is_cut_short = lease_ms < group.rules().lease_ms;
                     self.deadlines.leases.insert((until_ms, id, ended.range.first));
@@ -155,20 +161,20 @@ impl Dispatcher {
 
 /// What a settlement does to leases.
 #[derive(Debug, Clone, Copy)]
-enum Settle {
+enum LeaseAction {
     Finish,
     Return,
     Extend { lease_ms: u32 },
 }
 
-impl Settle {
+impl LeaseAction {
     const fn is_extension(self) -> bool {
         matches!(self, Self::Extend { .. })
     }
 }
 
 /// Renews the leases that may have waited for the message before a place, which the consumer has settled or extended.
-fn note_progress(consumer: &mut Consumer, group: &Group, place: u64, how: Settle, steady_ms: u64) {
+fn note_progress(consumer: &mut Consumer, group: &Group, place: u64, how: LeaseAction, steady_ms: u64) {
     let progress = &mut consumer.progress;
     // Extensions can go on for ever, and must not keep a forgotten message from expiring.
     let from = if how.is_extension() { place.max(progress.passed_below()) } else { place };

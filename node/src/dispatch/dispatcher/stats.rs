@@ -29,8 +29,10 @@ impl Dispatcher {
             let next = group.next_work().map(|work| work.range.first);
             Occupancy {
                 counting: group.counting,
-                held_max: group.held_max.max(group.leased.len()),
-                is_overtaken: next.zip(group.leased.end()).is_some_and(|(next, held_end)| next < held_end),
+                unacked_max: group.unacked_max.max(group.leased.len()),
+                is_overtaken: next
+                    .zip(group.leased.end())
+                    .is_some_and(|(next, leased_end)| next < leased_end),
                 is_exclusive: group.exclusive.is_some(),
                 active: if is_in_grace { group.preferred } else { group.active },
                 is_in_grace,

@@ -34,7 +34,7 @@ impl Dispatcher {
     }
 
     /// Returns the messages that a group's connected consumers hold. Those under a lease token are not among them.
-    pub(crate) fn held_by_connected(&self, key: GroupKey) -> Vec<OffsetRange> {
+    pub(crate) fn unacked_by_connected(&self, key: GroupKey) -> Vec<OffsetRange> {
         let ids = self.groups.get(&key).into_iter().flat_map(|group| &group.consumers);
         let consumers = ids.filter_map(|id| self.consumers.get(id));
         let connected = consumers.filter(|consumer| !consumer.detached || consumer.options.counts_prefetched);

@@ -65,8 +65,8 @@ impl KeyQueues {
     fn read(&mut self, range: OffsetRange, queue: QueueId, stored: &dyn Stored) -> Vec<Waiting> {
         let parts = waiting_parts(queue, range, true, stored);
         if parts.iter().map(|part| part.range.count).sum::<u64>() < range.count {
-            let kept: OffsetSet = parts.iter().map(|part| part.range).collect();
-            kept.gaps(range).for_each(|gone| self.backlog.remove(gone));
+            let retained: OffsetSet = parts.iter().map(|part| part.range).collect();
+            retained.gaps(range).for_each(|gone| self.backlog.remove(gone));
         }
         parts
     }

@@ -34,9 +34,9 @@ impl Round<'_> {
         while !pieces.is_empty()
             && let Some((id, messages_left)) = self.next_consumer(None)
         {
-            let room = rooms.entry(id).or_insert(u64::from(messages_left));
-            *room -= self.assign_share(id, share.min(*room), &mut pieces, &mut assigned);
-            if *room > 0 {
+            let capacity = rooms.entry(id).or_insert(u64::from(messages_left));
+            *capacity -= self.assign_share(id, share.min(*capacity), &mut pieces, &mut assigned);
+            if *capacity > 0 {
                 self.wait_for_turn(id);
             }
         }

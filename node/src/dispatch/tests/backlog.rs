@@ -9,12 +9,12 @@ use super::{
 use crate::dispatch::keys::{LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP};
 
 /// Messages with the key slots that a function gives, and a count of how many were looked at.
-struct Keyed {
+struct KeyedStore {
     slot_of: fn(u64) -> u16,
     looks: Cell<u64>,
 }
 
-impl Stored for Keyed {
+impl Stored for KeyedStore {
     fn fit(&self, _queue: QueueId, _first: Offset, _count_max: u32, _bytes_max: u64) -> Option<(u32, u64)> {
         Some((1, 1))
     }
@@ -45,7 +45,7 @@ impl Stored for Keyed {
 /// A group with one consumer that has credit for every key.
 struct Run {
     dispatcher: Dispatcher,
-    stored: Keyed,
+    stored: KeyedStore,
     /// The last message of each key that was delivered.
     last: BTreeMap<u16, u64>,
     held: Vec<u64>,
@@ -54,7 +54,7 @@ struct Run {
 
 impl Run {
     fn new(count: u64, slot_of: fn(u64) -> u16) -> Self {
-        let (mut dispatcher, stored) = (Dispatcher::new(), Keyed { slot_of, looks: Cell::new(0) });
+        let (mut dispatcher, stored) = (Dispatcher::new(), KeyedStore { slot_of, looks: Cell::new(0) });
         let rules = Rules { by_key: true, ..RULES };
         dispatcher.add_group(key(1), GroupStart { rules, next_offset: Offset::new(count), ..NEW }, &stored);
         dispatcher.add_consumer(key(1), id(1), Credit { messages: 100_000, bytes: 1 << 30 }, 0).unwrap();

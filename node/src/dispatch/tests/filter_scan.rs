@@ -24,8 +24,8 @@ fn next(dispatcher: &mut Dispatcher) -> Option<OffsetRange> {
     Some(range)
 }
 
-fn scan(dispatcher: &mut Dispatcher, range: OffsetRange, unwanted: &[OffsetRange]) -> Vec<OffsetRange> {
-    dispatcher.finish_filter_scan(key(1), range, &unwanted.iter().copied().collect(), &ALL_KEPT)
+fn scan(dispatcher: &mut Dispatcher, range: OffsetRange, unmatched: &[OffsetRange]) -> Vec<OffsetRange> {
+    dispatcher.finish_filter_scan(key(1), range, &unmatched.iter().copied().collect(), &ALL_KEPT)
 }
 
 #[test]
@@ -33,8 +33,8 @@ fn what_a_group_does_not_want_is_taken_out_without_a_consumer_and_each_message_l
     for by_key in [false, true] {
         let mut dispatcher = dispatcher(20, Rules { by_key, ..RULES });
         assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
-        let unwanted = [range_of(0, 2), range_of(4, 3)];
-        assert_eq!(scan(&mut dispatcher, range_of(0, 8), &unwanted), unwanted);
+        let unmatched = [range_of(0, 2), range_of(4, 3)];
+        assert_eq!(scan(&mut dispatcher, range_of(0, 8), &unmatched), unmatched);
         assert_eq!(next(&mut dispatcher), Some(range_of(8, 12)));
         assert_eq!(scan(&mut dispatcher, range_of(8, 12), &[range_of(9, 11)]), [range_of(9, 11)]);
         assert_eq!(next(&mut dispatcher), None);

@@ -29,7 +29,7 @@ struct ModelConsumer {
 }
 
 #[derive(Debug, Clone, Copy)]
-enum How {
+enum SettleAction {
     Ack,
     Nack,
     Extend(u32),
@@ -119,13 +119,13 @@ impl Model {
             }),
             Step::Leave(slot, seen) => self.leave(slot, seen),
             Step::Remove(slot) => self.remove(slot),
-            Step::Ack(slot, range) => self.settle(slot, range, How::Ack),
-            Step::Nack(slot, range) => self.settle(slot, range, How::Nack),
+            Step::Ack(slot, range) => self.settle(slot, range, SettleAction::Ack),
+            Step::Nack(slot, range) => self.settle(slot, range, SettleAction::Nack),
             Step::NackAll(slot, range) => self.nack_all(slot, range),
             Step::Extend(slot, range, ms) => {
                 let consumer = self.slots[slot].unwrap_or(ConsumerId::new(0));
                 let held = self.dispatcher.held(consumer);
-                self.settle(slot, range, How::Extend(ms));
+                self.settle(slot, range, SettleAction::Extend(ms));
                 assert_eq!(self.dispatcher.held(consumer), held, "splitting leases changed their bytes");
             }
             Step::Wait(ms) => {
@@ -163,7 +163,7 @@ impl Model {
         for _ in 0..self.groups[0].len() {
             self.poll();
             for slot in 0..self.slots.len() {
-                self.settle(slot, all, How::Ack);
+                self.settle(slot, all, SettleAction::Ack);
             }
             if self.groups.iter().flatten().all(|state| *state == State::Gone) {
                 break;
@@ -233,13 +233,13 @@ impl Model {
         self.now.steady_ms += ms;
     }
 
-    fn settle(&mut self, slot: usize, range: OffsetRange, how: How) {
+    fn settle(&mut self, slot: usize, range: OffsetRange, how: SettleAction) {
         let Some(id) = self.slots[slot] else { return };
         let steady_ms = self.now.steady_ms;
         let settlements = match how {
-            How::Ack => self.dispatcher.ack_at(id, range, steady_ms),
-            How::Nack => self.dispatcher.nack_at(id, range, steady_ms),
-            How::Extend(lease_ms) => self.dispatcher.extend_by(id, range, lease_ms, steady_ms),
+            SettleAction::Ack => self.dispatcher.ack_at(id, range, steady_ms),
+            SettleAction::Nack => self.dispatcher.nack_at(id, range, steady_ms),
+            SettleAction::Extend(lease_ms) => self.dispatcher.extend_by(id, range, lease_ms, steady_ms),
         };
         let group = slot % 2;
         let known = self.dispatcher.held(id).is_some() || self.holds(id) > 0;
@@ -263,18 +263,18 @@ impl Model {
                 assert_eq!(result, expected, "at {offset}");
                 let (Ok(attempt), message) = (result, (group, offset as usize)) else { continue };
                 self.groups[group][message.1] = match how {
-                    How::Ack => State::Gone,
-                    How::Nack => State::Returning { attempt },
-                    How::Extend(ms) => {
+                    SettleAction::Ack => State::Gone,
+                    SettleAction::Nack => State::Returning { attempt },
+                    SettleAction::Extend(ms) => {
                         State::Leased { consumer: id, until_ms: steady_ms + u64::from(ms), attempt }
                     }
                 };
                 match how {
-                    How::Ack | How::Nack => self.note_settled(id, message),
-                    How::Extend(lease_ms) => self.note_extended(id, message, lease_ms),
+                    SettleAction::Ack | SettleAction::Nack => self.note_settled(id, message),
+                    SettleAction::Extend(lease_ms) => self.note_extended(id, message, lease_ms),
                 }
             }
-            if result == Err(Refusal::LeaseLost) && !matches!(how, How::Extend(_)) {
+            if result == Err(Refusal::LeaseLost) && !matches!(how, SettleAction::Extend(_)) {
                 late = true;
             }
         }
@@ -362,8 +362,8 @@ impl Model {
 
     /// Checks that exactly the messages were taken out that wait.
     fn scan(&mut self, group: usize, range: OffsetRange) {
-        let unwanted = [range].into_iter().collect();
-        let taken = self.dispatcher.finish_filter_scan(key(group as u32), range, &unwanted, &self.stored);
+        let unmatched = [range].into_iter().collect();
+        let taken = self.dispatcher.finish_filter_scan(key(group as u32), range, &unmatched, &self.stored);
         let taken: OffsetSet = taken.into_iter().collect();
         self.reach(group, range);
         for (offset, state) in (0..range.end().get()).zip(&mut self.groups[group]) {
@@ -494,7 +494,7 @@ impl Model {
             let (messages, bytes) = self.dispatcher.held(id).unwrap();
             let takes = messages < u64::from(consumer.credit.messages)
                 && (messages == 0 || bytes + TestStored::size(offset) <= consumer.credit.bytes)
-                && self.has_room(id, (group, offset as usize));
+                && self.has_capacity(id, (group, offset as usize));
             assert!(!takes, "{id:?} could take {offset}");
         }
     }

@@ -37,7 +37,7 @@ const LARGE: u64 = 20_000;
 const STEPS: u64 = 100;
 
 /// One group, with consumers numbered from 1.
-struct Crowd {
+struct LargeGroup {
     dispatcher: Dispatcher,
     stored: TestStored,
     size: u64,
@@ -46,7 +46,7 @@ struct Crowd {
     held: Vec<Delivery>,
 }
 
-impl Crowd {
+impl LargeGroup {
     fn new(size: u64, start: GroupStart, credit: Credit) -> Self {
         let (mut dispatcher, next_offset) = (Dispatcher::new(), start.next_offset.get());
         dispatcher.add_group(key(1), start, &ALL_KEPT);
@@ -73,7 +73,7 @@ impl Crowd {
 }
 
 /// Checks that a hundred times as many consumers cost no more than deeper trees explain.
-fn assert_logarithmic(prepare: impl Fn(u64) -> Crowd, step: impl Fn(&mut Crowd, u64)) {
+fn assert_logarithmic(prepare: impl Fn(u64) -> LargeGroup, step: impl Fn(&mut LargeGroup, u64)) {
     let [small, large] = [SMALL, LARGE].map(|size| {
         let mut crowd = prepare(size);
         COMPARISONS.set(0);
@@ -88,7 +88,7 @@ fn joining_and_leaving() {
     for single_active in [false, true] {
         let start = GroupStart { rules: Rules { single_active, ..RULES }, ..NEW };
         assert_logarithmic(
-            |size| Crowd::new(size, start.clone(), PLENTY),
+            |size| LargeGroup::new(size, start.clone(), PLENTY),
             |crowd, number| {
                 crowd.dispatcher.add_consumer(key(1), id(crowd.size + number), PLENTY, 0).unwrap();
                 // A long poll that times out, and a stream that breaks.
@@ -105,9 +105,9 @@ fn delivering_to_idle_consumers() {
     for (special, by_key) in [(false, false), (true, false), (false, true)] {
         let start = GroupStart { rules: Rules { by_key, ..RULES }, ..NEW };
         assert_logarithmic(
-            |size| Crowd {
+            |size| LargeGroup {
                 stored: TestStored { special, ..ALL_KEPT },
-                ..Crowd::new(size, start.clone(), PLENTY)
+                ..LargeGroup::new(size, start.clone(), PLENTY)
             },
             |crowd, _| {
                 let mut delivered = crowd.publish(6);
@@ -125,7 +125,7 @@ fn delivering_to_idle_consumers() {
 fn delivering_to_consumers_that_are_short_of_bytes() {
     assert_logarithmic(
         |size| {
-            let mut crowd = Crowd::new(size, NEW, Credit { messages: 100, bytes: 20 });
+            let mut crowd = LargeGroup::new(size, NEW, Credit { messages: 100, bytes: 20 });
             crowd.publish(10 * size);
             crowd
         },
@@ -145,7 +145,7 @@ fn delivering_to_consumers_that_are_short_of_bytes() {
 fn isolating_a_suspect_among_busy_consumers() {
     assert_logarithmic(
         |size| {
-            let mut crowd = Crowd::new(size, NEW, PLENTY);
+            let mut crowd = LargeGroup::new(size, NEW, PLENTY);
             crowd.publish(size);
             // The message of the first consumer kills it, and one more.
             let poison = crowd.held.swap_remove(0);
@@ -176,7 +176,7 @@ fn searching_keys_for_consumers_that_have_withdrawn_their_credit() {
     let start = GroupStart { rules: Rules { by_key: true, ..RULES }, ..NEW };
     assert_logarithmic(
         |size| {
-            let mut crowd = Crowd::new(1, start.clone(), Credit { messages: u32::MAX, ..PLENTY });
+            let mut crowd = LargeGroup::new(1, start.clone(), Credit { messages: u32::MAX, ..PLENTY });
             // Three keys are stuck with so many messages that new ones are sorted only for a consumer with credit.
             crowd.publish(140_000);
             crowd.publish(0);
@@ -199,7 +199,7 @@ fn resuming_after_a_failover_and_expiring() {
     assert_logarithmic(
         |size| {
             let start = GroupStart { next_offset: Offset::new(size + 1), held_back_until_ms: 2_000, ..NEW };
-            let mut crowd = Crowd::new(size, start, PLENTY);
+            let mut crowd = LargeGroup::new(size, start, PLENTY);
             for consumer in STEPS + 1..=size {
                 let claim = claim(&[range_of(consumer, 1)], size as u32, id(size + consumer));
                 crowd.dispatcher.resume(id(consumer), &claim, at(1_000), 2_000, &ALL_KEPT);
@@ -217,7 +217,7 @@ fn resuming_after_a_failover_and_expiring() {
 
 #[test]
 fn a_blocked_consumer_keeps_its_priority_for_a_message_that_fits() {
-    let mut crowd = Crowd::new(1, NEW, PLENTY);
+    let mut crowd = LargeGroup::new(1, NEW, PLENTY);
     // The messages have 1, 8 and 2 bytes.
     crowd.dispatcher.add_consumer(key(1), id(2), Credit { messages: 10, bytes: 5 }, 1).unwrap();
     for _ in 0..3 {

@@ -405,12 +405,12 @@ fn a_forgotten_group_takes_its_consumers_along() {
 }
 
 /// Like [`TestStored`], but the core lacks these messages from message 2 on, and may not know the queue at all.
-struct Holed {
+struct StoreWithHoles {
     queue_exists: bool,
     hole: OffsetRange,
 }
 
-impl Stored for Holed {
+impl Stored for StoreWithHoles {
     fn fit(&self, queue: QueueId, first: Offset, count_max: u32, bytes_max: u64) -> Option<(u32, u64)> {
         let count_max = if first.get() < 2 { count_max.min(2 - first.get() as u32) } else { count_max };
         let kept = self.next_kept(queue, first) == Some(first);
@@ -458,7 +458,7 @@ fn what_the_core_has_freed_stops_nobody() {
 #[test]
 fn missing_messages_are_skipped_however_many_they_are() {
     for missing in [1, 1 << 40] {
-        let stored = Holed { queue_exists: true, hole: range_of(2, missing) };
+        let stored = StoreWithHoles { queue_exists: true, hole: range_of(2, missing) };
         let mut dispatcher = dispatcher(missing + 3);
         dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
         let mut deliveries = Vec::new();
@@ -477,7 +477,7 @@ fn without_a_queue_a_turn_ends() {
     let mut dispatcher = dispatcher(4);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     let mut deliveries = Vec::new();
-    dispatcher.poll(at(0), &Holed { queue_exists: false, hole: range_of(2, 0) }, &mut deliveries);
+    dispatcher.poll(at(0), &StoreWithHoles { queue_exists: false, hole: range_of(2, 0) }, &mut deliveries);
     assert_eq!((deliveries.len(), dispatcher.counts(key(1)).ready), (0, 4));
     dispatcher.handle_appended(QUEUE, Offset::new(5), &ALL_KEPT);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 5, 1)]);

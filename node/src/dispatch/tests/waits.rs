@@ -4,7 +4,7 @@ use super::{
     scenarios::{ALL_KEPT, NEW, PLENTY, at, id, poll},
     *,
 };
-use crate::dispatch::{Delayed, Obstacle, Waits};
+use crate::dispatch::{DelayedMessages, Obstacle, Waits};
 
 const TWO: Credit = Credit { messages: 2, ..PLENTY };
 
@@ -28,7 +28,7 @@ fn ready_messages_wait_for_the_grace_then_a_consumer_then_its_credit() {
     assert_eq!(dispatcher.waits(key(1), 10, at(5)), Waits::default(), "they are about to be delivered");
     assert_eq!(waits(&mut dispatcher, 5).ready, Some((Obstacle::NoCredit, 8)));
     dispatcher.pause(key(1), 20);
-    let backoff = Delayed { count: 8, next_due_ms: 20 };
+    let backoff = DelayedMessages { count: 8, next_due_ms: 20 };
     assert_eq!(waits(&mut dispatcher, 6), Waits { backoff, ..Waits::default() });
     dispatcher.set_credit(id(1), PLENTY);
     assert_eq!(waits(&mut dispatcher, 20), Waits::default());
@@ -62,6 +62,6 @@ fn returned_and_scheduled_messages_are_told_apart_with_the_first_due_time() {
     ready.insert(range_of(5, 5), Ready { attempts: 0, not_before_ms: 800 });
     let mut dispatcher = with_ten(GroupStart { ready, fresh_from: Offset::new(10), ..NEW });
     let (backoff, scheduled) =
-        (Delayed { count: 5, next_due_ms: 700 }, Delayed { count: 5, next_due_ms: 800 });
+        (DelayedMessages { count: 5, next_due_ms: 700 }, DelayedMessages { count: 5, next_due_ms: 800 });
     assert_eq!(waits(&mut dispatcher, 0), Waits { backoff, scheduled, ..Waits::default() });
 }

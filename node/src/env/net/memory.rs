@@ -29,7 +29,7 @@ pub(crate) struct MemoryNetwork {
     silent: Mutex<BTreeSet<String>>,
 }
 
-struct Bound {
+struct BoundListener {
     address: SocketAddr,
     backlog: mpsc::UnboundedReceiver<DuplexStream>,
 }
@@ -49,7 +49,7 @@ impl Network for MemoryNetwork {
         }
         let (sender, backlog) = mpsc::unbounded_channel();
         listeners.insert(address.to_string(), sender);
-        future::ok(Box::new(Bound { address, backlog }) as Box<dyn Listener>).boxed()
+        future::ok(Box::new(BoundListener { address, backlog }) as Box<dyn Listener>).boxed()
     }
 
     fn connect<'a>(
@@ -72,7 +72,7 @@ impl Network for MemoryNetwork {
     }
 }
 
-impl Listener for Bound {
+impl Listener for BoundListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>> {
         async {
             let stream = self.backlog.recv().await.ok_or(io::ErrorKind::NetworkDown)?;

@@ -18,7 +18,7 @@ const BACKLOG: u32 = 4_096;
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Tcp;
 
-struct Bound {
+struct BoundListener {
     listener: TcpListener,
     address: SocketAddr,
 }
@@ -30,7 +30,7 @@ impl Network for Tcp {
             socket.set_reuseaddr(true)?;
             socket.bind(address)?;
             let listener = socket.listen(BACKLOG)?;
-            Ok(Box::new(Bound { address: listener.local_addr()?, listener }) as Box<dyn Listener>)
+            Ok(Box::new(BoundListener { address: listener.local_addr()?, listener }) as Box<dyn Listener>)
         }
         .boxed()
     }
@@ -60,7 +60,7 @@ fn kind_of(error: &(dyn Error + 'static)) -> io::ErrorKind {
     causes.find_map(|cause| cause.downcast_ref::<io::Error>()).map_or(io::ErrorKind::Other, io::Error::kind)
 }
 
-impl Listener for Bound {
+impl Listener for BoundListener {
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Box<dyn Socket>, SocketAddr)>> {
         async {
             let (stream, remote_addr) = self.listener.accept().await?;

@@ -56,7 +56,7 @@ pub(super) struct Counter<'a> {
 }
 
 /// A queue to count, and the context of its namespace.
-pub(super) struct Counted<'a> {
+pub(super) struct QueueToCount<'a> {
     pub(super) context: &'a RequestContext,
     pub(super) name: String,
     pub(super) id: u64,
@@ -99,7 +99,7 @@ struct Sample {
 
 impl Counter<'_> {
     /// Returns the counts of each queue; `None` for one that is gone. Fails rather than risk an undercount.
-    pub(super) async fn count(&self, queues: &[Counted<'_>]) -> Result<Vec<Option<Counts>>, Refusal> {
+    pub(super) async fn count(&self, queues: &[QueueToCount<'_>]) -> Result<Vec<Option<Counts>>, Refusal> {
         if queues.len() > PAGE_ITEMS_MAX {
             let _alone = self.sampler.counting_many.lock().await;
             return Ok(counts_of(&self.sample_all(queues, INTERVAL).await?));
@@ -113,7 +113,7 @@ impl Counter<'_> {
     }
 
     /// Like [`Self::count`], where rates may be missing.
-    pub(super) async fn total(&self, queues: &[Counted<'_>]) -> Result<Counts, Refusal> {
+    pub(super) async fn total(&self, queues: &[QueueToCount<'_>]) -> Result<Counts, Refusal> {
         let _alone = self.sampler.counting_many.lock().await;
         let reuse = if queues.len() > PAGE_ITEMS_MAX { INTERVAL } else { Duration::ZERO };
         Ok(counts_of(&self.sample_all(queues, reuse).await?).into_iter().flatten().sum())
@@ -121,7 +121,7 @@ impl Counter<'_> {
 
     async fn sample_all(
         &self,
-        queues: &[Counted<'_>],
+        queues: &[QueueToCount<'_>],
         reuse: Duration,
     ) -> Result<Vec<Option<History>>, Refusal> {
         let mut histories = Vec::with_capacity(queues.len());
@@ -132,7 +132,7 @@ impl Counter<'_> {
         Ok(histories)
     }
 
-    async fn sample(&self, queue: &Counted<'_>, reuse: Duration) -> Result<Option<History>, Refusal> {
+    async fn sample(&self, queue: &QueueToCount<'_>, reuse: Duration) -> Result<Option<History>, Refusal> {
         let known = self.sampler.lock().by_queue.get(&queue.id).copied();
         if known.is_some_and(|known| self.clock.monotonic().saturating_sub(known.latest.at) < reuse) {
             return Ok(known);

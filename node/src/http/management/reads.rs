@@ -15,7 +15,7 @@ use skein_proto::{
 use tokio::task;
 
 use super::{
-    counts::{Counted, Counter, Counts, Sampler},
+    counts::{Counter, Counts, QueueToCount, Sampler},
     listing::{Listing, Query},
     objects::{self, IMPLICIT_EXCHANGES},
     refusal::Refusal,
@@ -51,7 +51,7 @@ impl Reads<'_> {
             exchange_count += self.exchanges_in(context).await?.len();
             let mut after = Some(String::new());
             while let Some(page) = self.next_queues(context, &mut after).await? {
-                queues.extend(page.into_iter().map(|queue| Counted {
+                queues.extend(page.into_iter().map(|queue| QueueToCount {
                     context,
                     name: queue.name,
                     id: queue.queue_id,
@@ -103,7 +103,7 @@ impl Reads<'_> {
             _ => vec![name.to_owned()],
         };
         let parts: Vec<_> =
-            names.into_iter().map(|name| Counted { context, name, id: queue.queue_id }).collect();
+            names.into_iter().map(|name| QueueToCount { context, name, id: queue.queue_id }).collect();
         let counts: Option<Counts> = self.counter().count(&parts).await?.into_iter().sum();
         Ok(self.queue_value(context, &queue, &counts.ok_or_else(Refusal::not_found)?))
     }
@@ -116,7 +116,7 @@ impl Reads<'_> {
             while let Some(page) = self.next_queues(context, &mut after).await? {
                 for queue in page {
                     if listing.admits(&queue.name)? {
-                        counted.push(Counted { context, name: queue.name.clone(), id: queue.queue_id });
+                        counted.push(QueueToCount { context, name: queue.name.clone(), id: queue.queue_id });
                         listing.items.push(Queue { counts: None, settings: None, ..queue });
                     }
                     // A regular expression may be slow.

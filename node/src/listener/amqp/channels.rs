@@ -19,7 +19,7 @@ use super::{
     meter::Meter,
     shared::Shared,
 };
-use crate::listener::stream::Counted;
+use crate::listener::stream::GaugeGuard;
 
 /// The most channels of a node. An idle one costs a few KiB.
 const NODE_CHANNELS_MAX: i64 = 1 << 18;
@@ -43,7 +43,7 @@ struct Slot {
     state: State,
     inbox: Inbox,
     content: Content,
-    _counted: Counted,
+    _counted: GaugeGuard,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,7 +180,7 @@ impl Channels {
             );
             return Err(Exception::new(Code::NotAllowed, explanation));
         }
-        let (inbox, _counted) = (Inbox::new(&self.backlog), Counted::new(&shared.channels));
+        let (inbox, _counted) = (Inbox::new(&self.backlog), GaugeGuard::new(&shared.channels));
         let served = Channel::boxed(self.context.for_channel(number)).run(inbox.clone());
         self.running.push(served.map(move |outcome| (number, outcome)).boxed());
         self.slots

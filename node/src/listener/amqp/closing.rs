@@ -46,7 +46,7 @@ enum CloseOk {
 
 /// The connection's current status.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Observed {
+pub(super) struct ConnectionStatus {
     pub(super) have_channels_ended: bool,
     pub(super) has_input_ended: bool,
     pub(super) is_garbled: bool,
@@ -103,7 +103,7 @@ impl Closing {
     }
 
     /// Returns the step that is due, and takes it for done.
-    pub(super) fn next(&mut self, seen: Observed, now: Instant) -> Option<Step> {
+    pub(super) fn next(&mut self, seen: ConnectionStatus, now: Instant) -> Option<Step> {
         let waited = now - self.began_at;
         if self.cleanup == Cleanup::Channels && (seen.have_channels_ended || waited >= CHANNELS_WAIT_MAX) {
             if !seen.have_channels_ended {
@@ -140,8 +140,8 @@ impl Closing {
 mod tests {
     use super::*;
 
-    fn busy(now: Instant) -> Observed {
-        Observed {
+    fn busy(now: Instant) -> ConnectionStatus {
+        ConnectionStatus {
             have_channels_ended: false,
             has_input_ended: false,
             is_garbled: false,
@@ -157,12 +157,12 @@ mod tests {
         let (mut closing, later) = (Closing::new(start), start + Duration::from_secs(60));
         closing.received_close();
         assert_eq!(closing.next(busy(start), later), None);
-        let ended = Observed { have_channels_ended: true, ..busy(start) };
+        let ended = ConnectionStatus { have_channels_ended: true, ..busy(start) };
         assert_eq!([(); 2].map(|()| closing.next(ended, later)), [Some(Step::Release), None]);
         closing.released();
         assert_eq!([(); 2].map(|()| closing.next(ended, later)), [Some(Step::SendCloseOk), None]);
         assert_eq!(closing.next(ended, later + HANG_UP_WAIT_MAX), Some(Step::HangUp));
-        assert_eq!(closing.next(Observed { has_hung_up: true, ..ended }, later), Some(Step::End));
+        assert_eq!(closing.next(ConnectionStatus { has_hung_up: true, ..ended }, later), Some(Step::End));
     }
 
     #[test]
@@ -187,6 +187,6 @@ mod tests {
         );
         closing.received_close_ok();
         assert_eq!(closing.next(busy(start), later), Some(Step::HangUp));
-        assert_eq!(closing.next(Observed { has_hung_up: true, ..busy(start) }, later), None);
+        assert_eq!(closing.next(ConnectionStatus { has_hung_up: true, ..busy(start) }, later), None);
     }
 }

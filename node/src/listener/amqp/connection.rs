@@ -18,16 +18,16 @@ use tokio::time::{self, Instant, Sleep};
 
 use super::{
     channels::{Channels, during},
-    closing::{Closing, Observed, Step},
+    closing::{Closing, ConnectionStatus, Step},
     context::ChannelContext,
-    handshake::Opened,
+    handshake::NegotiatedConnection,
     liveness::Liveness,
     meter::Charge,
     shared::Shared,
     wakeup::Wakeup,
     wire::Wire,
 };
-use crate::{listener::stream::Counted, service::Error};
+use crate::{listener::stream::GaugeGuard, service::Error};
 
 /// The most reads before the channels run. Their messages go into the same batches.
 const READS_MAX: usize = 4;
@@ -58,14 +58,14 @@ pub(super) struct Connection {
     ticked_at: Instant,
     overrun: Charge,
     has_published: bool,
-    blocked: Option<Counted>,
+    blocked: Option<GaugeGuard>,
     /// The publish that has found the node short of disk or memory.
     held: Option<Box<Frame>>,
     is_renewing: bool,
     /// Whether the last round has left input unread on purpose.
     was_paused: bool,
     closing: Option<Box<Closing>>,
-    _counted: Counted,
+    _counted: GaugeGuard,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,8 +84,8 @@ enum Event {
 }
 
 impl Connection {
-    pub(super) fn new(shared: Arc<Shared>, opened: Opened) -> Self {
-        let Opened { wire, info, context, tuned, mut admitted } = opened;
+    pub(super) fn new(shared: Arc<Shared>, opened: NegotiatedConnection) -> Self {
+        let NegotiatedConnection { wire, info, context, tuned, mut admitted } = opened;
         let (now, node, closed) = (Instant::now(), Arc::clone(&shared), info.closed);
         let forced = async move {
             Event::Forced(tokio::select! {
@@ -102,7 +102,7 @@ impl Connection {
             timer: Box::pin(time::sleep_until(now)),
             ticked_at: now,
             overrun: shared.overrun.charge(0),
-            _counted: Counted::new(&shared.connections),
+            _counted: GaugeGuard::new(&shared.connections),
             shared,
             context,
             wire,
@@ -279,7 +279,7 @@ impl Connection {
     /// Blocks the connection if the node is short of disk or memory, and returns whether it has.
     fn block_if_short(&mut self) -> bool {
         let Some(reason) = self.context.service.pressure() else { return false };
-        self.blocked = Some(Counted::new(&self.shared.blocked));
+        self.blocked = Some(GaugeGuard::new(&self.shared.blocked));
         if self.context.client.capabilities.connection_blocked {
             self.send(Method::Blocked(connection::Blocked { reason: ShortString::truncated(reason) }));
         }
@@ -342,7 +342,7 @@ impl Connection {
     /// Takes the steps of closing that are due. Returns whether the connection has ended.
     fn close_further(&mut self, cx: &mut Context<'_>, now: Instant) -> bool {
         while let Some(closing) = &mut self.closing {
-            let seen = Observed {
+            let seen = ConnectionStatus {
                 have_channels_ended: self.channels.have_ended(),
                 has_input_ended: self.input != Input::Open,
                 is_garbled: self.wire.is_garbled(),

@@ -37,8 +37,8 @@ use tokio::time::Instant;
 pub(super) use self::tags::Settle;
 use self::{
     arguments::Arguments,
-    consumer::{Consumer, State, Terms},
-    outlet::Outlet,
+    consumer::{Consumer, ConsumerSettings, State},
+    outlet::DeliveryWriter,
     streams::{Event, Failure, Streams},
     subscription::Subscription,
     tags::{Tags, UnknownTag},
@@ -60,7 +60,7 @@ const GETTERS_KEPT_MAX: usize = 16;
 /// The consumers of one channel.
 pub(super) struct Consumers {
     context: ChannelContext,
-    outlet: Outlet,
+    outlet: DeliveryWriter,
     streams: Streams,
     tags: Tags,
     replies: DirectReplies,
@@ -80,7 +80,7 @@ pub(super) struct Consumers {
 impl Consumers {
     pub(super) fn new(context: ChannelContext) -> Self {
         Self {
-            outlet: Outlet::new(&context),
+            outlet: DeliveryWriter::new(&context),
             streams: Streams::new(context.clone()),
             tags: Tags::default(),
             replies: DirectReplies::new(context.clone()),
@@ -129,7 +129,13 @@ impl Consumers {
                 Arguments::parse(&arguments, queue.as_str(), self.context.vhost())?;
             let subscribe =
                 Subscribe { priority, exclusive, name: tag.to_string(), ..subscribe_to(queue.as_str()) };
-            let terms = Terms { tag: Some(tag.clone()), subscribe, no_ack, prefetch: self.prefetch, timeout };
+            let terms = ConsumerSettings {
+                tag: Some(tag.clone()),
+                subscribe,
+                no_ack,
+                prefetch: self.prefetch,
+                timeout,
+            };
             let id = Box::pin(self.open(terms)).await?;
             self.by_tag.insert(tag.clone(), id);
         }
@@ -308,7 +314,7 @@ impl Consumers {
     }
 
     /// Adds a consumer, and waits until its leaders have taken it.
-    async fn open(&mut self, terms: Terms) -> Result<u64, Exception> {
+    async fn open(&mut self, terms: ConsumerSettings) -> Result<u64, Exception> {
         let mut id = self.streams.add(terms.clone());
         let mut failure = self.run_until(id, Consumer::is_answered).await?;
         if failure.as_ref().is_some_and(|failure| failure.error.reason() == Some(Reason::Partitioned)) {
@@ -356,7 +362,9 @@ impl Consumers {
             });
         }
         let subscribe = Subscribe { polls: true, name: "basic.get".to_owned(), ..subscribe_to(queue) };
-        let id = self.open(Terms { tag: None, subscribe, no_ack: false, prefetch: 0, timeout: None }).await?;
+        let id = self
+            .open(ConsumerSettings { tag: None, subscribe, no_ack: false, prefetch: 0, timeout: None })
+            .await?;
         self.getters.insert(queue.to_owned(), id);
         Ok(id)
     }

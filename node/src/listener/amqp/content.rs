@@ -42,12 +42,12 @@ pub(super) enum Content {
     #[default]
     None,
     AwaitsHeader(Publish),
-    AwaitsBody(Partial),
+    AwaitsBody(PartialMessage),
     /// The message is refused, and so many bytes of it are still to come.
     Skips(u64),
 }
 
-pub(super) struct Partial {
+pub(super) struct PartialMessage {
     method: Publish,
     properties: Bytes,
     body: BytesMut,
@@ -164,7 +164,7 @@ impl Content {
             return Some(Request::Publish(Published::new(method, properties, Bytes::new()), None));
         } else if let Some((_charge, permit)) = memory.reserve(properties.len() + body_bytes as usize) {
             let (body, missing_bytes, is_detached) = (BytesMut::new(), body_bytes as usize, false);
-            *self = Self::AwaitsBody(Partial {
+            *self = Self::AwaitsBody(PartialMessage {
                 method,
                 properties,
                 body,
@@ -181,7 +181,7 @@ impl Content {
         Some(Request::Refused(refusal))
     }
 
-    fn extend(&mut self, mut partial: Partial, part: Bytes) -> Option<Request> {
+    fn extend(&mut self, mut partial: PartialMessage, part: Bytes) -> Option<Request> {
         let body = if partial.body.is_empty() && part.len() == partial.missing_bytes {
             part
         } else {

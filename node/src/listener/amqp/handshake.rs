@@ -20,7 +20,7 @@ use super::{
 };
 use crate::{
     env::net::ConnectionInfo,
-    listener::stream::{Incoming, patiently},
+    listener::stream::{IncomingConnection, patiently},
     service::{ErrorKind, OpenConnection, Principal, RequestContext, Service},
 };
 
@@ -53,7 +53,7 @@ const CAPABILITIES: [&str; 9] = [
 ];
 
 /// A connection whose client may open channels.
-pub(super) struct Opened {
+pub(super) struct NegotiatedConnection {
     pub(super) wire: Wire,
     pub(super) info: ConnectionInfo,
     pub(super) context: ChannelContext,
@@ -85,13 +85,17 @@ impl From<Exception> for Failure {
 }
 
 /// Makes the handshake. `None` if the client has gone, or was refused.
-pub(super) async fn open(shared: &Shared, incoming: Incoming) -> Option<Opened> {
-    let Incoming { socket, info, lacks_tls, admit, .. } = incoming;
+pub(super) async fn open(shared: &Shared, incoming: IncomingConnection) -> Option<NegotiatedConnection> {
+    let IncomingConnection { socket, info, lacks_tls, admit, .. } = incoming;
     let mut handshake = Handshake { shared, wire: Wire::new(socket), info, frame_max: FIRST_FRAME_BYTES_MAX };
     match time::timeout(HANDSHAKE_WAIT_MAX, handshake.run(lacks_tls, &*admit)).await {
-        Ok(Ok((context, tuned, admitted))) => {
-            Some(Opened { wire: handshake.wire, info: handshake.info, context, tuned, admitted })
-        }
+        Ok(Ok((context, tuned, admitted))) => Some(NegotiatedConnection {
+            wire: handshake.wire,
+            info: handshake.info,
+            context,
+            tuned,
+            admitted,
+        }),
         Ok(Err(failure)) => {
             handshake.end(failure).await;
             None

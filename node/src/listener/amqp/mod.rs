@@ -30,7 +30,7 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use self::{connection::Connection, shared::Shared};
-use super::Incoming;
+use super::IncomingConnection;
 use crate::{config::AmqpConfig, env::Env, service::ServiceSlot, telemetry::Metrics};
 
 /// Serves the AMQP connections of one node. Clones share everything.
@@ -58,7 +58,7 @@ impl AmqpListener {
     }
 
     /// Serves a connection until it has ended, and all that was read from it is done.
-    pub(crate) async fn serve(self, incoming: Incoming) {
+    pub(crate) async fn serve(self, incoming: IncomingConnection) {
         let is_tls = incoming.is_tls;
         // Each part is boxed, so that an open connection does not keep the memory of its handshake.
         let opened = Box::pin(handshake::open(&self.0, incoming)).await;

@@ -24,16 +24,16 @@ const SEPARATOR: &str = "-";
 /// The oldest of the messages that were offered.
 pub(super) struct Page {
     messages_max: usize,
-    entries: BTreeMap<Place, Entry>,
+    entries: BTreeMap<SortKey, Entry>,
     bytes: usize,
     /// The first message that did not fit. No later one is added, so that the page has no gaps.
-    cut: Option<Place>,
+    cut: Option<SortKey>,
     /// For each partition, the offset of the first message that is not in the page.
     next_offsets: Vec<u64>,
 }
 
 /// The order of messages: by time, which never falls within a partition, then by partition and offset.
-type Place = (u64, usize, u64);
+type SortKey = (u64, usize, u64);
 
 struct Entry {
     message: ReceivedMessage,

@@ -14,10 +14,11 @@ use super::failure::Failure;
 use crate::{service::ErrorKind, tasks};
 
 /// The limit per node: long polls for some thousand workers, and several of the largest bodies.
-const NODE_MAX: Used = Used { requests: 4_096, bytes: 256 << 20 };
+const NODE_MAX: ResourceCounts = ResourceCounts { requests: 4_096, bytes: 256 << 20 };
 
 /// One address cannot shut the others out.
-const ADDRESS_MAX: Used = Used { requests: NODE_MAX.requests / 2, bytes: NODE_MAX.bytes / 2 };
+const ADDRESS_MAX: ResourceCounts =
+    ResourceCounts { requests: NODE_MAX.requests / 2, bytes: NODE_MAX.bytes / 2 };
 
 /// Converting this much from or to JSON takes about a millisecond. More is converted off the async threads, which also
 /// send Raft's heartbeats.
@@ -35,12 +36,12 @@ pub(super) struct Budget {
 
 #[derive(Default)]
 struct Usage {
-    node: Used,
-    by_address: BTreeMap<IpAddr, Used>,
+    node: ResourceCounts,
+    by_address: BTreeMap<IpAddr, ResourceCounts>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Used {
+struct ResourceCounts {
     requests: usize,
     bytes: usize,
 }
@@ -49,7 +50,7 @@ struct Used {
 pub(super) struct Share {
     budget: Budget,
     address: IpAddr,
-    used: Used,
+    used: ResourceCounts,
 }
 
 impl Default for Budget {
@@ -60,8 +61,8 @@ impl Default for Budget {
 
 impl Budget {
     pub(super) fn admit(&self, address: IpAddr) -> Result<Share, Failure> {
-        let mut share = Share { budget: self.clone(), address, used: Used::default() };
-        share.set(Used { requests: 1, bytes: 0 })?;
+        let mut share = Share { budget: self.clone(), address, used: ResourceCounts::default() };
+        share.set(ResourceCounts { requests: 1, bytes: 0 })?;
         Ok(share)
     }
 
@@ -87,35 +88,35 @@ impl Budget {
 impl Share {
     /// Takes bytes for a call that has not been made yet. If that fails, the request must end.
     pub(super) fn grow(&mut self, bytes: usize) -> Result<(), Failure> {
-        self.set(Used { bytes: self.used.bytes + bytes, ..self.used })
+        self.set(ResourceCounts { bytes: self.used.bytes + bytes, ..self.used })
     }
 
     /// Counts the answer in place of the request. It is never refused, since the call has taken effect; further
     /// requests are.
     pub(super) fn hold_answer(&mut self, bytes: usize) {
-        let _ = self.set(Used { bytes, ..self.used });
+        let _ = self.set(ResourceCounts { bytes, ..self.used });
     }
 
     /// Keeps an answer counted until it has been written, or its connection is closed.
     pub(super) fn attach(mut self, answer: Bytes) -> Bytes {
-        struct Counted {
+        struct ChargedAnswer {
             answer: Bytes,
             _share: Share,
         }
-        impl AsRef<[u8]> for Counted {
+        impl AsRef<[u8]> for ChargedAnswer {
             fn as_ref(&self) -> &[u8] {
                 &self.answer
             }
         }
         self.hold_answer(answer.len());
-        Bytes::from_owner(Counted { answer, _share: self })
+        Bytes::from_owner(ChargedAnswer { answer, _share: self })
     }
 
     /// Changes the share, and fails if a limit is exceeded then.
-    fn set(&mut self, new: Used) -> Result<(), Failure> {
+    fn set(&mut self, new: ResourceCounts) -> Result<(), Failure> {
         let old = std::mem::replace(&mut self.used, new);
-        let change = |sum: &mut Used| {
-            *sum = Used {
+        let change = |sum: &mut ResourceCounts| {
+            *sum = ResourceCounts {
                 requests: sum.requests + new.requests - old.requests,
                 bytes: sum.bytes + new.bytes - old.bytes,
             };
@@ -142,7 +143,7 @@ impl Share {
 
 impl Drop for Share {
     fn drop(&mut self) {
-        let _ = self.set(Used::default());
+        let _ = self.set(ResourceCounts::default());
     }
 }
 

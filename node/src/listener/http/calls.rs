@@ -16,7 +16,7 @@ use super::{
     HttpApi, browse,
     budget::Share,
     failure::Failure,
-    request::Given,
+    request::RequestInput,
     routes::{Action, Route},
     to_json,
 };
@@ -37,7 +37,7 @@ pub(super) struct Call<'a> {
 
 impl Call<'_> {
     /// Returns the JSON of the response.
-    pub(super) async fn make(mut self, given: Given) -> Result<Bytes, Failure> {
+    pub(super) async fn make(mut self, given: RequestInput) -> Result<Bytes, Failure> {
         let (route, headers, body_bytes) = (given.route, given.headers.clone(), given.body.len());
         let request = self.api.budget.convert(body_bytes, move || given.encode()).await?;
         // It may be far larger than the body: each message gets a copy of the trace headers.

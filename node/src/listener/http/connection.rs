@@ -28,7 +28,7 @@ struct Shared {
 }
 
 /// A request that has no answer yet.
-pub(super) struct Busy(HttpConnection);
+pub(super) struct RequestGuard(HttpConnection);
 
 impl HttpConnection {
     /// `take_slot` counts the connection as a client's, unless their limit is reached.
@@ -44,9 +44,9 @@ impl HttpConnection {
         &self.0.info
     }
 
-    pub(super) fn begin_request(&self) -> Busy {
+    pub(super) fn begin_request(&self) -> RequestGuard {
         self.0.is_busy.send_replace(true);
-        Busy(self.clone())
+        RequestGuard(self.clone())
     }
 
     /// Makes the connection safe from newer ones. At the limit of connections it stays among those of probes, and is
@@ -58,7 +58,7 @@ impl HttpConnection {
     }
 }
 
-impl Drop for Busy {
+impl Drop for RequestGuard {
     fn drop(&mut self) {
         self.0.0.is_busy.send_replace(false);
     }

@@ -37,7 +37,7 @@ use axum::{
 use bytes::Bytes;
 use skein_proto::NAMESPACE_METADATA;
 
-use self::{budget::Budget, calls::Call, failure::Failure, request::Given};
+use self::{budget::Budget, calls::Call, failure::Failure, request::RequestInput};
 pub(crate) use self::{connection::HttpConnection, origin::Hosts};
 use super::grpc::InProcess;
 use crate::service::ServiceSlot;
@@ -124,7 +124,7 @@ impl HttpApi {
         connection.admit();
         let mut share = self.budget.admit(connection.info().remote_addr.ip())?;
         let body = body::read(body, route.body_bytes_max(), &mut share).await?;
-        let given = Given { route, path, query, headers: head.headers, body };
+        let given = RequestInput { route, path, query, headers: head.headers, body };
         let answer = Call { api: self, context, share: &mut share }.make(given).await?;
         Ok(share.attach(answer))
     }

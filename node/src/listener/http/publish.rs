@@ -6,7 +6,7 @@ use serde_json::{Map, Value as Json};
 use skein_proto::broker::{Message, SendRequest};
 
 use super::{
-    body, failure::Failure, from_json::must_be, messages::PLAIN_KEYS, request::Given, routes::Action,
+    body, failure::Failure, from_json::must_be, messages::PLAIN_KEYS, request::RequestInput, routes::Action,
 };
 
 /// The default content type of `curl -d`. It says nothing about the body.
@@ -16,7 +16,7 @@ const CURL_DEFAULT_TYPE: &str = "application/x-www-form-urlencoded";
 const TRACE_HEADERS: [&str; 2] = ["traceparent", "tracestate"];
 const TRACE_HEADER_BYTES_MAX: usize = 512;
 
-pub(super) fn request(mut given: Given) -> Result<SendRequest, Failure> {
+pub(super) fn request(mut given: RequestInput) -> Result<SendRequest, Failure> {
     let content_type =
         given.headers.get(CONTENT_TYPE).and_then(|text| text.to_str().ok()).unwrap_or_default();
     let is_json = content_type
@@ -66,7 +66,7 @@ pub(super) fn is_parameter(key: &str) -> bool {
 }
 
 /// Moves the parameters that are about the message out of the query.
-fn describe_by_query(mut message: Map<String, Json>, given: &mut Given) -> Json {
+fn describe_by_query(mut message: Map<String, Json>, given: &mut RequestInput) -> Json {
     let mut headers = Map::new();
     given.query.retain(|name, text| {
         match name.strip_prefix("header.") {

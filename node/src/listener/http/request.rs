@@ -18,7 +18,7 @@ use super::{
 };
 
 /// All that a client has sent.
-pub(super) struct Given {
+pub(super) struct RequestInput {
     pub route: &'static Route,
     pub path: PathFields,
     pub query: BTreeMap<String, String>,
@@ -26,7 +26,7 @@ pub(super) struct Given {
     pub body: Bytes,
 }
 
-impl Given {
+impl RequestInput {
     /// Returns the encoded request.
     pub(super) fn encode(self) -> Result<Vec<u8>, Failure> {
         if self.route.publishes() {

@@ -11,7 +11,7 @@ use skein_proto::broker::{KafkaRecord, Message, ReceivedMessage, SendRequest};
 use super::{
     failure::Failure,
     messages, openapi,
-    request::{self, Given},
+    request::{self, RequestInput},
     routes::{self, ROUTES},
     schema, to_json,
 };
@@ -38,7 +38,7 @@ fn call(line: &str, headers: &[(&'static str, &str)], body: &str) -> Result<Dyna
     for (name, value) in headers {
         map.insert(*name, value.parse().expect("a header"));
     }
-    let given = Given {
+    let given = RequestInput {
         route,
         path,
         query: request::parse_query(query)?,

@@ -18,7 +18,7 @@ use skein_kafka::{
 
 use super::{
     call::Call,
-    topics::{Named, TIMEOUT_DEFAULT, distinct, invalid_request, outcome_of},
+    topics::{DistinctItem, TIMEOUT_DEFAULT, distinct, invalid_request, outcome_of},
 };
 use crate::service::{
     ErrorKind, RequestContext,
@@ -43,7 +43,7 @@ const OPERATIONS: [ConfigOperation; 4] =
     [ConfigOperation::Set, ConfigOperation::Delete, ConfigOperation::Append, ConfigOperation::Subtract];
 
 /// A configuration of a broker or a group.
-struct Fixed {
+struct FixedConfig {
     name: &'static str,
     value: String,
     config_type: ConfigType,
@@ -174,7 +174,9 @@ fn topic_entry(definition: &ConfigDefinition, overrides: &ConfigOverrides) -> De
         .with_documentation(Some(StrBytes::from_static_str(documentation)))
 }
 
-fn fixed_entry(Fixed { name, value, config_type, source }: Fixed) -> DescribeConfigsResourceResult {
+fn fixed_entry(
+    FixedConfig { name, value, config_type, source }: FixedConfig,
+) -> DescribeConfigsResourceResult {
     let value = StrBytes::from_string(value);
     DescribeConfigsResourceResult::default()
         .with_name(StrBytes::from_static_str(name))
@@ -197,7 +199,7 @@ async fn fixed_config(
     context: &RequestContext,
     (resource_type, name): (i8, &str),
     changes: bool,
-) -> Result<Vec<Fixed>, TopicError> {
+) -> Result<Vec<FixedConfig>, TopicError> {
     match (resource_type, name) {
         (BROKER, _) if changes && !call.service.is_kafka_cluster_admin(context) => {
             Err(TopicError::refused(ResponseError::ClusterAuthorizationFailed, "this needs the role admin"))
@@ -208,7 +210,7 @@ async fn fixed_config(
         (GROUP, "") => Err(invalid_request("name a group")),
         (GROUP, _) => match call.service.allow_kafka_group_config(context, name, changes).await {
             Ok(()) => {
-                let fixed = |(name, ms): (&'static str, u64)| Fixed {
+                let fixed = |(name, ms): (&'static str, u64)| FixedConfig {
                     name,
                     value: ms.to_string(),
                     config_type: ConfigType::Int,
@@ -227,7 +229,7 @@ async fn fixed_config(
     }
 }
 
-fn broker_config(call: &Call<'_>, name: &str) -> Result<Vec<Fixed>, TopicError> {
+fn broker_config(call: &Call<'_>, name: &str) -> Result<Vec<FixedConfig>, TopicError> {
     let this = call.service.kafka_cluster().this.to_string();
     if name != this {
         return Err(invalid_request(format!("this is broker {this}; ask broker {name:?} itself")));
@@ -240,11 +242,15 @@ fn broker_config(call: &Call<'_>, name: &str) -> Result<Vec<Fixed>, TopicError> 
         ("node.id", this, ConfigType::Int),
         ("num.partitions", call.config.default_partitions.to_string(), ConfigType::Int),
     ];
-    let own =
-        own.map(|(name, value, config_type)| Fixed { name, value, config_type, source: FROM_BROKER_FILE });
+    let own = own.map(|(name, value, config_type)| FixedConfig {
+        name,
+        value,
+        config_type,
+        source: FROM_BROKER_FILE,
+    });
     let defaults = TOPIC_CONFIGS.iter().filter_map(|definition| {
         let (value, config_type) = (definition.default.to_owned(), definition.config_type());
-        Some(Fixed { name: definition.broker_name?, value, config_type, source: FROM_DEFAULT })
+        Some(FixedConfig { name: definition.broker_name?, value, config_type, source: FROM_DEFAULT })
     });
     Ok(own.into_iter().chain(defaults).collect())
 }
@@ -271,7 +277,7 @@ async fn alter_all(
 async fn alter(
     call: &Call<'_>,
     context: &RequestContext,
-    alteration: &Named<Alteration<'_>>,
+    alteration: &DistinctItem<Alteration<'_>>,
     Mode { replaces, validate_only }: Mode,
 ) -> Result<(), TopicError> {
     let alteration = alteration.once()?;

@@ -25,7 +25,7 @@ use tokio::{
 use super::{
     call::Call,
     closing::Closing,
-    dispatch::{self, Decoded},
+    dispatch::{self, DecodedFrame},
     frames::{Frame, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
     produce,
 };
@@ -58,7 +58,7 @@ pub(super) struct Connection<'a> {
 }
 
 /// A request that waits for its turn to be answered.
-enum Waiting<'a> {
+enum PendingRequest<'a> {
     /// A Produce whose batches are proposed.
     Proposed {
         header: Header,
@@ -118,7 +118,7 @@ impl<'a> Connection<'a> {
     async fn read(
         &'a self,
         mut reader: Reader<'a, impl AsyncRead + Unpin>,
-        queue: mpsc::Sender<Waiting<'a>>,
+        queue: mpsc::Sender<PendingRequest<'a>>,
     ) -> Result<Infallible, Closing> {
         loop {
             let place = queue.reserve().await.map_err(|_| Closing::Ended)?;
@@ -134,7 +134,10 @@ impl<'a> Connection<'a> {
         }
     }
 
-    async fn propose(&'a self, Frame { bytes, memory: _memory }: Frame<'_>) -> Result<Waiting<'a>, Closing> {
+    async fn propose(
+        &'a self,
+        Frame { bytes, memory: _memory }: Frame<'_>,
+    ) -> Result<PendingRequest<'a>, Closing> {
         let (header, Request::Produce(request)) = skein_kafka::decode_request(bytes)? else {
             unreachable!("the frame has the key of Produce");
         };
@@ -143,19 +146,19 @@ impl<'a> Connection<'a> {
         let count = u32::try_from(count.min(ELEMENTS_MAX)).expect("a small number");
         let _elements = self.elements.acquire_many(count).await.map_err(|_| Closing::Ended)?;
         let outcome = produce::produce(&self.call(&header), request).await;
-        Ok(Waiting::Proposed { header, wants_answer, outcome, _elements })
+        Ok(PendingRequest::Proposed { header, wants_answer, outcome, _elements })
     }
 
-    async fn hold(&'a self, frame: Frame<'a>) -> Result<Waiting<'a>, Closing> {
+    async fn hold(&'a self, frame: Frame<'a>) -> Result<PendingRequest<'a>, Closing> {
         let bytes = u32::try_from(frame.bytes.len().min(SMALL_BYTES_MAX)).expect("a small number");
         let _backlog = self.backlog.acquire_many(bytes).await.map_err(|_| Closing::Ended)?;
-        Ok(Waiting::Unserved { frame, _backlog })
+        Ok(PendingRequest::Unserved { frame, _backlog })
     }
 
     /// Answers that are ready together take one write.
     async fn answer(
         &self,
-        mut waiting: mpsc::Receiver<Waiting<'_>>,
+        mut waiting: mpsc::Receiver<PendingRequest<'_>>,
         mut writer: Writer<'_, impl AsyncWrite + Unpin>,
     ) -> Result<Infallible, Closing> {
         loop {
@@ -179,26 +182,28 @@ impl<'a> Connection<'a> {
         }
     }
 
-    async fn serve(&self, request: Waiting<'_>) -> Result<Option<Answer>, Closing> {
-        if !matches!(&request, Waiting::Unserved { frame, .. } if frame.is(ApiKey::Fetch)) {
+    async fn serve(&self, request: PendingRequest<'_>) -> Result<Option<Answer>, Closing> {
+        if !matches!(&request, PendingRequest::Unserved { frame, .. } if frame.is(ApiKey::Fetch)) {
             self.count_urgent(false);
         }
         match request {
-            Waiting::Proposed { header, wants_answer: true, outcome, .. } => {
+            PendingRequest::Proposed { header, wants_answer: true, outcome, .. } => {
                 Ok(Some((header, outcome.await.into(), Vec::new())))
             }
             // Closing is the only way to make such a producer look for the leader again.
-            Waiting::Proposed { outcome, .. } => {
+            PendingRequest::Proposed { outcome, .. } => {
                 let response = outcome.await;
                 let mut partitions = response.responses.iter().flat_map(|topic| &topic.partition_responses);
                 let failed = partitions.find(|partition| partition.error_code != 0);
                 failed.map_or(Ok(None), |partition| Err(Closing::Unacknowledged(partition.error_code)))
             }
-            Waiting::Unserved { frame: Frame { bytes, memory: _memory }, _backlog: backlog } => {
+            PendingRequest::Unserved { frame: Frame { bytes, memory: _memory }, _backlog: backlog } => {
                 drop(backlog);
                 let (header, request) = match dispatch::decode(bytes)? {
-                    Decoded::Request(header, request) => (header, request),
-                    Decoded::Answered(header, response) => return Ok(Some((header, response, Vec::new()))),
+                    DecodedFrame::Request(header, request) => (header, request),
+                    DecodedFrame::Answered(header, response) => {
+                        return Ok(Some((header, response, Vec::new())));
+                    }
                 };
                 let (response, charges) = dispatch::serve(&self.call(&header), request).await;
                 Ok(Some((header, response, charges)))

@@ -11,23 +11,23 @@ use super::{call::Call, configs, fetch, groups, metadata, offsets, produce, topi
 use crate::service::Charge;
 
 /// A frame that was decoded.
-pub(super) enum Decoded {
+pub(super) enum DecodedFrame {
     Request(Header, Request),
     /// It has asked for the versions of the APIs, which needs no login.
     Answered(Header, Response),
 }
 
-pub(super) fn decode(frame: Bytes) -> Result<Decoded, DecodeError> {
+pub(super) fn decode(frame: Bytes) -> Result<DecodedFrame, DecodeError> {
     match skein_kafka::decode_request(frame) {
         Ok((header, Request::ApiVersions(_))) => {
-            Ok(Decoded::Answered(header, skein_kafka::api_versions(None).into()))
+            Ok(DecodedFrame::Answered(header, skein_kafka::api_versions(None).into()))
         }
-        Ok((header, request)) => Ok(Decoded::Request(header, request)),
+        Ok((header, request)) => Ok(DecodedFrame::Request(header, request)),
         // Every client reads version 0, and then asks again in one that it finds there.
         Err(DecodeError::ApiVersionsTooNew { correlation_id }) => {
             let header =
                 Header { api: ApiKey::ApiVersions, version: 0, correlation_id, client_id: StrBytes::new() };
-            Ok(Decoded::Answered(
+            Ok(DecodedFrame::Answered(
                 header,
                 skein_kafka::api_versions(Some(ResponseError::UnsupportedVersion)).into(),
             ))

@@ -16,7 +16,7 @@ use tokio::{
 use super::{
     KafkaListener,
     closing::Closing,
-    dispatch::{self, Decoded},
+    dispatch::{self, DecodedFrame},
     frames::{IDLE_MAX, Reader, Writer},
     sasl::{self, Claim, Mechanism, ScramExchange},
 };
@@ -64,8 +64,8 @@ impl From<Closing> for Failure {
     }
 }
 
-impl From<sasl::Malformed> for Failure {
-    fn from(malformed: sasl::Malformed) -> Self {
+impl From<sasl::MalformedSasl> for Failure {
+    fn from(malformed: sasl::MalformedSasl) -> Self {
         Self::Denied(malformed.to_string())
     }
 }
@@ -125,14 +125,14 @@ impl<'a, 'm, R: AsyncRead + Unpin, W: AsyncWrite + Unpin> Login<'a, 'm, R, W> {
                 return implicit.take().unwrap_or_else(|| Err(Failure::Denied(missing.to_owned())));
             }
             match dispatch::decode(frame.bytes).map_err(Closing::from)? {
-                Decoded::Answered(header, response) => self.respond(&header, response).await?,
-                Decoded::Request(header, Request::SaslHandshake(request)) => {
+                DecodedFrame::Answered(header, response) => self.respond(&header, response).await?,
+                DecodedFrame::Request(header, Request::SaslHandshake(request)) => {
                     drop(implicit);
                     let exchange =
                         time::timeout(EXCHANGE_WAIT_MAX, self.exchange(&header, &request.mechanism));
                     return exchange.await.unwrap_or(Err(Closing::Stalled.into()));
                 }
-                Decoded::Request(..) => unreachable!("the frame has the key of SaslHandshake"),
+                DecodedFrame::Request(..) => unreachable!("the frame has the key of SaslHandshake"),
             }
         }
     }

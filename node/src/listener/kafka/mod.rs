@@ -30,7 +30,7 @@ use self::{
     frames::{FrameMemory, Reader, Writer},
     login::{LoggedIn, Login},
 };
-use super::stream::{Counted, CutOff, Incoming};
+use super::stream::{CutOff, GaugeGuard, IncomingConnection};
 use crate::{
     config::KafkaConfig,
     env::Env,
@@ -77,8 +77,8 @@ impl KafkaListener {
     }
 
     /// Serves a connection until it has ended. The protocol cannot tell a client why that is, so the log does.
-    pub(crate) async fn serve(self: Arc<Self>, incoming: Incoming) {
-        let (remote_addr, _counted) = (incoming.info.remote_addr, Counted::new(&self.connections));
+    pub(crate) async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
+        let (remote_addr, _counted) = (incoming.info.remote_addr, GaugeGuard::new(&self.connections));
         let closing = tokio::select! {
             biased;
             () = self.cut_off.wait() => Closing::CutOff,
@@ -92,8 +92,8 @@ impl KafkaListener {
         }
     }
 
-    async fn converse(&self, incoming: Incoming) -> Closing {
-        let Incoming { socket, info, lacks_tls, is_tls, admit } = incoming;
+    async fn converse(&self, incoming: IncomingConnection) -> Closing {
+        let IncomingConnection { socket, info, lacks_tls, is_tls, admit } = incoming;
         if lacks_tls {
             return Closing::LacksTls;
         }

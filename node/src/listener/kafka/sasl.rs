@@ -31,7 +31,7 @@ pub(super) struct Claim {
 /// A message that does not follow its mechanism. Nothing of it is quoted.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the SASL message is malformed: {0}")]
-pub(super) struct Malformed(&'static str);
+pub(super) struct MalformedSasl(&'static str);
 
 /// A SCRAM exchange after the client's first message.
 pub(super) struct ScramExchange {
@@ -43,7 +43,7 @@ pub(super) struct ScramExchange {
 }
 
 /// The same after the server's.
-pub(super) struct Challenged {
+pub(super) struct ChallengedExchange {
     exchange: ScramExchange,
     challenge: Challenge,
     server_first: String,
@@ -62,9 +62,9 @@ impl Mechanism {
     }
 }
 
-pub(super) fn plain(message: &[u8]) -> Result<Claim, Malformed> {
+pub(super) fn plain(message: &[u8]) -> Result<Claim, MalformedSasl> {
     let [acting_as, name, password] = text(message)?.split('\0').collect::<Vec<_>>()[..] else {
-        return Err(Malformed("PLAIN has three parts"));
+        return Err(MalformedSasl("PLAIN has three parts"));
     };
     let ((user, namespace), password) = (identity(name, acting_as)?, password.to_owned());
     let credentials = if user == TOKEN_USER {
@@ -76,25 +76,25 @@ pub(super) fn plain(message: &[u8]) -> Result<Claim, Malformed> {
 }
 
 /// The extension `namespace` chooses the namespace.
-pub(super) fn bearer(message: &[u8]) -> Result<Claim, Malformed> {
+pub(super) fn bearer(message: &[u8]) -> Result<Claim, MalformedSasl> {
     let pairs = text(message)?.split('\u{1}').skip(1);
     let value = |key: &str| pairs.clone().find_map(|pair| pair.strip_prefix(key));
     let authorization =
         value("auth=").and_then(|value| Credentials::from_authorization(value.as_bytes()).ok());
     let credentials = authorization.filter(|credentials| matches!(credentials, Credentials::Token(_)));
-    let credentials = credentials.ok_or(Malformed("it has no bearer token"))?;
+    let credentials = credentials.ok_or(MalformedSasl("it has no bearer token"))?;
     Ok(Claim { credentials, namespace: value("namespace=").map(name).transpose()? })
 }
 
 impl ScramExchange {
-    pub(super) fn begin(message: &[u8]) -> Result<Self, Malformed> {
+    pub(super) fn begin(message: &[u8]) -> Result<Self, MalformedSasl> {
         let message = text(message)?;
         let ["n" | "y", acting_as, bare] = message.splitn(3, ',').collect::<Vec<_>>()[..] else {
-            return Err(Malformed("it must begin with `n,,`; there is no channel binding"));
+            return Err(MalformedSasl("it must begin with `n,,`; there is no channel binding"));
         };
         let mut attributes = bare.split(',');
         let mut next = |key| attributes.next().and_then(|attribute| attribute.strip_prefix(key));
-        let (name, nonce) = next("n=").zip(next("r=")).ok_or(Malformed("it needs a name and a nonce"))?;
+        let (name, nonce) = next("n=").zip(next("r=")).ok_or(MalformedSasl("it needs a name and a nonce"))?;
         let unescape = |name: &str| name.replace("=2C", ",").replace("=3D", "=");
         let (user, namespace) = identity(&unescape(name), &unescape(acting_as.trim_start_matches("a=")))?;
         let gs2_header = message[..message.len() - bare.len()].to_owned();
@@ -105,10 +105,10 @@ impl ScramExchange {
         &self.user
     }
 
-    pub(super) fn challenge(mut self, challenge: Challenge, server_nonce: &str) -> Challenged {
+    pub(super) fn challenge(mut self, challenge: Challenge, server_nonce: &str) -> ChallengedExchange {
         self.nonce.push_str(server_nonce);
         let (salt, iterations) = (STANDARD.encode(challenge.salt()), challenge.iterations());
-        Challenged {
+        ChallengedExchange {
             server_first: format!("r={},s={salt},i={iterations}", self.nonce),
             exchange: self,
             challenge,
@@ -116,23 +116,24 @@ impl ScramExchange {
     }
 }
 
-impl Challenged {
+impl ChallengedExchange {
     pub(super) fn server_first(&self) -> &str {
         &self.server_first
     }
 
     /// Returns the client's claim, and the server's last message. That must only be sent once the claim is verified.
-    pub(super) fn finish(self, message: &[u8]) -> Result<(Claim, String), Malformed> {
+    pub(super) fn finish(self, message: &[u8]) -> Result<(Claim, String), MalformedSasl> {
         let ScramExchange { gs2_header, client_first_bare, user, namespace, nonce } = self.exchange;
-        let (without_proof, proof) = text(message)?.rsplit_once(",p=").ok_or(Malformed("it has no proof"))?;
+        let (without_proof, proof) =
+            text(message)?.rsplit_once(",p=").ok_or(MalformedSasl("it has no proof"))?;
         let mut attributes = without_proof.split(',');
         let mut next = |key| attributes.next().and_then(|attribute| attribute.strip_prefix(key));
         // librdkafka before 2.6.1 puts its own nonce in front once more.
         let (binding, repeated) = (next("c="), next("r=").unwrap_or_default());
         if binding != Some(&STANDARD.encode(gs2_header)) || !repeated.ends_with(&nonce) {
-            return Err(Malformed("it belongs to another exchange"));
+            return Err(MalformedSasl("it belongs to another exchange"));
         }
-        let proof = STANDARD.decode(proof).map_err(|_| Malformed("its proof is not base64"))?;
+        let proof = STANDARD.decode(proof).map_err(|_| MalformedSasl("its proof is not base64"))?;
         let auth_message = format!("{client_first_bare},{},{without_proof}", self.server_first);
         let signature = STANDARD.encode(self.challenge.server_signature(auth_message.as_bytes()));
         let credentials = Credentials::Scram(self.challenge.answered(user, auth_message, proof));
@@ -141,23 +142,23 @@ impl Challenged {
 }
 
 /// Splits `user` or `user:namespace`. No user has a colon in its name, and none acts as another.
-fn identity(claimed: &str, acting_as: &str) -> Result<(String, Option<String>), Malformed> {
+fn identity(claimed: &str, acting_as: &str) -> Result<(String, Option<String>), MalformedSasl> {
     if !acting_as.is_empty() && acting_as != claimed {
-        return Err(Malformed("a user acts only as itself"));
+        return Err(MalformedSasl("a user acts only as itself"));
     }
     let (user, namespace) =
         claimed.split_once(':').map_or((claimed, None), |(user, rest)| (user, Some(rest)));
     Ok((name(user)?, namespace.map(name).transpose()?))
 }
 
-fn name(text: &str) -> Result<String, Malformed> {
+fn name(text: &str) -> Result<String, MalformedSasl> {
     let valid = limits::is_valid_name(text).then(|| text.to_owned());
-    valid.ok_or(Malformed("a user or a namespace has 1 to 255 bytes, and no control characters"))
+    valid.ok_or(MalformedSasl("a user or a namespace has 1 to 255 bytes, and no control characters"))
 }
 
-fn text(message: &[u8]) -> Result<&str, Malformed> {
+fn text(message: &[u8]) -> Result<&str, MalformedSasl> {
     let text = str::from_utf8(message).ok().filter(|text| text.len() <= MESSAGE_BYTES_MAX);
-    text.ok_or(Malformed("it is not UTF-8, or longer than 16 KiB"))
+    text.ok_or(MalformedSasl("it is not UTF-8, or longer than 16 KiB"))
 }
 
 #[cfg(test)]

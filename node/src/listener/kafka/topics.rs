@@ -39,13 +39,13 @@ const MESSAGE_CHARS_MAX: usize = 1_000;
 const NEW_TOPICS_MAX: usize = 10_000;
 
 /// A deduplicated item of a request, and whether the request repeats it.
-pub(super) struct Named<T> {
+pub(super) struct DistinctItem<T> {
     pub(super) item: T,
     is_repeated: bool,
 }
 
 /// A topic to delete, by name or by id.
-type Doomed<'a> = (Option<&'a str>, Uuid);
+type TopicToDelete<'a> = (Option<&'a str>, Uuid);
 
 pub(super) async fn create_topics(call: &Call<'_>, request: CreateTopicsRequest) -> CreateTopicsResponse {
     let context = &within(call, request.timeout_ms);
@@ -104,13 +104,13 @@ pub(super) fn outcome_of<T>(result: &Result<T, TopicError>) -> (i16, Option<StrB
 }
 
 /// Returns the first item of each key, in the order of the request.
-pub(super) fn distinct<K: Ord, T>(items: impl Iterator<Item = (K, T)>) -> Vec<Named<T>> {
-    let (mut places, mut named) = (BTreeMap::new(), Vec::<Named<T>>::new());
+pub(super) fn distinct<K: Ord, T>(items: impl Iterator<Item = (K, T)>) -> Vec<DistinctItem<T>> {
+    let (mut places, mut named) = (BTreeMap::new(), Vec::<DistinctItem<T>>::new());
     for (key, item) in items {
         let place = *places.entry(key).or_insert(named.len());
         match named.get_mut(place) {
             Some(first) => first.is_repeated = true,
-            None => named.push(Named { item, is_repeated: false }),
+            None => named.push(DistinctItem { item, is_repeated: false }),
         }
     }
     named
@@ -120,7 +120,7 @@ pub(super) fn invalid_request(message: impl Into<String>) -> TopicError {
     TopicError::refused(ResponseError::InvalidRequest, message)
 }
 
-impl<T> Named<T> {
+impl<T> DistinctItem<T> {
     pub(super) fn once(&self) -> Result<&T, TopicError> {
         if self.is_repeated {
             Err(invalid_request("the request names this more than once"))
@@ -133,7 +133,7 @@ impl<T> Named<T> {
 async fn create_topic(
     call: &Call<'_>,
     context: &RequestContext,
-    topic: &Named<&CreatableTopic>,
+    topic: &DistinctItem<&CreatableTopic>,
     request: &CreateTopicsRequest,
 ) -> CreatableTopicResult {
     let creating = async {
@@ -201,7 +201,7 @@ fn configs(overrides: &ConfigOverrides) -> Vec<CreatableTopicConfigs> {
     configs.collect()
 }
 
-fn doomed(request: &DeleteTopicsRequest) -> Vec<Named<Doomed<'_>>> {
+fn doomed(request: &DeleteTopicsRequest) -> Vec<DistinctItem<TopicToDelete<'_>>> {
     let names = request.topic_names.iter().map(|name| (Some(name.as_str()), Uuid::nil()));
     let either =
         request.topics.iter().map(|topic| (topic.name.as_ref().map(|name| name.as_str()), topic.topic_id));
@@ -211,7 +211,7 @@ fn doomed(request: &DeleteTopicsRequest) -> Vec<Named<Doomed<'_>>> {
 async fn delete_topic(
     call: &Call<'_>,
     context: &RequestContext,
-    topic: &Named<Doomed<'_>>,
+    topic: &DistinctItem<TopicToDelete<'_>>,
 ) -> DeletableTopicResult {
     let key = topic.once().and_then(|&(name, id)| match (name, id.is_nil()) {
         (Some(name), true) => Ok(TopicKey::Name(name)),
@@ -234,7 +234,7 @@ async fn delete_topic(
 async fn grow(
     call: &Call<'_>,
     context: &RequestContext,
-    topic: &Named<&CreatePartitionsTopic>,
+    topic: &DistinctItem<&CreatePartitionsTopic>,
     validate_only: bool,
 ) -> CreatePartitionsTopicResult {
     let CreatePartitionsTopic { name, count, assignments, .. } = topic.item;

@@ -9,7 +9,7 @@ use crate::{
     node::{connection::PENDING_BYTES_MAX, connection_limit::ConnectionLimit},
     tls::{
         HANDSHAKE_RECORD,
-        testing::{Files, Issued},
+        testing::{Files, IssuedCertificate},
     },
 };
 
@@ -27,12 +27,12 @@ struct Port {
 
 /// A connection that is served, and dropped once it is closed.
 struct Served {
-    accepted: crate::node::connection::Accepted,
+    accepted: crate::node::connection::ConnectionContext,
     _client: Box<dyn Socket>,
 }
 
-fn grpc(slots: Slots, requires_authentication: bool) -> Serves {
-    Serves::Grpc { slots, requires_authentication: Arc::new(move || requires_authentication) }
+fn grpc(slots: Slots, requires_authentication: bool) -> ListenerKind {
+    ListenerKind::Grpc { slots, requires_authentication: Arc::new(move || requires_authentication) }
 }
 
 fn one_slot() -> Slots {
@@ -44,11 +44,11 @@ async fn is_closed(client: &mut Box<dyn Socket>) -> bool {
 }
 
 impl Port {
-    async fn new(serves: Serves, tls: Option<NodeTls>) -> Self {
+    async fn new(serves: ListenerKind, tls: Option<NodeTls>) -> Self {
         Self::on(Arc::new(MemoryNetwork::default()), serves, tls).await
     }
 
-    async fn on(network: Arc<dyn Network>, serves: Serves, tls: Option<NodeTls>) -> Self {
+    async fn on(network: Arc<dyn Network>, serves: ListenerKind, tls: Option<NodeTls>) -> Self {
         let listener = network.listen(([127, 0, 0, 1], 0).into()).await.unwrap();
         let address = listener.local_addr().to_string();
         let limits = PendingLimits { silent: POOL, handshakes: POOL, speaking: POOL };
@@ -124,7 +124,7 @@ async fn a_peer_keeps_its_connection_however_many_clients_come() {
 
 #[tokio::test(start_paused = true)]
 async fn connections_that_stop_early_evict_only_their_like_and_have_a_deadline() {
-    let ca = Issued::ca("ca");
+    let ca = IssuedCertificate::ca("ca");
     let tls = Files::new(&ca.node(1), &ca.cert).load(1).unwrap();
     let mut port = Port::new(grpc(one_slot(), true), Some(tls)).await;
     let speaking = port.serve(PREFACE).await;
@@ -183,7 +183,7 @@ async fn little_is_read_before_a_login_and_a_client_that_sends_more_is_not_left_
 #[tokio::test(start_paused = true)]
 async fn idle_and_slow_http_clients_keep_no_probe_out() {
     const REQUEST: &[u8] = b"GET /livez HTTP/1.1\r\nhost: a\r\n\r\n";
-    let mut port = Port::new(Serves::Http(Slots::new([])), None).await;
+    let mut port = Port::new(ListenerKind::Http(Slots::new([])), None).await;
     let mut slow = port.send(&REQUEST[..REQUEST.len() - 1]).await;
     let mut all = Vec::new();
     for _ in 0..=POOL {

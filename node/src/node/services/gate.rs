@@ -27,7 +27,7 @@ use tonic::{
 use super::{IdentityCheck, Reason};
 use crate::{
     env::net::ListenerRole,
-    node::{connection::Accepted, connection_limit::PendingCall, opening::Encryption},
+    node::{connection::ConnectionContext, connection_limit::PendingCall, opening::Encryption},
     telemetry::LogLimit,
     tls::Caller,
 };
@@ -56,7 +56,11 @@ pub(super) struct Gate {
 
 impl Gate {
     /// Returns the call's mark if its connection is still pending.
-    fn admit(&self, request: &Request<Body>, connection: &Accepted) -> Result<Option<PendingCall>, Status> {
+    fn admit(
+        &self,
+        request: &Request<Body>,
+        connection: &ConnectionContext,
+    ) -> Result<Option<PendingCall>, Status> {
         let path = request.uri().path();
         if path.starts_with(PEER_SERVICE) {
             self.admit_peer(request.headers(), connection).inspect_err(|refused| {
@@ -80,7 +84,7 @@ impl Gate {
         Ok(Some(call))
     }
 
-    fn admit_peer(&self, headers: &HeaderMap, connection: &Accepted) -> Result<(), Status> {
+    fn admit_peer(&self, headers: &HeaderMap, connection: &ConnectionContext) -> Result<(), Status> {
         if self.role == ListenerRole::Clients {
             return Err(Status::unimplemented(
                 "this is a client port (listen.grpc), and the peer service is at listen.peer; check cluster.members",
@@ -129,7 +133,7 @@ impl Service<Request<Body>> for Gate {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let connection = request.extensions_mut().remove::<Accepted>();
+        let connection = request.extensions_mut().remove::<ConnectionContext>();
         let connection = connection.expect("tonic gives each request its connection's info");
         let pending = match self.admit(&request, &connection) {
             Ok(pending) => pending,

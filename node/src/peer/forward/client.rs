@@ -42,11 +42,11 @@ const REQUEST_BACKLOG_BYTES_MAX: u64 = 256 << 10;
 /// Forwards calls to other nodes.
 pub struct Forwarder {
     connections: Arc<Connections>,
-    paths: Mutex<BTreeMap<(NodeId, ShardId), Connecting>>,
+    paths: Mutex<BTreeMap<(NodeId, ShardId), LinkAttempt>>,
 }
 
 /// The latest attempt to open a link, and then its result.
-type Connecting = Shared<BoxFuture<'static, Path>>;
+type LinkAttempt = Shared<BoxFuture<'static, Path>>;
 
 /// How a leader is reached.
 #[derive(Clone)]
@@ -123,7 +123,7 @@ impl Forwarder {
     }
 
     /// All calls that find no link wait for the same attempt to open one.
-    fn path(&self, node: NodeId, shard: ShardId) -> Connecting {
+    fn path(&self, node: NodeId, shard: ShardId) -> LinkAttempt {
         let mut paths = self.paths.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(path) = paths.get(&(node, shard)).filter(|path| path.peek().is_none_or(Path::is_usable)) {
             return path.clone();

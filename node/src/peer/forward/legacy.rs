@@ -41,7 +41,7 @@ pub(super) async fn call(
     }
     let mut grpc = Grpc::new(channel).max_decoding_message_size(GRPC_MESSAGE_BYTES_MAX);
     grpc.ready().await.map_err(|_| ForwardError::Unreachable)?;
-    grpc.streaming(request, path, Opaque)
+    grpc.streaming(request, path, PassThroughCodec)
         .await
         .map(tonic::Response::into_inner)
         .map_err(|status| failed(&status))
@@ -64,9 +64,9 @@ fn failed(status: &Status) -> ForwardError {
 }
 
 /// Passes messages through as they are encoded.
-struct Opaque;
+struct PassThroughCodec;
 
-impl Codec for Opaque {
+impl Codec for PassThroughCodec {
     type Encode = Bytes;
     type Decode = Bytes;
     type Encoder = Self;
@@ -81,7 +81,7 @@ impl Codec for Opaque {
     }
 }
 
-impl Encoder for Opaque {
+impl Encoder for PassThroughCodec {
     type Item = Bytes;
     type Error = Status;
 
@@ -91,7 +91,7 @@ impl Encoder for Opaque {
     }
 }
 
-impl Decoder for Opaque {
+impl Decoder for PassThroughCodec {
     type Item = Bytes;
     type Error = Status;
 

@@ -13,7 +13,7 @@ use crate::{
         adapter::handle::RaftHandle,
         replication::{
             pacing::Pacer,
-            pause::{Pause, Paused},
+            pause::{Pause, PauseGuard},
             progress::{LACKING_ENTRIES_MAX, Progress},
         },
         topology::Leadership,
@@ -149,7 +149,7 @@ impl LeadershipTransfer {
 
     /// Asks the follower that has most of the log to lead, without waiting for entries in flight. Returns the node that
     /// was asked.
-    pub(crate) async fn hand_over_at_once(&self) -> Option<NodeId> {
+    pub(crate) async fn transfer_at_once(&self) -> Option<NodeId> {
         let to = self.nearest_follower(&BTreeSet::new())?;
         self.handle.raft.trigger().transfer_leader(to.get()).await.ok()?;
         Some(to)
@@ -159,7 +159,7 @@ impl LeadershipTransfer {
     pub(crate) async fn step_back(&self) {
         self.eligibility.forbid();
         if self.handle.is_leader()
-            && let Some(to) = self.hand_over_at_once().await
+            && let Some(to) = self.transfer_at_once().await
         {
             tracing::warn!(shard = %self.handle.shard, %to, "handed leadership over: this node's log is damaged");
         }
@@ -169,7 +169,7 @@ impl LeadershipTransfer {
     pub(crate) async fn step_down(&self) {
         let mut metrics = self.handle.raft.server_metrics();
         let is_active = |state| matches!(state, ServerState::Leader | ServerState::Candidate);
-        if self.handle.is_leader() && self.hand_over_at_once().await.is_some() {
+        if self.handle.is_leader() && self.transfer_at_once().await.is_some() {
             let follows = async {
                 while is_active(metrics.borrow_watched().state) && metrics.changed().await.is_ok() {}
             };
@@ -206,7 +206,7 @@ impl LeadershipTransfer {
     /// Stops proposing, and waits up to [`QUIET_WITHIN`] until no entry is in flight and the target has them all.
     /// Otherwise nothing could be confirmed from the moment when this node ceases to lead until the other one has
     /// written its missing entries. Commands that come meanwhile wait until the other one leads, and are then refused.
-    async fn quiesce(&self, to: NodeId) -> Paused<'_> {
+    async fn quiesce(&self, to: NodeId) -> PauseGuard<'_> {
         let paused = self.pause.begin();
         self.pacer.recall_spare();
         let is_quiet = async {

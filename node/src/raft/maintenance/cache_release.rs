@@ -92,14 +92,14 @@ mod tests {
         broker::{Command, Settings},
         raft::{
             codec::Proposed,
-            testing::{Alone, BATCH_BYTES, QUEUE, SHARD},
+            testing::{BATCH_BYTES, IsolatedNode, QUEUE, SHARD},
         },
     };
 
     #[tokio::test]
     async fn entries_stay_in_the_cache_while_a_queue_keeps_their_messages() {
         const BATCH_COUNT: usize = 50;
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         node.lead().await;
         let group = node.group();
         let settings = Settings::default();

@@ -290,7 +290,7 @@ mod tests {
     use super::*;
     use crate::{
         log::{Entry, EntryId},
-        raft::testing::{Alone, BATCH_BYTES, SHARD, send, snapshot, stored},
+        raft::testing::{BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, stored},
     };
 
     /// Appends entries that nothing needs to a shard's log, until a segment is full.
@@ -322,7 +322,7 @@ mod tests {
 
     #[tokio::test]
     async fn segments_go_though_in_every_pass_some_checkpoint_is_being_sent() {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         let groups: Vec<_> = node.groups.iter().cloned().collect();
         fill_segment(&node.log, ShardId::new(99));
         let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
@@ -343,7 +343,7 @@ mod tests {
 
     #[tokio::test]
     async fn what_a_snapshot_finds_here_stays_though_it_was_about_to_go() {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         let groups: Vec<_> = node.groups.iter().cloned().collect();
         fill_segment(&node.log, SHARD);
         let mut broken_off = snapshot();
@@ -370,7 +370,7 @@ mod tests {
     #[tokio::test]
     async fn many_tiny_parts_take_no_more_space_than_is_counted_for_them() {
         const PART_BYTES: u32 = 20;
-        let (node, shard) = (Alone::start(None).await, ShardId::new(99));
+        let (node, shard) = (IsolatedNode::start(None).await, ShardId::new(99));
         fill_segment(&node.log, shard);
         let segment = node.log.survey().remove(0);
         let share = segment.shards.iter().find(|share| share.shard == shard).unwrap();
@@ -397,7 +397,7 @@ mod tests {
 
     #[tokio::test]
     async fn on_a_low_disk_dead_segments_go_first_and_then_the_emptiest() {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         (0..2).for_each(|_| fill_segment(&node.log, ShardId::new(99)));
         let [dead, fuller, emptier] = [0, 1, 2].map(|place| node.log.survey()[place].id);
         let mut plan =

@@ -48,7 +48,7 @@ const ASK_FOR_LOST_EVERY: Duration = Duration::from_secs(60);
 const AGREE_WAIT_MAX: Duration = Duration::from_secs(120);
 
 /// A peer's answer to a request for an entry.
-enum Fetched {
+enum FetchOutcome {
     Entry(KeptEntry),
     /// The peer does not have the entry, or not all that is needed of it.
     Lacks,
@@ -160,15 +160,15 @@ impl Repairer {
         let mut everybody_answered = true;
         for peer in self.peers(&replica) {
             match self.fetch(&replica, peer, index).await {
-                Fetched::Entry(entry) => {
+                FetchOutcome::Entry(entry) => {
                     if self.keep(shard, entry).await {
                         self.repairs.settle_repaired((shard, index));
                         tracing::info!(%shard, index, from = %peer, "a damaged entry was repaired");
                         return;
                     }
                 }
-                Fetched::Lacks => {}
-                Fetched::NoAnswer(error) => {
+                FetchOutcome::Lacks => {}
+                FetchOutcome::NoAnswer(error) => {
                     tracing::debug!(%shard, index, %peer, %error, "a peer cannot say whether it has an entry");
                     everybody_answered = false;
                 }
@@ -223,22 +223,22 @@ impl Repairer {
         self.log.shard_state(shard).live.contains(&index)
     }
 
-    async fn fetch(&self, replica: &Replica, peer: NodeId, index: u64) -> Fetched {
+    async fn fetch(&self, replica: &Replica, peer: NodeId, index: u64) -> FetchOutcome {
         let shard = replica.shard();
         let term = term_at(&self.log, shard, index);
         let committed_term = term.filter(|_| is_committed(&self.log, shard, index));
         let entry = match self.transport.fetch_entry(peer, shard, index, committed_term).await {
             Ok(Some(entry)) if entry.index == index => entry,
-            Ok(_) => return Fetched::Lacks,
-            Err(error) => return Fetched::NoAnswer(error),
+            Ok(_) => return FetchOutcome::Lacks,
+            Err(error) => return FetchOutcome::NoAnswer(error),
         };
         let live = replica.live_parts(index..index + 1);
         let has_live = live.iter().all(|part| entry.parts.get(part.position, part.length).is_some());
         // Raft needs the whole entry, and exactly the one that was there.
         let suits_raft = entry.parts.is_whole() && term.is_none_or(|term| term == entry.term);
         match has_live && (suits_raft || !self.is_in_raft(shard, index)) {
-            true => Fetched::Entry(entry),
-            false => Fetched::Lacks,
+            true => FetchOutcome::Entry(entry),
+            false => FetchOutcome::Lacks,
         }
     }
 

@@ -57,7 +57,7 @@ impl ReplicaRemoval {
         if asking_term > self.handle.leadership.current().term {
             let shard = self.handle.shard;
             tracing::info!(%shard, asking_term, "transferring leadership: a peer has seen a later term");
-            self.transfer.hand_over_at_once().await;
+            self.transfer.transfer_at_once().await;
             return None;
         }
         let (applied, membership) = self.handle.replica().applied();

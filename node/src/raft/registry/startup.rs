@@ -23,14 +23,14 @@ use crate::{
 };
 
 /// The state of a shard, and the checkpoint that it came from.
-pub(crate) type Loaded = (Arc<Replica>, Checkpoint);
+pub(crate) type LoadedShard = (Arc<Replica>, Checkpoint);
 
 /// Loads every shard, the catalog first. Also returns whether the store was damaged.
 pub(crate) fn load_all(
     deps: &RegistryDeps,
     dir: &Path,
     memory: &PageMemory,
-) -> Result<(Vec<Loaded>, bool), OpenGroupsError> {
+) -> Result<(Vec<LoadedShard>, bool), OpenGroupsError> {
     let damage = match Checkpoints::catch_panics(dir, || load_intact(deps, dir, memory)) {
         Ok(Ok(loaded)) => return Ok((loaded, false)),
         Ok(Err(error)) if !error.is_damage() => return Err(error.into()),
@@ -59,7 +59,7 @@ pub(crate) fn load_all(
     Ok((load_from(deps, &checkpoints, memory)?, true))
 }
 
-fn load_intact(deps: &RegistryDeps, dir: &Path, memory: &PageMemory) -> Result<Vec<Loaded>, LoadError> {
+fn load_intact(deps: &RegistryDeps, dir: &Path, memory: &PageMemory) -> Result<Vec<LoadedShard>, LoadError> {
     load_from(deps, &Checkpoints::open(dir)?, memory)
 }
 
@@ -67,7 +67,7 @@ fn load_from(
     deps: &RegistryDeps,
     store: &Checkpoints,
     memory: &PageMemory,
-) -> Result<Vec<Loaded>, LoadError> {
+) -> Result<Vec<LoadedShard>, LoadError> {
     let load = |shard| {
         let checkpoint = store.shard(shard)?;
         let (machine, position) = load::machine(shard, &checkpoint, memory)?;

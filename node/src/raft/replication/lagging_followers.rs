@@ -14,11 +14,11 @@ const PATIENCE: Duration = Duration::from_secs(30);
 
 /// Followers that are still being sent entries which should be purged.
 #[derive(Debug, Default)]
-pub(crate) struct LaggingFollowers(BTreeMap<NodeId, Noted>);
+pub(crate) struct LaggingFollowers(BTreeMap<NodeId, LagSample>);
 
 /// A follower's lag at one point in time.
 #[derive(Debug, Clone, Copy)]
-struct Noted {
+struct LagSample {
     at: Duration,
     bytes: u64,
     /// Its lag at the most recent check.
@@ -31,7 +31,7 @@ impl LaggingFollowers {
         self.0.retain(|node, _| lacking.contains_key(node));
         let mut abandoned = BTreeSet::new();
         for (&node, &bytes) in lacking {
-            let fresh = Noted { at: now, bytes, last_bytes: bytes };
+            let fresh = LagSample { at: now, bytes, last_bytes: bytes };
             let noted = self.0.entry(node).or_insert(fresh);
             let is_over = now.saturating_sub(noted.at) >= PATIENCE;
             // It may have stood still for a while, and be catching up now.

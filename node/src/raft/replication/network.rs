@@ -29,7 +29,7 @@ use crate::raft::{
     state::store::SnapshotData,
     transport::{
         AppendRequests, Transport, TransportError,
-        appends::{Awaited, abandoned_error, until_abandoned},
+        appends::{AppendGuard, abandoned_error, until_abandoned},
     },
     types::TypeConfig,
     wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
@@ -58,8 +58,8 @@ const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
 /// which comes last and is small, always pins it. After the timeout, the remaining entries are sent, and the next
 /// snapshot brings a newer state and the entries added meanwhile. Its timeout is longer by this factor, so that even a
 /// receiver that hardly keeps up finishes eventually.
-const SNAPSHOT_HELD_FIRST: Duration = Duration::from_secs(30);
-const SNAPSHOT_HELD_FACTOR: u32 = 4;
+const SNAPSHOT_PIN_FIRST: Duration = Duration::from_secs(30);
+const SNAPSHOT_PIN_FACTOR: u32 = 4;
 
 /// Makes openraft's clients for one shard.
 #[derive(Clone)]
@@ -200,7 +200,7 @@ impl PeerClient {
     /// Sends requests to the peer, and returns its answers.
     async fn append(
         &mut self,
-        (requests, awaited): (AppendRequests, Awaited),
+        (requests, awaited): (AppendRequests, AppendGuard),
     ) -> RpcResult<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>> {
         let (transport, target) = (Arc::clone(&self.transport), self.target);
         let (mut quiet, abandoned) = (self.quiet.clone(), self.abandoned.clone());
@@ -322,11 +322,11 @@ impl NetSnapshot<TypeConfig> for PeerClient {
         cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
         _: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
-        let held_max = SNAPSHOT_HELD_FIRST * SNAPSHOT_HELD_FACTOR.saturating_pow(self.snapshots_outdated);
-        let held_enough = time::sleep(held_max);
+        let pin_max = SNAPSHOT_PIN_FIRST * SNAPSHOT_PIN_FACTOR.saturating_pow(self.snapshots_outdated);
+        let pin_expired = time::sleep(pin_max);
         let sender = SnapshotSender::new(snapshot.snapshot, Arc::clone(&self.throttle));
         let (transport, target) = (self.transport.as_ref(), self.target);
-        let sent = async move { sender?.send(transport, target, vote.into(), held_enough).await };
+        let sent = async move { sender?.send(transport, target, vote.into(), pin_expired).await };
         let mut cancel = pin!(cancel);
         let sent = tokio::select! {
             closed = &mut cancel => return Err(StreamingError::Closed(closed)),

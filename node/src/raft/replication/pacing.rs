@@ -31,8 +31,8 @@ const HEDGE_AFTER: Duration = Duration::from_millis(10);
 
 /// Entries of this size or number are sent at once: joining more would save little, and a new leader has to send the
 /// spare follower its missing entries before it confirms anything.
-const HELD_BYTES_MAX: usize = 256 << 10;
-const HELD_ENTRIES_MAX: usize = 64;
+const BUFFERED_BYTES_MAX: usize = 256 << 10;
+const BUFFERED_ENTRIES_MAX: usize = 64;
 
 /// A follower is spare no longer when this many of its answers in a row came before the commit. Fewer may be chance.
 const NEEDED_IN_A_ROW: u32 = 3;
@@ -58,12 +58,12 @@ struct Spare {
 }
 
 /// The requests for one follower, paced.
-pub(crate) struct Paced<S> {
+pub(crate) struct PacedRequests<S> {
     requests: Fuse<S>,
     follower: NodeId,
     pacer: Pacer,
-    held: Option<AppendRequest>,
-    held_bytes: usize,
+    buffered: Option<AppendRequest>,
+    buffered_bytes: usize,
     /// When the previous request went. The first one goes at once.
     sent_at: Option<Instant>,
     /// Since when entries are held that are not committed, without any other being committed.
@@ -73,13 +73,13 @@ pub(crate) struct Paced<S> {
 
 impl Pacer {
     /// Paces a stream of requests. Its answers must be [noted](Self::note_answers).
-    pub(crate) fn pace<S: Stream>(&self, follower: NodeId, requests: S) -> Paced<S> {
-        Paced {
+    pub(crate) fn pace<S: Stream>(&self, follower: NodeId, requests: S) -> PacedRequests<S> {
+        PacedRequests {
             requests: requests.fuse(),
             follower,
             pacer: self.clone(),
-            held: None,
-            held_bytes: 0,
+            buffered: None,
+            buffered_bytes: 0,
             sent_at: None,
             stalled_since: None,
             timer: Box::pin(time::sleep(Duration::ZERO)),
@@ -155,50 +155,51 @@ impl Pacer {
     }
 }
 
-impl<S> Paced<S> {
+impl<S> PacedRequests<S> {
     /// Joins a request to the one that is held. If it cannot be joined, it takes the place of that one, which is
     /// returned.
     fn hold(&mut self, request: AppendRequest) -> Option<AppendRequest> {
         let bytes: usize = request.entries.iter().map(|entry| entry.payload.len()).sum();
-        let fits = |held: &AppendRequest| {
-            held.entries.is_empty()
-                || (self.held_bytes + bytes <= HELD_BYTES_MAX
-                    && held.entries.len() + request.entries.len() <= HELD_ENTRIES_MAX)
+        let fits = |buffered: &AppendRequest| {
+            buffered.entries.is_empty()
+                || (self.buffered_bytes + bytes <= BUFFERED_BYTES_MAX
+                    && buffered.entries.len() + request.entries.len() <= BUFFERED_ENTRIES_MAX)
         };
-        match &mut self.held {
-            Some(held) if continues(held, &request) && fits(held) => {
-                if std::mem::replace(&mut held.leader_commit, request.leader_commit) != request.leader_commit
+        match &mut self.buffered {
+            Some(buffered) if continues(buffered, &request) && fits(buffered) => {
+                if std::mem::replace(&mut buffered.leader_commit, request.leader_commit)
+                    != request.leader_commit
                 {
                     self.stalled_since = None;
                 }
-                held.entries.extend(request.entries);
-                self.held_bytes += bytes;
+                buffered.entries.extend(request.entries);
+                self.buffered_bytes += bytes;
                 None
             }
-            held => {
-                (self.held_bytes, self.stalled_since) = (bytes, None);
-                held.replace(request)
+            buffered => {
+                (self.buffered_bytes, self.stalled_since) = (bytes, None);
+                buffered.replace(request)
             }
         }
     }
 
     fn is_full(&self) -> bool {
-        self.held_bytes >= HELD_BYTES_MAX
-            || self.held.as_ref().is_some_and(|held| held.entries.len() >= HELD_ENTRIES_MAX)
+        self.buffered_bytes >= BUFFERED_BYTES_MAX
+            || self.buffered.as_ref().is_some_and(|buffered| buffered.entries.len() >= BUFFERED_ENTRIES_MAX)
     }
 
     /// Is ready when the request that is held must go.
     fn poll_due(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        let Some(held) = &self.held else { return Poll::Pending };
+        let Some(buffered) = &self.buffered else { return Poll::Pending };
         let Some(sent_at) =
-            self.sent_at.filter(|_| self.pacer.may_hold(self.follower, held, context.waker()))
+            self.sent_at.filter(|_| self.pacer.may_hold(self.follower, buffered, context.waker()))
         else {
             return Poll::Ready(());
         };
         let now = Instant::now();
-        let due = match held.entries.last() {
+        let due = match buffered.entries.last() {
             None => sent_at + NOTICE_WAIT_MAX,
-            Some(last) if held.leader_commit.is_some_and(|commit| commit.index >= last.index) => {
+            Some(last) if buffered.leader_commit.is_some_and(|commit| commit.index >= last.index) => {
                 sent_at + SPARE_WAIT_MAX
             }
             Some(_) => (sent_at + SPARE_WAIT_MAX).min(*self.stalled_since.get_or_insert(now) + HEDGE_AFTER),
@@ -217,7 +218,7 @@ impl<S> Paced<S> {
     }
 }
 
-impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Paced<S> {
+impl<S: Stream<Item = AppendRequest> + Unpin> Stream for PacedRequests<S> {
     type Item = AppendRequest;
 
     fn poll_next(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<AppendRequest>> {
@@ -241,23 +242,23 @@ impl<S: Stream<Item = AppendRequest> + Unpin> Stream for Paced<S> {
         };
         self.sent_at = Some(Instant::now());
         Poll::Ready(next.or_else(|| {
-            self.held_bytes = 0;
-            self.held.take()
+            self.buffered_bytes = 0;
+            self.buffered.take()
         }))
     }
 }
 
-impl<S> Drop for Paced<S> {
+impl<S> Drop for PacedRequests<S> {
     /// A stream that ends may be that of a follower that has died, whose place the spare must take.
     fn drop(&mut self) {
         self.pacer.recall_spare();
     }
 }
 
-/// Whether `next` begins where `held` ends.
-fn continues(held: &AppendRequest, next: &AppendRequest) -> bool {
-    let last = held.entries.last().map(|entry| EntryId { term: entry.term, index: entry.index });
-    held.vote == next.vote && last.or(held.previous) == next.previous
+/// Whether `next` begins where `buffered` ends.
+fn continues(buffered: &AppendRequest, next: &AppendRequest) -> bool {
+    let last = buffered.entries.last().map(|entry| EntryId { term: entry.term, index: entry.index });
+    buffered.vote == next.vote && last.or(buffered.previous) == next.previous
 }
 
 #[cfg(test)]

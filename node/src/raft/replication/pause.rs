@@ -18,7 +18,7 @@ pub(crate) struct PauseWatch {
 }
 
 /// The proposer proposes nothing until this is dropped.
-pub(crate) struct Paused<'a>(&'a Pause);
+pub(crate) struct PauseGuard<'a>(&'a Pause);
 
 /// Makes both ends of a pause.
 pub(crate) fn pause() -> (Pause, PauseWatch) {
@@ -29,13 +29,13 @@ pub(crate) fn pause() -> (Pause, PauseWatch) {
 
 impl Pause {
     /// Makes the proposer wait.
-    pub(crate) fn begin(&self) -> Paused<'_> {
+    pub(crate) fn begin(&self) -> PauseGuard<'_> {
         self.wanted.send_modify(|wanted| *wanted += 1);
-        Paused(self)
+        PauseGuard(self)
     }
 }
 
-impl Paused<'_> {
+impl PauseGuard<'_> {
     /// Waits until no entry is in flight.
     pub(crate) async fn wait_idle(&self) {
         // An error means that the group is stopping, and nothing will be proposed.
@@ -43,7 +43,7 @@ impl Paused<'_> {
     }
 }
 
-impl Drop for Paused<'_> {
+impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
         self.0.wanted.send_modify(|wanted| *wanted -= 1);
     }

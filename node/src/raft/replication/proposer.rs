@@ -103,7 +103,7 @@ pub(crate) enum Reply {
 }
 
 /// A caller that waits for the outcomes of its commands.
-struct Waiting {
+struct OutcomeWaiter {
     reply: Reply,
     _permit: Option<OwnedSemaphorePermit>,
     command_count: usize,
@@ -111,7 +111,7 @@ struct Waiting {
     traces: Vec<(usize, TraceId)>,
 }
 
-type Finished = (Vec<Waiting>, Result<ClientWriteResult<TypeConfig>, ProposeError>);
+type EntryOutcome = (Vec<OutcomeWaiter>, Result<ClientWriteResult<TypeConfig>, ProposeError>);
 
 pub(crate) struct Proposer {
     raft: Raft,
@@ -125,7 +125,7 @@ pub(crate) struct Proposer {
     queued_commands: usize,
     /// When the queued commands are due to be proposed.
     due: Duration,
-    in_flight: FuturesOrdered<BoxFuture<'static, Finished>>,
+    in_flight: FuturesOrdered<BoxFuture<'static, EntryOutcome>>,
     pause: PauseWatch,
     pacer: Pacer,
 }
@@ -140,14 +140,14 @@ impl Proposal {
     }
 
     /// Adds the commands to those of an entry.
-    fn add_to(self, commands: &mut Vec<Proposed>) -> Waiting {
+    fn add_to(self, commands: &mut Vec<Proposed>) -> OutcomeWaiter {
         let Self { before, proposed, reply, permit, trace, .. } = self;
         let (command_count, mut traces) = (before.len() + 1, Vec::new());
         for (proposed, trace) in before.into_iter().chain([(proposed, trace)]) {
             traces.extend(trace.map(|trace| (commands.len(), trace)));
             commands.push(proposed);
         }
-        Waiting { reply, _permit: permit, command_count, traces }
+        OutcomeWaiter { reply, _permit: permit, command_count, traces }
     }
 }
 
@@ -320,7 +320,7 @@ async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: Nod
     tokio::time::sleep(OUTCOME_WAIT_MAX).await;
 }
 
-fn on_finished(waiting: Vec<Waiting>, result: Result<ClientWriteResult<TypeConfig>, ProposeError>) {
+fn on_finished(waiting: Vec<OutcomeWaiter>, result: Result<ClientWriteResult<TypeConfig>, ProposeError>) {
     let outcomes = result.and_then(|written| match written {
         Ok(response) => Ok(response.data),
         Err(ClientWriteError::ForwardToLeader(forward)) => {
@@ -342,16 +342,16 @@ fn on_finished(waiting: Vec<Waiting>, result: Result<ClientWriteResult<TypeConfi
     }
 }
 
-fn answer(waiting: Vec<Waiting>, mut outcomes: impl ExactSizeIterator<Item = CommandOutcome>) {
+fn answer(waiting: Vec<OutcomeWaiter>, mut outcomes: impl ExactSizeIterator<Item = CommandOutcome>) {
     let command_count: usize = waiting.iter().map(|waiting| waiting.command_count).sum();
     assert_eq!(outcomes.len(), command_count, "each command has one outcome");
-    for Waiting { reply, command_count, .. } in waiting {
+    for OutcomeWaiter { reply, command_count, .. } in waiting {
         reply.send(outcomes.by_ref().take(command_count));
     }
 }
 
-fn refuse(waiting: Vec<Waiting>, error: ProposeError) {
-    for Waiting { reply, traces, .. } in waiting {
+fn refuse(waiting: Vec<OutcomeWaiter>, error: ProposeError) {
+    for OutcomeWaiter { reply, traces, .. } in waiting {
         traces.into_iter().for_each(|(_, trace)| TRACES.give_up(trace));
         reply.refuse(error);
     }

@@ -119,14 +119,14 @@ impl SnapshotSender {
 
     /// Sends the checkpoint as it is now. It may be newer than when the snapshot was made. Returns the receiver's vote.
     ///
-    /// If entries are still being sent when `held_enough` is done, only they are sent, and the checkpoint is released.
+    /// If entries are still being sent when `pin_expired` is done, only they are sent, and the checkpoint is released.
     /// The next snapshot goes on after them.
     pub(crate) async fn send(
         self,
         transport: &dyn Transport,
         to: NodeId,
         vote: Vote,
-        held_enough: impl Future<Output = ()> + Send,
+        pin_expired: impl Future<Output = ()> + Send,
     ) -> Result<Vote, SendError> {
         let store = &self.store;
         // While this is held, no checkpoint is saved, so no later entries are purged: the receiver will need them next.
@@ -154,7 +154,7 @@ impl SnapshotSender {
             let mut entries = pin!(self.send_entries(&mut call, staged + 1..last + 1));
             tokio::select! {
                 biased;
-                () = held_enough => {
+                () = pin_expired => {
                     drop(held);
                     entries.await?;
                     true
@@ -214,7 +214,7 @@ impl SnapshotSender {
             let read = tasks::spawn_blocking(move || (read_live(&log, shard, index, &list), list));
             let (read, list) = read.await.expect("reading the log does not panic");
             *wanted = list;
-            let Unreadable { index: unreadable, error } = match read {
+            let UnreadableEntry { index: unreadable, error } = match read {
                 Ok(found) => {
                     found.iter().for_each(|entry| drop(wanted.remove(&entry.index)));
                     return Ok(found);
@@ -284,7 +284,7 @@ fn by_entry(parts: Vec<LivePart>) -> BTreeMap<u64, Vec<LivePart>> {
 }
 
 /// An entry that should be in the log, but cannot be read.
-struct Unreadable {
+struct UnreadableEntry {
     index: u64,
     error: ReadError,
 }
@@ -295,8 +295,8 @@ fn read_live(
     shard: ShardId,
     first: u64,
     list: &BTreeMap<u64, Vec<LivePart>>,
-) -> Result<Vec<KeptEntry>, Unreadable> {
-    let unreadable = |index| move |error| Unreadable { index, error };
+) -> Result<Vec<KeptEntry>, UnreadableEntry> {
+    let unreadable = |index| move |error| UnreadableEntry { index, error };
     let mut live = Vec::new();
     let mut wanted = list.range(first..).peekable();
     for stored in log.read_kept(shard, first, PIECE_BYTES).map_err(unreadable(first))? {
@@ -316,7 +316,7 @@ fn read_live(
             };
             Ok((position, bytes))
         });
-        let slices = slices.collect::<Result<Vec<_>, Unreadable>>()?;
+        let slices = slices.collect::<Result<Vec<_>, UnreadableEntry>>()?;
         let parts = Parts::new(slices).expect("the state's parts of an entry rise and do not overlap");
         live.push(KeptEntry { index: stored.index, term: stored.term, parts });
         wanted.next();

@@ -91,7 +91,7 @@ struct State {
     /// The digest of the newest checkpoint.
     saved_digest: Digest,
     /// The changes from that checkpoint up to the newest mark, if there was one since.
-    marked: Option<Marked>,
+    marked: Option<MarkChanges>,
     /// The index of the newest mark; 0 if there was none since the state was loaded.
     mark_index: u64,
     /// The digests at the newest marks that are saved, oldest first.
@@ -100,7 +100,7 @@ struct State {
 
 /// The changes that lead to a mark: an entry without commands, at which replicas are compared.
 #[derive(Default)]
-pub(crate) struct Marked {
+pub(crate) struct MarkChanges {
     pub index: u64,
     pub records: BTreeMap<RecordKey, Option<Record>>,
 }
@@ -171,7 +171,7 @@ pub(crate) struct Changes {
     /// The digest of the last checkpoint.
     pub saved_digest: Digest,
     /// Changes that come before `records`.
-    pub marked: Option<Marked>,
+    pub marked: Option<MarkChanges>,
     pub records: Vec<(RecordKey, Option<Record>)>,
     pub position: Position,
 }

@@ -33,7 +33,7 @@ pub(crate) struct StoppedNode {
 }
 
 /// A shard's state after its last entry.
-pub(crate) struct Replayed {
+pub(crate) struct ReplayedShard {
     pub state: FrozenState,
     /// The leader's clock at the last entry with commands; `None` if the checkpoint covers that one.
     pub last_entry_at_ms: Option<u64>,
@@ -52,11 +52,11 @@ impl StoppedNode {
 
     /// Applies all entries after the checkpoint, committed or not: a quorum that is gone may have confirmed them.
     /// `None` if the node has no replica of the shard.
-    pub(crate) fn replay(&self, shard: ShardId) -> Result<Option<Replayed>, FrozenError> {
+    pub(crate) fn replay(&self, shard: ShardId) -> Result<Option<ReplayedShard>, FrozenError> {
         Checkpoints::catch_panics(Path::new("checkpoint"), || self.replay_intact(shard))?
     }
 
-    fn replay_intact(&self, shard: ShardId) -> Result<Option<Replayed>, FrozenError> {
+    fn replay_intact(&self, shard: ShardId) -> Result<Option<ReplayedShard>, FrozenError> {
         let (checkpoint, memory) = (self.checkpoints.shard(shard)?, PageMemory::new(PAGE_BYTES_MAX));
         let (machine, position) = load::machine(shard, &checkpoint, &memory)?;
         let (log, saved) =
@@ -87,7 +87,12 @@ impl StoppedNode {
         let committed = log.committed.and_then(|bytes| metadata::decode_log_id(&bytes).ok());
         let known_index = committed.into_iter().chain(saved).map(|id| id.index).max().unwrap_or(0);
         let uncommitted_count = state.last().index.saturating_sub(known_index);
-        Ok(Some(Replayed { state, last_entry_at_ms: replay.last_entry_at_ms, uncommitted_count, cut_short }))
+        Ok(Some(ReplayedShard {
+            state,
+            last_entry_at_ms: replay.last_entry_at_ms,
+            uncommitted_count,
+            cut_short,
+        }))
     }
 }
 

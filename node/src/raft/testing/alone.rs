@@ -60,7 +60,7 @@ impl TimeSource for SetTime {
 }
 
 /// A node that hears no other node.
-pub(crate) struct Alone {
+pub(crate) struct IsolatedNode {
     pub(crate) groups: RaftGroups,
     pub(crate) log: Log,
     pub(crate) time: Arc<SetTime>,
@@ -68,7 +68,7 @@ pub(crate) struct Alone {
     _dir: TempDir,
 }
 
-impl Alone {
+impl IsolatedNode {
     /// Starts the node. Its peers have the entry `theirs`.
     pub(crate) async fn start(theirs: Option<KeptEntry>) -> Self {
         let dir = tempfile::tempdir().unwrap();

@@ -24,7 +24,7 @@ pub struct AppendRequests(Shared);
 /// Held by the task that waits for the answers. Dropping it ends the requests and drops the openraft stream that they
 /// come from, wherever [`AppendRequests`] is by then. Otherwise a connection to a stalled node would keep that stream
 /// for as long as the connection lives, and openraft opens no other stream of requests meanwhile.
-pub(crate) struct Awaited(Shared);
+pub(crate) struct AppendGuard(Shared);
 
 type Shared = Arc<Mutex<Requests>>;
 
@@ -38,9 +38,9 @@ struct Requests {
 impl AppendRequests {
     pub(in crate::raft) fn new(
         stream: impl Stream<Item = AppendRequest> + Send + 'static,
-    ) -> (Self, Awaited) {
+    ) -> (Self, AppendGuard) {
         let shared = Shared::new(Mutex::new(Requests { stream: Some(stream.boxed()), waker: None }));
-        (Self(Arc::clone(&shared)), Awaited(shared))
+        (Self(Arc::clone(&shared)), AppendGuard(shared))
     }
 }
 
@@ -59,7 +59,7 @@ impl Stream for AppendRequests {
     }
 }
 
-impl Drop for Awaited {
+impl Drop for AppendGuard {
     fn drop(&mut self) {
         let Requests { stream, waker } =
             std::mem::take(&mut *self.0.lock().unwrap_or_else(PoisonError::into_inner));

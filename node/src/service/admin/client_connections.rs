@@ -24,12 +24,12 @@ const CLIENT_NAME_BYTES_MAX: usize = 256;
 pub(in crate::service) struct ConnectionAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenConnections>>,
 }
 
 /// One entry for each open connection, so the node's connection limit bounds them.
 #[derive(Default)]
-struct Open {
+struct OpenConnections {
     last_id: u64,
     by_id: BTreeMap<u64, Entry>,
 }
@@ -39,7 +39,7 @@ type Entry = Arc<Mutex<ClientConnection>>;
 
 /// Keeps a connection in the list until it is dropped.
 pub(crate) struct ListedConnection {
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<OpenConnections>>,
     id: u64,
     entry: Entry,
 }
@@ -99,7 +99,7 @@ impl ConnectionAdmin {
     }
 }
 
-impl Open {
+impl OpenConnections {
     fn after(&self, id: u64, count_max: usize) -> Vec<ClientConnection> {
         let entries = self.by_id.range((Bound::Excluded(id), Bound::Unbounded));
         entries.take(count_max).map(|(_, entry)| lock(entry).clone()).collect()
@@ -107,7 +107,7 @@ impl Open {
 }
 
 impl ListedConnection {
-    fn new(open: &Arc<Mutex<Open>>, connection: ClientConnection) -> Self {
+    fn new(open: &Arc<Mutex<OpenConnections>>, connection: ClientConnection) -> Self {
         let mut all = lock(open);
         all.last_id += 1;
         let id = all.last_id;

@@ -55,7 +55,7 @@ pub(in crate::service) struct QueueDeclarations {
 }
 
 /// A queue that exists: itself or its partitions, at least one, each with its counts.
-struct Found(Vec<(QueueRef, UseQueueResponse)>);
+struct ExistingQueue(Vec<(QueueRef, UseQueueResponse)>);
 
 impl QueueDeclarations {
     pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
@@ -216,7 +216,7 @@ impl QueueDeclarations {
         given: &Declaration,
         declaration: &Declaration,
         arguments: &Bytes,
-    ) -> Result<Option<Found>, Error> {
+    ) -> Result<Option<ExistingQueue>, Error> {
         retry::check_level(&self.handles).await?;
         resolver::check_queue_name(name)?;
         if let Some(first) = known_parts(&self.resolver, name).first() {
@@ -251,7 +251,7 @@ impl QueueDeclarations {
         context: &RequestContext,
         name: &str,
         action: QueueUse,
-    ) -> Result<Option<Found>, Error> {
+    ) -> Result<Option<ExistingQueue>, Error> {
         resolver::check_queue_name(name)?;
         let attempt = || async move {
             retry::check_level(&self.handles).await?;
@@ -278,12 +278,12 @@ impl QueueDeclarations {
         context: &RequestContext,
         name: &str,
         action: QueueUse,
-    ) -> Result<Option<Found>, Error> {
+    ) -> Result<Option<ExistingQueue>, Error> {
         let parts = known_parts(&self.resolver, name);
         let Some(first) = parts.first() else { return Ok(None) };
         let counts = parts.iter().map(|part| self.shards.call(context, part, request(action)));
         match future::try_join_all(counts).await {
-            Ok(counts) => Ok(Some(Found(parts.into_iter().zip(counts).collect()))),
+            Ok(counts) => Ok(Some(ExistingQueue(parts.into_iter().zip(counts).collect()))),
             Err(error) if refusals::is_not_found(&error) => {
                 let gone =
                     QueueToDelete { name: name.to_owned(), queue_id: first.id.get(), is_retired: true };
@@ -346,7 +346,7 @@ fn default_type(catalog: &Catalog, name: &str) -> QueueType {
     catalog.access().default_queue_type(names::split(name).0)
 }
 
-impl Found {
+impl ExistingQueue {
     fn first(&self) -> &QueueRef {
         &self.0[0].0
     }

@@ -2,7 +2,7 @@
 
 use skein_proto::node::{GroupConsumer, GroupWait, WaitReason};
 
-use crate::dispatch::{ConsumerLoad, Delayed, Obstacle, Waits};
+use crate::dispatch::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
 
 /// Returns an entry for each reason that has messages, in the order of the reasons.
 pub(super) fn describe_waits(waits: &Waits, is_behind_older: bool, dead_letters: u64) -> Vec<GroupWait> {
@@ -17,7 +17,7 @@ pub(super) fn describe_waits(waits: &Waits, is_behind_older: bool, dead_letters:
         };
         (reason, count, 0)
     });
-    let delayed = |reason, Delayed { count, next_due_ms }| (reason, count, next_due_ms);
+    let delayed = |reason, DelayedMessages { count, next_due_ms }| (reason, count, next_due_ms);
     let others = [
         (WaitReason::HeldKey, waits.behind_key, 0),
         delayed(WaitReason::Backoff, waits.backoff),

@@ -271,14 +271,14 @@ fn draft_token(
 }
 
 fn describe_all(catalog: &Catalog, now_ms: u64) -> Vec<node::Invitation> {
-    let standings: BTreeMap<_, _> = catalog.nodes().map(|(id, node)| (id, node.standing)).collect();
+    let member_states: BTreeMap<_, _> = catalog.nodes().map(|(id, node)| (id, node.standing)).collect();
     if catalog.feature_level() < FeatureLevel::SEVENTH {
-        let invited = standings.into_iter().filter(|(_, standing)| *standing == MemberState::Invited);
+        let invited = member_states.into_iter().filter(|(_, standing)| *standing == MemberState::Invited);
         let open = node::Invitation { state: InvitationState::Open.into(), ..node::Invitation::default() };
         return invited.map(|(id, _)| node::Invitation { node_id: id.get(), ..open.clone() }).collect();
     }
     let all = catalog.invitations();
-    all.map(|(id, invitation)| describe(id, standings.get(&id).copied(), invitation, now_ms)).collect()
+    all.map(|(id, invitation)| describe(id, member_states.get(&id).copied(), invitation, now_ms)).collect()
 }
 
 fn describe(

@@ -147,7 +147,7 @@ fn describe_group(queue: &Queue, group: &Group) -> GroupInfo {
         unacked_bytes: if has_caught_up { 0 } else { queue.unacked_bytes(group) },
         oldest_unacked_at_ms: if has_caught_up { None } else { queue.oldest_unacked_at_ms(group) }
             .unwrap_or_default(),
-        filter: group.filter().and_then(|kept| filter::decode(kept)),
+        filter: group.filter().and_then(|stored_filter| filter::decode(stored_filter)),
         filter_omitted: false,
         leased_messages: 0,
         delayed_messages: 0,

@@ -33,11 +33,11 @@ pub(in crate::service) struct OverviewAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     /// Held while a sample is taken, so that concurrent callers wait for the same one.
-    latest: Mutex<Latest>,
+    latest: Mutex<OverviewCache>,
 }
 
 #[derive(Default)]
-struct Latest {
+struct OverviewCache {
     sample: Option<Arc<Sample>>,
     /// The sums of the sample, by namespace and user.
     sums: BTreeMap<(String, Option<Arc<str>>), GetOverviewResponse>,
@@ -99,7 +99,7 @@ impl OverviewAdmin {
     }
 
     /// Returns the latest sample, after taking a new one if it is too old.
-    async fn refresh(&self, latest: &mut Latest) -> Arc<Sample> {
+    async fn refresh(&self, latest: &mut OverviewCache) -> Arc<Sample> {
         let now = self.handles.clock.monotonic();
         if let Some(sample) = &latest.sample
             && now.saturating_sub(sample.taken_at) < SAMPLE_AGE_MAX
@@ -107,7 +107,7 @@ impl OverviewAdmin {
             return Arc::clone(sample);
         }
         let sample = Arc::new(Sample::take(&self.handles, latest.sample.as_deref()).await);
-        *latest = Latest { sample: Some(Arc::clone(&sample)), sums: BTreeMap::new() };
+        *latest = OverviewCache { sample: Some(Arc::clone(&sample)), sums: BTreeMap::new() };
         sample
     }
 }

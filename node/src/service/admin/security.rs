@@ -37,7 +37,7 @@ pub(in crate::service) struct SecurityAdmin {
 
 /// The inputs to a node's security warnings, apart from its certificates.
 #[derive(Debug, Clone, Copy)]
-struct Posture {
+struct SecurityStatus {
     exposed_at: Option<SocketAddr>,
     requires_authentication: bool,
     tls: Option<TlsMode>,
@@ -67,7 +67,7 @@ impl SecurityAdmin {
             self.exposed_at.get_or_init(|| exposed);
         }
         // Expiry is logged where the files are watched.
-        for warning in self.posture().warnings() {
+        for warning in self.security_status().warnings() {
             tracing::warn!("{warning}");
         }
     }
@@ -82,9 +82,9 @@ impl SecurityAdmin {
         request: GetSecurityRequest,
     ) -> Result<GetSecurityResponse, Error> {
         let GetSecurityRequest {} = request;
-        let (node, posture) = (self.handles.node, self.posture());
+        let (node, security_status) = (self.handles.node, self.security_status());
         let expiring = self.handles.connections.tls().map(NodeTls::expiry_warnings).unwrap_or_default();
-        let own = posture.warnings().into_iter().chain(expiring).chain(self.jwt_warnings());
+        let own = security_status.warnings().into_iter().chain(expiring).chain(self.jwt_warnings());
         let mut warnings: Vec<_> = own.map(|text| SecurityWarning { node_id: node.get(), text }).collect();
         if context.origin != Origin::Peer {
             let reachable = self.handles.sightings.current().reachable.clone();
@@ -94,7 +94,7 @@ impl SecurityAdmin {
             warnings.extend(answers.into_iter().flatten());
             warnings.sort_by_key(|warning| warning.node_id);
         }
-        Ok(GetSecurityResponse { authentication_required: posture.requires_authentication, warnings })
+        Ok(GetSecurityResponse { authentication_required: security_status.requires_authentication, warnings })
     }
 
     /// Returns nothing for a node that does not answer, or whose version does not know the call.
@@ -122,9 +122,9 @@ impl SecurityAdmin {
         self.authenticator.key_set_warning().into_iter().chain(exposed).collect()
     }
 
-    fn posture(&self) -> Posture {
+    fn security_status(&self) -> SecurityStatus {
         let catalog = self.handles.groups.catalog().replica();
-        Posture {
+        SecurityStatus {
             exposed_at: self.exposed_at.get().copied(),
             requires_authentication: self.is_required_by_config
                 || catalog.with_catalog(|catalog| catalog.access().is_authentication_required()),
@@ -133,7 +133,7 @@ impl SecurityAdmin {
     }
 }
 
-impl Posture {
+impl SecurityStatus {
     fn warnings(self) -> Vec<String> {
         let open = self.exposed_at.filter(|_| !self.requires_authentication).map(|address| {
             format!(
@@ -187,10 +187,10 @@ mod tests {
         ];
         for (is_exposed, requires_authentication, tls, expected) in cases {
             let exposed_at = is_exposed.then(|| ([0, 0, 0, 0], 7101).into());
-            let posture = Posture { exposed_at, requires_authentication, tls };
-            let warnings = posture.warnings();
+            let security_status = SecurityStatus { exposed_at, requires_authentication, tls };
+            let warnings = security_status.warnings();
             let are_alike = warnings.iter().zip(expected).all(|(warning, part)| warning.contains(part));
-            assert!(warnings.len() == expected.len() && are_alike, "{posture:?}: {warnings:?}");
+            assert!(warnings.len() == expected.len() && are_alike, "{security_status:?}: {warnings:?}");
         }
     }
 }

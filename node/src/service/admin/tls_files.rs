@@ -29,8 +29,8 @@ pub(super) async fn ca_key_holders(handles: &NodeHandles, router: &Router) -> Op
         others.into_iter().map(|(node, answer)| (node, answer.map(|answer| answer.has_ca_key))).collect();
     answers.push((handles.node, Some(authority(handles).is_ok())));
     answers.sort_unstable();
-    let with = |wanted: Option<bool>| {
-        answers.iter().filter(|(_, answer)| *answer == wanted).map(|(node, _)| *node).collect()
+    let with = |required: Option<bool>| {
+        answers.iter().filter(|(_, answer)| *answer == required).map(|(node, _)| *node).collect()
     };
     Some(KeyHolders { holders: with(Some(true)), unknown: with(None) })
 }

@@ -47,12 +47,12 @@ struct Budget {
 struct Usage {
     bytes: usize,
     /// The responses that transports hold, oldest first.
-    unread: BTreeMap<u64, Unread>,
+    unread: BTreeMap<u64, UnreadResponse>,
     last_id: u64,
     evicted_total: u64,
 }
 
-struct Unread {
+struct UnreadResponse {
     since: Instant,
     bytes: usize,
     evict: CancellationToken,
@@ -148,7 +148,7 @@ impl DeliveryBudget {
             && let Some(oldest) =
                 usage.unread.first_entry().filter(|oldest| oldest.get().since.elapsed() >= GRACE)
         {
-            let Unread { bytes, evict, .. } = oldest.remove();
+            let UnreadResponse { bytes, evict, .. } = oldest.remove();
             excess = excess.saturating_sub(bytes);
             if evict.is_cancelled() {
                 continue;
@@ -183,7 +183,7 @@ impl Reservation {
         if let Some(evict) = context.evict.clone() {
             usage.last_id += 1;
             let id = usage.last_id;
-            usage.unread.insert(id, Unread { since: Instant::now(), bytes, evict });
+            usage.unread.insert(id, UnreadResponse { since: Instant::now(), bytes, evict });
             self.unread_id = Some(id);
         }
         drop(usage);
@@ -207,17 +207,17 @@ impl Charge {
     /// Returns the encoded response as bytes that stay counted until their last slice is dropped.
     #[must_use]
     pub fn attach(self, encoded: Vec<u8>) -> Bytes {
-        struct Counted {
+        struct ChargedBuffer {
             encoded: Vec<u8>,
             _reservation: Arc<Reservation>,
         }
-        impl AsRef<[u8]> for Counted {
+        impl AsRef<[u8]> for ChargedBuffer {
             fn as_ref(&self) -> &[u8] {
                 &self.encoded
             }
         }
         match self.0 {
-            Some(reservation) => Bytes::from_owner(Counted { encoded, _reservation: reservation }),
+            Some(reservation) => Bytes::from_owner(ChargedBuffer { encoded, _reservation: reservation }),
             None => encoded.into(),
         }
     }

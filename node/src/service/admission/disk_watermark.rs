@@ -81,8 +81,8 @@ fn check(
     }
     let voters = voters();
     let low: Vec<_> = voters.iter().filter(|voter| sightings.low_on_disk.contains(voter)).copied().collect();
-    let has_room = |voter: &&NodeId| sightings.reachable.contains(voter) && !low.contains(voter);
-    let is_quorum = voters.iter().filter(has_room).count() > voters.len() / 2;
+    let has_free_space = |voter: &&NodeId| sightings.reachable.contains(voter) && !low.contains(voter);
+    let is_quorum = voters.iter().filter(has_free_space).count() > voters.len() / 2;
     if low.is_empty() || is_quorum { Ok(()) } else { Err(DiskFull::OnTooMany { low }) }
 }
 

@@ -15,11 +15,11 @@ use crate::service::{Error, ErrorKind, RequestContext, Responses};
 #[derive(Clone)]
 pub struct StreamLimit {
     streams_max: usize,
-    open: Arc<Mutex<Open>>,
+    open: Arc<Mutex<StreamCounts>>,
 }
 
 #[derive(Default)]
-struct Open {
+struct StreamCounts {
     total: usize,
     by_connection: BTreeMap<SocketAddr, usize>,
     refused_total: u64,
@@ -85,7 +85,7 @@ impl StreamLimit {
         Err(Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message))
     }
 
-    fn open(&self) -> MutexGuard<'_, Open> {
+    fn open(&self) -> MutexGuard<'_, StreamCounts> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -29,11 +29,12 @@ const UNREAD_MAX: usize = limits::CREDIT_MESSAGES_MAX as usize;
 const TAKEN_MAX: usize = UNREAD_MAX + limits::SETTLES_IN_FLIGHT_MAX;
 
 /// A settlement that is being replicated, with its id. An error takes the place of a request that was wrong.
-pub(super) type Settling = BoxFuture<'static, Result<(u64, Result<Vec<Unsettled>, SettleError>), Error>>;
+pub(super) type SettlementFuture =
+    BoxFuture<'static, Result<(u64, Result<Vec<Unsettled>, SettleError>), Error>>;
 
 /// The settlements of one stream, from when they were received until their answers are sent, in order.
 pub(super) struct Answers {
-    settling: Outcomes<Settling>,
+    settling: Outcomes<SettlementFuture>,
     /// False once the client has ended its side, or has sent something wrong.
     is_client_there: bool,
     refusal: Option<Error>,
@@ -43,7 +44,7 @@ pub(super) struct Answers {
 
 impl Answers {
     /// Also returns where the client's settlements are added.
-    pub(super) fn new() -> (InFlight<Settling>, Self) {
+    pub(super) fn new() -> (InFlight<SettlementFuture>, Self) {
         let ((in_flight, settling), unread) = (in_flight::channel(TAKEN_MAX), VecDeque::new());
         (in_flight, Self { settling, is_client_there: true, refusal: None, unread, unread_weight: 0 })
     }

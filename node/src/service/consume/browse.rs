@@ -22,7 +22,7 @@ use crate::{
         filter::{self, Filter},
         position,
         resolver::QueueRef,
-        response_size::{self, Matched, Packer, STREAMED_BYTES},
+        response_size::{self, MatchedMessages, Packer, STREAMED_BYTES},
         stream::Responder,
     },
     shard::BodyError,
@@ -76,7 +76,7 @@ pub(super) async fn open(
         return Err(errors::from_outcome(&Outcome::PositionAfterEnd { next_offset: end }, &queue.name));
     }
     let (responder, responses) = Responder::new();
-    let reading = Reading {
+    let reading = BrowseSession {
         reader: BudgetedReader::new(node.shards.server(queue.shard)?.bodies().reader(), node.budget.clone()),
         node: Arc::clone(node),
         context: context.clone(),
@@ -103,7 +103,7 @@ fn start(request: &BrowseRequest) -> Result<(Position, u64), Error> {
 }
 
 /// One call that reads a queue.
-struct Reading {
+struct BrowseSession {
     node: Arc<Subscriptions>,
     context: RequestContext,
     queue: QueueRef,
@@ -121,13 +121,13 @@ struct Reading {
 }
 
 /// Messages of one block that are to be read.
-struct Located {
+struct LocatedSlice {
     first: Offset,
     slice: BlockSlice,
     parked_at_ms: u64,
 }
 
-impl Reading {
+impl BrowseSession {
     async fn run(mut self, from: Offset, end: Offset, follow: bool) {
         let gone = self.responder.closed();
         let must_end = self.must_end();
@@ -209,7 +209,7 @@ impl Reading {
     }
 
     /// Returns the blocks for one response, and about how many bytes they have.
-    fn locate(&self, stored: &Queue, range: OffsetRange) -> (Vec<Located>, usize) {
+    fn locate(&self, stored: &Queue, range: OffsetRange) -> (Vec<LocatedSlice>, usize) {
         let (mut blocks, mut bytes, mut from) = (Vec::new(), 0, range.first);
         // How many messages pass a filter is only known once they have been read.
         let mut left = if self.filter.is_some() { u64::MAX } else { self.left };
@@ -219,7 +219,7 @@ impl Reading {
                 None => (stored.next_listed(from)?, 0),
             };
             let count = u32::try_from(next.intersect(range).count.min(left)).unwrap_or(u32::MAX);
-            Some(Located { first: next.first, slice: stored.locate(next.first, count)?, parked_at_ms })
+            Some(LocatedSlice { first: next.first, slice: stored.locate(next.first, count)?, parked_at_ms })
         };
         while left > 0
             && bytes < STREAMED_BYTES
@@ -237,10 +237,10 @@ impl Reading {
     /// Returns the offset to resume at, if not all blocks fit in the response.
     async fn read_blocks(
         &mut self,
-        blocks: Vec<Located>,
+        blocks: Vec<LocatedSlice>,
         packer: &mut Packer<BrowsedBatch>,
     ) -> Result<Option<Offset>, Error> {
-        for Located { first, slice, parked_at_ms } in blocks {
+        for LocatedSlice { first, slice, parked_at_ms } in blocks {
             if self.left == 0 {
                 break;
             }
@@ -251,7 +251,8 @@ impl Reading {
                 Err(error) => return Err(errors::from_body(&error)),
             };
             let matched = self.matches(first, piece.count, piece.batch);
-            for Matched { first, count, batch } in matched.into_iter().flat_map(response_size::pieces) {
+            for MatchedMessages { first, count, batch } in matched.into_iter().flat_map(response_size::pieces)
+            {
                 self.left -= u64::from(count);
                 let (first_offset, published_at_ms) = (first.get(), slice.published_at_ms);
                 packer.push(BrowsedBatch { first_offset, count, published_at_ms, batch, parked_at_ms });
@@ -264,8 +265,8 @@ impl Reading {
     }
 
     /// Returns the parts of a batch that match, with at most `left` messages in all.
-    fn matches(&self, first: Offset, count: u32, batch: Bytes) -> Vec<Matched> {
-        let Some(filter) = &self.filter else { return vec![Matched { first, count, batch }] };
+    fn matches(&self, first: Offset, count: u32, batch: Bytes) -> Vec<MatchedMessages> {
+        let Some(filter) = &self.filter else { return vec![MatchedMessages { first, count, batch }] };
         let left = Cell::new(self.left);
         let parts = batch::split(&batch, |message| {
             let is_match = left.get() > 0 && filter.matches(&Fields::of(message));
@@ -276,7 +277,7 @@ impl Reading {
         let placed = parts.into_iter().map(|(is_match, count, part)| {
             let first = next;
             next = next.plus(u64::from(count));
-            is_match.then_some(Matched { first, count, batch: part })
+            is_match.then_some(MatchedMessages { first, count, batch: part })
         });
         placed.flatten().collect()
     }

@@ -17,14 +17,14 @@ pub(super) struct BudgetedReader {
     budget: DeliveryBudget,
     read_ahead: Option<Reservation>,
     /// The current response's remaining capacity for converted messages, in bytes.
-    room_bytes: usize,
+    capacity_bytes: usize,
     /// Set if a Kafka batch was met since the last reservation: the size of its first message that was not read.
     next_bytes: Option<usize>,
 }
 
 impl BudgetedReader {
     pub(super) const fn new(bodies: BodyReader, budget: DeliveryBudget) -> Self {
-        Self { bodies, budget, read_ahead: None, room_bytes: 0, next_bytes: None }
+        Self { bodies, budget, read_ahead: None, capacity_bytes: 0, next_bytes: None }
     }
 
     /// Reserves the memory for a response: its `estimated_bytes` or, after a Kafka batch, as many as fill it.
@@ -33,14 +33,14 @@ impl BudgetedReader {
         estimated_bytes: usize,
         full_bytes: usize,
     ) -> Result<Reservation, Error> {
-        self.room_bytes = self.next_bytes.take().map_or(0, |next_bytes| next_bytes.max(full_bytes));
-        self.budget.reserve(estimated_bytes.max(self.room_bytes)).await
+        self.capacity_bytes = self.next_bytes.take().map_or(0, |next_bytes| next_bytes.max(full_bytes));
+        self.budget.reserve(estimated_bytes.max(self.capacity_bytes)).await
     }
 
     /// Reads a slice. If the piece has fewer messages, the next reservation has room for at least one more.
     pub(super) async fn read(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Piece, BodyError> {
-        let piece = self.bodies.read_within(queue, slice, self.room_bytes).await?;
-        self.room_bytes = self.room_bytes.saturating_sub(piece.batch.len());
+        let piece = self.bodies.read_within(queue, slice, self.capacity_bytes).await?;
+        self.capacity_bytes = self.capacity_bytes.saturating_sub(piece.batch.len());
         self.next_bytes = piece.next_bytes.or(self.next_bytes);
         Ok(piece)
     }

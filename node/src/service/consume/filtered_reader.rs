@@ -15,7 +15,7 @@ use crate::{
         admission::Reservation,
         errors,
         filter::{self, Filter},
-        response_size::Matched,
+        response_size::MatchedMessages,
     },
     shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind},
 };
@@ -31,7 +31,7 @@ pub(super) struct FilteredReader {
     delivery: DeliveryHandle,
     reader: BudgetedReader,
     /// The group's filter: as the core keeps it, and decoded.
-    kept: Option<Arc<[u8]>>,
+    stored_filter: Option<Arc<[u8]>>,
     filter: Option<Filter>,
     unmatched: Vec<SettleItem>,
     /// How often the group had been moved when the consumer came.
@@ -45,8 +45,9 @@ impl FilteredReader {
         delivery: DeliveryHandle,
         reader: BudgetedReader,
     ) -> Self {
-        let (kept, filter, unmatched) = (None, None, Vec::new());
-        let mut filtered = Self { key, replica, delivery, reader, kept, filter, unmatched, seek_count: 0 };
+        let (stored_filter, filter, unmatched) = (None, None, Vec::new());
+        let mut filtered =
+            Self { key, replica, delivery, reader, stored_filter, filter, unmatched, seek_count: 0 };
         filtered.seek_count = filtered.seek_count_now();
         filtered
     }
@@ -92,7 +93,7 @@ impl FilteredReader {
     pub(super) async fn read(
         &mut self,
         item: &OutboxItem,
-    ) -> Result<(Vec<Matched>, Option<OutboxItem>), Error> {
+    ) -> Result<(Vec<MatchedMessages>, Option<OutboxItem>), Error> {
         let (queue, slice) = (self.key.queue, &item.slice);
         let mut rest = None;
         let read = match self.reader.read(queue, slice).await {
@@ -105,7 +106,7 @@ impl FilteredReader {
             Err(error) => Err(error),
         };
         let parts = read.map_err(|error| errors::from_body(&error))?;
-        let parts = parts.into_iter().map(|(first, count, batch)| Matched { first, count, batch });
+        let parts = parts.into_iter().map(|(first, count, batch)| MatchedMessages { first, count, batch });
         let matched = match self.filter(item.filter.as_ref()).is_some() {
             true => parts.flat_map(|part| self.matches_of(item.delivery.consumer, &part)).collect(),
             false => parts.collect(),
@@ -114,7 +115,7 @@ impl FilteredReader {
     }
 
     /// Returns the messages that the group's filter wants, and notes the others to be acked.
-    fn matches_of(&mut self, consumer: ConsumerId, all: &Matched) -> Vec<Matched> {
+    fn matches_of(&mut self, consumer: ConsumerId, all: &MatchedMessages) -> Vec<MatchedMessages> {
         let matches = |message: &[u8]| {
             self.filter.as_ref().is_none_or(|filter| filter.matches(&Fields::of(message)))
                 || is_planted(Bug::FilterIgnored)
@@ -123,7 +124,7 @@ impl FilteredReader {
         let mut matched = Vec::new();
         for (is_match, count, batch) in batch::split(&all.batch, matches) {
             if is_match {
-                matched.push(Matched { first, count, batch });
+                matched.push(MatchedMessages { first, count, batch });
             } else {
                 let range = OffsetRange::new(first, count.into());
                 self.unmatched.push(SettleItem { consumer, range, kind: SettleKind::Ack });
@@ -134,11 +135,11 @@ impl FilteredReader {
     }
 
     /// Returns the group's filter, which may have changed since the last time.
-    fn filter(&mut self, kept: Option<&Arc<[u8]>>) -> Option<&Filter> {
-        if kept != self.kept.as_ref() {
-            self.kept = kept.cloned();
+    fn filter(&mut self, stored_filter: Option<&Arc<[u8]>>) -> Option<&Filter> {
+        if stored_filter != self.stored_filter.as_ref() {
+            self.stored_filter = stored_filter.cloned();
             // The filter was checked before it was replicated.
-            let decoded = kept.and_then(|kept| filter::decode(kept));
+            let decoded = stored_filter.and_then(|stored_filter| filter::decode(stored_filter));
             self.filter = decoded.and_then(|filter| Filter::new(&filter).ok());
         }
         self.filter.as_ref()

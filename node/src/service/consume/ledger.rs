@@ -19,21 +19,21 @@ use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 const UNANSWERED_RANGES_MAX: usize = 2 * limits::CREDIT_MESSAGES_MAX as usize;
 
 /// The most ranges that are remembered as held. A client may never settle a message whose lease has expired.
-const HELD_RANGES_MAX: usize = limits::RESUME_RANGES_MAX;
+const UNACKED_RANGES_MAX: usize = limits::RESUME_RANGES_MAX;
 
 /// The state of one consumer.
 #[derive(Default)]
 pub(super) struct Ledger {
     /// The attempt of each message that the client has not settled.
     held: OffsetRuns<u32>,
-    unanswered: VecDeque<Unanswered>,
+    unanswered: VecDeque<PendingSettlement>,
     unanswered_ranges: usize,
     /// From the last subscription; `None` before the first.
     identity: Option<(u64, Option<GroupRun>)>,
     group_consumers: u32,
 }
 
-struct Unanswered {
+struct PendingSettlement {
     settle: StreamSettle,
     /// The attempts in which the nacked messages were received.
     attempts: OffsetRuns<u32>,
@@ -45,7 +45,7 @@ impl Ledger {
         self.identity.is_some()
     }
 
-    pub(super) const fn has_room(&self) -> bool {
+    pub(super) const fn has_capacity(&self) -> bool {
         self.unanswered_ranges < UNANSWERED_RANGES_MAX
     }
 
@@ -62,7 +62,7 @@ impl Ledger {
     pub(super) fn on_delivery(&mut self, delivery: &DeliveryBatch) {
         let range = OffsetRange::new(Offset::new(delivery.first_offset), delivery.count.into());
         self.held.insert(range, delivery.attempt);
-        while self.held.run_count() > HELD_RANGES_MAX {
+        while self.held.run_count() > UNACKED_RANGES_MAX {
             self.held.take_first(u64::MAX);
         }
         // The nack has been carried out. Sent again, it would end this delivery.
@@ -81,7 +81,7 @@ impl Ledger {
         settled_by(settle).for_each(|range| self.held.remove(range));
         let ranges = 1 + settle.acks.len() + settle.nacks.len() + settle.extends.len();
         self.unanswered_ranges += ranges;
-        self.unanswered.push_back(Unanswered { settle: settle.clone(), attempts, ranges });
+        self.unanswered.push_back(PendingSettlement { settle: settle.clone(), attempts, ranges });
     }
 
     /// Forgets deliveries that the consumer has not seen: other consumers may hold them by the time of a claim.
@@ -101,7 +101,7 @@ impl Ledger {
         let (consumer_id, run) = self.identity?;
         let mut held: OffsetSet = self.held.iter().map(|(range, _)| range).collect();
         let mut returned = Vec::new();
-        for Unanswered { settle, attempts, .. } in &self.unanswered {
+        for PendingSettlement { settle, attempts, .. } in &self.unanswered {
             let rejects = settle.nacks.iter().filter(|nack| nack.reject).map(|nack| nack.offsets);
             settle
                 .acks
@@ -138,7 +138,7 @@ impl Ledger {
         lost.into_iter().for_each(|range| self.held.remove(range));
         let without =
             |range, done: &OffsetSet| done.gaps(range_of(range)).flat_map(range_requests).collect::<Vec<_>>();
-        let repeat = |Unanswered { settle, attempts, .. }: &mut Unanswered| {
+        let repeat = |PendingSettlement { settle, attempts, .. }: &mut PendingSettlement| {
             let StreamSettle { acks, nacks, extends, .. } =
                 mem::replace(settle, StreamSettle { settle_id: settle.settle_id, ..StreamSettle::default() });
             settle.acks.extend(acks.into_iter().flat_map(|ack| without(Some(ack), &acked)));

@@ -37,7 +37,7 @@ use super::{
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Consuming(Arc<Parts>);
+pub(super) struct ConsumeService(Arc<Parts>);
 
 struct Parts {
     router: Router,
@@ -46,7 +46,7 @@ struct Parts {
     local: Arc<Subscriptions>,
 }
 
-impl Consuming {
+impl ConsumeService {
     pub(super) fn new(
         handles: &Arc<NodeHandles>,
         router: &Router,

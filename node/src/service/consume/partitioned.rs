@@ -12,7 +12,7 @@ use skein_proto::{
 };
 use tokio::time::Instant;
 
-use super::{Consuming, receive::WAIT_MAX, subscriptions::Subscriptions};
+use super::{ConsumeService, receive::WAIT_MAX, subscriptions::Subscriptions};
 use crate::service::{Charged, Error, RequestContext, partition::pause_after, response_size};
 
 /// The shortest pause before a call that waits for a message looks again.
@@ -23,7 +23,7 @@ const TOKEN_SEPARATOR: char = '/';
 
 /// One call to all partitions of a queue.
 pub(super) struct AllPartitions<'a> {
-    pub consuming: &'a Consuming,
+    pub consuming: &'a ConsumeService,
     pub node: &'a Subscriptions,
     pub context: &'a RequestContext,
 }

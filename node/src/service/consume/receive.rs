@@ -19,7 +19,7 @@ use crate::{
     service::{
         Charged, Error, RequestContext, errors,
         resolver::QueueRef,
-        response_size::{self, Matched},
+        response_size::{self, MatchedMessages},
     },
     shard::{ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled},
     tasks,
@@ -125,7 +125,7 @@ impl Subscriptions {
             .map(|item| budgeted_reader::estimate(&item.slice));
         let bytes_max = alone.fold(limits::RESPONSE_BYTES_MAX, usize::max);
         let full_bytes = usize::try_from(answer.bytes_max.min(ENOUGH_BYTES)).unwrap_or(usize::MAX);
-        let mut waiting = Unsent(Some((reader, items)));
+        let mut waiting = UnsentGuard(Some((reader, items)));
         let mut is_first = true;
         let (mut reader, reservation) = loop {
             let (reader, _) = waiting.0.as_mut().expect("only its drop takes them otherwise");
@@ -181,9 +181,9 @@ impl Subscriptions {
 }
 
 /// Leased messages that wait for memory. If the call is refused or cancelled, they go back at no cost of an attempt.
-struct Unsent(Option<(FilteredReader, Vec<OutboxItem>)>);
+struct UnsentGuard(Option<(FilteredReader, Vec<OutboxItem>)>);
 
-impl Drop for Unsent {
+impl Drop for UnsentGuard {
     fn drop(&mut self) {
         if let Some((reader, items)) = self.0.take() {
             tasks::spawn(async move { reader.leave_unsent(&items).await });
@@ -244,9 +244,9 @@ impl Answer {
     }
 
     /// Adds the wanted messages of an item while they fit. Returns the offset of the first one that does not.
-    fn add(&mut self, item: &OutboxItem, matched: Vec<Matched>) -> Option<Offset> {
+    fn add(&mut self, item: &OutboxItem, matched: Vec<MatchedMessages>) -> Option<Offset> {
         let OutboxItem { delivery, slice, .. } = item;
-        for Matched { first, batch, .. } in matched {
+        for MatchedMessages { first, batch, .. } in matched {
             for (position, message) in (0..).zip(batch::messages(&batch)) {
                 let offset = first.plus(position);
                 self.message_bytes += message.len() as u64;

@@ -14,7 +14,7 @@ use skein_proto::node::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::{Consuming, ledger::Ledger};
+use super::{ConsumeService, ledger::Ledger};
 use crate::{
     service::{
         Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
@@ -28,7 +28,7 @@ use crate::{
 const REQUESTS_MAX: usize = 16;
 
 struct Subscriber {
-    consuming: Consuming,
+    consuming: ConsumeService,
     context: RequestContext,
     /// With the client's latest credit.
     subscribe: Subscribe,
@@ -53,7 +53,7 @@ struct Upstream {
 }
 
 pub(super) async fn start(
-    consuming: &Consuming,
+    consuming: &ConsumeService,
     context: &RequestContext,
     subscribe: Subscribe,
     requests: Requests<ConsumeRequest>,
@@ -158,7 +158,7 @@ impl Subscriber {
             if self.client.is_none() && unsent.is_empty() && !*is_resuming {
                 *requests = None;
             }
-            let takes_requests = unsent.is_empty() && !*is_resuming && self.ledger.has_room();
+            let takes_requests = unsent.is_empty() && !*is_resuming && self.ledger.has_capacity();
             let response = async {
                 // The answer to the claim, and the end of the stream, count whether or not the client reads.
                 if !*is_resuming {

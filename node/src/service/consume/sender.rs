@@ -21,7 +21,7 @@ use crate::{
     service::{
         Charged, Error, RequestContext, errors,
         partition::PartitionCount,
-        response_size::{self, Matched, Packer, SETTLED_BYTES, STREAMED_BYTES},
+        response_size::{self, MatchedMessages, Packer, SETTLED_BYTES, STREAMED_BYTES},
         stopping::unless_stopping,
         stream::Responder,
     },
@@ -275,9 +275,9 @@ impl Sender {
     fn next_items(&self) -> (usize, usize) {
         let mut bytes = 0;
         let filling = self.items.iter().take_while(|item| {
-            let has_room = bytes < STREAMED_BYTES;
-            bytes += if has_room { estimate(item) } else { 0 };
-            has_room
+            let has_capacity = bytes < STREAMED_BYTES;
+            bytes += if has_capacity { estimate(item) } else { 0 };
+            has_capacity
         });
         (filling.count(), bytes)
     }
@@ -300,7 +300,8 @@ impl Sender {
                     return Err(unreadable);
                 }
             };
-            for Matched { first, count, batch } in matched.into_iter().flat_map(response_size::pieces) {
+            for MatchedMessages { first, count, batch } in matched.into_iter().flat_map(response_size::pieces)
+            {
                 let (attempt, published_at_ms) = (item.delivery.attempt, item.slice.published_at_ms);
                 packer.push(DeliveryBatch {
                     first_offset: first.get(),

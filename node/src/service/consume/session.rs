@@ -17,7 +17,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    answers::{Answers, Settling},
+    answers::{Answers, SettlementFuture},
     sender::{Question, Sender, stalled_after, updates_of},
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
@@ -140,7 +140,7 @@ struct Receiver {
     delivery: DeliveryHandle,
     key: GroupKey,
     consumer: ConsumerId,
-    settling: InFlight<Settling>,
+    settling: InFlight<SettlementFuture>,
     asking: mpsc::Sender<Question>,
     polls: bool,
     subscriptions: Arc<Subscriptions>,

@@ -40,7 +40,7 @@ async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut repli
             service.guard.admit_forwarded(&context)?;
         }
         let first = requests.message().await.ok_or_else(|| malformed("it has no request"))?;
-        let call = Forwarded { service, context: &context, replies: &replies };
+        let call = ForwardedCall { service, context: &context, replies: &replies };
         call.start(&header, first, requests)?.await
     };
     let outcome = tokio::select! {
@@ -64,17 +64,17 @@ fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
 
 /// One forwarded call.
 #[derive(Clone, Copy)]
-struct Forwarded<'a> {
+struct ForwardedCall<'a> {
     service: &'a Service,
     context: &'a RequestContext,
     replies: &'a CallSender,
 }
 
 /// Boxed for each method, so that a waiting call is not as large as the largest one.
-type Serving<'a> = BoxFuture<'a, Result<(), Error>>;
+type CallFuture<'a> = BoxFuture<'a, Result<(), Error>>;
 
-impl<'a> Forwarded<'a> {
-    fn start(self, header: &CallHeader, first: Bytes, rest: CallReceiver) -> Result<Serving<'a>, Error> {
+impl<'a> ForwardedCall<'a> {
+    fn start(self, header: &CallHeader, first: Bytes, rest: CallReceiver) -> Result<CallFuture<'a>, Error> {
         let Self { service, context, .. } = self;
         Ok(match header.method.as_str() {
             PUBLISH => {
@@ -137,7 +137,7 @@ impl<'a> Forwarded<'a> {
         })
     }
 
-    fn start_unary(self, method: &str, request: Bytes) -> Result<Serving<'a>, Error> {
+    fn start_unary(self, method: &str, request: Bytes) -> Result<CallFuture<'a>, Error> {
         macro_rules! dispatch {
             ($($request:ident => $part:ident.$call:ident,)*) => {
                 match method {
@@ -208,14 +208,14 @@ impl<'a> Forwarded<'a> {
     fn unary<A: Message + 'static>(
         self,
         call: impl Future<Output = Result<A, Error>> + Send + 'a,
-    ) -> Serving<'a> {
+    ) -> CallFuture<'a> {
         self.answer(call.map(|answer| answer.map(Charged::free)))
     }
 
     fn answer<A: Message + 'static>(
         self,
         call: impl Future<Output = Result<Charged<A>, Error>> + Send + 'a,
-    ) -> Serving<'a> {
+    ) -> CallFuture<'a> {
         async move {
             let sent = self.reply(call.await?);
             // A small answer shares its frame with the end of the call.
@@ -230,7 +230,7 @@ impl<'a> Forwarded<'a> {
     fn stream<A: Message + 'static>(
         self,
         open: impl Future<Output = Result<Responses<Charged<A>>, Error>> + Send + 'a,
-    ) -> Serving<'a> {
+    ) -> CallFuture<'a> {
         // Opening needs far more memory than the open stream.
         let open = open.boxed();
         async move {

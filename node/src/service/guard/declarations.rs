@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The request of a connection to work in its namespace.
-pub(in crate::service) struct Enter;
+pub(in crate::service) struct OpenNamespace;
 
 /// The request to publish through a topic, or to the queue that the key names.
 pub(super) struct Route<'a> {
@@ -21,7 +21,7 @@ pub(super) struct Route<'a> {
 }
 
 /// A request with one need, whose name is not qualified.
-pub(super) struct Only(pub Need);
+pub(super) struct UnscopedRequest(pub Need);
 
 /// Defines rules with a description for the audit log, which leaves out arguments: they may be large.
 macro_rules! rules {
@@ -41,8 +41,8 @@ macro_rules! rules {
 }
 
 rules! {
-    Enter: |_| vec![Use::Other(Need::Namespace)];
-    Only: |only| vec![Use::Other(only.0.clone())];
+    OpenNamespace: |_| vec![Use::Other(Need::Namespace)];
+    UnscopedRequest: |only| vec![Use::Other(only.0.clone())];
     Route<'_>: |to| vec![Use::Other(route(to.topic, Some(to.key)))];
 
     node::DeclareQueueRequest: |declare| declared_queue(declare), |declare| {

@@ -17,13 +17,13 @@ use skein_proto::{limits, names, node::Reason, partitions};
 use self::{
     access_view::AccessView,
     audit::Audit,
-    declarations::{Only, Route},
+    declarations::{Route, UnscopedRequest},
     open_calls::{OpenCall, OpenCalls},
     permissions::subject,
     rules::Use,
 };
 pub(super) use self::{
-    declarations::Enter,
+    declarations::OpenNamespace,
     local_names::{Localize, localize_error},
     permissions::{Action, Need, Rights},
     rules::{DeleteOffsets, Rule, Scrape},
@@ -230,7 +230,7 @@ impl Guard {
         call: &'static str,
         need: Need,
     ) -> Result<(), Error> {
-        self.authorize(context, call, &mut Only(need)).await.map(drop)
+        self.authorize(context, call, &mut UnscopedRequest(need)).await.map(drop)
     }
 
     /// Makes a change of a queue that [`Self::require`] has allowed, and audits it where clients have names.

@@ -20,12 +20,12 @@ pub(super) struct OpenCalls(Arc<Mutex<Registry>>);
 
 #[derive(Default)]
 struct Registry {
-    calls: BTreeMap<u64, Arc<Revocable>>,
+    calls: BTreeMap<u64, Arc<RevocableCall>>,
     next_id: u64,
 }
 
 /// An open call, as the guard sees it.
-pub(super) struct Revocable {
+pub(super) struct RevocableCall {
     pub grant: Grant,
     cause: OnceLock<Error>,
     /// Both directions are cut: a client that reads no responses could go on publishing.
@@ -43,15 +43,18 @@ pub(in crate::service) struct OpenCall {
 struct Entry {
     registry: OpenCalls,
     id: u64,
-    call: Arc<Revocable>,
+    call: Arc<RevocableCall>,
 }
 
 impl OpenCalls {
     pub(super) fn register(&self, grant: Grant) -> OpenCall {
         let ((cut_responses, responses), (cut_requests, requests)) =
             (AbortHandle::new_pair(), AbortHandle::new_pair());
-        let call =
-            Arc::new(Revocable { grant, cause: OnceLock::new(), directions: [cut_responses, cut_requests] });
+        let call = Arc::new(RevocableCall {
+            grant,
+            cause: OnceLock::new(),
+            directions: [cut_responses, cut_requests],
+        });
         let mut registry = self.lock();
         let id = registry.next_id;
         registry.next_id += 1;
@@ -59,13 +62,13 @@ impl OpenCalls {
         OpenCall { entry: Entry { registry: self.clone(), id, call }, requests: Some(requests), responses }
     }
 
-    /// Returns the calls that are not revoked and that `is_wanted` selects.
-    pub(super) fn select(&self, is_wanted: impl Fn(&Grant) -> bool) -> Vec<Arc<Revocable>> {
+    /// Returns the calls that are not revoked and that `is_match` selects.
+    pub(super) fn select(&self, is_match: impl Fn(&Grant) -> bool) -> Vec<Arc<RevocableCall>> {
         let registry = self.lock();
         registry
             .calls
             .values()
-            .filter(|call| call.cause.get().is_none() && is_wanted(&call.grant))
+            .filter(|call| call.cause.get().is_none() && is_match(&call.grant))
             .cloned()
             .collect()
     }
@@ -75,7 +78,7 @@ impl OpenCalls {
     }
 }
 
-impl Revocable {
+impl RevocableCall {
     /// Ends the call with this error. Its in-flight operations may still take effect.
     pub(super) fn revoke(&self, cause: Error) {
         let _ = self.cause.set(cause.with_unknown_effect());

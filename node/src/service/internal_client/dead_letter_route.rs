@@ -18,7 +18,7 @@ use super::{as_one, send_to_partitions};
 use crate::{
     batch,
     broker::Catalog,
-    service::{Error, NodeHandles, Publishing, RequestContext, resolver::Resolver},
+    service::{Error, NodeHandles, PublishService, RequestContext, resolver::Resolver},
     shard::{
         DeadLetterBatch, InternalClientError,
         dead_letters::{Fate, RoutedLetters, send_wait_max},
@@ -32,7 +32,7 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 << 20;
 /// Moves one round of dead letters.
 pub(super) struct RouteFollower {
     pub(super) handles: Arc<NodeHandles>,
-    pub(super) publishing: Publishing,
+    pub(super) publishing: PublishService,
 }
 
 /// Where the letters go, according to this node's catalog.
@@ -40,7 +40,7 @@ struct Plan {
     /// Each letter as a batch.
     batches: Vec<Bytes>,
     /// The outcome of each dead letter if no queue accepts it.
-    fates: Vec<Fate>,
+    outcomes: Vec<Fate>,
     targets: BTreeMap<QueueId, Target>,
 }
 
@@ -56,7 +56,11 @@ impl RouteFollower {
     pub(super) async fn follow(self, mut letters: RoutedLetters) -> Result<Vec<Fate>, InternalClientError> {
         let resolver = Resolver::new(&self.handles);
         let mut plan = self.plan(&mut letters);
-        if plan.fates.iter().any(|fate| matches!(fate, Fate::NoTopic | Fate::Unroutable)) {
+        if plan
+            .outcomes
+            .iter()
+            .any(|letter_outcome| matches!(letter_outcome, Fate::NoTopic | Fate::Unroutable))
+        {
             if !resolver.catch_up_catalog().await {
                 let message = "the route seems to lead nowhere, but this node's catalog may be out of date";
                 return Err(InternalClientError(message.to_owned()));
@@ -72,7 +76,7 @@ impl RouteFollower {
         }
         // Every queue gets its letters, even if another fails.
         let refusals: Vec<_> = stream::iter(sends).buffered(at_once).collect().await;
-        let mut counts = vec![(0_usize, 0_usize); plan.fates.len()];
+        let mut counts = vec![(0_usize, 0_usize); plan.outcomes.len()];
         for (target, refused) in plan.targets.values().zip(refusals) {
             let refused = refused?;
             for &letter in &target.letters {
@@ -80,13 +84,13 @@ impl RouteFollower {
                 counts[letter].1 += usize::from(refused.binary_search(&letter).is_ok());
             }
         }
-        let fates = plan.fates.into_iter().zip(counts).map(|(otherwise, counts)| match counts {
+        let outcomes = plan.outcomes.into_iter().zip(counts).map(|(otherwise, counts)| match counts {
             (0, _) => otherwise,
             (_, 0) => Fate::Stored,
             (targets, refusals) if refusals < targets => Fate::PartlyStored,
             _ => Fate::Refused,
         });
-        Ok(fates.collect())
+        Ok(outcomes.collect())
     }
 
     fn plan(&self, letters: &mut RoutedLetters) -> Plan {
@@ -94,7 +98,7 @@ impl RouteFollower {
         let topic = names::qualify(&letters.namespace, &letters.topic);
         let is_delayed =
             catalog.with_catalog(|catalog| catalog.topic_declaration(&topic).is_some_and(|it| it.delayed));
-        let mut plan = Plan { batches: Vec::new(), fates: Vec::new(), targets: BTreeMap::new() };
+        let mut plan = Plan { batches: Vec::new(), outcomes: Vec::new(), targets: BTreeMap::new() };
         let mut queues = Vec::new();
         for (position, (_, message)) in letters.messages.iter_mut().enumerate() {
             if is_delayed {
@@ -102,7 +106,7 @@ impl RouteFollower {
             }
             let batch = Bytes::from(MessageBatch { messages: vec![message.clone()] }.encode_to_vec());
             let encoded = batch::encoded_messages(&batch).next().map_or(&[][..], |(_, encoded)| encoded);
-            let fate = catalog.with_catalog(|catalog| {
+            let letter_outcome = catalog.with_catalog(|catalog| {
                 if letters.topic.is_empty() {
                     queues_named(catalog, &letters.namespace, message, &mut queues);
                 } else if !self.handles.routing_tables.route(catalog, &topic, encoded, &mut queues) {
@@ -122,7 +126,7 @@ impl RouteFollower {
                 // Or it is stored, which the sends will tell.
                 if queues.is_empty() { Fate::Unroutable } else { Fate::Cycle }
             });
-            plan.fates.push(fate);
+            plan.outcomes.push(letter_outcome);
             plan.batches.push(batch);
         }
         plan

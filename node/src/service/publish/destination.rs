@@ -17,14 +17,14 @@ use crate::{
 
 /// A request's constraints on its destination, besides the name.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Wanted {
+pub(super) struct DestinationQuery {
     to_topic: bool,
     /// 0 for any.
     queue_id: u64,
     is_partial: bool,
 }
 
-pub(super) enum Found {
+pub(super) enum ResolvedDestination {
     Queue(QueueRef),
     /// A queue with so many partitions.
     Partitioned(u32),
@@ -32,7 +32,7 @@ pub(super) enum Found {
     Reply(ReplyAddress),
 }
 
-impl Wanted {
+impl DestinationQuery {
     pub(super) const fn of_stream(open: &PublishOpen) -> Self {
         Self { to_topic: open.to_topic, queue_id: open.queue_id, is_partial: open.partial }
     }
@@ -47,7 +47,7 @@ impl Wanted {
         resolver: &Resolver,
         context: &RequestContext,
         name: &str,
-    ) -> Result<Found, Error> {
+    ) -> Result<ResolvedDestination, Error> {
         resolver::check_queue_name(name)?;
         self.check(resolver, context).await?;
         // Any node routes a topic's messages by itself, so a forwarded publish is for a queue.
@@ -101,23 +101,30 @@ impl Wanted {
     }
 
     /// Returns `None` if a catalog that is further on may know more.
-    fn known(self, catalog: &Catalog, name: &str, is_for_queue: bool) -> Result<Option<Found>, Error> {
+    fn known(
+        self,
+        catalog: &Catalog,
+        name: &str,
+        is_for_queue: bool,
+    ) -> Result<Option<ResolvedDestination>, Error> {
         if self.to_topic || (!is_for_queue && catalog.means_topic(name)) {
-            let found = |is_internal| if is_internal { Err(internal_topic(name)) } else { Ok(Found::Topic) };
+            let found = |is_internal| {
+                if is_internal { Err(internal_topic(name)) } else { Ok(ResolvedDestination::Topic) }
+            };
             return catalog.topic_declaration(name).map(|topic| found(topic.internal)).transpose();
         }
         let is_meant = |queue: &&CatalogQueue| self.queue_id == 0 || queue.queue.get() == self.queue_id;
         if let Some(queue) = catalog.queue(name).filter(is_meant) {
-            return Ok(Some(Found::Queue(QueueRef::new(name, queue))));
+            return Ok(Some(ResolvedDestination::Queue(QueueRef::new(name, queue))));
         }
         let first_partition = catalog.queue(&partitions::name(name, 0)).filter(is_meant);
         if let Some(count) = first_partition.and_then(|_| catalog.partitions(name)) {
-            return Ok(Some(Found::Partitioned(count)));
+            return Ok(Some(ResolvedDestination::Partitioned(count)));
         }
         if (1..catalog.next_queue().get()).contains(&self.queue_id) {
             return Err(errors::queue_not_found(name));
         }
-        Ok(ReplyAddress::parse(name).filter(|_| !is_for_queue).map(Found::Reply))
+        Ok(ReplyAddress::parse(name).filter(|_| !is_for_queue).map(ResolvedDestination::Reply))
     }
 }
 

@@ -25,7 +25,7 @@ use skein_proto::{
 };
 
 use self::{
-    destination::{Found, Wanted, internal_topic},
+    destination::{DestinationQuery, ResolvedDestination, internal_topic},
     partitioned::PartitionSender,
     queue_writer::{QueueWriter, Source},
     replies::{Replies, ReplyAddress},
@@ -52,7 +52,7 @@ use crate::peer::forward::{PublishSharesRequest, SendToGroupRequest};
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]
-pub(super) struct Publishing(Arc<Parts>);
+pub(super) struct PublishService(Arc<Parts>);
 
 struct Parts {
     handles: Arc<NodeHandles>,
@@ -68,7 +68,7 @@ struct Parts {
     replies: Arc<Replies>,
 }
 
-impl Publishing {
+impl PublishService {
     pub(super) fn new(
         handles: &Arc<NodeHandles>,
         router: &Router,
@@ -175,22 +175,24 @@ impl Publishing {
         if context.origin == Origin::Peer && ReplyAddress::parse(&request.queue).is_some() {
             return Ok(replies.receive(&request));
         }
-        let wanted = Wanted::of_send(&request);
+        let query = DestinationQuery::of_send(&request);
         if !request.also.is_empty() {
-            let first = wanted.find_queue(resolver, context, &request.queue).await?;
+            let first = query.find_queue(resolver, context, &request.queue).await?;
             let local = |request| atomic::send(writer, resolver, &first, request);
             return router.on_shard(context, first.shard, request, local).await;
         }
-        match wanted.find(resolver, context, &request.queue).await? {
-            Found::Queue(queue) => self.send_to_queue(context, queue, request).await,
-            Found::Partitioned(_) => {
+        match query.find(resolver, context, &request.queue).await? {
+            ResolvedDestination::Queue(queue) => self.send_to_queue(context, queue, request).await,
+            ResolvedDestination::Partitioned(_) => {
                 let send = |request: SendRequest| async move {
                     self.send_to_queue(context, resolver.find_queue(&request.queue).await?, request).await
                 };
                 Box::pin(self.partitions().send(SendRequest { queue_id: 0, ..request }, &send)).await
             }
-            Found::Topic => context.until_deadline(Box::pin(topics.send(context, request))).await,
-            Found::Reply(address) => {
+            ResolvedDestination::Topic => {
+                context.until_deadline(Box::pin(topics.send(context, request))).await
+            }
+            ResolvedDestination::Reply(address) => {
                 let confirm = replies.confirm(&address, request.sequence, request.batch);
                 Ok(SendResponse { confirm: Some(Box::pin(confirm).await?), also: Vec::new() })
             }
@@ -264,11 +266,13 @@ impl Publishing {
         batches: Requests<PublishRequest>,
     ) -> Result<Responses<PublishResponse>, Error> {
         let Parts { resolver, topics, replies, .. } = &*self.0;
-        match Wanted::of_stream(&open).find(resolver, context, &open.queue).await? {
-            Found::Queue(queue) => self.open_queue(context, queue, open, batches).await,
-            Found::Partitioned(partitions) => Err(errors::is_partitioned(&open.queue, partitions)),
-            Found::Topic => Ok(topics.publish(context, open, batches)),
-            Found::Reply(address) => Ok(replies.stream(address, batches)),
+        match DestinationQuery::of_stream(&open).find(resolver, context, &open.queue).await? {
+            ResolvedDestination::Queue(queue) => self.open_queue(context, queue, open, batches).await,
+            ResolvedDestination::Partitioned(partitions) => {
+                Err(errors::is_partitioned(&open.queue, partitions))
+            }
+            ResolvedDestination::Topic => Ok(topics.publish(context, open, batches)),
+            ResolvedDestination::Reply(address) => Ok(replies.stream(address, batches)),
         }
     }
 

@@ -134,7 +134,7 @@ impl QueueWriter {
     ) -> Result<SendResponse, Error> {
         let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
         let (group, source) = (self.prepare(queue, partitions).await?, Source::Redrive);
-        require_wanted(group, queue, recipient, &batch)?;
+        require_filter_match(group, queue, recipient, &batch)?;
         let submission =
             Submission { producer, sequence, batch, routed, partitions, ignores_ids: true, source };
         self.admit_to_quota(queue, source)?;
@@ -317,17 +317,26 @@ pub(in crate::service) fn confirm(
 }
 
 /// Refuses a batch for one consumer group if that is gone, or if its filter would drop a message that nobody else gets.
-fn require_wanted(group: &RaftGroup, queue: &QueueRef, recipient: &str, batch: &[u8]) -> Result<(), Error> {
+fn require_filter_match(
+    group: &RaftGroup,
+    queue: &QueueRef,
+    recipient: &str,
+    batch: &[u8],
+) -> Result<(), Error> {
     let refused = |outcome: &Outcome| errors::from_outcome(outcome, &queue.name);
-    let kept = group.replica().with_messages(|shard| {
+    let stored_filter = group.replica().with_messages(|shard| {
         let stored = shard.queue(queue.id).ok_or(Outcome::QueueNotFound)?;
         stored.redrive_recipient(recipient).map(|found| found.and_then(|found| found.filter().cloned()))
     });
-    let kept = kept.map_err(|outcome| refused(&outcome))?;
+    let stored_filter = stored_filter.map_err(|outcome| refused(&outcome))?;
     // The filter was checked before it was replicated.
-    let Some(filter) = kept.and_then(|kept| Filter::new(&filter::decode(&kept)?).ok()) else { return Ok(()) };
-    let is_wanted = batch::encoded_messages(batch).all(|(_, message)| filter.matches(&Fields::of(message)));
-    if is_wanted { Ok(()) } else { Err(refused(&Outcome::GroupNotFound)) }
+    let Some(filter) =
+        stored_filter.and_then(|stored_filter| Filter::new(&filter::decode(&stored_filter)?).ok())
+    else {
+        return Ok(());
+    };
+    let is_match = batch::encoded_messages(batch).all(|(_, message)| filter.matches(&Fields::of(message)));
+    if is_match { Ok(()) } else { Err(refused(&Outcome::GroupNotFound)) }
 }
 
 /// Refuses a checked batch for a queue with compaction, if a message has no key.

@@ -54,7 +54,7 @@ pub(super) struct ReplyAddress {
 }
 
 /// Replies, with the qualified name of their address.
-type Addressed = (Arc<str>, Run);
+type AddressedReplies = (Arc<str>, Run);
 
 /// The direct replies of one node.
 pub(super) struct Replies {
@@ -62,21 +62,21 @@ pub(super) struct Replies {
     router: Router,
     /// Tells this run of the node from its others.
     boot: u64,
-    mailboxes: Mutex<BTreeMap<Arc<str>, Arc<Mutex<Unread>>>>,
+    mailboxes: Mutex<BTreeMap<Arc<str>, Arc<Mutex<UnreadReplies>>>>,
     unread: Arc<Budget>,
     /// Replies queued behind the call in flight to each node. Bounded by their publishers' windows.
-    outgoing: Mutex<BTreeMap<NodeId, VecDeque<Addressed>>>,
+    outgoing: Mutex<BTreeMap<NodeId, VecDeque<AddressedReplies>>>,
 }
 
 /// Receives the replies to one address, until it is dropped.
 pub struct ReplyMailbox {
     replies: Arc<Replies>,
     name: Arc<str>,
-    unread: Arc<Mutex<Unread>>,
+    unread: Arc<Mutex<UnreadReplies>>,
 }
 
 #[derive(Default)]
-struct Unread {
+struct UnreadReplies {
     messages: VecDeque<(Bytes, Charge)>,
     bytes: usize,
     reader: Option<Waker>,
@@ -205,7 +205,7 @@ impl Replies {
         }
     }
 
-    fn next_runs(&self, node: NodeId) -> Option<Vec<Addressed>> {
+    fn next_runs(&self, node: NodeId) -> Option<Vec<AddressedReplies>> {
         let mut outgoing = lock(&self.outgoing);
         let waiting = outgoing.get_mut(&node)?;
         if waiting.is_empty() {
@@ -244,7 +244,7 @@ impl Replies {
     }
 }
 
-impl Unread {
+impl UnreadReplies {
     fn push(&mut self, message: &[u8], budget: &Arc<Budget>) {
         let is_behind = !self.messages.is_empty() && budget.is_half_used();
         if self.bytes >= MAILBOX_BYTES_MAX || is_behind || budget.is_used_up() {
@@ -290,7 +290,7 @@ impl Drop for ReplyMailbox {
     }
 }
 
-fn request_for(runs: &[Addressed]) -> SendRequest {
+fn request_for(runs: &[AddressedReplies]) -> SendRequest {
     let mut batches =
         runs.iter().map(|(name, run)| QueueBatch { queue: name.to_string(), batch: run.bytes.clone() });
     let QueueBatch { queue, batch } = batches.next().unwrap_or_default();
@@ -322,7 +322,7 @@ mod tests {
     #[test]
     fn a_requester_that_does_not_read_loses_replies_and_leaves_memory_to_others() {
         let budget = Budget::new(1_000);
-        let (mut slow, mut quick) = (Unread::default(), Unread::default());
+        let (mut slow, mut quick) = (UnreadReplies::default(), UnreadReplies::default());
         (0..10).for_each(|number| slow.push(&[number; 200], &budget));
         quick.push(b"reply", &budget);
         assert_eq!(quick.pop().as_deref(), Some(&b"reply"[..]));

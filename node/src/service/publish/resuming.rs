@@ -18,7 +18,7 @@ use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio_stream::wrappers::UnboundedReceiverStream;
 
 use super::{
-    Publishing,
+    PublishService,
     session::{self, Confirms},
 };
 use crate::{
@@ -27,17 +27,17 @@ use crate::{
 };
 
 /// The client's batches, each with its share of the node's budget.
-type Admitted = BoxStream<'static, Result<(PublishBatch, OwnedSemaphorePermit), Error>>;
+type AdmittedBatches = BoxStream<'static, Result<(PublishBatch, OwnedSemaphorePermit), Error>>;
 
 struct Publisher {
-    publishing: Publishing,
+    publishing: PublishService,
     context: RequestContext,
     open: PublishOpen,
     /// Whether this node chose the producer id and counts the batches, because the client has none.
     owns_producer: bool,
     is_topic: bool,
     last_sequence: u64,
-    unconfirmed: VecDeque<Unconfirmed>,
+    unconfirmed: VecDeque<UnconfirmedBatch>,
     /// Confirms that wait for the client to read.
     unread: Vec<Confirm>,
     /// Set once the client sends no more: with the refusal of its next batch, if that is why.
@@ -45,7 +45,7 @@ struct Publisher {
     failover: Failover,
 }
 
-struct Unconfirmed {
+struct UnconfirmedBatch {
     batch: PublishBatch,
     client_sequence: u64,
     /// Whether it was in flight when a stream broke.
@@ -61,7 +61,7 @@ struct Upstream {
 }
 
 pub(super) async fn start(
-    publishing: &Publishing,
+    publishing: &PublishService,
     context: &RequestContext,
     open: PublishOpen,
     batches: Requests<PublishRequest>,
@@ -88,7 +88,7 @@ pub(super) async fn start(
     Ok(responses)
 }
 
-fn admitted(batches: Requests<PublishRequest>, budget: Admission) -> Admitted {
+fn admitted(batches: Requests<PublishRequest>, budget: Admission) -> AdmittedBatches {
     let next = |(mut batches, budget): (Requests<PublishRequest>, Admission)| async move {
         let Some(batch) = session::next_batch(&mut batches).await? else { return Ok(None) };
         let permit = budget.admit(batch.batch.len()).await.map_err(errors::from_over_budget)?;
@@ -98,7 +98,7 @@ fn admitted(batches: Requests<PublishRequest>, budget: Admission) -> Admitted {
 }
 
 impl Publisher {
-    async fn run(mut self, mut upstream: Upstream, mut batches: Admitted, confirms: Confirms) {
+    async fn run(mut self, mut upstream: Upstream, mut batches: AdmittedBatches, confirms: Confirms) {
         let carrying = async {
             while let Err(error) = self.relay(&mut upstream, &mut batches, &confirms).await {
                 upstream = Box::pin(self.reconnect(error)).await.map_err(|error| self.final_error(error))?;
@@ -123,11 +123,11 @@ impl Publisher {
     async fn relay(
         &mut self,
         upstream: &mut Upstream,
-        batches: &mut Admitted,
+        batches: &mut AdmittedBatches,
         confirms: &Confirms,
     ) -> Result<(), Error> {
         while self.end.is_none() || !self.unconfirmed.is_empty() {
-            let has_room = self.end.is_none()
+            let has_capacity = self.end.is_none()
                 && self.unconfirmed.len() + self.unread.len() < PRODUCER_BATCHES_IN_FLIGHT_MAX;
             tokio::select! {
                 biased;
@@ -138,7 +138,7 @@ impl Publisher {
                 Ok(place) = confirms.reserve(), if !self.unread.is_empty() => {
                     place.send(Ok(PublishResponse { opened: None, confirms: mem::take(&mut self.unread) }));
                 }
-                batch = batches.try_next(), if has_room => match batch {
+                batch = batches.try_next(), if has_capacity => match batch {
                     Ok(Some((batch, permit))) => upstream.send(self.retain(batch, permit)),
                     end => self.end = Some(end.map(drop)),
                 },
@@ -153,9 +153,9 @@ impl Publisher {
             self.last_sequence += 1;
             batch.sequence = self.last_sequence;
         }
-        let kept =
-            Unconfirmed { batch: batch.clone(), client_sequence, may_be_stored: false, _permit: permit };
-        self.unconfirmed.push_back(kept);
+        let pending =
+            UnconfirmedBatch { batch: batch.clone(), client_sequence, may_be_stored: false, _permit: permit };
+        self.unconfirmed.push_back(pending);
         batch
     }
 
@@ -203,7 +203,7 @@ impl Publisher {
             match opened.await {
                 Ok((upstream, opened)) => {
                     self.is_topic = opened.is_topic;
-                    self.unconfirmed.iter().for_each(|kept| upstream.send(kept.batch.clone()));
+                    self.unconfirmed.iter().for_each(|pending| upstream.send(pending.batch.clone()));
                     return Ok((upstream, opened));
                 }
                 Err(error) => self.failover.pause_after(error).await?,
@@ -215,9 +215,9 @@ impl Publisher {
     fn renew_producer(&mut self) {
         self.open.producer_id = self.publishing.0.handles.connections.env().random().u64().max(1);
         self.last_sequence = 0;
-        for kept in &mut self.unconfirmed {
+        for pending in &mut self.unconfirmed {
             self.last_sequence += 1;
-            kept.batch.sequence = self.last_sequence;
+            pending.batch.sequence = self.last_sequence;
         }
     }
 

@@ -29,11 +29,11 @@ pub(super) struct StoredBytes {
     shard_count: u32,
     /// Last reported usage per shard; reused while the shard is unreachable.
     usages: Mutex<BTreeMap<ShardId, ShardUsageResponse>>,
-    full: RwLock<Full>,
+    full: RwLock<ExceededQuotas>,
 }
 
 #[derive(Default)]
-struct Full {
+struct ExceededQuotas {
     namespaces: BTreeMap<String, Excess>,
     users: BTreeMap<UserId, Excess>,
 }
@@ -58,7 +58,7 @@ impl StoredBytes {
 
     /// Returns a refusal if a queue's namespace or owner stores its quota so many `times`.
     pub(super) fn why_full(&self, queue: &QueueRef, times: u64) -> Option<String> {
-        let Full { namespaces, users } = &*self.full.read().unwrap_or_else(PoisonError::into_inner);
+        let ExceededQuotas { namespaces, users } = &*self.full.read().unwrap_or_else(PoisonError::into_inner);
         let of_owner = || {
             let catalog = (!users.is_empty()).then(|| self.groups.catalog().replica())?;
             users.get(&catalog.with_catalog(|catalog| catalog.owner_of(queue.id))?)
@@ -76,7 +76,7 @@ impl StoredBytes {
         let answers = future::join_all((1..=shard_count).map(|shard| self.usage(ShardId::new(shard)))).await;
         let mut usages = self.usages.lock().unwrap_or_else(PoisonError::into_inner);
         usages.extend(answers.into_iter().flatten());
-        let mut full = Full::default();
+        let mut full = ExceededQuotas::default();
         for namespace in namespaces {
             let bytes = usages.values().filter_map(|usage| usage.namespace_bytes.get(&namespace.name)).sum();
             let excess = excess("namespace", &namespace.name, bytes, namespace.quota.stored_bytes);

@@ -27,7 +27,7 @@ use crate::{
     offsets::{OffsetRange, OffsetSet},
     peer::forward::{RedriveRoundRequest, RedriveRoundResponse},
     service::{
-        Error, ErrorKind, NodeHandles, Publishing, RequestContext, errors,
+        Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,
         forwarding::Call,
         resolver::{QueueRef, Resolver},
         shards::LocalShards,
@@ -69,7 +69,7 @@ impl Call for RedriveRoundRequest {
 pub(in crate::service) struct Rounds {
     resolver: Resolver,
     shards: LocalShards,
-    publishing: Publishing,
+    publishing: PublishService,
     slots: Arc<Semaphore>,
 }
 
@@ -104,7 +104,7 @@ struct Letter {
 }
 
 impl Rounds {
-    pub(in crate::service) fn new(handles: &NodeHandles, publishing: &Publishing) -> Self {
+    pub(in crate::service) fn new(handles: &NodeHandles, publishing: &PublishService) -> Self {
         Self {
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),

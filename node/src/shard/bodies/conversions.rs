@@ -43,13 +43,13 @@ pub(in crate::shard) struct Conversions {
 #[derive(Default)]
 struct Cache {
     /// Each with the number of its last use.
-    batches: BTreeMap<BlockId, (Arc<Converted>, u64)>,
+    batches: BTreeMap<BlockId, (Arc<ConvertedBatch>, u64)>,
     bytes: usize,
     use_count: u64,
 }
 
 /// The messages of a Kafka batch.
-pub(super) struct Converted {
+pub(super) struct ConvertedBatch {
     batch: Bytes,
     /// Where each message begins, and where the last one ends.
     borders: Vec<u32>,
@@ -61,7 +61,7 @@ impl Conversions {
         Arc::new(Self { cache: Mutex::default(), is_in_use: AtomicBool::new(false), slots })
     }
 
-    pub(super) fn cached(&self, id: BlockId) -> Option<Arc<Converted>> {
+    pub(super) fn cached(&self, id: BlockId) -> Option<Arc<ConvertedBatch>> {
         if !self.is_in_use.load(Ordering::Relaxed) {
             return None;
         }
@@ -69,13 +69,13 @@ impl Conversions {
     }
 
     /// Converts a Kafka batch. `None` if it is not sound, which it was when it was stored.
-    pub(super) async fn convert(self: &Arc<Self>, id: BlockId, stored: Bytes) -> Option<Arc<Converted>> {
+    pub(super) async fn convert(self: &Arc<Self>, id: BlockId, stored: Bytes) -> Option<Arc<ConvertedBatch>> {
         let this = Arc::clone(self);
         let is_small = stored.len() <= INLINE_BYTES_MAX && !records::is_compressed(&stored);
         let convert = move || {
             // Another reader may have converted it meanwhile.
             this.cached(id)
-                .or_else(|| Some(this.keep(id, Converted::new(records::to_messages(&stored).ok()?)?)))
+                .or_else(|| Some(this.keep(id, ConvertedBatch::new(records::to_messages(&stored).ok()?)?)))
         };
         if is_small {
             return convert();
@@ -89,7 +89,7 @@ impl Conversions {
         converting.await.ok().flatten()
     }
 
-    fn keep(self: &Arc<Self>, id: BlockId, converted: Converted) -> Arc<Converted> {
+    fn keep(self: &Arc<Self>, id: BlockId, converted: ConvertedBatch) -> Arc<ConvertedBatch> {
         let converted = Arc::new(converted);
         let mut cache = self.cache();
         cache.insert(id, Arc::clone(&converted));
@@ -122,7 +122,7 @@ async fn drop_idle(conversions: Weak<Conversions>) {
 }
 
 impl Cache {
-    fn get(&mut self, id: BlockId) -> Option<Arc<Converted>> {
+    fn get(&mut self, id: BlockId) -> Option<Arc<ConvertedBatch>> {
         let (converted, used) = self.batches.get_mut(&id)?;
         self.use_count += 1;
         *used = self.use_count;
@@ -130,7 +130,7 @@ impl Cache {
     }
 
     /// Adds a batch in place of those that were used least recently.
-    fn insert(&mut self, id: BlockId, converted: Arc<Converted>) {
+    fn insert(&mut self, id: BlockId, converted: Arc<ConvertedBatch>) {
         self.remove(id);
         let bytes = converted.memory_bytes();
         while (self.bytes + bytes > CACHED_BYTES_MAX || self.batches.len() >= CACHED_BATCHES_MAX)
@@ -148,7 +148,7 @@ impl Cache {
     }
 }
 
-impl Converted {
+impl ConvertedBatch {
     fn new(batch: Bytes) -> Option<Self> {
         let (mut borders, mut end) = (vec![0], 0);
         for (entry, _) in batch::encoded_messages(&batch) {
@@ -207,9 +207,9 @@ mod tests {
     }
 
     /// Returns messages that have these sizes in their batch.
-    fn sized(sizes: &[usize]) -> Converted {
+    fn sized(sizes: &[usize]) -> ConvertedBatch {
         let entries: Vec<_> = sizes.iter().map(|size| batch::single(&vec![0; size - 2], &[])).collect();
-        Converted::new(entries.concat().into()).unwrap()
+        ConvertedBatch::new(entries.concat().into()).unwrap()
     }
 
     #[test]
@@ -232,7 +232,8 @@ mod tests {
             assert!(cache.get(id(0)).is_some());
         }
         assert!(cache.get(id(1)).is_none() && cache.batches.len() == CACHED_BATCHES_MAX);
-        let large = Arc::new(Converted { batch: vec![0; CACHED_BYTES_MAX / 2].into(), borders: vec![0] });
+        let large =
+            Arc::new(ConvertedBatch { batch: vec![0; CACHED_BYTES_MAX / 2].into(), borders: vec![0] });
         [1_000, 1_001, 1_001].into_iter().for_each(|index| cache.insert(id(index), Arc::clone(&large)));
         assert_eq!((cache.batches.len(), cache.bytes), (1, large.memory_bytes()));
     }

@@ -26,7 +26,7 @@ const FULL_FORGOTTEN_AFTER: Duration = Duration::from_secs(10);
 
 /// The end of a round.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Verdict {
+pub(super) struct RoundOutcome {
     /// The last letter that leaves its place; `None` if all stay.
     pub(super) up_to: Option<Sequence>,
     pub(super) dropped: Vec<Sequence>,
@@ -40,13 +40,13 @@ pub(super) struct Verdict {
 
 /// Remembers for how long a group's route has been stuck.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Patience {
+pub(super) struct StallTimer {
     /// When a full queue was first met, and when last.
     full: Option<(Instant, Instant)>,
     pause: Duration,
 }
 
-impl Patience {
+impl StallTimer {
     /// Judges a round. A letter without a fate is one that the group's filter does not want. `is_last` tells that no
     /// letter waits behind these.
     pub(super) fn judge(
@@ -55,11 +55,11 @@ impl Patience {
         holds: bool,
         is_last: bool,
         now: Instant,
-    ) -> Verdict {
+    ) -> RoundOutcome {
         let full_for = self.full_since(now).map_or(Duration::ZERO, |since| now - since);
         let met_full_queue =
             letters.iter().any(|(_, fate)| matches!(fate, Some(Fate::Refused | Fate::PartlyStored)));
-        let mut verdict = Verdict { met_full_queue, ..Verdict::default() };
+        let mut verdict = RoundOutcome { met_full_queue, ..RoundOutcome::default() };
         for &(sequence, fate) in letters {
             verdict.is_blocked = match fate {
                 Some(Fate::NoTopic) => holds,
@@ -86,7 +86,7 @@ impl Patience {
     }
 
     /// Notes how a round has ended, and returns the pause before the next.
-    pub(super) fn after(&mut self, verdict: &Verdict, now: Instant) -> Duration {
+    pub(super) fn after(&mut self, verdict: &RoundOutcome, now: Instant) -> Duration {
         if verdict.met_full_queue {
             // A queue that takes some of the letters is slow, not stuck.
             let since = self.full_since(now).filter(|_| !(verdict.is_progress && verdict.is_blocked));
@@ -110,7 +110,7 @@ mod tests {
         (1..).map(Sequence::new).zip(fates.iter().copied().map(Some)).collect()
     }
 
-    fn summary(verdict: &Verdict) -> (Option<u64>, Vec<u64>, Vec<u64>) {
+    fn summary(verdict: &RoundOutcome) -> (Option<u64>, Vec<u64>, Vec<u64>) {
         let numbers = |sequences: &[Sequence]| sequences.iter().map(|sequence| sequence.get()).collect();
         (verdict.up_to.map(Sequence::get), numbers(&verdict.dropped), numbers(&verdict.postponed))
     }
@@ -119,14 +119,14 @@ mod tests {
     fn without_holding_nothing_waits() {
         let fates =
             [Fate::NoTopic, Fate::Stored, Fate::Refused, Fate::PartlyStored, Fate::Unroutable, Fate::Cycle];
-        let verdict = Patience::default().judge(&numbered(&fates), false, true, Instant::now());
+        let verdict = StallTimer::default().judge(&numbered(&fates), false, true, Instant::now());
         assert_eq!(summary(&verdict), (Some(6), vec![1, 3, 5, 6], vec![]));
     }
 
     #[test]
     fn a_held_letter_makes_way_only_if_that_helps() {
         let judge = |fates: &[Fate], is_last| {
-            summary(&Patience::default().judge(&numbered(fates), true, is_last, Instant::now()))
+            summary(&StallTimer::default().judge(&numbered(fates), true, is_last, Instant::now()))
         };
         assert_eq!(judge(&[Fate::Unroutable, Fate::Stored, Fate::Cycle], true), (Some(3), vec![3], vec![1]));
         assert_eq!(judge(&[Fate::Unroutable], false), (Some(1), vec![], vec![1]));
@@ -137,11 +137,11 @@ mod tests {
     #[test]
     fn a_full_queue_holds_up_the_others_only_while_it_takes_some() {
         let seconds_until_passed = |fates: &[Fate]| {
-            let (mut patience, start) = (Patience::default(), Instant::now());
+            let (mut stall_timer, start) = (StallTimer::default(), Instant::now());
             (0..100).find(|second| {
                 let now = start + Duration::from_secs(*second);
-                let verdict = patience.judge(&numbered(fates), true, false, now);
-                patience.after(&verdict, now);
+                let verdict = stall_timer.judge(&numbered(fates), true, false, now);
+                stall_timer.after(&verdict, now);
                 verdict.up_to == Some(Sequence::new(fates.len() as u64))
             })
         };

@@ -37,7 +37,7 @@ impl Deliverer {
     pub(super) async fn on_scanned(
         &mut self,
         scanned: &FilterScan,
-        unwanted: &OffsetSet,
+        unmatched: &OffsetSet,
         reply: SettleReply,
     ) {
         let key = scanned.run.key;
@@ -49,7 +49,7 @@ impl Deliverer {
                 && self.dispatcher.seek_count(key) == scanned.run.seek_count;
             let stored = StoredMessages(shard);
             if is_current {
-                self.dispatcher.finish_filter_scan(key, scanned.range, unwanted, &stored)
+                self.dispatcher.finish_filter_scan(key, scanned.range, unmatched, &stored)
             } else {
                 Vec::new()
             }
@@ -100,7 +100,7 @@ mod tests {
         offsets::OffsetRange,
         raft::{
             Proposed,
-            testing::{Alone, QUEUE},
+            testing::{IsolatedNode, QUEUE},
         },
         random::Random,
     };
@@ -110,8 +110,8 @@ mod tests {
     const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };
 
     /// Leads a queue with a filtered group that has acked as many separate ranges as it may.
-    async fn at_its_limit() -> Alone {
-        let node = Alone::start(None).await;
+    async fn at_its_limit() -> IsolatedNode {
+        let node = IsolatedNode::start(None).await;
         node.lead().await;
         let GroupKey { queue, group } = KEY;
         let (name, settings) = ("orders".to_owned(), Settings::default());

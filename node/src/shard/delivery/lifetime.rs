@@ -7,7 +7,7 @@ use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     super::questions::{Answer, ReadyError},
-    Deliverer, Turn,
+    Deliverer, OrderedStep,
 };
 use crate::{
     broker::{Command, Outcome, Queue, QueueChange},
@@ -17,7 +17,7 @@ use crate::{
 };
 
 /// A command to retire a queue that came back from replication.
-pub(super) struct Retiring {
+pub(super) struct RetireResult {
     queue: QueueId,
     result: Result<CommandOutcome, ProposeError>,
     /// The caller that has asked for it, and how many messages were ready.
@@ -85,13 +85,13 @@ impl Deliverer {
         let outcome = self.group.propose_later(Proposed::shard(&command), None).await;
         let retiring = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
-            Turn::Retired(Retiring { queue, result, caller })
+            OrderedStep::Retired(RetireResult { queue, result, caller })
         };
         self.settling.push_back(retiring.boxed());
     }
 
     /// Notes the outcome of a command to retire a queue, and tells its caller. Returns false if it is unknown.
-    pub(super) fn on_retired(&mut self, retiring: Retiring) -> bool {
+    pub(super) fn on_retired(&mut self, retiring: RetireResult) -> bool {
         let queue = retiring.queue;
         self.deletions.set_retiring(queue, false);
         self.touched.insert(queue);
@@ -104,7 +104,7 @@ impl Deliverer {
     }
 }
 
-impl Retiring {
+impl RetireResult {
     /// Tells the caller the outcome. Returns false if this node may no longer lead.
     pub(super) fn answer(self) -> bool {
         let goes_on = matches!(self.result, Ok(_) | Err(ProposeError::FeatureLevelTooLow { .. }));

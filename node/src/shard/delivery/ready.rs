@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// The default group of a queue, and its counts.
-struct Described {
+struct DefaultGroupCounts {
     key: Option<GroupKey>,
     counts: ReadyCounts,
     /// The end of the queue that the counts are true for.
@@ -126,7 +126,7 @@ impl Deliverer {
         ready
     }
 
-    fn describe(&self, id: QueueId) -> Result<Described, ReadyError> {
+    fn describe(&self, id: QueueId) -> Result<DefaultGroupCounts, ReadyError> {
         self.group.replica().with_messages(|shard| {
             let queue =
                 shard.queue(id).filter(|queue| !queue.is_retired()).ok_or(ReadyError::QueueNotFound)?;
@@ -137,12 +137,12 @@ impl Deliverer {
                     let ready_messages = ready_count(&self.dispatcher, shard, key);
                     let counts =
                         ReadyCounts { ready_messages, consumers: self.dispatcher.counts(key).consumers };
-                    Described { key: Some(key), counts, end }
+                    DefaultGroupCounts { key: Some(key), counts, end }
                 }
                 // The group would begin at the first message.
                 None => {
                     let counts = ReadyCounts { ready_messages: queue.listed_count(), consumers: 0 };
-                    Described { key: None, counts, end: queue.next_offset() }
+                    DefaultGroupCounts { key: None, counts, end: queue.next_offset() }
                 }
             })
         })
@@ -150,7 +150,7 @@ impl Deliverer {
 
     async fn discard(&mut self, queue: QueueId, before: Offset, counted: Answer<u64>, reply: SettleReply) {
         let key = match self.describe(queue) {
-            Ok(Described { key: Some(key), .. }) => key,
+            Ok(DefaultGroupCounts { key: Some(key), .. }) => key,
             described => {
                 let _ = (counted.send(described.map(|_| 0)), reply.send(Ok(Vec::new())));
                 return;
@@ -184,7 +184,7 @@ impl Deliverer {
             _ => Ok(described),
         });
         match checked {
-            Ok(Described { counts, end, .. }) => {
+            Ok(DefaultGroupCounts { counts, end, .. }) => {
                 // A publish may be ahead of the command in the log.
                 self.retire(queue, condition.empty.then_some(end), Some((counts.ready_messages, reply)))
                     .await;

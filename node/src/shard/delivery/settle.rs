@@ -9,9 +9,9 @@ use super::{
         handle::{SettleError, SettleItem, SettleKind, Unsettled},
         pending_settlements::{PendingSettlements, later},
         stored::StoredMessages,
-        tracked_group::InFlight,
+        tracked_group::InFlightCounts,
     },
-    Deliverer, SettleReply, Turn,
+    Deliverer, OrderedStep, SettleReply,
     backoff::{Wait, wait_after_nack},
 };
 use crate::{
@@ -25,11 +25,11 @@ use crate::{
 };
 
 /// A settlement that came back from replication.
-pub(super) struct Settling {
+pub(super) struct SettlementResult {
     /// `None` if it was not about one group.
     key: Option<GroupKey>,
     /// Counts of the messages that it settles, if its group is tracked.
-    ended: InFlight,
+    ended: InFlightCounts,
     result: Result<CommandOutcome, ProposeError>,
     unsettled: Vec<Unsettled>,
     reply: Option<SettleReply>,
@@ -178,7 +178,7 @@ impl Deliverer {
             } => Some(GroupKey { queue, group }),
             _ => None,
         };
-        let mut ended = InFlight::default();
+        let mut ended = InFlightCounts::default();
         if let Some(tracked) = key.and_then(|key| self.tracked.get_mut(&key)) {
             ended = ended_by(command);
             tracked.on_proposed(ended, millis(self.clock.monotonic()));
@@ -196,13 +196,13 @@ impl Deliverer {
         };
         let settling = async move {
             let result = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
-            Turn::Settled(Settling { key, ended, result, unsettled, reply })
+            OrderedStep::Settled(SettlementResult { key, ended, result, unsettled, reply })
         };
         self.settling.push_back(settling.boxed());
     }
 
     /// Notes that a settlement is applied, and answers it. Returns false if it was not replicated.
-    pub(super) fn on_settled(&mut self, settling: Settling) -> bool {
+    pub(super) fn on_settled(&mut self, settling: SettlementResult) -> bool {
         if let Some(key) = settling.key {
             // Until now, the group may have had too many separate acks to be scanned.
             self.dispatcher.schedule_filter_scan(key);
@@ -215,12 +215,12 @@ impl Deliverer {
 }
 
 /// Returns how many messages a command ends.
-fn ended_by(command: &Command) -> InFlight {
+fn ended_by(command: &Command) -> InFlightCounts {
     let count = |ranges: &[OffsetRange]| ranges.iter().map(|range| range.count).sum::<u64>();
     match command {
         Command::Settle { acks, returns, expired, .. } => {
             let requeued = returns.iter().filter(|back| !back.rejected && back.not_before_ms == 0);
-            InFlight {
+            InFlightCounts {
                 messages: count(acks)
                     + count(expired)
                     + returns.iter().map(|back| back.range.count).sum::<u64>(),
@@ -228,9 +228,9 @@ fn ended_by(command: &Command) -> InFlight {
             }
         }
         Command::Change { change: QueueChange::Overflow { ranges, .. }, .. } => {
-            InFlight { messages: count(ranges), requeued: 0 }
+            InFlightCounts { messages: count(ranges), requeued: 0 }
         }
-        _ => InFlight::default(),
+        _ => InFlightCounts::default(),
     }
 }
 
@@ -242,8 +242,8 @@ pub(super) fn redelivery_delay_ms(group: &RaftGroup, key: GroupKey, attempt: u32
 }
 
 /// Answers a settlement with its outcome. Returns false if it was not replicated.
-pub(super) fn answer(settling: Settling) -> bool {
-    let Settling { result, unsettled, reply, .. } = settling;
+pub(super) fn answer(settling: SettlementResult) -> bool {
+    let SettlementResult { result, unsettled, reply, .. } = settling;
     let replicated = result.is_ok();
     let answer = match result {
         Ok(CommandOutcome::Shard(

@@ -18,7 +18,7 @@ use crate::{
     offsets::OffsetRuns,
     raft::{
         CommandOutcome, Proposed,
-        testing::{Alone, QUEUE, SetTime},
+        testing::{IsolatedNode, QUEUE, SetTime},
     },
     shard::{
         DeadLetterBatch, FilterPredicate, InternalClientError, ReadyError, RetireIf, SettleItem, SettleKind,
@@ -69,7 +69,7 @@ fn large_groups_have_longer_to_come_back_up_to_the_whole_grace() {
 
 /// A node that leads one declared queue.
 struct Leader {
-    node: Alone,
+    node: IsolatedNode,
     /// The clock of the delivery task. It is far ahead of that of the log, so each time to live is over on arrival.
     time: Arc<SetTime>,
     catalog: Arc<Catalog>,
@@ -79,7 +79,7 @@ struct Leader {
 
 impl Leader {
     async fn of(settings: Settings) -> Self {
-        let node = Alone::start(None).await;
+        let node = IsolatedNode::start(None).await;
         node.lead().await;
         // Acks wait for a moment by the clock of the log.
         let log_time = Arc::clone(&node.time);
@@ -104,7 +104,7 @@ impl Leader {
         Self::start(node, time, Arc::default()).await
     }
 
-    async fn start(node: Alone, time: Arc<SetTime>, catalog: Arc<Catalog>) -> Self {
+    async fn start(node: IsolatedNode, time: Arc<SetTime>, catalog: Arc<Catalog>) -> Self {
         let (depose, deposed) = oneshot::channel();
         let random = Random::seeded(node.group().last_log_index());
         let env = DeliveryEnv { clock: Clock::from_source(time.clone()), random, grace: GRACE };

@@ -5,8 +5,8 @@ use tokio::sync::oneshot;
 
 use super::{
     super::{
-        handle::{JoinError, Subscribed},
-        tracked_group::{Census, TrackedGroup, is_counted},
+        handle::{JoinError, SubscribeReply},
+        tracked_group::{ConsumerCounts, TrackedGroup, is_counted},
     },
     Deliverer,
 };
@@ -17,10 +17,10 @@ use crate::{
 
 /// A consumer that gets its credit and its answer once a replicated summary counts it. So the next leader knows of
 /// every consumer that was told that it is one, and the others need not wait meanwhile.
-pub(super) struct Joining {
+pub(super) struct PendingConsumer {
     pub(super) credit: Credit,
-    pub(super) subscribed: Subscribed,
-    pub(super) reply: oneshot::Sender<Result<Subscribed, JoinError>>,
+    pub(super) subscribed: SubscribeReply,
+    pub(super) reply: oneshot::Sender<Result<SubscribeReply, JoinError>>,
 }
 
 impl Deliverer {
@@ -151,10 +151,10 @@ impl Deliverer {
         }
     }
 
-    fn census(&self, key: GroupKey) -> Census {
+    fn census(&self, key: GroupKey) -> ConsumerCounts {
         let (streams, newest) = self.members.census(key);
         let joining = self.joining.get(&key).map_or(&[][..], Vec::as_slice);
-        Census {
+        ConsumerCounts {
             streams,
             newest,
             occupancy: self.dispatcher.occupancy(key),

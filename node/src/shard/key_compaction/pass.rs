@@ -115,7 +115,7 @@ impl Pass {
         }
     }
 
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.newest.len() < self.limits.keys
     }
 
@@ -126,7 +126,7 @@ impl Pass {
 
     /// Notes the keys of the next uncleaned block, if there is room.
     pub(super) fn map(&mut self, block: &Block) {
-        if self.has_room() {
+        if self.has_capacity() {
             self.newest.extend(block.placed().filter_map(|(offset, record)| Some((record.key?, offset))));
             self.extend_to(block.range.end());
         }
@@ -143,8 +143,8 @@ impl Pass {
         let is_replaced = block.placed().all(|(offset, record)| self.is_replaced(offset, record));
         // Also if only its last message is still kept: an earlier pass may have spared that for the others.
         let is_shared = block.range.count > 1 && !is_replaced;
-        let has_room = self.shared_keys.len().max(self.shared_blocks.len()) < self.limits.shared_keys;
-        let place = (is_shared && has_room).then_some(self.shared_blocks.len());
+        let has_capacity = self.shared_keys.len().max(self.shared_blocks.len()) < self.limits.shared_keys;
+        let place = (is_shared && has_capacity).then_some(self.shared_blocks.len());
         // Counts one too many until the end, or the block could be dropped before all of it is judged.
         self.shared_blocks.push(SharedBlock { range: block.range, live_count: 1 });
         let here = self.shared_blocks.len() - 1;

@@ -27,16 +27,16 @@ pub(super) struct Message {
 
 #[derive(Default)]
 pub(super) struct Group {
-    pub(super) fates: Vec<Fate>,
+    pub(super) fates: Vec<MessageState>,
     /// What the leader knows besides.
-    pub(super) at_work: BTreeMap<usize, AtWork>,
+    pub(super) at_work: BTreeMap<usize, DeliveryState>,
     pub(super) seek_count: u32,
     next_dead_letter: u64,
 }
 
 /// What the log says of a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
+pub(super) enum MessageState {
     Open {
         attempts: u32,
         not_before_ms: u64,
@@ -50,7 +50,7 @@ pub(super) enum Fate {
 
 /// What a leader is doing with a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum AtWork {
+pub(super) enum DeliveryState {
     With {
         consumer: ConsumerId,
         attempt: u32,
@@ -84,8 +84,8 @@ impl Model {
                 self.settings.clone_from(settings);
                 if settings.dead_letter_queue.is_none() {
                     for fate in self.groups.iter_mut().flat_map(|group| &mut group.fates) {
-                        if matches!(fate, Fate::GivenUp { .. }) {
-                            *fate = Fate::Gone;
+                        if matches!(fate, MessageState::GivenUp { .. }) {
+                            *fate = MessageState::Gone;
                         }
                     }
                 }
@@ -93,7 +93,7 @@ impl Model {
             }
             Command::PurgeQueue { .. } => {
                 self.floor = self.messages.len();
-                self.groups.iter_mut().for_each(|group| group.fates.fill(Fate::Gone));
+                self.groups.iter_mut().for_each(|group| group.fates.fill(MessageState::Gone));
             }
             Command::SeekGroup { group, to: Position::Offset(to), .. } => {
                 self.seek(group.get() as usize - 1, to.get() as usize);
@@ -106,8 +106,8 @@ impl Model {
             }
             Command::DeadLettersMoved { group, up_to, .. } => {
                 for fate in &mut self.groups[group.get() as usize - 1].fates {
-                    if matches!(fate, Fate::GivenUp { sequence } if *sequence <= up_to.get()) {
-                        *fate = Fate::Gone;
+                    if matches!(fate, MessageState::GivenUp { sequence } if *sequence <= up_to.get()) {
+                        *fate = MessageState::Gone;
                     }
                 }
             }
@@ -118,7 +118,7 @@ impl Model {
 
     /// Whether a group could deliver a message if its key and its time to live did not matter.
     pub(super) fn is_due(&self, group: usize, offset: usize, now_ms: u64) -> bool {
-        let Fate::Open { not_before_ms, .. } = self.groups[group].fates[offset] else { return false };
+        let MessageState::Open { not_before_ms, .. } = self.groups[group].fates[offset] else { return false };
         not_before_ms.max(self.messages[offset].properties.deliver_at_ms) <= now_ms
             && !self.groups[group].at_work.contains_key(&offset)
     }
@@ -127,10 +127,10 @@ impl Model {
     pub(super) fn is_held_up(&self, group: usize, offset: usize, now_ms: u64) -> bool {
         let slot = |offset: usize| self.messages[offset].properties.key_slot;
         let holds_up = |other: &usize| {
-            let Fate::Open { attempts, .. } = self.groups[group].fates[*other] else { return false };
+            let MessageState::Open { attempts, .. } = self.groups[group].fates[*other] else { return false };
             match self.groups[group].at_work.get(other) {
-                Some(AtWork::With { .. } | AtWork::Returning) => true,
-                Some(AtWork::Done) => false,
+                Some(DeliveryState::With { .. } | DeliveryState::Returning) => true,
+                Some(DeliveryState::Done) => false,
                 None if self.is_due(group, *other, now_ms) => *other < offset,
                 None => attempts > 0,
             }
@@ -158,7 +158,7 @@ impl Model {
             }
         }
         for group in &mut self.groups {
-            group.fates.resize(self.messages.len(), Fate::Open { attempts: 0, not_before_ms: 0 });
+            group.fates.resize(self.messages.len(), MessageState::Open { attempts: 0, not_before_ms: 0 });
         }
         self.drop_oldest();
     }
@@ -167,17 +167,17 @@ impl Model {
         let has_dead_letter_queue = self.settings.dead_letter_queue.is_some();
         let group = &mut self.groups[number];
         for offset in acks.iter().copied().flat_map(offsets) {
-            group.fates[offset] = Fate::Gone;
+            group.fates[offset] = MessageState::Gone;
         }
         for back in returns {
             for offset in offsets(back.range) {
-                let Fate::Open { attempts, not_before_ms } = group.fates[offset] else { continue };
+                let MessageState::Open { attempts, not_before_ms } = group.fates[offset] else { continue };
                 // An older return changes nothing.
                 let (attempts, not_before_ms) = match attempts > back.attempt {
                     true => (attempts, not_before_ms),
                     false => (back.attempt, back.not_before_ms),
                 };
-                group.fates[offset] = Fate::Open { attempts, not_before_ms };
+                group.fates[offset] = MessageState::Open { attempts, not_before_ms };
                 if back.rejected || attempts >= self.settings.max_deliveries {
                     group.give_up(offset, has_dead_letter_queue);
                 }
@@ -194,7 +194,7 @@ impl Model {
 
     fn seek(&mut self, number: usize, to: usize) {
         let group = &mut self.groups[number];
-        let has_dead_letters = group.fates.iter().any(|fate| matches!(fate, Fate::GivenUp { .. }));
+        let has_dead_letters = group.fates.iter().any(|fate| matches!(fate, MessageState::GivenUp { .. }));
         if to > self.messages.len() || has_dead_letters {
             return;
         }
@@ -202,8 +202,8 @@ impl Model {
         group.at_work.clear();
         for (offset, message) in self.messages.iter().enumerate() {
             let is_there = offset >= to.max(self.floor) && !self.freed.contains(&message.part);
-            let open = Fate::Open { attempts: 0, not_before_ms: 0 };
-            group.fates[offset] = if is_there { open } else { Fate::Gone };
+            let open = MessageState::Open { attempts: 0, not_before_ms: 0 };
+            group.fates[offset] = if is_there { open } else { MessageState::Gone };
         }
     }
 
@@ -212,7 +212,8 @@ impl Model {
         let Some(max) = self.settings.max_messages else { return };
         let keeps_acked = self.settings.retention == Retention::Limits;
         let counts = |offset: &usize| {
-            keeps_acked || self.groups.iter().any(|group| matches!(group.fates[*offset], Fate::Open { .. }))
+            keeps_acked
+                || self.groups.iter().any(|group| matches!(group.fates[*offset], MessageState::Open { .. }))
         };
         let counting: Vec<_> = (self.floor..self.messages.len()).filter(counts).collect();
         let Some(&last) = counting.len().checked_sub(max as usize + 1).and_then(|last| counting.get(last))
@@ -224,7 +225,7 @@ impl Model {
         for group in &mut self.groups {
             for offset in 0..self.floor {
                 if keeps_acked {
-                    group.fates[offset] = Fate::Gone;
+                    group.fates[offset] = MessageState::Gone;
                 } else {
                     group.give_up(offset, has_dead_letter_queue);
                 }
@@ -237,7 +238,8 @@ impl Model {
         if self.settings.retention == Retention::Limits {
             return;
         }
-        let is_gone = |offset: usize| self.groups.iter().all(|group| group.fates[offset] == Fate::Gone);
+        let is_gone =
+            |offset: usize| self.groups.iter().all(|group| group.fates[offset] == MessageState::Gone);
         let first = (0..self.messages.len()).find(|offset| !is_gone(*offset));
         self.floor = self.floor.max(first.unwrap_or(self.messages.len()));
         let all = || self.messages.iter().enumerate();
@@ -249,25 +251,25 @@ impl Model {
 
 impl Group {
     fn give_up(&mut self, offset: usize, has_dead_letter_queue: bool) {
-        if !matches!(self.fates[offset], Fate::Open { .. }) {
+        if !matches!(self.fates[offset], MessageState::Open { .. }) {
             return;
         }
-        self.fates[offset] = Fate::Gone;
+        self.fates[offset] = MessageState::Gone;
         if has_dead_letter_queue {
-            self.fates[offset] = Fate::GivenUp { sequence: self.next_dead_letter };
+            self.fates[offset] = MessageState::GivenUp { sequence: self.next_dead_letter };
             self.next_dead_letter += 1;
         }
     }
 
     /// Whether every message has found its end.
     pub(super) fn is_done(&self) -> bool {
-        self.fates.iter().all(|fate| !matches!(fate, Fate::Open { .. }))
+        self.fates.iter().all(|fate| !matches!(fate, MessageState::Open { .. }))
     }
 
     /// Returns the consumer of each message that one holds.
     pub(super) fn holders(&self) -> impl Iterator<Item = ConsumerId> {
         self.at_work.values().filter_map(|at_work| match *at_work {
-            AtWork::With { consumer, .. } => Some(consumer),
+            DeliveryState::With { consumer, .. } => Some(consumer),
             _ => None,
         })
     }

@@ -13,7 +13,7 @@ use super::{
         stored::StoredMessages,
     },
     End, LEASE_MS, Step,
-    model::{AtWork, Group, Model, offsets},
+    model::{DeliveryState, Group, Model, offsets},
 };
 use crate::{
     broker::{BatchRun, BlockSpan, Command, EntryMeta, Position, Return, Settings, Shard},
@@ -40,7 +40,7 @@ pub(super) struct World {
     /// What the leader has sent into the log, each with the consumer that waits for an answer.
     under_way: VecDeque<(Command, Option<usize>)>,
     model: Model,
-    holds: [Hold; 2],
+    holds: [GracePeriod; 2],
     clients: [Client; 4],
     /// Until when the last settlement of each consumer may have renewed its leases, by the steady clock.
     renewed_until_ms: BTreeMap<ConsumerId, u64>,
@@ -61,7 +61,7 @@ struct Client {
 
 /// How long a group is held back for the consumers of an earlier leader.
 #[derive(Default)]
-struct Hold {
+struct GracePeriod {
     /// By the steady clock.
     until_ms: u64,
     /// The consumers that have come back, by their earlier ids.
@@ -83,7 +83,7 @@ impl World {
             last_index: 0,
             under_way: VecDeque::new(),
             model: Model::new(settings.clone()),
-            holds: [Hold::default(), Hold::default()],
+            holds: [GracePeriod::default(), GracePeriod::default()],
             clients: [(); 4].map(|()| Client::default()),
             renewed_until_ms: BTreeMap::new(),
             last_consumer: 0,
@@ -193,7 +193,7 @@ impl World {
             for (group, before) in seek_counts.into_iter().enumerate() {
                 if self.seek_counts()[group] > before {
                     // No consumer claims what was delivered before a group was moved.
-                    self.holds[group] = Hold::default();
+                    self.holds[group] = GracePeriod::default();
                 }
             }
             if let (Some(slot), Command::Settle { acks, returns, .. }) = (slot, command) {
@@ -204,7 +204,7 @@ impl World {
             }
         }
         self.on_events();
-        self.check_fates();
+        self.check_message_states();
     }
 
     fn seek_counts(&self) -> [u32; 2] {
@@ -235,10 +235,13 @@ impl World {
         add_all_groups(&mut self.dispatcher, &self.core, until_ms);
         for (hold, group) in self.holds.iter_mut().zip(&mut self.model.groups) {
             group.at_work.clear();
-            *hold = Hold { until_ms: if group.is_done() { 0 } else { until_ms }, ..Hold::default() };
+            *hold = GracePeriod {
+                until_ms: if group.is_done() { 0 } else { until_ms },
+                ..GracePeriod::default()
+            };
         }
         self.clients.iter_mut().for_each(|client| client.id = None);
-        self.check_fates();
+        self.check_message_states();
     }
 
     fn join(&mut self, slot: usize) {
@@ -313,7 +316,7 @@ impl World {
                     self.clients[slot].has.retain(|offset, _| !offsets(part).contains(offset));
                     continue;
                 };
-                let at_work = if end == End::Ack { AtWork::Done } else { AtWork::Returning };
+                let at_work = if end == End::Ack { DeliveryState::Done } else { DeliveryState::Returning };
                 self.model.groups[group].at_work.extend(offsets(part).map(|offset| (offset, at_work)));
                 let backoff_ms = self.core.queue(QUEUE).unwrap().settings().redelivery.delay_after(attempt);
                 let back = |delay_ms, rejected| {
@@ -367,7 +370,7 @@ impl World {
     }
 }
 
-impl Hold {
+impl GracePeriod {
     fn note_back(&mut self, claim: &Claim, id: ConsumerId, steady_ms: u64, others_until_ms: u64) {
         // It has not come back twice.
         self.back.retain(|_, back| *back != claim.before);

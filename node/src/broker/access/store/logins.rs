@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, sync::Arc};
 use skein_proto::{features::FeatureLevel, ids::UserId};
 
 use super::{
-    AccessCommand, AccessKey, AccessOutcome, AccessRecord, AccessStore, Applied, PasswordVerifier,
+    AccessCommand, AccessKey, AccessOutcome, AccessRecord, AccessResult, AccessStore, PasswordVerifier,
     has_credential,
 };
 use crate::broker::access::{FormerPassword, Logins, SecretBytes, User};
@@ -60,7 +60,7 @@ impl AccessStore {
         user: &str,
         subjects: &BTreeSet<String>,
         now_ms: u64,
-    ) -> Applied {
+    ) -> AccessResult {
         let user = self.access.user(user).ok_or(AccessOutcome::UserNotFound)?;
         let (id, logins) = (user.id, &self.access.logins);
         for subject in subjects {

@@ -8,7 +8,7 @@ use super::{Access, AccessKey, AccessStore, QueueType, Quota, User};
 
 /// The result of a merge.
 #[derive(Debug, Default)]
-pub(in crate::broker) struct Merged {
+pub(in crate::broker) struct MergeResult {
     /// The id that each user has here, by its id in the backup.
     pub(in crate::broker) ids: BTreeMap<UserId, UserId>,
     pub(in crate::broker) users_without_tokens: Vec<String>,
@@ -23,7 +23,7 @@ impl AccessStore {
         backup: &Self,
         may_require_authentication: bool,
         level: FeatureLevel,
-    ) -> Merged {
+    ) -> MergeResult {
         let (head, before) = (self.head(), Arc::clone(&self.access));
         for namespace in backup.access.namespaces() {
             // Even beyond the limit: each queue of the backup needs its namespace.
@@ -38,7 +38,7 @@ impl AccessStore {
         }
         let after_backup = backup.access.users().map(|user| UserId::new(user.id.get() + 1)).max();
         self.next_user = self.next_user.max(after_backup.unwrap_or(self.next_user));
-        let mut merged = Merged::default();
+        let mut merged = MergeResult::default();
         for user in backup.access.users() {
             let (id, keeps_tokens) = self.merge_user(user, level);
             self.merge_jwt_subjects(id, user, &backup.access, &before);

@@ -66,9 +66,9 @@ impl ModelGroup {
                     State::Open { attempts: back.attempt, not_before_ms: back.not_before_ms };
             }
             if back.rejected {
-                self.give_up_one(place, DeadLetterReason::Rejected, settings, now_ms);
+                self.declare_one_dead(place, DeadLetterReason::Rejected, settings, now_ms);
             } else if known.max(back.attempt) >= settings.max_deliveries {
-                self.give_up_one(place, DeadLetterReason::MaxDeliveries, settings, now_ms);
+                self.declare_one_dead(place, DeadLetterReason::MaxDeliveries, settings, now_ms);
             }
         }
     }
@@ -81,7 +81,7 @@ impl ModelGroup {
         now_ms: u64,
     ) {
         for place in self.in_range(range) {
-            self.give_up_one(place, reason, settings, now_ms);
+            self.declare_one_dead(place, reason, settings, now_ms);
         }
     }
 
@@ -109,7 +109,7 @@ impl ModelGroup {
         (0..self.states.len()).filter(|&place| range.contains(Offset::new(place as u64))).collect()
     }
 
-    fn give_up_one(&mut self, place: usize, reason: DeadLetterReason, settings: &Settings, at_ms: u64) {
+    fn declare_one_dead(&mut self, place: usize, reason: DeadLetterReason, settings: &Settings, at_ms: u64) {
         let State::Open { attempts, .. } = self.states[place] else {
             return;
         };

@@ -183,7 +183,7 @@ impl ModelQueue {
         if ![0, self.settings.partitions].contains(&partitions) {
             return Outcome::PartitionsChanged;
         }
-        if !self.has_room(count.into(), span.length.into()) {
+        if !self.has_capacity(count.into(), span.length.into()) {
             return Outcome::QueueFull;
         }
         if let Some((id, _)) = producer {
@@ -211,7 +211,7 @@ impl ModelQueue {
                 Ok(Some(PublishedBatch { first, count }))
             }
             Some(refused) => Err(refused),
-            None if self.has_room(part.count.into(), part.block.length.into()) => Ok(None),
+            None if self.has_capacity(part.count.into(), part.block.length.into()) => Ok(None),
             None => Err(Outcome::QueueFull),
         }
     }
@@ -282,7 +282,7 @@ impl ModelQueue {
         let end = self.messages.len();
         let place = match position {
             Position::First => self.length_floor,
-            Position::Last => (0..end).rfind(|&offset| self.is_kept(offset)).unwrap_or(end),
+            Position::Last => (0..end).rfind(|&offset| self.is_retained(offset)).unwrap_or(end),
             Position::Next => end,
             Position::Offset(offset) if offset.get() > end as u64 => {
                 return Err(Outcome::PositionAfterEnd { next_offset: Offset::new(end as u64) });
@@ -361,16 +361,16 @@ impl ModelQueue {
         blocks.into_iter()
     }
 
-    fn is_kept(&self, offset: usize) -> bool {
+    fn is_retained(&self, offset: usize) -> bool {
         offset >= self.first && self.kept.get(offset).is_some_and(|kept| *kept)
     }
 
     fn next_kept(&self, from: usize) -> Option<usize> {
-        (from..self.messages.len()).find(|&offset| self.is_kept(offset))
+        (from..self.messages.len()).find(|&offset| self.is_retained(offset))
     }
 
     fn message_count(&self) -> u64 {
-        (0..self.messages.len()).filter(|&offset| self.is_kept(offset)).count() as u64
+        (0..self.messages.len()).filter(|&offset| self.is_retained(offset)).count() as u64
     }
 
     pub(super) fn check(&self, id: QueueId, shard: &Shard) {
@@ -409,7 +409,7 @@ impl ModelQueue {
 
     fn check_message(&self, id: QueueId, shard: &Shard, offset: usize) {
         let queue = shard.queue(id).unwrap();
-        let kept = self.messages.get(offset).filter(|_| self.is_kept(offset));
+        let kept = self.messages.get(offset).filter(|_| self.is_retained(offset));
         let expected = kept.map(|block| {
             let skip = offset as u32 - block.first.get() as u32;
             BlockSlice {

@@ -14,17 +14,23 @@ fn set(ids: &[u64]) -> BTreeSet<NodeId> {
 }
 
 /// The next step of a shard that node 1 leads.
-fn next(voters: &[u64], learners: &[u64], wanted: &[u64], replaced: &[(u64, u64)], fit: &[u64]) -> Step {
+fn next(
+    voters: &[u64],
+    learners: &[u64],
+    desired_nodes: &[u64],
+    replaced: &[(u64, u64)],
+    fit: &[u64],
+) -> Step {
     let replicas = ReplicaSet { voters: set(voters), learners: set(learners), ..ReplicaSet::default() };
     let replaced: Vec<_> = replaced.iter().map(|(gone, by)| (NodeId::new(*gone), NodeId::new(*by))).collect();
-    let (wanted, fit) = (set(wanted), set(fit));
+    let (desired_nodes, fit) = (set(desired_nodes), set(fit));
     let steady: BTreeSet<_> = fit.iter().copied().chain(set(&[9])).collect();
     let leader = NodeId::new(1);
     let (drained, low_on_disk, held) = (&set(&[2, 4]), &set(&[4, 5]), &set(&[7]));
-    Known {
+    PlanInputs {
         leader,
         replicas: &replicas,
-        wanted: &wanted,
+        desired_nodes: &desired_nodes,
         replaced: &replaced,
         held,
         drained,
@@ -97,11 +103,11 @@ fn who_is_held_keeps_its_replica() {
     assert_eq!(next(&[1, 2], &[7], &[1, 2, 9], &[], &[1, 2, 7]), Step::Add(NodeId::new(9)));
     // A leader that is held hands over all the same.
     let replicas = ReplicaSet { voters: set(&[1, 2]), ..ReplicaSet::default() };
-    let (wanted, both, none) = (set(&[2]), set(&[1, 2]), BTreeSet::new());
-    let known = Known {
+    let (desired_nodes, both, none) = (set(&[2]), set(&[1, 2]), BTreeSet::new());
+    let known = PlanInputs {
         leader: NodeId::new(1),
         replicas: &replicas,
-        wanted: &wanted,
+        desired_nodes: &desired_nodes,
         replaced: &[],
         held: &both,
         drained: &none,
@@ -153,7 +159,7 @@ impl World {
     /// Takes one step and checks it. Returns false if there is nothing to do.
     fn step(
         &mut self,
-        wanted: &BTreeSet<NodeId>,
+        desired_nodes: &BTreeSet<NodeId>,
         replaced: &[(NodeId, NodeId)],
         stops_half: bool,
         is_held: bool,
@@ -166,10 +172,10 @@ impl World {
         let carries = |voters: &BTreeSet<NodeId>| voters.intersection(&fit).count() > voters.len() / 2;
         let none = &BTreeSet::new();
         let held = if is_held { &self.replicas.nodes().collect() } else { none };
-        let known = Known {
+        let known = PlanInputs {
             leader: self.leader,
             replicas: &self.replicas,
-            wanted,
+            desired_nodes,
             replaced,
             held,
             drained: none,
@@ -181,7 +187,7 @@ impl World {
             Step::Settled => return false,
             Step::Wait(_) => return !self.behind.is_empty(),
             Step::Add(node) => {
-                assert!(wanted.contains(&node) && self.replicas.learners.insert(node));
+                assert!(desired_nodes.contains(&node) && self.replicas.learners.insert(node));
                 self.behind.insert(node, 3);
             }
             Step::Drop(node) => {
@@ -207,7 +213,7 @@ impl World {
                 for gone in &goes {
                     // A node does not leave before the node that takes its place is a voter.
                     let by = replaced.iter().find(|(of, _)| of == gone).map(|(_, by)| by);
-                    assert!(!wanted.contains(gone) && by.is_none_or(|by| voters.contains(by)));
+                    assert!(!desired_nodes.contains(gone) && by.is_none_or(|by| voters.contains(by)));
                 }
                 self.replicas.learners.retain(|node| !voters.contains(node));
                 if stops_half {
@@ -241,15 +247,15 @@ proptest! {
             is_catalog,
         };
         let last = rounds.len() - 1;
-        for (place, (wanted, up, choices)) in rounds.iter().enumerate() {
-            let wanted = as_set(wanted);
+        for (place, (desired_nodes, up, choices)) in rounds.iter().enumerate() {
+            let desired_nodes = as_set(desired_nodes);
             // Some of the nodes that leave are replaced by some of those that come.
-            let goes = world.replicas.voters.difference(&wanted).copied();
-            let replaced: Vec<_> = goes.zip(wanted.difference(&world.replicas.voters).copied()).collect();
+            let goes = world.replicas.voters.difference(&desired_nodes).copied();
+            let replaced: Vec<_> = goes.zip(desired_nodes.difference(&world.replicas.voters).copied()).collect();
             let replaced = &replaced[..replaced.len().min(choices.iter().filter(|choice| **choice).count())];
             world.up = as_set(up);
             if place == last {
-                let all = wanted.iter().chain(&world.replicas.voters).chain(&world.replicas.old_voters);
+                let all = desired_nodes.iter().chain(&world.replicas.voters).chain(&world.replicas.old_voters);
                 world.up.extend(all.copied().collect::<Vec<_>>());
             }
             // A leader needs a quorum that elects it.
@@ -266,12 +272,12 @@ proptest! {
             world.leader = *world.replicas.voters.intersection(&electable).next().unwrap();
             let mut steps = 0;
             let is_held = is_catalog && place != last;
-            while world.step(&wanted, replaced, place != last && choices[steps % choices.len()], is_held) {
+            while world.step(&desired_nodes, replaced, place != last && choices[steps % choices.len()], is_held) {
                 steps += 1;
                 prop_assert!(steps < 200, "it does not end");
             }
             if place == last {
-                prop_assert_eq!(&world.replicas.voters, &wanted);
+                prop_assert_eq!(&world.replicas.voters, &desired_nodes);
                 prop_assert!(world.replicas.learners.is_empty() && !world.replicas.is_changing);
             }
         }

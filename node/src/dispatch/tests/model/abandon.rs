@@ -10,15 +10,15 @@ type Message = (usize, usize);
 
 #[derive(Default)]
 pub(super) struct Records {
-    ways: BTreeMap<ConsumerId, Way>,
+    ways: BTreeMap<ConsumerId, ConsumerProgress>,
     /// The latest delivery of each message.
-    latest: BTreeMap<Message, Latest>,
+    latest: BTreeMap<Message, LatestDelivery>,
     /// How many consumers each suspect has seen die, and the most that one may hold with it.
     suspects: BTreeMap<Message, (u32, u64)>,
 }
 
 #[derive(Default)]
-struct Way {
+struct ConsumerProgress {
     delivered: u64,
     passed_below: u64,
     stalled_at: Option<u64>,
@@ -27,10 +27,10 @@ struct Way {
 }
 
 #[derive(Clone, Copy)]
-struct Latest {
+struct LatestDelivery {
     place: u64,
     is_cut_short: bool,
-    held_max: u64,
+    unacked_max: u64,
 }
 
 impl Model {
@@ -38,19 +38,21 @@ impl Model {
     pub(super) fn note_delivered(&mut self, id: ConsumerId, message: Message) -> u64 {
         // After a second, a consumer may have run out of patience.
         let is_exempt = self.consumers[&id].polls || self.now.steady_ms >= Self::START_MS + 1_000;
-        assert!(self.has_room(id, message) || is_exempt, "it is isolated");
-        let held_max = self.held_max(message);
+        assert!(self.has_capacity(id, message) || is_exempt, "it is isolated");
+        let unacked_max = self.unacked_max(message);
         let way = self.records.ways.entry(id).or_default();
-        self.records.latest.insert(message, Latest { place: way.delivered, is_cut_short: false, held_max });
+        self.records
+            .latest
+            .insert(message, LatestDelivery { place: way.delivered, is_cut_short: false, unacked_max });
         way.delivered += 1;
         way.delivered - 1
     }
 
     /// Whether isolation lets a consumer take a message.
-    pub(super) fn has_room(&self, id: ConsumerId, message: Message) -> bool {
+    pub(super) fn has_capacity(&self, id: ConsumerId, message: Message) -> bool {
         let held = self.held_by(id);
-        let limits = held.iter().map(|held| self.records.latest[held].held_max);
-        limits.chain([self.held_max(message)]).all(|held_max| (held.len() as u64) < held_max)
+        let limits = held.iter().map(|held| self.records.latest[held].unacked_max);
+        limits.chain([self.unacked_max(message)]).all(|unacked_max| (held.len() as u64) < unacked_max)
     }
 
     /// Notes that a consumer has acked or nacked a message.
@@ -104,9 +106,9 @@ impl Model {
             if may_be_dead {
                 let again =
                     |&(deaths, max): &(u32, u64)| (deaths + 1, max.min(way.abandoned_count / 8).max(1));
-                let (deaths, held_max) = suspects.get(&message).map_or((1, u64::MAX), again);
+                let (deaths, unacked_max) = suspects.get(&message).map_or((1, u64::MAX), again);
                 let is_prime = is_begun && place == oldest && (deaths > 1 || attempt + 1 >= max_deliveries);
-                suspects.insert(message, (deaths, if is_prime { 1 } else { held_max }));
+                suspects.insert(message, (deaths, if is_prime { 1 } else { unacked_max }));
             } else if is_begun {
                 suspects.remove(&message);
             }
@@ -117,13 +119,13 @@ impl Model {
         ended
     }
 
-    fn held_max(&self, message: Message) -> u64 {
-        self.records.suspects.get(&message).map_or(u64::MAX, |&(_, held_max)| held_max)
+    fn unacked_max(&self, message: Message) -> u64 {
+        self.records.suspects.get(&message).map_or(u64::MAX, |&(_, unacked_max)| unacked_max)
     }
 
     fn renew(&mut self, id: ConsumerId, from: u64) {
         for message in self.held_by(id) {
-            let Latest { place, is_cut_short, .. } = self.records.latest[&message];
+            let LatestDelivery { place, is_cut_short, .. } = self.records.latest[&message];
             if let State::Leased { until_ms, .. } = &mut self.groups[message.0][message.1]
                 && place >= from
                 && !is_cut_short

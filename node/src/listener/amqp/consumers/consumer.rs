@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{
     super::context::ChannelContext,
-    outlet::Outlet,
+    outlet::DeliveryWriter,
     subscription::{Allowance, Feed, Subscription},
     tags::{Deadline, Run, Settle, Source, Tags},
 };
@@ -19,7 +19,7 @@ const TURN_BYTES: usize = 64 << 10;
 
 /// The consumer options that a client has requested.
 #[derive(Clone)]
-pub(super) struct Terms {
+pub(super) struct ConsumerSettings {
     /// `None` for the consumer that serves `basic.get` on a queue.
     pub(super) tag: Option<ShortString>,
     /// With the name of the whole queue.
@@ -45,7 +45,7 @@ pub(super) enum State {
 /// A consumer, from its first request until its last stream has ended.
 pub(super) struct Consumer {
     id: u64,
-    pub(super) terms: Terms,
+    pub(super) terms: ConsumerSettings,
     pub(super) state: State,
     pub(super) subscriptions: Vec<Subscription>,
     pub(super) is_partitioned: bool,
@@ -58,7 +58,7 @@ pub(super) struct Consumer {
 }
 
 impl Consumer {
-    pub(super) fn new(id: u64, terms: Terms, is_partitioned: bool) -> Self {
+    pub(super) fn new(id: u64, terms: ConsumerSettings, is_partitioned: bool) -> Self {
         Self {
             id,
             terms,
@@ -138,7 +138,7 @@ impl Consumer {
     /// they time out.
     pub(super) fn write(
         &mut self,
-        outlet: &mut Outlet,
+        outlet: &mut DeliveryWriter,
         tags: &mut Tags,
         mut count_max: u64,
         encode: impl Fn(&Outgoing<'_>, &mut BytesMut, Framing, u64, bool),
@@ -149,7 +149,7 @@ impl Consumer {
         self.next_partition = (partition + 1) % count;
         let (source, subscription) =
             (Source { consumer: self.id, partition }, &mut self.subscriptions[partition]);
-        let Terms { subscribe, no_ack, timeout, .. } = &self.terms;
+        let ConsumerSettings { subscribe, no_ack, timeout, .. } = &self.terms;
         let deadline = timeout.filter(|_| !no_ack).map(|timeout| Deadline { since: Instant::now(), timeout });
         let mut bytes_left = TURN_BYTES;
         while count_max > 0 && bytes_left > 0 && subscription.backlog.count() > 0 {

@@ -10,14 +10,14 @@ use super::super::{
 use crate::service::Charge;
 
 /// One channel's share of its connection's output.
-pub(super) struct Outlet {
+pub(super) struct DeliveryWriter {
     output: Output,
     framing: Framing,
     /// Where its last delivery ends.
     last: Position,
 }
 
-impl Outlet {
+impl DeliveryWriter {
     pub(super) fn new(context: &ChannelContext) -> Self {
         let framing = Framing { channel: context.number, frame_max: context.client.frame_max };
         Self { output: context.output.clone(), framing, last: Position::default() }

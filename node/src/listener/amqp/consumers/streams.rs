@@ -18,7 +18,7 @@ use tokio::time::{self, Instant, Sleep};
 use super::{
     super::context::ChannelContext,
     backlog::{History, offsets_of},
-    consumer::{Consumer, State, Terms},
+    consumer::{Consumer, ConsumerSettings, State},
     subscription::{Allowance, Feed, Subscription},
     tags::{Run, Settle, Source, Tags},
 };
@@ -37,7 +37,7 @@ pub(super) enum Event {
 /// A consumer has lost a stream for good, and is released.
 pub(super) struct Failure {
     pub(super) consumer: u64,
-    pub(super) terms: Terms,
+    pub(super) terms: ConsumerSettings,
     pub(super) was_active: bool,
     pub(super) error: Error,
 }
@@ -62,7 +62,7 @@ impl Streams {
     }
 
     /// Begins to open the streams of a new consumer.
-    pub(super) fn add(&mut self, terms: Terms) -> u64 {
+    pub(super) fn add(&mut self, terms: ConsumerSettings) -> u64 {
         self.last_id += 1;
         let partitions = self.context.service.partition_count(&self.context.request, &terms.subscribe.queue);
         let (mut consumer, allowance) =

@@ -12,7 +12,7 @@ use crate::{
         codec::{self, EntryHead, Proposed, metadata},
         state::{damage::RepairCounts, replica::Machine},
         testing::{
-            Alone,
+            IsolatedNode,
             damaged::{DAMAGED, SHARD, entries, log, whole_entry},
             fuzz::seeds,
             parts,
@@ -28,9 +28,9 @@ const OPEN_WAIT_MAX: Duration = Duration::from_secs(30);
 
 /// A clock by which a minute passes between two looks at it: no test waits for the others to agree.
 #[derive(Default)]
-struct Hasty(AtomicU64);
+struct FastClock(AtomicU64);
 
-impl TimeSource for Hasty {
+impl TimeSource for FastClock {
     fn monotonic(&self) -> Duration {
         Duration::from_secs(60 * self.0.fetch_add(1, Ordering::Relaxed))
     }
@@ -41,7 +41,7 @@ impl TimeSource for Hasty {
 }
 
 fn hasty() -> Clock {
-    Clock::from_source(Arc::new(Hasty::default()))
+    Clock::from_source(Arc::new(FastClock::default()))
 }
 
 async fn open(log: &Log, peers: FakePeers) -> Result<RaftGroups, OpenGroupsError> {
@@ -182,7 +182,7 @@ async fn what_is_lost_is_asked_for_again() {
 
 #[tokio::test]
 async fn a_replica_neither_votes_nor_takes_over_while_it_hopes_for_a_repair() {
-    let node = Alone::start(None).await;
+    let node = IsolatedNode::start(None).await;
     let (group, shard) = (node.group(), node.group().shard());
     let vote = Vote { term: 7, node: NodeId::new(2), committed: false };
     let request = VoteRequest { shard, vote, last: None, leadership_transfer: true, pre_vote: false };

@@ -20,7 +20,7 @@ type Sent = (Range<u64>, u64);
 
 struct Link {
     source: UnboundedSender<AppendRequest>,
-    paced: Paced<UnboundedReceiver<AppendRequest>>,
+    paced: PacedRequests<UnboundedReceiver<AppendRequest>>,
 }
 
 fn id(index: u64) -> Option<EntryId> {
@@ -207,7 +207,7 @@ proptest! {
                 received = indexes.end;
             }
             let lacking = &sizes[usize::try_from(received).unwrap()..];
-            prop_assert!(lacking.len() < HELD_ENTRIES_MAX && lacking.iter().sum::<usize>() < HELD_BYTES_MAX);
+            prop_assert!(lacking.len() < BUFFERED_ENTRIES_MAX && lacking.iter().sum::<usize>() < BUFFERED_BYTES_MAX);
         }
         link.source.close_channel();
         prop_assert_eq!(link.due().pop().map_or(received, |(indexes, _)| indexes.end), sizes.len() as u64);

@@ -14,7 +14,8 @@ use crate::{
         RaftGroup, RaftGroups,
         snapshot::{SnapshotSender, Throttle, send::SendError},
         testing::{
-            Alone, BATCH_BYTES, QUEUE, SHARD, fuzz::seeds, parts, peers::FakePeers, send, snapshot, stored,
+            BATCH_BYTES, IsolatedNode, QUEUE, SHARD, fuzz::seeds, parts, peers::FakePeers, send, snapshot,
+            stored,
         },
         transport::{SnapshotPieces, TransportError},
     },
@@ -43,14 +44,14 @@ fn passing_on(group: &Arc<RaftGroup>, from: Checkpoint) -> FakePeers {
 
 #[tokio::test]
 async fn entries_that_take_long_hold_no_checkpoint_and_the_state_follows() {
-    let (from, to) = (Alone::start(None).await, Alone::start(None).await);
+    let (from, to) = (IsolatedNode::start(None).await, IsolatedNode::start(None).await);
     send(from.group(), snapshot()).await.unwrap();
     let store = from.group().receiver.store.clone();
     let peers = passing_on(to.group(), store.checkpoint.clone());
-    let pass_on = async |held_enough: BoxFuture<'static, ()>| {
+    let pass_on = async |pin_expired: BoxFuture<'static, ()>| {
         let snapshot =
             SnapshotSender { store: store.clone(), throttle: Arc::new(Throttle::new(0, Clock::real())) };
-        snapshot.send(&peers, NodeId::new(2), seeds::vote(), held_enough).await
+        snapshot.send(&peers, NodeId::new(2), seeds::vote(), pin_expired).await
     };
     // The second time, the entries are there already. They must count all the same, or the state would never follow.
     for round in 1..3 {
@@ -67,7 +68,7 @@ async fn entries_that_take_long_hold_no_checkpoint_and_the_state_follows() {
 
 #[tokio::test]
 async fn what_one_snapshot_brought_the_next_does_not_write_again() {
-    let node = Alone::start(None).await;
+    let node = IsolatedNode::start(None).await;
     for is_first in [true, false] {
         let before = node.log.stats().bytes_written;
         send(node.group(), snapshot()).await.unwrap();
@@ -78,7 +79,7 @@ async fn what_one_snapshot_brought_the_next_does_not_write_again() {
 
 #[tokio::test]
 async fn a_snapshot_ends_where_the_disk_is_nearly_full_and_goes_on_when_there_is_room() {
-    let node = Alone::start(None).await;
+    let node = IsolatedNode::start(None).await;
     let low = |free_bytes| DiskState { free_bytes, mark_bytes: 800, is_low: true };
     node.disk.send_replace(low(399));
     let before = node.log.stats().bytes_written;
@@ -109,7 +110,7 @@ fn records_leave_the_room_that_snapshots_have_to_leave() {
 
 #[tokio::test]
 async fn what_is_being_installed_is_protected_however_long_that_takes() {
-    let node = Alone::start(None).await;
+    let node = IsolatedNode::start(None).await;
     let group = Arc::clone(node.group());
     let held = group.receiver.store.checkpoint.hold().await;
     let receiver = Arc::clone(&group.receiver);

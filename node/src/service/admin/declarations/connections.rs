@@ -16,12 +16,12 @@ use crate::{broker::ConnectionId, service::RequestContext, tasks};
 pub(super) struct OwningConnections {
     node: NodeId,
     boot: u64,
-    open: Mutex<Open>,
+    open: Mutex<OpenConnections>,
     ended: Notify,
 }
 
 #[derive(Default)]
-struct Open {
+struct OpenConnections {
     /// An address does not suffice: a client may use one port for two listeners, or again at once.
     by_address: BTreeMap<(Option<SocketAddr>, u64), CancellationToken>,
     numbers: BTreeSet<u64>,
@@ -82,12 +82,12 @@ impl OwningConnections {
         ConnectionId { node: self.node, boot: self.boot, number }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Open> {
+    fn lock(&self) -> MutexGuard<'_, OpenConnections> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Open {
+impl OpenConnections {
     fn number_of(&self, context: &RequestContext) -> Option<u64> {
         let mut at_address =
             self.by_address.range((context.remote_addr, 0)..=(context.remote_addr, u64::MAX));

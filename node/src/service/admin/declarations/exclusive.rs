@@ -142,12 +142,13 @@ impl ExclusiveQueues {
         let mut lost = BTreeSet::new();
         for node in owned.iter().map(|(owner, _)| owner.node).collect::<BTreeSet<_>>() {
             let is_removed = !members.is_empty() && !members.contains(&node);
-            let verdict = if is_removed { Verdict::Lost } else { outages.verdict(node, Instant::now()) };
+            let verdict =
+                if is_removed { OwnerLiveness::Lost } else { outages.verdict(node, Instant::now()) };
             let is_lost = catalog.is_leader()
                 && match verdict {
-                    Verdict::Alive => false,
-                    Verdict::Suspect => self.handles.connections.is_gone(node, PROBE_MAX).await,
-                    Verdict::Lost => true,
+                    OwnerLiveness::Alive => false,
+                    OwnerLiveness::Suspect => self.handles.connections.is_gone(node, PROBE_MAX).await,
+                    OwnerLiveness::Lost => true,
                 };
             lost.extend(is_lost.then_some(node));
         }
@@ -200,7 +201,7 @@ pub(super) fn owner(settings: &Settings) -> Option<ConnectionId> {
 
 /// The liveness of a node that owns queues.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Verdict {
+enum OwnerLiveness {
     /// It is reachable, or has not been silent for long.
     Alive,
     /// Its heartbeats broke off, as when a process ends. It is dead if nothing answers at its address.
@@ -230,14 +231,14 @@ impl Outages {
         self.reachable.clone_from(&health.reachable);
     }
 
-    fn verdict(&mut self, node: NodeId, now: Instant) -> Verdict {
+    fn verdict(&mut self, node: NodeId, now: Instant) -> OwnerLiveness {
         if self.reachable.contains(&node) {
-            return Verdict::Alive;
+            return OwnerLiveness::Alive;
         }
         match *self.unreachable.entry(node).or_insert((now, false)) {
-            (since, _) if now.duration_since(since) >= SILENCE_MAX => Verdict::Lost,
-            (_, true) => Verdict::Suspect,
-            (_, false) => Verdict::Alive,
+            (since, _) if now.duration_since(since) >= SILENCE_MAX => OwnerLiveness::Lost,
+            (_, true) => OwnerLiveness::Suspect,
+            (_, false) => OwnerLiveness::Alive,
         }
     }
 }
@@ -259,12 +260,21 @@ mod tests {
             outages.observe(&health, now);
             [3, 4, 5].map(|node| outages.verdict(NodeId::new(node), now))
         };
-        assert_eq!(verdicts(health(&[1, 2, 3, 4], &[]), 0), [Verdict::Alive; 3]);
-        assert_eq!(verdicts(health(&[1, 2], &[4]), 1), [Verdict::Suspect, Verdict::Alive, Verdict::Alive]);
-        assert_eq!(verdicts(health(&[1, 2], &[3, 4]), 30), [Verdict::Suspect, Verdict::Alive, Verdict::Lost]);
-        assert_eq!(verdicts(health(&[1, 2, 3], &[4]), 31), [Verdict::Alive, Verdict::Lost, Verdict::Lost]);
+        assert_eq!(verdicts(health(&[1, 2, 3, 4], &[]), 0), [OwnerLiveness::Alive; 3]);
+        assert_eq!(
+            verdicts(health(&[1, 2], &[4]), 1),
+            [OwnerLiveness::Suspect, OwnerLiveness::Alive, OwnerLiveness::Alive]
+        );
+        assert_eq!(
+            verdicts(health(&[1, 2], &[3, 4]), 30),
+            [OwnerLiveness::Suspect, OwnerLiveness::Alive, OwnerLiveness::Lost]
+        );
+        assert_eq!(
+            verdicts(health(&[1, 2, 3], &[4]), 31),
+            [OwnerLiveness::Alive, OwnerLiveness::Lost, OwnerLiveness::Lost]
+        );
         // This node is cut off, and its peers come back one after the other.
         verdicts(health(&[1], &[2, 3, 4]), 32);
-        assert_eq!(verdicts(health(&[1, 2], &[3, 4]), 100), [Verdict::Alive; 3]);
+        assert_eq!(verdicts(health(&[1, 2], &[3, 4]), 100), [OwnerLiveness::Alive; 3]);
     }
 }

@@ -35,7 +35,7 @@ type Page = Vec<(String, Arc<Settings>)>;
 
 /// How far a leader has looked.
 #[derive(Clone, Copy)]
-struct Reached {
+struct ReconciledRevisions {
     policy_revision: u64,
     revision: u64,
 }
@@ -85,9 +85,12 @@ impl PolicyReconciler {
         }
     }
 
-    async fn round(&self, before: Option<Reached>) -> Result<Reached, Error> {
+    async fn round(&self, before: Option<ReconciledRevisions>) -> Result<ReconciledRevisions, Error> {
         let (now, changed) = self.read(|catalog| {
-            let now = Reached { policy_revision: catalog.policy_revision(), revision: catalog.revision() };
+            let now = ReconciledRevisions {
+                policy_revision: catalog.policy_revision(),
+                revision: catalog.revision(),
+            };
             let before = before.filter(|before| before.policy_revision == now.policy_revision);
             (now, before.and_then(|before| catalog.queues_changed_since(before.revision)))
         });

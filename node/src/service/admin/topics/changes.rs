@@ -113,7 +113,7 @@ pub(super) fn binding(catalog: &Catalog, request: &BindRequest) -> Result<Catalo
 pub(super) fn unbinding(request: &UnbindRequest) -> Result<CatalogCommand, Error> {
     let UnbindRequest { topic, queue, filter } = request;
     check_names(topic, queue)?;
-    let filter = filter::encode_kept(filter.as_ref())?;
+    let filter = filter::encode_for_lookup(filter.as_ref())?;
     Ok(CatalogCommand::Unbind { topic: topic.clone(), queue: queue.clone(), filter })
 }
 
@@ -179,13 +179,14 @@ fn refused(catalog: &Catalog, outcome: &CatalogOutcome, topic: &str, queue: &str
 fn would_outgrow_response(catalog: &Catalog, topic: &str, queue: &str, filter: &[u8]) -> bool {
     let Some(Topic { bindings, .. }) = catalog.topic(topic) else { return false };
     let filter_bytes: usize = bindings.iter().map(|binding| binding.filter.len() + BINDING_BYTES).sum();
-    let room = response_size::ITEMS_BYTES_MAX.saturating_sub(filter_bytes + filter.len());
-    if bindings.len() * NAME_BYTES_MAX <= room {
+    let bytes_left = response_size::ITEMS_BYTES_MAX.saturating_sub(filter_bytes + filter.len());
+    if bindings.len() * NAME_BYTES_MAX <= bytes_left {
         return false;
     }
     let name_of = |binding: &Binding| catalog.target_name(binding.queue).unwrap_or_default();
     let is_bound = bindings.iter().any(|binding| binding.filter == filter && name_of(binding) == queue);
-    !is_bound && bindings.iter().map(|binding| names::local(name_of(binding)).len()).sum::<usize>() > room
+    !is_bound
+        && bindings.iter().map(|binding| names::local(name_of(binding)).len()).sum::<usize>() > bytes_left
 }
 
 fn check_names(topic: &str, queue: &str) -> Result<(), Error> {

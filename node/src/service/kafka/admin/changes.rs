@@ -233,14 +233,14 @@ fn has_unknown_effect<T>(answer: &Result<T, Error>) -> bool {
     answer.as_ref().is_err_and(|error| error.effect() == Effect::Unknown)
 }
 
-fn check_partitions(wanted: i32, existing: u32) -> Result<u32, TopicError> {
+fn check_partitions(requested: i32, existing: u32) -> Result<u32, TopicError> {
     let allowed =
-        u32::try_from(wanted).ok().filter(|wanted| (existing + 1..=PARTITIONS_MAX).contains(wanted));
+        u32::try_from(requested).ok().filter(|requested| (existing + 1..=PARTITIONS_MAX).contains(requested));
     allowed.ok_or_else(|| {
         let has =
             if existing == 0 { String::new() } else { format!("the topic has {existing} partitions, and ") };
         let asked =
-            if wanted == 1 { "1 partition is".to_owned() } else { format!("{wanted} partitions are") };
+            if requested == 1 { "1 partition is".to_owned() } else { format!("{requested} partitions are") };
         let message =
             format!("{has}{asked} asked for; give more than {existing}, and at most {PARTITIONS_MAX}");
         TopicError::refused(ResponseError::InvalidPartitions, message)
@@ -281,8 +281,8 @@ mod tests {
     #[test]
     fn partitions_only_rise_and_not_without_end() {
         assert_eq!((check_partitions(1, 0), check_partitions(256, 255)), (Ok(1), Ok(256)));
-        for (wanted, existing) in [(0, 0), (-2, 0), (257, 0), (4, 4), (3, 4)] {
-            assert_eq!(code(check_partitions(wanted, existing)), Some(ResponseError::InvalidPartitions));
+        for (requested, existing) in [(0, 0), (-2, 0), (257, 0), (4, 4), (3, 4)] {
+            assert_eq!(code(check_partitions(requested, existing)), Some(ResponseError::InvalidPartitions));
         }
     }
 

@@ -91,12 +91,12 @@ impl Service {
             let mut finding = Vec::with_capacity(keys.len());
             for key in keys {
                 let missing = match new_partitions {
-                    _ if !is_current => Missing::Undecided,
-                    None => Missing::Unknown,
-                    Some(_) if creations >= AUTO_CREATIONS_MAX => Missing::Undecided,
+                    _ if !is_current => MissingTopicAction::Undecided,
+                    None => MissingTopicAction::Unknown,
+                    Some(_) if creations >= AUTO_CREATIONS_MAX => MissingTopicAction::Undecided,
                     Some(partitions) => {
                         creations += usize::from(self.known_topic(context, *key).is_none());
-                        Missing::Create { partitions }
+                        MissingTopicAction::Create { partitions }
                     }
                 };
                 finding.push(self.find_kafka_topic(context, *key, missing));
@@ -202,7 +202,7 @@ impl Service {
         &self,
         context: &RequestContext,
         key: TopicKey<'_>,
-        missing: Missing,
+        missing: MissingTopicAction,
     ) -> Result<TopicView, TopicError> {
         let known = || self.with_topics(context, |topics| Some(view(topics, look_up(topics, key)?)));
         let need = ("Metadata", Action::Describe);
@@ -214,8 +214,8 @@ impl Service {
             self.allow_topic_by_key(context, need, key, name).await?;
         }
         match (missing, key) {
-            (Missing::Undecided, _) => Err(not_yet()),
-            (Missing::Create { partitions }, TopicKey::Name(name)) => {
+            (MissingTopicAction::Undecided, _) => Err(not_yet()),
+            (MissingTopicAction::Create { partitions }, TopicKey::Name(name)) => {
                 let settings = ConfigOverrides::default().into_settings(partitions);
                 let created = Box::pin(self.create_topic_queue(context, name, settings)).await;
                 match created {
@@ -237,7 +237,7 @@ impl Service {
 
 /// How to handle a topic that this node does not know.
 #[derive(Debug, Clone, Copy)]
-enum Missing {
+enum MissingTopicAction {
     Unknown,
     /// The client is to ask again.
     Undecided,

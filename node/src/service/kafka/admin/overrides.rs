@@ -77,8 +77,8 @@ impl ConfigOverrides {
         if policy != Policy::recorded(&overrides.0) {
             overrides.0.insert(CLEANUP_POLICY.to_owned(), policy.text().to_owned());
         }
-        let (recorded, actual) = (overrides.mapped(), Mapped::of(settings));
-        let times = |mapped: &Mapped| mapped.compaction.unwrap_or_default();
+        let (recorded, actual) = (overrides.mapped(), MappedSettings::of(settings));
+        let times = |mapped: &MappedSettings| mapped.compaction.unwrap_or_default();
         for (name, recorded, actual) in [
             (RETENTION_MS, recorded.max_age_ms, actual.max_age_ms),
             (RETENTION_BYTES, recorded.max_bytes, actual.max_bytes),
@@ -136,21 +136,21 @@ impl ConfigOverrides {
     /// Returns the settings and the fields of the update that gives a queue this configuration. It names only the
     /// fields that differ, so that concurrent changes of other configurations are preserved.
     pub(super) fn into_update(self, current: &Settings) -> (QueueSettings, Vec<String>) {
-        let (mut wanted, actual) = (self.mapped(), Mapped::of(current));
+        let (mut desired, actual) = (self.mapped(), MappedSettings::of(current));
         if current.retention == broker::Retention::UntilAcked && self.get(RETENTION_MS).is_none() {
             // A work queue has no age limit, so Kafka's default is none of its own.
-            wanted.max_age_ms = None;
+            desired.max_age_ms = None;
         }
         let settings = [
-            ("max_age_ms", wanted.max_age_ms != actual.max_age_ms),
-            ("max_bytes", wanted.max_bytes != actual.max_bytes),
-            ("compaction", wanted.compaction != actual.compaction),
+            ("max_age_ms", desired.max_age_ms != actual.max_age_ms),
+            ("max_bytes", desired.max_bytes != actual.max_bytes),
+            ("compaction", desired.compaction != actual.compaction),
         ];
         let settings = settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned());
         let names: BTreeSet<_> = self.0.keys().chain(current.kafka_config.keys()).collect();
         let entries = names.into_iter().filter(|name| self.0.get(*name) != current.kafka_config.get(*name));
         let fields = settings.chain(entries.map(|name| format!("kafka_config.{name}"))).collect();
-        (wanted.into_wire(self.0), fields)
+        (desired.into_wire(self.0), fields)
     }
 
     fn change(&mut self, ConfigChange { name, operation, value }: ConfigChange<'_>) -> Result<(), String> {
@@ -167,21 +167,22 @@ impl ConfigOverrides {
             }
             ConfigOperation::Append => definition()?.check(&format!("{},{value}", text(&self.0, name)))?,
             ConfigOperation::Subtract => {
-                let kept = items(text(&self.0, name)).filter(|item| items(value).all(|gone| gone != *item));
-                kept.collect::<Vec<_>>().join(",")
+                let remaining =
+                    items(text(&self.0, name)).filter(|item| items(value).all(|gone| gone != *item));
+                remaining.collect::<Vec<_>>().join(",")
             }
         };
         self.0.insert(name.to_owned(), value);
         Ok(())
     }
 
-    fn mapped(&self) -> Mapped {
+    fn mapped(&self) -> MappedSettings {
         let policy = Policy::recorded(&self.0);
         let count = |name: &str| u64::try_from(number(&self.0, name)).ok();
         // In a queue's settings, 0 is no limit.
         let limit = |name: &str| count(name).filter(|_| policy.deletes).map(|limit| limit.max(1));
         let times = count(DELETE_RETENTION_MS).zip(count(MIN_COMPACTION_LAG_MS));
-        Mapped {
+        MappedSettings {
             max_age_ms: limit(RETENTION_MS),
             max_bytes: limit(RETENTION_BYTES),
             compaction: times.filter(|_| policy.compacts),
@@ -191,14 +192,14 @@ impl ConfigOverrides {
 
 /// The settings that a configuration decides.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Mapped {
+struct MappedSettings {
     max_age_ms: Option<u64>,
     max_bytes: Option<u64>,
     /// How long tombstones stay, and how long every message does.
     compaction: Option<(u64, u64)>,
 }
 
-impl Mapped {
+impl MappedSettings {
     fn of(settings: &Settings) -> Self {
         Self {
             max_age_ms: settings.max_age_ms,

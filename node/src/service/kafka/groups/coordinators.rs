@@ -34,12 +34,12 @@ struct Slot {
     handles: Arc<NodeHandles>,
     server: Arc<ShardServer>,
     /// Whether a request has ever needed it.
-    is_wanted: watch::Sender<bool>,
+    is_requested: watch::Sender<bool>,
     term: watch::Sender<Option<Arc<Term>>>,
 }
 
 /// Ends the term of a slot, however its task ends.
-struct Serving<'a>(&'a Slot);
+struct TermGuard<'a>(&'a Slot);
 
 impl Coordinators {
     pub(in crate::service::kafka) fn new(handles: &Arc<NodeHandles>) -> Self {
@@ -47,7 +47,7 @@ impl Coordinators {
             let slot = Slot {
                 handles: Arc::clone(handles),
                 server: Arc::clone(server),
-                is_wanted: watch::Sender::new(false),
+                is_requested: watch::Sender::new(false),
                 term: watch::Sender::new(None),
             };
             (server.group().shard(), Arc::new(slot))
@@ -118,16 +118,16 @@ impl Slot {
     async fn run(self: Arc<Self>, rebalances: Counter) {
         let mut leadership = self.server.group().leadership();
         loop {
-            let held = *leadership.current_and_update();
+            let observed = *leadership.current_and_update();
             let coordinating = async {
-                if held.leader != Some(self.handles.node) {
+                if observed.leader != Some(self.handles.node) {
                     return std::future::pending().await;
                 }
                 self.wait_until_needed().await;
-                Box::pin(self.serve(held.term, &rebalances)).await;
+                Box::pin(self.serve(observed.term, &rebalances)).await;
                 time::sleep(BEGIN_AGAIN_AFTER).await;
             };
-            let deposed = async { leadership.wait_for(|now| *now != held).await.is_ok() };
+            let deposed = async { leadership.wait_for(|now| *now != observed).await.is_ok() };
             tokio::select! {
                 is_running = deposed => if !is_running { return },
                 () = coordinating => {}
@@ -137,10 +137,10 @@ impl Slot {
 
     /// Stored groups need their coordinator at once: the sessions of members that never come back must expire.
     async fn wait_until_needed(&self) {
-        let mut is_wanted = self.is_wanted.subscribe();
-        let wanted = async { is_wanted.wait_for(|is_wanted| *is_wanted).await.is_ok() };
+        let mut is_requested = self.is_requested.subscribe();
+        let requested = async { is_requested.wait_for(|is_requested| *is_requested).await.is_ok() };
         tokio::select! {
-            _ = wanted => {}
+            _ = requested => {}
             true = self.has_groups() => {}
         }
     }
@@ -149,7 +149,7 @@ impl Slot {
         let Some(term) = Term::begin(&self.handles, self.server.group(), number, rebalances).await else {
             return;
         };
-        let (term, _serving) = (Arc::new(term), Serving(self));
+        let (term, _serving) = (Arc::new(term), TermGuard(self));
         self.term.send_replace(Some(Arc::clone(&term)));
         term.run().await;
     }
@@ -175,7 +175,7 @@ impl Slot {
             if current.is_some() {
                 return current;
             }
-            self.is_wanted.send_replace(true);
+            self.is_requested.send_replace(true);
             tokio::select! {
                 changed = leadership.changed() => changed.ok()?,
                 changed = term.changed() => changed.ok()?,
@@ -195,7 +195,7 @@ impl Slot {
     }
 }
 
-impl Drop for Serving<'_> {
+impl Drop for TermGuard<'_> {
     fn drop(&mut self) {
         if let Some(term) = self.0.term.send_replace(None) {
             term.end();

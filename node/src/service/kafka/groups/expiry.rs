@@ -25,7 +25,7 @@ struct Sweep {
 }
 
 #[derive(Debug, PartialEq, Eq)]
-enum Expired {
+enum ExpiryScope {
     Nothing,
     Offsets(Vec<QueueId>),
     Group,
@@ -54,18 +54,18 @@ impl Sweep {
             self.judge(is_empty.then(|| stored.stored_at_ms()), &offsets.collect::<Vec<_>>())
         });
         match expired {
-            Some(Expired::Group) => drop(groups.delete(name)),
-            Some(Expired::Offsets(queues)) => {
+            Some(ExpiryScope::Group) => drop(groups.delete(name)),
+            Some(ExpiryScope::Offsets(queues)) => {
                 groups.pending.push(name, Coordination::DeleteOffsets { group: name.to_owned(), queues });
             }
             // Its first commit was refused.
             None if is_empty => groups.forget(name),
-            Some(Expired::Nothing) | None => {}
+            Some(ExpiryScope::Nothing) | None => {}
         }
     }
 
     /// `offsets` has the time of each commit.
-    fn judge(&self, empty_since_ms: Option<u64>, offsets: &[(QueueId, u64)]) -> Expired {
+    fn judge(&self, empty_since_ms: Option<u64>, offsets: &[(QueueId, u64)]) -> ExpiryScope {
         let has_passed = |since_ms: u64, span| self.now_ms.saturating_sub(since_ms) >= millis(span);
         let is_expired = |(queue, at_ms): &&(QueueId, u64)| {
             let is_deleted = *queue < self.next_queue && !self.queues.contains(queue);
@@ -74,10 +74,10 @@ impl Sweep {
         let expired: Vec<_> = offsets.iter().filter(is_expired).map(|(queue, _)| *queue).collect();
         match empty_since_ms {
             Some(since_ms) if expired.len() == offsets.len() && has_passed(since_ms, SWEEP_EVERY) => {
-                Expired::Group
+                ExpiryScope::Group
             }
-            _ if expired.is_empty() => Expired::Nothing,
-            _ => Expired::Offsets(expired),
+            _ if expired.is_empty() => ExpiryScope::Nothing,
+            _ => ExpiryScope::Offsets(expired),
         }
     }
 }
@@ -89,7 +89,7 @@ mod tests {
     const DAY_MS: u64 = 86_400_000;
 
     /// Judges on day 10, when queue 2 is deleted and queue 4 not yet known. Times are days.
-    fn judge(empty_since: Option<u64>, offsets: &[(u64, u64)]) -> Expired {
+    fn judge(empty_since: Option<u64>, offsets: &[(u64, u64)]) -> ExpiryScope {
         let queues = [1, 3].map(QueueId::new).into();
         let offsets: Vec<_> =
             offsets.iter().map(|(queue, day)| (QueueId::new(*queue), day * DAY_MS)).collect();
@@ -99,19 +99,19 @@ mod tests {
 
     #[test]
     fn a_group_with_members_loses_only_the_offsets_of_deleted_queues() {
-        assert_eq!(judge(None, &[(1, 0), (2, 10), (4, 0)]), Expired::Offsets(vec![QueueId::new(2)]));
-        assert_eq!(judge(None, &[]), Expired::Nothing);
+        assert_eq!(judge(None, &[(1, 0), (2, 10), (4, 0)]), ExpiryScope::Offsets(vec![QueueId::new(2)]));
+        assert_eq!(judge(None, &[]), ExpiryScope::Nothing);
     }
 
     #[test]
     fn an_offset_expires_a_week_after_its_commit_and_after_the_last_member_left() {
-        assert_eq!(judge(Some(4), &[(1, 0)]), Expired::Nothing);
-        assert_eq!(judge(Some(3), &[(1, 0), (3, 4)]), Expired::Offsets(vec![QueueId::new(1)]));
-        assert_eq!(judge(Some(3), &[(1, 0), (2, 9), (3, 3)]), Expired::Group);
+        assert_eq!(judge(Some(4), &[(1, 0)]), ExpiryScope::Nothing);
+        assert_eq!(judge(Some(3), &[(1, 0), (3, 4)]), ExpiryScope::Offsets(vec![QueueId::new(1)]));
+        assert_eq!(judge(Some(3), &[(1, 0), (2, 9), (3, 3)]), ExpiryScope::Group);
     }
 
     #[test]
     fn an_empty_group_without_offsets_stays_for_one_sweep() {
-        assert_eq!((judge(Some(10), &[]), judge(Some(9), &[])), (Expired::Nothing, Expired::Group));
+        assert_eq!((judge(Some(10), &[]), judge(Some(9), &[])), (ExpiryScope::Nothing, ExpiryScope::Group));
     }
 }

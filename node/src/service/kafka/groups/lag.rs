@@ -33,7 +33,7 @@ pub(super) struct Progress {
 
 /// Who is asked first where a queue ends.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Ask {
+pub(super) enum EndOffsetSource {
     Leader,
     /// This node's replica, if there is one.
     Replica,
@@ -48,7 +48,7 @@ impl Service {
                 term.names("").unwrap_or_default().iter().filter_map(|name| Progress::of(&term, name)),
             );
         }
-        let mut groups = self.with_lags(&Principal::Anonymous, &groups, Ask::Replica).await;
+        let mut groups = self.with_lags(&Principal::Anonymous, &groups, EndOffsetSource::Replica).await;
         groups.sort_by_key(|group| Reverse((group.lag, group.members)));
         groups.truncate(count_max);
         groups
@@ -73,7 +73,7 @@ impl Service {
         &self,
         principal: &Principal,
         groups: &[Progress],
-        ask: Ask,
+        ask: EndOffsetSource,
     ) -> Vec<KafkaGroup> {
         let queues = groups.iter().flat_map(|group| group.offsets.keys().copied()).collect();
         let ends = self.ends_of(&self.visible_queues(principal, &queues), ask).await;
@@ -97,7 +97,7 @@ impl Service {
     }
 
     /// Asks once for each shard, and leaves out the queues of those that do not answer.
-    pub(super) async fn ends_of(&self, queues: &BTreeMap<QueueId, ShardId>, ask: Ask) -> Ends {
+    pub(super) async fn ends_of(&self, queues: &BTreeMap<QueueId, ShardId>, ask: EndOffsetSource) -> Ends {
         let mut by_shard: BTreeMap<u32, Vec<u64>> = BTreeMap::new();
         for (queue, shard) in queues {
             by_shard.entry(shard.get()).or_default().push(queue.get());
@@ -113,9 +113,13 @@ impl Service {
             .collect()
     }
 
-    async fn ends_in_shard(&self, request: QueueEndsRequest, ask: Ask) -> Option<QueueEndsResponse> {
+    async fn ends_in_shard(
+        &self,
+        request: QueueEndsRequest,
+        ask: EndOffsetSource,
+    ) -> Option<QueueEndsResponse> {
         let here = self.ends_here(&request);
-        if ask == Ask::Replica && here.is_some() {
+        if ask == EndOffsetSource::Replica && here.is_some() {
             return here;
         }
         let context = RequestContext::internal().with_timeout(Some(ENDS_WAIT_MAX));

@@ -33,7 +33,7 @@ const MATCHING_MAX: Duration = Duration::from_secs(5);
 const COUNTED_FOR_SLICE_MAX: Duration = Duration::from_millis(200);
 
 /// The names that match, or why the expression is refused.
-pub(super) type Matched = Result<Vec<String>, String>;
+pub(super) type MatchResult = Result<Vec<String>, String>;
 
 type Predicate = Box<dyn Fn(&str) -> bool + Send>;
 
@@ -78,10 +78,10 @@ impl Matcher {
     /// Returns those of the names that an expression matches as a whole. Fails only when the node stops.
     pub(super) async fn matching(
         &self,
-        wanted: RegexToMatch,
+        regex_query: RegexToMatch,
         names: Vec<String>,
-    ) -> Result<Matched, ResponseError> {
-        let (clock, pattern) = (self.clock.clone(), wanted.regex.clone());
+    ) -> Result<MatchResult, ResponseError> {
+        let (clock, pattern) = (self.clock.clone(), regex_query.regex.clone());
         let first = move || match re2::compile(&pattern, SMALL_BYTES_MAX) {
             Ok(regex) => Ok(Job::new(Box::new(move |name: &str| regex.is_match(name)), names).slice(&clock)),
             Err(_) => Err(names),
@@ -89,7 +89,7 @@ impl Matcher {
         let mut state = match run_on(&self.first_slices, first).await? {
             Ok(state) => state,
             Err(names) => {
-                let compiling = move || compile(&wanted).map(|is_match| Job::new(is_match, names));
+                let compiling = move || compile(&regex_query).map(|is_match| Job::new(is_match, names));
                 run_on(&self.further_slices, compiling).await?
             }
         };
@@ -129,14 +129,14 @@ impl Job {
     }
 }
 
-fn compile(wanted: &RegexToMatch) -> Result<Predicate, String> {
-    let pattern = &wanted.regex;
+fn compile(regex_query: &RegexToMatch) -> Result<Predicate, String> {
+    let pattern = &regex_query.regex;
     let why = match re2::compile(pattern, COMPILED_BYTES_MAX) {
         Ok(regex) => return Ok(Box::new(move |name: &str| regex.is_match(name))),
         Err(why) => why,
     };
     // Earlier versions accepted Perl's syntax. A group that has such an expression goes on with it.
-    if wanted.is_in_use
+    if regex_query.is_in_use
         && let Ok(regex) = regex::compile(&format!("^(?:{pattern})$"))
     {
         return Ok(Box::new(move |name: &str| regex.is_match(name)));
@@ -163,11 +163,11 @@ mod tests {
 
     use super::*;
 
-    async fn matching(matcher: &Matcher, regex: &str, is_in_use: bool) -> Matched {
-        let mut wanted = RegexToMatch::default();
-        (wanted.regex, wanted.is_in_use) = (regex.to_owned(), is_in_use);
+    async fn matching(matcher: &Matcher, regex: &str, is_in_use: bool) -> MatchResult {
+        let mut regex_query = RegexToMatch::default();
+        (regex_query.regex, regex_query.is_in_use) = (regex.to_owned(), is_in_use);
         let names = ["orders", "orders.dead", "mail"].map(str::to_owned).into();
-        matcher.matching(wanted, names).await.unwrap()
+        matcher.matching(regex_query, names).await.unwrap()
     }
 
     #[tokio::test]

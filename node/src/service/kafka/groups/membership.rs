@@ -3,7 +3,7 @@
 use skein_coordinator::{Caller, RegexToMatch, Request, Response, Topic, Topics};
 use skein_kafka::{ResponseError, StrBytes};
 
-use super::matcher::Matched;
+use super::matcher::MatchResult;
 use crate::service::{
     RequestContext, Service,
     guard::{Action, Rights},
@@ -16,7 +16,7 @@ struct CallerTopics<'a> {
     /// The catalog's revision when the request came. Later lookups are at least as new.
     version: u64,
     /// The caller's regular expression with its topics, if the coordinator has asked for them.
-    matched: Option<(String, Matched)>,
+    matched: Option<(String, MatchResult)>,
 }
 
 impl Service {
@@ -51,9 +51,11 @@ impl Service {
         let mut group_lock = None;
         let replied = loop {
             let handled = term.with(|groups| {
-                let wanted = groups.coordinator.regex_to_match(&group, request, topics.version);
-                if let Some(wanted) = wanted.filter(|wanted| topics.matches_of(&wanted.regex).is_none()) {
-                    return Ok(Err(wanted));
+                let regex_query = groups.coordinator.regex_to_match(&group, request, topics.version);
+                if let Some(regex_query) =
+                    regex_query.filter(|regex_query| topics.matches_of(&regex_query.regex).is_none())
+                {
+                    return Ok(Err(regex_query));
                 }
                 // Other requests add no state, and must not time out behind the changes of other groups.
                 if matches!(request, Request::JoinGroup(_)) {
@@ -70,7 +72,7 @@ impl Service {
                 Err(_) if group_lock.is_none() => {
                     group_lock = Some(self.kafka.groups.matcher.lock_group(&group).await);
                 }
-                Err(wanted) => topics.find_matches(wanted).await?,
+                Err(regex_query) => topics.find_matches(regex_query).await?,
             }
         };
         drop(group_lock);
@@ -87,11 +89,11 @@ impl Service {
 }
 
 impl CallerTopics<'_> {
-    async fn find_matches(&mut self, wanted: RegexToMatch) -> Result<(), ResponseError> {
-        let (service, context, regex) = (self.service, self.context, wanted.regex.clone());
+    async fn find_matches(&mut self, regex_query: RegexToMatch) -> Result<(), ResponseError> {
+        let (service, context, regex) = (self.service, self.context, regex_query.regex.clone());
         let all = service.with_topics(context, |topics| topics.all());
         let names = all.into_iter().map(|topic| topic.name).collect();
-        let mut matched = service.kafka.groups.matcher.matching(wanted, names).await?;
+        let mut matched = service.kafka.groups.matcher.matching(regex_query, names).await?;
         if let Ok(names) = &mut matched {
             let access = service.guard.access();
             let rights = Rights::of(&context.principal, &access);
@@ -101,7 +103,7 @@ impl CallerTopics<'_> {
         Ok(())
     }
 
-    fn matches_of(&self, regex: &str) -> Option<&Matched> {
+    fn matches_of(&self, regex: &str) -> Option<&MatchResult> {
         self.matched.as_ref().filter(|(known, _)| known == regex).map(|(_, matched)| matched)
     }
 }
@@ -116,7 +118,7 @@ impl Topics for CallerTopics<'_> {
         Some(Topic { id: topic.id, partitions: topic.partitions })
     }
 
-    fn matching(&self, regex: &str) -> Matched {
+    fn matching(&self, regex: &str) -> MatchResult {
         let matched = self.matches_of(regex).cloned();
         matched.unwrap_or_else(|| Err("the regular expression has not been matched yet".to_owned()))
     }

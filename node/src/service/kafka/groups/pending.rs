@@ -20,11 +20,11 @@ const CHANGE_BYTES: usize = 512;
 /// The approximate size of an offset, excluding its metadata.
 const OFFSET_BYTES: usize = 64;
 
-type Verdict = Result<(), ResponseError>;
+type ChangeResult = Result<(), ResponseError>;
 
 /// A queue of changes. Each is proposed, and then settled, in order.
 #[derive(Default)]
-pub(super) struct Pending {
+pub(super) struct PendingChanges {
     changes: VecDeque<Change>,
     /// The number of the first one.
     first: u64,
@@ -32,14 +32,14 @@ pub(super) struct Pending {
     in_flight: usize,
     in_flight_bytes: usize,
     bytes: usize,
-    groups: BTreeMap<String, OfGroup>,
+    groups: BTreeMap<String, GroupChanges>,
 }
 
 /// Tells whether a change was replicated.
-pub(super) struct Receipt(watch::Receiver<Option<Verdict>>);
+pub(super) struct Receipt(watch::Receiver<Option<ChangeResult>>);
 
 /// A change whose outcome is known.
-pub(super) struct Settled {
+pub(super) struct SettledChange {
     pub group: String,
     /// Whether it stores the group's state or deletes the group, and no later change does.
     pub is_last_state: bool,
@@ -50,19 +50,19 @@ struct Change {
     /// Taken when it is proposed.
     content: Option<Coordination>,
     bytes: usize,
-    verdict: watch::Sender<Option<Verdict>>,
+    verdict: watch::Sender<Option<ChangeResult>>,
 }
 
 #[derive(Default)]
-struct OfGroup {
+struct GroupChanges {
     count: usize,
     /// The number of the newest change that stores its state or deletes it.
     last_state: Option<u64>,
 }
 
-impl Pending {
+impl PendingChanges {
     /// Refuses while too much waits. Clients then ask the same node again.
-    pub(super) const fn admit(&self) -> Verdict {
+    pub(super) const fn admit(&self) -> ChangeResult {
         if self.bytes < PENDING_BYTES_MAX { Ok(()) } else { Err(ResponseError::CoordinatorLoadInProgress) }
     }
 
@@ -113,7 +113,7 @@ impl Pending {
     }
 
     /// Completes the oldest change in flight, and notifies its waiters.
-    pub(super) fn settle(&mut self, verdict: Verdict) -> Option<Settled> {
+    pub(super) fn settle(&mut self, verdict: ChangeResult) -> Option<SettledChange> {
         self.in_flight = self.in_flight.checked_sub(1)?;
         let change = self.changes.pop_front()?;
         let number = self.first;
@@ -127,7 +127,7 @@ impl Pending {
         if of_group.count == 0 {
             self.groups.remove(&change.group);
         }
-        Some(Settled { group: change.group, is_last_state })
+        Some(SettledChange { group: change.group, is_last_state })
     }
 
     fn last_state(&self, group: &str) -> Option<usize> {
@@ -137,7 +137,7 @@ impl Pending {
 
 impl Receipt {
     /// Waits for the outcome. If the term ends first, the change may have been made or not.
-    pub(super) async fn replicated(mut self) -> Verdict {
+    pub(super) async fn replicated(mut self) -> ChangeResult {
         let verdict = self.0.wait_for(Option::is_some).await.ok().and_then(|verdict| *verdict);
         verdict.unwrap_or(Err(ResponseError::NotCoordinator))
     }
@@ -175,7 +175,7 @@ mod tests {
 
     #[test]
     fn a_reply_waits_for_the_state_of_its_own_group_only() {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         pending.push("a", store("a", 1));
         let committed = pending.push("b", commit("b"));
         assert!(pending.has("b") && pending.state_receipt("b").is_none());
@@ -195,7 +195,7 @@ mod tests {
 
     #[test]
     fn states_that_wait_replace_each_other_but_never_pass_a_deletion() {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         let delete = || Coordination::DeleteGroup { group: "a".to_owned() };
         for change in [store("a", 1), commit("a"), store("a", 2), delete(), store("a", 3), store("a", 4)] {
             pending.push("a", change);
@@ -205,7 +205,7 @@ mod tests {
 
     #[test]
     fn what_waits_is_bounded_and_fails_with_the_term() {
-        let mut pending = Pending::default();
+        let mut pending = PendingChanges::default();
         let mut receipts = Vec::new();
         while pending.admit().is_ok() {
             let group = receipts.len().to_string();

@@ -44,7 +44,7 @@ const WORD: Chars = LETTERS | DIGITS | UNDERSCORE;
 const ALL: Chars = WORD | PUNCTUATION;
 
 /// The error says what is wrong with the expression.
-type Parsed<T> = Result<T, &'static str>;
+type ParseResult<T> = Result<T, &'static str>;
 
 struct Parser<'a> {
     rest: &'a str,
@@ -55,7 +55,7 @@ struct Parser<'a> {
 }
 
 /// Compiles an expression that must match a whole name, within so much memory.
-pub(super) fn compile(pattern: &str, bytes_max: usize) -> Parsed<Regex> {
+pub(super) fn compile(pattern: &str, bytes_max: usize) -> ParseResult<Regex> {
     let mut parser = Parser { rest: pattern, ignores_case: false, group_names: BTreeSet::new(), depth: 0 };
     let parsed = parser.alternation()?;
     if !parser.rest.is_empty() {
@@ -71,7 +71,7 @@ pub(super) fn compile(pattern: &str, bytes_max: usize) -> Parsed<Regex> {
 }
 
 impl<'a> Parser<'a> {
-    fn alternation(&mut self) -> Parsed<Hir> {
+    fn alternation(&mut self) -> ParseResult<Hir> {
         let mut branches = vec![self.sequence()?];
         while self.take("|") {
             branches.push(self.sequence()?);
@@ -79,7 +79,7 @@ impl<'a> Parser<'a> {
         Ok(Hir::alternation(branches))
     }
 
-    fn sequence(&mut self) -> Parsed<Hir> {
+    fn sequence(&mut self) -> ParseResult<Hir> {
         let (mut items, mut follows_repetition) = (Vec::new(), false);
         while !self.rest.is_empty() && !self.rest.starts_with(['|', ')']) {
             let Some((min, max)) = self.counts()? else {
@@ -99,7 +99,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes the operator of a repetition, if one is next. A brace that begins none is a literal.
-    fn counts(&mut self) -> Parsed<Option<(u32, Option<u32>)>> {
+    fn counts(&mut self) -> ParseResult<Option<(u32, Option<u32>)>> {
         for (operator, counts) in [("*", (0, None)), ("+", (1, None)), ("?", (0, Some(1)))] {
             if self.take(operator) {
                 return Ok(Some(counts));
@@ -119,7 +119,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the next element. Adds nothing for flags, and one item for each quoted character.
-    fn item(&mut self, items: &mut Vec<Hir>) -> Parsed<()> {
+    fn item(&mut self, items: &mut Vec<Hir>) -> ParseResult<()> {
         let looks = [
             ("^", Look::Start),
             (r"\A", Look::Start),
@@ -149,7 +149,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes a group after its `(`. Returns `None` if it only sets flags for the rest of the enclosing group.
-    fn group(&mut self) -> Parsed<Option<Hir>> {
+    fn group(&mut self) -> ParseResult<Option<Hir>> {
         let outer_ignores_case = self.ignores_case;
         if ["?=", "?!", "?<=", "?<!"].into_iter().any(|start| self.rest.starts_with(start)) {
             return Err("it looks ahead or behind");
@@ -178,7 +178,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes flags, up to a `:` or a `)`.
-    fn flags(&mut self) -> Parsed<()> {
+    fn flags(&mut self) -> ParseResult<()> {
         let invalid = "(? is followed by something else than the flags i, m, s and U";
         let (flags, rest) = self.rest.split_at(self.rest.find([':', ')']).ok_or(invalid)?);
         let (set, cleared) = flags.split_once('-').unwrap_or((flags, ""));
@@ -191,7 +191,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes a class after its `[`. A `]` that comes first is a literal.
-    fn bracket_class(&mut self) -> Parsed<Chars> {
+    fn bracket_class(&mut self) -> ParseResult<Chars> {
         let is_negated = self.take("^");
         let mut chars = self.class_member()?;
         while !self.take("]") {
@@ -200,7 +200,7 @@ impl<'a> Parser<'a> {
         Ok(if is_negated { !chars } else { chars })
     }
 
-    fn class_member(&mut self) -> Parsed<Chars> {
+    fn class_member(&mut self) -> ParseResult<Chars> {
         if self.rest.starts_with("[:")
             && let Some(opened) = self.take_until(":]")
         {
@@ -219,7 +219,7 @@ impl<'a> Parser<'a> {
     }
 
     /// Takes a class such as `\d` or `\p{Lu}`, if one is next.
-    fn escaped_class(&mut self) -> Parsed<Option<Chars>> {
+    fn escaped_class(&mut self) -> ParseResult<Option<Chars>> {
         let classes =
             [(r"\d", DIGITS), (r"\D", !DIGITS), (r"\s", 0), (r"\S", ALL), (r"\w", WORD), (r"\W", !WORD)];
         if let Some((_, chars)) = classes.into_iter().find(|(text, _)| self.take(text)) {
@@ -238,14 +238,14 @@ impl<'a> Parser<'a> {
     }
 
     /// Looks up a class, whose name may begin with `^` to negate it.
-    fn named(&self, name: &str, look_up: fn(&str) -> Option<Chars>) -> Parsed<Chars> {
+    fn named(&self, name: &str, look_up: fn(&str) -> Option<Chars>) -> ParseResult<Chars> {
         let negated = name.strip_prefix('^');
         let chars = self.folded(look_up(negated.unwrap_or(name)).ok_or("the name of a class is unknown")?);
         Ok(if negated.is_some() { !chars } else { chars })
     }
 
     /// Takes a character, which may be escaped, and returns its code point.
-    fn literal(&mut self) -> Parsed<u32> {
+    fn literal(&mut self) -> ParseResult<u32> {
         if !self.take(r"\") {
             return self.character().map(u32::from);
         }
@@ -291,7 +291,7 @@ impl<'a> Parser<'a> {
         self.rest.chars().take(count_max).take_while(|digit| digit.is_digit(radix)).count()
     }
 
-    fn character(&mut self) -> Parsed<char> {
+    fn character(&mut self) -> ParseResult<char> {
         let mut chars = self.rest.chars();
         let next = chars.next().ok_or("it ends inside a class or an escape")?;
         self.rest = chars.as_str();
@@ -365,7 +365,7 @@ fn count(text: &str) -> Option<u32> {
     (is_number && (text == "0" || !text.starts_with('0'))).then(|| text.parse().unwrap_or(u32::MAX))
 }
 
-fn code_point(digits: &str, radix: u32) -> Parsed<u32> {
+fn code_point(digits: &str, radix: u32) -> ParseResult<u32> {
     let code = u32::from_str_radix(digits, radix).ok().filter(|_| !digits.starts_with('+'));
     code.filter(|code| *code <= u32::from(char::MAX)).ok_or("an escape is not the code of a character")
 }
@@ -382,7 +382,7 @@ fn has(chars: Chars, member: char) -> bool {
 mod tests {
     use super::*;
 
-    fn compile(pattern: &str) -> Parsed<Regex> {
+    fn compile(pattern: &str) -> ParseResult<Regex> {
         super::compile(pattern, 4 << 20)
     }
 

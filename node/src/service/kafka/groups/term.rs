@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     expiry,
-    pending::{Pending, Receipt},
+    pending::{PendingChanges, Receipt},
 };
 use crate::{
     broker::{Command, CoordinatedGroup, Coordination, Outcome},
@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// A reply, and the store that must be replicated before it is sent.
-pub(super) type HeldReply = (Response, Option<Receipt>);
+pub(super) type DeferredReply = (Response, Option<Receipt>);
 
 /// The coordinator of a shard that this node leads.
 pub(super) struct Term {
@@ -45,9 +45,9 @@ pub(super) struct Term {
 /// The groups of a shard, ahead of its log by the pending changes.
 pub(super) struct Groups {
     pub coordinator: Coordinator,
-    pub pending: Pending,
+    pub pending: PendingChanges,
     /// The requests waiting for a reply. The coordinator keeps at most a few tickets for each member.
-    tickets: BTreeMap<Ticket, oneshot::Sender<HeldReply>>,
+    tickets: BTreeMap<Ticket, oneshot::Sender<DeferredReply>>,
     next_ticket: u64,
     /// The generation or epoch of each group, as last stored.
     epochs: BTreeMap<String, i32>,
@@ -71,7 +71,7 @@ impl Term {
         });
         let mut groups = Groups {
             coordinator: Coordinator::new(Settings::default(), handles.connections.env().random().u64()),
-            pending: Pending::default(),
+            pending: PendingChanges::default(),
             tickets: BTreeMap::new(),
             next_ticket: 0,
             epochs: BTreeMap::new(),
@@ -189,7 +189,7 @@ impl Term {
 
 impl Groups {
     /// Returns a ticket for a request, and where its reply arrives.
-    pub(super) fn ticket(&mut self) -> (Ticket, oneshot::Receiver<HeldReply>) {
+    pub(super) fn ticket(&mut self) -> (Ticket, oneshot::Receiver<DeferredReply>) {
         let (ticket, (reply, replied)) = (Ticket(self.next_ticket), oneshot::channel());
         self.next_ticket += 1;
         self.tickets.insert(ticket, reply);

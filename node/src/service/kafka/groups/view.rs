@@ -18,7 +18,7 @@ use skein_proto::{
 
 use super::{
     administration,
-    lag::{Ask, Progress},
+    lag::{EndOffsetSource, Progress},
     term::Term,
 };
 use crate::service::{
@@ -172,7 +172,7 @@ impl Service {
         }
         let more = page.len() > page_size(&list);
         page.truncate(page_size(&list));
-        let mut groups = self.with_lags(&context.principal, &page, Ask::Leader).await;
+        let mut groups = self.with_lags(&context.principal, &page, EndOffsetSource::Leader).await;
         groups.iter_mut().for_each(|group| group.name.localize());
         Ok(ListKafkaGroupsResponse { groups, more })
     }
@@ -189,7 +189,7 @@ impl Service {
         let mut queues = self.assigned(name, &members);
         queues.extend(progress.offsets.keys());
         let queues = self.visible_queues(&context.principal, &queues);
-        let ends = self.ends_of(&queues, Ask::Leader).await;
+        let ends = self.ends_of(&queues, EndOffsetSource::Leader).await;
         let places: BTreeMap<(String, u32), QueueId> = self.with_topics_of_group(name, |topics| {
             let place = |queue: &QueueId| {
                 topics.place_of(*queue).map(|(of, number)| ((of.to_owned(), number), *queue))

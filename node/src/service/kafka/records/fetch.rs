@@ -19,7 +19,7 @@ use tokio::{
 
 use super::{
     FetchFrom, PartitionError, PartitionKey,
-    partitions::{Bounds, Led, deposed_among},
+    partitions::{Bounds, LeaderPartition, deposed_among},
     plan::{Plan, Share},
     writer::RecordWriter,
 };
@@ -83,7 +83,7 @@ struct Moves {
 struct Cursor<'a> {
     /// Its place in the request.
     place: usize,
-    led: Led<'a>,
+    led: LeaderPartition<'a>,
     from: FetchFrom,
     /// As of the last round; `None` if its shard has closed the queue.
     bounds: Option<Bounds>,
@@ -140,8 +140,8 @@ impl Service {
         let mut bytes = 0;
         for cursor in &mut cursors {
             if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
-                let room = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
-                let writer = RecordWriter::new(&mut out, room, bytes == 0);
+                let bytes_left = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
+                let writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
                 cursor.failure = cursor.write(&plan.blocks, writer, limits.is_old_client).await.err();
             }
             let (Bounds { start, end }, batches) = (cursor.bounds.unwrap_or_default(), out.split().freeze());
@@ -239,8 +239,8 @@ impl Cursor<'_> {
         if let (Some(queue), Some(offset)) = (queue, self.offset())
             && offset < queue.next_offset().get()
         {
-            let wanted = offset..queue.next_offset().get();
-            self.share = plan.add(queue.blocks_from(Offset::new(offset)), wanted, self.from.bytes_max);
+            let requested = offset..queue.next_offset().get();
+            self.share = plan.add(queue.blocks_from(Offset::new(offset)), requested, self.from.bytes_max);
         }
     }
 
@@ -305,7 +305,7 @@ async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
 }
 
 /// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.
-fn renew(led: &Led<'_>) -> Duration {
+fn renew(led: &LeaderPartition<'_>) -> Duration {
     let Some(expires_ms) = led.queue.settings.expires_ms else { return Duration::MAX };
     let delivery = led.server.delivery().current().clone();
     if let Some(delivery) = delivery {

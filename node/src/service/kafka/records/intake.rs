@@ -43,7 +43,7 @@ pub(super) struct Intake {
 
 /// A batch that is ready to be proposed.
 #[derive(Debug)]
-pub(super) struct Accepted {
+pub(super) struct AcceptedBatch {
     producer: Option<RecordProducer>,
     count: u32,
     max_timestamp_ms: i64,
@@ -78,7 +78,7 @@ impl Intake {
         batch.len() <= self.bytes_max && (batch.len() > inline_max || records::is_compressed(batch))
     }
 
-    pub(super) fn accept(&self, batch: Bytes) -> Result<Accepted, PartitionError> {
+    pub(super) fn accept(&self, batch: Bytes) -> Result<AcceptedBatch, PartitionError> {
         check_size(batch.len(), self.bytes_max)?;
         let checked = records::check(batch)?;
         self.check_records(&checked)?;
@@ -112,7 +112,7 @@ impl Intake {
             first_sequence: producer.first_sequence,
         });
         let cost_bytes = batch.len().max(checked.inflated_bytes) + size_of_val(messages.as_slice());
-        Ok(Accepted {
+        Ok(AcceptedBatch {
             producer,
             count: checked.count,
             max_timestamp_ms,
@@ -139,7 +139,7 @@ impl Intake {
     }
 }
 
-impl Accepted {
+impl AcceptedBatch {
     pub(super) fn into_command(self, queue: QueueId) -> Proposed {
         let Self { producer, count, max_timestamp_ms, batch, messages, .. } = self;
         Proposed::publish_records(queue, producer, count, max_timestamp_ms, batch, &messages)

@@ -9,7 +9,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     PartitionError, PartitionKey,
-    partitions::{Found, confirm_partitions, refuse_repeated},
+    partitions::{PartitionLookup, confirm_partitions, refuse_repeated},
     search::Hit,
 };
 use crate::{
@@ -94,7 +94,7 @@ impl Service {
 
     async fn list_offset(
         &self,
-        found: Found<'_>,
+        found: PartitionLookup<'_>,
         query: OffsetQuery,
     ) -> Result<Option<ListedOffset>, PartitionError> {
         let led = found?;
@@ -112,7 +112,7 @@ impl Service {
     async fn trim_before(
         &self,
         context: &RequestContext,
-        found: Found<'_>,
+        found: PartitionLookup<'_>,
         offset: i64,
         deadline: Instant,
     ) -> Result<u64, PartitionError> {

@@ -35,14 +35,14 @@ pub(crate) struct PartitionKey<'a> {
 }
 
 /// A partition that this node leads.
-pub(super) struct Led<'a> {
+pub(super) struct LeaderPartition<'a> {
     pub(super) queue: QueueRef,
     pub(super) placement: Placement,
     pub(super) server: &'a ShardServer,
     pub(super) term: u64,
 }
 
-pub(super) type Found<'a> = Result<Led<'a>, PartitionError>;
+pub(super) type PartitionLookup<'a> = Result<LeaderPartition<'a>, PartitionError>;
 
 /// The offsets that a partition has.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -65,7 +65,7 @@ impl Bounds {
     }
 }
 
-impl Led<'_> {
+impl LeaderPartition<'_> {
     /// Reads the queue; `None` if its shard has not opened it yet, or has closed it.
     pub(super) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> Result<Option<T>, PartitionError> {
         let replica = self.server.group().replica();
@@ -87,7 +87,7 @@ impl Service {
         context: &RequestContext,
         need: (&'static str, Action),
         keys: &[PartitionKey<'_>],
-    ) -> Vec<Found<'_>> {
+    ) -> Vec<PartitionLookup<'_>> {
         let (mut found, mut waits, mut rest) = (Vec::with_capacity(keys.len()), Waits::default(), keys);
         while let Some(first) = rest.first() {
             let count = rest.iter().take_while(|key| key.topic == first.topic).count();
@@ -122,7 +122,7 @@ impl Service {
         context: &RequestContext,
         need: (&'static str, Action),
         keys: &[PartitionKey<'_>],
-    ) -> Vec<Found<'_>> {
+    ) -> Vec<PartitionLookup<'_>> {
         let mut found = self.find_partitions(context, need, keys).await;
         let mut opening = Vec::new();
         for partition in &mut found {
@@ -134,7 +134,7 @@ impl Service {
         found
     }
 
-    async fn open_partition(&self, found: &mut Found<'_>) {
+    async fn open_partition(&self, found: &mut PartitionLookup<'_>) {
         let Ok(led) = found else { return };
         let shards = LocalShards::new(&self.handles);
         let error = match time::timeout(LEADER_WAIT_MAX, shards.open_if_absent(&led.queue)).await {
@@ -175,7 +175,7 @@ impl Service {
         topic: &str,
         key: &PartitionKey<'_>,
         waits: &mut Waits,
-    ) -> Found<'_> {
+    ) -> PartitionLookup<'_> {
         let index = u32::try_from(key.index).map_err(|_| PartitionError::UnknownPartition)?;
         let found = self
             .look_up_patiently(context, waits, |topics| {
@@ -193,7 +193,7 @@ impl Service {
             }
         };
         check_epoch(placement, epoch, term)?;
-        Ok(Led { queue, placement, server, term })
+        Ok(LeaderPartition { queue, placement, server, term })
     }
 
     /// Looks something up, and again after a catch-up if the catalog lacks it: another node may just have created it.
@@ -250,7 +250,7 @@ impl Service {
 
 /// Refuses each partition for whose shard no quorum confirms this node as leader. The remaining partitions then have
 /// every previously confirmed record.
-pub(super) async fn confirm_partitions(found: &mut [Found<'_>]) {
+pub(super) async fn confirm_partitions(found: &mut [PartitionLookup<'_>]) {
     let servers = found.iter().flatten().map(|led| led.server).collect();
     let deposed = deposed_among(servers).await;
     for partition in found {
@@ -274,11 +274,12 @@ async fn deposed(server: &ShardServer) -> Option<ShardId> {
 }
 
 /// Refuses all mentions of a partition that has several.
-pub(super) fn refuse_repeated(found: &mut [Found<'_>]) {
+pub(super) fn refuse_repeated(found: &mut [PartitionLookup<'_>]) {
     if found.len() < 2 {
         return;
     }
-    let place_of = |(place, found): (usize, &Found<'_>)| Some((found.as_ref().ok()?.queue.id, place));
+    let place_of =
+        |(place, found): (usize, &PartitionLookup<'_>)| Some((found.as_ref().ok()?.queue.id, place));
     let mut places: Vec<_> = found.iter().enumerate().filter_map(place_of).collect();
     places.sort_unstable();
     for same in places.chunk_by(|left, right| left.0 == right.0).filter(|same| same.len() > 1) {

@@ -59,12 +59,12 @@ impl Plan {
         self.is_full || self.bytes.saturating_add(self.unused_bytes) >= bytes_min
     }
 
-    /// Adds as many of a partition's `blocks` as fit. `blocks` yields every block with messages in `wanted`. The first
+    /// Adds as many of a partition's `blocks` as fit. `blocks` yields every block with messages in `requested`. The first
     /// block of a response always fits, or its consumer would be stuck.
     pub(super) fn add(
         &mut self,
         blocks: impl Iterator<Item = Block>,
-        wanted: Range<u64>,
+        requested: Range<u64>,
         bytes_max: usize,
     ) -> Share {
         // Finding a block may mean reading its page from disk, with the shard's state locked.
@@ -83,12 +83,13 @@ impl Plan {
                 self.unused_bytes = self.unused_bytes.saturating_add(unused_bytes);
                 break;
             }
-            self.blocks.push(slice_from(&block, Offset::new(wanted.start)));
+            self.blocks.push(slice_from(&block, Offset::new(requested.start)));
             self.bytes = bytes;
         }
-        if is_hole && !wanted.is_empty() && (self.bytes == 0 || self.bytes + COVER_BYTES <= self.bytes_max) {
+        if is_hole && !requested.is_empty() && (self.bytes == 0 || self.bytes + COVER_BYTES <= self.bytes_max)
+        {
             self.bytes += COVER_BYTES;
-            return Share::Hole(wanted);
+            return Share::Hole(requested);
         }
         if self.blocks.len() == first { Share::Nothing } else { Share::Blocks(first..self.blocks.len()) }
     }

@@ -13,7 +13,7 @@ use tokio::{
 use super::{
     PartitionError, PartitionKey,
     intake::Intake,
-    partitions::{Led, refuse_repeated},
+    partitions::{LeaderPartition, refuse_repeated},
     resumption::SequencedBatch,
 };
 use crate::{
@@ -66,7 +66,7 @@ struct InFlight {
 }
 
 /// The partition state needed to accept a batch.
-struct Prepared {
+struct ProduceContext {
     intake: Intake,
     /// The first offset of the partition.
     start: u64,
@@ -119,13 +119,13 @@ impl Service {
 
     async fn propose_records(
         &self,
-        led: Led<'_>,
+        led: LeaderPartition<'_>,
         key: &PartitionKey<'_>,
         batch: Bytes,
     ) -> Result<InFlight, PartitionError> {
         let (records, group) = (&self.kafka.records, led.server.group());
         self.quotas.admit_bytes(&led.queue)?;
-        let Prepared { intake, start, ahead } = match self.prepare_batch(&led, &batch, false)? {
+        let ProduceContext { intake, start, ahead } = match self.prepare_batch(&led, &batch, false)? {
             Some(prepared) => prepared,
             None => Box::pin(self.open_for_records(&led, &batch)).await?,
         };
@@ -144,7 +144,7 @@ impl Service {
         if let Some(ahead) = ahead {
             Box::pin(self.resume_producer(&led, key, ahead)).await?;
         }
-        let Led { queue, placement, term, .. } = led;
+        let LeaderPartition { queue, placement, term, .. } = led;
         let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
         let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
         let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
@@ -156,7 +156,7 @@ impl Service {
     /// case: the earlier one may be just ahead of it in the log.
     async fn resume_producer(
         &self,
-        led: &Led<'_>,
+        led: &LeaderPartition<'_>,
         key: &PartitionKey<'_>,
         batch: SequencedBatch,
     ) -> Result<(), PartitionError> {
@@ -173,10 +173,10 @@ impl Service {
     /// `None` if the queue has to be opened first.
     fn prepare_batch(
         &self,
-        led: &Led<'_>,
+        led: &LeaderPartition<'_>,
         batch: &[u8],
         is_opened: bool,
-    ) -> Result<Option<Prepared>, PartitionError> {
+    ) -> Result<Option<ProduceContext>, PartitionError> {
         let (known, now_ms) = (&led.queue, self.handles.clock.wall_ms());
         let prepare = |queue: &Queue| {
             // A partition that was added later passes the expansion barrier before its first message.
@@ -184,7 +184,7 @@ impl Service {
             let is_catalog_behind = queue.settings_revision() > known.settings_revision;
             let settings = if is_catalog_behind { queue.settings() } else { &*known.settings };
             let is_ready = is_opened || (has_passed && !queue.is_retired());
-            is_ready.then(|| Prepared {
+            is_ready.then(|| ProduceContext {
                 intake: Intake::new(settings, now_ms),
                 start: queue.log_start_offset().get(),
                 ahead: SequencedBatch::of(batch).filter(|batch| queue.has_missed_batches(batch.producer)),
@@ -193,7 +193,11 @@ impl Service {
         Ok(led.read(prepare)?.flatten())
     }
 
-    async fn open_for_records(&self, led: &Led<'_>, batch: &[u8]) -> Result<Prepared, PartitionError> {
+    async fn open_for_records(
+        &self,
+        led: &LeaderPartition<'_>,
+        batch: &[u8],
+    ) -> Result<ProduceContext, PartitionError> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
         while let Err(error) = self.kafka.records.expansion.ensure_open(&led.queue).await {
             if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {

@@ -4,7 +4,7 @@ use bytes::Bytes;
 use skein_kafka::records::{self, BatchError};
 use skein_proto::{ids::Offset, node::Reason};
 
-use super::{PartitionError, Records, partitions::Led, plan::slice_from};
+use super::{PartitionError, Records, partitions::LeaderPartition, plan::slice_from};
 use crate::{
     batch,
     broker::{BlockSlice, Queue},
@@ -24,7 +24,7 @@ pub(super) struct Hit {
 
 /// Which record to select among those at or after the timestamp.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Goal {
+pub(super) enum SearchMode {
     First,
     /// The first with the greatest timestamp. Its offset is only a lower bound, which spares inflating batches.
     Greatest,
@@ -34,25 +34,25 @@ impl Records {
     /// Returns the first record with this timestamp or a later one.
     pub(super) async fn first_from(
         &self,
-        led: &Led<'_>,
+        led: &LeaderPartition<'_>,
         timestamp_ms: i64,
     ) -> Result<Option<Hit>, PartitionError> {
-        self.search(led, Offset::ZERO, timestamp_ms, Goal::First).await
+        self.search(led, Offset::ZERO, timestamp_ms, SearchMode::First).await
     }
 
     /// Returns the first record with the greatest timestamp.
-    pub(super) async fn greatest(&self, led: &Led<'_>) -> Result<Option<Hit>, PartitionError> {
+    pub(super) async fn greatest(&self, led: &LeaderPartition<'_>) -> Result<Option<Hit>, PartitionError> {
         let floor = led.read(Queue::max_timestamp_floor)?.unwrap_or(Offset::ZERO);
-        let Some(near) = self.search(led, floor, 0, Goal::Greatest).await? else { return Ok(None) };
-        self.search(led, Offset::new(near.offset), near.timestamp_ms, Goal::First).await
+        let Some(near) = self.search(led, floor, 0, SearchMode::Greatest).await? else { return Ok(None) };
+        self.search(led, Offset::new(near.offset), near.timestamp_ms, SearchMode::First).await
     }
 
     async fn search(
         &self,
-        led: &Led<'_>,
+        led: &LeaderPartition<'_>,
         mut from: Offset,
         mut least_ms: i64,
-        goal: Goal,
+        goal: SearchMode,
     ) -> Result<Option<Hit>, PartitionError> {
         let _turn = self.searches.acquire().await;
         // Producers may be faster than the search.
@@ -70,7 +70,7 @@ impl Records {
                 };
                 if let Some(hit) = self.search_block(slice, block, least_ms, goal).await? {
                     best = Some(hit);
-                    match hit.timestamp_ms.checked_add(1).filter(|_| goal == Goal::Greatest) {
+                    match hit.timestamp_ms.checked_add(1).filter(|_| goal == SearchMode::Greatest) {
                         Some(greater_ms) => least_ms = greater_ms,
                         None => return Ok(best),
                     }
@@ -85,7 +85,7 @@ impl Records {
         slice: BlockSlice,
         block: Bytes,
         least_ms: i64,
-        goal: Goal,
+        goal: SearchMode,
     ) -> Result<Option<Hit>, Error> {
         let mut is_compressed = false;
         if records::is_record_batch(&block) {
@@ -93,7 +93,7 @@ impl Records {
             if timestamp_ms < least_ms {
                 return Ok(None);
             }
-            if goal == Goal::Greatest && slice.skip == 0 {
+            if goal == SearchMode::Greatest && slice.skip == 0 {
                 return Ok(Some(Hit { offset: slice.block_first.get(), timestamp_ms }));
             }
             is_compressed = records::is_compressed(&block);
@@ -121,7 +121,7 @@ pub(super) fn find_in(
     slice: &BlockSlice,
     block: &[u8],
     least_ms: i64,
-    goal: Goal,
+    goal: SearchMode,
 ) -> Result<Option<Hit>, BatchError> {
     let mut best: Option<Hit> = None;
     let mut goes_on = |place: u32, timestamp_ms: i64| {
@@ -129,7 +129,7 @@ pub(super) fn find_in(
         if place >= slice.skip && is_better {
             best = Some(Hit { offset: slice.block_first.get() + u64::from(place), timestamp_ms });
         }
-        best.is_none() || goal == Goal::Greatest
+        best.is_none() || goal == SearchMode::Greatest
     };
     if records::is_record_batch(block) {
         records::visit(block, &mut |record| goes_on(record.offset_delta, record.timestamp_ms))?;

@@ -16,7 +16,7 @@ use super::{
     intake::Intake,
     partitions::check_epoch,
     plan::{Plan, Share, slice_from},
-    search::{Goal, find_in},
+    search::{SearchMode, find_in},
     writer::RecordWriter,
 };
 use crate::{
@@ -196,10 +196,10 @@ fn a_search_finds_the_first_or_the_greatest_of_the_records_that_are_kept() {
             let hit = find_in(&slice(10, 5, from), &block, least_ms, goal).unwrap();
             hit.map(|hit| (hit.offset, hit.timestamp_ms))
         };
-        assert_eq!(find(10, 150, Goal::First), Some((10, 900)));
-        assert_eq!(find(11, 150, Goal::First), Some((12, 400)));
-        assert_eq!(find(11, 0, Goal::Greatest), Some((12, 400)));
-        assert_eq!(find(11, 401, Goal::First), None);
+        assert_eq!(find(10, 150, SearchMode::First), Some((10, 900)));
+        assert_eq!(find(11, 150, SearchMode::First), Some((12, 400)));
+        assert_eq!(find(11, 0, SearchMode::Greatest), Some((12, 400)));
+        assert_eq!(find(11, 401, SearchMode::First), None);
     }
 }
 

@@ -38,7 +38,7 @@ impl<'a> RecordWriter<'a> {
     /// Writes as much of a slice as fits, given its whole block. Returns whether the entire slice was written.
     pub(super) fn push(&mut self, slice: &BlockSlice, block: &[u8], settings: &Settings) -> bool {
         if records::is_record_batch(block) {
-            let fits = self.has_room(block.len());
+            let fits = self.has_capacity(block.len());
             if fits {
                 self.finish();
                 records::write_stored(self.out, block, slice.block_first.get());
@@ -51,7 +51,7 @@ impl<'a> RecordWriter<'a> {
         };
         let messages = (slice.block_first.get()..).zip(batch::encoded_messages(block));
         for (offset, (_, message)) in messages.skip(slice.skip as usize) {
-            if !self.has_room(message.len() + RECORD_GROWTH_BYTES) {
+            if !self.has_capacity(message.len() + RECORD_GROWTH_BYTES) {
                 return false;
             }
             let (builder, last) = self.native.get_or_insert_with(begin);
@@ -85,7 +85,7 @@ impl<'a> RecordWriter<'a> {
         }
     }
 
-    fn has_room(&self, bytes: usize) -> bool {
+    fn has_capacity(&self, bytes: usize) -> bool {
         let used = self.out.len() + self.native.as_ref().map_or(0, |(builder, _)| builder.len());
         used + bytes <= self.bytes_max || (self.is_first && used == 0)
     }

@@ -9,7 +9,7 @@ use skein_proto::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::flight::{Flight, Run};
+use super::flight::{PendingConfirms, Run};
 use crate::{
     batch::{self, Fields},
     service::Error,
@@ -67,7 +67,7 @@ impl Backlog {
     }
 
     /// Returns the flight of the newest message.
-    pub(super) fn last_flight(&self) -> Option<Arc<Flight>> {
+    pub(super) fn last_flight(&self) -> Option<Arc<PendingConfirms>> {
         let last = self.waiting.back().or_else(|| self.batches.back()?.runs.last())?;
         Some(Arc::clone(&last.flight))
     }
@@ -259,9 +259,9 @@ mod tests {
     use crate::service::errors;
 
     /// Adds one run of messages of these sizes, numbered from 1.
-    fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<Flight> {
+    fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<PendingConfirms> {
         let bytes: Vec<u8> = sizes.iter().flat_map(|size| batch::single(&vec![0; *size], &[])).collect();
-        let flight = Flight::new(sizes.len(), None);
+        let flight = PendingConfirms::new(sizes.len(), None);
         backlog.push(Run { bytes: bytes.into(), first: 1, count: sizes.len(), flight: Arc::clone(&flight) });
         flight
     }
@@ -273,7 +273,7 @@ mod tests {
         Some((sequence, batch::messages(&batch).map(|message| message.len()).collect()))
     }
 
-    fn refused(flight: &Flight) -> Vec<u64> {
+    fn refused(flight: &PendingConfirms) -> Vec<u64> {
         assert!(flight.is_finished());
         flight.take_refusals().into_iter().flat_map(|refusal| refusal.numbers).collect()
     }

@@ -28,7 +28,7 @@ pub struct Refusal {
 }
 
 /// Messages on their way. All of them share one allocation and one wake-up.
-pub(super) struct Flight {
+pub(super) struct PendingConfirms {
     /// Counts a message once for each queue that has not answered for it.
     unanswered: AtomicUsize,
     waker: AtomicWaker,
@@ -49,10 +49,10 @@ pub(in crate::service::publish) struct Run {
     pub(in crate::service::publish) bytes: Bytes,
     pub(super) first: u64,
     pub(super) count: usize,
-    pub(super) flight: Arc<Flight>,
+    pub(super) flight: Arc<PendingConfirms>,
 }
 
-impl Flight {
+impl PendingConfirms {
     pub(super) fn new(copies: usize, charge: Option<Charge>) -> Arc<Self> {
         let state =
             Mutex::new(State { refusals: Vec::new(), charge: charge.filter(|_| copies > 0), watched: None });

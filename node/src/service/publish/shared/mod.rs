@@ -25,7 +25,7 @@ pub(super) use self::{
     flight::Run,
 };
 pub use self::{flight::Refusal, outbox::Finished, publisher::Publisher};
-use super::{Publishing, replies::ReplyAddress};
+use super::{PublishService, replies::ReplyAddress};
 use crate::service::{NodeHandles, RequestContext, Service, resolver::SharedCatchUp};
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
@@ -105,7 +105,7 @@ impl SharedProducers {
     }
 
     /// Sends messages to a target, ordered after its earlier messages.
-    fn send(&self, publishing: &Publishing, target: Target, runs: &mut dyn Iterator<Item = Run>) {
+    fn send(&self, publishing: &PublishService, target: Target, runs: &mut dyn Iterator<Item = Run>) {
         let (queue, is_whole) = match target {
             Target::Queue(queue) => (queue, true),
             Target::Partition(queue) => (queue, false),

@@ -14,10 +14,10 @@ use skein_proto::node::Reason;
 use super::{
     Target,
     budget::Charge,
-    flight::{Flight, Refusal},
+    flight::{PendingConfirms, Refusal},
     staging::{Chunk, Staging},
 };
-use crate::service::{Error, ErrorKind, publish::Publishing};
+use crate::service::{Error, ErrorKind, publish::PublishService};
 
 /// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
 const WINDOW_BYTES: usize = 8 << 20;
@@ -36,7 +36,7 @@ pub struct Finished {
 }
 
 pub(super) struct Outbox {
-    publishing: Publishing,
+    publishing: PublishService,
     pub(super) staging: Staging,
     /// Oldest first.
     flights: VecDeque<InFlight>,
@@ -46,7 +46,7 @@ pub(super) struct Outbox {
 }
 
 struct InFlight {
-    flight: Arc<Flight>,
+    flight: Arc<PendingConfirms>,
     last_number: u64,
     cost: usize,
 }
@@ -58,7 +58,7 @@ struct Transaction {
 }
 
 impl Outbox {
-    pub(super) fn new(publishing: Publishing) -> Self {
+    pub(super) fn new(publishing: PublishService) -> Self {
         let (staging, flights) = Default::default();
         Self { publishing, staging, flights, in_flight_cost: 0, finished_number: 0, transaction: None }
     }

@@ -24,14 +24,14 @@ use super::{
     OUTAGE_MAX,
     backlog::Backlog,
     budget::Charge,
-    flight::{Flight, Run},
+    flight::{PendingConfirms, Run},
 };
 use crate::{
     broker::{Outcome, Overflow},
     raft::Leadership,
     service::{
         Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-        publish::Publishing, resolver::QueueRef,
+        publish::PublishService, resolver::QueueRef,
     },
     tasks,
     watches::ReadWatch as _,
@@ -72,7 +72,7 @@ struct State {
 /// The task of a producer that has messages.
 struct Driver {
     producer: Arc<Producer>,
-    publishing: Publishing,
+    publishing: PublishService,
     failover: Failover,
     /// The queue's qualified name; empty until the catalog has shown it.
     name: String,
@@ -88,7 +88,7 @@ impl Producer {
     }
 
     /// Appends messages to the backlog.
-    pub(super) fn push(self: Arc<Self>, publishing: &Publishing, runs: &mut dyn Iterator<Item = Run>) {
+    pub(super) fn push(self: Arc<Self>, publishing: &PublishService, runs: &mut dyn Iterator<Item = Run>) {
         let mut state = self.state();
         runs.for_each(|run| state.backlog.push(run));
         let was_running = std::mem::replace(&mut state.is_running, true);
@@ -102,7 +102,7 @@ impl Producer {
         }
     }
 
-    pub(super) fn last_flight(&self) -> Option<Arc<Flight>> {
+    pub(super) fn last_flight(&self) -> Option<Arc<PendingConfirms>> {
         self.state().backlog.last_flight()
     }
 

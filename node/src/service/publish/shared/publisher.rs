@@ -85,8 +85,10 @@ impl Publisher {
             Box::pin(self.outbox.waiting_for(pace)).await;
         }
         let keys = Keys { key, extra: extra_keys };
-        while let Some(doubt) = self.routes.route(self.outbox.staging.entry(), keys, &mut self.targets)? {
-            Box::pin(self.outbox.waiting_for(self.routes.resolve(doubt))).await?;
+        while let Some(route_miss) =
+            self.routes.route(self.outbox.staging.entry(), keys, &mut self.targets)?
+        {
+            Box::pin(self.outbox.waiting_for(self.routes.resolve(route_miss))).await?;
         }
         self.outbox.accept(&self.targets)?;
         if self.targets.is_empty() && !is_mandatory {

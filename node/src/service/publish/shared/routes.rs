@@ -34,7 +34,7 @@ pub(super) struct Keys<'a> {
 }
 
 /// Why a message cannot be routed at once.
-pub(super) enum Doubt {
+pub(super) enum RouteMiss {
     /// These keys of the default topic have not been looked up.
     Keys(Vec<Box<[u8]>>),
     /// No binding matches, and this node may have missed one.
@@ -54,7 +54,7 @@ pub(super) struct Routes {
     /// missing when the burst arrived.
     has_caught_up: bool,
     /// Whether the node's connectivity to the cluster was confirmed during this burst.
-    is_in_touch: bool,
+    quorum_checked: bool,
 }
 
 struct Topic {
@@ -75,7 +75,7 @@ impl Routes {
             remembered: 0,
             is_paced: false,
             has_caught_up: false,
-            is_in_touch: false,
+            quorum_checked: false,
         }
     }
 
@@ -117,29 +117,29 @@ impl Routes {
         entry: &[u8],
         keys: Keys<'_>,
         targets: &mut Vec<Target>,
-    ) -> Result<Option<Doubt>, Error> {
+    ) -> Result<Option<RouteMiss>, Error> {
         targets.clear();
         let topic = self.topics.get(self.selected).ok_or_else(|| errors::invalid_name("topic", ""))?;
         if topic.local_name().is_empty() {
-            let doubt = topic.route_by_names(keys, targets);
+            let route_miss = topic.route_by_names(keys, targets);
             self.require_key(keys, targets)?;
-            return Ok(doubt);
+            return Ok(route_miss);
         }
         match topic.by_key.get(keys.key).filter(|_| keys.extra.is_empty()) {
             Some(known) => targets.extend_from_slice(known),
             None => self.route_by_bindings(entry, keys, targets)?,
         }
-        if targets.is_empty() && !self.has_caught_up && !self.is_in_touch {
+        if targets.is_empty() && !self.has_caught_up && !self.quorum_checked {
             if self.service.is_cut_off() {
-                return Ok(Some(Doubt::CutOff));
+                return Ok(Some(RouteMiss::CutOff));
             }
-            self.is_in_touch = true;
+            self.quorum_checked = true;
         }
         Ok(None)
     }
 
-    pub(super) async fn resolve(&mut self, doubt: Doubt) -> Result<(), Error> {
-        let Doubt::Keys(keys) = doubt else {
+    pub(super) async fn resolve(&mut self, route_miss: RouteMiss) -> Result<(), Error> {
+        let RouteMiss::Keys(keys) = route_miss else {
             self.catch_up().await?;
             self.forget_keys();
             return Ok(());
@@ -160,7 +160,7 @@ impl Routes {
 
     /// Notes that the next message may have been sent after anything that was found out so far.
     pub(super) fn end_burst(&mut self) {
-        self.is_in_touch = false;
+        self.quorum_checked = false;
         if mem::take(&mut self.has_caught_up) {
             self.forget_keys();
         }
@@ -288,7 +288,7 @@ impl Topic {
         names::local(&self.name)
     }
 
-    fn route_by_names(&self, keys: Keys<'_>, targets: &mut Vec<Target>) -> Option<Doubt> {
+    fn route_by_names(&self, keys: Keys<'_>, targets: &mut Vec<Target>) -> Option<RouteMiss> {
         let mut unknown = Vec::new();
         // Longer keys name nothing, and would take much memory to remember.
         for key in [keys.key].iter().chain(keys.extra).filter(|key| key.len() <= limits::NAME_BYTES_MAX) {
@@ -299,7 +299,7 @@ impl Topic {
         }
         targets.sort_unstable();
         targets.dedup();
-        (!unknown.is_empty()).then_some(Doubt::Keys(unknown))
+        (!unknown.is_empty()).then_some(RouteMiss::Keys(unknown))
     }
 }
 
@@ -327,7 +327,9 @@ mod tests {
         let topic = Topic { name: String::new(), is_delayed: false, by_key };
         let (mut targets, overlong) = (Vec::new(), [b'x'; limits::NAME_BYTES_MAX + 1]);
         let keys = Keys { key: b"known", extra: &[b"known", b"new", &overlong] };
-        let Some(Doubt::Keys(unknown)) = topic.route_by_names(keys, &mut targets) else { panic!("no doubt") };
+        let Some(RouteMiss::Keys(unknown)) = topic.route_by_names(keys, &mut targets) else {
+            panic!("no doubt")
+        };
         assert_eq!((targets, unknown.concat()), (vec![queue], b"new".to_vec()));
     }
 }

@@ -8,7 +8,7 @@ use super::{
     Target,
     backlog::BATCH_BYTES,
     budget::Charge,
-    flight::{Flight, Run},
+    flight::{PendingConfirms, Run},
 };
 
 /// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.
@@ -137,8 +137,8 @@ impl Chunk {
         self,
         charge: Option<Charge>,
         mut send: impl FnMut(Target, &mut dyn Iterator<Item = Run>),
-    ) -> Arc<Flight> {
-        let flight = Flight::new(self.spans.values().flatten().map(|span| span.count).sum(), charge);
+    ) -> Arc<PendingConfirms> {
+        let flight = PendingConfirms::new(self.spans.values().flatten().map(|span| span.count).sum(), charge);
         for (target, spans) in self.spans {
             let run = |Span { bytes, first, count }| Run {
                 bytes: self.bytes.slice(bytes),
@@ -164,7 +164,7 @@ mod tests {
         staging.accept(&queues.iter().map(|id| Target::Queue(QueueId::new(*id))).collect::<Vec<_>>());
     }
 
-    fn launch(staging: &mut Staging, charge: Option<Charge>) -> (Arc<Flight>, Vec<Run>) {
+    fn launch(staging: &mut Staging, charge: Option<Charge>) -> (Arc<PendingConfirms>, Vec<Run>) {
         let mut all = Vec::new();
         let flight = staging.take().unwrap().launch(charge, |_, runs| all.extend(runs));
         (flight, all)

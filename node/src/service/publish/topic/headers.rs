@@ -30,32 +30,32 @@ impl<'a> Headers<'a> {
         let mode = entries(arguments).find(|(name, _)| *name == MODE).and_then(|(_, mode)| text(mode));
         let mode = mode.unwrap_or(b"all");
         let counts = |name: &[u8]| name != MODE && (mode.ends_with(b"-with-x") || !name.starts_with(b"x-"));
-        let mut wanted = entries(arguments).filter(|(name, _)| counts(name));
+        let mut required = entries(arguments).filter(|(name, _)| counts(name));
         let has = |(name, value)| self.has(name, value);
-        if mode.starts_with(b"any") { wanted.any(has) } else { wanted.all(has) }
+        if mode.starts_with(b"any") { required.any(has) } else { required.all(has) }
     }
 
     /// Whether a header has this encoded value. A void one, which has no bytes, asks only that the header exists.
-    fn has(&self, name: &[u8], wanted: &[u8]) -> bool {
+    fn has(&self, name: &[u8], required: &[u8]) -> bool {
         let Some(header) = str::from_utf8(name).ok().and_then(|name| self.values.get(name)) else {
             return false;
         };
         // Decoding a text would copy it.
-        if let Some(wanted) = text(wanted) {
-            return matches!(header, Field::Text(header) | Field::Bytes(header) if header == wanted);
+        if let Some(required) = text(required) {
+            return matches!(header, Field::Text(header) | Field::Bytes(header) if header == required);
         }
-        wanted.is_empty()
-            || Value::decode(wanted).is_ok_and(|wanted| match header {
-                Field::Text(header) if !self.have_types => reads_as(header, &wanted),
-                header => header.equals(&wanted),
+        required.is_empty()
+            || Value::decode(required).is_ok_and(|required| match header {
+                Field::Text(header) if !self.have_types => reads_as(header, &required),
+                header => header.equals(&required),
             })
     }
 }
 
 /// Whether a native header spells a boolean or a number.
-fn reads_as(header: &[u8], wanted: &Value) -> bool {
+fn reads_as(header: &[u8], required: &Value) -> bool {
     let header = str::from_utf8(header).unwrap_or_default();
-    match wanted.kind {
+    match required.kind {
         Some(Kind::Boolean(boolean)) => header.parse() == Ok(boolean),
         Some(Kind::Integer(integer)) => header.parse() == Ok(integer),
         Some(Kind::Number(number)) => header.parse() == Ok(number),

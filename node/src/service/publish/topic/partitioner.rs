@@ -95,27 +95,27 @@ mod tests {
     #[test]
     fn keys_go_where_they_belong_and_others_take_turns() {
         let batch = fan_out(&["customer-1", "", "customer-1", "", ""]);
-        let mut spread = Partitioner::over(3, KeyHash::Jump);
-        let Shares { places, stored } = spread.share(9, &[0, 1, 2, 3, 4], &batch);
+        let mut partitioner = Partitioner::over(3, KeyHash::Jump);
+        let Shares { places, stored } = partitioner.share(9, &[0, 1, 2, 3, 4], &batch);
         assert_eq!((places[&1].as_slice(), stored), ([0, 1, 2, 4].as_slice(), 0));
         assert_eq!(places[&0], [3]);
-        assert_eq!(spread.share(9, &[0, 1, 2, 3, 4], &batch), Shares { places, stored }, "sent again");
+        assert_eq!(partitioner.share(9, &[0, 1, 2, 3, 4], &batch), Shares { places, stored }, "sent again");
         // Messages that need not be found again go to the partitions in turn.
         let turns: BTreeSet<_> =
-            (0..3).flat_map(|_| spread.share(0, &[1], &batch).places.into_keys()).collect();
+            (0..3).flat_map(|_| partitioner.share(0, &[1], &batch).places.into_keys()).collect();
         assert_eq!(turns.len(), 3);
     }
 
     #[test]
     fn what_a_partition_has_goes_to_no_other() {
         let batch = fan_out(&["customer-1", "customer-2", "customer-3"]);
-        let mut spread = Partitioner::over(8, KeyHash::Jump);
-        let all = spread.share(4, &[0, 1, 2], &batch);
-        spread.note_stored(&[RoutedBatch { sequence: 4, places: vec![1] }]);
-        let rest = spread.share(4, &[0, 1, 2], &batch);
+        let mut partitioner = Partitioner::over(8, KeyHash::Jump);
+        let all = partitioner.share(4, &[0, 1, 2], &batch);
+        partitioner.note_stored(&[RoutedBatch { sequence: 4, places: vec![1] }]);
+        let rest = partitioner.share(4, &[0, 1, 2], &batch);
         assert_eq!(rest.stored, 1);
         let places = |shares: &Shares| shares.places.values().flatten().copied().collect::<BTreeSet<_>>();
         assert_eq!((places(&all), places(&rest)), ([0, 1, 2].into(), [0, 2].into()));
-        assert_eq!(spread.share(5, &[1], &batch).stored, 0, "that is another batch");
+        assert_eq!(partitioner.share(5, &[1], &batch).stored, 0, "that is another batch");
     }
 }

@@ -11,7 +11,7 @@ use crate::broker::{Destination, TopicBindings};
 pub(super) fn matching<'a>(bindings: &'a TopicBindings, key: &[u8], matched: &mut Vec<&'a [u8]>) {
     let mut tree = Tree { bindings, buffer: Vec::with_capacity(64) };
     let (mut reached, mut next) = (Vec::new(), Vec::new());
-    tree.reach(Some(Place::Root), &mut reached);
+    tree.reach(Some(PatternPrefix::Root), &mut reached);
     for word in key.split(|&byte| byte == b'.').filter(|_| !key.is_empty()) {
         for place in reached.drain(..) {
             // The prefixes after further `#` came with this one and stay too. Looking for them again, also by a word
@@ -31,18 +31,18 @@ pub(super) fn matching<'a>(bindings: &'a TopicBindings, key: &[u8], matched: &mu
             return;
         }
     }
-    matched.extend(reached.into_iter().map(Place::words));
+    matched.extend(reached.into_iter().map(PatternPrefix::words));
 }
 
 /// The first words of some patterns.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Place<'a> {
+enum PatternPrefix<'a> {
     Root,
     /// One or more words, with dots between them.
     After(&'a [u8]),
 }
 
-impl<'a> Place<'a> {
+impl<'a> PatternPrefix<'a> {
     const fn words(self) -> &'a [u8] {
         match self {
             Self::Root => &[],
@@ -58,19 +58,19 @@ struct Tree<'a> {
 
 impl<'a> Tree<'a> {
     /// Returns the place after one more word; `None` if no pattern begins so.
-    fn step(&mut self, from: Place<'_>, word: &[u8]) -> Option<Place<'a>> {
+    fn step(&mut self, from: PatternPrefix<'_>, word: &[u8]) -> Option<PatternPrefix<'a>> {
         self.buffer.clear();
-        if let Place::After(words) = from {
+        if let PatternPrefix::After(words) = from {
             self.buffer.extend_from_slice(words);
             self.buffer.push(b'.');
         }
         self.buffer.extend_from_slice(word);
         let first = self.bindings.starting_at(&self.buffer, Destination::MIN, &[]).next()?;
-        first.key.get(..self.buffer.len()).filter(|words| **words == *self.buffer).map(Place::After)
+        first.key.get(..self.buffer.len()).filter(|words| **words == *self.buffer).map(PatternPrefix::After)
     }
 
     /// Adds a prefix, and the prefixes after each `#` that may stand for no word.
-    fn reach(&mut self, mut place: Option<Place<'a>>, reached: &mut Vec<Place<'a>>) {
+    fn reach(&mut self, mut place: Option<PatternPrefix<'a>>, reached: &mut Vec<PatternPrefix<'a>>) {
         while let Some(here) = place {
             reached.push(here);
             place = self.step(here, b"#");

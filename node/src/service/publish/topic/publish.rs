@@ -20,9 +20,9 @@ use super::{
     entry_shard,
     fan_out::FanOut,
     queue_sink::QueueSink,
-    shard_sinks::{Places, ShardSinks},
+    shard_sinks::{QueueShares, ShardSinks},
     shard_writer::ShardWriter,
-    target::{Confirmed, Connector},
+    target::{ConfirmFuture, Connector},
     unconfirmed::ConfirmedCount,
 };
 use crate::{
@@ -68,14 +68,14 @@ struct TopicSession {
 /// The ways that the shares of a batch take.
 #[derive(Default)]
 struct Plan {
-    by_shard: BTreeMap<ShardId, Places>,
-    by_queue: Places,
+    by_shard: BTreeMap<ShardId, QueueShares>,
+    by_queue: QueueShares,
 }
 
 /// The answers to wait for.
 #[derive(Default)]
-struct Sent {
-    confirmed: Vec<Confirmed>,
+struct SentShares {
+    confirmed: Vec<ConfirmFuture>,
     /// Whether a shard got the shares of several queues.
     has_shared_answer: bool,
 }
@@ -179,7 +179,7 @@ impl TopicPublisher {
 
 impl TopicSession {
     /// Takes batches until the client ends the stream, one is refused, or the node stops.
-    async fn take(mut self, mut inbound: Requests<PublishRequest>, pending: mpsc::Sender<Confirmed>) {
+    async fn take(mut self, mut inbound: Requests<PublishRequest>, pending: mpsc::Sender<ConfirmFuture>) {
         let mut stopping = self.handles.stopping.clone();
         let refused = tokio::select! {
             refused = self.take_batches(&mut inbound, &pending) => refused,
@@ -195,7 +195,7 @@ impl TopicSession {
     async fn take_batches(
         &mut self,
         inbound: &mut Requests<PublishRequest>,
-        pending: &mpsc::Sender<Confirmed>,
+        pending: &mpsc::Sender<ConfirmFuture>,
     ) -> Option<Error> {
         loop {
             // Reserve a place first, so that no more batches are taken from a client that reads no confirms.
@@ -213,7 +213,7 @@ impl TopicSession {
 
     /// Sends a batch to the queues that want any of it, and returns a future of its confirm. Batches reach each queue
     /// in the order of the calls.
-    async fn route(&mut self, sequence: u64, batch: Bytes) -> Result<Confirmed, Error> {
+    async fn route(&mut self, sequence: u64, batch: Bytes) -> Result<ConfirmFuture, Error> {
         let deliver_at_ms_max = self.handles.clock.wall_ms() + limits::DELAY_MS_MAX;
         let limits =
             MessageLimits { deliver_at_ms_max, ..MessageLimits::up_to(self.handles.message_bytes_max) };
@@ -229,13 +229,13 @@ impl TopicSession {
             return Err(self.not_routed(unrouted));
         }
         let plan = self.plan(&mut fan_out)?;
-        let mut sent = Sent::default();
+        let mut sent = SentShares::default();
         match self.send(sequence, &fan_out, plan, &mut sent).await {
             Ok(()) => {}
             Err(refused) if sent.confirmed.is_empty() => return Err(refused),
             Err(refused) => return Err(partly(refused)),
         }
-        let Sent { confirmed, has_shared_answer } = sent;
+        let SentShares { confirmed, has_shared_answer } = sent;
         if unrouted > 0 {
             super::UNROUTED.add(&self.topic, unrouted, self.handles.clock.monotonic());
         }
@@ -270,7 +270,7 @@ impl TopicSession {
         sequence: u64,
         batch: &FanOut,
         plan: Plan,
-        sent: &mut Sent,
+        sent: &mut SentShares,
     ) -> Result<(), Error> {
         let Plan { by_shard, mut by_queue } = plan;
         self.shards.begin_batch(&by_shard).await?;
@@ -417,7 +417,7 @@ fn partly(refused: Error) -> Error {
 }
 
 /// Answers batches in order, combining all whose outcome is known. The first refused batch ends the stream.
-async fn answer(waiting: mpsc::Receiver<Confirmed>, responses: Confirms, confirmed: ConfirmedCount) {
+async fn answer(waiting: mpsc::Receiver<ConfirmFuture>, responses: Confirms, confirmed: ConfirmedCount) {
     let max = limits::PRODUCER_BATCHES_IN_FLIGHT_MAX;
     let mut outcomes = ReceiverStream::new(waiting).buffered(max).ready_chunks(max);
     while let Some(chunk) = outcomes.next().await {

@@ -19,7 +19,7 @@ use skein_proto::{
 use super::{
     fan_out::FanOut,
     partitioner::{Partitioner, Shares},
-    target::{Confirmed, Connector, Target, is_not_found},
+    target::{ConfirmFuture, Connector, Target, is_not_found},
 };
 use crate::{
     raft::RaftGroups,
@@ -82,8 +82,8 @@ impl QueueSink {
     /// Opens the channel to one queue. "Not found" means that it was deleted: a node whose catalog lags
     /// says something else.
     async fn channel_to(&self, queue: &QueueRef) -> Result<(Channel, Vec<RoutedBatch>), Error> {
-        let spread_over = self.partitioner.as_ref().map_or(0, Partitioner::partitions);
-        let open = || self.connector.open(queue.clone(), self.producer, spread_over);
+        let partition_count = self.partitioner.as_ref().map_or(0, Partitioner::partitions);
+        let open = || self.connector.open(queue.clone(), self.producer, partition_count);
         let (target, stored) = retry_while_count_pending(open).await?;
         Ok((Channel { target, last_sequence: 0, confirmed: Arc::default() }, stored))
     }
@@ -94,7 +94,7 @@ impl QueueSink {
         sequence: u64,
         batch: &FanOut,
         places: &[u32],
-        confirmed: &mut Vec<Confirmed>,
+        confirmed: &mut Vec<ConfirmFuture>,
     ) -> Result<(), Error> {
         let shares = match &mut self.partitioner {
             Some(partitioner) => partitioner.share(sequence, places, batch),
@@ -122,7 +122,7 @@ impl QueueSink {
 }
 
 impl Channel {
-    async fn send(&mut self, sequence: u64, share: Bytes, places: &[u32]) -> Result<Confirmed, Error> {
+    async fn send(&mut self, sequence: u64, share: Bytes, places: &[u32]) -> Result<ConfirmFuture, Error> {
         let copies = u32::try_from(places.len()).expect("no more than the messages of a batch");
         let routed = Routed { follows: self.follows(), places: places.to_vec() };
         self.last_sequence = sequence;

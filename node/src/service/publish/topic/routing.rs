@@ -24,7 +24,7 @@ pub(super) struct RoutingTable {
     /// Queues that get every message.
     all: Vec<QueueId>,
     /// Bindings that want one key, by that key.
-    by_key: BTreeMap<Vec<u8>, Vec<Bound>>,
+    by_key: BTreeMap<Vec<u8>, Vec<BoundQueue>>,
     /// Bindings that want a pattern of words, by its words.
     by_words: Words,
     /// All other bindings.
@@ -35,7 +35,7 @@ pub(super) struct RoutingTable {
 
 /// A binding that is found by a key or a pattern, with any additional filter.
 #[derive(Debug)]
-struct Bound {
+struct BoundQueue {
     queue: QueueId,
     more: Option<Filter>,
 }
@@ -43,7 +43,7 @@ struct Bound {
 /// A node in the tree of bindings by the words of their patterns.
 #[derive(Debug, Default)]
 struct Words {
-    here: Vec<Bound>,
+    here: Vec<BoundQueue>,
     exactly: BTreeMap<Vec<u8>, Self>,
     any: Option<Box<Self>>,
     any_number: Option<Box<Self>>,
@@ -87,8 +87,8 @@ impl RoutingTable {
         });
         let more = matches!(filter, Filter::All(_)).then(|| filter.clone());
         match (key, pattern) {
-            (Some(key), _) => self.by_key.entry(key).or_default().push(Bound { queue, more }),
-            (None, Some(words)) => self.by_words.add(&words, Bound { queue, more }),
+            (Some(key), _) => self.by_key.entry(key).or_default().push(BoundQueue { queue, more }),
+            (None, Some(words)) => self.by_words.add(&words, BoundQueue { queue, more }),
             (None, None) => self.others.push((filter, queue)),
         }
     }
@@ -112,7 +112,7 @@ impl RoutingTable {
     /// Adds the queue of each binding that wants a message.
     pub(super) fn add_matches(&self, message: &Fields<'_>, queues: &mut Vec<QueueId>) {
         queues.extend(&self.all);
-        let mut add = |bound: &Bound| {
+        let mut add = |bound: &BoundQueue| {
             if bound.more.as_ref().is_none_or(|filter| filter.matches(message)) {
                 queues.push(bound.queue);
             }
@@ -131,7 +131,7 @@ impl Words {
         self.here.is_empty() && self.exactly.is_empty() && self.any.is_none() && self.any_number.is_none()
     }
 
-    fn add(&mut self, pattern: &[Word], bound: Bound) {
+    fn add(&mut self, pattern: &[Word], bound: BoundQueue) {
         match pattern.split_first() {
             None => self.here.push(bound),
             Some((Word::Exactly(word), rest)) => {
@@ -148,7 +148,7 @@ impl Words {
 
     /// Visits the bindings whose patterns these words match, each once. Follows all patterns side by side, so that the
     /// work for a word is bounded by the number of patterns, however many `#` they have.
-    fn visit<'a>(&self, words: impl IntoIterator<Item = &'a [u8]>, visit: &mut impl FnMut(&Bound)) {
+    fn visit<'a>(&self, words: impl IntoIterator<Item = &'a [u8]>, visit: &mut impl FnMut(&BoundQueue)) {
         let (mut reached, mut next) = (Vec::new(), Vec::new());
         self.reach(&mut reached);
         for word in words {
@@ -216,7 +216,7 @@ mod tests {
         let mut words = Words::default();
         let part = [Word::AnyNumber, Word::Exactly(b"a".to_vec())];
         let pattern: Vec<_> = part.iter().cycle().take(24).cloned().collect();
-        words.add(&pattern, Bound { queue: QueueId::new(7), more: None });
+        words.add(&pattern, BoundQueue { queue: QueueId::new(7), more: None });
         let mut found = Vec::new();
         words.visit([&b"a"[..]; 400], &mut |bound| found.push(bound.queue));
         assert_eq!(found, [QueueId::new(7)]);

@@ -8,8 +8,8 @@ use skein_proto::ids::{QueueId, ShardId};
 use super::{
     fan_out::FanOut,
     shard_writer::ShardWriter,
-    target::{Confirmed, Connector, Upstream},
-    unconfirmed::{ConfirmedCount, Unconfirmed},
+    target::{ConfirmFuture, Connector, Upstream},
+    unconfirmed::{ConfirmedCount, UnconfirmedBatches},
 };
 use crate::{
     peer::forward::{PublishSharesRequest, QueueShare},
@@ -26,7 +26,7 @@ const REQUEST_BYTES_MAX: usize = 1 << 20;
 const REQUEST_SHARES_MAX: usize = 1_024;
 
 /// Queues, each with the places of the messages that it gets.
-pub(super) type Places = Vec<(QueueId, Vec<u32>)>;
+pub(super) type QueueShares = Vec<(QueueId, Vec<u32>)>;
 
 /// The shards that one producer has reached.
 pub(super) struct ShardSinks {
@@ -35,7 +35,7 @@ pub(super) struct ShardSinks {
     producer: u64,
     /// `None` for a shard whose leader is of an older release, and needs a stream for each queue.
     sinks: BTreeMap<ShardId, Option<ShardSink>>,
-    unconfirmed: Unconfirmed,
+    unconfirmed: UnconfirmedBatches,
 }
 
 enum ShardSink {
@@ -52,7 +52,7 @@ impl ShardSinks {
             connector: Arc::clone(connector),
             producer,
             sinks: BTreeMap::new(),
-            unconfirmed: Unconfirmed::default(),
+            unconfirmed: UnconfirmedBatches::default(),
         }
     }
 
@@ -67,7 +67,7 @@ impl ShardSinks {
     }
 
     /// Begins the next batch, and opens those of its shards that are new, all at once.
-    pub(super) async fn begin_batch(&mut self, shards: &BTreeMap<ShardId, Places>) -> Result<(), Error> {
+    pub(super) async fn begin_batch(&mut self, shards: &BTreeMap<ShardId, QueueShares>) -> Result<(), Error> {
         self.unconfirmed.begin_batch();
         let new: Vec<ShardId> =
             shards.keys().copied().filter(|shard| !self.sinks.contains_key(shard)).collect();
@@ -111,8 +111,8 @@ impl ShardSinks {
         &mut self,
         shard: ShardId,
         (sequence, batch): (u64, &FanOut),
-        queues: Places,
-        confirmed: &mut Vec<Confirmed>,
+        queues: QueueShares,
+        confirmed: &mut Vec<ConfirmFuture>,
     ) -> Result<(), Error> {
         let sink = self.sinks.get_mut(&shard).and_then(Option::as_mut).expect("the shard is reached");
         let (mut shares, mut bytes) = (Vec::with_capacity(queues.len().min(REQUEST_SHARES_MAX)), 0);
@@ -139,7 +139,7 @@ impl ShardSink {
         sequence: u64,
         shares: Vec<QueueShare>,
         bytes: usize,
-    ) -> Result<Confirmed, Error> {
+    ) -> Result<ConfirmFuture, Error> {
         match self {
             Self::Local(writer) => writer.submit(sequence, shares).await,
             Self::Remote(upstream) => {

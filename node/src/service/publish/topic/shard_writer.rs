@@ -11,7 +11,7 @@ use skein_proto::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use super::target::{Confirmed, is_not_found};
+use super::target::{ConfirmFuture, is_not_found};
 use crate::{
     peer::forward::{PublishSharesRequest, QueueShare},
     raft::{CommandOutcome, ProposeError, RaftGroup},
@@ -57,7 +57,7 @@ impl ShardWriter {
 
     /// Serves the requests of another node, and answers them in order. The first response is empty.
     pub(super) fn serve(self, requests: Requests<PublishSharesRequest>) -> Responses<PublishResponse> {
-        let (pending, waiting) = mpsc::channel::<Confirmed>(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
+        let (pending, waiting) = mpsc::channel::<ConfirmFuture>(limits::PRODUCER_BATCHES_IN_FLIGHT_MAX);
         tasks::spawn(self.take(requests, pending));
         let response = |confirm: Confirm| PublishResponse { opened: None, confirms: vec![confirm] };
         let confirms = ReceiverStream::new(waiting).buffered(1).map_ok(response);
@@ -65,7 +65,11 @@ impl ShardWriter {
     }
 
     /// Takes requests until they end, one is refused, or this node stops leading.
-    async fn take(mut self, mut requests: Requests<PublishSharesRequest>, pending: mpsc::Sender<Confirmed>) {
+    async fn take(
+        mut self,
+        mut requests: Requests<PublishSharesRequest>,
+        pending: mpsc::Sender<ConfirmFuture>,
+    ) {
         let (mut leadership, mut stopping) = (self.group.leadership(), self.handles.stopping.clone());
         let node = self.handles.node;
         let refused = tokio::select! {
@@ -83,7 +87,7 @@ impl ShardWriter {
     async fn take_requests(
         &mut self,
         requests: &mut Requests<PublishSharesRequest>,
-        pending: &mpsc::Sender<Confirmed>,
+        pending: &mpsc::Sender<ConfirmFuture>,
     ) -> Option<Error> {
         loop {
             // Reserve a place first, so that no more is taken from a node that reads no answers.
@@ -101,7 +105,7 @@ impl ShardWriter {
         &mut self,
         sequence: u64,
         shares: Vec<QueueShare>,
-    ) -> Result<Confirmed, Error> {
+    ) -> Result<ConfirmFuture, Error> {
         let share_count = shares.len();
         let mut queues = Vec::with_capacity(share_count);
         let mut submissions = Vec::with_capacity(share_count);

@@ -104,13 +104,13 @@ mod tests {
             catalog.apply(entry, &[CatalogCommand::CreateTopic { name: name.clone(), alternate: None }]);
             tables.filters(catalog, catalog.topic(&name).unwrap())
         };
-        let kept: Vec<_> = (0..1_500).map(|number| create(&mut catalog, number.to_string())).collect();
+        let cached: Vec<_> = (0..1_500).map(|number| create(&mut catalog, number.to_string())).collect();
         for _ in 0..5_000 {
             create(&mut catalog, "brief".to_owned());
             catalog.apply(entry, &[CatalogCommand::DeleteTopic { name: "brief".to_owned() }]);
         }
         assert!(lock(&tables.filters).tables.len() <= 3_000);
-        for (number, table) in kept.iter().enumerate() {
+        for (number, table) in cached.iter().enumerate() {
             let topic = catalog.topic(&number.to_string()).unwrap();
             assert!(Arc::ptr_eq(table, &tables.filters(&catalog, topic)), "built again");
         }

@@ -34,12 +34,12 @@ const REQUESTS_MAX: usize = 16;
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(5);
 
 /// A batch that another node has yet to answer. Its bytes count as in flight until then, whether or not a caller waits.
-pub(super) struct Waiting {
+pub(super) struct ForwardedBatch {
     reply: oneshot::Sender<Result<Confirm, Error>>,
     _permit: OwnedSemaphorePermit,
 }
 
-pub(super) type Confirmed = BoxFuture<'static, Result<Confirm, Error>>;
+pub(super) type ConfirmFuture = BoxFuture<'static, Result<Confirm, Error>>;
 
 /// Opens the targets of one publisher.
 pub(super) struct Connector {
@@ -69,7 +69,7 @@ pub(super) struct Upstream<Q> {
     admission: Admission,
     requests: mpsc::Sender<Q>,
     /// The requests that wait for an answer, in their order.
-    waiting: mpsc::Sender<Waiting>,
+    waiting: mpsc::Sender<ForwardedBatch>,
 }
 
 impl Connector {
@@ -128,7 +128,12 @@ impl Connector {
 impl Target {
     /// Sends the queue's share of a batch, in the order of the calls. Its bytes are taken from a budget until the
     /// outcome is known.
-    pub(super) async fn send(&self, sequence: u64, batch: Bytes, routed: Routed) -> Result<Confirmed, Error> {
+    pub(super) async fn send(
+        &self,
+        sequence: u64,
+        batch: Bytes,
+        routed: Routed,
+    ) -> Result<ConfirmFuture, Error> {
         match self {
             Self::Local { writer, group, queue, producer, partitions } => {
                 let submission = Submission {
@@ -159,11 +164,11 @@ impl Target {
 
 impl<Q> Upstream<Q> {
     /// Sends a request, in the order of the calls. Its bytes are taken from a budget until the outcome is known.
-    pub(super) async fn send(&self, request: Q, bytes: usize) -> Result<Confirmed, Error> {
+    pub(super) async fn send(&self, request: Q, bytes: usize) -> Result<ConfirmFuture, Error> {
         let permit = self.admission.admit(bytes).await.map_err(errors::from_over_budget)?;
         let (reply, outcome) = oneshot::channel();
         // If the stream has ended, the reply is dropped, here or by the answering task, which tells the caller.
-        if self.waiting.send(Waiting { reply, _permit: permit }).await.is_ok() {
+        if self.waiting.send(ForwardedBatch { reply, _permit: permit }).await.is_ok() {
             let _ = self.requests.send(request).await;
         }
         let confirm = async move {
@@ -180,7 +185,7 @@ pub(super) fn is_not_found(error: &Error) -> bool {
 }
 
 /// Hands out the answers of another node. When the stream ends, the batches without an answer fail for the same reason.
-async fn answer(mut responses: Responses<PublishResponse>, mut waiting: mpsc::Receiver<Waiting>) {
+async fn answer(mut responses: Responses<PublishResponse>, mut waiting: mpsc::Receiver<ForwardedBatch>) {
     let ended = loop {
         match responses.try_next().await {
             Ok(Some(response)) => {

@@ -12,7 +12,7 @@ use skein_proto::ids::QueueId;
 
 /// The batches of one stream. They are numbered from 1, because a client may repeat a sequence.
 #[derive(Default)]
-pub(super) struct Unconfirmed {
+pub(super) struct UnconfirmedBatches {
     current: u64,
     confirmed: ConfirmedCount,
     /// The number and the sequence of the last batch of which a queue got anything.
@@ -23,7 +23,7 @@ pub(super) struct Unconfirmed {
 #[derive(Clone, Default)]
 pub(super) struct ConfirmedCount(Arc<AtomicU64>);
 
-impl Unconfirmed {
+impl UnconfirmedBatches {
     pub(super) fn confirmed_count(&self) -> ConfirmedCount {
         self.confirmed.clone()
     }
@@ -61,7 +61,7 @@ mod tests {
 
     #[test]
     fn a_share_follows_the_last_one_of_its_own_queue_until_that_is_confirmed() {
-        let mut unconfirmed = Unconfirmed::default();
+        let mut unconfirmed = UnconfirmedBatches::default();
         let confirmed = unconfirmed.confirmed_count();
         let mut send = |sequence, queues: &[u64]| -> Vec<u64> {
             unconfirmed.forget_confirmed();

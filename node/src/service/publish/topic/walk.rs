@@ -52,7 +52,7 @@ struct Subject<'a> {
 }
 
 /// Where the message goes. Allocates nothing until a topic is among that.
-struct Found<'a> {
+struct Destinations<'a> {
     queues: &'a mut Vec<QueueId>,
     /// The topics that were reached from others.
     seen: BTreeSet<TopicId>,
@@ -64,7 +64,7 @@ struct Walk<'a> {
     tables: &'a RoutingTables,
     catalog: &'a Catalog,
     subject: Subject<'a>,
-    found: Found<'a>,
+    found: Destinations<'a>,
 }
 
 impl<'a> Walk<'a> {
@@ -77,7 +77,7 @@ impl<'a> Walk<'a> {
         queues: &'a mut Vec<QueueId>,
     ) -> Option<bool> {
         queues.clear();
-        let found = Found { queues, seen: BTreeSet::new(), pending: Vec::new() };
+        let found = Destinations { queues, seen: BTreeSet::new(), pending: Vec::new() };
         let mut walk = Self { tables, catalog, subject, found };
         let first = catalog.topic(name);
         match first {
@@ -153,7 +153,7 @@ impl<'a> Walk<'a> {
     }
 }
 
-impl Found<'_> {
+impl Destinations<'_> {
     /// Returns whether there are any.
     fn add_all<'b>(&mut self, bindings: impl Iterator<Item = &'b DeclaredBinding>) -> bool {
         let mut are_any = false;

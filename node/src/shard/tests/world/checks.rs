@@ -3,7 +3,7 @@
 use skein_proto::ids::Offset;
 
 use super::{
-    super::model::{AtWork, Fate, offsets},
+    super::model::{DeliveryState, MessageState, offsets},
     CREDITS, QUEUE, World, key,
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 
 impl World {
     /// Compares what became of each message for each group.
-    pub(super) fn check_fates(&self) {
+    pub(super) fn check_message_states(&self) {
         let queue = self.core.queue(QUEUE).unwrap();
         let all = OffsetRange::between(Offset::ZERO, queue.next_offset());
         assert_eq!(offsets(all), 0..self.model.messages.len());
@@ -31,12 +31,12 @@ impl World {
                 let at = Offset::new(offset as u64);
                 let dead_letter = sequences.iter().find(|(letter, _)| *letter == offset);
                 let fate = match (acked.contains(at), dead_letter) {
-                    (true, _) => Fate::Gone,
-                    (false, Some(&(_, sequence))) => Fate::GivenUp { sequence },
+                    (true, _) => MessageState::Gone,
+                    (false, Some(&(_, sequence))) => MessageState::GivenUp { sequence },
                     (false, None) => {
                         let known =
                             returned.get(at).map_or((0, 0), |(_, back)| (back.attempts, back.not_before_ms));
-                        Fate::Open { attempts: known.0, not_before_ms: known.1 }
+                        MessageState::Open { attempts: known.0, not_before_ms: known.1 }
                     }
                 };
                 assert_eq!(fate, expected, "group {number}, message {offset}");
@@ -55,9 +55,9 @@ impl World {
         for back in returned {
             let number = back.key.group.get() as usize - 1;
             for offset in offsets(back.range) {
-                let at_work = self.model.groups[number].at_work.insert(offset, AtWork::Returning);
+                let at_work = self.model.groups[number].at_work.insert(offset, DeliveryState::Returning);
                 assert!(
-                    matches!(at_work, Some(AtWork::With { consumer, attempt, until_ms })
+                    matches!(at_work, Some(DeliveryState::With { consumer, attempt, until_ms })
                         if attempt == back.attempt && ends(consumer, until_ms)),
                     "group {number}, message {offset}: {at_work:?}"
                 );
@@ -77,7 +77,7 @@ impl World {
         let left = self.model.groups.iter().flat_map(|group| group.at_work.values());
         for at_work in left {
             let renewed = |consumer| self.renewed_until_ms.get(&consumer).copied().unwrap_or(0);
-            let is_left = matches!(*at_work, AtWork::With { consumer, until_ms, .. }
+            let is_left = matches!(*at_work, DeliveryState::With { consumer, until_ms, .. }
                 if ends(consumer, until_ms.max(renewed(consumer))));
             assert!(!is_left, "{at_work:?} did not end");
         }
@@ -92,7 +92,7 @@ impl World {
     ) {
         for offset in offsets(range) {
             let expected = match self.model.groups[group].at_work.get(&offset) {
-                Some(&AtWork::With { consumer, attempt, .. }) if consumer == id => Some(attempt),
+                Some(&DeliveryState::With { consumer, attempt, .. }) if consumer == id => Some(attempt),
                 _ => None,
             };
             assert_eq!(settled, expected, "group {group}, message {offset}");
@@ -103,16 +103,16 @@ impl World {
     pub(super) fn check_resumed(&mut self, slot: usize, id: ConsumerId, claim: &Claim, resumed: &OffsetSet) {
         let number = slot % 2;
         let old = claim.before;
-        self.model.groups[number]
-            .at_work
-            .retain(|_, at_work| !matches!(at_work, AtWork::With { consumer, .. } if *consumer == old));
+        self.model.groups[number].at_work.retain(
+            |_, at_work| !matches!(at_work, DeliveryState::With { consumer, .. } if *consumer == old),
+        );
         let until_ms = self.now.steady_ms + u64::from(self.core.queue(QUEUE).unwrap().settings().lease_ms);
         let mut left = 8 * CREDITS[slot];
         for offset in claim.held.iter().copied().flat_map(offsets) {
             let at = Offset::new(offset as u64);
             let is_free = self.model.is_due(number, offset, self.now.wall_ms)
                 && !self.model.is_held_up(number, offset, self.now.wall_ms);
-            let Fate::Open { attempts, .. } = self.model.groups[number].fates[offset] else {
+            let MessageState::Open { attempts, .. } = self.model.groups[number].fates[offset] else {
                 assert!(!resumed.contains(at), "group {number}, message {offset} is done");
                 continue;
             };
@@ -121,7 +121,7 @@ impl World {
             assert_eq!(resumed.contains(at), is_resumed, "group {number}, message {offset}");
             if is_resumed {
                 left -= 1;
-                let lease = AtWork::With { consumer: id, attempt: attempts + 1, until_ms };
+                let lease = DeliveryState::With { consumer: id, attempt: attempts + 1, until_ms };
                 self.model.groups[number].at_work.insert(offset, lease);
             }
         }
@@ -138,13 +138,15 @@ impl World {
                 let expires_at_ms = self.model.messages[*offset].expires_at_ms(&self.model.settings);
                 let group = &self.model.groups[number];
                 hold.until_ms <= now.steady_ms
-                    && matches!(group.fates[*offset], Fate::Open { .. })
+                    && matches!(group.fates[*offset], MessageState::Open { .. })
                     && !group.at_work.contains_key(offset)
                     && expires_at_ms.is_some_and(|at_ms| at_ms <= now.wall_ms)
             };
             let expected: Vec<_> = (0..self.model.messages.len()).filter(is_over).collect();
             assert_eq!(listed, expected, "group {number}");
-            self.model.groups[number].at_work.extend(listed.into_iter().map(|offset| (offset, AtWork::Done)));
+            self.model.groups[number]
+                .at_work
+                .extend(listed.into_iter().map(|offset| (offset, DeliveryState::Done)));
         }
     }
 
@@ -158,17 +160,19 @@ impl World {
                 let is_deliverable = self.model.is_due(number, offset, wall_ms)
                     && !self.model.is_held_up(number, offset, wall_ms);
                 assert!(is_deliverable, "group {number}, message {offset} must wait");
-                let Fate::Open { attempts, .. } = self.model.groups[number].fates[offset] else {
+                let MessageState::Open { attempts, .. } = self.model.groups[number].fates[offset] else {
                     unreachable!()
                 };
                 assert_eq!(delivery.attempt, attempts + 1, "group {number}, message {offset}");
                 // A message that is dropped on its way back need not be waited for.
-                let is_open =
-                    |offset: usize| matches!(self.model.groups[number].fates[offset], Fate::Open { .. });
+                let is_open = |offset: usize| {
+                    matches!(self.model.groups[number].fates[offset], MessageState::Open { .. })
+                };
                 assert!(self.takes(number, delivery.consumer, is_open), "group {number}, message {offset}");
                 delivered[number].push(offset);
                 let until_ms = self.now.steady_ms + u64::from(LEASE_MS);
-                let lease = AtWork::With { consumer: delivery.consumer, attempt: delivery.attempt, until_ms };
+                let lease =
+                    DeliveryState::With { consumer: delivery.consumer, attempt: delivery.attempt, until_ms };
                 self.model.groups[number].at_work.insert(offset, lease);
             }
         }
@@ -190,8 +194,9 @@ impl World {
             assert!(left.is_empty() || !takes, "{id:?} could take one of {left:?}");
         }
         let priority = |offset: usize| self.model.messages[offset].properties.priority;
-        let is_new =
-            |offset: usize| matches!(self.model.groups[number].fates[offset], Fate::Open { attempts: 0, .. });
+        let is_new = |offset: usize| {
+            matches!(self.model.groups[number].fates[offset], MessageState::Open { attempts: 0, .. })
+        };
         for (&went, &stayed) in
             delivered.iter().flat_map(|went| left.iter().map(move |stayed| (went, stayed)))
         {
@@ -212,7 +217,7 @@ impl World {
         let is_any_returning = self.model.groups[number]
             .at_work
             .iter()
-            .any(|(offset, at_work)| *at_work == AtWork::Returning && awaited(*offset));
+            .any(|(offset, at_work)| *at_work == DeliveryState::Returning && awaited(*offset));
         let is_active = !self.model.settings.single_active_consumer
             || (ids.min() == Some(id) && own == held.len() && !is_any_returning);
         own < CREDITS[slot] as usize && is_active

@@ -44,7 +44,7 @@ impl ModelQueue {
             .collect();
         let new = || messages.iter().zip(&is_new).filter(|(_, is_new)| **is_new).map(|(message, _)| message);
         let (count, bytes) = (new().count(), new().map(|message| u64::from(message.length)).sum());
-        if count > 0 && !self.has_room(count as u64, bytes) {
+        if count > 0 && !self.has_capacity(count as u64, bytes) {
             return Outcome::QueueFull;
         }
         for id in ids.difference(&before) {

@@ -5,11 +5,11 @@ use std::ops::Range;
 use super::*;
 
 impl ModelQueue {
-    pub(super) fn has_room(&self, count: u64, bytes: u64) -> bool {
-        let (kept_messages, kept_bytes) = self.counted();
+    pub(super) fn has_capacity(&self, count: u64, bytes: u64) -> bool {
+        let (retained_messages, kept_bytes) = self.counted();
         let Settings { max_messages, max_bytes, overflow, .. } = self.settings;
         overflow == Overflow::DropOldest
-            || (max_messages.is_none_or(|max| kept_messages + count <= max)
+            || (max_messages.is_none_or(|max| retained_messages + count <= max)
                 && max_bytes.is_none_or(|max| kept_bytes + bytes <= max))
     }
 
@@ -27,10 +27,10 @@ impl ModelQueue {
         let drops = self.settings.overflow == Overflow::DropOldest;
         let counts = move |state: &State| match state {
             State::Open { .. } => true,
-            given_up_or_acked => !drops && *given_up_or_acked != State::Acked,
+            dead_or_acked => !drops && *dead_or_acked != State::Acked,
         };
         let is_unacked = move |offset: usize| self.groups.values().any(|group| counts(&group.states[offset]));
-        messages.filter(move |&offset| self.is_kept(offset) && (all_count || is_unacked(offset)))
+        messages.filter(move |&offset| self.is_retained(offset) && (all_count || is_unacked(offset)))
     }
 
     pub(super) fn enforce_limits(&mut self, now_ms: u64) {
@@ -99,7 +99,7 @@ impl ModelQueue {
         let mut bytes = over(bytes, self.settings.max_bytes);
         while bytes > 0
             && let Some(offset) = self.next_kept(floor)
-            && let Some(newest) = (0..self.messages.len()).rfind(|&offset| self.is_kept(offset))
+            && let Some(newest) = (0..self.messages.len()).rfind(|&offset| self.is_retained(offset))
             && self.messages[offset].end() < self.messages[newest].end()
         {
             let block = self.messages[offset];
