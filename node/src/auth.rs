@@ -30,7 +30,7 @@ pub use self::{
     tokens::new_token,
 };
 use self::{jwt::JwtLogins, login::Proof, password_logins::PasswordLogins};
-use crate::{broker::Access, clock::Clock, config::AuthConfig, env::Env};
+use crate::{broker::Access, clock::Clock, config::AuthConfig, env::Env, tasks::boxed};
 
 /// Verifies the credentials of all listeners of a node. Cheap to clone.
 #[derive(Clone)]
@@ -71,17 +71,17 @@ impl Authenticator {
     }
 
     /// Returns a warning with the problem in the file `auth.jwt.keys`, and its remedy.
-    pub(crate) fn key_set_warning(&self) -> Option<String> {
+    pub fn key_set_warning(&self) -> Option<String> {
         self.jwts.as_ref()?.keys().warning()
     }
 
     /// Returns the gauge that is 1 while there is a [warning](Self::key_set_warning).
-    pub(crate) fn key_set_faulty(&self) -> Gauge {
+    pub fn key_set_faulty(&self) -> Gauge {
         self.jwts.as_ref().map(|jwts| jwts.keys().faulty()).unwrap_or_default()
     }
 
     /// Begins a SCRAM exchange. It does not show whether the user exists.
-    pub(crate) fn challenge(
+    pub fn challenge(
         &self,
         user: &str,
         mechanism: scram::Mechanism,
@@ -96,6 +96,7 @@ impl Authenticator {
     ///
     /// # Errors
     /// When the credentials are not valid. A password may also be refused unverified: see [`LoginError`].
+    #[boxed]
     pub async fn login(
         &self,
         credentials: &Credentials,

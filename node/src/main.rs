@@ -1,7 +1,6 @@
 //! The program `skein-node`: reads the arguments, runs the subcommand, and sets the exit code.
 
 #[cfg(all(target_os = "linux", target_env = "gnu"))]
-#[path = "checkpoint/overrides.rs"]
 mod overrides;
 
 use std::{process::ExitCode, thread, time::Duration};

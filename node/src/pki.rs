@@ -8,11 +8,10 @@ mod key;
 mod names;
 mod token;
 
-pub(crate) use self::key::SigningRequest;
 pub use self::{
     authority::{Authority, CA_DAYS, CLIENT_DAYS, NODE_DAYS},
     certificate::{Certificate, Fingerprint},
-    key::{PrivateKey, PublicKey},
+    key::{PrivateKey, PublicKey, SigningRequest},
     names::{Host, NodeName},
     token::JoinToken,
 };

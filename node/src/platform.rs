@@ -9,4 +9,4 @@
 //! | deferred teardown | `clone` | nothing |
 
 /// False on other systems, and with the feature `portable`, which lets their paths be tested on Linux.
-pub(crate) const USES_LINUX_CALLS: bool = cfg!(all(target_os = "linux", not(feature = "portable")));
+pub const USES_LINUX_CALLS: bool = cfg!(all(target_os = "linux", not(feature = "portable")));

@@ -2,6 +2,8 @@
 
 use std::{future::Future, thread};
 
+use futures::FutureExt as _;
+pub use skein_node_macros::boxed;
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
@@ -12,7 +14,8 @@ where
     F: Future + Send + 'static,
     F::Output: Send + 'static,
 {
-    tokio::spawn(future)
+    // Boxed, so that tokio's task machinery is compiled once for each type of output.
+    tokio::spawn(future.boxed())
 }
 
 /// Starts a named thread for work that blocks all its life, as the log's writer does.
@@ -53,12 +56,12 @@ impl TaskGroup {
 
     /// Starts a task that is dropped, wherever it waits, when the group shuts down.
     pub fn spawn(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(self.token.child_token().run_until_cancelled_owned(future));
+        self.tracker.spawn(self.token.child_token().run_until_cancelled_owned(future.boxed()));
     }
 
     /// Starts a task that watches the [`token`](Self::token) and ends by itself.
     pub fn spawn_graceful(&self, future: impl Future<Output = ()> + Send + 'static) {
-        self.tracker.spawn(future);
+        self.tracker.spawn(future.boxed());
     }
 
     /// Cancels the token, and waits until all tasks have ended.
@@ -77,12 +80,12 @@ impl Drop for TaskGroup {
 
 /// Wakes `waker` once this thread has run the tasks that are ready, or a few hundred of them. Outside a runtime,
 /// that is at once.
-pub(crate) fn wake_after_turn(waker: &std::task::Waker) {
+pub fn wake_after_turn(waker: &std::task::Waker) {
     let _ = std::pin::pin!(tokio::task::yield_now()).poll(&mut std::task::Context::from_waker(waker));
 }
 
 /// Lets the tasks run that are ready now. Unlike `yield_now`, it does not also wait for those that they wake.
-pub(crate) async fn yield_to_ready() {
+pub async fn yield_to_ready() {
     let mut has_yielded = false;
     std::future::poll_fn(|cx| {
         if std::mem::replace(&mut has_yielded, true) {

@@ -10,8 +10,8 @@ pub mod pem;
 mod read_ahead;
 mod reload;
 mod stream;
-#[cfg(test)]
-pub(crate) mod testing;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod testing;
 #[cfg(test)]
 mod tests;
 mod verify;
@@ -33,20 +33,17 @@ pub use self::{
     certificate::Expiry,
     config::{TlsConfig, TlsMode},
     credentials::Caller,
-    verify::client_config_builder,
+    stream::{connect, hang_up},
+    verify::{client_config_builder, explain, probe_config},
 };
 use self::{credentials::Credentials, files::Contents};
-pub(crate) use self::{
-    stream::{connect, hang_up},
-    verify::{explain, probe_config},
-};
 use crate::{
     env::{Env, net::Socket},
     pki::NodeName,
 };
 
 /// The first byte of a TLS connection. No HTTP request begins with it.
-pub(crate) const HANDSHAKE_RECORD: u8 = 0x16;
+pub const HANDSHAKE_RECORD: u8 = 0x16;
 
 /// The certificates of a running node. Cheap to clone.
 #[derive(Clone)]
@@ -71,10 +68,14 @@ pub struct TlsError {
 
 /// The protocol that a listener speaks inside TLS.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Protocol {
+pub enum Protocol {
+    /// HTTP/1.1.
     Http1,
+    /// HTTP/2.
     Http2,
+    /// AMQP 0-9-1.
     Amqp,
+    /// The Kafka wire protocol.
     Kafka,
 }
 
@@ -156,17 +157,17 @@ impl NodeTls {
     }
 
     /// Whether the node's certificate has this host name.
-    pub(crate) fn is_valid_for(&self, host: &str) -> bool {
+    pub fn is_valid_for(&self, host: &str) -> bool {
         self.current().is_valid_for(host)
     }
 
     /// Returns how to call a node of this cluster, or any of them. `None` if this node calls peers in plain text.
-    pub(crate) fn peer_config(&self, target: Option<NodeId>) -> Option<Arc<ClientConfig>> {
+    pub fn peer_config(&self, target: Option<NodeId>) -> Option<Arc<ClientConfig>> {
         (self.config().mode != TlsMode::Allow).then(|| self.current().peer_config(target, self.0.env.clock()))
     }
 
     /// Returns the certificate, as DER, with which the server at `host` proves that it is this node of the cluster.
-    pub(crate) async fn certificate_of(
+    pub async fn certificate_of(
         &self,
         node: NodeId,
         host: &str,
@@ -177,7 +178,7 @@ impl NodeTls {
     }
 
     /// Makes the server's side of a handshake, of which `received` has been read already.
-    pub(crate) async fn accept(
+    pub async fn accept(
         &self,
         socket: Box<dyn Socket>,
         received: BytesMut,

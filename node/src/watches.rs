@@ -15,13 +15,13 @@ thread_local! {
 }
 
 /// The checked form of `borrow`.
-pub(crate) trait ReadWatch<T> {
+pub trait ReadWatch<T> {
     /// Borrows the current value. Within a larger expression, it stays borrowed until the statement ends.
     fn current(&self) -> WatchRef<'_, T>;
 }
 
 /// The checked form of `borrow_and_update`.
-pub(crate) trait UpdateWatch<T> {
+pub trait UpdateWatch<T> {
     /// Borrows the current value, and marks it as seen.
     fn current_and_update(&mut self) -> WatchRef<'_, T>;
 }
@@ -51,7 +51,7 @@ impl<T> UpdateWatch<T> for watch::Receiver<T> {
 }
 
 /// The borrowed value of a channel.
-pub(crate) struct WatchRef<'a, T>(watch::Ref<'a, T>);
+pub struct WatchRef<'a, T>(watch::Ref<'a, T>);
 
 impl<'a, T> WatchRef<'a, T> {
     #[track_caller]
@@ -82,7 +82,7 @@ impl<T> Drop for WatchRef<'_, T> {
 
 /// Panics in debug builds if this thread holds the value of a channel. Call it before taking a widely shared lock.
 #[track_caller]
-pub(crate) fn assert_none_held() {
+pub fn assert_none_held() {
     if cfg!(debug_assertions)
         && let Some(held_at) = HELD_AT.get()
     {

@@ -13,7 +13,7 @@ use crate::{
     broker::{PasswordVerifier, ScramVerifier, SecretBytes},
     env::Env,
     random::Random,
-    tasks,
+    tasks::{self, boxed},
 };
 
 /// The iterations of PBKDF2: some tens of milliseconds. A verifier records its own, so this can be raised.
@@ -85,13 +85,15 @@ impl Passwords {
     ///
     /// # Errors
     /// When too many passwords wait to be hashed.
+    #[boxed]
     pub async fn hash(&self, password: &str) -> Result<PasswordVerifier, Busy> {
         self.hash_replacing(password, None).await
     }
 
     /// Returns the verifier of a password that replaces `current`, with the same salts where those can serve. Only
     /// then can the proof of a SCRAM client that still has the replaced password be recognised.
-    pub(crate) async fn hash_replacing(
+    #[boxed]
+    pub async fn hash_replacing(
         &self,
         password: &str,
         current: Option<&PasswordVerifier>,
@@ -106,12 +108,13 @@ impl Passwords {
     }
 
     /// Returns a new key for the SCRAM salts of unknown users.
-    pub(crate) fn new_decoy_secret(&self) -> SecretBytes {
+    pub fn new_decoy_secret(&self) -> SecretBytes {
         SecretBytes(random_bytes(&self.random, DECOY_SECRET_BYTES))
     }
 
     /// Whether a new password is the one that a verifier was made of. Not for logins: nothing throttles it.
-    pub(crate) async fn verify(&self, password: &str, verifier: &PasswordVerifier) -> Result<bool, Busy> {
+    #[boxed]
+    pub async fn verify(&self, password: &str, verifier: &PasswordVerifier) -> Result<bool, Busy> {
         let (password, verifier) = (password.to_owned(), verifier.sha256.clone());
         self.enqueue(Source::NewPassword)?
             .run(move || Mechanism::Sha256.verify_password(&verifier, &password))

@@ -28,7 +28,6 @@ const TAKEN: &str = "taken";
 
 /// Asks for a user to be an administrator with a new password.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct ResetRequest {
     /// The name of the user.
     pub user: String,

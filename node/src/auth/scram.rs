@@ -35,7 +35,7 @@ pub struct Answer {
 
 impl Answer {
     /// Sets the client's self-reported id, by which the throttle distinguishes clients at the same address.
-    pub(crate) fn set_client_id(&mut self, client_id: &str) {
+    pub fn set_client_id(&mut self, client_id: &str) {
         client_id.clone_into(&mut self.client_id);
     }
 
@@ -47,23 +47,28 @@ impl Answer {
 }
 
 impl Challenge {
-    pub(crate) const fn new(mechanism: Mechanism, verifier: ScramVerifier) -> Self {
+    /// Returns the challenge for a verifier of this mechanism.
+    pub const fn new(mechanism: Mechanism, verifier: ScramVerifier) -> Self {
         Self { mechanism, verifier }
     }
 
-    pub(crate) fn salt(&self) -> &[u8] {
+    /// Returns the salt to send to the client.
+    pub fn salt(&self) -> &[u8] {
         &self.verifier.salt.0
     }
 
-    pub(crate) const fn iterations(&self) -> u32 {
+    /// Returns the iteration count to send to the client.
+    pub const fn iterations(&self) -> u32 {
         self.verifier.iterations
     }
 
-    pub(crate) fn server_signature(&self, auth_message: &[u8]) -> Vec<u8> {
+    /// Computes SCRAM's `ServerSignature` over `auth_message`.
+    pub fn server_signature(&self, auth_message: &[u8]) -> Vec<u8> {
         self.mechanism.server_signature(&self.verifier, auth_message)
     }
 
-    pub(crate) const fn answered(&self, user: String, auth_message: String, proof: Vec<u8>) -> Answer {
+    /// Builds the answer from the client's proof, without verifying it. The client id is left empty.
+    pub const fn answered(&self, user: String, auth_message: String, proof: Vec<u8>) -> Answer {
         Answer { user, mechanism: self.mechanism, auth_message, proof, client_id: String::new() }
     }
 }

@@ -34,7 +34,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Returns the key by which it is compacted, if it has one. That of a Kafka record may be empty.
-    pub(crate) fn compaction_key(&self) -> Option<&'a [u8]> {
+    pub fn compaction_key(&self) -> Option<&'a [u8]> {
         let has_empty_key = || {
             let records = delimited(self.0).filter(|(field, _)| *field == FIELD_KAFKA);
             records.filter_map(|(_, record)| flag(record, FIELD_HAS_EMPTY_KEY)).last() == Some(true)
@@ -43,7 +43,7 @@ impl<'a> Fields<'a> {
     }
 
     /// Whether it deletes its key.
-    pub(crate) fn is_tombstone(&self) -> bool {
+    pub fn is_tombstone(&self) -> bool {
         flag(self.0, FIELD_TOMBSTONE) == Some(true)
     }
 

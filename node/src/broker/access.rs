@@ -16,12 +16,11 @@ use skein_proto::{
     names::DEFAULT_NAMESPACE,
 };
 
-pub(crate) use self::logins::INITIAL_ADMIN;
 use self::logins::Logins;
 pub(super) use self::store::AccessStore;
 pub use self::{
     command::{AccessCommand, AccessOutcome},
-    logins::FormerPassword,
+    logins::{FormerPassword, INITIAL_ADMIN},
     record::{AccessKey, AccessRecord},
 };
 
@@ -150,7 +149,6 @@ pub struct Namespace {
 
 /// The types of declared queue. Both are replicated; they differ in their arguments and defaults.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum QueueType {
     /// Like RabbitMQ's classic queue.
     Classic,
@@ -227,8 +225,8 @@ impl Access {
     }
 
     /// Returns a state with these users.
-    #[cfg(test)]
-    pub(crate) fn with_users(users: impl IntoIterator<Item = User>) -> Self {
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub fn with_users(users: impl IntoIterator<Item = User>) -> Self {
         let users: BTreeMap<_, _> =
             users.into_iter().map(|user| (user.name.clone(), Arc::new(user))).collect();
         let user_names = users.values().map(|user| (user.id, user.name.clone())).collect();

@@ -11,19 +11,21 @@ const AGE_MS_DEFAULT: u64 = 7 * 24 * 60 * 60 * 1_000;
 
 /// The bounds of the window. A message leaves it when it passes either.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ActiveSegment {
-    pub(crate) bytes: u64,
-    pub(crate) age_ms: u64,
+pub struct ActiveSegment {
+    /// The maximum size of the window, in bytes.
+    pub bytes: u64,
+    /// The maximum age of a message in the window, in milliseconds.
+    pub age_ms: u64,
 }
 
 impl ActiveSegment {
     /// Returns the segment exempt from compaction, if compaction was set by `cleanup.policy`.
-    pub(crate) fn for_compaction(settings: &Settings) -> Option<Self> {
+    pub fn for_compaction(settings: &Settings) -> Option<Self> {
         Self::of(settings).filter(|_| Self::spares_last_record(settings))
     }
 
     /// Whether compaction is from `cleanup.policy`. It then keeps the last record, even of a native queue.
-    pub(crate) fn spares_last_record(settings: &Settings) -> bool {
+    pub fn spares_last_record(settings: &Settings) -> bool {
         settings.kafka_config.get("cleanup.policy").is_some_and(|policy| policy.contains("compact"))
     }
 

@@ -17,7 +17,6 @@ const OFFSETS_MAX: usize = 256;
 
 /// One part of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum BackupItem {
     /// A record. Later records of a group add ranges to its first one. Remembered ids have ages instead of times.
     Record(RecordKey, Box<Record>),
@@ -31,7 +30,7 @@ pub enum BackupItem {
 
 impl BackupItem {
     /// Returns the queue of a message shard that it is a part of.
-    pub(crate) const fn queue(&self) -> Option<QueueId> {
+    pub const fn queue(&self) -> Option<QueueId> {
         match *self {
             Self::Block(queue, _)
             | Self::Record(
@@ -45,12 +44,12 @@ impl BackupItem {
     }
 
     /// Whether it tells which messages were redriven, which needs the seventh feature level.
-    pub(crate) fn is_about_redrives(&self) -> bool {
+    pub fn is_about_redrives(&self) -> bool {
         matches!(self, Self::Record(RecordKey::Queue { part, .. }, _) if *part == QueuePart::Group(REDRIVEN_RECORD))
     }
 
     /// Makes a part of a queue belong to the queue with this id.
-    pub(crate) const fn move_to(&mut self, id: QueueId) {
+    pub const fn move_to(&mut self, id: QueueId) {
         if let Self::Block(queue, _)
         | Self::Record(
             RecordKey::Queue { queue, .. }
@@ -66,7 +65,6 @@ impl BackupItem {
 
 /// The totals of one shard's section of a backup.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BackupTotals {
     /// The time of the shard's newest entry; 0 for the catalog.
     pub time_ms: u64,
@@ -80,7 +78,7 @@ pub struct BackupTotals {
 
 /// Takes the records of one state in key order.
 #[derive(Debug, Default)]
-pub(crate) struct Exporter {
+pub struct Exporter {
     time: LogTime,
     /// The first offset and the first remembered id of the current queue. Saved pages may begin before them.
     starts: Option<(Offset, u64)>,
@@ -94,7 +92,7 @@ pub(crate) struct Exporter {
 
 impl Exporter {
     /// Returns the items for the next record.
-    pub(crate) fn push(&mut self, key: RecordKey, record: Record) -> Vec<BackupItem> {
+    pub fn push(&mut self, key: RecordKey, record: Record) -> Vec<BackupItem> {
         let whole = |record| vec![BackupItem::Record(key, Box::new(record))];
         match (key, record) {
             (_, Record::Shard(head)) => {
@@ -145,14 +143,15 @@ impl Exporter {
     }
 
     /// Returns the items that were held back. Call it after the last record.
-    pub(crate) fn flush(&mut self) -> Vec<BackupItem> {
+    pub fn flush(&mut self) -> Vec<BackupItem> {
         if self.offsets.is_empty() {
             return Vec::new();
         }
         vec![BackupItem::Offsets(self.kafka_group.clone(), std::mem::take(&mut self.offsets))]
     }
 
-    pub(crate) const fn totals(&self) -> BackupTotals {
+    /// Returns the totals of the backup so far.
+    pub const fn totals(&self) -> BackupTotals {
         self.totals
     }
 

@@ -258,12 +258,12 @@ impl Catalog {
     }
 
     /// Returns the terms of a node's join token. `None` for a founder, and below the seventh feature level.
-    pub(crate) fn invitation(&self, node: NodeId) -> Option<&Invitation> {
+    pub fn invitation(&self, node: NodeId) -> Option<&Invitation> {
         self.invitations.get(node)
     }
 
     /// Returns all invitations, by node, including those of removed nodes that were sent the CA's key.
-    pub(crate) fn invitations(&self) -> impl Iterator<Item = (NodeId, &Invitation)> {
+    pub fn invitations(&self) -> impl Iterator<Item = (NodeId, &Invitation)> {
         self.invitations.iter()
     }
 

@@ -7,7 +7,6 @@ use crate::offsets::OffsetRange;
 
 /// A change of one queue. Needs the fourth feature level, unless it says otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum QueueChange {
     /// Appends messages like [`Command::PublishEach`](super::Command::PublishEach), with a closer look at the limits.
     Publish(FittedPublish),

@@ -18,7 +18,6 @@ pub const COORDINATED_BYTES_MAX: usize = 64 << 20;
 
 /// A change of the Kafka groups of a shard. Groups have qualified names.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum Coordination {
     /// Only shuts out the coordinators of earlier terms.
     Fence,

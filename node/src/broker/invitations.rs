@@ -19,7 +19,6 @@ const REMOVED_HOLDERS_MAX: usize = 32;
 
 /// The terms of a node's join token, and its use.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Invitation {
     /// From this leader time on, the token admits no node.
     pub expires_at_ms: u64,
@@ -33,7 +32,6 @@ pub struct Invitation {
 
 /// Who uses a join token in a cluster with TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Enrollment {
     /// The SHA-256 of the public key that gets a certificate. Empty if the node brings its own certificate.
     pub key_digest: Vec<u8>,
@@ -45,7 +43,6 @@ pub struct Enrollment {
 
 /// One change of an invitation. Needs the seventh feature level.
 #[derive(Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct InvitationCommand {
     /// The secret of the join token: a new one, except for an enrollment. Empty for a revocation.
     pub token: String,
@@ -55,7 +52,6 @@ pub struct InvitationCommand {
 
 /// What an [`InvitationCommand`] does.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum InvitationChange {
     /// Like [`NodeCommand::Invite`], for a node that gets the CA's key.
     InviteWithCaKey {
@@ -80,7 +76,6 @@ pub enum InvitationChange {
 
 /// The outcome of an [`InvitationCommand`], or why an invitation does not allow a [`NodeCommand::Join`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum InvitationOutcome {
     /// The token is bound to the node that enrolls.
     Enrolled {
@@ -107,32 +102,27 @@ pub(super) struct Invitations {
 
 impl Invitation {
     /// Whether the token has expired at this time.
-    pub(crate) const fn has_expired(&self, now_ms: u64) -> bool {
+    pub const fn has_expired(&self, now_ms: u64) -> bool {
         self.is_revoked || now_ms >= self.expires_at_ms
     }
 
     /// Whether the token has expired after it obtained a certificate, and that is not revoked yet.
-    pub(crate) fn needs_revoking(&self, now_ms: u64) -> bool {
+    pub fn needs_revoking(&self, now_ms: u64) -> bool {
         !self.is_revoked && self.has_expired(now_ms) && self.has_issued_certificate()
     }
 
     /// Whether the token is bound to another key than this one.
-    pub(crate) fn is_used_by_other(&self, key_digest: &[u8]) -> bool {
+    pub fn is_used_by_other(&self, key_digest: &[u8]) -> bool {
         self.enrolled.as_ref().is_some_and(|(first, _)| first.key_digest != key_digest)
     }
 
     /// Whether a node was sent the CA's key.
-    pub(crate) fn has_sent_ca_key(&self) -> bool {
+    pub fn has_sent_ca_key(&self) -> bool {
         self.with_ca_key && self.has_issued_certificate()
     }
 
     /// Returns why the invited `node` may not join from this data directory.
-    pub(crate) fn refuse_join(
-        &self,
-        node: NodeId,
-        directory: &str,
-        now_ms: u64,
-    ) -> Option<InvitationOutcome> {
+    pub fn refuse_join(&self, node: NodeId, directory: &str, now_ms: u64) -> Option<InvitationOutcome> {
         let bound_to = self.enrolled.as_ref().map_or("", |(first, _)| &first.directory);
         if !bound_to.is_empty() && bound_to != directory {
             return Some(InvitationOutcome::UsedByOther(node));

@@ -8,7 +8,6 @@ use crate::offsets::OffsetRange;
 
 /// The name of a [`KafkaStateRecord`]. Parts sort after what they belong to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum KafkaKey {
     /// A [`KafkaStateRecord::Queue`], or a [`KafkaStateRecord::Producer`].
     Queue {
@@ -32,7 +31,6 @@ pub enum KafkaKey {
 
 /// One piece of the state that Kafka clients need.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum KafkaStateRecord {
     /// Queue-wide Kafka state.
     Queue(KafkaQueueRecord),

@@ -34,6 +34,8 @@ mod restore;
 mod settings;
 mod shard;
 mod spill;
+#[cfg(any(test, feature = "fuzzing"))]
+mod testing;
 #[cfg(test)]
 mod tests;
 mod time_index;
@@ -41,14 +43,12 @@ mod topics;
 mod topology;
 mod traffic;
 
-pub(crate) use access::INITIAL_ADMIN;
 pub use access::{
-    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, Namespace,
-    PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
+    Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, FormerPassword, INITIAL_ADMIN,
+    Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
 };
-pub(crate) use active_segment::ActiveSegment;
-pub(crate) use backup::Exporter;
-pub use backup::{BackupItem, BackupTotals};
+pub use active_segment::ActiveSegment;
+pub use backup::{BackupItem, BackupTotals, Exporter};
 pub use blocks::{Block, BlockSlice, PAGE_BLOCKS};
 pub use catalog::{Catalog, CatalogQueue};
 pub use change::{ConsumerSummary, FittedPublish, QueueChange, RecordsPublish};
@@ -62,6 +62,8 @@ pub use coordination::{
 pub use dedup_window::{IdHash, QUEUE_IDS_MAX};
 pub use drops::{DropCounts, DropReason, Loss, Losses};
 pub use event::Event;
+/// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
+pub use group::DeadLetterReason as GiveUpReason;
 pub use group::{
     DeadLetter, DeadLetterInfo, DeadLetterReason, DeadLetterRun, Group, PARKED_RANGES_MAX, Returned,
 };
@@ -70,6 +72,8 @@ pub use kafka_producers::RecordProducer;
 pub use kafka_record::{KafkaKey, KafkaProducerRecord, KafkaQueueRecord, KafkaStateRecord};
 pub use live::{Live, LivePart};
 pub use log_time::LogTime;
+/// Deprecated name of [`MemberState`].
+pub use nodes::MemberState as Standing;
 pub use nodes::{ClusterNode, MemberState, NodeAddresses, NodeCommand, NodeOutcome};
 pub use outcome::{CatalogOutcome, Outcome};
 pub use placement::{Placement, place};
@@ -81,10 +85,9 @@ pub use record::{
     ProducerRecord, QueuePart, QueueRecord, ReadyRecord, Record, RecordKey, RestoreError, RoutedBatch,
     ShardRecord,
 };
-pub(crate) use restore::restored_shard;
 pub use restore::{
     BackupPiece, RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep,
-    RestoreSurvey, Section, StagedQueue,
+    RestoreSurvey, Section, StagedQueue, restored_shard,
 };
 pub use settings::{
     Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, QueueDeclaration, Retention, Settings,
@@ -97,12 +100,7 @@ pub use topology::{
     DeclaredBinding, Destination, IMPLICIT_TOPICS, NamedBinding, Policy, Routing, TopicBindings,
     TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome, TopologyRecord,
 };
-pub(crate) use traffic::{GroupTraffic, Traffic};
-
-/// Deprecated name of [`DeadLetterReason`]. Not a type alias, through which variants could not be imported.
-pub use group::DeadLetterReason as GiveUpReason;
-/// Deprecated name of [`MemberState`].
-pub use nodes::MemberState as Standing;
+pub use traffic::{GroupTraffic, Traffic};
 
 /// Deprecated name of [`DeadLetterInfo`].
 #[deprecated(note = "use `DeadLetterInfo`")]

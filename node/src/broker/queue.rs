@@ -495,7 +495,7 @@ impl Queue {
 
     /// Returns the offset of the first kept message from which the blocks have at most so many bytes or, if there is
     /// none, of the next message.
-    pub(crate) fn start_of_newest(&self, bytes_max: u64) -> Offset {
+    pub fn start_of_newest(&self, bytes_max: u64) -> Offset {
         self.next_kept(self.blocks.start_of_newest(bytes_max)).unwrap_or(self.next_offset)
     }
 

@@ -16,7 +16,6 @@ pub(super) const VALUE_MAX: u64 = 1 << 48;
 
 /// Some items of one section of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct BackupPiece {
     /// The shard that the section was read from.
     pub source: ShardId,
@@ -30,7 +29,6 @@ pub struct BackupPiece {
 
 /// A step of a restore in the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RestoreStep {
     /// Begins a restore, or continues it. Discards an unfinished one of another backup.
     Begin,
@@ -51,7 +49,6 @@ pub enum RestoreStep {
 
 /// The outcome of a step of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RestoreOutcome {
     /// It was done.
     Changed,
@@ -78,7 +75,6 @@ pub enum RestoreOutcome {
 
 /// A shard's report, used to keep Kafka's offsets within their restored partitions.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RestoreSurvey {
     /// The next offset of each queue that is staged and whole.
     pub ends: Vec<(QueueId, Offset)>,
@@ -88,7 +84,6 @@ pub struct RestoreSurvey {
 
 /// The name of a [`RestoreRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum RestoreKey {
     /// The catalog's [`RestoreRecord::Head`].
     Head,
@@ -102,7 +97,6 @@ pub enum RestoreKey {
 
 /// One piece of the state of a restore.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RestoreRecord {
     /// The restore that is under way, or the one that has finished.
     Head(RestoreHead),
@@ -116,7 +110,6 @@ pub enum RestoreRecord {
 
 /// A restore, as the catalog knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct RestoreHead {
     /// The id of the backup.
     pub backup: String,
@@ -134,7 +127,6 @@ pub struct RestoreHead {
 
 /// How far a restore has come.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum RestoreStage {
     /// Pieces of the catalog's section are missing.
     Defining,
@@ -146,7 +138,6 @@ pub enum RestoreStage {
 
 /// How much a shard has of a section.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct Section {
     /// As in [`RestoreHead`].
     pub attempt: u64,
@@ -158,7 +149,6 @@ pub struct Section {
 
 /// A queue that is being restored. Nothing serves it, and nothing in it expires, until it is opened.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct StagedQueue {
     /// The section that it belongs to.
     pub source: ShardId,
@@ -171,7 +161,7 @@ pub struct StagedQueue {
 }
 
 /// Returns the shard that gets the queues of a backup's shard. Queues that shared a shard still do.
-pub(crate) fn restored_shard(source: ShardId, shard_count: u32) -> ShardId {
+pub fn restored_shard(source: ShardId, shard_count: u32) -> ShardId {
     ShardId::new(1 + source.get().saturating_sub(1) % shard_count.max(1))
 }
 

@@ -95,12 +95,12 @@ impl Shard {
     }
 
     /// Like [`Shard::queue`], and also returns a queue that a restore has staged in full and that is not open yet.
-    pub(crate) fn whole_queue(&self, id: QueueId) -> Option<&Queue> {
+    pub fn whole_queue(&self, id: QueueId) -> Option<&Queue> {
         self.queues.get(&id).filter(|_| !self.staging.is_partial(id)).map(Box::as_ref)
     }
 
     /// Whether a queue was closed, which follows its deletion from the catalog.
-    pub(crate) fn has_closed(&self, id: QueueId) -> bool {
+    pub fn has_closed(&self, id: QueueId) -> bool {
         self.closed_queues.contains(id)
     }
 
@@ -110,7 +110,7 @@ impl Shard {
     }
 
     /// Returns all queues by id, including those that are being restored and are not open yet.
-    pub(crate) fn stored_queues(&self) -> impl Iterator<Item = &Queue> {
+    pub fn stored_queues(&self) -> impl Iterator<Item = &Queue> {
         self.queues.values().map(Box::as_ref)
     }
 
@@ -138,7 +138,7 @@ impl Shard {
     }
 
     /// Returns the groups of earlier redrives that do harm, and can be deleted.
-    pub(crate) fn harmful_legacy_groups(&mut self) -> Vec<(QueueId, GroupId)> {
+    pub fn harmful_legacy_groups(&mut self) -> Vec<(QueueId, GroupId)> {
         self.legacy_queues
             .retain(|id| self.queues.get(id).is_some_and(|queue| queue.legacy_group().is_some()));
         let queues = self.legacy_queues.iter().filter_map(|id| self.queue(*id));
@@ -193,11 +193,12 @@ impl Shard {
     }
 
     /// Returns its queues' traffic counts for the time that this node served them.
-    pub(crate) const fn traffic(&self) -> &ShardTraffic {
+    pub const fn traffic(&self) -> &ShardTraffic {
         &self.traffic
     }
 
-    pub(crate) const fn traffic_mut(&mut self) -> &mut ShardTraffic {
+    /// Returns the shard's traffic counters for updating.
+    pub const fn traffic_mut(&mut self) -> &mut ShardTraffic {
         &mut self.traffic
     }
 
@@ -219,7 +220,7 @@ impl Shard {
     }
 
     /// Takes the messages that were appended for only one group since the last call. Comes after the events.
-    pub(crate) fn take_reserved(&mut self) -> Vec<(QueueId, OffsetRange)> {
+    pub fn take_reserved(&mut self) -> Vec<(QueueId, OffsetRange)> {
         self.observer.as_mut().map(|observer| std::mem::take(&mut observer.reserved)).unwrap_or_default()
     }
 

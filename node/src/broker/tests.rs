@@ -287,7 +287,11 @@ fn command() -> impl Strategy<Value = Command> {
 
 /// Begins with an open queue and a group, so that most of what follows finds them.
 fn steps() -> impl Strategy<Value = Vec<Step>> {
-    let after = prop_oneof![3 => Just(AfterEntry::Nothing), 1 => Just(AfterEntry::Checkpoint), 1 => Just(AfterEntry::Restart)];
+    let after = prop_oneof![
+        3 => Just(AfterEntry::Nothing),
+        1 => Just(AfterEntry::Checkpoint),
+        1 => Just(AfterEntry::Restart),
+    ];
     // Clocks that are days off change nothing: see the model, which forgets no producer.
     let time_ms = prop_oneof![4 => 0..1_000_u64, 1 => 0..3 * PRODUCER_IDLE_MAX_MS];
     let step = (time_ms, vec(command(), 1..5), after).prop_map(|(time_ms, commands, after)| Step {

@@ -5,8 +5,6 @@ mod command;
 mod record;
 mod store;
 #[cfg(test)]
-mod testing;
-#[cfg(test)]
 mod tests;
 
 use std::collections::BTreeMap;

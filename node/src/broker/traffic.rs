@@ -9,7 +9,7 @@ use skein_proto::ids::{GroupId, QueueId};
 
 /// The traffic of one shard on this node.
 #[derive(Debug, Default)]
-pub(crate) struct ShardTraffic {
+pub struct ShardTraffic {
     is_counting: bool,
     /// Includes the queues that are deleted.
     total: Traffic,
@@ -20,45 +20,51 @@ pub(crate) struct ShardTraffic {
 
 /// Numbers of messages.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Traffic {
-    pub(crate) published: u64,
-    pub(crate) delivered: u64,
-    pub(crate) acked: u64,
-    pub(crate) dropped: u64,
+pub struct Traffic {
+    /// The number of messages published.
+    pub published: u64,
+    /// The number of messages delivered.
+    pub delivered: u64,
+    /// The number of messages acked.
+    pub acked: u64,
+    /// The number of messages dropped.
+    pub dropped: u64,
 }
 
 /// The traffic of one consumer group on this node.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct GroupTraffic {
-    pub(crate) delivered: u64,
-    pub(crate) acked: u64,
+pub struct GroupTraffic {
+    /// The number of messages delivered to the group.
+    pub delivered: u64,
+    /// The number of messages that the group acked.
+    pub acked: u64,
     /// The part of `acked` since this node last became the leader.
-    pub(crate) acked_in_term: u64,
+    pub acked_in_term: u64,
 }
 
 impl ShardTraffic {
-    pub(crate) fn start_counting(&mut self) {
+    pub fn start_counting(&mut self) {
         self.is_counting = true;
         self.groups.values_mut().for_each(|group| group.acked_in_term = 0);
     }
 
-    pub(crate) const fn stop_counting(&mut self) {
+    pub const fn stop_counting(&mut self) {
         self.is_counting = false;
     }
 
-    pub(crate) const fn total(&self) -> Traffic {
+    pub const fn total(&self) -> Traffic {
         self.total
     }
 
-    pub(crate) fn of_queue(&self, queue: QueueId) -> Traffic {
+    pub fn of_queue(&self, queue: QueueId) -> Traffic {
         self.queues.get(&queue).copied().unwrap_or_default()
     }
 
-    pub(crate) fn of_group(&self, queue: QueueId, group: GroupId) -> GroupTraffic {
+    pub fn of_group(&self, queue: QueueId, group: GroupId) -> GroupTraffic {
         self.groups.get(&(queue, group)).copied().unwrap_or_default()
     }
 
-    pub(crate) fn count_delivered(&mut self, queue: QueueId, group: GroupId, count: u64) {
+    pub fn count_delivered(&mut self, queue: QueueId, group: GroupId, count: u64) {
         if self.add(queue, count, |traffic| &mut traffic.delivered) {
             self.groups.entry((queue, group)).or_default().delivered += count;
         }

@@ -135,8 +135,7 @@ fn forget_unwritten(dir: &Path) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Checkpoints;
-    use super::*;
+    use super::{super::Checkpoints, *};
 
     fn open(dir: &Path) -> Store {
         Store::open(dir, sled::Config::new().flush_every_ms(None)).unwrap()

@@ -9,6 +9,7 @@ mod durable;
 #[doc(hidden)]
 pub mod hooks;
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
+#[path = "../overrides.rs"]
 mod overrides;
 mod staged;
 mod steps;
@@ -21,12 +22,11 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use skein_proto::ids::ShardId;
-use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
-
 use durable::Store;
+use skein_proto::ids::ShardId;
 use staged::Slot;
 pub use staged::Staged;
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
 
 /// The size of sled's page cache. Records are written once and read at the start, so it needs hardly any.
 const CACHE_BYTES: u64 = 8 << 20;

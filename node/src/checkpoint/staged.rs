@@ -141,8 +141,7 @@ impl Checkpoint {
 
 #[cfg(test)]
 mod tests {
-    use super::super::Checkpoints;
-    use super::*;
+    use super::{super::Checkpoints, *};
 
     fn put(key: &[u8], value: &[u8]) -> (Vec<u8>, Option<Vec<u8>>) {
         (key.to_vec(), Some(value.to_vec()))

@@ -43,7 +43,8 @@ impl Default for KafkaConfig {
 
 impl KafkaConfig {
     /// Sets the address that clients are told.
-    pub(crate) fn set_advertise(&mut self, address: &str) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn set_advertise(&mut self, address: &str) -> Result<(), String> {
         let is_host = |host: &str| {
             let is_wildcard = ip_of(host).is_some_and(|ip| ip.is_unspecified());
             !host.is_empty()
@@ -60,7 +61,8 @@ impl KafkaConfig {
     }
 
     /// Returns the address that clients are told for a node whose gRPC clients are told `clients`.
-    pub(crate) fn advertised(&self, node: NodeId, clients: &str) -> Option<String> {
+    #[doc(hidden)]
+    pub fn advertised(&self, node: NodeId, clients: &str) -> Option<String> {
         let listen = self.listen?;
         if let Some(address) = &self.advertise {
             return Some(address.replace(NODE_ID, &node.to_string()));

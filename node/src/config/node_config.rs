@@ -125,7 +125,8 @@ impl NodeConfig {
     }
 
     /// Fails if another listener has the port of `listen.amqp` or `listen.kafka`.
-    pub(crate) fn check_protocol_ports(&self) -> Result<(), String> {
+    #[doc(hidden)]
+    pub fn check_protocol_ports(&self) -> Result<(), String> {
         let mut taken = vec![("listen.grpc", self.base.listen_grpc), ("listen.http", self.base.listen_http)];
         taken.extend(self.listen_peer.map(|peer| ("listen.peer", peer)));
         for (field, address) in [("listen.amqp", self.amqp.listen), ("listen.kafka", self.kafka.listen)] {
@@ -139,7 +140,8 @@ impl NodeConfig {
     }
 
     /// Whether `host:port`, as an address of this node, has the port that serves no peers.
-    pub(crate) fn is_client_port(&self, address: &str) -> bool {
+    #[doc(hidden)]
+    pub fn is_client_port(&self, address: &str) -> bool {
         self.listen_peer.is_some_and(|peer| has_port_of(address, self.base.listen_grpc, peer))
     }
 }

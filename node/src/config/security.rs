@@ -77,14 +77,14 @@ pub(super) struct Paths<'a> {
 
 impl TlsFile {
     pub(super) fn check(&self, paths: &Paths<'_>) -> Result<TlsConfig, Contradiction> {
-        let config = TlsConfig {
-            cert: paths.resolve("tls.cert", &self.cert)?,
-            key: paths.resolve("tls.key", &self.key)?,
-            ca: paths.resolve("tls.ca", &self.ca)?,
-            ca_key: paths.resolve_optional("tls.ca_key", self.ca_key.as_ref())?,
-            client_ca: paths.resolve_optional("tls.client_ca", self.client_ca.as_ref())?,
-            mode: self.mode,
-        };
+        let mut config = TlsConfig::new(
+            paths.resolve("tls.cert", &self.cert)?,
+            paths.resolve("tls.key", &self.key)?,
+            paths.resolve("tls.ca", &self.ca)?,
+        );
+        config.ca_key = paths.resolve_optional("tls.ca_key", self.ca_key.as_ref())?;
+        config.client_ca = paths.resolve_optional("tls.client_ca", self.client_ca.as_ref())?;
+        config.mode = self.mode;
         if config.ca == config.cert {
             return refuse(
                 &self.ca,

@@ -10,8 +10,6 @@ mod replicas;
 
 use std::sync::Arc;
 
-use crate::raft::{RaftGroups, Transport};
-
 pub use leaders::LeaderBalance;
 pub use level::LevelReconciler;
 pub use member_list::{MemberListReconciler, introduce};
@@ -19,6 +17,8 @@ pub use queues::reconcile_queues;
 pub use reachable_since::ReachableSince;
 pub use replica_gc::gc_removed_replicas;
 pub use replicas::{Activities, ReplicaReconciler, placed_at_first};
+
+use crate::raft::{RaftGroups, Transport};
 
 /// Deprecated name of [`ReplicaReconciler`].
 #[deprecated(note = "use `ReplicaReconciler`")]

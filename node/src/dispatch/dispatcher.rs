@@ -68,8 +68,8 @@ impl Dispatcher {
     }
 
     /// Creates a dispatcher that has few messages of each key in memory, so that small tests reach the limit.
-    #[cfg(test)]
-    pub(crate) fn with_short_key_queues() -> Self {
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub fn with_short_key_queues() -> Self {
         Self { key_queue_max: KeyQueueMax(2), ..Self::default() }
     }
 
@@ -187,7 +187,7 @@ impl Dispatcher {
 
     /// Forgets messages that compaction has dropped. One that a consumer holds keeps the next of its key waiting until
     /// its lease ends: that is the very message which has replaced it.
-    pub(crate) fn handle_compacted(&mut self, queue: QueueId, ranges: &[OffsetRange]) {
+    pub fn handle_compacted(&mut self, queue: QueueId, ranges: &[OffsetRange]) {
         let keys: Vec<_> = self.groups.range(GroupKey::all_of(queue)).map(|(key, _)| *key).collect();
         for key in keys {
             let Some(group) = self.groups.get_mut(&key) else { continue };
@@ -199,8 +199,8 @@ impl Dispatcher {
     }
 
     /// Adds a consumer that was not there before.
-    #[cfg(test)]
-    pub(crate) fn add_consumer(
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub fn add_consumer(
         &mut self,
         key: GroupKey,
         id: ConsumerId,
@@ -238,7 +238,7 @@ impl Dispatcher {
     ///
     /// # Panics
     /// When a consumer with this id is still known.
-    pub(crate) fn add_with(
+    pub fn add_with(
         &mut self,
         before: ConsumerId,
         key: GroupKey,

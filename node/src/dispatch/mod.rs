@@ -18,10 +18,9 @@ mod tests;
 mod timers;
 mod waits;
 
-use skein_proto::ids::{GroupId, Offset, QueueId};
-
 pub use dispatcher::{Dispatcher, Resumption};
-pub(crate) use waits::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
+use skein_proto::ids::{GroupId, Offset, QueueId};
+pub use waits::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
 
 use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
@@ -87,17 +86,19 @@ pub struct ConsumerOptions {
 
 /// Who takes the messages of a group, and how many they may hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Occupancy {
+pub struct Occupancy {
     /// How many consumers count what they have prefetched.
-    pub(crate) counting: u32,
+    pub counting: u32,
     /// The most messages that all consumers hold, until one of them gets more credit.
-    pub(crate) unacked_max: u64,
+    pub unacked_max: u64,
     /// Whether a message is ready that comes before one that is held.
-    pub(crate) is_overtaken: bool,
-    pub(crate) is_exclusive: bool,
+    pub is_overtaken: bool,
+    /// Whether the group has an exclusive consumer.
+    pub is_exclusive: bool,
     /// The single active consumer. During the grace period, the one that was active under the earlier leader.
-    pub(crate) active: Option<ConsumerId>,
-    pub(crate) is_in_grace: bool,
+    pub active: Option<ConsumerId>,
+    /// Whether the group is in the grace period, in which a new leader waits for the old leader's consumers.
+    pub is_in_grace: bool,
 }
 
 /// Gives access to the messages that are stored.
@@ -262,7 +263,7 @@ impl Delivery {
     }
 
     /// Returns the messages before an offset and those from it on, as far as there are any.
-    pub(crate) fn split_at(self, offset: Offset) -> impl Iterator<Item = Self> {
+    pub fn split_at(self, offset: Offset) -> impl Iterator<Item = Self> {
         let before = offset.get().saturating_sub(self.first.get());
         let count = u32::try_from(before).map_or(self.count, |before| before.min(self.count));
         let bytes = if count == 0 { 0 } else { self.bytes * u64::from(count) / u64::from(self.count) };
@@ -320,9 +321,10 @@ pub enum AddConsumerError {
 
 /// Why a consumer with options cannot join a group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum AddWithError {
+pub enum AddWithError {
     /// The group has an exclusive consumer, or this one cannot be its only consumer.
     Exclusive,
+    /// An error that also applies to consumers without options.
     Other(AddConsumerError),
 }
 

@@ -4,23 +4,25 @@ use super::Credit;
 
 /// The messages of a group that are neither leased nor settled, by what they wait for.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct Waits {
+pub struct Waits {
     /// Why ready messages are not being delivered, and their count. `None` if they are about to be delivered.
-    pub(crate) ready: Option<(Obstacle, u64)>,
+    pub ready: Option<(Obstacle, u64)>,
     /// Messages behind an unsettled one with the same key.
-    pub(crate) behind_key: u64,
+    pub behind_key: u64,
     /// Messages that were returned with a delay.
-    pub(crate) backoff: DelayedMessages,
+    pub backoff: DelayedMessages,
     /// Messages whose first delivery is not due.
-    pub(crate) scheduled: DelayedMessages,
+    pub scheduled: DelayedMessages,
 }
 
 /// Why ready messages are not being delivered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Obstacle {
+pub enum Obstacle {
     /// A new leader waits for the consumers of the old one.
     Grace,
+    /// The group has no consumer.
     NoConsumer,
+    /// No consumer has enough credit left.
     NoCredit,
     /// The single active consumer can take nothing, and others stand by.
     SingleActive,
@@ -30,21 +32,26 @@ pub(crate) enum Obstacle {
 
 /// Messages that are not due.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(crate) struct DelayedMessages {
-    pub(crate) count: u64,
+pub struct DelayedMessages {
+    /// The number of delayed messages.
+    pub count: u64,
     /// When the first is due, by the wall clock; 0 if there is none.
-    pub(crate) next_due_ms: u64,
+    pub next_due_ms: u64,
 }
 
 /// A consumer's unacked messages and its credit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ConsumerLoad {
-    pub(crate) held_messages: u64,
-    pub(crate) held_bytes: u64,
-    pub(crate) credit: Credit,
-    pub(crate) priority: i32,
+pub struct ConsumerLoad {
+    /// The number of unacked messages.
+    pub held_messages: u64,
+    /// The size of the unacked messages, in bytes.
+    pub held_bytes: u64,
+    /// The consumer's limits on unacked messages and bytes.
+    pub credit: Credit,
+    /// The consumer's priority.
+    pub priority: i32,
     /// Whether another consumer is the single active one.
-    pub(crate) is_standby: bool,
+    pub is_standby: bool,
 }
 
 impl DelayedMessages {

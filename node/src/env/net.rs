@@ -1,13 +1,14 @@
 //! The network as a node needs it: listening, connecting, and byte streams. gRPC and HTTP run on top of it.
 
-#[cfg(test)]
-pub(crate) mod memory;
+#[cfg(any(test, feature = "fuzzing"))]
+pub mod memory;
 mod tcp;
 
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::future::BoxFuture;
-pub(crate) use skein_proto::runtime::Coalescing;
+use hyper_util::client::legacy::connect::{Connected, Connection};
+pub use skein_proto::runtime::Coalescing;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
 
@@ -45,8 +46,26 @@ pub trait Socket: AsyncRead + AsyncWrite + Unpin + Send + 'static {
     fn reset_on_drop(&self);
 }
 
+impl<S: Socket> Socket for tokio_rustls::server::TlsStream<S> {
+    fn reset_on_drop(&self) {
+        self.get_ref().0.reset_on_drop();
+    }
+}
+
+impl<S: Socket> Socket for tokio_rustls::client::TlsStream<S> {
+    fn reset_on_drop(&self) {
+        self.get_ref().0.reset_on_drop();
+    }
+}
+
+impl Connection for Box<dyn Socket> {
+    fn connected(&self) -> Connected {
+        Connected::new()
+    }
+}
+
 /// Coalesces HTTP/2's writes to a socket during one turn of the runtime into a single write.
-pub(crate) fn coalesce<S: AsyncWrite + Unpin>(socket: S) -> Coalescing<S> {
+pub fn coalesce<S: AsyncWrite + Unpin>(socket: S) -> Coalescing<S> {
     Coalescing::new(socket, tasks::wake_after_turn)
 }
 

@@ -10,9 +10,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use skein_proto::ids::ShardId;
+
 use super::{LENGTH_BYTES, amqp, checkpoint, entry, kafka, record, segment, snapshot};
 use crate::{log, peer, raft};
-use skein_proto::ids::ShardId;
 
 type Target = fn(&[u8]) -> bool;
 

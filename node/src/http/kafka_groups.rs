@@ -7,7 +7,7 @@ use crate::service::Service;
 
 /// Adds the metrics of groups, those with the greatest lag first.
 pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, groups_max: usize) {
-    let groups = Box::pin(service.kafka_groups_by_lag(groups_max)).await;
+    let groups = service.kafka_groups_by_lag(groups_max).await;
     let mut by_group = |name, help, value: fn(&KafkaGroup) -> u64| {
         scrape.family(
             name,

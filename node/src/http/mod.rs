@@ -95,7 +95,7 @@ pub async fn serve<L: Listener<Addr: std::fmt::Debug>>(
 }
 
 /// Returns the routes. They tell callers apart by their addresses if requests have a `ConnectInfo<SocketAddr>`.
-pub(crate) fn router(state: HttpState) -> Router {
+pub fn router(state: HttpState) -> Router {
     Router::new()
         .route("/metrics", get(metrics::metrics))
         .route_layer(middleware::from_fn_with_state(state.clone(), login::require_monitor))

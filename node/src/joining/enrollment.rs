@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     broker::NodeAddresses,
-    config::{NodeConfig, TlsConfig, TlsMode},
+    config::{NodeConfig, TlsConfig},
     datadir::DataDirError,
     disk::{self, Disk},
     env::Env,
@@ -139,18 +139,13 @@ impl Enrollment {
             let (cert, key) = (dir.join(files::NODE), dir.join(files::NODE_KEY));
             // The file exists only if the cluster has sent the key, or an operator has put it there.
             let ca_key = Some(dir.join(files::CA_KEY));
-            config.tls = Some(match config.tls.take() {
-                // A file that nodes share has no certificate for this node, but its CAs hold for all.
-                Some(shared) => TlsConfig { cert, key, ca_key: shared.ca_key.or(ca_key), ..shared },
-                None => TlsConfig {
-                    cert,
-                    key,
-                    ca: dir.join(files::CA),
-                    ca_key,
-                    client_ca: self.has_client_ca.then(|| dir.join(files::CLIENT_CA)),
-                    mode: TlsMode::Require,
-                },
+            // A file that nodes share has no certificate for this node, but its CAs hold for all.
+            let tls = config.tls.get_or_insert_with(|| {
+                let mut tls = TlsConfig::new(cert.clone(), key.clone(), dir.join(files::CA));
+                tls.client_ca = self.has_client_ca.then(|| dir.join(files::CLIENT_CA));
+                tls
             });
+            (tls.cert, tls.key, tls.ca_key) = (cert, key, tls.ca_key.take().or(ca_key));
         }
         // The catalog keeps the addresses that the founders had at first, and these may be newer.
         if config.base.members.is_empty() {

@@ -51,17 +51,17 @@ struct CachedEntry {
 
 impl Log {
     /// Waits until the log has grown enough to [release](Self::release_cached) more entries. For one caller at a time.
-    pub(crate) async fn cache_grown(&self) {
+    pub async fn cache_grown(&self) {
         self.shared.cache_grown.notified().await;
     }
 
     /// Returns the index of the shard's first cached entry, if it is old enough to be released.
-    pub(crate) fn first_releasable(&self, shard: ShardId) -> Option<u64> {
+    pub fn first_releasable(&self, shard: ShardId) -> Option<u64> {
         self.shared.lock().cache.first_releasable(shard)
     }
 
     /// Lets the cache drop the shard's entries before `first_needed`. They can still be read from disk.
-    pub(crate) fn release_cached(&self, shard: ShardId, first_needed: u64) {
+    pub fn release_cached(&self, shard: ShardId, first_needed: u64) {
         self.shared.lock().cache.release(shard, first_needed);
     }
 }

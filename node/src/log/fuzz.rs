@@ -1,15 +1,13 @@
 //! Fuzzes the decoding of batches: reads made-up bytes as records, and encodes again what was decoded.
 
 mod directory;
-#[cfg(test)]
-pub(crate) mod seeds;
+pub mod seeds;
 
 use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
+pub use directory::directory;
 use skein_proto::ids::ShardId;
-
-pub(crate) use directory::directory;
 
 use super::{
     KeptEntry, Log, LogOptions, Parts, SEGMENT_BYTES_MIN,
@@ -27,7 +25,7 @@ use crate::disk::faulty::FaultyDisk;
 const LOG_ID: u64 = 7;
 
 /// Decodes a batch, as it is and with corrected checksums. Returns whether the corrected one was valid.
-pub(crate) fn record(bytes: &[u8]) -> bool {
+pub fn record(bytes: &[u8]) -> bool {
     let seed = Seed::new(LOG_ID, SegmentNumber::FIRST);
     batch(bytes, seed);
     batch(&reseal_batch(bytes, seed), seed)
@@ -113,7 +111,7 @@ fn go_on(mut index: Index) {
 }
 
 /// Writes entries that a peer sent to a log, and reads them back.
-pub(crate) fn keep(shard: ShardId, entries: &[KeptEntry]) {
+pub fn keep(shard: ShardId, entries: &[KeptEntry]) {
     let disk = FaultyDisk::new(0);
     // No input is larger than half a segment.
     let options = LogOptions { segment_bytes: 4 * SEGMENT_BYTES_MIN, ..options() };

@@ -14,7 +14,7 @@ mod error;
 mod files;
 mod format;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod index;
 mod index_block;
 mod inspect;
@@ -44,27 +44,26 @@ use std::{
     thread::{self, JoinHandle},
 };
 
+use batch::AlignedBuffer;
 use bytes::Bytes;
-use skein_proto::ids::ShardId;
-
 pub use compaction::{Rewritten, SegmentId, SegmentSurvey, ShardShare};
 pub use error::{Damage, LogFailure, OpenError, Operation, ReadError, RewriteError};
-pub use inspect::{Inspection, RecordReport, SegmentFault, SegmentReport, ShardReport, Stage, inspect};
-pub(crate) use read_only::LogReader;
-pub use retained::{KeptEntry, Part, Parts};
-pub use verify::DamagedRecord;
-pub use witness::{Lost, LostWrite};
-
-use crate::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
-use batch::AlignedBuffer;
 use files::{SegmentAllocator, SegmentFiles};
 use format::{BLOCK_BYTES, Record, SegmentNumber};
 use index::Index;
+pub use inspect::{Inspection, RecordReport, SegmentFault, SegmentReport, ShardReport, Stage, inspect};
+pub use read_only::LogReader;
 use recovery::{RecoveredLog, recover};
+pub use retained::{KeptEntry, Part, Parts};
 use segment::{IndexPlace, Slot};
+use skein_proto::ids::ShardId;
 use state::{Shared, State, Urgency};
+pub use verify::DamagedRecord;
 use witness::{DurableMarker, LostFile};
+pub use witness::{Lost, LostWrite};
 use writer::{ActiveSegment, SealReserve, SegmentStart, Writer};
+
+use crate::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
 
 /// The smallest segment: room for a header, some batches and an index.
 pub const SEGMENT_BYTES_MIN: u64 = 64 << 10;
@@ -326,7 +325,7 @@ impl Log {
 
     /// Like [`append`](Self::append), but an idle writer begins only once the tasks that are ready have run, so that
     /// other shards share the fsync. The caller must not block its thread until `done` is called.
-    pub(crate) fn append_after_turn(&self, shard: ShardId, entries: Vec<Entry>, done: Done) {
+    pub fn append_after_turn(&self, shard: ShardId, entries: Vec<Entry>, done: Done) {
         self.append_with(shard, entries, done, Urgency::AfterTurn);
     }
 

@@ -16,17 +16,18 @@ use crate::disk::Disk;
 
 /// Reads a log. Cheap to clone. All reads block.
 #[derive(Clone)]
-pub(crate) struct LogReader(Arc<Shared>);
+pub struct LogReader(Arc<Shared>);
 
 impl Log {
-    pub(crate) fn reader(&self) -> LogReader {
+    /// Returns a read-only handle to this log.
+    pub fn reader(&self) -> LogReader {
         LogReader(Arc::clone(&self.shared))
     }
 }
 
 impl LogReader {
     /// Opens a log that no process has open, as a node would find it. `None` if there is none.
-    pub(crate) fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Option<Self>, OpenError> {
+    pub fn open(disk: Arc<dyn Disk>, dir: &Path) -> Result<Option<Self>, OpenError> {
         let Some(examined) = examine(&mut SegmentFiles::to_read(disk, dir))? else { return Ok(None) };
         let RecoveredLog { index, slots, damaged, .. } = examined.into_recovered();
         let mut state = State::new(index, slots, 0);
@@ -35,22 +36,17 @@ impl LogReader {
     }
 
     /// See [`Log::shard_state`].
-    pub(crate) fn shard_state(&self, shard: ShardId) -> ShardState {
+    pub fn shard_state(&self, shard: ShardId) -> ShardState {
         self.0.lock().all_metadata.get(&shard).map(ShardMetadata::state).unwrap_or_default()
     }
 
     /// See [`Log::read`].
-    pub(crate) fn read(
-        &self,
-        shard: ShardId,
-        range: Range<u64>,
-        bytes_max: usize,
-    ) -> Result<Vec<Entry>, ReadError> {
+    pub fn read(&self, shard: ShardId, range: Range<u64>, bytes_max: usize) -> Result<Vec<Entry>, ReadError> {
         self.0.read(shard, range, bytes_max)
     }
 
     /// See [`Log::read_kept`].
-    pub(crate) fn read_kept(
+    pub fn read_kept(
         &self,
         shard: ShardId,
         index: u64,
@@ -60,7 +56,7 @@ impl LogReader {
     }
 
     /// See [`Log::read_part`].
-    pub(crate) fn read_part(&self, shard: ShardId, part: Part) -> Result<Bytes, ReadError> {
+    pub fn read_part(&self, shard: ShardId, part: Part) -> Result<Bytes, ReadError> {
         self.0.read_part(shard, part)
     }
 }

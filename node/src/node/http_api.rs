@@ -1,6 +1,14 @@
 //! Connects the HTTP API to the node: its services, its names, and the connection of each request.
 
-use axum::{extract::connect_info::Connected, serve::IncomingStream};
+use axum::{
+    Router,
+    extract::{
+        ConnectInfo, Request,
+        connect_info::{Connected, IntoMakeServiceWithConnectInfo},
+    },
+    middleware,
+    serve::IncomingStream,
+};
 use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
@@ -29,9 +37,22 @@ pub(super) fn build(
     HttpApi::new(config.http.api, hosts, slot.clone(), InProcess::new(slot, identity.clone()))
 }
 
-impl Connected<IncomingStream<'_, Acceptor>> for HttpConnection {
+/// Gives each request its `ConnectInfo<HttpConnection>`.
+pub(super) fn with_connections(router: Router) -> IntoMakeServiceWithConnectInfo<Router, AcceptedConnection> {
+    let add = async |ConnectInfo(AcceptedConnection(connection)), mut request: Request| {
+        request.extensions_mut().insert(ConnectInfo(connection));
+        request
+    };
+    router.layer(middleware::map_request(add)).into_make_service_with_connect_info()
+}
+
+/// A local type, which the orphan rule requires for [`Connected`].
+#[derive(Clone)]
+pub(super) struct AcceptedConnection(HttpConnection);
+
+impl Connected<IncomingStream<'_, Acceptor>> for AcceptedConnection {
     fn connect_info(stream: IncomingStream<'_, Acceptor>) -> Self {
         let ConnectionContext { info, admission, .. } = stream.io().connect_info();
-        Self::new(info, move |info| admission.admit_client(info))
+        Self(HttpConnection::new(info, move |info| admission.admit_client(info)))
     }
 }

@@ -22,15 +22,10 @@ use crate::{
         Env,
         net::{Listener, ListenerRole},
     },
-    http::{self, HttpState},
-    listener::{
-        IncomingConnection,
-        amqp::AmqpListener,
-        http::{HttpApi, HttpConnection},
-        kafka::KafkaListener,
-    },
+    http::{self as monitoring, HttpState},
+    listener::{amqp::AmqpListener, http::HttpApi, kafka::KafkaListener},
     peer::Identity,
-    service::ServiceSlot,
+    service::{ServiceSlot, listener::IncomingConnection},
     tasks::{self, TaskGroup},
     telemetry::Metrics,
     tls::{NodeTls, Protocol},
@@ -274,7 +269,7 @@ impl Listeners {
             PendingLimits { speaking: HTTP_CONNECTIONS_MAX, ..pending_limits(files_max() / HTTP_PORT_PART) };
         let serves = ListenerKind::Http(Slots::new([self.clients.clone()]));
         let (acceptor, closed) = (self.acceptor(listener, serves, limits), self.closed());
-        let service = api.router(http::router(state)).into_make_service_with_connect_info::<HttpConnection>();
+        let service = http_api::with_connections(api.router(monitoring::router(state)));
         self.tasks.spawn_graceful(async move {
             if let Err(error) =
                 axum::serve(acceptor, service).with_graceful_shutdown(closed.cancelled_owned()).await

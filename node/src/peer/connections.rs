@@ -136,7 +136,7 @@ impl Connections {
     }
 
     /// Returns a peer's certificate, as DER, if it completes a handshake in time. That works with any version.
-    pub(crate) async fn certificate_of(&self, node: NodeId, within: Duration) -> Option<Vec<u8>> {
+    pub async fn certificate_of(&self, node: NodeId, within: Duration) -> Option<Vec<u8>> {
         let (tls, address) = (self.tls()?, self.address(node)?);
         let (host, _) = address.rsplit_once(':')?;
         let handshake = async {
@@ -147,7 +147,7 @@ impl Connections {
     }
 
     /// Whether a call to a node fails within this time. One that takes longer has not failed.
-    pub(crate) async fn refuses_calls(&self, node: NodeId, within: Duration) -> bool {
+    pub async fn refuses_calls(&self, node: NodeId, within: Duration) -> bool {
         let Some(mut client) = self.peer(node) else { return true };
         tokio::time::timeout(within, client.hello(HelloRequest::default()))
             .await

@@ -32,7 +32,7 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(4);
 ///
 /// The endpoint must have no connect timeout of its own: tonic would report that as another error than
 /// [`tonic::ConnectError`], by which [`skein_proto::status::was_never_sent`] knows a call that had no effect.
-pub(crate) fn dial_member(
+pub fn dial_member(
     network: &Arc<dyn Network>,
     endpoint: &Endpoint,
     connect_timeout: Duration,
@@ -42,7 +42,7 @@ pub(crate) fn dial_member(
 }
 
 /// Like [`dial_member`], with TLS as `config` says. The endpoint's scheme stays `http`.
-pub(crate) fn dial_with_config(
+pub fn dial_with_config(
     network: &Arc<dyn Network>,
     endpoint: &Endpoint,
     connect_timeout: Duration,
@@ -53,8 +53,8 @@ pub(crate) fn dial_with_config(
 }
 
 /// Like [`dial_member`], in plain text.
-#[cfg(test)]
-pub(crate) fn dial(network: &Arc<dyn Network>, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
+#[cfg(any(test, feature = "fuzzing"))]
+pub fn dial(network: &Arc<dyn Network>, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
     dial_member(network, endpoint, connect_timeout, None)
 }
 

@@ -1,7 +1,6 @@
 //! Decodes made-up messages as if a peer had sent them, and checks that they survive a round trip.
 
-#[cfg(test)]
-pub(crate) mod seeds;
+pub mod seeds;
 
 use std::fmt::Debug;
 
@@ -12,7 +11,7 @@ use super::{convert, snapshots};
 use crate::raft::wire::{AppendRequest, SnapshotPiece};
 
 /// Decodes a snapshot's pieces after correcting their checksums. `None` if one of them is invalid.
-pub(crate) fn pieces(encoded: &[&[u8]]) -> Option<Vec<SnapshotPiece>> {
+pub fn pieces(encoded: &[&[u8]]) -> Option<Vec<SnapshotPiece>> {
     encoded.iter().map(|encoded| piece(encoded)).collect()
 }
 
@@ -30,12 +29,12 @@ fn piece(encoded: &[u8]) -> Option<SnapshotPiece> {
 }
 
 /// Decodes a leader's append request.
-pub(crate) fn append_request(encoded: &[u8]) -> Option<AppendRequest> {
+pub fn append_request(encoded: &[u8]) -> Option<AppendRequest> {
     both_ways(encoded, convert::append_from_proto, convert::append_to_proto)
 }
 
 /// Decodes another message, of the given kind. Returns whether it was valid.
-pub(crate) fn message(kind: u8, encoded: &[u8]) -> bool {
+pub fn message(kind: u8, encoded: &[u8]) -> bool {
     match kind {
         0 => both_ways(encoded, convert::append_result_from_proto, convert::append_result_to_proto).is_some(),
         1 => both_ways(encoded, convert::vote_request_from_proto, convert::vote_request_to_proto).is_some(),

@@ -53,7 +53,7 @@ pub struct IdentityCheck {
 
 impl IdentityCheck {
     /// Whether a call names its sender, this node and, once there is one, this node's cluster, as calls of peers do.
-    pub(crate) fn is_from_peer(&self, headers: &HeaderMap) -> bool {
+    pub fn is_from_peer(&self, headers: &HeaderMap) -> bool {
         let identity = self.identity.current();
         let text = |key| headers.get(key).and_then(|value| value.to_str().ok());
         let target = text(TARGET).map(|target| target.split_once(WITH_LEVEL).map_or(target, |(id, _)| id));
@@ -64,7 +64,7 @@ impl IdentityCheck {
 
     /// Refuses a call on a connection with the certificate of `node`, if it names another sender or if that node was
     /// removed. A call that names no sender is that node's.
-    pub(crate) fn check_certified(&self, headers: &HeaderMap, node: NodeId) -> Result<(), Status> {
+    pub fn check_certified(&self, headers: &HeaderMap, node: NodeId) -> Result<(), Status> {
         if headers.get_all(SOURCE).iter().any(|source| *source != node.to_string()) {
             return Err(Status::permission_denied(format!(
                 "the call names another sender than node {node}, whose certificate its connection has"

@@ -9,7 +9,7 @@ mod dial;
 mod failure_detector;
 pub mod forward;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod fuzz;
+pub mod fuzz;
 mod heartbeats;
 mod identity_check;
 #[allow(deprecated, reason = "implements the deprecated type")]
@@ -22,17 +22,16 @@ mod transport;
 mod versions;
 
 pub use connections::{Connections, Members, Peer, is_host_and_port};
-#[cfg(test)]
-pub(crate) use dial::dial;
-pub(crate) use dial::{dial_member, dial_with_config};
+#[cfg(any(test, feature = "fuzzing"))]
+pub use dial::dial;
+pub use dial::{dial_member, dial_with_config};
 pub use failure_detector::{Dismissal, FailureDetector, PeerHealth};
 pub use identity_check::{IdentityCheck, says_removed, says_too_old};
+#[allow(deprecated, reason = "exports the deprecated type")]
+pub use presence::Presence;
 pub use service::{Identity, MemberList, PeerService};
 pub use transport::PeerTransport;
 pub use versions::{LevelSurvey, NodeVersion};
-
-#[allow(deprecated, reason = "exports the deprecated type")]
-pub use presence::Presence;
 
 /// The former name of [`PeerHealth`].
 #[deprecated(note = "use `PeerHealth`")]

@@ -8,13 +8,14 @@ use skein_proto::{
 };
 
 use super::{Connections, convert};
-use crate::broker::PartitionProgress;
+use crate::{broker::PartitionProgress, tasks::boxed};
 
 /// How long to wait for an answer before the caller asks again.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl Connections {
     /// Waits for a while until a queue is open on a node's replica of its shard. Returns whether it is.
+    #[boxed]
     pub async fn wait_open(
         &self,
         node: NodeId,
@@ -26,6 +27,7 @@ impl Connections {
     }
 
     /// Waits for a while until the leader of a queue's shard has closed the queue. Returns whether it has.
+    #[boxed]
     pub async fn wait_closed(&self, leader: NodeId, shard: ShardId, queue: QueueId) -> bool {
         self.wait_for(leader, shard, queue, None).await
     }
@@ -39,6 +41,7 @@ impl Connections {
 
     /// Asks the leader of a partition's shard how the partition stands. `None` if the node does not answer, does not
     /// lead the shard, or has not opened the partition yet.
+    #[boxed]
     pub async fn look_at_partition(
         &self,
         leader: NodeId,

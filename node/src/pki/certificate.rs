@@ -118,7 +118,7 @@ impl Certificate {
     }
 
     /// Returns the hosts that a generated CA records for all nodes. The hosts of another tool's CA mean nothing.
-    pub(crate) fn common_hosts(&self) -> &[Host] {
+    pub fn common_hosts(&self) -> &[Host] {
         if self.cluster().is_some() { self.hosts() } else { &[] }
     }
 

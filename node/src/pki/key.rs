@@ -28,7 +28,8 @@ pub struct PrivateKey {
 pub struct PublicKey(pub(super) SubjectPublicKeyInfo);
 
 /// The verified contents of a certificate signing request.
-pub(crate) struct SigningRequest {
+pub struct SigningRequest {
+    /// The public key to certify.
     pub key: PublicKey,
     /// The data directory that the owner of the key will join from.
     pub directory: Option<String>,
@@ -85,7 +86,7 @@ impl PrivateKey {
     }
 
     /// Like [`signing_request`](Self::signing_request), and names the data directory of a node that joins.
-    pub(crate) fn signing_request_from(&self, directory: &str) -> Result<Vec<u8>, PkiError> {
+    pub fn signing_request_from(&self, directory: &str) -> Result<Vec<u8>, PkiError> {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, format!("{DIRECTORY_PREFIX}{directory}"));
         Ok(params.serialize_request(self)?.der().to_vec())
@@ -118,14 +119,14 @@ impl PublicKey {
     }
 
     /// Returns the SHA-256 of the key.
-    pub(crate) fn digest(&self) -> Vec<u8> {
+    pub fn digest(&self) -> Vec<u8> {
         digest::digest(&digest::SHA256, self.0.der_bytes()).as_ref().to_vec()
     }
 }
 
 impl SigningRequest {
     /// Reads a request, and checks that its key has signed it.
-    pub(crate) fn from_der(der: &[u8]) -> Result<Self, PkiError> {
+    pub fn from_der(der: &[u8]) -> Result<Self, PkiError> {
         let (_, request) = X509CertificationRequest::from_der(der).map_err(|_| PkiError::Request)?;
         request.verify_signature().map_err(|_| PkiError::Request)?;
         let info = &request.certification_request_info;

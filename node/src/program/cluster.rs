@@ -17,8 +17,10 @@ use rustix::process::{Pid, Signal, kill_process};
 use skein_client::{Client, Tls};
 
 use self::protocol_port::ProtocolPort;
-use super::credentials::{AdminLogin, ClusterFile, Credentials, NodeEntry, PASSWORD_FILE, sections};
-use super::init::{AMQP_PORT, KAFKA_PORT};
+use super::{
+    credentials::{AdminLogin, ClusterFile, Credentials, NodeEntry, PASSWORD_FILE, sections},
+    init::{AMQP_PORT, KAFKA_PORT},
+};
 use crate::env::Env;
 
 /// The directory with the certificates and the admin's password of a secure cluster.

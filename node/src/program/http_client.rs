@@ -12,10 +12,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, future::BoxFuture};
 use http_body_util::Full;
 use hyper_util::{
-    client::legacy::{
-        Client,
-        connect::{Connected, Connection},
-    },
+    client::legacy::Client,
     rt::{TokioExecutor, TokioIo},
 };
 use rustls::ClientConfig;
@@ -60,11 +57,5 @@ impl Service<Uri> for Connector {
             tls::connect(config, host, socket).await.map(TokioIo::new)
         }
         .boxed()
-    }
-}
-
-impl Connection for Box<dyn Socket> {
-    fn connected(&self) -> Connected {
-        Connected::new()
     }
 }

@@ -30,25 +30,31 @@ const ASK_AGAIN_AFTER: Duration = Duration::from_millis(10);
 
 /// Why a shard was not prepared or frozen.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FreezeError {
+pub enum FreezeError {
+    /// This node does not lead the shard.
     #[error("this node does not lead it")]
     NotLeader,
+    /// Another backup is reading the shard.
     #[error("another backup is reading it")]
     InUse,
+    /// The shard's checkpoint is being sent to another node.
     #[error("its checkpoint is being sent to another node")]
     BeingSent,
+    /// The shard is not prepared for this backup: time ran out, the leader changed, or another backup began.
     #[error(
         "it is not prepared for this backup: too much time has passed, its leader has changed, or another began"
     )]
     NotPrepared,
+    /// The shard's Raft group failed.
     #[error(transparent)]
     Group(#[from] GroupFailure),
+    /// The frozen state cannot be read.
     #[error(transparent)]
     Unreadable(#[from] FrozenError),
 }
 
 /// Freezes one shard, for one backup at a time.
-pub(crate) struct Freezer {
+pub struct Freezer {
     handle: Arc<RaftHandle>,
     pause: watch::Sender<Option<Pause>>,
     turn: Arc<Semaphore>,
@@ -69,7 +75,7 @@ impl Freezer {
     }
 
     /// Pauses the removals of dead letters until the shard is frozen for this backup.
-    pub(crate) fn prepare(&self, ticket: u64) -> Result<(), FreezeError> {
+    pub fn prepare(&self, ticket: u64) -> Result<(), FreezeError> {
         let leadership = *self.handle.leadership.current();
         if leadership.leader != Some(self.handle.node) {
             return Err(FreezeError::NotLeader);
@@ -86,7 +92,7 @@ impl Freezer {
     }
 
     /// Waits until dead letters that are stored in their new queues may be removed here.
-    pub(crate) async fn allow_removal(&self) {
+    pub async fn allow_removal(&self) {
         let mut pauses = self.pause.subscribe();
         // A pause that begins later begins after these letters were stored, and is no reason to wait longer.
         let Some(pause) = *pauses.current_and_update() else { return };
@@ -95,7 +101,7 @@ impl Freezer {
 
     /// Returns a state with everything that was confirmed before the call. While it lives, the shard saves no
     /// checkpoint, and so this node retires no segment.
-    pub(crate) async fn freeze(self: &Arc<Self>, ticket: u64) -> Result<FrozenState, FreezeError> {
+    pub async fn freeze(self: &Arc<Self>, ticket: u64) -> Result<FrozenState, FreezeError> {
         let this = Arc::clone(self);
         // In a task: a save that has begun must keep its right to the checkpoint, even if the caller is gone.
         let freezing = tasks::spawn(async move {

@@ -18,15 +18,13 @@ mod settings;
 mod tests;
 mod topology;
 
-use bytes::Bytes;
-use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
-
 pub use access::{decode_access_command, encode_access_command};
 pub use backup::PieceEncoder;
+use bytes::Bytes;
 pub use entry::{Commands, DecodedEntry, EntryHead, Proposed, decode_entry, encode_entry};
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
-
-pub(crate) use restore::decode_piece;
+pub use restore::decode_piece;
+use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
 
 use crate::{
     broker::{BlockSpan, IdHash},

@@ -54,7 +54,7 @@ use super::{
 use crate::{
     clock::Clock,
     free_space::DiskState,
-    tasks,
+    tasks::{self, boxed},
     telemetry::{Histogram, TraceId},
     watches::ReadWatch as _,
 };
@@ -220,6 +220,7 @@ impl RaftGroup {
     }
 
     /// Stops the group.
+    #[boxed]
     pub async fn shutdown(&self) {
         // Fails only if the group has stopped before.
         let _ = self.handle.raft.shutdown().await;
@@ -267,12 +268,13 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the group has failed.
+    #[boxed]
     pub async fn checkpoint(&self) -> Result<bool, GroupFailure> {
         self.handle.checkpoint().await
     }
 
     /// Freezes the shard's state for backups.
-    pub(crate) fn freezer(&self) -> &Arc<Freezer> {
+    pub fn freezer(&self) -> &Arc<Freezer> {
         &self.freezer
     }
 
@@ -326,7 +328,7 @@ impl RaftGroup {
 
     /// Like [`propose_followed`](Self::propose_followed), for commands that go into one entry, in this order. Each has
     /// its own outcome.
-    pub(crate) async fn propose_all(
+    pub async fn propose_all(
         &self,
         mut commands: Vec<(Proposed, Option<TraceId>)>,
         permit: OwnedSemaphorePermit,
@@ -356,6 +358,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// See [`ProposeError`], which tells "was not proposed" from "unknown".
+    #[boxed]
     pub async fn propose(&self, proposed: Proposed) -> Result<CommandOutcome, ProposeError> {
         // Without a quorum, openraft refuses the proposal.
         let _ = tokio::time::timeout(QUORUM_WAIT_MAX, self.handle.wait_for_quorum()).await;
@@ -365,18 +368,21 @@ impl RaftGroup {
 
     /// Confirms with a quorum that this node leads, and waits until its state holds everything confirmed before the
     /// call. Returns false if it does not lead.
+    #[boxed]
     pub async fn confirm_leadership(&self) -> bool {
         self.handle.confirm_leadership().await
     }
 
     /// Returns an index that a reader must have applied to see everything confirmed before the call. `None` if this
     /// node does not lead.
+    #[boxed]
     pub async fn read_index(&self) -> Option<u64> {
         self.handle.read_index().await
     }
 
     /// Waits until this replica has everything that was confirmed before the call, according to its leader. Returns
     /// false if the leader does not answer, or if this replica is far behind.
+    #[boxed]
     pub async fn catch_up(&self, transport: &dyn Transport) -> bool {
         let Some(leader) = self.handle.leadership.current().leader else { return false };
         let index = match leader == self.node() {
@@ -426,6 +432,7 @@ impl RaftGroup {
     }
 
     /// Answers a single append, usually a heartbeat, which does not wait for fsync. `None` if there is no answer.
+    #[boxed]
     pub async fn handle_append_one(&self, request: AppendRequest) -> Option<AppendResult> {
         self.follower.handle_append_one(request).await
     }
@@ -492,22 +499,26 @@ impl RaftGroup {
     }
 
     /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.
+    #[boxed]
     pub async fn handle_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
         self.eligibility.handle_vote(request).await
     }
 
     /// Takes over at a leader's request, or makes way for the node that will. Refuses to take over if it may not lead.
     /// Returns whether it complied.
+    #[boxed]
     pub async fn handle_transfer(&self, request: TransferRequest) -> bool {
         self.eligibility.handle_transfer(request).await
     }
 
     /// Returns this replica's vote and the end of its log. `None` if it may not lead, or if the group has stopped.
+    #[boxed]
     pub async fn replica_status(&self) -> Option<ReplicaStatus> {
         self.eligibility.status().await
     }
 
     /// Returns those of the given nodes that answer that their replica is eligible to lead.
+    #[boxed]
     pub async fn fit_among(&self, nodes: &BTreeSet<NodeId>, transport: &dyn Transport) -> BTreeSet<NodeId> {
         self.transfer.fit_among(nodes, transport).await
     }
@@ -516,12 +527,14 @@ impl RaftGroup {
     ///
     /// # Errors
     /// See [`TransferError`]. [`RaftGroup::leadership`] tells which node leads then.
+    #[boxed]
     pub async fn transfer_to(&self, to: NodeId, transport: &dyn Transport) -> Result<u64, TransferError> {
         self.transfer.transfer_to(to, transport).await
     }
 
     /// Transfers leadership to the best follower, if this node leads and there is one; to one of the `spared` only if
     /// no other has caught up. Waits until another node leads, and returns the node that was asked.
+    #[boxed]
     pub async fn hand_over(&self, spared: &BTreeSet<NodeId>) -> Option<NodeId> {
         self.transfer.hand_over(spared).await
     }
@@ -533,6 +546,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// When the group has failed.
+    #[boxed]
     pub async fn initialize(&self, members: &BTreeSet<NodeId>) -> Result<(), GroupFailure> {
         self.membership.initialize(members).await
     }
@@ -557,6 +571,7 @@ impl RaftGroup {
 
     /// The voters and learners of the committed membership, by a linearizable read. `None` if there is no leader to
     /// ask, or while the membership is being changed.
+    #[boxed]
     pub async fn agreed_replicas(&self, transport: &dyn Transport) -> Option<BTreeSet<NodeId>> {
         self.removal.agreed_replicas(transport).await
     }
@@ -571,6 +586,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// See [`MembershipError`].
+    #[boxed]
     pub async fn add_learner(&self, node: NodeId, address: &str) -> Result<(), MembershipError> {
         self.membership.add_learner(node, address).await
     }
@@ -579,6 +595,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// See [`MembershipError`].
+    #[boxed]
     pub async fn drop_learner(&self, node: NodeId) -> Result<(), MembershipError> {
         self.membership.drop_learner(node).await
     }
@@ -587,6 +604,7 @@ impl RaftGroup {
     ///
     /// # Errors
     /// See [`MembershipError`].
+    #[boxed]
     pub async fn set_voters(&self, voters: &BTreeSet<NodeId>) -> Result<(), MembershipError> {
         self.membership.set_voters(voters).await
     }
@@ -609,6 +627,7 @@ impl RaftGroup {
 
     /// Returns the shard's position, if this node leads and a quorum has just confirmed that. `None` otherwise, while
     /// the membership is being changed, and if `asking_term` is later than this leader's, which then steps down.
+    #[boxed]
     pub async fn leader_status(&self, asking_term: u64) -> Option<LeaderStatus> {
         self.removal.leader_status(asking_term).await
     }
@@ -620,6 +639,7 @@ impl RaftGroup {
     }
 
     /// Discards this node's data of the shard, if its replica was removed. Returns false if the caller should retry.
+    #[boxed]
     pub async fn gc_removed_replica(&self, transport: &dyn Transport) -> bool {
         self.removal.remove(transport).await
     }

@@ -40,19 +40,21 @@ mod replication;
 mod snapshot;
 mod state;
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) mod testing;
+pub mod testing;
 mod timers;
 mod topology;
 mod transport;
 mod types;
 pub mod wire;
 
-pub(crate) use backup::FreezeError;
+pub use backup::FreezeError;
 pub use codec::Proposed;
 pub use election::{leader_hints::LeaderAnnouncement, transfer::TransferError};
 pub use error::{GroupError, GroupFailure};
 pub use failover::FastFailover;
 pub use group::RaftGroup;
+/// Deprecated name of [`MaintenanceError`]. Not a type alias, through which variants could not be imported.
+pub use maintenance::MaintenanceError as UpkeepFailure;
 pub use maintenance::{
     MaintenanceError,
     comparison::Comparisons,
@@ -69,26 +71,21 @@ pub use replication::{
 pub use snapshot::ReceiveError;
 pub use state::{
     damage::Repairs,
+    frozen::{FrozenError, FrozenState},
     load::LoadError,
     offline::{SavedStates, SavedStatesError},
     pages::PageMemory,
     replica::Replica,
-};
-pub(crate) use state::{
-    frozen::{FrozenError, FrozenState},
     section::{Remedy, Section},
     stopped::{ReplayedShard, StoppedNode},
 };
 #[cfg(any(test, feature = "fuzzing"))]
-pub(crate) use testing::fuzz;
+pub use testing::fuzz;
 pub use timers::Timers;
 pub use topology::{LeaderChanges, Leadership, ReplicaSet};
 pub use transport::{
     AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
 };
-
-/// Deprecated name of [`MaintenanceError`]. Not a type alias, through which variants could not be imported.
-pub use maintenance::MaintenanceError as UpkeepFailure;
 
 /// Deprecated name of [`RegistryDeps`].
 #[deprecated(note = "use `RegistryDeps`")]

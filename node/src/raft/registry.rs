@@ -42,7 +42,7 @@ use crate::{
     clock::Clock,
     free_space::DiskState,
     log::Log,
-    tasks,
+    tasks::{self, boxed},
     telemetry::Histogram,
     watches::ReadWatch as _,
 };
@@ -132,6 +132,7 @@ impl RaftGroups {
     ///
     /// # Errors
     /// See [`OpenGroupsError`].
+    #[boxed]
     pub async fn open(deps: RegistryDeps, checkpoint_dir: &Path) -> Result<Self, OpenGroupsError> {
         let repairs = deps.repairs.clone();
         let memory = PageMemory::new(deps.page_memory_bytes);
@@ -297,6 +298,7 @@ impl RaftGroups {
     }
 
     /// Checkpoints every group and compacts the log for as long as it is polled; returns only on failure.
+    #[boxed]
     pub async fn maintain(&self) -> MaintenanceError {
         let Self { log, repairs, lag_bytes_max, clock, disk, .. } = self;
         let groups = self.iter().cloned().collect();
@@ -330,6 +332,7 @@ impl RaftGroups {
     }
 
     /// Stops every group.
+    #[boxed]
     pub async fn shutdown(&self) {
         for group in self.groups.values() {
             group.shutdown().await;

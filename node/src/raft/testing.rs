@@ -1,14 +1,12 @@
 //! Support for tests and fuzz targets. No ordinary build has any of it.
+#![allow(clippy::unwrap_used, reason = "only tests run this")]
 
 #[cfg(test)]
-mod alone;
-#[cfg(test)]
 pub(super) mod damaged;
-pub(crate) mod fuzz;
-#[cfg(test)]
+pub mod fuzz;
+mod isolated_node;
 pub(super) mod peers;
 #[cfg(test)]
 mod storage_suite;
 
-#[cfg(test)]
-pub(crate) use alone::*;
+pub use isolated_node::*;

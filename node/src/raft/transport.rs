@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+pub use appends::AppendRequests;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::mpsc;
@@ -18,8 +19,6 @@ use super::wire::{
     TransferRequest, VoteRequest, VoteResponse,
 };
 use crate::log::KeptEntry;
-
-pub use appends::AppendRequests;
 
 /// Why a call to a peer failed.
 #[derive(Debug, thiserror::Error)]
@@ -57,7 +56,7 @@ pub type AppendResults = BoxStream<'static, Result<AppendResult, TransportError>
 pub struct SnapshotPieces(ReceiverStream<SnapshotPiece>);
 
 impl SnapshotPieces {
-    pub(in crate::raft) fn new(pieces: mpsc::Receiver<SnapshotPiece>) -> Self {
+    pub(crate) fn new(pieces: mpsc::Receiver<SnapshotPiece>) -> Self {
         Self(ReceiverStream::new(pieces))
     }
 }

@@ -5,10 +5,9 @@ use openraft::alias;
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::types::{RaftLogId, RaftVote, TypeConfig};
-use crate::log::{Entry, EntryId, KeptEntry};
-
 /// A record of a checkpoint.
 pub use crate::checkpoint::StoredRecord;
+use crate::log::{Entry, EntryId, KeptEntry};
 
 /// A vote for a node to lead in a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     raft::{FreezeError, FrozenError, Remedy, Repairs, Section},
-    tasks,
+    tasks::{self, boxed},
 };
 
 /// How long a client may ask for no piece. Each shard of the cluster adds a second, since they take turns: so a client
@@ -58,7 +58,8 @@ struct ShardBackupSender {
 
 impl Service {
     /// Serves a [`PrepareBackupRequest`].
-    pub(crate) async fn prepare_backup(
+    #[boxed]
+    pub async fn prepare_backup(
         &self,
         context: &RequestContext,
         request: PrepareBackupRequest,
@@ -69,7 +70,8 @@ impl Service {
     }
 
     /// Freezes a shard that was prepared, and streams its pieces.
-    pub(crate) async fn read_shard(
+    #[boxed]
+    pub async fn read_shard(
         &self,
         context: &RequestContext,
         mut request: ReadShardRequest,

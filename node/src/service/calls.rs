@@ -12,7 +12,10 @@ use super::{
     admin::describe_user,
     guard::{Localize, Rights, Scrape},
 };
-use crate::auth::{Credentials, LoginError};
+use crate::{
+    auth::{Credentials, LoginError},
+    tasks::boxed,
+};
 
 /// Who carries a stream across a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,13 +34,14 @@ macro_rules! unary_calls {
             ///
             /// # Errors
             /// See [`Error`].
+            #[boxed]
             pub async fn $name(
                 &self,
                 context: &RequestContext,
                 request: node::$request,
             ) -> Result<node::$response, Error> {
                 let call = stringify!($request).trim_end_matches("Request");
-                let serve = |request| Box::pin(self.$part.$call(context, request));
+                let serve = |request| self.$part.$call(context, request);
                 let answer = self.guard.unary(context, call, request, serve).await;
                 $(let answer = answer.map(|mut response| {
                     response.$field.iter_mut().for_each(Localize::localize);
@@ -123,6 +127,7 @@ macro_rules! listings {
             ///
             /// # Errors
             /// See [`Error`].
+            #[boxed]
             pub async fn $name(
                 &self,
                 context: &RequestContext,
@@ -153,6 +158,7 @@ impl Service {
     ///
     /// # Errors
     /// When the credentials are wrong, or missing where they are required, or the user has too many connections.
+    #[boxed]
     pub async fn authenticate(
         &self,
         context: RequestContext,
@@ -165,6 +171,7 @@ impl Service {
     ///
     /// # Errors
     /// When it lacks the role.
+    #[boxed]
     pub async fn authorize_scrape(&self, context: &RequestContext) -> Result<(), Error> {
         self.guard.unary(context, "Metrics", Scrape, async |_| Ok(())).await
     }
@@ -173,6 +180,7 @@ impl Service {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub async fn publish(
         &self,
         context: &RequestContext,
@@ -200,6 +208,7 @@ impl Service {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub async fn consume(
         &self,
         context: &RequestContext,
@@ -222,6 +231,7 @@ impl Service {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub async fn browse(
         &self,
         context: &RequestContext,
@@ -239,6 +249,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn receive(
         &self,
         context: &RequestContext,
@@ -256,6 +267,7 @@ impl Service {
     ///
     /// # Errors
     /// When there is no such node, or it does not answer.
+    #[boxed]
     pub async fn get_cluster_from(
         &self,
         context: &RequestContext,
@@ -269,6 +281,7 @@ impl Service {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub async fn watch_cluster(
         &self,
         context: &RequestContext,
@@ -281,6 +294,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn who_am_i(
         &self,
         context: &RequestContext,
@@ -298,6 +312,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn list_default_queue_types(
         &self,
         context: &RequestContext,
@@ -316,6 +331,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn list_namespaces(
         &self,
         context: &RequestContext,

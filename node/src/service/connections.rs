@@ -19,6 +19,7 @@ use crate::{
         Credentials,
         scram::{Challenge, Mechanism},
     },
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -38,6 +39,7 @@ impl Service {
     ///
     /// # Errors
     /// When the credentials are wrong, or name `guest` where the listener does not admit it.
+    #[boxed]
     pub async fn log_in(
         &self,
         context: RequestContext,
@@ -48,7 +50,8 @@ impl Service {
     }
 
     /// Begins a SCRAM exchange. The client's answer is then passed to [`Self::authenticate`].
-    pub(crate) async fn scram_challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
+    #[boxed]
+    pub async fn scram_challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
         self.guard.challenge(user, mechanism).await
     }
 
@@ -56,6 +59,7 @@ impl Service {
     ///
     /// # Errors
     /// When the secret is wrong, or another user's.
+    #[boxed]
     pub async fn renew_login(&self, context: &RequestContext, secret: String) -> Result<(), Error> {
         self.guard.renew(context, secret).await
     }
@@ -64,6 +68,7 @@ impl Service {
     ///
     /// # Errors
     /// When the user has no permission there, there is no such namespace, or the feature level is too low.
+    #[boxed]
     pub async fn open_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
         require_fourth_level(&self.handles, "this protocol").await?;
         let call = self.guard.open(context, "Connect", &mut OpenNamespace).await?;
@@ -72,7 +77,7 @@ impl Service {
     }
 
     /// Shows a connection of any protocol in the list of connections, until the result is dropped.
-    pub(crate) fn add_to_list(
+    pub fn add_to_list(
         &self,
         context: &RequestContext,
         protocol: ClientProtocol,
@@ -82,6 +87,7 @@ impl Service {
     }
 
     /// Deletes the queues that are exclusive to a connection.
+    #[boxed]
     pub async fn close_connection(&self, context: &RequestContext) {
         self.declarations.release(context).await;
     }

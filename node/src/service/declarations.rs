@@ -7,13 +7,14 @@ use skein_proto::{
 };
 
 use super::{Error, ErrorKind, RequestContext, Service, guard::Localize as _, resolver::Resolver};
-use crate::broker::Catalog;
+use crate::{broker::Catalog, tasks::boxed};
 
 impl Service {
     /// Serves a [`node::DeclareQueueRequest`].
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn declare_queue(
         &self,
         context: &RequestContext,
@@ -40,6 +41,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn declare_topic(
         &self,
         context: &RequestContext,
@@ -58,6 +60,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn remove_topic(
         &self,
         context: &RequestContext,
@@ -72,6 +75,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn declare_binding(
         &self,
         context: &RequestContext,
@@ -80,7 +84,7 @@ impl Service {
         check_ends(request.binding.as_ref())?;
         let serve = async |request: node::DeclareBindingRequest| {
             self.check_destination(context, request.binding.as_ref()).await?;
-            Box::pin(self.topics.declare_binding(context, request)).await
+            self.topics.declare_binding(context, request).await
         };
         self.guard.unary(context, "DeclareBinding", request, serve).await
     }
@@ -89,6 +93,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn remove_binding(
         &self,
         context: &RequestContext,
@@ -97,7 +102,7 @@ impl Service {
         check_ends(request.binding.as_ref())?;
         let serve = async |request: node::RemoveBindingRequest| {
             self.check_destination(context, request.binding.as_ref()).await?;
-            Box::pin(self.topics.remove_binding(context, request)).await
+            self.topics.remove_binding(context, request).await
         };
         self.guard.unary(context, "RemoveBinding", request, serve).await
     }
@@ -106,6 +111,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn list_bindings(
         &self,
         context: &RequestContext,

@@ -22,7 +22,7 @@ use super::{
     guard::{Need, localize_error},
     response_size,
 };
-use crate::broker::Role;
+use crate::{broker::Role, tasks::boxed};
 
 /// The most dry runs of a node at a time, since each holds a copy of the catalog. Others wait.
 const RUNS_MAX: usize = 2;
@@ -59,7 +59,8 @@ impl RunLimit {
 
 impl Service {
     /// Serves `Definitions.CheckChanges`.
-    pub(crate) async fn check_changes(
+    #[boxed]
+    pub async fn check_changes(
         &self,
         context: &RequestContext,
         mut changes: Requests<Result<CheckChangesRequest, Error>>,

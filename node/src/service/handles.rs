@@ -71,13 +71,13 @@ impl NodeHandles {
     }
 
     /// Returns the cluster's feature level, and the versions that its nodes report to this one.
-    pub(crate) fn level_survey(&self) -> LevelSurvey {
+    pub fn level_survey(&self) -> LevelSurvey {
         let reports = self.sightings.current().versions.clone();
         self.groups.catalog().replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports))
     }
 
     /// Returns how many replicas each shard should have, if there are that many nodes.
-    pub(crate) fn shard_replicas(&self) -> u32 {
+    pub fn shard_replicas(&self) -> u32 {
         self.groups.catalog().replica().with_catalog(|catalog| catalog.shard_replicas())
     }
 }

@@ -93,7 +93,7 @@ impl<F: Future + Unpin> Outcomes<F> {
         };
         ready!(oldest.poll_unpin(cx));
         let outcome = Pin::new(oldest).take_output();
-        let writer = state.free_capacity(|state| drop(state.requests.pop_front()));
+        let writer = state.change_and_unblock(|state| drop(state.requests.pop_front()));
         if state.requests.is_empty() && state.requests.capacity() > IDLE_CAPACITY_MAX {
             state.requests = VecDeque::new();
         }
@@ -104,7 +104,7 @@ impl<F: Future + Unpin> Outcomes<F> {
 
     /// Changes how many requests may wait here.
     pub(super) fn limit(&self, requests_max: usize) {
-        let writer = lock(&self.0).free_capacity(|state| state.requests_max = requests_max);
+        let writer = lock(&self.0).change_and_unblock(|state| state.requests_max = requests_max);
         wake(writer);
     }
 
@@ -124,7 +124,7 @@ impl<F: Future> State<F> {
     }
 
     /// Applies a change, and returns the writer's waker if the queue was full and no longer is.
-    fn free_capacity(&mut self, change: impl FnOnce(&mut Self)) -> Option<Waker> {
+    fn change_and_unblock(&mut self, change: impl FnOnce(&mut Self)) -> Option<Waker> {
         let was_full = self.is_full();
         change(self);
         if was_full && !self.is_full() { self.writer.take() } else { None }

@@ -24,13 +24,14 @@ mod guard;
 mod handles;
 mod in_flight;
 mod internal_client;
-pub(crate) mod kafka;
+pub mod kafka;
+pub mod listener;
 mod partition;
 mod position;
 mod publish;
 mod quota;
 mod redrive;
-pub(crate) mod regex;
+pub mod regex;
 mod resolver;
 mod response_size;
 mod restore;
@@ -38,12 +39,25 @@ mod router;
 mod shards;
 mod slot;
 mod stats;
+mod status;
 mod stopping;
 mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
-pub(crate) use self::{admin::ListedConnection, stats::QueueTraffic};
+pub use self::{
+    admin::ListedConnection,
+    admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
+    calls::FailoverBy,
+    connections::OpenConnection,
+    context::{Origin, Principal, RequestContext},
+    error::{Effect, Error, ErrorKind},
+    handles::{Activities, NodeHandles},
+    publish::{Finished, Publisher, Refusal, ReplyMailbox, RoutingTables, UNROUTED},
+    slot::ServiceSlot,
+    stats::{GroupStats, QueueStats, QueueTraffic},
+    stream::{Requests, Responses},
+};
 use self::{
     admin::{
         AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, InvitationAdmin, NodeAdmin,
@@ -58,21 +72,8 @@ use self::{
     redrive::Rounds,
     router::Router,
 };
-pub use self::{
-    admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
-    calls::FailoverBy,
-    connections::OpenConnection,
-    context::{Origin, Principal, RequestContext},
-    error::{Effect, Error, ErrorKind},
-    handles::{Activities, NodeHandles},
-    publish::{Finished, Publisher, Refusal, ReplyMailbox, RoutingTables, UNROUTED},
-    slot::ServiceSlot,
-    stats::{GroupStats, QueueStats},
-    stream::{Requests, Responses},
-};
-pub(crate) use crate::broker::Traffic;
-pub use crate::config::ServiceLimits;
-use crate::{auth::Authenticator, config::AuthConfig, telemetry::Metrics};
+use crate::{auth::Authenticator, config::AuthConfig, tasks::boxed, telemetry::Metrics};
+pub use crate::{broker::Traffic, config::ServiceLimits};
 
 /// All calls of one node. Its parts are private, so that no listener gets around the guard.
 pub struct Service {
@@ -168,6 +169,7 @@ impl Service {
     }
 
     /// Waits until a new cluster has the administrator that the node's settings ask for.
+    #[boxed]
     pub async fn wait_first_admin(&self) {
         self.access.wait_first_admin().await;
     }

@@ -25,7 +25,10 @@ use super::{
     quota::Quotas,
     resolver::Resolver,
 };
-use crate::peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
+use crate::{
+    peer::forward::{RedriveRoundRequest, RedriveRoundResponse},
+    tasks::boxed,
+};
 
 /// The most messages that one call moves.
 const MESSAGES_MAX: u32 = 1_000;
@@ -56,6 +59,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`]. A message that its target refuses is no error: the result names it.
+    #[boxed]
     pub async fn redrive(
         &self,
         context: &RequestContext,

@@ -26,10 +26,10 @@ static CACHE: Mutex<BTreeMap<String, Arc<Regex>>> = Mutex::new(BTreeMap::new());
 
 /// A regular expression in Perl's syntax, which may match any part of a name.
 #[derive(Debug)]
-pub(crate) struct Regex(fancy_regex::Regex);
+pub struct Regex(fancy_regex::Regex);
 
 /// Compiles an expression, unless that has been done.
-pub(crate) fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
+pub fn compile(pattern: &str) -> Result<Arc<Regex>, Error> {
     let cache = || CACHE.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some(regex) = cache().get(pattern) {
         return Ok(Arc::clone(regex));
@@ -60,7 +60,7 @@ fn build(pattern: &str) -> Result<Regex, Error> {
 
 impl Regex {
     /// Whether it matches a part of the name. It does not if finding out takes too many steps.
-    pub(crate) fn is_match(&self, name: &str) -> bool {
+    pub fn is_match(&self, name: &str) -> bool {
         self.0.is_match(name).unwrap_or(false)
     }
 }

@@ -7,7 +7,6 @@ use skein_proto::{
     limits, names,
     partitions::{self, KeyHash},
 };
-
 use tokio::{
     sync::{Mutex, watch},
     time::Instant,
@@ -17,6 +16,7 @@ use super::{Error, NodeHandles, errors};
 use crate::{
     broker::{Catalog, CatalogQueue, Settings},
     raft::{self, RaftGroups, Transport},
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -95,6 +95,7 @@ impl SharedCatchUp {
     }
 
     /// Like [`Resolver::catch_up_catalog`]. Callers that arrive during one attempt share the next attempt.
+    #[boxed]
     pub(super) async fn catch_up(&self) -> bool {
         let asked_at = Instant::now();
         let mut last = self.last_attempt.lock().await;
@@ -180,6 +181,7 @@ impl Resolver {
 
     /// Waits, with a timeout, until this node's catalog has every change confirmed before the call. Returns whether it
     /// has: if so, anything missing from the catalog does not exist.
+    #[boxed]
     pub(super) async fn catch_up_catalog(&self) -> bool {
         let catch_up = async {
             let catalog = self.groups.catalog();
@@ -239,6 +241,7 @@ impl Resolver {
     }
 
     /// Returns the names of a queue's partitions, including all that were added before the call.
+    #[boxed]
     pub(super) async fn current_partition_names(&self, queue: &str) -> Vec<String> {
         self.catch_up_catalog().await;
         self.partition_names(queue).await.unwrap_or_default()

@@ -31,7 +31,7 @@ use crate::{
     broker::{BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard},
     peer::forward::ProposeRestoreResponse,
     raft::Proposed,
-    tasks,
+    tasks::{self, boxed},
 };
 
 /// The most sections that a restore is told of: more than a cluster has shards.
@@ -51,6 +51,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn begin_restore(
         &self,
         context: &RequestContext,
@@ -71,6 +72,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn restore_piece(
         &self,
         context: &RequestContext,
@@ -84,6 +86,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn finish_restore(
         &self,
         context: &RequestContext,
@@ -97,6 +100,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn abort_restore(
         &self,
         context: &RequestContext,

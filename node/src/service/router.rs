@@ -15,6 +15,7 @@ use super::{
 use crate::{
     peer::{PeerHealth, forward::Forwarder},
     raft::RaftGroups,
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -55,7 +56,7 @@ impl Router {
     pub(super) async fn route(&self, context: &RequestContext, shard: ShardId) -> Result<Route, Error> {
         let leader = match self.shards.leader_of(shard) {
             Some(leader) => leader,
-            None => Box::pin(self.wait_for_leader(shard)).await?,
+            None => self.wait_for_leader(shard).await?,
         };
         if leader == self.node {
             return Ok(Route::Local);
@@ -71,6 +72,7 @@ impl Router {
         Ok(Route::Remote(self.remote(leader, shard)))
     }
 
+    #[boxed]
     async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, Error> {
         let mut leadership = self.groups.get(shard).ok_or_else(|| errors::no_leader(shard))?.leadership();
         match time::timeout(LEADER_WAIT_MAX, leadership.wait_for(|now| now.leader.is_some())).await {

@@ -13,6 +13,7 @@ use crate::{
     broker::{Command, Outcome, Queue, Settings},
     raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups},
     shard::{DeliveryHandle, ShardServer, ShardServers},
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -80,7 +81,7 @@ impl LocalShards {
             settings: Settings::clone(&queue.settings),
             revision: queue.settings_revision,
         };
-        match Box::pin(self.propose(queue, open)).await? {
+        match self.propose(queue, open).await? {
             Outcome::Opened => Ok(()),
             outcome => Err(errors::from_outcome(&outcome, &queue.name)),
         }
@@ -106,6 +107,7 @@ impl LocalShards {
     }
 
     /// Proposes a command to a queue's shard, which this node leads.
+    #[boxed]
     pub(super) async fn propose(&self, queue: &QueueRef, command: Command) -> Result<Outcome, Error> {
         let outcome = self.group(queue.shard)?.propose(Proposed::shard(&command)).await;
         match outcome.map_err(errors::from_propose)? {

@@ -8,7 +8,10 @@ use skein_proto::{
 };
 
 use super::{NodeHandles, admin::LocalView, resolver::Resolver};
-use crate::broker::{self, DropCounts, GroupTraffic, Traffic};
+use crate::{
+    broker::{self, DropCounts, GroupTraffic, Traffic},
+    tasks::boxed,
+};
 
 /// Stats of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -60,16 +63,18 @@ pub struct GroupStats {
 
 /// The traffic of a queue and its groups while this node led them.
 #[derive(Debug, Default)]
-pub(crate) struct QueueTraffic {
-    pub(crate) published: u64,
+pub struct QueueTraffic {
+    /// The number of messages published to the queue.
+    pub published: u64,
     /// With their names.
-    pub(crate) groups: Vec<(String, GroupTraffic)>,
+    pub groups: Vec<(String, GroupTraffic)>,
 }
 
 impl NodeHandles {
     /// Returns up to `count_max` queues whose shards this node leads, those with the longest backlog first, and
     /// of those the ones with the most traffic. As many again follow that have parked messages, which are no
     /// backlog.
+    #[boxed]
     pub async fn busiest_queues(&self, count_max: usize) -> Vec<QueueStats> {
         let mut backlogs = Vec::new();
         for group in self.groups.iter().skip(1).filter(|group| group.is_leader()) {
@@ -97,7 +102,7 @@ impl NodeHandles {
     }
 
     /// Returns each shard's traffic while this node led it, including shards that it no longer leads.
-    pub(crate) fn traffic_by_shard(&self) -> Vec<(ShardId, Traffic)> {
+    pub fn traffic_by_shard(&self) -> Vec<(ShardId, Traffic)> {
         let shards = self.groups.iter().skip(1);
         shards
             .map(|group| (group.shard(), group.replica().with_messages(|shard| shard.traffic().total())))
@@ -105,7 +110,7 @@ impl NodeHandles {
     }
 
     /// Returns the traffic of a queue, given by its qualified name; `None` if it is gone.
-    pub(crate) fn traffic_of(&self, name: &str) -> Option<QueueTraffic> {
+    pub fn traffic_of(&self, name: &str) -> Option<QueueTraffic> {
         let queue = Resolver::new(self).known_queue(name)?;
         self.groups.get(queue.shard)?.replica().with_messages(|shard| {
             let (groups, traffic) = (shard.queue(queue.id)?.groups(), shard.traffic());

@@ -66,11 +66,13 @@ pub struct BodyReader {
 }
 
 /// The first messages of a slice.
-pub(crate) struct Piece {
-    pub(crate) count: u32,
-    pub(crate) batch: Bytes,
+pub struct Piece {
+    /// The number of messages in `batch`.
+    pub count: u32,
+    /// The messages, encoded as a native batch.
+    pub batch: Bytes,
     /// Set if they were converted from a Kafka batch: the size of the slice's next message, or 0 if none is left.
-    pub(crate) next_bytes: Option<usize>,
+    pub next_bytes: Option<usize>,
 }
 
 /// The block of a slice.
@@ -245,7 +247,7 @@ impl BodyReader {
 
     /// Like [`Self::read`], but reads only as much of a Kafka batch as fits `converted_bytes_max` and a native batch.
     /// That may be nothing.
-    pub(crate) async fn read_within(
+    pub async fn read_within(
         &mut self,
         queue: QueueId,
         slice: &BlockSlice,

@@ -199,7 +199,7 @@ fn report_obstacle(round: &Round, verdict: &RoundOutcome, limit: &LogLimit) {
 }
 
 /// Returns how long storing dead letters of this size may take: a second more for each MiB.
-pub(crate) fn send_wait_max(bytes: usize) -> Duration {
+pub fn send_wait_max(bytes: usize) -> Duration {
     STEP_WAIT_MAX + Duration::from_secs((bytes >> 20) as u64)
 }
 
@@ -314,7 +314,7 @@ async fn route_round(
     });
     let read = within(STEP_WAIT_MAX, read).await?;
     let is_last = round.is_last && read.len() == round.letters.len();
-    let is_match: Vec<_> = read.iter().map(|(sequence, message)| (*sequence, message.is_some())).collect();
+    let matches: Vec<_> = read.iter().map(|(sequence, message)| (*sequence, message.is_some())).collect();
     let letters = RoutedLetters {
         namespace: names::split(&round.from_queue).0.to_owned(),
         topic: route.topic.clone(),
@@ -325,7 +325,7 @@ async fn route_round(
     // The client bounds the wait for each queue; there may be thousands.
     let mut fates = client.route(letters).await?.into_iter();
     let fate_of = |(sequence, is_match)| (sequence, if is_match { fates.next() } else { None });
-    let fates: Vec<_> = is_match.into_iter().map(fate_of).collect();
+    let fates: Vec<_> = matches.into_iter().map(fate_of).collect();
     let mut verdict = waiting.stall_timer.judge(&fates, route.hold_unroutable, is_last, Instant::now());
     if let Some(up_to) = verdict.up_to {
         let (unroutable, postponed) =

@@ -41,7 +41,6 @@ pub enum SubscribeError {
 
 /// Why a consumer with options could not subscribe.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[non_exhaustive]
 pub enum JoinError {
     /// The group has an exclusive consumer, or this one cannot be its only consumer.
     #[error("an exclusive consumer must be the only one of its group")]
@@ -198,10 +197,11 @@ pub struct GroupConsumer {
 
 /// The consumers of a group and why its messages wait, at one moment.
 #[derive(Debug, Default)]
-pub(crate) struct Inspection {
+pub struct Inspection {
     /// The oldest consumers, with their names.
-    pub(crate) consumers: Vec<(String, ConsumerLoad)>,
-    pub(crate) waits: Waits,
+    pub consumers: Vec<(String, ConsumerLoad)>,
+    /// The group's waiting messages, counted by cause.
+    pub waits: Waits,
 }
 
 /// The reply to a new consumer's subscription.
@@ -403,7 +403,7 @@ impl DeliveryHandle {
 
     /// Suspends a queue, once it is known who holds its messages and no other suspension lasts. Returns `None` if this
     /// node stops leading.
-    pub(crate) async fn suspend(&self, queue: QueueId) -> Option<Suspension> {
+    pub async fn suspend(&self, queue: QueueId) -> Option<Suspension> {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Ask { queue, question: Question::Suspend { reply } }).await;
         answer.await.ok()
@@ -489,14 +489,14 @@ impl DeliveryHandle {
     }
 
     /// Returns the same consumers as [`DeliveryHandle::consumers`], and why the group's messages wait.
-    pub(crate) async fn inspect(&self, key: GroupKey) -> Inspection {
+    pub async fn inspect(&self, key: GroupKey) -> Inspection {
         let (reply, answer) = oneshot::channel();
         self.send(Request::Inspect { key, reply }).await;
         answer.await.unwrap_or_default()
     }
 
     /// Returns the queue and the number of consumers of each group that has any; `None` if this node no longer leads.
-    pub(crate) async fn consumer_counts(&self) -> Option<Vec<(QueueId, u64)>> {
+    pub async fn consumer_counts(&self) -> Option<Vec<(QueueId, u64)>> {
         let (reply, answer) = oneshot::channel();
         self.send(Request::ConsumerCounts { reply }).await;
         answer.await.ok()

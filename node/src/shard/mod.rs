@@ -31,19 +31,17 @@ mod stored;
 mod tests;
 mod tracked_group;
 
-pub(crate) use bodies::Piece;
-pub use bodies::{Bodies, BodyError, BodyReader};
+pub use bodies::{Bodies, BodyError, BodyReader, Piece};
 pub use group_updates::{GroupUpdate, GroupUpdates};
-pub(crate) use handle::Inspection;
 pub use handle::{
-    DeliveryHandle, GroupConsumer, GroupCounts, JoinError, JoinMode, Resumed, SettleError, SettleItem,
-    SettleKind, SubscribeError, Subscription, Unsettled,
+    DeliveryHandle, GroupConsumer, GroupCounts, Inspection, JoinError, JoinMode, Resumed, SettleError,
+    SettleItem, SettleKind, SubscribeError, Subscription, Unsettled,
 };
 pub use internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 pub use leases::{LeaseToken, MalformedToken};
 pub use outbox::{Outbox, OutboxItem};
 pub use questions::{ReadyCounts, ReadyError, RetireIf};
-pub(crate) use redrive::Suspension;
+pub use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};
 
 pub use crate::dispatch::ConsumerOptions;

@@ -63,7 +63,7 @@ impl PartialOrd<Instant> for LeaseEnd {
 
 impl OutboxItem {
     /// Returns what is left after the first `count` messages, if anything is.
-    pub(crate) fn after(&self, count: u32) -> Option<Self> {
+    pub fn after(&self, count: u32) -> Option<Self> {
         let delivery = self.delivery.split_at(self.delivery.first.plus(count.into())).last()?;
         let take = self.slice.take.checked_sub(count).filter(|take| *take > 0)?;
         let slice = BlockSlice { skip: self.slice.skip + count, take, ..self.slice };

@@ -35,7 +35,7 @@ const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_millis(500);
 const DEAD_LETTERS_WAIT_STEP: Duration = Duration::from_millis(20);
 
 /// While this exists, a queue neither delivers nor expires messages, and no other redrive takes any.
-pub(crate) struct Suspension {
+pub struct Suspension {
     group: Arc<RaftGroup>,
     queue: QueueId,
     /// Messages leased to connected consumers at its start, in the groups that a redrive takes messages from.
@@ -81,17 +81,17 @@ impl Suspension {
     }
 
     /// Returns the messages of a range that wait in the queue, and were not moved yet.
-    pub(crate) fn redrivable_in(&self, range: OffsetRange) -> OffsetSet {
+    pub fn redrivable_in(&self, range: OffsetRange) -> OffsetSet {
         self.read(|queue| queue.redrivable_in(range))
     }
 
     /// Returns the messages that consumers are handling, and that must stay.
-    pub(crate) const fn held(&self) -> &OffsetSet {
+    pub const fn held(&self) -> &OffsetSet {
         &self.held
     }
 
     /// Removes messages that their target has stored. Must not be cancelled: the dispatcher would miss the acks.
-    pub(crate) async fn remove(&mut self, moved: &OffsetSet) -> Result<(), ProposeError> {
+    pub async fn remove(&mut self, moved: &OffsetSet) -> Result<(), ProposeError> {
         if moved.is_empty() {
             return Ok(());
         }
@@ -110,7 +110,7 @@ impl Suspension {
 
     /// Removes the messages that the legacy group has moved, and deletes it unless it is still needed. If `waits`,
     /// its own dead letters get a moment to be moved. Must not be cancelled either.
-    pub(crate) async fn clear_legacy_group(&mut self, waits: bool) -> Result<(), ProposeError> {
+    pub async fn clear_legacy_group(&mut self, waits: bool) -> Result<(), ProposeError> {
         let found = self
             .read(|queue| Some((queue.legacy_group()?.id(), queue.legacy_moves(), queue.name().to_owned())));
         let Some((group, moved, name)) = found.filter(|_| !self.is_legacy_group_in_use) else {

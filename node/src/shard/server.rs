@@ -21,7 +21,7 @@ use crate::{
     log::Log,
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
     random::Random,
-    tasks,
+    tasks::{self, boxed},
     watches::UpdateWatch as _,
 };
 
@@ -66,6 +66,7 @@ impl ShardServer {
     ///
     /// # Errors
     /// When the command could not be replicated.
+    #[boxed]
     pub async fn ensure_group(
         &self,
         queue: QueueId,
@@ -90,6 +91,7 @@ impl ShardServer {
     ///
     /// # Errors
     /// When the command could not be replicated.
+    #[boxed]
     pub async fn ensure_feature_level(&self) -> Result<(), ProposeError> {
         match raise_of(&self.group) {
             Some(raise) => self.group.propose(Proposed::shard(&raise)).await.map(drop),

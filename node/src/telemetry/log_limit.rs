@@ -12,11 +12,11 @@ const EVERY: Duration = Duration::from_secs(10);
 
 /// Lets one line pass every ten seconds. Clones share the limit.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct LogLimit(Arc<Mutex<Option<Instant>>>);
+pub struct LogLimit(Arc<Mutex<Option<Instant>>>);
 
 impl LogLimit {
     /// Whether the line is to be written this time.
-    pub(crate) fn allows(&self) -> bool {
+    pub fn allows(&self) -> bool {
         let mut written_at = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let is_due = written_at.is_none_or(|at| at.elapsed() >= EVERY);
         if is_due {

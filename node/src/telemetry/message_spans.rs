@@ -19,7 +19,7 @@ use super::TraceParent;
 use crate::{clock::Clock, random::Random};
 
 /// The most messages of one batch that are followed.
-pub(crate) const PARENTS_PER_BATCH_MAX: usize = 1_024;
+pub const PARENTS_PER_BATCH_MAX: usize = 1_024;
 
 /// The most followed batches that wait for their quorum. Beyond that, the oldest are forgotten.
 const IN_FLIGHT_MAX: usize = 1_024;

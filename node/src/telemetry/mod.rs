@@ -1,6 +1,7 @@
 //! What the node reports about itself: log lines, traces for stderr and for OTLP, and its registry of metrics.
 
 mod histogram;
+mod log_filter;
 mod log_limit;
 mod message_spans;
 mod metrics;
@@ -10,15 +11,14 @@ mod traces;
 
 use std::{env, io::IsTerminal as _};
 
-use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::format::FmtSpan};
-
 pub use histogram::{Counted, Histogram};
-pub(crate) use log_limit::LogLimit;
-pub(crate) use message_spans::PARENTS_PER_BATCH_MAX;
+pub use log_limit::LogLimit;
+pub use message_spans::PARENTS_PER_BATCH_MAX;
 pub use metrics::Metrics;
-pub(crate) use otlp::OtlpRequests;
-pub(crate) use traceparent::TraceParent;
+pub use otlp::OtlpRequests;
+pub use traceparent::TraceParent;
 pub use traces::{TraceId, Traces};
+use tracing_subscriber::{EnvFilter, filter::ParseError, fmt::format::FmtSpan};
 
 /// The batches that are traced. There is one for the process, as there is one subscriber for spans.
 pub static TRACES: Traces = Traces::new();
@@ -67,7 +67,8 @@ pub enum TelemetryError {
 pub fn start() -> Result<(), TelemetryError> {
     let given = |name| env::var(name).ok().filter(|value| !value.is_empty());
     let filter = match given("SKEIN_LOG") {
-        Some(given) => EnvFilter::try_new(&given).map_err(|why| TelemetryError::Filter { given, why })?,
+        Some(given) => EnvFilter::try_new(log_filter::with_inner_crates(&given))
+            .map_err(|why| TelemetryError::Filter { given, why })?,
         None => EnvFilter::new(DEFAULT_FILTER),
     };
     let names_audit = given("SKEIN_LOG").is_some_and(|given| given.contains("audit="));

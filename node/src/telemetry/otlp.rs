@@ -33,7 +33,7 @@ const LINGER: Duration = Duration::from_millis(200);
 const CLOCK_STEP_MIN: Duration = Duration::from_millis(5);
 
 /// The encoded requests that a collector is to get.
-pub(crate) struct OtlpRequests {
+pub struct OtlpRequests {
     ended: mpsc::Receiver<EndedSpan>,
     /// Taken from `ended`, so that [`Self::next`] can be cancelled.
     gathered: Vec<EndedSpan>,
@@ -42,17 +42,12 @@ pub(crate) struct OtlpRequests {
     /// The Unix time at which the monotonic clock began.
     epoch: Duration,
     /// Spans that were dropped before the collector had them.
-    pub(crate) dropped: Counter,
+    pub dropped: Counter,
 }
 
 impl OtlpRequests {
     /// Makes `traces` follow messages. `resource` has the attributes that describe this node.
-    pub(crate) fn start(
-        traces: &Traces,
-        resource: &[(String, String)],
-        clock: Clock,
-        random: Random,
-    ) -> Self {
+    pub fn start(traces: &Traces, resource: &[(String, String)], clock: Clock, random: Random) -> Self {
         let ((sender, ended), dropped) = (mpsc::channel(WAITING_MAX), Counter::default());
         traces.export_with(MessageSpans::new(clock.clone(), random, sender, dropped.clone()));
         let attributes = resource.iter().map(|(name, value)| text(name, value)).collect();
@@ -61,7 +56,7 @@ impl OtlpRequests {
     }
 
     /// Waits for the next request. Returns it with the number of its spans.
-    pub(crate) async fn next(&mut self) -> Option<(Bytes, u64)> {
+    pub async fn next(&mut self) -> Option<(Bytes, u64)> {
         if self.gathered.is_empty() {
             self.ended.recv_many(&mut self.gathered, REQUEST_SPANS_MAX).await;
         }
@@ -72,7 +67,7 @@ impl OtlpRequests {
     }
 
     /// Returns a request with the spans that have ended so far, if there are any.
-    pub(crate) fn ready(&mut self) -> Option<(Bytes, u64)> {
+    pub fn ready(&mut self) -> Option<(Bytes, u64)> {
         let room = REQUEST_SPANS_MAX - self.gathered.len();
         self.gathered.extend(std::iter::from_fn(|| self.ended.try_recv().ok()).take(room));
         let epoch = Duration::from_millis(self.clock.wall_ms()).saturating_sub(self.clock.monotonic());

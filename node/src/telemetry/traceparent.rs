@@ -2,17 +2,17 @@
 
 /// The span that a message's publisher was in.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct TraceParent {
+pub struct TraceParent {
     pub(super) trace: u128,
     pub(super) span: u64,
 }
 
 impl TraceParent {
     /// The name of the message's header.
-    pub(crate) const HEADER: &str = "traceparent";
+    pub const HEADER: &str = "traceparent";
 
     /// Returns `None` if the value is invalid, or if the publisher does not record this trace.
-    pub(crate) fn sampled(value: &[u8]) -> Option<Self> {
+    pub fn sampled(value: &[u8]) -> Option<Self> {
         let mut fields = value.split(|byte| *byte == b'-');
         let mut hex = |digits: usize| {
             let field = fields.next().filter(|field| field.len() == digits)?;

@@ -92,7 +92,7 @@ impl Traces {
     }
 
     /// Whether the traces of publishers are continued.
-    pub(crate) fn are_exported(&self) -> bool {
+    pub fn are_exported(&self) -> bool {
         self.exported.get().is_some()
     }
 
@@ -102,7 +102,7 @@ impl Traces {
     }
 
     /// Like [`take`](Self::take), and continues the traces of the messages at these positions.
-    pub(crate) fn take_with_parents(
+    pub fn take_with_parents(
         &self,
         shard: ShardId,
         (queue, name): (QueueId, &str),

@@ -24,6 +24,15 @@ pub struct TlsConfig {
     pub mode: TlsMode,
 }
 
+impl TlsConfig {
+    /// Returns the section with only its required settings.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn new(cert: PathBuf, key: PathBuf, ca: PathBuf) -> Self {
+        Self { cert, key, ca, ca_key: None, client_ca: None, mode: TlsMode::default() }
+    }
+}
+
 /// The steps by which a running cluster moves to TLS. Nodes of neighbouring steps reach each other.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]

@@ -28,8 +28,10 @@ impl ReadAhead {
     pub(super) fn new(socket: Box<dyn Socket>, received: BytesMut) -> Self {
         Self { socket, buffer: received, is_busy: false }
     }
+}
 
-    pub(super) fn reset_on_drop(&self) {
+impl Socket for ReadAhead {
+    fn reset_on_drop(&self) {
         self.socket.reset_on_drop();
     }
 }

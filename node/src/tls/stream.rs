@@ -22,7 +22,7 @@ const LINGER: Duration = Duration::from_secs(1);
 const LINGER_BYTES_MAX: u64 = 64 << 10;
 
 /// Makes the client's side of a handshake with `host`, which is a name or an IP address.
-pub(crate) async fn connect(
+pub async fn connect(
     config: Arc<ClientConfig>,
     host: &str,
     socket: Box<dyn Socket>,
@@ -70,23 +70,11 @@ pub(super) async fn accept(
 }
 
 /// Closes a connection so that the other end can read the last words: closing it with unread bytes would reset it.
-pub(crate) async fn hang_up(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
+pub async fn hang_up(mut socket: impl AsyncRead + AsyncWrite + Unpin) {
     let drained = async {
         socket.shutdown().await?;
         tokio::io::copy(&mut (&mut socket).take(LINGER_BYTES_MAX), &mut tokio::io::sink()).await
     };
     // However that ends, the connection is over.
     let _ = time::timeout(LINGER, drained).await;
-}
-
-impl Socket for server::TlsStream<ReadAhead> {
-    fn reset_on_drop(&self) {
-        self.get_ref().0.reset_on_drop();
-    }
-}
-
-impl Socket for client::TlsStream<ReadAhead> {
-    fn reset_on_drop(&self) {
-        self.get_ref().0.reset_on_drop();
-    }
 }

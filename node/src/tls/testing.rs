@@ -1,4 +1,5 @@
 //! CAs, certificates and files for tests.
+#![allow(clippy::unwrap_used, reason = "only tests run this")]
 
 use std::{path::Path, sync::Arc};
 
@@ -18,13 +19,14 @@ use crate::{
 
 /// A certificate and its key, as PEM.
 #[derive(Clone)]
-pub(crate) struct IssuedCertificate {
-    pub(crate) cert: String,
+pub struct IssuedCertificate {
+    /// The certificate, as PEM.
+    pub cert: String,
     pub(crate) key: String,
 }
 
 /// A node's files, on a disk in memory.
-pub(crate) struct Files {
+pub struct Files {
     pub(crate) env: Env,
     pub(crate) config: TlsConfig,
 }
@@ -47,7 +49,8 @@ pub(crate) fn ca_params(name: &str) -> CertificateParams {
 }
 
 impl IssuedCertificate {
-    pub(crate) fn ca(name: &str) -> Self {
+    /// Generates a self-signed CA certificate and its key.
+    pub fn ca(name: &str) -> Self {
         let key = KeyPair::generate().unwrap();
         Self { cert: ca_params(name).self_signed(&key).unwrap().pem(), key: key.serialize_pem() }
     }
@@ -59,13 +62,14 @@ impl IssuedCertificate {
     }
 
     /// Signs the certificate of a node of the cluster `flock`.
-    pub(crate) fn node(&self, node: u64) -> Self {
+    pub fn node(&self, node: u64) -> Self {
         self.sign(&params("node", &[&format!("skein://flock/node/{node}")]))
     }
 }
 
 impl Files {
-    pub(crate) fn new(own: &IssuedCertificate, ca: &str) -> Self {
+    /// Writes a certificate, its key and the CA's PEM to a simulated disk, with a configuration that requires TLS.
+    pub fn new(own: &IssuedCertificate, ca: &str) -> Self {
         let network = Arc::new(MemoryNetwork::default());
         let env = Env::new(Clock::real(), Random::seeded(1), Arc::new(FaultyDisk::new(1)), network);
         let [cert, key, ca_path] = ["cert", "key", "ca"].map(|name| Path::new("tls").join(name));
@@ -78,7 +82,8 @@ impl Files {
         files
     }
 
-    pub(crate) fn with_client_ca(mut self, ca: &str) -> Self {
+    /// Adds the CA whose client certificates log users in.
+    pub fn with_client_ca(mut self, ca: &str) -> Self {
         self.write("client-ca", ca);
         self.config.client_ca = Some("tls/client-ca".into());
         self
@@ -88,7 +93,8 @@ impl Files {
         disk::replace_text(self.env.disk().as_ref(), Path::new("tls"), name, text).unwrap();
     }
 
-    pub(crate) fn load(&self, node: u64) -> Result<NodeTls, TlsError> {
+    /// Loads the files as the node with this id.
+    pub fn load(&self, node: u64) -> Result<NodeTls, TlsError> {
         NodeTls::load(&self.env, &self.config, NodeId::new(node))
     }
 }

@@ -65,7 +65,7 @@ pub(super) fn server_config_builder(clock: &Clock) -> ConfigBuilder<ServerConfig
 }
 
 /// Returns how to ask a node's HTTP listener for its health. Without CAs, the certificate's signer is not checked.
-pub(crate) fn probe_config(cas: Option<Vec<CertificateDer<'static>>>, clock: &Clock) -> Arc<ClientConfig> {
+pub fn probe_config(cas: Option<Vec<CertificateDer<'static>>>, clock: &Clock) -> Arc<ClientConfig> {
     let roots = cas.map(|cas| {
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(cas);
@@ -77,7 +77,7 @@ pub(crate) fn probe_config(cas: Option<Vec<CertificateDer<'static>>>, clock: &Cl
 }
 
 /// Returns why TLS has failed, as a sentence about the other end. `None` if the error is not one of TLS.
-pub(crate) fn explain(error: &io::Error) -> Option<String> {
+pub fn explain(error: &io::Error) -> Option<String> {
     Some(match error.get_ref()?.downcast_ref::<Error>()? {
         Error::InvalidCertificate(error) => format!("its certificate {}", problem_of(error, "a trusted CA")),
         Error::AlertReceived(AlertDescription::UnknownCA | AlertDescription::DecryptError) => {

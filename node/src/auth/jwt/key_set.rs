@@ -38,7 +38,7 @@ const NO_USABLE_KEY: &str =
 
 type Keys = Vec<Arc<Key>>;
 
-pub(in crate::auth) struct KeySet {
+pub(crate) struct KeySet {
     current: watch::Receiver<LoadedKeys>,
     faulty: Gauge,
     _reloading: TaskGroup,
@@ -102,11 +102,11 @@ impl KeySet {
         }
     }
 
-    pub(in crate::auth) fn warning(&self) -> Option<String> {
+    pub(crate) fn warning(&self) -> Option<String> {
         self.current.current().fault.as_ref().map(|fault| format!("mend the file auth.jwt.keys: {fault}"))
     }
 
-    pub(in crate::auth) fn faulty(&self) -> Gauge {
+    pub(crate) fn faulty(&self) -> Gauge {
         self.faulty.clone()
     }
 }

@@ -16,7 +16,7 @@ use super::{Fixture, START_S, assert_invalid, env};
 use crate::{
     auth::Authenticator,
     broker::{AccessCommand, Catalog, Quota, Role},
-    config::{AuthConfig, JwtConfig},
+    config::AuthConfig,
     disk::replace_text,
     env::Env,
 };
@@ -67,10 +67,9 @@ fn with(mut object: Value, name: &str, value: Value) -> Value {
 }
 
 fn config(user_claim: Option<&str>) -> AuthConfig {
-    let (issuer, audience, user_claim) =
-        ("idp".to_owned(), "skein".to_owned(), user_claim.map(str::to_owned));
-    let jwt = JwtConfig { issuer, audience, keys: "auth/keys.json".into(), user_claim };
-    AuthConfig { jwt: Some(jwt), ..AuthConfig::default() }
+    let jwt =
+        json!({ "issuer": "idp", "audience": "skein", "keys": "auth/keys.json", "user_claim": user_claim });
+    serde_json::from_value(json!({ "jwt": jwt })).unwrap()
 }
 
 fn write(env: &Env, text: &str) {

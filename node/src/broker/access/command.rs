@@ -9,7 +9,6 @@ use crate::broker::{InvitationCommand, InvitationOutcome};
 
 /// One change of the users or namespaces.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AccessCommand {
     /// Creates a user, unless one of that name exists.
     CreateUser {
@@ -131,7 +130,6 @@ pub enum AccessCommand {
 
 /// The outcome of an [`AccessCommand`], or why a namespace or a quota does not allow a queue or a topic.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AccessOutcome {
     /// It was done.
     Changed,

@@ -7,7 +7,7 @@ use skein_proto::ids::UserId;
 use super::{Access, Role, SecretBytes, User};
 
 /// The administrator that nodes create from their own files. With a password, no JWT is this user just by its name.
-pub(crate) const INITIAL_ADMIN: &str = "admin";
+pub const INITIAL_ADMIN: &str = "admin";
 
 /// Empty below feature level 7.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -23,7 +23,6 @@ pub(super) struct Logins {
 
 /// The stored keys of a replaced password. They tell a stale SCRAM client from a guesser, and log nobody in.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct FormerPassword {
     /// For SCRAM-SHA-256.
     pub sha256: SecretBytes,
@@ -33,7 +32,7 @@ pub struct FormerPassword {
 
 impl Access {
     /// Returns the user that a JWT with this subject logs in as.
-    pub(crate) fn jwt_user(&self, subject: &str) -> Option<&User> {
+    pub fn jwt_user(&self, subject: &str) -> Option<&User> {
         match self.logins.jwt_users.get(subject) {
             Some(id) => self.user_by_id(*id),
             None => self.user(subject).filter(|user| self.accepts_own_name(user)),
@@ -41,7 +40,7 @@ impl Access {
     }
 
     /// Returns the subjects that log in as a user.
-    pub(crate) fn jwt_subjects(&self, user: &User) -> BTreeSet<String> {
+    pub fn jwt_subjects(&self, user: &User) -> BTreeSet<String> {
         let default = || {
             let is_own = self.jwt_user(&user.name).is_some_and(|found| found.id == user.id);
             is_own.then(|| user.name.clone()).into_iter().collect()
@@ -50,22 +49,23 @@ impl Access {
     }
 
     /// Whether the subjects of a user have never been set.
-    pub(crate) fn has_default_jwt_subject(&self, user: &User) -> bool {
+    pub fn has_default_jwt_subject(&self, user: &User) -> bool {
         !self.logins.jwt_subjects.contains_key(&user.id)
     }
 
     /// Whether a user has a role, seems meant for other logins, and yet accepts a JWT just because that has its name.
-    pub(crate) fn is_exposed_to_jwts(&self, user: &User) -> bool {
+    pub fn is_exposed_to_jwts(&self, user: &User) -> bool {
         let seems_local = user.password.is_some() || !user.tokens.is_empty() || user.name == INITIAL_ADMIN;
         user.role != Role::None && seems_local && self.accepts_own_name(user)
     }
 
-    pub(crate) fn former_passwords(&self, user: &User) -> &[FormerPassword] {
+    /// Returns the former passwords that are kept for a user.
+    pub fn former_passwords(&self, user: &User) -> &[FormerPassword] {
         self.logins.former_passwords.get(&user.id).map_or(&[], Vec::as_slice)
     }
 
     /// Returns the key for the SCRAM salts of unknown users. It serves nothing else.
-    pub(crate) fn decoy_secret(&self) -> Option<&SecretBytes> {
+    pub fn decoy_secret(&self) -> Option<&SecretBytes> {
         self.logins.decoy_secret.as_ref()
     }
 

@@ -9,7 +9,6 @@ use crate::broker::Invitation;
 
 /// The name of an [`AccessRecord`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-#[non_exhaustive]
 pub enum AccessKey {
     /// The one [`AccessRecord::Head`].
     Head,
@@ -31,7 +30,6 @@ pub enum AccessKey {
 
 /// One record of the access-control state, which the third feature level adds to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
-#[non_exhaustive]
 pub enum AccessRecord {
     /// State shared by all users and namespaces.
     Head {

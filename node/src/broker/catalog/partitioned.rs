@@ -13,7 +13,7 @@ impl Catalog {
     }
 
     /// Returns the queue of this name, or the first partition if the queue is partitioned.
-    pub(crate) fn queue_or_first_partition(&self, name: &str) -> Option<&CatalogQueue> {
+    pub fn queue_or_first_partition(&self, name: &str) -> Option<&CatalogQueue> {
         self.queue(name).or_else(|| self.first_partition(name))
     }
 
@@ -23,7 +23,7 @@ impl Catalog {
 
     /// Returns the partitioned queue that has a partition of this name, or would have it with more partitions. `None`
     /// if an ordinary queue had the name first.
-    pub(crate) fn partitioned_queue_of<'a>(&self, name: &'a str) -> Option<&'a str> {
+    pub fn partitioned_queue_of<'a>(&self, name: &'a str) -> Option<&'a str> {
         let (queue, _) = partitions::parse(name)?;
         let is_ordinary = self.queue(name).is_some_and(|own| own.settings.partitions == 0);
         self.partitions(queue).filter(|_| !is_ordinary).map(|_| queue)

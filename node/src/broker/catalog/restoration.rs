@@ -107,29 +107,29 @@ impl Restoration {
 
 impl Catalog {
     /// Returns the restore that is under way, or the one that has finished.
-    pub(crate) const fn restore_head(&self) -> Option<&RestoreHead> {
+    pub const fn restore_head(&self) -> Option<&RestoreHead> {
         self.restoration.head.as_ref()
     }
 
     /// Whether a restore has begun, and has neither finished nor been discarded.
-    pub(crate) fn is_restoring(&self) -> bool {
+    pub fn is_restoring(&self) -> bool {
         self.restoration.is_unfinished()
     }
 
     /// Returns how many restores have led to this catalog, in this cluster and in those that its backups came from.
     /// Each has skipped producer ids, whose count backups carry.
-    pub(crate) const fn restore_count(&self) -> u64 {
+    pub const fn restore_count(&self) -> u64 {
         self.producer_id_count / PRODUCER_IDS_SKIPPED
     }
 
     /// Returns the id that a queue of the backup gets here, and its shard in the backup. `None` if it is not defined.
-    pub(crate) fn restored_queue(&self, backed_up: QueueId) -> Option<(QueueId, ShardId)> {
+    pub fn restored_queue(&self, backed_up: QueueId) -> Option<(QueueId, ShardId)> {
         let source = self.restoration.sources.get(&backed_up)?;
         Some((self.shifted(backed_up), *source))
     }
 
     /// Returns the ids that the queues of the backup get here.
-    pub(crate) fn restored_queue_ids(&self) -> impl Iterator<Item = QueueId> {
+    pub fn restored_queue_ids(&self) -> impl Iterator<Item = QueueId> {
         self.restoration.sources.keys().map(|backed_up| self.shifted(*backed_up))
     }
 

@@ -89,7 +89,7 @@ impl Queue {
 
     /// Whether a batch is ahead of the last known sequence of its producer, which may have sent the batches in between
     /// to an earlier queue of this name.
-    pub(crate) fn has_missed_batches(&self, batch: RecordProducer) -> bool {
+    pub fn has_missed_batches(&self, batch: RecordProducer) -> bool {
         self.kafka
             .as_ref()
             .map_or(batch.first_sequence != 0, |kafka| kafka.producers.has_missed_batches(batch))

@@ -19,7 +19,7 @@ pub(in crate::broker) const REDRIVEN_RECORD: GroupId = GroupId::new(0);
 
 impl Queue {
     /// Returns the messages of a range that a redrive may move: those that wait in the queue, and were not moved yet.
-    pub(crate) fn redrivable_in(&self, range: OffsetRange) -> OffsetSet {
+    pub fn redrivable_in(&self, range: OffsetRange) -> OffsetSet {
         let mut waiting = self.waiting_for(&self.deciding_groups(), range);
         self.redriven.overlapping(range).for_each(|moved| waiting.remove(moved));
         self.legacy_moves_in(range).for_each(|moved| waiting.remove(moved));
@@ -27,7 +27,7 @@ impl Queue {
     }
 
     /// Returns an offset from `from` on, such that no message between the two is redrivable.
-    pub(crate) fn skip_unredrivable(&self, from: Offset) -> Offset {
+    pub fn skip_unredrivable(&self, from: Offset) -> Offset {
         let rest = OffsetRange::between(from, self.next_offset);
         let first_waiting =
             |group: &Group| group.droppable_in(rest).next().map_or(rest.end(), |range| range.first);
@@ -39,7 +39,7 @@ impl Queue {
 
     /// Returns the first consecutive offsets from `from` on whose messages have not left the queue by a redrive. The
     /// first of them is kept.
-    pub(crate) fn next_listed(&self, from: Offset) -> Option<OffsetRange> {
+    pub fn next_listed(&self, from: Offset) -> Option<OffsetRange> {
         let mut first = self.next_kept(from)?;
         if !self.hides_redriven() {
             return Some(OffsetRange::between(first, self.next_offset));
@@ -51,7 +51,7 @@ impl Queue {
     }
 
     /// Returns the message count shown to users: retained messages that have not left the queue by a redrive.
-    pub(crate) fn listed_count(&self) -> u64 {
+    pub fn listed_count(&self) -> u64 {
         self.message_count() - self.hidden_count_in(self.stored_range())
     }
 
@@ -66,12 +66,12 @@ impl Queue {
     }
 
     /// Returns the groups, other than the legacy group, that a redrive takes messages away from.
-    pub(crate) fn groups_losing_redriven(&self) -> impl Iterator<Item = &Group> {
+    pub fn groups_losing_redriven(&self) -> impl Iterator<Item = &Group> {
         self.own_groups().filter(|group| self.is_redriven_for(group))
     }
 
     /// Returns the ranges of redriven messages that each group has to ack.
-    pub(crate) fn redrive_acks(&self, moved: &OffsetSet) -> Vec<(GroupId, Vec<OffsetRange>)> {
+    pub fn redrive_acks(&self, moved: &OffsetSet) -> Vec<(GroupId, Vec<OffsetRange>)> {
         let acks_of = |group: &Group| {
             (group.id(), moved.iter().flat_map(|range| group.droppable_in(range)).collect::<Vec<_>>())
         };
@@ -83,7 +83,7 @@ impl Queue {
     ///
     /// # Errors
     /// [`Outcome::GroupNotFound`] if it has only other groups.
-    pub(crate) fn redrive_recipient(&self, name: &str) -> Result<Option<&Group>, Outcome> {
+    pub fn redrive_recipient(&self, name: &str) -> Result<Option<&Group>, Outcome> {
         match self.own_groups().find(|group| group.name() == name) {
             None if self.own_groups().next().is_some() => Err(Outcome::GroupNotFound),
             found => Ok(found),
@@ -91,12 +91,12 @@ impl Queue {
     }
 
     /// Returns the legacy group.
-    pub(crate) fn legacy_group(&self) -> Option<&Group> {
+    pub fn legacy_group(&self) -> Option<&Group> {
         self.group_by_name(REDRIVE_GROUP)
     }
 
     /// Returns the kept messages that only the legacy group knows to be moved.
-    pub(crate) fn legacy_moves(&self) -> OffsetSet {
+    pub fn legacy_moves(&self) -> OffsetSet {
         let all = self.stored_range();
         let mut moved: OffsetSet = self.legacy_moves_in(all).collect();
         self.blocks.gaps(all).chain(self.redriven.iter()).for_each(|range| moved.remove(range));
@@ -104,7 +104,7 @@ impl Queue {
     }
 
     /// Whether a redrive would move any of these messages if there were no legacy group.
-    pub(crate) fn has_waiting_without_legacy_group(&self, messages: &OffsetSet) -> bool {
+    pub fn has_waiting_without_legacy_group(&self, messages: &OffsetSet) -> bool {
         let (Some(first), Some(end)) = (messages.iter().next(), messages.end()) else { return false };
         let mut groups = self.deciding_groups();
         groups.retain(|group| !is_legacy(group));
@@ -113,7 +113,7 @@ impl Queue {
     }
 
     /// Whether deleting the legacy group would delete dead letters that are yet to be moved.
-    pub(crate) fn is_legacy_group_sole_keeper(&self) -> bool {
+    pub fn is_legacy_group_sole_keeper(&self) -> bool {
         let (legacy, others): (Vec<_>, Vec<_>) =
             self.deciding_groups().into_iter().partition(|group| is_legacy(group));
         if legacy.is_empty() || others.is_empty() {

@@ -4,37 +4,14 @@ use std::collections::BTreeMap;
 
 use skein_proto::{
     features::FeatureLevel,
-    ids::{NodeId, ShardId, UserId},
+    ids::{ShardId, UserId},
 };
 
 use crate::broker::{
     AccessCommand, AccessKey, AccessOutcome, ApiToken, BackupItem, BackupPiece, Catalog, CatalogCommand,
-    CatalogOutcome, Exporter, NodeCommand, PasswordVerifier, Quota, RecordKey, RestoreOutcome, RestoreStep,
-    Role, ScramVerifier, SecretBytes,
+    CatalogOutcome, Exporter, PasswordVerifier, Quota, RecordKey, RestoreOutcome, RestoreStep, Role,
+    ScramVerifier, SecretBytes, testing::raise,
 };
-
-impl Catalog {
-    /// Returns an empty catalog of this feature level, from 4 on.
-    pub(crate) fn held_at(level: FeatureLevel) -> Self {
-        let mut catalog = Self::with_queues(&[]);
-        raise(&mut catalog, level);
-        catalog
-    }
-
-    /// Applies commands that must each change something.
-    #[track_caller]
-    pub(crate) fn change_users(&mut self, commands: impl IntoIterator<Item = AccessCommand>) {
-        for command in commands {
-            let outcome = self.run(CatalogCommand::Access(command.clone()));
-            assert_eq!(outcome, CatalogOutcome::Access(AccessOutcome::Changed), "{command:?}");
-        }
-    }
-}
-
-fn raise(catalog: &mut Catalog, level: FeatureLevel) {
-    catalog
-        .run(CatalogCommand::Node(NodeCommand::RaiseFeatureLevel { level, nodes: [NodeId::new(1)].into() }));
-}
 
 fn password(salt: u8, key: u8) -> PasswordVerifier {
     let [salt, stored_key, server_key] = [salt, key, key].map(|byte| SecretBytes(vec![byte]));

@@ -131,7 +131,7 @@ proptest! {
         settle(&mut leaders.clone(), &may_lead, &unfit);
         settle(&mut leaders, &may_lead, &BTreeSet::new());
         let choices: Vec<BTreeSet<_>> =
-            leaders.values().map(|known_leaders| known_leaders.successors.iter().copied().chain([known_leaders.leader]).collect()).collect();
+            leaders.values().map(|shard| shard.successors.iter().copied().chain([shard.leader]).collect()).collect();
         let least = least_squares(&choices.iter().collect::<Vec<_>>(), &mut BTreeMap::new());
         let counts = counts(&leaders, &may_lead);
         prop_assert_eq!(counts.iter().map(|count| count * count).sum::<usize>(), least, "{:?}", counts);

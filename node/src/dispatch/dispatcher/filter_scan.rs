@@ -40,9 +40,9 @@ impl Dispatcher {
         None
     }
 
-    /// Notes that a range was scanned for a group, and removes its `unmatched` messages. Returns the removed ones, which
-    /// the core has to ack. The rest is leased to a consumer or on its way back to the core, and is scanned again if it
-    /// comes back.
+    /// Notes that a range was scanned for a group, and removes its `unmatched` messages. Returns the removed ones,
+    /// which the core has to ack. The rest is leased to a consumer or on its way back to the core, and is scanned again
+    /// if it comes back.
     pub fn finish_filter_scan(
         &mut self,
         key: GroupKey,

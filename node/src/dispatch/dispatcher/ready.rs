@@ -15,7 +15,7 @@ const SUMMED_CONSUMERS_MAX: usize = 64;
 
 impl Dispatcher {
     /// Keeps a group from delivering and from expiring messages, or lets it go on.
-    pub(crate) fn hold(&mut self, key: GroupKey, is_held: bool) {
+    pub fn hold(&mut self, key: GroupKey, is_held: bool) {
         let Some(group) = self.groups.get_mut(&key) else { return };
         if std::mem::replace(&mut group.is_held, is_held) && !is_held {
             self.timers.expire_overdue(key, &mut group.overdue);
@@ -24,30 +24,30 @@ impl Dispatcher {
     }
 
     /// Whether a group is held, suspended or in its grace period. It does not know then which messages are ready.
-    pub(crate) fn is_waiting(&self, key: GroupKey) -> bool {
+    pub fn is_waiting(&self, key: GroupKey) -> bool {
         self.groups.get(&key).is_some_and(Group::is_waiting)
     }
 
     /// Whether a queue is suspended, or any of its groups [waits](Self::is_waiting).
-    pub(crate) fn is_any_waiting(&self, queue: QueueId) -> bool {
+    pub fn is_any_waiting(&self, queue: QueueId) -> bool {
         self.suspended.contains(&queue)
             || self.groups.range(GroupKey::all_of(queue)).any(|(_, group)| group.is_waiting())
     }
 
     /// Sets whether [`Dispatcher::take_changed`] names a group.
-    pub(crate) fn watch(&mut self, key: GroupKey, is_watched: bool) {
+    pub fn watch(&mut self, key: GroupKey, is_watched: bool) {
         if let Some(group) = self.groups.get_mut(&key) {
             group.is_watched = is_watched;
         }
     }
 
     /// Takes the watched groups that have had a turn since the last call.
-    pub(crate) fn take_changed(&mut self) -> Vec<GroupKey> {
+    pub fn take_changed(&mut self) -> Vec<GroupKey> {
         std::mem::take(&mut self.changed)
     }
 
     /// Lets the messages that are appended next expire only after the consumers have had a turn at them.
-    pub(crate) fn spare_arrivals(&mut self, key: GroupKey) {
+    pub fn spare_arrivals(&mut self, key: GroupKey) {
         if let Some(group) = self.groups.get_mut(&key) {
             group.arrived_from.get_or_insert(group.next_offset);
             self.work.insert(key);
@@ -55,7 +55,7 @@ impl Dispatcher {
     }
 
     /// Notes that a polling consumer is about to take one more message.
-    pub(crate) fn expect_poll(&mut self, id: ConsumerId) {
+    pub fn expect_poll(&mut self, id: ConsumerId) {
         if let Some(consumer) = self.consumers.get_mut(&id)
             && let Some(group) = self.groups.get_mut(&consumer.key)
         {
@@ -91,13 +91,13 @@ impl Dispatcher {
     }
 
     /// Returns the ready messages of a group: the highest priority first, and then the oldest.
-    pub(crate) fn ready_ranges(&self, key: GroupKey) -> impl Iterator<Item = OffsetRange> {
+    pub fn ready_ranges(&self, key: GroupKey) -> impl Iterator<Item = OffsetRange> {
         self.groups.get(&key).into_iter().flat_map(Group::ready_ranges)
     }
 
     /// Forgets messages, each range of which is the beginning of one of [`Dispatcher::ready_ranges`]. The core has to
     /// end them.
-    pub(crate) fn remove_ready(&mut self, key: GroupKey, ranges: &[OffsetRange], stored: &dyn Stored) {
+    pub fn remove_ready(&mut self, key: GroupKey, ranges: &[OffsetRange], stored: &dyn Stored) {
         let Some(group) = self.groups.get_mut(&key) else { return };
         ranges.iter().for_each(|range| group.remove_ready(*range));
         self.timers.set(key, group.sort(key.queue, stored), stored);
@@ -106,7 +106,7 @@ impl Dispatcher {
 
     /// Returns how many open messages a group can have without any of them being ready: those that are held or not
     /// due, and those that consumers would take at once.
-    pub(crate) fn exempt_count(&self, key: GroupKey) -> u64 {
+    pub fn exempt_count(&self, key: GroupKey) -> u64 {
         let Some(group) = self.groups.get(&key) else { return 0 };
         // Credit that is unused although messages are ready is of no use.
         let takers_max = if group.ready_count() == 0 || group.is_held { SUMMED_CONSUMERS_MAX } else { 0 };

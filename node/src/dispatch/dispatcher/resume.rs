@@ -106,7 +106,7 @@ impl Dispatcher {
     }
 
     /// Tells a group in its grace period how many consumers it had under the earlier leader, and which was active.
-    pub(crate) fn await_consumers(&mut self, key: GroupKey, count: u32, active: Option<ConsumerId>) {
+    pub fn await_consumers(&mut self, key: GroupKey, count: u32, active: Option<ConsumerId>) {
         if let Some(group) = self.groups.get_mut(&key) {
             group.back_expected = usize::try_from(count).unwrap_or(usize::MAX).min(GROUP_CONSUMERS_MAX);
             group.preferred = active;

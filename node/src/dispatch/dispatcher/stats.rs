@@ -23,7 +23,8 @@ impl Dispatcher {
         self.groups.get(&key).map_or(0, |group| group.delivered_total)
     }
 
-    pub(crate) fn occupancy(&self, key: GroupKey) -> Occupancy {
+    /// Returns the occupancy of a group, or the default if the group is unknown.
+    pub fn occupancy(&self, key: GroupKey) -> Occupancy {
         self.groups.get(&key).map_or_else(Occupancy::default, |group| {
             let is_in_grace = group.grace_until_ms > 0;
             let next = group.next_work().map(|work| work.range.first);
@@ -41,17 +42,17 @@ impl Dispatcher {
     }
 
     /// Returns the end of a group's queue, as far as the group was told.
-    pub(crate) fn known_end(&self, key: GroupKey) -> Option<Offset> {
+    pub fn known_end(&self, key: GroupKey) -> Option<Offset> {
         self.groups.get(&key).map(|group| group.next_offset)
     }
 
     /// Whether any group of a queue has a consumer that is handed messages as they come.
-    pub(crate) fn has_consumers(&self, queue: QueueId) -> bool {
+    pub fn has_consumers(&self, queue: QueueId) -> bool {
         self.groups.range(GroupKey::all_of(queue)).any(|(_, group)| !group.attached.is_empty())
     }
 
     /// Whether a consumer is handed messages as they come: it has neither left, nor was it cancelled, nor does it poll.
-    pub(crate) fn is_attached(&self, id: ConsumerId) -> bool {
+    pub fn is_attached(&self, id: ConsumerId) -> bool {
         self.consumers.get(&id).is_some_and(Consumer::is_attached)
     }
 
@@ -92,8 +93,8 @@ impl Dispatcher {
     }
 
     /// Whether the isolation of suspects keeps a consumer from taking messages.
-    #[cfg(test)]
-    pub(crate) fn is_kept_idle(&self, id: ConsumerId) -> bool {
+    #[cfg(any(test, feature = "fuzzing"))]
+    pub fn is_kept_idle(&self, id: ConsumerId) -> bool {
         self.consumers.get(&id).is_some_and(|consumer| consumer.idle_until_ms.is_some())
     }
 

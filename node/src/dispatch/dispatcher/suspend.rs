@@ -10,7 +10,7 @@ use crate::{
 
 impl Dispatcher {
     /// Keeps all groups of a queue, including new ones, from delivering and from expiring messages, or lets them go on.
-    pub(crate) fn suspend(&mut self, queue: QueueId, is_suspended: bool) {
+    pub fn suspend(&mut self, queue: QueueId, is_suspended: bool) {
         if is_suspended {
             self.suspended.insert(queue);
         } else {
@@ -26,7 +26,7 @@ impl Dispatcher {
     }
 
     /// Forgets messages that the core has acked for a group without a delivery. Leases on them continue.
-    pub(crate) fn skip(&mut self, key: GroupKey, range: OffsetRange, stored: &dyn Stored) {
+    pub fn skip(&mut self, key: GroupKey, range: OffsetRange, stored: &dyn Stored) {
         let Some(group) = self.groups.get_mut(&key) else { return };
         group.skip(range);
         self.timers.set(key, group.sort(key.queue, stored), stored);
@@ -34,7 +34,7 @@ impl Dispatcher {
     }
 
     /// Returns the messages that a group's connected consumers hold. Those under a lease token are not among them.
-    pub(crate) fn unacked_by_connected(&self, key: GroupKey) -> Vec<OffsetRange> {
+    pub fn unacked_by_connected(&self, key: GroupKey) -> Vec<OffsetRange> {
         let ids = self.groups.get(&key).into_iter().flat_map(|group| &group.consumers);
         let consumers = ids.filter_map(|id| self.consumers.get(id));
         let connected = consumers.filter(|consumer| !consumer.detached || consumer.options.counts_prefetched);

@@ -11,7 +11,7 @@ const DELAYED_RUNS_MAX: usize = 100_000;
 
 impl Dispatcher {
     /// Returns why a group's messages wait. `ready` is how many are ready, without holes that it has not come across.
-    pub(crate) fn waits(&self, key: GroupKey, ready: u64, now: Now) -> Waits {
+    pub fn waits(&self, key: GroupKey, ready: u64, now: Now) -> Waits {
         let mut waits = Waits::default();
         let Some(group) = self.groups.get(&key) else { return waits };
         for (count, delay) in group.delayed_runs().take(DELAYED_RUNS_MAX) {
@@ -37,7 +37,7 @@ impl Dispatcher {
     }
 
     /// Returns the load of a consumer that is handed messages as they come.
-    pub(crate) fn load_of(&self, id: ConsumerId) -> Option<ConsumerLoad> {
+    pub fn load_of(&self, id: ConsumerId) -> Option<ConsumerLoad> {
         let consumer = self.consumers.get(&id).filter(|consumer| consumer.is_attached())?;
         let active = self.groups.get(&consumer.key)?.active;
         let (held_messages, held_bytes) = consumer.held();
@@ -51,7 +51,7 @@ impl Dispatcher {
     }
 
     /// Returns the queue and the number of consumers of each group that has any.
-    pub(crate) fn consumer_counts(&self) -> impl Iterator<Item = (QueueId, u64)> {
+    pub fn consumer_counts(&self) -> impl Iterator<Item = (QueueId, u64)> {
         let counts = self.groups.iter().map(|(key, group)| (key.queue, group.attached.len() as u64));
         counts.filter(|(_, count)| *count > 0)
     }

@@ -1,4 +1,5 @@
 //! A network within one process, for tests.
+#![allow(clippy::unwrap_used, reason = "only tests run this")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,11 +21,11 @@ use super::{Listener, Network, Socket};
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The remote address of every accepted connection.
-pub(crate) const REMOTE_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
+pub const REMOTE_ADDR: SocketAddr = SocketAddr::new(std::net::IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
 /// A network whose addresses mean nothing to the operating system.
 #[derive(Default)]
-pub(crate) struct MemoryNetwork {
+pub struct MemoryNetwork {
     listeners: Mutex<BTreeMap<String, mpsc::UnboundedSender<DuplexStream>>>,
     silent: Mutex<BTreeSet<String>>,
 }
@@ -36,7 +37,7 @@ struct BoundListener {
 
 impl MemoryNetwork {
     /// Makes attempts to connect to an address go unanswered.
-    pub(crate) fn silence(&self, address: &str) {
+    pub fn silence(&self, address: &str) {
         self.silent.lock().unwrap().insert(address.to_owned());
     }
 }

@@ -19,7 +19,7 @@ use super::{
     meter::Meter,
     shared::Shared,
 };
-use crate::listener::stream::GaugeGuard;
+use crate::service::listener::GaugeGuard;
 
 /// The most channels of a node. An idle one costs a few KiB.
 const NODE_CHANNELS_MAX: i64 = 1 << 18;

@@ -27,7 +27,7 @@ use super::{
     wakeup::Wakeup,
     wire::Wire,
 };
-use crate::{listener::stream::GaugeGuard, service::Error};
+use crate::service::{Error, listener::GaugeGuard};
 
 /// The most reads before the channels run. Their messages go into the same batches.
 const READS_MAX: usize = 4;

@@ -6,8 +6,8 @@
 mod arguments;
 mod backlog;
 mod consumer;
+mod delivery_writer;
 mod mailbox;
-mod outlet;
 mod streams;
 mod subscription;
 mod tags;
@@ -38,7 +38,7 @@ pub(super) use self::tags::Settle;
 use self::{
     arguments::Arguments,
     consumer::{Consumer, ConsumerSettings, State},
-    outlet::DeliveryWriter,
+    delivery_writer::DeliveryWriter,
     streams::{Event, Failure, Streams},
     subscription::Subscription,
     tags::{Tags, UnknownTag},

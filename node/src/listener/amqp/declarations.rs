@@ -109,7 +109,7 @@ impl Declarations {
             self.must_be_possible("exchange", &name)?;
         }
         let request = node::DeclareTopicRequest { name: name.clone(), declaration };
-        let declared = Box::pin(self.context.service.declare_topic(&self.context.request, request)).await;
+        let declared = self.context.service.declare_topic(&self.context.request, request).await;
         declared.map(drop).map_err(|error| self.refusal(&error, Subject::Exchange(&name)))
     }
 
@@ -119,7 +119,7 @@ impl Declarations {
             return Ok(());
         }
         let request = node::RemoveTopicRequest { name: name.clone(), if_unused: delete.if_unused };
-        let removed = Box::pin(self.context.service.remove_topic(&self.context.request, request)).await;
+        let removed = self.context.service.remove_topic(&self.context.request, request).await;
         removed.map(drop).map_err(|error| self.refusal(&error, Subject::Exchange(&name)))
     }
 
@@ -128,7 +128,7 @@ impl Declarations {
         let name = stripped(&declare.queue);
         if name.starts_with(DIRECT_REPLY_TO) {
             self.must_be_possible("queue", &name)?;
-            if name != DIRECT_REPLY_TO && !Box::pin(service.is_reply_address_alive(caller, &name)).await {
+            if name != DIRECT_REPLY_TO && !service.is_reply_address_alive(caller, &name).await {
                 return Err(self.not_found("queue", &name));
             }
             return Ok(queue::DeclareOk {
@@ -148,7 +148,7 @@ impl Declarations {
         });
         self.wait_for_publishes(&name).await;
         let request = node::DeclareQueueRequest { name: name.clone(), declaration };
-        let declared = Box::pin(service.declare_queue(caller, request)).await;
+        let declared = service.declare_queue(caller, request).await;
         let declared = declared.map_err(|error| self.refusal(&error, Subject::Queue(&name)))?;
         Ok(queue::DeclareOk {
             queue: ShortString::truncated(declared.name),
@@ -161,7 +161,7 @@ impl Declarations {
         self.must_be_possible("queue", name)?;
         self.wait_for_publishes(name).await;
         let request = node::DiscardReadyRequest { queue: name.to_owned() };
-        match Box::pin(self.context.service.discard_ready(&self.context.request, request)).await {
+        match self.context.service.discard_ready(&self.context.request, request).await {
             Ok(discarded) => Ok(count(discarded.discarded_messages)),
             Err(error) => Err(self.refusal(&error, Subject::Queue(name))),
         }
@@ -178,7 +178,7 @@ impl Declarations {
             if_unused: delete.if_unused,
             if_empty: delete.if_empty,
         };
-        match Box::pin(self.context.service.remove_queue(&self.context.request, request)).await {
+        match self.context.service.remove_queue(&self.context.request, request).await {
             Ok(removed) => Ok(count(removed.ready_messages)),
             Err(error) => Err(self.refusal(&error, Subject::Queue(&name))),
         }
@@ -209,7 +209,7 @@ impl Declarations {
         self.must_be_possible("exchange", &binding.source)?;
         self.must_be_possible(if binding.to_topic { "exchange" } else { "queue" }, &binding.destination)?;
         let request = node::DeclareBindingRequest { binding: Some(binding.clone()) };
-        let declared = Box::pin(self.context.service.declare_binding(&self.context.request, request)).await;
+        let declared = self.context.service.declare_binding(&self.context.request, request).await;
         declared.map(drop).map_err(|error| self.refusal(&error, subject_of(&error, &binding)))
     }
 
@@ -218,7 +218,7 @@ impl Declarations {
             return Ok(());
         }
         let request = node::RemoveBindingRequest { binding: Some(binding.clone()) };
-        let removed = Box::pin(self.context.service.remove_binding(&self.context.request, request)).await;
+        let removed = self.context.service.remove_binding(&self.context.request, request).await;
         removed.map(drop).map_err(|error| self.refusal(&error, subject_of(&error, &binding)))
     }
 

@@ -20,8 +20,10 @@ use super::{
 };
 use crate::{
     env::net::ConnectionInfo,
-    listener::stream::{IncomingConnection, patiently},
-    service::{ErrorKind, OpenConnection, Principal, RequestContext, Service},
+    service::{
+        ErrorKind, OpenConnection, Principal, RequestContext, Service,
+        listener::{IncomingConnection, patiently},
+    },
 };
 
 /// The protocol header that clients sent before the specification had its own.

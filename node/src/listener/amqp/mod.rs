@@ -30,35 +30,37 @@ use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
 use self::{connection::Connection, shared::Shared};
-use super::IncomingConnection;
-use crate::{config::AmqpConfig, env::Env, service::ServiceSlot, telemetry::Metrics};
+use crate::{
+    config::AmqpConfig,
+    env::Env,
+    service::{ServiceSlot, listener::IncomingConnection},
+    tasks::boxed,
+    telemetry::Metrics,
+};
 
 /// Serves the AMQP connections of one node. Clones share everything.
 #[derive(Clone)]
-pub(crate) struct AmqpListener(Arc<Shared>);
+pub struct AmqpListener(Arc<Shared>);
 
 impl AmqpListener {
     /// Once `stopping` is cancelled, the connections close in good order.
-    pub(crate) fn new(
-        env: &Env,
-        config: &AmqpConfig,
-        slot: &ServiceSlot,
-        stopping: CancellationToken,
-    ) -> Self {
+    pub fn new(env: &Env, config: &AmqpConfig, slot: &ServiceSlot, stopping: CancellationToken) -> Self {
         Self(Arc::new(Shared::new(env.clone(), config.clone(), slot.clone(), stopping)))
     }
 
-    pub(crate) fn register_metrics(&self, metrics: &Metrics) {
+    /// Registers the AMQP listener's metrics.
+    pub fn register_metrics(&self, metrics: &Metrics) {
         self.0.register_metrics(metrics);
     }
 
     /// Closes the connections whenever the node has been cut off for long. Never returns.
-    pub(crate) async fn watch_quorum(self) {
+    pub async fn watch_quorum(self) {
         self.0.watch_quorum().await;
     }
 
     /// Serves a connection until it has ended, and all that was read from it is done.
-    pub(crate) async fn serve(self, incoming: IncomingConnection) {
+    #[boxed]
+    pub async fn serve(self, incoming: IncomingConnection) {
         let is_tls = incoming.is_tls;
         // Each part is boxed, so that an open connection does not keep the memory of its handshake.
         let opened = Box::pin(handshake::open(&self.0, incoming)).await;

@@ -11,8 +11,7 @@ use super::{content, meter::Meter};
 use crate::{
     config::AmqpConfig,
     env::Env,
-    listener::stream::CutOff,
-    service::ServiceSlot,
+    service::{ServiceSlot, listener::CutOff},
     telemetry::{LogLimit, Metrics},
 };
 

@@ -62,12 +62,21 @@ macro_rules! unary_calls {
     ) => {
         #[tonic::async_trait]
         impl $trait for $type {
-            $(async fn $method(
-                &self,
-                mut request: Request<node::$request>,
-            ) -> Result<Response<node::$response>, Status> {
-                let context = context_of(&mut request)?;
-                Ok(Response::new(self.0.service()?.$method(&context, request.into_inner()).await?))
+            // Written out, so that the future is built outside these lifetime bounds. Under them, rustc does not cache
+            // its proofs that the service is `Sync`, and takes almost a second for each method.
+            $(fn $method<'service: 'call, 'call>(
+                &'service self,
+                request: Request<node::$request>,
+            ) -> futures::future::BoxFuture<'call, Result<Response<node::$response>, Status>> {
+                #[crate::tasks::boxed]
+                async fn serve(
+                    slot: &ServiceSlot,
+                    mut request: Request<node::$request>,
+                ) -> Result<Response<node::$response>, Status> {
+                    let context = context_of(&mut request)?;
+                    Ok(Response::new(slot.service()?.$method(&context, request.into_inner()).await?))
+                }
+                serve(&self.0, request)
             })*
 
             $($other)*

@@ -22,20 +22,21 @@ use crate::{
 };
 
 /// The node's services for clients.
-pub(crate) struct InProcess {
+pub struct InProcess {
     slot: ServiceSlot,
     routes: Routes,
     same_cluster: SameCluster,
 }
 
 impl InProcess {
-    pub(crate) fn new(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Self {
+    /// Builds the gRPC routes for calls from within this process.
+    pub fn new(slot: &ServiceSlot, identity: watch::Receiver<Identity>) -> Self {
         let routes = super::routes(slot, identity.clone()).prepare();
         Self { slot: slot.clone(), routes, same_cluster: SameCluster(identity) }
     }
 
     /// Finds out who the caller is, as if these were the headers of a gRPC call.
-    pub(in crate::listener) async fn log_in(
+    pub async fn log_in(
         &self,
         headers: &HeaderMap,
         connection: &ConnectionInfo,
@@ -49,7 +50,7 @@ impl InProcess {
     }
 
     /// Makes a unary call, such as `skein.broker.v1.Queues/GetQueue`, for a caller that has logged in.
-    pub(in crate::listener) async fn call(
+    pub async fn call(
         &self,
         context: RequestContext,
         headers: &HeaderMap,

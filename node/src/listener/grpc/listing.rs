@@ -9,13 +9,14 @@ use crate::service::{ListedConnection, RequestContext, Service};
 
 /// Shared by a connection and its requests. The connection leaves the list with the last clone.
 #[derive(Clone)]
-pub(crate) struct Listing {
+pub struct Listing {
     is_tls: bool,
     listed: Arc<OnceLock<ListedConnection>>,
 }
 
 impl Listing {
-    pub(crate) fn new(is_tls: bool) -> Self {
+    /// Creates the listing of a connection, which is added to the list on its first authenticated call.
+    pub fn new(is_tls: bool) -> Self {
         Self { is_tls, listed: Arc::default() }
     }
 

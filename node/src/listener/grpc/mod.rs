@@ -29,8 +29,6 @@ use tonic::{
     service::{Interceptor, Routes, interceptor::InterceptedService},
 };
 
-pub(crate) use self::in_process::InProcess;
-pub(crate) use self::listing::Listing;
 use self::{
     admin::{
         AccessService, DeadLettersService, DeclarationsService, EnrollmentService, InvitationsService,
@@ -44,6 +42,8 @@ use self::{
 pub use self::{
     admin::{ClusterService, QueuesService, TopicsService},
     broker::BrokerService,
+    in_process::InProcess,
+    listing::Listing,
 };
 use crate::{
     peer::Identity,

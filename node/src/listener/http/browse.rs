@@ -89,7 +89,7 @@ pub(super) async fn page(
 
 async fn describe(service: &Service, context: &RequestContext, name: &str) -> Result<Queue, Error> {
     let request = GetQueueRequest { name: name.to_owned() };
-    Ok(Box::pin(service.get_queue(context, request)).await?.queue.unwrap_or_default())
+    Ok(service.get_queue(context, request).await?.queue.unwrap_or_default())
 }
 
 /// Returns the number and the name of each partition, or the queue itself if it has none.

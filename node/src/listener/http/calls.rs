@@ -71,7 +71,7 @@ impl Call<'_> {
                     .await;
             }
             Action::Redrive => {
-                let result = Box::pin(service.redrive(&context, RedriveCall::decode(request)?)).await?;
+                let result = service.redrive(&context, RedriveCall::decode(request)?).await?;
                 (progress_of(result)?.encode_to_vec().into(), Charge::default())
             }
             // Not through gRPC, so that the messages count against the delivery budget until they are written.

@@ -16,7 +16,7 @@ const IDLE_MAX: Duration = Duration::from_mins(2);
 
 /// State shared by the requests of one connection. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct HttpConnection(Arc<Shared>);
+pub struct HttpConnection(Arc<Shared>);
 
 type TakeSlot = dyn Fn(&ConnectionInfo) -> bool + Send + Sync;
 
@@ -32,7 +32,7 @@ pub(super) struct RequestGuard(HttpConnection);
 
 impl HttpConnection {
     /// `take_slot` counts the connection as a client's, unless their limit is reached.
-    pub(crate) fn new(
+    pub fn new(
         info: ConnectionInfo,
         take_slot: impl Fn(&ConnectionInfo) -> bool + Send + Sync + 'static,
     ) -> Self {

@@ -38,9 +38,8 @@ use bytes::Bytes;
 use skein_proto::NAMESPACE_METADATA;
 
 use self::{budget::Budget, calls::Call, failure::Failure, request::RequestInput};
-pub(crate) use self::{connection::HttpConnection, origin::Hosts};
-use super::grpc::InProcess;
-use crate::service::ServiceSlot;
+pub use self::{connection::HttpConnection, origin::Hosts};
+use crate::{listener::grpc::InProcess, service::ServiceSlot};
 
 const PREFIX: &str = "/api/v1";
 
@@ -60,7 +59,7 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
 ];
 
 /// The API and the console of one node.
-pub(crate) struct HttpApi {
+pub struct HttpApi {
     /// `None`: on while the node requires authentication.
     is_on: Option<bool>,
     hosts: Hosts,
@@ -70,13 +69,14 @@ pub(crate) struct HttpApi {
 }
 
 impl HttpApi {
-    pub(crate) fn new(is_on: Option<bool>, hosts: Hosts, slot: ServiceSlot, grpc: InProcess) -> Self {
+    /// Creates the API. If `is_on` is `None`, the API is on while the node requires authentication.
+    pub fn new(is_on: Option<bool>, hosts: Hosts, slot: ServiceSlot, grpc: InProcess) -> Self {
         Self { is_on, hosts, slot, grpc, budget: Budget::default() }
     }
 
     /// Returns the routes of the port, whose requests need a `ConnectInfo<HttpConnection>`. `others` get all paths that
     /// are not the API's or the console's.
-    pub(crate) fn router(self, others: Router) -> Router {
+    pub fn router(self, others: Router) -> Router {
         Router::new()
             .route("/", get(serve_console))
             .route("/console/{name}", get(serve_console))

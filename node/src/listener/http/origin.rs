@@ -12,14 +12,14 @@ use super::failure::Failure;
 
 /// The names under which this node answers. With any other, a page could point its own name at the node, and would
 /// then count as the same origin (DNS rebinding).
-pub(crate) struct Hosts {
+pub struct Hosts {
     names: Vec<String>,
     is_certified: Box<dyn Fn(&str) -> bool + Send + Sync>,
 }
 
 impl Hosts {
     /// `names` may have ports. `is_certified` says whether the node's certificate has a name.
-    pub(crate) fn new<'a>(
+    pub fn new<'a>(
         names: impl Iterator<Item = &'a str>,
         is_certified: impl Fn(&str) -> bool + Send + Sync + 'static,
     ) -> Self {

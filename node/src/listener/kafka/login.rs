@@ -23,8 +23,7 @@ use super::{
 use crate::{
     auth::Credentials,
     env::net::ConnectionInfo,
-    listener::stream::patiently,
-    service::{Error, ErrorKind, OpenConnection, Principal, RequestContext, Service},
+    service::{Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently},
 };
 
 /// How long a SASL exchange may take, with the client's hashing.

@@ -43,19 +43,19 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     let keys = asked.map(distinct_keys);
     let refreshing =
         async { keys.as_ref().is_some_and(Vec::is_empty) || service.refresh_kafka_topics().await };
-    let (is_current, mut cluster) = tokio::join!(refreshing, Box::pin(service.settled_kafka_cluster()));
+    let (is_current, mut cluster) = tokio::join!(refreshing, service.settled_kafka_cluster());
     let viewed_at = Instant::now();
     let found = match &keys {
         Some(keys) => {
             let creates = request.allow_auto_topic_creation && config.auto_create_topics;
             let partitions = creates.then_some(config.default_partitions);
-            Box::pin(service.find_kafka_topics(context, keys, is_current, partitions)).await
+            service.find_kafka_topics(context, keys, is_current, partitions).await
         }
         // A caller that may not enter its namespace sees no topics.
-        None => Box::pin(service.list_kafka_topics(context)).await.into_iter().flatten().map(Ok).collect(),
+        None => service.list_kafka_topics(context).await.into_iter().flatten().map(Ok).collect(),
     };
     if viewed_at.elapsed() > VIEW_AGE_MAX {
-        cluster = Box::pin(service.settled_kafka_cluster()).await;
+        cluster = service.settled_kafka_cluster().await;
     }
 
     let mut response = MetadataResponse::default();
@@ -102,7 +102,7 @@ pub(super) async fn describe_cluster(
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_static_str(message)));
     }
-    let cluster = Box::pin(call.service.settled_kafka_cluster()).await;
+    let cluster = call.service.settled_kafka_cluster().await;
     let brokers = cluster.brokers.iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(broker.id))

@@ -30,11 +30,14 @@ use self::{
     frames::{FrameMemory, Reader, Writer},
     login::{LoggedIn, Login},
 };
-use super::stream::{CutOff, GaugeGuard, IncomingConnection};
 use crate::{
     config::KafkaConfig,
     env::Env,
-    service::ServiceSlot,
+    service::{
+        ServiceSlot,
+        listener::{CutOff, GaugeGuard, IncomingConnection},
+    },
+    tasks::boxed,
     telemetry::{LogLimit, Metrics},
 };
 
@@ -42,7 +45,7 @@ use crate::{
 const CUT_OFF_MAX: Duration = Duration::from_secs(2);
 
 /// Serves the Kafka connections of one node.
-pub(crate) struct KafkaListener {
+pub struct KafkaListener {
     env: Env,
     config: KafkaConfig,
     slot: ServiceSlot,
@@ -54,7 +57,8 @@ pub(crate) struct KafkaListener {
 }
 
 impl KafkaListener {
-    pub(crate) fn new(env: &Env, config: &KafkaConfig, slot: &ServiceSlot, metrics: &Metrics) -> Arc<Self> {
+    /// Creates the listener and registers its metrics.
+    pub fn new(env: &Env, config: &KafkaConfig, slot: &ServiceSlot, metrics: &Metrics) -> Arc<Self> {
         let (connections, errors) = (Gauge::default(), Counter::default());
         metrics.register("skein_kafka_connections", "Open Kafka connections.", connections.clone());
         let closed = "Kafka connections that the node has closed because of an error.";
@@ -72,12 +76,13 @@ impl KafkaListener {
     }
 
     /// Closes the connections whenever the node is cut off. Never returns.
-    pub(crate) async fn watch_quorum(self: Arc<Self>) {
+    pub async fn watch_quorum(self: Arc<Self>) {
         self.cut_off.watch(&self.slot, CUT_OFF_MAX).await;
     }
 
     /// Serves a connection until it has ended. The protocol cannot tell a client why that is, so the log does.
-    pub(crate) async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
+    #[boxed]
+    pub async fn serve(self: Arc<Self>, incoming: IncomingConnection) {
         let (remote_addr, _counted) = (incoming.info.remote_addr, GaugeGuard::new(&self.connections));
         let closing = tokio::select! {
             biased;

@@ -53,7 +53,7 @@ pub(super) mod choice {
 const SHARDS_MAX: usize = 8;
 
 /// Opens a log of these segments, and continues it. Returns whether it opened and has a shard.
-pub(crate) fn directory(segments: &[&[&[u8]]]) -> bool {
+pub fn directory(segments: &[&[&[u8]]]) -> bool {
     let disk = FaultyDisk::new(0);
     let files = SegmentFiles::to_read(Arc::new(disk.clone()), dir());
     for (place, pieces) in (1..).zip(segments) {

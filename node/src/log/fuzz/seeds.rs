@@ -1,4 +1,5 @@
 //! Seeds for fuzzing: batches and segments as the log writes them.
+#![allow(clippy::unwrap_used, reason = "only tests run this")]
 
 use std::sync::{Arc, mpsc::channel};
 
@@ -35,7 +36,7 @@ const HEADER_PIECE_BYTES: usize = 64;
 pub(crate) type Pieces = Vec<Vec<u8>>;
 
 /// Returns batches, each with its name.
-pub(crate) fn records() -> Vec<(&'static str, Vec<u8>)> {
+pub fn records() -> Vec<(&'static str, Vec<u8>)> {
     let entries = || (1..4).map(|index| Record::entry(A, &entry(index, 9 * index as usize)));
     let mut metadata = ShardMetadata::default();
     metadata.vote = Some(Bytes::from_static(b"vote"));
@@ -70,7 +71,7 @@ pub(crate) fn records() -> Vec<(&'static str, Vec<u8>)> {
 }
 
 /// Returns directories, each with its name.
-pub(crate) fn directories() -> Vec<(&'static str, Vec<Pieces>)> {
+pub fn directories() -> Vec<(&'static str, Vec<Pieces>)> {
     let one = written(|log| {
         append(log, A, 1..4, 30);
         log.save_committed(A, Bytes::from_static(b"committed"));

@@ -12,7 +12,6 @@ const MESSAGE_BYTES_MAX: usize = 8 << 10;
 
 /// What a call is for, and on whose behalf it is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-#[non_exhaustive]
 pub struct CallHeader {
     /// The method of the client API, such as `Broker/Send`.
     pub method: String,

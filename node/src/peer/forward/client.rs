@@ -114,7 +114,7 @@ impl Forwarder {
     }
 
     /// Whether calls to this leader go through its client API, which has none of the calls that only nodes make.
-    pub(crate) async fn is_legacy(&self, (node, shard): (NodeId, ShardId)) -> Result<bool, ForwardError> {
+    pub async fn is_legacy(&self, (node, shard): (NodeId, ShardId)) -> Result<bool, ForwardError> {
         match self.path(node, shard).await {
             Path::Link(_) => Ok(false),
             Path::Legacy { .. } => Ok(true),

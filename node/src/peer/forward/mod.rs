@@ -12,21 +12,20 @@ mod server;
 mod tests;
 mod window;
 
+use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
+pub use skein_proto::peer::{
+    AllocateProducerIdsRequest, AllocateProducerIdsResponse, ChangeQueuesRequest, ChangeQueuesResponse,
+    CheckCaKeyRequest, CheckCaKeyResponse, NewQueue, NodeOverviewRequest, ProposeAccessRequest,
+    ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse, PublishSharesRequest, QueueShare,
+    QueueToDelete, QueueUse, RecordEnrollmentRequest, RecordEnrollmentResponse, RedriveRoundRequest,
+    RedriveRoundResponse, SendToGroupRequest, UseQueueRequest, UseQueueResponse,
+};
+
 pub use self::{
     call::{CallHeader, Failure, ForwardError, Received},
     client::{Forwarder, Replies},
     link::{CallReceiver, CallSender},
     server::{ForwardHandler, ForwardService, IncomingCall},
-};
-use skein_proto::limits::LARGE_GRPC_MESSAGE_BYTES_MAX;
-pub use skein_proto::peer::{
-    AllocateProducerIdsRequest, AllocateProducerIdsResponse, ChangeQueuesRequest, ChangeQueuesResponse,
-    NewQueue, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest,
-    ProposeRestoreResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
-};
-pub(crate) use skein_proto::peer::{
-    CheckCaKeyRequest, CheckCaKeyResponse, PublishSharesRequest, QueueShare, RecordEnrollmentRequest,
-    RecordEnrollmentResponse, RedriveRoundRequest, RedriveRoundResponse, SendToGroupRequest,
 };
 
 /// The largest gRPC message on a link: the largest message of a call, behind a batch of other frames.

@@ -14,7 +14,6 @@ use super::{
 use crate::tasks;
 
 /// A call that another node forwards.
-#[non_exhaustive]
 pub struct IncomingCall {
     /// The call's purpose and caller.
     pub header: CallHeader,

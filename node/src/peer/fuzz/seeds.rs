@@ -13,17 +13,17 @@ use crate::{
 };
 
 /// A snapshot's pieces.
-pub(crate) fn pieces() -> Vec<Vec<u8>> {
+pub fn pieces() -> Vec<Vec<u8>> {
     seeds::pieces().into_iter().map(|piece| snapshots::piece_to_proto(piece).encode_to_vec()).collect()
 }
 
 /// A leader's request.
-pub(crate) fn append_request() -> Vec<u8> {
+pub fn append_request() -> Vec<u8> {
     convert::append_to_proto(seeds::append_request()).encode_to_vec()
 }
 
 /// The other messages, in the order of their kinds.
-pub(crate) fn messages() -> Vec<Vec<u8>> {
+pub fn messages() -> Vec<Vec<u8>> {
     let (shard, vote, last) = (ShardId::new(1), seeds::vote(), Some(EntryId { term: 2, index: 9 }));
     let request = VoteRequest { shard, vote, last, leadership_transfer: true, pre_vote: false };
     let transfer = TransferRequest { shard, from: vote, to: NodeId::new(1), last };

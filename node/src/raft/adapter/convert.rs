@@ -10,7 +10,7 @@ use crate::raft::{
 };
 
 impl AppendRequest {
-    pub(in crate::raft) fn from_raft(shard: ShardId, request: AppendEntriesRequest<TypeConfig>) -> Self {
+    pub(crate) fn from_raft(shard: ShardId, request: AppendEntriesRequest<TypeConfig>) -> Self {
         Self {
             shard,
             vote: request.vote.into(),
@@ -20,9 +20,7 @@ impl AppendRequest {
         }
     }
 
-    pub(in crate::raft) fn into_raft(
-        self,
-    ) -> Result<AppendEntriesRequest<TypeConfig>, metadata::RecordError> {
+    pub(crate) fn into_raft(self) -> Result<AppendEntriesRequest<TypeConfig>, metadata::RecordError> {
         Ok(AppendEntriesRequest {
             vote: self.vote.into(),
             prev_log_id: self.previous.map(log_id),
@@ -33,7 +31,7 @@ impl AppendRequest {
 }
 
 impl AppendResult {
-    pub(in crate::raft) fn from_raft(result: &StreamAppendResult<TypeConfig>) -> Self {
+    pub(crate) fn from_raft(result: &StreamAppendResult<TypeConfig>) -> Self {
         match result {
             Ok(matched) => Self::Matched(matched.as_ref().map(entry_id)),
             Err(StreamAppendError::Conflict(id)) => Self::Conflict(entry_id(id)),
@@ -41,7 +39,7 @@ impl AppendResult {
         }
     }
 
-    pub(in crate::raft) fn into_raft(self) -> StreamAppendResult<TypeConfig> {
+    pub(crate) fn into_raft(self) -> StreamAppendResult<TypeConfig> {
         match self {
             Self::Matched(id) => Ok(id.map(log_id)),
             Self::Conflict(id) => Err(StreamAppendError::Conflict(log_id(id))),
@@ -51,7 +49,7 @@ impl AppendResult {
 }
 
 impl VoteRequest {
-    pub(in crate::raft) fn from_raft(
+    pub(crate) fn from_raft(
         shard: ShardId,
         request: &openraft::raft::VoteRequest<TypeConfig>,
         pre_vote: bool,
@@ -65,7 +63,7 @@ impl VoteRequest {
         }
     }
 
-    pub(in crate::raft) fn into_raft(self) -> openraft::raft::VoteRequest<TypeConfig> {
+    pub(crate) fn into_raft(self) -> openraft::raft::VoteRequest<TypeConfig> {
         openraft::raft::VoteRequest {
             vote: self.vote.into(),
             last_log_id: self.last.map(log_id),
@@ -75,7 +73,7 @@ impl VoteRequest {
 }
 
 impl VoteResponse {
-    pub(in crate::raft) fn from_raft(response: &openraft::raft::VoteResponse<TypeConfig>) -> Self {
+    pub(crate) fn from_raft(response: &openraft::raft::VoteResponse<TypeConfig>) -> Self {
         Self {
             vote: response.vote.into(),
             granted: response.vote_granted,
@@ -83,7 +81,7 @@ impl VoteResponse {
         }
     }
 
-    pub(in crate::raft) fn into_raft(self) -> openraft::raft::VoteResponse<TypeConfig> {
+    pub(crate) fn into_raft(self) -> openraft::raft::VoteResponse<TypeConfig> {
         openraft::raft::VoteResponse {
             vote: self.vote.into(),
             vote_granted: self.granted,
@@ -93,7 +91,7 @@ impl VoteResponse {
 }
 
 impl TransferRequest {
-    pub(in crate::raft) fn from_raft(shard: ShardId, request: &TransferLeaderRequest<TypeConfig>) -> Self {
+    pub(crate) fn from_raft(shard: ShardId, request: &TransferLeaderRequest<TypeConfig>) -> Self {
         Self {
             shard,
             from: (*request.from_leader()).into(),
@@ -102,7 +100,7 @@ impl TransferRequest {
         }
     }
 
-    pub(in crate::raft) fn into_raft(self) -> TransferLeaderRequest<TypeConfig> {
+    pub(crate) fn into_raft(self) -> TransferLeaderRequest<TypeConfig> {
         TransferLeaderRequest::new(self.from.into(), self.to.get(), self.last.map(log_id))
     }
 }

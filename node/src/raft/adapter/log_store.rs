@@ -1,6 +1,10 @@
 //! Implements openraft's log storage for a raft group, on the node's shared [`Log`].
 
-use std::{fmt, io, ops::Bound, ops::Range, ops::RangeBounds, time::Duration};
+use std::{
+    fmt, io,
+    ops::{Bound, Range, RangeBounds},
+    time::Duration,
+};
 
 use openraft::{
     OptionalSend, RaftLogReader,

@@ -76,7 +76,7 @@ impl EntryHead {
 
 impl Proposed {
     /// Whether the command is part of the flow of messages. Only the leader's replica is ever awaited for those.
-    pub(in crate::raft) const fn is_traffic(&self) -> bool {
+    pub(crate) const fn is_traffic(&self) -> bool {
         matches!(
             self.0.command,
             Some(
@@ -179,7 +179,7 @@ impl Proposed {
     ///
     /// # Panics
     /// If it is another command.
-    pub(crate) fn only_for(mut self, group: &str) -> Self {
+    pub fn only_for(mut self, group: &str) -> Self {
         let Some(WireCommand::PublishEach(each)) = &mut self.0.command else {
             panic!("only messages that are handled one by one can be for one group");
         };
@@ -208,17 +208,17 @@ impl Proposed {
     }
 
     /// Makes a command that stores a piece of a backup, whose blocks lie in `payload`.
-    pub(crate) fn restore(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> Self {
+    pub fn restore(attempt: u64, piece: &BackupPiece, payload: &Bytes) -> Self {
         Self::of(WireCommand::Restore(restore::command_to_wire(attempt, piece, payload)))
     }
 
     /// Encodes the command for another node.
-    pub(crate) fn to_bytes(&self) -> Bytes {
+    pub fn to_bytes(&self) -> Bytes {
         self.0.encode_to_vec().into()
     }
 
     /// Reads a step of a restore from [`Proposed::to_bytes`], and makes sure that this shard's replicas can decode it.
-    pub(crate) fn restore_from_bytes(shard: ShardId, bytes: &Bytes) -> Result<Self, DecodeError> {
+    pub fn restore_from_bytes(shard: ShardId, bytes: &Bytes) -> Result<Self, DecodeError> {
         let command = wire::Command::decode(bytes.clone())?;
         match (&command.command, shard) {
             (Some(WireCommand::CatalogRestore(step)), ShardId::CATALOG) => {

@@ -19,7 +19,7 @@ use crate::broker::{BackupItem, BackupPiece, Block, CatalogCommand, Command, Com
 const PIECE_FIELDS_MAX: usize = 1 << 17;
 
 /// Reads a piece of a backup. The positions of its blocks count from the start of `payload`.
-pub(crate) fn decode_piece(payload: &Bytes) -> Result<BackupPiece, DecodeError> {
+pub fn decode_piece(payload: &Bytes) -> Result<BackupPiece, DecodeError> {
     let mut rest = &payload[..];
     for _ in 0..PIECE_FIELDS_MAX {
         if rest.is_empty() {

@@ -9,8 +9,10 @@ mod restore;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};
-use skein_proto::features::FeatureLevel;
-use skein_proto::ids::{GroupId, Offset, ProducerId, QueueId, Sequence};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
+};
 
 use self::catalog::{catalog_command, keyed_catalog_record};
 use super::{

@@ -16,7 +16,7 @@ const QUEUES_PER_SKIPPED_PASS: usize = 128;
 const BACKOFF_PASSES_MAX: usize = 16;
 
 /// Makes a pass over all shards whenever the log has grown by about 1 MiB.
-pub(in crate::raft) struct CacheReleaser {
+pub(crate) struct CacheReleaser {
     log: Log,
     shards: Vec<ShardTurn>,
 }
@@ -30,13 +30,13 @@ struct ShardTurn {
 }
 
 impl CacheReleaser {
-    pub(in crate::raft) fn new(groups: impl Iterator<Item = Arc<RaftGroup>>, log: Log) -> Self {
+    pub(crate) fn new(groups: impl Iterator<Item = Arc<RaftGroup>>, log: Log) -> Self {
         let shards = groups.map(|group| ShardTurn { group, passes_to_skip: 0, backoff_passes: 0 });
         Self { log, shards: shards.collect() }
     }
 
     /// Runs for as long as it is polled.
-    pub(in crate::raft) async fn run(mut self) -> Infallible {
+    pub(crate) async fn run(mut self) -> Infallible {
         loop {
             if self.pass() {
                 let _ = tokio::time::timeout(RETRY_AFTER, self.log.cache_grown()).await;

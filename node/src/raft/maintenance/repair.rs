@@ -21,7 +21,6 @@ use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
 
 pub use self::source::{MayBeReplaced, RepairSource};
-
 use self::source::{is_committed, term_at};
 use crate::{
     clock::Clock,

@@ -23,23 +23,25 @@ use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
 use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
-use crate::raft::{
-    adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
-    snapshot::{SnapshotSender, Throttle},
-    state::store::SnapshotData,
-    transport::{
-        AppendRequests, Transport, TransportError,
-        appends::{AppendGuard, abandoned_error, until_abandoned},
-    },
-    types::TypeConfig,
-    wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
-};
-use crate::tasks;
 #[cfg(feature = "planted-bugs")]
+use crate::log::EntryId;
+#[cfg(feature = "planted-bugs")]
+use crate::planted::{Bug, is_planted};
+#[cfg(feature = "planted-bugs")]
+use crate::raft::transport::AppendResults;
 use crate::{
-    log::EntryId,
-    planted::{Bug, is_planted},
-    raft::transport::AppendResults,
+    raft::{
+        adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
+        snapshot::{SnapshotSender, Throttle},
+        state::store::SnapshotData,
+        transport::{
+            AppendRequests, Transport, TransportError,
+            appends::{AppendGuard, abandoned_error, until_abandoned},
+        },
+        types::TypeConfig,
+        wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
+    },
+    tasks,
 };
 
 /// How long a leader that keeps quiet delays openraft's attempts to send. Otherwise it would try again at once.

@@ -15,7 +15,7 @@ pub(super) struct AppendWaiters(Mutex<Vec<(QueueBits, Arc<Notify>)>>);
 type QueueBits = u128;
 
 /// Keeps a reader among those that are woken.
-pub(crate) struct AppendWatch<'a> {
+pub struct AppendWatch<'a> {
     waiters: &'a AppendWaiters,
     waiter: (QueueBits, Arc<Notify>),
 }

@@ -99,15 +99,15 @@ impl Repairs {
     }
 
     /// Whether nothing more is done to repair the entry, at least for now.
-    pub(in crate::raft) fn is_unrepairable(&self, shard: ShardId, index: u64) -> bool {
+    pub(crate) fn is_unrepairable(&self, shard: ShardId, index: u64) -> bool {
         self.lock().get(&(shard, index)).is_some_and(|damage| *damage != Damage::Pending)
     }
 
-    pub(in crate::raft) fn pending(&self) -> Vec<(ShardId, u64)> {
+    pub(crate) fn pending(&self) -> Vec<(ShardId, u64)> {
         self.entries(|damage| damage == Damage::Pending)
     }
 
-    pub(in crate::raft) fn unrepairable(&self) -> Vec<(ShardId, u64)> {
+    pub(crate) fn unrepairable(&self) -> Vec<(ShardId, u64)> {
         self.entries(|damage| damage != Damage::Pending)
     }
 
@@ -117,7 +117,7 @@ impl Repairs {
     }
 
     /// Records the outcome for a damaged entry: `None` if it is repaired or no longer needed. Returns its state before.
-    pub(in crate::raft) fn settle(&self, entry: (ShardId, u64), outcome: Option<Damage>) -> Option<Damage> {
+    pub(crate) fn settle(&self, entry: (ShardId, u64), outcome: Option<Damage>) -> Option<Damage> {
         let mut damaged = self.lock();
         let before = match outcome {
             Some(damage) => damaged.insert(entry, damage),
@@ -129,7 +129,7 @@ impl Repairs {
     }
 
     /// Drops a damaged entry from the log, and all after it, if it was replaced. Returns whether it was.
-    pub(in crate::raft) fn drop_replaced(&self, log: &Log, shard: ShardId, index: u64) -> bool {
+    pub(crate) fn drop_replaced(&self, log: &Log, shard: ShardId, index: u64) -> bool {
         let damage = self.lock().get(&(shard, index)).copied();
         let Some(Damage::Replaced { first }) = damage else { return false };
         tracing::warn!(
@@ -144,13 +144,13 @@ impl Repairs {
     }
 
     /// Counts a repair, and wakes the readers that wait for the entry.
-    pub(in crate::raft) fn settle_repaired(&self, entry: (ShardId, u64)) {
+    pub(crate) fn settle_repaired(&self, entry: (ShardId, u64)) {
         self.settle(entry, None);
         self.inner.repaired_count.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Waits until new damage is reported.
-    pub(in crate::raft) async fn reported(&self) {
+    pub(crate) async fn reported(&self) {
         self.inner.work.notified().await;
     }
 

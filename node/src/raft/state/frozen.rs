@@ -26,11 +26,20 @@ const READ_AHEAD_BYTES: usize = 256 << 10;
 
 /// Why a frozen state cannot be read.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum FrozenError {
+pub enum FrozenError {
+    /// The state cannot be loaded from its checkpoint.
     #[error(transparent)]
     State(#[from] LoadError),
+    /// A log entry that holds retained messages cannot be read.
     #[error("entry {index} of shard {shard}, which holds messages that are kept, cannot be read: {cause}")]
-    Body { shard: ShardId, index: u64, cause: ReadError },
+    Body {
+        /// The shard that the entry belongs to.
+        shard: ShardId,
+        /// The log index of the entry.
+        index: u64,
+        /// The error from reading the log.
+        cause: ReadError,
+    },
 }
 
 impl From<CheckpointError> for FrozenError {
@@ -40,7 +49,7 @@ impl From<CheckpointError> for FrozenError {
 }
 
 /// The records and bodies of a shard. All reads block.
-pub(crate) struct FrozenState {
+pub struct FrozenState {
     shard: ShardId,
     last: EntryId,
     digest: Option<Digest>,
@@ -54,7 +63,7 @@ pub(crate) struct FrozenState {
 
 impl FrozenState {
     /// Keeps the newest checkpoint of a running shard as it is.
-    pub(in crate::raft) async fn of_running(store: &ShardStore) -> Result<Self, FrozenError> {
+    pub(crate) async fn of_running(store: &ShardStore) -> Result<Self, FrozenError> {
         let held = Some(store.checkpoint.hold().await);
         let frozen = Self::new(store.replica.shard(), store.checkpoint.clone(), store.log.reader())?;
         Ok(Self { _held: held, ..frozen })
@@ -79,16 +88,17 @@ impl FrozenState {
     }
 
     /// Keeps a permit until the state is dropped.
-    pub(in crate::raft) fn holding(self, turn: OwnedSemaphorePermit) -> Self {
+    pub(crate) fn holding(self, turn: OwnedSemaphorePermit) -> Self {
         Self { _turn: Some(turn), ..self }
     }
 
-    pub(crate) const fn shard(&self) -> ShardId {
+    /// Returns the id of the shard.
+    pub const fn shard(&self) -> ShardId {
         self.shard
     }
 
     /// The newest entry that the state has applied.
-    pub(crate) const fn last(&self) -> EntryId {
+    pub const fn last(&self) -> EntryId {
         self.last
     }
 
@@ -103,22 +113,20 @@ impl FrozenState {
     }
 
     /// Returns the first record after this key, or the first of all.
-    pub(crate) fn record_after(
-        &self,
-        key: Option<RecordKey>,
-    ) -> Result<Option<(RecordKey, Record)>, FrozenError> {
+    pub fn record_after(&self, key: Option<RecordKey>) -> Result<Option<(RecordKey, Record)>, FrozenError> {
         let read = self.checkpoint.read_after(key.map(codec::encode_key).as_deref(), 0)?;
         read.first().map(|(key, value)| self.decode(key, value)).transpose()
     }
 
-    pub(crate) fn record(&self, key: RecordKey) -> Result<Option<Record>, FrozenError> {
+    /// Reads the record with this key from the checkpoint; `None` if there is none.
+    pub fn record(&self, key: RecordKey) -> Result<Option<Record>, FrozenError> {
         let key = codec::encode_key(key);
         let value = self.checkpoint.reader().get(&key)?;
         value.map(|value| Ok(self.decode(&key, &value)?.1)).transpose()
     }
 
     /// Returns a block as it is stored. It may share its memory with all that was read with it.
-    pub(crate) fn body(&self, index: u64, span: BlockSpan) -> Result<Bytes, FrozenError> {
+    pub fn body(&self, index: u64, span: BlockSpan) -> Result<Bytes, FrozenError> {
         let (shard, BlockSpan { position, length }) = (self.shard, span);
         let place_in = |entries: &[KeptEntry]| entries.binary_search_by_key(&index, |entry| entry.index).ok();
         let mut ahead = self.ahead.borrow_mut();

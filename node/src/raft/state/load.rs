@@ -65,7 +65,7 @@ pub enum LoadError {
 
 impl LoadError {
     /// Whether the store has lost or changed something.
-    pub(in crate::raft) fn is_damage(&self) -> bool {
+    pub(crate) fn is_damage(&self) -> bool {
         match self {
             Self::Checkpoint(error) => error.is_damage(),
             // The record is as it was saved, by a newer version.

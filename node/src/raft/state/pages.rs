@@ -37,7 +37,7 @@ impl PageMemory {
     }
 
     /// Returns how a shard that is being loaded spills the pages that the others leave no memory for.
-    pub(in crate::raft) fn spill_loading(&self, shard: ShardId, checkpoint: &Checkpoint) -> Spill {
+    pub(crate) fn spill_loading(&self, shard: ShardId, checkpoint: &Checkpoint) -> Spill {
         let taken = self.lock();
         let others_bytes = taken.iter().filter(|(other, _)| **other != shard).map(|(_, bytes)| bytes).sum();
         let keep_bytes = self.bytes_max.saturating_sub(others_bytes);
@@ -45,12 +45,12 @@ impl PageMemory {
     }
 
     /// Notes how many bytes a shard's pages take.
-    pub(in crate::raft) fn note(&self, shard: ShardId, bytes: u64) {
+    pub(crate) fn note(&self, shard: ShardId, bytes: u64) {
         self.lock().insert(shard, bytes);
     }
 
     /// Spills a shard's pages down to its share if all shards take too much. The shard's checkpoint was just saved.
-    pub(in crate::raft) fn spill(&self, replica: &Replica, checkpoint: &Checkpoint) {
+    pub(crate) fn spill(&self, replica: &Replica, checkpoint: &Checkpoint) {
         let shard = replica.shard();
         replica.with_saved_messages(|messages| {
             let bytes = messages.page_bytes();

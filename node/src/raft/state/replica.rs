@@ -177,7 +177,7 @@ pub(crate) struct Changes {
 }
 
 impl Replica {
-    pub(in crate::raft) fn new(shard: ShardId, machine: Machine, position: Option<Position>) -> Self {
+    pub(crate) fn new(shard: ShardId, machine: Machine, position: Option<Position>) -> Self {
         let is_hollow = AtomicBool::new(is_hollow(position.as_ref()));
         let feature_level = AtomicU32::new(machine.feature_level().get());
         let state = State::at(machine, position);
@@ -194,7 +194,7 @@ impl Replica {
     }
 
     /// Replaces the state.
-    pub(in crate::raft) fn replace(&self, machine: Machine, position: Option<Position>) {
+    pub(crate) fn replace(&self, machine: Machine, position: Option<Position>) {
         let is_hollow = is_hollow(position.as_ref());
         let new = State::at(machine, position);
         let index = new.readable_index();
@@ -207,7 +207,7 @@ impl Replica {
     }
 
     /// Discards the state, which is wrong. Entries are skipped from now on, until a snapshot replaces the state.
-    pub(in crate::raft) fn discard(&self) {
+    pub(crate) fn discard(&self) {
         let mut state = self.lock();
         let membership = state.membership.clone();
         let empty = State::at(Machine::empty(self.shard), Some(Position::rebuilding(state.applied)));
@@ -219,17 +219,17 @@ impl Replica {
     }
 
     /// Says that the state cannot be trusted. It is then discarded and rebuilt.
-    pub(in crate::raft) fn declare_wrong(&self) {
+    pub(crate) fn declare_wrong(&self) {
         self.is_wrong.send_replace(true);
     }
 
     /// Whether the state was found wrong, and is not discarded yet.
-    pub(in crate::raft) fn is_wrong(&self) -> watch::Receiver<bool> {
+    pub(crate) fn is_wrong(&self) -> watch::Receiver<bool> {
         self.is_wrong.subscribe()
     }
 
     /// Whether the state was discarded because it was damaged or wrong.
-    pub(in crate::raft) fn is_rebuilding(&self) -> bool {
+    pub(crate) fn is_rebuilding(&self) -> bool {
         self.is_hollow() && self.lock().is_rebuilding
     }
 
@@ -245,18 +245,18 @@ impl Replica {
     }
 
     /// Whether a mark waits for a checkpoint, which takes its digest.
-    pub(in crate::raft) fn has_unsaved_mark(&self) -> bool {
+    pub(crate) fn has_unsaved_mark(&self) -> bool {
         self.lock().marked.is_some()
     }
 
     /// Whether anything was applied after the newest mark.
-    pub(in crate::raft) fn has_changed_since_mark(&self) -> bool {
+    pub(crate) fn has_changed_since_mark(&self) -> bool {
         let state = self.lock();
         state.readable_index() > state.mark_index
     }
 
     /// Notes the digest of a checkpoint that was saved, and the index and digest of the mark in it.
-    pub(in crate::raft) fn note_saved(&self, digest: Digest, mark: Option<(u64, u64)>) {
+    pub(crate) fn note_saved(&self, digest: Digest, mark: Option<(u64, u64)>) {
         let mut state = self.lock();
         state.saved_digest = digest;
         state.digests.extend(mark);
@@ -266,7 +266,7 @@ impl Replica {
     }
 
     /// Changes a message shard, unless it takes pages for saved that are only marked.
-    pub(in crate::raft) fn with_saved_messages(&self, change: impl FnOnce(&mut Shard)) {
+    pub(crate) fn with_saved_messages(&self, change: impl FnOnce(&mut Shard)) {
         if let State { machine: Machine::Messages(shard), marked: None, .. } = &mut *self.lock() {
             change(shard);
         }
@@ -286,7 +286,7 @@ impl Replica {
     }
 
     /// The cluster's feature level, if this is the catalog.
-    pub(in crate::raft) fn feature_level(&self) -> FeatureLevel {
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
         FeatureLevel::new(self.feature_level.load(Ordering::Acquire))
     }
 
@@ -319,7 +319,7 @@ impl Replica {
     }
 
     /// Notifies `woken` whenever one of these queues has grown, and now and then for another, while the watch lives.
-    pub(crate) fn watch_appends(
+    pub fn watch_appends(
         &self,
         queues: impl Iterator<Item = QueueId>,
         woken: &Arc<Notify>,
@@ -369,7 +369,7 @@ impl Replica {
 
     /// The parts of these entries that some consumer group may still need. Empty for the catalog, which keeps all it
     /// needs in its state.
-    pub(in crate::raft) fn live_parts(&self, entries: Range<u64>) -> Vec<LivePart> {
+    pub(crate) fn live_parts(&self, entries: Range<u64>) -> Vec<LivePart> {
         match &self.lock().machine {
             Machine::Catalog(_) => Vec::new(),
             Machine::Messages(shard) => shard.live_parts(entries),
@@ -377,7 +377,7 @@ impl Replica {
     }
 
     /// How much of each of these ranges of entries some consumer group may still need. The ranges must rise.
-    pub(in crate::raft) fn live_in(&self, ranges: &[Range<u64>]) -> Vec<Live> {
+    pub(crate) fn live_in(&self, ranges: &[Range<u64>]) -> Vec<Live> {
         match &self.lock().machine {
             Machine::Catalog(_) => vec![Live::default(); ranges.len()],
             Machine::Messages(shard) => shard.live_in(ranges),
@@ -385,7 +385,7 @@ impl Replica {
     }
 
     /// The index of the first entry at or after `from` that some consumer group may still need.
-    pub(in crate::raft) fn next_live_index(&self, from: u64) -> Option<u64> {
+    pub(crate) fn next_live_index(&self, from: u64) -> Option<u64> {
         match &self.lock().machine {
             Machine::Catalog(_) => None,
             Machine::Messages(shard) => shard.next_live_index(from),
@@ -393,20 +393,20 @@ impl Replica {
     }
 
     /// How many queues [`next_live_index`](Self::next_live_index) asks.
-    pub(in crate::raft) fn queue_count(&self) -> usize {
+    pub(crate) fn queue_count(&self) -> usize {
         match &self.lock().machine {
             Machine::Catalog(_) => 0,
             Machine::Messages(shard) => shard.stored_queues().size_hint().0,
         }
     }
 
-    pub(in crate::raft) fn applied(&self) -> (Option<EntryId>, StoredMembership) {
+    pub(crate) fn applied(&self) -> (Option<EntryId>, StoredMembership) {
         let state = self.lock();
         (state.applied, state.membership.clone())
     }
 
     /// Applies a committed entry that carries commands. The state must not have seen it.
-    pub(in crate::raft) fn apply_commands(&self, entry: &Entry) -> Result<Outcomes, ApplyError> {
+    pub(crate) fn apply_commands(&self, entry: &Entry) -> Result<Outcomes, ApplyError> {
         let (shard, index) = (self.shard, entry.index);
         let decoded = codec::decode_entry(&entry.payload).map_err(|source| ApplyError::Undecodable {
             shard,
@@ -445,7 +445,7 @@ impl Replica {
     }
 
     /// Notes a committed entry without commands: a leader's first entry, or a change of membership.
-    pub(in crate::raft) fn apply_consensus(&self, id: EntryId, membership: Option<Membership>) {
+    pub(crate) fn apply_consensus(&self, id: EntryId, membership: Option<Membership>) {
         let mut state = self.lock();
         if let Some(membership) = membership {
             state.membership = StoredMembership::new(Some(log_id(id)), membership);
@@ -454,7 +454,7 @@ impl Replica {
     }
 
     /// Takes the changes that a checkpoint must save.
-    pub(in crate::raft) fn take_changes(&self) -> Changes {
+    pub(crate) fn take_changes(&self) -> Changes {
         let mut state = self.lock();
         state.bytes_since_checkpoint = 0;
         let records = state.machine.take_changes();

@@ -15,16 +15,17 @@ use crate::{
 
 /// What to do about an entry that cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Remedy {
+pub enum Remedy {
     /// It has been repaired.
     ReadAgain,
     /// It is lost. Its messages keep their offsets, and have only a header that says so.
     Replace,
+    /// Give up and return the read error.
     Fail,
 }
 
 /// The pieces of one shard.
-pub(crate) struct Section {
+pub struct Section {
     state: FrozenState,
     encoder: PieceEncoder,
     /// The last record that the encoder has; `None` before the first.
@@ -33,15 +34,13 @@ pub(crate) struct Section {
 }
 
 impl Section {
-    pub(crate) fn new(state: FrozenState) -> Self {
+    /// Creates a section that starts at the first piece of a frozen state.
+    pub fn new(state: FrozenState) -> Self {
         Self { encoder: PieceEncoder::new(state.shard()), state, key: None, damaged_count: 0 }
     }
 
     /// Returns the next piece; `None` after the last. Blocks. `remedy` gets the index of an entry that cannot be read.
-    pub(crate) fn next_piece(
-        &mut self,
-        remedy: &dyn Fn(u64) -> Remedy,
-    ) -> Result<Option<Bytes>, FrozenError> {
+    pub fn next_piece(&mut self, remedy: &dyn Fn(u64) -> Remedy) -> Result<Option<Bytes>, FrozenError> {
         let Self { state, encoder, key, damaged_count } = self;
         let state = &*state;
         if key.is_none() {
@@ -66,7 +65,7 @@ impl Section {
     }
 
     /// Returns a summary of all pieces, once the last one is made.
-    pub(crate) fn summary(&self) -> ShardSummary {
+    pub fn summary(&self) -> ShardSummary {
         let totals = self.encoder.totals();
         ShardSummary {
             index: self.state.last().index,

@@ -27,13 +27,14 @@ const READ_BYTES: usize = 4 << 20;
 const SAVE_EVERY_BYTES: u64 = 64 << 20;
 
 /// The data of a node that does not run.
-pub(crate) struct StoppedNode {
+pub struct StoppedNode {
     checkpoints: Checkpoints,
     log: LogReader,
 }
 
 /// A shard's state after its last entry.
-pub(crate) struct ReplayedShard {
+pub struct ReplayedShard {
+    /// The state after the replay.
     pub state: FrozenState,
     /// The leader's clock at the last entry with commands; `None` if the checkpoint covers that one.
     pub last_entry_at_ms: Option<u64>,
@@ -45,14 +46,14 @@ pub(crate) struct ReplayedShard {
 
 impl StoppedNode {
     /// Opens the checkpoint store, which is written to: give it a copy.
-    pub(crate) fn open(checkpoints: &Path, log: LogReader) -> Result<Self, CheckpointError> {
+    pub fn open(checkpoints: &Path, log: LogReader) -> Result<Self, CheckpointError> {
         let checkpoints = Checkpoints::catch_panics(checkpoints, || Checkpoints::open(checkpoints))??;
         Ok(Self { checkpoints, log })
     }
 
     /// Applies all entries after the checkpoint, committed or not: a quorum that is gone may have confirmed them.
     /// `None` if the node has no replica of the shard.
-    pub(crate) fn replay(&self, shard: ShardId) -> Result<Option<ReplayedShard>, FrozenError> {
+    pub fn replay(&self, shard: ShardId) -> Result<Option<ReplayedShard>, FrozenError> {
         Checkpoints::catch_panics(Path::new("checkpoint"), || self.replay_intact(shard))?
     }
 

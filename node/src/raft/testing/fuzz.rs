@@ -1,7 +1,6 @@
 //! Reads arbitrary entries, checkpoints and snapshots, and then asks the resulting state everything that a node asks.
 
-#[cfg(test)]
-pub(crate) mod seeds;
+pub mod seeds;
 
 use std::collections::BTreeMap;
 
@@ -30,7 +29,7 @@ use crate::{
 const DEAD_LETTERS_MAX: usize = 100;
 
 /// Applies entries with these payloads, as a replica does. Returns whether all of them could be applied.
-pub(crate) fn entries(shard: ShardId, payloads: &[&[u8]]) -> bool {
+pub fn entries(shard: ShardId, payloads: &[&[u8]]) -> bool {
     let machine = match shard {
         ShardId::CATALOG => Machine::Catalog(Catalog::new()),
         _ => Machine::Messages(Shard::new()),
@@ -138,7 +137,7 @@ fn without_places(mut entry: DecodedEntry) -> DecodedEntry {
 }
 
 /// Loads a checkpoint. Returns whether it was valid.
-pub(crate) fn checkpoint(shard: ShardId, position: &[u8], stored: Vec<StoredRecord>) -> bool {
+pub fn checkpoint(shard: ShardId, position: &[u8], stored: Vec<StoredRecord>) -> bool {
     // The records as the store has them: each key once, in order. The empty key is the position's.
     let stored: BTreeMap<_, _> = stored.into_iter().filter(|(key, _)| !key.is_empty()).collect();
     let position = (!position.is_empty()).then_some(position);
@@ -156,7 +155,7 @@ pub(crate) fn checkpoint(shard: ShardId, position: &[u8], stored: Vec<StoredReco
 }
 
 /// Receives the pieces of a snapshot, as a replica does. Returns whether they were a valid snapshot.
-pub(crate) fn receive(pieces: Vec<SnapshotPiece>) -> bool {
+pub fn receive(pieces: Vec<SnapshotPiece>) -> bool {
     let mut pieces = pieces.into_iter();
     let Some(SnapshotPiece::Begin(begin)) = pieces.next() else { return false };
     if metadata::decode_position(&begin.position).is_err() {
@@ -181,7 +180,7 @@ pub(crate) fn receive(pieces: Vec<SnapshotPiece>) -> bool {
 }
 
 /// Converts a leader's request to openraft's types and back.
-pub(crate) fn append(request: AppendRequest) {
+pub fn append(request: AppendRequest) {
     let shard = request.shard;
     if let Ok(request) = request.into_raft() {
         let again = AppendRequest::from_raft(shard, request.clone()).into_raft();

@@ -24,8 +24,11 @@ pub(crate) type TakeSnapshot = Box<dyn Fn(SnapshotPieces) -> SnapshotAnswers + S
 /// Two peers that have these entries, and answer nothing else but snapshots and requests for votes.
 #[derive(Default)]
 pub(crate) struct FakePeers {
+    /// The log entries that the peers have.
     pub entries: Mutex<Vec<KeptEntry>>,
+    /// The handler for snapshots; `None` if the peers take none.
     pub take_snapshot: Option<TakeSnapshot>,
+    /// The response to vote requests; `None` if the peers give none.
     pub vote: Option<VoteResponse>,
 }
 

@@ -36,9 +36,7 @@ struct Requests {
 }
 
 impl AppendRequests {
-    pub(in crate::raft) fn new(
-        stream: impl Stream<Item = AppendRequest> + Send + 'static,
-    ) -> (Self, AppendGuard) {
+    pub(crate) fn new(stream: impl Stream<Item = AppendRequest> + Send + 'static) -> (Self, AppendGuard) {
         let shared = Shared::new(Mutex::new(Requests { stream: Some(stream.boxed()), waker: None }));
         (Self(Arc::clone(&shared)), AppendGuard(shared))
     }

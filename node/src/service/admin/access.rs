@@ -1,7 +1,7 @@
 //! Manages users, their permissions and tokens, and namespaces. Callers have been authorised before.
 
 mod convert;
-pub(in crate::service) mod dry_run;
+pub(crate) mod dry_run;
 mod reconciler;
 mod refusals;
 mod writer;
@@ -25,7 +25,7 @@ use skein_proto::{
     },
 };
 
-pub(in crate::service) use self::convert::describe_user;
+pub(crate) use self::convert::describe_user;
 pub(super) use self::refusals::refused_name;
 use self::{reconciler::AccessReconciler, writer::AccessWriter};
 use crate::{
@@ -36,13 +36,14 @@ use crate::{
     service::{
         Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
     },
+    tasks::boxed,
 };
 
 /// The most users in one page of the list.
 const PAGE_USERS_MAX: usize = 1_000;
 
 /// The calls that manage users and namespaces.
-pub(in crate::service) struct AccessAdmin {
+pub(crate) struct AccessAdmin {
     handles: Arc<NodeHandles>,
     writer: AccessWriter,
     config: AuthConfig,
@@ -50,7 +51,7 @@ pub(in crate::service) struct AccessAdmin {
 }
 
 impl AccessAdmin {
-    pub(in crate::service) fn new(
+    pub(crate) fn new(
         handles: &Arc<NodeHandles>,
         router: &Router,
         config: &AuthConfig,
@@ -61,7 +62,8 @@ impl AccessAdmin {
     }
 
     /// Refuses anonymous clients on every node, or admits them again.
-    pub(in crate::service) async fn require_authentication(
+    #[boxed]
+    pub(crate) async fn require_authentication(
         &self,
         context: &RequestContext,
         request: RequireAuthenticationRequest,
@@ -78,7 +80,8 @@ impl AccessAdmin {
     }
 
     /// Creates a user. Also succeeds if an identical user exists, so that the call is idempotent.
-    pub(in crate::service) async fn create_user(
+    #[boxed]
+    pub(crate) async fn create_user(
         &self,
         context: &RequestContext,
         request: CreateUserRequest,
@@ -103,7 +106,8 @@ impl AccessAdmin {
     }
 
     /// Changes the role or the quota of a user.
-    pub(in crate::service) async fn update_user(
+    #[boxed]
+    pub(crate) async fn update_user(
         &self,
         context: &RequestContext,
         request: UpdateUserRequest,
@@ -119,7 +123,8 @@ impl AccessAdmin {
     }
 
     /// Deletes a user with its tokens and permissions.
-    pub(in crate::service) async fn delete_user(
+    #[boxed]
+    pub(crate) async fn delete_user(
         &self,
         context: &RequestContext,
         request: DeleteUserRequest,
@@ -132,7 +137,8 @@ impl AccessAdmin {
     }
 
     /// Describes a user.
-    pub(in crate::service) async fn get_user(
+    #[boxed]
+    pub(crate) async fn get_user(
         &self,
         context: &RequestContext,
         request: GetUserRequest,
@@ -143,7 +149,8 @@ impl AccessAdmin {
     }
 
     /// Lists one page of users, as this node knows them.
-    pub(in crate::service) async fn list_users(
+    #[boxed]
+    pub(crate) async fn list_users(
         &self,
         context: &RequestContext,
         request: ListUsersRequest,
@@ -161,7 +168,8 @@ impl AccessAdmin {
     }
 
     /// Sets or removes a user's password.
-    pub(in crate::service) async fn set_password(
+    #[boxed]
+    pub(crate) async fn set_password(
         &self,
         context: &RequestContext,
         request: SetPasswordRequest,
@@ -183,7 +191,8 @@ impl AccessAdmin {
     }
 
     /// Replaces what a user may do in one namespace.
-    pub(in crate::service) async fn set_permission(
+    #[boxed]
+    pub(crate) async fn set_permission(
         &self,
         context: &RequestContext,
         request: SetPermissionRequest,
@@ -201,7 +210,8 @@ impl AccessAdmin {
     }
 
     /// Creates an API token, and returns its secret.
-    pub(in crate::service) async fn create_token(
+    #[boxed]
+    pub(crate) async fn create_token(
         &self,
         context: &RequestContext,
         request: CreateTokenRequest,
@@ -222,7 +232,8 @@ impl AccessAdmin {
     }
 
     /// Revokes an API token.
-    pub(in crate::service) async fn revoke_token(
+    #[boxed]
+    pub(crate) async fn revoke_token(
         &self,
         context: &RequestContext,
         request: RevokeTokenRequest,
@@ -239,7 +250,7 @@ impl AccessAdmin {
     }
 
     /// Returns the subjects of the JWTs that log in as a user.
-    pub(in crate::service) async fn get_jwt_subjects(
+    pub(crate) async fn get_jwt_subjects(
         &self,
         context: &RequestContext,
         GetJwtSubjectsRequest { user }: GetJwtSubjectsRequest,
@@ -254,7 +265,8 @@ impl AccessAdmin {
     }
 
     /// Replaces the subjects of the JWTs that log in as a user.
-    pub(in crate::service) async fn set_jwt_subjects(
+    #[boxed]
+    pub(crate) async fn set_jwt_subjects(
         &self,
         context: &RequestContext,
         request: SetJwtSubjectsRequest,
@@ -270,7 +282,8 @@ impl AccessAdmin {
     }
 
     /// Creates a namespace, unless it exists.
-    pub(in crate::service) async fn create_namespace(
+    #[boxed]
+    pub(crate) async fn create_namespace(
         &self,
         context: &RequestContext,
         request: CreateNamespaceRequest,
@@ -285,7 +298,8 @@ impl AccessAdmin {
     }
 
     /// Changes the quota of a namespace.
-    pub(in crate::service) async fn update_namespace(
+    #[boxed]
+    pub(crate) async fn update_namespace(
         &self,
         context: &RequestContext,
         request: UpdateNamespaceRequest,
@@ -300,7 +314,8 @@ impl AccessAdmin {
     }
 
     /// Changes the default queue type of a namespace.
-    pub(in crate::service) async fn set_default_queue_type(
+    #[boxed]
+    pub(crate) async fn set_default_queue_type(
         &self,
         context: &RequestContext,
         request: SetDefaultQueueTypeRequest,
@@ -317,7 +332,8 @@ impl AccessAdmin {
     }
 
     /// Deletes an empty namespace.
-    pub(in crate::service) async fn delete_namespace(
+    #[boxed]
+    pub(crate) async fn delete_namespace(
         &self,
         context: &RequestContext,
         request: DeleteNamespaceRequest,
@@ -336,7 +352,7 @@ impl AccessAdmin {
     }
 
     /// Lists all namespaces, as this node knows them.
-    pub(in crate::service) async fn list_namespaces(
+    pub(crate) async fn list_namespaces(
         &self,
         context: &RequestContext,
         ListNamespacesRequest {}: ListNamespacesRequest,
@@ -352,7 +368,7 @@ impl AccessAdmin {
     }
 
     /// Lists the default queue types of all namespaces, as this node knows them.
-    pub(in crate::service) async fn list_default_queue_types(
+    pub(crate) async fn list_default_queue_types(
         &self,
         context: &RequestContext,
         ListDefaultQueueTypesRequest {}: ListDefaultQueueTypesRequest,
@@ -369,17 +385,18 @@ impl AccessAdmin {
 
     /// Reconciles the catalog with this node's files: the first administrator, `auth.required`, and the requests of
     /// `skein-node reset-password` in `data_dir`. Runs until it is dropped.
-    pub(in crate::service) fn reconcile(&self, data_dir: PathBuf) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn reconcile(&self, data_dir: PathBuf) -> impl Future<Output = ()> + Send + use<> {
         self.reconciler().run(data_dir)
     }
 
     /// Resolves once the cluster has had a user, or at once if this node is not to create the first one.
-    pub(in crate::service) fn wait_first_admin(&self) -> impl Future<Output = ()> + Send + use<> {
+    pub(crate) fn wait_first_admin(&self) -> impl Future<Output = ()> + Send + use<> {
         self.reconciler().wait_first_admin()
     }
 
     /// Serves the reconciler of another node.
-    pub(in crate::service) async fn propose(
+    #[boxed]
+    pub(crate) async fn propose(
         &self,
         context: &RequestContext,
         request: ProposeAccessRequest,

@@ -10,6 +10,7 @@ use crate::{
     broker::{CatalogCommand, CatalogOutcome},
     raft::{CommandOutcome, Proposed},
     service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards},
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -21,16 +22,17 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 
 /// Proposes to the catalog. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct CatalogWriter {
+pub(crate) struct CatalogWriter {
     handles: Arc<NodeHandles>,
     shards: LocalShards,
 }
 
 impl CatalogWriter {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
         Self { handles: Arc::clone(handles), shards: LocalShards::new(handles) }
     }
 
+    #[boxed]
     pub(super) async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
         let outcome = self.handles.groups.catalog().propose(Proposed::catalog(command)).await;
         match outcome.map_err(errors::from_propose)? {
@@ -41,7 +43,8 @@ impl CatalogWriter {
     }
 
     /// Waits, with a timeout, until every reachable node has reached this node's applied index of the catalog.
-    pub(in crate::service) async fn propagate(&self) {
+    #[boxed]
+    pub(crate) async fn propagate(&self) {
         let NodeHandles { node: this, groups, sightings, transport, .. } = &*self.handles;
         let index = *groups.catalog().replica().applied_index().current();
         let reachable: Vec<NodeId> = sightings.current().reachable.iter().copied().collect();
@@ -53,7 +56,8 @@ impl CatalogWriter {
 
     /// Waits until a queue is open with its settings where its shard is. The shard's leader opens it as soon as its own
     /// catalog tells it to.
-    pub(in crate::service) async fn wait_open(&self, queue: &QueueRef) {
+    #[boxed]
+    pub(crate) async fn wait_open(&self, queue: &QueueRef) {
         loop {
             if let Some(group) = self.shards.replica_of(queue.shard) {
                 return group.replica().wait_open(queue.id, queue.settings_revision).await;
@@ -72,6 +76,7 @@ impl CatalogWriter {
     }
 
     /// Waits until the leader of a deleted queue's shard has closed it.
+    #[boxed]
     pub(super) async fn wait_closed(&self, queue: &QueueRef) {
         loop {
             match (self.shards.leader_of(queue.shard), self.handles.groups.get(queue.shard)) {

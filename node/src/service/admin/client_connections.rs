@@ -12,7 +12,10 @@ use skein_proto::{
 };
 
 use super::every_node::ask_others;
-use crate::service::{Error, NodeHandles, Origin, Principal, RequestContext, router::Router};
+use crate::{
+    service::{Error, NodeHandles, Origin, Principal, RequestContext, router::Router},
+    tasks::boxed,
+};
 
 /// The most connections in one page. With the longest names, that is about 1 MiB.
 const PAGE_MAX: u32 = 1_000;
@@ -21,7 +24,7 @@ const PAGE_MAX: u32 = 1_000;
 const CLIENT_NAME_BYTES_MAX: usize = 256;
 
 /// The connections of clients.
-pub(in crate::service) struct ConnectionAdmin {
+pub(crate) struct ConnectionAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     open: Arc<Mutex<OpenConnections>>,
@@ -38,18 +41,18 @@ struct OpenConnections {
 type Entry = Arc<Mutex<ClientConnection>>;
 
 /// Keeps a connection in the list until it is dropped.
-pub(crate) struct ListedConnection {
+pub struct ListedConnection {
     open: Arc<Mutex<OpenConnections>>,
     id: u64,
     entry: Entry,
 }
 
 impl ConnectionAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         Self { handles: Arc::clone(handles), router: router.clone(), open: Arc::default() }
     }
 
-    pub(in crate::service) fn add(
+    pub(crate) fn add(
         &self,
         context: &RequestContext,
         protocol: ClientProtocol,
@@ -69,7 +72,8 @@ impl ConnectionAdmin {
     }
 
     /// Lists one page of connections: those of this node alone if another node asks.
-    pub(in crate::service) async fn list(
+    #[boxed]
+    pub(crate) async fn list(
         &self,
         context: &RequestContext,
         request: ListConnectionsRequest,
@@ -117,7 +121,7 @@ impl ListedConnection {
     }
 
     /// Notes the user and the namespace of a call.
-    pub(crate) fn set_caller(&self, context: &RequestContext) {
+    pub fn set_caller(&self, context: &RequestContext) {
         let user = match &context.principal {
             Principal::Anonymous => "",
             Principal::User(name) => &**name,
@@ -127,7 +131,8 @@ impl ListedConnection {
         (*context.namespace).clone_into(&mut entry.namespace);
     }
 
-    pub(crate) fn set_client_name(&self, name: &str) {
+    /// Sets the client's name, truncated to `CLIENT_NAME_BYTES_MAX` bytes at a character boundary.
+    pub fn set_client_name(&self, name: &str) {
         name[..name.floor_char_boundary(CLIENT_NAME_BYTES_MAX)]
             .clone_into(&mut lock(&self.entry).client_name);
     }

@@ -23,7 +23,7 @@ use crate::{
         Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark,
         errors, router::Router, shards::LocalShards,
     },
-    tasks,
+    tasks::{self, boxed},
     watches::ReadWatch as _,
 };
 
@@ -32,7 +32,7 @@ const RESPONSES_MAX: usize = 2;
 
 /// The calls about the cluster as a whole. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct ClusterAdmin {
+pub(crate) struct ClusterAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     shards: LocalShards,
@@ -40,17 +40,14 @@ pub(in crate::service) struct ClusterAdmin {
 }
 
 impl ClusterAdmin {
-    pub(in crate::service) fn new(
-        handles: &Arc<NodeHandles>,
-        router: &Router,
-        streams: &StreamLimit,
-    ) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router, streams: &StreamLimit) -> Self {
         let shards = LocalShards::new(handles);
         Self { handles: Arc::clone(handles), router: router.clone(), shards, streams: streams.clone() }
     }
 
     /// Describes the cluster as this node sees it.
-    pub(in crate::service) async fn get(
+    #[boxed]
+    pub(crate) async fn get(
         &self,
         context: &RequestContext,
         request: GetClusterRequest,
@@ -64,7 +61,8 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// When there is no such node, or it does not answer.
-    pub(in crate::service) async fn get_from(
+    #[boxed]
+    pub(crate) async fn get_from(
         &self,
         context: &RequestContext,
         node: NodeId,
@@ -91,15 +89,13 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// When there are too many streams.
-    pub(in crate::service) fn watch(
-        &self,
-        context: &RequestContext,
-    ) -> Result<Responses<WatchClusterResponse>, Error> {
+    pub(crate) fn watch(&self, context: &RequestContext) -> Result<Responses<WatchClusterResponse>, Error> {
         Ok(self.streams.admit(context)?.hold_for(self.clone().watch_topology()))
     }
 
     /// Moves a shard's leadership to another replica.
-    pub(in crate::service) async fn transfer_leader(
+    #[boxed]
+    pub(crate) async fn transfer_leader(
         &self,
         context: &RequestContext,
         request: TransferLeaderRequest,

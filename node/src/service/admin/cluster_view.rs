@@ -13,12 +13,15 @@ use skein_proto::{
 use tokio::time;
 
 use super::LocalView;
-use crate::service::{
-    NodeHandles, Origin, RequestContext,
-    resolver::{QueueRef, Resolver},
-    response_size,
-    router::Router,
-    shards::LocalShards,
+use crate::{
+    service::{
+        NodeHandles, Origin, RequestContext,
+        resolver::{QueueRef, Resolver},
+        response_size,
+        router::Router,
+        shards::LocalShards,
+    },
+    tasks::boxed,
 };
 
 /// How long to wait for a node's answer about its queues.
@@ -44,6 +47,7 @@ impl ClusterView {
     }
 
     /// Lists queues. Unless another node forwarded the call, asks other nodes for the counts that this one lacks.
+    #[boxed]
     pub(super) async fn list(
         &self,
         context: &RequestContext,
@@ -61,6 +65,7 @@ impl ClusterView {
     }
 
     /// Describes a queue. Without a replica here, asks the shard's leader; without an answer, leaves out the counts.
+    #[boxed]
     pub(super) async fn describe(&self, context: &RequestContext, queue: &QueueRef) -> QueueInfo {
         if self.shards.replica_of(queue.shard).is_some() {
             return self.local.describe(queue).await;

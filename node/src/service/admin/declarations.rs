@@ -31,7 +31,10 @@ use self::{
     exclusive::ExclusiveQueues,
     shard_calls::{ShardCalls, request},
 };
-pub(super) use self::{effective::with_policy, queue_arguments::check_policy_value};
+pub(super) use self::{
+    effective::with_policy,
+    queue_arguments::{check_policy_value, type_of},
+};
 use super::{ScratchCatalog, arguments, policies, queues::known_parts, retry};
 use crate::{
     broker::{Catalog, CatalogCommand, QueueDeclaration, QueueType, Settings, TopologyCommand},
@@ -43,10 +46,11 @@ use crate::{
         resolver::{self, QueueRef, Resolver},
         router::Router,
     },
+    tasks::boxed,
 };
 
 /// The calls on declared queues.
-pub(in crate::service) struct QueueDeclarations {
+pub(crate) struct QueueDeclarations {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     catalog: CatalogCalls,
@@ -58,7 +62,7 @@ pub(in crate::service) struct QueueDeclarations {
 struct ExistingQueue(Vec<(QueueRef, UseQueueResponse)>);
 
 impl QueueDeclarations {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         let (catalog, shards) = (CatalogCalls::new(handles, router), ShardCalls::new(handles, router));
         Self {
             handles: Arc::clone(handles),
@@ -70,7 +74,7 @@ impl QueueDeclarations {
     }
 
     /// Creates a queue unless an equivalent one exists, or only describes it.
-    pub(in crate::service) async fn declare(
+    pub(crate) async fn declare(
         &self,
         context: &RequestContext,
         DeclareQueueRequest { name, declaration }: DeclareQueueRequest,
@@ -94,7 +98,7 @@ impl QueueDeclarations {
     }
 
     /// Makes a declaration in a dry run.
-    pub(in crate::service) fn dry_run(
+    pub(crate) fn dry_run(
         &self,
         scratch: &mut ScratchCatalog,
         context: &RequestContext,
@@ -126,7 +130,7 @@ impl QueueDeclarations {
     }
 
     /// Deletes the queue that has the name when the call begins, and never a later one.
-    pub(in crate::service) async fn remove(
+    pub(crate) async fn remove(
         &self,
         context: &RequestContext,
         RemoveQueueRequest { name, if_unused, if_empty }: RemoveQueueRequest,
@@ -156,7 +160,7 @@ impl QueueDeclarations {
     }
 
     /// Discards the ready messages that the queue has when the call begins, and never later ones.
-    pub(in crate::service) async fn discard_ready(
+    pub(crate) async fn discard_ready(
         &self,
         context: &RequestContext,
         DiscardReadyRequest { queue: name }: DiscardReadyRequest,
@@ -173,7 +177,7 @@ impl QueueDeclarations {
     }
 
     /// Refuses a queue that is exclusive to another connection, according to this node's catalog.
-    pub(in crate::service) fn check_owner(&self, context: &RequestContext, name: &str) -> Result<(), Error> {
+    pub(crate) fn check_owner(&self, context: &RequestContext, name: &str) -> Result<(), Error> {
         let catalog = self.handles.groups.catalog().replica();
         let settings =
             catalog.with_catalog(|catalog| catalog.queue(name).map(|queue| Arc::clone(&queue.settings)));
@@ -181,17 +185,20 @@ impl QueueDeclarations {
     }
 
     /// Deletes the exclusive queues of a connection that is closing.
-    pub(in crate::service) async fn release(&self, context: &RequestContext) {
-        Box::pin(self.exclusive.release(context)).await;
+    #[boxed]
+    pub(crate) async fn release(&self, context: &RequestContext) {
+        self.exclusive.release(context).await;
     }
 
     /// Deletes the exclusive queues whose connections have ended. Never returns.
-    pub(in crate::service) async fn run(&self) {
+    #[boxed]
+    pub(crate) async fn run(&self) {
         self.exclusive.reconcile().await;
     }
 
     /// Serves another node's call to the catalog's leader.
-    pub(in crate::service) async fn change_queues(
+    #[boxed]
+    pub(crate) async fn change_queues(
         &self,
         context: &RequestContext,
         request: ChangeQueuesRequest,
@@ -200,7 +207,8 @@ impl QueueDeclarations {
     }
 
     /// Serves another node's call to the leader of a queue.
-    pub(in crate::service) async fn use_queue(
+    #[boxed]
+    pub(crate) async fn use_queue(
         &self,
         context: &RequestContext,
         request: UseQueueRequest,
@@ -333,7 +341,7 @@ fn check_agrees(
     is_locked: bool,
 ) -> Result<(), Error> {
     let current = settings.declaration.as_ref().map(|current| arguments::decode(&current.arguments));
-    let is_classic = current.is_some_and(|current| QueueType::of(&current) == QueueType::Classic);
+    let is_classic = current.is_some_and(|current| type_of(&current) == QueueType::Classic);
     let declaration = if is_classic { given } else { typed };
     if is_locked || declaration.exclusive != exclusive::owner(settings).is_some() {
         return Err(refusals::locked(name));
@@ -376,7 +384,7 @@ impl Service {
     }
 
     /// Whether the default queue type of the caller's namespace is `quorum`.
-    pub(crate) fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
+    pub fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
         self.guard.access().default_queue_type(&context.namespace) == QueueType::Quorum
     }
 
@@ -388,7 +396,7 @@ impl Service {
     }
 
     fn type_of(&self, queue: &str) -> Option<QueueType> {
-        Some(QueueType::of(&arguments::decode(&self.declaration_of(queue)?.arguments)))
+        Some(type_of(&arguments::decode(&self.declaration_of(queue)?.arguments)))
     }
 
     fn declaration_of(&self, queue: &str) -> Option<QueueDeclaration> {

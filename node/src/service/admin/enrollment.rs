@@ -23,6 +23,7 @@ use crate::{
     peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest},
     pki::{self, Authority, Host, NodeName, PkiError, SigningRequest},
     service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, router::Router},
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -30,7 +31,7 @@ use crate::{
 const SIGNING_REQUEST_BYTES_MAX: usize = 4_096;
 
 /// The call by which a node gets its certificate.
-pub(in crate::service) struct EnrollmentAdmin {
+pub(crate) struct EnrollmentAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     invitations: InvitationAdmin,
@@ -38,7 +39,7 @@ pub(in crate::service) struct EnrollmentAdmin {
 }
 
 impl EnrollmentAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router, auth: &AuthConfig) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router, auth: &AuthConfig) -> Self {
         Self {
             handles: Arc::clone(handles),
             router: router.clone(),
@@ -48,7 +49,8 @@ impl EnrollmentAdmin {
     }
 
     /// Returns the CAs to any caller. An invited node that has not joined also gets everything it needs to join.
-    pub(in crate::service) async fn enroll(
+    #[boxed]
+    pub(crate) async fn enroll(
         &self,
         context: &RequestContext,
         request: EnrollNodeRequest,
@@ -104,7 +106,7 @@ impl EnrollmentAdmin {
     }
 
     /// Tells another node whether this one can sign.
-    pub(in crate::service) async fn check_ca_key(
+    pub(crate) async fn check_ca_key(
         &self,
         CheckCaKeyRequest {}: CheckCaKeyRequest,
     ) -> Result<CheckCaKeyResponse, Error> {

@@ -27,6 +27,7 @@ use crate::{
         shards::LocalShards,
     },
     shard::Inspection,
+    tasks::boxed,
 };
 
 /// How long moving, changing or deleting a group waits for its dead letters to be moved. Shorter than clients wait for
@@ -38,7 +39,7 @@ const DEAD_LETTERS_WAIT_STEP: Duration = Duration::from_millis(20);
 
 /// The calls that manage consumer groups. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct GroupAdmin {
+pub(crate) struct GroupAdmin {
     clock: Clock,
     resolver: Resolver,
     router: Router,
@@ -48,7 +49,7 @@ pub(in crate::service) struct GroupAdmin {
 }
 
 impl GroupAdmin {
-    pub(in crate::service) fn new(handles: &NodeHandles, router: &Router, expansion: &Expansion) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, router: &Router, expansion: &Expansion) -> Self {
         Self {
             clock: handles.clock.clone(),
             resolver: Resolver::new(handles),
@@ -60,7 +61,8 @@ impl GroupAdmin {
     }
 
     /// Creates a group, unless it exists.
-    pub(in crate::service) async fn create(
+    #[boxed]
+    pub(crate) async fn create(
         &self,
         context: &RequestContext,
         request: CreateGroupRequest,
@@ -71,7 +73,8 @@ impl GroupAdmin {
     }
 
     /// Changes a group's filter.
-    pub(in crate::service) async fn update(
+    #[boxed]
+    pub(crate) async fn update(
         &self,
         context: &RequestContext,
         request: UpdateGroupRequest,
@@ -81,7 +84,8 @@ impl GroupAdmin {
     }
 
     /// Moves a group to another position.
-    pub(in crate::service) async fn seek(
+    #[boxed]
+    pub(crate) async fn seek(
         &self,
         context: &RequestContext,
         request: SeekGroupRequest,
@@ -92,7 +96,8 @@ impl GroupAdmin {
     }
 
     /// Describes a group and its consumers.
-    pub(in crate::service) async fn get(
+    #[boxed]
+    pub(crate) async fn get(
         &self,
         context: &RequestContext,
         request: GetGroupRequest,
@@ -102,7 +107,8 @@ impl GroupAdmin {
     }
 
     /// Deletes a group.
-    pub(in crate::service) async fn delete(
+    #[boxed]
+    pub(crate) async fn delete(
         &self,
         context: &RequestContext,
         request: DeleteGroupRequest,
@@ -114,7 +120,8 @@ impl GroupAdmin {
     }
 
     /// Redrives or discards parked messages.
-    pub(in crate::service) async fn unpark(
+    #[boxed]
+    pub(crate) async fn unpark(
         &self,
         context: &RequestContext,
         request: UnparkRequest,
@@ -360,7 +367,7 @@ impl GroupAdmin {
 }
 
 /// Checks a change of a group in a dry run. Only the queue's shard knows which groups there are.
-pub(in crate::service) fn try_change(
+pub(crate) fn try_change(
     scratch: &ScratchCatalog,
     queue: &str,
     group: &str,

@@ -24,6 +24,7 @@ use crate::{
     peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse},
     pki::{Certificate, JoinToken, PkiError},
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, resolver::Resolver, router::Router},
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -31,19 +32,20 @@ use crate::{
 const CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The calls about join tokens.
-pub(in crate::service) struct InvitationAdmin {
+pub(crate) struct InvitationAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     catalog: CatalogWriter,
 }
 
 impl InvitationAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         Self { handles: Arc::clone(handles), router: router.clone(), catalog: CatalogWriter::new(handles) }
     }
 
     /// Invites a node, which does not get the CA's key.
-    pub(in crate::service) async fn add(
+    #[boxed]
+    pub(crate) async fn add(
         &self,
         context: &RequestContext,
         request: AddNodeRequest,
@@ -53,7 +55,8 @@ impl InvitationAdmin {
     }
 
     /// Invites a node.
-    pub(in crate::service) async fn invite(
+    #[boxed]
+    pub(crate) async fn invite(
         &self,
         context: &RequestContext,
         request: InviteNodeRequest,
@@ -67,7 +70,8 @@ impl InvitationAdmin {
     }
 
     /// Replaces the token of an invited node.
-    pub(in crate::service) async fn renew(
+    #[boxed]
+    pub(crate) async fn renew(
         &self,
         context: &RequestContext,
         request: RenewInvitationRequest,
@@ -76,7 +80,8 @@ impl InvitationAdmin {
     }
 
     /// Binds a token to the node that enrolls with it.
-    pub(in crate::service) async fn record(
+    #[boxed]
+    pub(crate) async fn record(
         &self,
         context: &RequestContext,
         request: RecordEnrollmentRequest,
@@ -85,7 +90,7 @@ impl InvitationAdmin {
     }
 
     /// Lists the invitations, and the nodes that have the CA's key.
-    pub(in crate::service) async fn list(
+    pub(crate) async fn list(
         &self,
         context: &RequestContext,
         ListInvitationsRequest {}: ListInvitationsRequest,

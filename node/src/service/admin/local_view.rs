@@ -21,6 +21,7 @@ use crate::{
         NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,
     },
     shard::GroupCounts,
+    tasks::boxed,
 };
 
 /// The most queues in one page of a list.
@@ -28,18 +29,19 @@ const PAGE_MAX: u32 = 1_000;
 
 /// Reads this node's replicas. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct LocalView {
+pub(crate) struct LocalView {
     groups: Arc<RaftGroups>,
     shards: LocalShards,
 }
 
 impl LocalView {
-    pub(in crate::service) fn new(handles: &NodeHandles) -> Self {
+    pub(crate) fn new(handles: &NodeHandles) -> Self {
         Self { groups: Arc::clone(&handles.groups), shards: LocalShards::new(handles) }
     }
 
     /// Describes a queue, with the counts that only the leader knows.
-    pub(in crate::service) async fn describe(&self, queue: &QueueRef) -> QueueInfo {
+    #[boxed]
+    pub(crate) async fn describe(&self, queue: &QueueRef) -> QueueInfo {
         let mut described = self.describe_replica(queue);
         let delivery = self.shards.current_delivery(queue.shard);
         if let (Some(delivery), Some(counts)) = (delivery, &mut described.counts) {
@@ -67,7 +69,7 @@ impl LocalView {
     }
 
     /// Describes a queue as this node knows it: without counts if it has no replica of the shard.
-    pub(in crate::service) fn describe_replica(&self, queue: &QueueRef) -> QueueInfo {
+    pub(crate) fn describe_replica(&self, queue: &QueueRef) -> QueueInfo {
         let here = self.shards.replica_of(queue.shard);
         let counts = here.map(|group| {
             group.replica().with_messages(|shard| shard.whole_queue(queue.id).map(counts)).unwrap_or_default()

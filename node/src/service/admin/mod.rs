@@ -25,7 +25,7 @@ pub(super) mod settings;
 mod tls_files;
 pub(super) mod topics;
 
-pub(crate) use self::client_connections::ListedConnection;
+pub use self::client_connections::ListedConnection;
 pub(super) use self::{
     access::{AccessAdmin, describe_user},
     client_connections::ConnectionAdmin,

@@ -21,25 +21,27 @@ use crate::{
     },
     peer::is_host_and_port,
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router},
+    tasks::boxed,
 };
 
 /// How long a node that joins may take to accept a connection. It is up already, since it sent the call.
 const REACHED_WITHIN: Duration = Duration::from_secs(2);
 
 /// The calls that change the cluster's membership.
-pub(in crate::service) struct NodeAdmin {
+pub(crate) struct NodeAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     catalog: CatalogWriter,
 }
 
 impl NodeAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         Self { handles: Arc::clone(handles), router: router.clone(), catalog: CatalogWriter::new(handles) }
     }
 
     /// Admits an invited node.
-    pub(in crate::service) async fn join(
+    #[boxed]
+    pub(crate) async fn join(
         &self,
         context: &RequestContext,
         request: JoinNodeRequest,
@@ -48,7 +50,8 @@ impl NodeAdmin {
     }
 
     /// Removes a node, or cancels its removal.
-    pub(in crate::service) async fn remove(
+    #[boxed]
+    pub(crate) async fn remove(
         &self,
         context: &RequestContext,
         request: RemoveNodeRequest,
@@ -57,7 +60,8 @@ impl NodeAdmin {
     }
 
     /// Sets whether a node may lead shards.
-    pub(in crate::service) async fn drain(
+    #[boxed]
+    pub(crate) async fn drain(
         &self,
         context: &RequestContext,
         request: DrainNodeRequest,
@@ -66,7 +70,8 @@ impl NodeAdmin {
     }
 
     /// Sets the replication factor.
-    pub(in crate::service) async fn set_replicas(
+    #[boxed]
+    pub(crate) async fn set_replicas(
         &self,
         context: &RequestContext,
         request: SetReplicasRequest,
@@ -75,7 +80,8 @@ impl NodeAdmin {
     }
 
     /// Raises the cluster's feature level.
-    pub(in crate::service) async fn raise_feature_level(
+    #[boxed]
+    pub(crate) async fn raise_feature_level(
         &self,
         context: &RequestContext,
         request: RaiseFeatureLevelRequest,

@@ -29,7 +29,7 @@ const SAMPLE_AGE_MAX: Duration = Duration::from_secs(1);
 const SUMS_MAX: usize = 256;
 
 /// The call that sums up a namespace.
-pub(in crate::service) struct OverviewAdmin {
+pub(crate) struct OverviewAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     /// Held while a sample is taken, so that concurrent callers wait for the same one.
@@ -44,12 +44,12 @@ struct OverviewCache {
 }
 
 impl OverviewAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         Self { handles: Arc::clone(handles), router: router.clone(), latest: Mutex::default() }
     }
 
     /// Sums up the caller's namespace over all nodes that answer.
-    pub(in crate::service) async fn get(
+    pub(crate) async fn get(
         &self,
         context: &RequestContext,
         _: GetOverviewRequest,
@@ -66,7 +66,7 @@ impl OverviewAdmin {
     }
 
     /// Sums up the queues of a namespace that this node leads, and that the caller may list.
-    pub(in crate::service) async fn of_node(
+    pub(crate) async fn of_node(
         &self,
         context: &RequestContext,
         NodeOverviewRequest { namespace }: NodeOverviewRequest,

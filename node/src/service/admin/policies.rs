@@ -16,7 +16,7 @@ use skein_proto::{
 use tokio::time;
 
 pub(super) use self::matcher::Matcher;
-pub(in crate::service) use self::matcher::alternate_topic;
+pub(crate) use self::matcher::alternate_topic;
 use self::reconciler::PolicyReconciler;
 use super::{
     ScratchCatalog, access, arguments, catalog_writer::CatalogWriter, declarations::check_policy_value, retry,
@@ -26,6 +26,7 @@ use crate::{
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors, regex, resolver::Resolver, router::Router,
     },
+    tasks::boxed,
 };
 
 /// What a policy may apply to.
@@ -38,7 +39,7 @@ const POLICY_BYTES_MAX: usize = 3 << 10;
 const APPLY_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// The calls on policies. Their names are qualified.
-pub(in crate::service) struct PolicyAdmin {
+pub(crate) struct PolicyAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     catalog: CatalogWriter,
@@ -46,13 +47,14 @@ pub(in crate::service) struct PolicyAdmin {
 }
 
 impl PolicyAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         let (catalog, reconciler) = (CatalogWriter::new(handles), PolicyReconciler::new(handles));
         Self { handles: Arc::clone(handles), router: router.clone(), catalog, reconciler }
     }
 
     /// Creates or replaces a policy, and applies it.
-    pub(in crate::service) async fn set(
+    #[boxed]
+    pub(crate) async fn set(
         &self,
         context: &RequestContext,
         request: SetPolicyRequest,
@@ -68,7 +70,8 @@ impl PolicyAdmin {
     }
 
     /// Deletes a policy, and reverts the settings that it applied.
-    pub(in crate::service) async fn delete(
+    #[boxed]
+    pub(crate) async fn delete(
         &self,
         context: &RequestContext,
         request: DeletePolicyRequest,
@@ -84,7 +87,7 @@ impl PolicyAdmin {
     }
 
     /// Lists the policies of the caller's namespace, by their local names. Without a leader, they may be stale.
-    pub(in crate::service) async fn list(
+    pub(crate) async fn list(
         &self,
         context: &RequestContext,
         _: ListPoliciesRequest,
@@ -97,7 +100,8 @@ impl PolicyAdmin {
     }
 
     /// Applies the policies to the declared queues. Never returns.
-    pub(in crate::service) async fn run(&self) {
+    #[boxed]
+    pub(crate) async fn run(&self) {
         self.reconciler.run().await;
     }
 
@@ -113,18 +117,12 @@ impl PolicyAdmin {
     }
 }
 
-pub(in crate::service) fn try_set(
-    scratch: &mut ScratchCatalog,
-    request: &SetPolicyRequest,
-) -> Result<(), Error> {
+pub(crate) fn try_set(scratch: &mut ScratchCatalog, request: &SetPolicyRequest) -> Result<(), Error> {
     let (name, command) = setting(request)?;
     changed(&scratch.apply(CatalogCommand::Topology(command))?, name).map(drop)
 }
 
-pub(in crate::service) fn try_delete(
-    scratch: &mut ScratchCatalog,
-    request: &DeletePolicyRequest,
-) -> Result<(), Error> {
+pub(crate) fn try_delete(scratch: &mut ScratchCatalog, request: &DeletePolicyRequest) -> Result<(), Error> {
     changed(&scratch.apply(CatalogCommand::Topology(deletion(request)))?, &request.name).map(drop)
 }
 

@@ -1,6 +1,6 @@
 //! Creating, changing, listing and deleting queues.
 
-pub(in crate::service) mod changes;
+pub(crate) mod changes;
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,6 +28,7 @@ use crate::{
         router::Router,
         shards::LocalShards,
     },
+    tasks::boxed,
 };
 
 /// How often a change of settings is attempted while other callers change the same queue.
@@ -45,7 +46,7 @@ const FAILOVER_PAUSE: Duration = Duration::from_millis(10);
 
 /// The calls that manage queues. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct QueueAdmin {
+pub(crate) struct QueueAdmin {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     router: Router,
@@ -56,11 +57,7 @@ pub(in crate::service) struct QueueAdmin {
 }
 
 impl QueueAdmin {
-    pub(in crate::service) fn new(
-        handles: &Arc<NodeHandles>,
-        router: &Router,
-        expansion: &Expansion,
-    ) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router, expansion: &Expansion) -> Self {
         Self {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
@@ -73,7 +70,8 @@ impl QueueAdmin {
     }
 
     /// Creates a queue, unless it exists with the same settings.
-    pub(in crate::service) async fn create(
+    #[boxed]
+    pub(crate) async fn create(
         &self,
         context: &RequestContext,
         request: CreateQueueRequest,
@@ -86,7 +84,8 @@ impl QueueAdmin {
     }
 
     /// Changes a queue's settings.
-    pub(in crate::service) async fn update(
+    #[boxed]
+    pub(crate) async fn update(
         &self,
         context: &RequestContext,
         request: UpdateQueueRequest,
@@ -100,7 +99,8 @@ impl QueueAdmin {
     }
 
     /// Deletes a queue with its messages.
-    pub(in crate::service) async fn delete(
+    #[boxed]
+    pub(crate) async fn delete(
         &self,
         context: &RequestContext,
         request: DeleteQueueRequest,
@@ -109,7 +109,8 @@ impl QueueAdmin {
     }
 
     /// Lists one page of queues.
-    pub(in crate::service) async fn list(
+    #[boxed]
+    pub(crate) async fn list(
         &self,
         context: &RequestContext,
         request: ListQueuesRequest,
@@ -118,7 +119,8 @@ impl QueueAdmin {
     }
 
     /// Describes a queue. If its shard has no leader, returns what this node knows, which may be stale.
-    pub(in crate::service) async fn get(
+    #[boxed]
+    pub(crate) async fn get(
         &self,
         context: &RequestContext,
         request: GetQueueRequest,
@@ -127,7 +129,8 @@ impl QueueAdmin {
     }
 
     /// Deletes a queue's messages.
-    pub(in crate::service) async fn purge(
+    #[boxed]
+    pub(crate) async fn purge(
         &self,
         context: &RequestContext,
         request: PurgeQueueRequest,

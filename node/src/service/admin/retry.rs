@@ -25,7 +25,7 @@ const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Repeats `attempt` while it fails as unavailable, also after an unknown outcome. A call that another node has
 /// forwarded is attempted once: that node retries.
-pub(in crate::service) async fn across_leaders<T, F: Future<Output = Result<T, Error>>>(
+pub(crate) async fn across_leaders<T, F: Future<Output = Result<T, Error>>>(
     handles: &NodeHandles,
     context: &RequestContext,
     mut attempt: impl FnMut() -> F,

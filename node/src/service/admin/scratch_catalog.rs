@@ -10,7 +10,7 @@ use crate::{
 };
 
 /// Stands in for the catalog's Raft group: it applies commands at once, and for nobody else to see.
-pub(in crate::service) struct ScratchCatalog {
+pub(crate) struct ScratchCatalog {
     pub catalog: Catalog,
     pub shard_count: u32,
     entry: EntryMeta,
@@ -18,7 +18,7 @@ pub(in crate::service) struct ScratchCatalog {
 
 impl ScratchCatalog {
     /// Copies the catalog, with every change that was confirmed before the call.
-    pub(in crate::service) async fn copy(handles: &NodeHandles) -> Result<Self, Error> {
+    pub(crate) async fn copy(handles: &NodeHandles) -> Result<Self, Error> {
         let resolver = Resolver::new(handles);
         if !resolver.catch_up_catalog().await {
             return Err(errors::no_leader(ShardId::CATALOG));

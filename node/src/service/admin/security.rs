@@ -18,6 +18,7 @@ use crate::{
     auth::Authenticator,
     config::{AuthConfig, TlsMode},
     service::{Error, NodeHandles, Origin, RequestContext, router::Router},
+    tasks::boxed,
     tls::NodeTls,
     watches::ReadWatch as _,
 };
@@ -26,7 +27,7 @@ use crate::{
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(500);
 
 /// The call about the security of the nodes.
-pub(in crate::service) struct SecurityAdmin {
+pub(crate) struct SecurityAdmin {
     handles: Arc<NodeHandles>,
     router: Router,
     authenticator: Authenticator,
@@ -44,7 +45,7 @@ struct SecurityStatus {
 }
 
 impl SecurityAdmin {
-    pub(in crate::service) fn new(
+    pub(crate) fn new(
         handles: &Arc<NodeHandles>,
         router: &Router,
         auth: &AuthConfig,
@@ -60,7 +61,7 @@ impl SecurityAdmin {
     }
 
     /// Records the node's listen addresses, and logs a warning for each missing protection. Called at startup.
-    pub(in crate::service) fn announce(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
+    pub(crate) fn announce(&self, listeners: impl IntoIterator<Item = SocketAddr>) {
         if let Some(exposed) =
             listeners.into_iter().find(|address| !address.ip().to_canonical().is_loopback())
         {
@@ -76,7 +77,8 @@ impl SecurityAdmin {
     ///
     /// # Errors
     /// When the call's deadline passes.
-    pub(in crate::service) async fn get(
+    #[boxed]
+    pub(crate) async fn get(
         &self,
         context: &RequestContext,
         request: GetSecurityRequest,

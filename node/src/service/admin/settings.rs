@@ -81,7 +81,7 @@ macro_rules! with_each_setting {
 }
 
 /// Checks the settings of a queue, and fills in the defaults of those that are not given.
-pub(in crate::service) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
+pub(crate) fn check(queue: &str, given: QueueSettings) -> Result<Settings, Error> {
     let default = Settings::default();
     let retention = retention(&given)?;
     let settings = Settings {
@@ -151,7 +151,7 @@ pub(super) fn newest_updated(
 }
 
 /// Returns a queue's settings, with the named ones taken over from `given`.
-pub(in crate::service) fn update(
+pub(crate) fn update(
     queue: &str,
     current: &Settings,
     given: &QueueSettings,

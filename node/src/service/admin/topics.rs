@@ -1,8 +1,8 @@
 //! Creates, changes and binds topics.
 
 mod catch_up;
-pub(in crate::service) mod changes;
-pub(in crate::service) mod declarations;
+pub(crate) mod changes;
+pub(crate) mod declarations;
 mod listing;
 mod rules;
 
@@ -27,6 +27,7 @@ use crate::{
         response_size,
         router::Router,
     },
+    tasks::boxed,
 };
 
 /// The default and the largest number of topics in one page of a list.
@@ -37,7 +38,7 @@ const PAGE_MAX: u32 = 1_000;
 const PAGE_BINDINGS_MAX: usize = 1_000;
 
 /// The calls that manage topics.
-pub(in crate::service) struct TopicAdmin {
+pub(crate) struct TopicAdmin {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     router: Router,
@@ -48,7 +49,7 @@ pub(in crate::service) struct TopicAdmin {
 }
 
 impl TopicAdmin {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
         let (resolver, catalog) = (Resolver::new(handles), CatalogWriter::new(handles));
         Self {
             handles: Arc::clone(handles),
@@ -61,7 +62,8 @@ impl TopicAdmin {
     }
 
     /// Creates a topic, unless it exists with the same alternate queue.
-    pub(in crate::service) async fn create(
+    #[boxed]
+    pub(crate) async fn create(
         &self,
         context: &RequestContext,
         request: CreateTopicRequest,
@@ -70,7 +72,8 @@ impl TopicAdmin {
     }
 
     /// Changes a topic's alternate queue.
-    pub(in crate::service) async fn update(
+    #[boxed]
+    pub(crate) async fn update(
         &self,
         context: &RequestContext,
         request: UpdateTopicRequest,
@@ -79,7 +82,8 @@ impl TopicAdmin {
     }
 
     /// Deletes a topic with its bindings.
-    pub(in crate::service) async fn delete(
+    #[boxed]
+    pub(crate) async fn delete(
         &self,
         context: &RequestContext,
         request: DeleteTopicRequest,
@@ -88,7 +92,8 @@ impl TopicAdmin {
     }
 
     /// Binds a queue to a topic.
-    pub(in crate::service) async fn bind(
+    #[boxed]
+    pub(crate) async fn bind(
         &self,
         context: &RequestContext,
         request: BindRequest,
@@ -97,7 +102,8 @@ impl TopicAdmin {
     }
 
     /// Removes a binding.
-    pub(in crate::service) async fn unbind(
+    #[boxed]
+    pub(crate) async fn unbind(
         &self,
         context: &RequestContext,
         request: UnbindRequest,
@@ -106,7 +112,8 @@ impl TopicAdmin {
     }
 
     /// Describes a topic.
-    pub(in crate::service) async fn get(
+    #[boxed]
+    pub(crate) async fn get(
         &self,
         context: &RequestContext,
         request: GetTopicRequest,
@@ -115,7 +122,8 @@ impl TopicAdmin {
     }
 
     /// Lists one page of topics.
-    pub(in crate::service) async fn list(
+    #[boxed]
+    pub(crate) async fn list(
         &self,
         context: &RequestContext,
         request: ListTopicsRequest,

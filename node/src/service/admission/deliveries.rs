@@ -59,7 +59,7 @@ struct UnreadResponse {
 }
 
 /// Bytes taken from the budget until this is dropped.
-pub(in crate::service) struct Reservation {
+pub(crate) struct Reservation {
     budget: DeliveryBudget,
     bytes: usize,
     unread_id: Option<u64>,
@@ -78,7 +78,7 @@ pub struct Charged<T> {
 }
 
 impl DeliveryBudget {
-    pub(in crate::service) fn new(bytes_max: usize) -> Self {
+    pub(crate) fn new(bytes_max: usize) -> Self {
         let (usage, turn, freed) = Default::default();
         Self(Arc::new(Budget { bytes_max, usage, turn, freed }))
     }
@@ -102,7 +102,7 @@ impl DeliveryBudget {
     }
 
     /// Takes bytes for a response, and waits for them if necessary.
-    pub(in crate::service) async fn reserve(&self, bytes: usize) -> Result<Reservation, Error> {
+    pub(crate) async fn reserve(&self, bytes: usize) -> Result<Reservation, Error> {
         let (bytes, is_small) = (bytes.min(self.0.bytes_max / 2), bytes <= SMALL_BYTES);
         let limit = if is_small { self.0.bytes_max } else { self.0.bytes_max - self.0.bytes_max / 8 };
         let is_first = is_small || self.0.turn.try_lock().is_ok();
@@ -114,7 +114,7 @@ impl DeliveryBudget {
     }
 
     /// Takes bytes that a reader can do without, such as read-ahead. These get a quarter of the budget at most.
-    pub(in crate::service) fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+    pub(crate) fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
         self.take(bytes, self.0.bytes_max / 4)
     }
 
@@ -170,13 +170,13 @@ impl DeliveryBudget {
 }
 
 impl Reservation {
-    pub(in crate::service) const fn bytes(&self) -> usize {
+    pub(crate) const fn bytes(&self) -> usize {
         self.bytes
     }
 
     /// Corrects the estimate to the real size of a response that goes to its client now. From here on, the client
     /// answers for the bytes.
-    pub(in crate::service) fn hand_over(mut self, bytes: usize, context: &RequestContext) -> Charge {
+    pub(crate) fn hand_over(mut self, bytes: usize, context: &RequestContext) -> Charge {
         let mut usage = self.budget.usage();
         usage.bytes = usage.bytes - self.bytes + bytes;
         self.bytes = bytes;
@@ -225,7 +225,7 @@ impl Charge {
 
 impl<T> Charged<T> {
     /// Wraps a response without messages.
-    pub(in crate::service) fn free(response: T) -> Self {
+    pub(crate) fn free(response: T) -> Self {
         Self { response, charge: Charge::default() }
     }
 }

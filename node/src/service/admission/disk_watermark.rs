@@ -14,7 +14,7 @@ use crate::{
 
 /// There is too little free space to store another publish.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub(in crate::service) enum DiskFull {
+pub(crate) enum DiskFull {
     /// The leader's own disk is nearly full.
     #[error(
         "the disk of node {node}, which leads the queue's shard, is nearly full: {} bytes are free, and publishing \
@@ -37,26 +37,26 @@ fn names(nodes: &[NodeId]) -> String {
 }
 
 /// The free space of this node and its peers.
-pub(in crate::service) struct DiskWatermark {
+pub(crate) struct DiskWatermark {
     node: NodeId,
     disk: watch::Receiver<DiskState>,
     sightings: watch::Receiver<PeerHealth>,
 }
 
 impl DiskWatermark {
-    pub(in crate::service) fn new(handles: &NodeHandles) -> Self {
+    pub(crate) fn new(handles: &NodeHandles) -> Self {
         Self { node: handles.node, disk: handles.disk.clone(), sightings: handles.sightings.clone() }
     }
 
     /// Makes sure that there is free space for a publish to a shard that this node leads.
-    pub(in crate::service) fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
+    pub(crate) fn admit(&self, group: &RaftGroup) -> Result<(), Error> {
         let disk = *self.disk.current();
         check(self.node, disk, &self.sightings.current(), || group.voters())
             .map_err(|error| errors::from_disk_full(&error))
     }
 
     /// Whether a node's disk is nearly full, as far as this node knows.
-    pub(in crate::service) fn is_low(&self, node: NodeId) -> bool {
+    pub(crate) fn is_low(&self, node: NodeId) -> bool {
         if node == self.node {
             self.disk.current().is_low
         } else {

@@ -26,13 +26,13 @@ struct StreamCounts {
 }
 
 /// One open stream, counted until this is dropped.
-pub(in crate::service) struct StreamPermit {
+pub(crate) struct StreamPermit {
     limit: StreamLimit,
     connection: Option<SocketAddr>,
 }
 
 impl StreamLimit {
-    pub(in crate::service) fn new(streams_max: usize) -> Self {
+    pub(crate) fn new(streams_max: usize) -> Self {
         Self { streams_max, open: Arc::default() }
     }
 
@@ -61,7 +61,7 @@ impl StreamLimit {
     }
 
     /// Counts a stream, or refuses it at once.
-    pub(in crate::service) fn admit(&self, context: &RequestContext) -> Result<StreamPermit, Error> {
+    pub(crate) fn admit(&self, context: &RequestContext) -> Result<StreamPermit, Error> {
         let connection = context.remote_addr;
         let mut open = self.open();
         let of_connection =
@@ -92,7 +92,7 @@ impl StreamLimit {
 
 impl StreamPermit {
     /// Keeps the permit for as long as the responses live.
-    pub(in crate::service) fn hold_for<T: Send + 'static>(self, responses: Responses<T>) -> Responses<T> {
+    pub(crate) fn hold_for<T: Send + 'static>(self, responses: Responses<T>) -> Responses<T> {
         let hold = move |_: &_| {
             let _held = &self;
         };

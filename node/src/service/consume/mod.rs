@@ -34,6 +34,7 @@ use super::{
     router::{Route, Router},
     shards::LocalShards,
 };
+use crate::tasks::boxed;
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]
@@ -75,6 +76,7 @@ impl ConsumeService {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub(super) async fn consume(
         &self,
         context: &RequestContext,
@@ -90,6 +92,7 @@ impl ConsumeService {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub(super) async fn consume_across_leaders(
         &self,
         context: &RequestContext,
@@ -104,6 +107,7 @@ impl ConsumeService {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub(super) async fn browse(
         &self,
         context: &RequestContext,
@@ -122,6 +126,7 @@ impl ConsumeService {
     }
 
     /// Takes messages under lease tokens, waiting for some if the request says so.
+    #[boxed]
     pub(super) async fn receive(
         &self,
         context: &RequestContext,
@@ -138,6 +143,7 @@ impl ConsumeService {
     }
 
     /// Acks, returns or extends messages by their lease tokens.
+    #[boxed]
     pub(super) async fn settle(
         &self,
         context: &RequestContext,
@@ -214,7 +220,7 @@ impl ConsumeService {
 impl Service {
     /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose
     /// consumer was refused with `PARTITIONED`.
-    pub(crate) fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
+    pub fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
         self.consuming.0.local.resolver.known_partitions(&names::qualify(&context.namespace, queue))
     }
 }

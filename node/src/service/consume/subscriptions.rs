@@ -64,7 +64,7 @@ impl Subscriptions {
     pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
         let level = || self.handles.groups.catalog().feature_level();
         if level() < FeatureLevel::FOURTH {
-            Box::pin(self.resolver.catch_up_catalog()).await;
+            self.resolver.catch_up_catalog().await;
         }
         if level() >= FeatureLevel::FOURTH {
             return Ok(());

@@ -20,7 +20,7 @@ use crate::{
 pub(super) const CREDIT_DEFAULT: Credit = Credit { messages: 1_000, bytes: 8 << 20 };
 
 /// The longest lease and the longest delay of a returned message: a day.
-pub(in crate::service) const DURATION_MS_MAX: u32 = limits::SETTLE_DURATION_MS_MAX;
+pub(crate) const DURATION_MS_MAX: u32 = limits::SETTLE_DURATION_MS_MAX;
 
 pub(super) fn settle_items(consumer: ConsumerId, settle: StreamSettle) -> Result<Vec<SettleItem>, Error> {
     let ranges = settle.acks.len() + settle.nacks.len() + settle.extends.len();
@@ -164,7 +164,7 @@ fn check_delay(delay_ms: Option<u32>) -> Result<Option<u32>, Error> {
     delay_ms.map(|delay_ms| check_duration("delay_ms", delay_ms)).transpose()
 }
 
-pub(in crate::service) fn check_duration(field: &str, duration_ms: u32) -> Result<u32, Error> {
+pub(crate) fn check_duration(field: &str, duration_ms: u32) -> Result<u32, Error> {
     if duration_ms > DURATION_MS_MAX {
         let message = format!("{field} is {duration_ms}; a day, {DURATION_MS_MAX}, is the most");
         return Err(errors::invalid_setting(message));

@@ -8,20 +8,20 @@ use crate::peer::forward::{
     RecordEnrollmentRequest, RecordEnrollmentResponse, SendToGroupRequest,
 };
 
-pub(in crate::service) const PUBLISH: &str = "Broker/Publish";
-pub(in crate::service) const PUBLISH_SHARES: &str = "Topics/PublishShares";
-pub(in crate::service) const CONSUME: &str = "Broker/Consume";
-pub(in crate::service) const BROWSE: &str = "Broker/Browse";
-pub(in crate::service) const READ_SHARD: &str = "Backups/ReadShard";
+pub(crate) const PUBLISH: &str = "Broker/Publish";
+pub(crate) const PUBLISH_SHARES: &str = "Topics/PublishShares";
+pub(crate) const CONSUME: &str = "Broker/Consume";
+pub(crate) const BROWSE: &str = "Broker/Browse";
+pub(crate) const READ_SHARD: &str = "Backups/ReadShard";
 
 /// The request of a unary call.
-pub(in crate::service) trait Call: Message + Default {
+pub(crate) trait Call: Message + Default {
     const METHOD: &'static str;
     type Response: Message + Default;
 }
 
 /// A call that the leader of one queue serves.
-pub(in crate::service) trait QueueCall: Call {
+pub(crate) trait QueueCall: Call {
     fn queue(&self) -> &str;
 
     /// Returns the same call for another queue, such as a partition.

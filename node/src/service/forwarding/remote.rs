@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// One shard on another node.
-pub(in crate::service) struct Remote {
+pub(crate) struct Remote {
     pub forwarder: Arc<Forwarder>,
     pub target: (NodeId, ShardId),
 }
 
 impl Remote {
-    pub(in crate::service) async fn call<R: Call>(
+    pub(crate) async fn call<R: Call>(
         &self,
         context: &RequestContext,
         request: R,
@@ -34,7 +34,7 @@ impl Remote {
         self.call_with(header(context, R::METHOD), request).await
     }
 
-    pub(in crate::service) async fn send_dead_letters(
+    pub(crate) async fn send_dead_letters(
         &self,
         context: &RequestContext,
         request: SendRequest,
@@ -45,7 +45,7 @@ impl Remote {
     }
 
     /// Makes a unary call whose answer has messages, which count against this node's budget as well.
-    pub(in crate::service) async fn call_for_deliveries<R: Call>(
+    pub(crate) async fn call_for_deliveries<R: Call>(
         &self,
         context: &RequestContext,
         request: R,
@@ -58,12 +58,12 @@ impl Remote {
     }
 
     /// Whether the node is so old that it cannot even say which calls it does not know.
-    pub(in crate::service) async fn knows_no_links(&self) -> Result<bool, Error> {
+    pub(crate) async fn knows_no_links(&self) -> Result<bool, Error> {
         Ok(self.forwarder.is_legacy(self.target).await?)
     }
 
     /// Opens a stream whose responses are small.
-    pub(in crate::service) async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
+    pub(crate) async fn stream<Q: Message + 'static, A: Message + Default + 'static>(
         &self,
         context: &RequestContext,
         method: &str,
@@ -78,10 +78,7 @@ impl Remote {
 
     /// Opens a stream whose responses have messages. These stay on the leader until the client asks for them and this
     /// node's budget has room.
-    pub(in crate::service) async fn stream_deliveries<
-        Q: Message + 'static,
-        A: Message + Default + 'static,
-    >(
+    pub(crate) async fn stream_deliveries<Q: Message + 'static, A: Message + Default + 'static>(
         &self,
         context: &RequestContext,
         method: &str,

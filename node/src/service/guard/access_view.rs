@@ -12,6 +12,7 @@ use crate::{
     broker::{Access, Catalog},
     raft::RaftGroups,
     service::{Error, ErrorKind, NodeHandles, resolver::Resolver},
+    tasks::boxed,
 };
 
 /// Reads this node's catalog, and lets it catch up.
@@ -60,6 +61,7 @@ impl AccessView {
 
     /// Returns the state with every change that was confirmed before the call. Concurrent callers share an attempt, so
     /// that a flood of refused calls does not become one of Raft messages.
+    #[boxed]
     pub(super) async fn catch_up(&self) -> Result<Arc<Access>, Error> {
         let asked_at = Instant::now();
         let mut last = self.last_attempt.lock().await;

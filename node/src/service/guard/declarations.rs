@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The request of a connection to work in its namespace.
-pub(in crate::service) struct OpenNamespace;
+pub(crate) struct OpenNamespace;
 
 /// The request to publish through a topic, or to the queue that the key names.
 pub(super) struct Route<'a> {

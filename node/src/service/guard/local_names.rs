@@ -8,7 +8,7 @@ use skein_proto::{
 use crate::service::Error;
 
 /// A part of an answer that names queues or topics.
-pub(in crate::service) trait Localize {
+pub(crate) trait Localize {
     fn localize(&mut self);
 }
 
@@ -34,7 +34,7 @@ impl Localize for Topic {
 }
 
 /// Removes the namespace from the names in a sentence, where they are written as they are or quoted.
-pub(in crate::service) fn localize_error(error: Error, namespace: &str) -> Error {
+pub(crate) fn localize_error(error: Error, namespace: &str) -> Error {
     if namespace == DEFAULT_NAMESPACE {
         return error;
     }

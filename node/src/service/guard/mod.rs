@@ -171,7 +171,7 @@ impl Guard {
         if is_guest && !self.view.requires_authentication(&access) && access.user(GUEST).is_none() {
             return Ok(context);
         }
-        if !self.view.is_in_use(&access) && !self.view.is_in_use(&*Box::pin(self.view.catch_up()).await?) {
+        if !self.view.is_in_use(&access) && !self.view.is_in_use(&*self.view.catch_up().await?) {
             return refuse(
                 "the cluster has no users; log in as 'guest' with the password 'guest', or create one",
             );
@@ -183,7 +183,7 @@ impl Guard {
 
     /// Begins a SCRAM exchange, with a password that may have been set through another node a moment ago.
     pub(super) async fn challenge(&self, user: &str, mechanism: Mechanism) -> Challenge {
-        let access = Box::pin(self.view.catch_up()).await.unwrap_or_else(|_| self.view.current());
+        let access = self.view.catch_up().await.unwrap_or_else(|_| self.view.current());
         self.authenticator.challenge(user, mechanism, &access, &self.cluster_id)
     }
 
@@ -363,20 +363,31 @@ impl Guard {
         Ok(login?)
     }
 
-    async fn authorize<R: Rule>(
+    fn authorize<R: Rule>(
         &self,
         context: &RequestContext,
         call: &'static str,
         request: &mut R,
+    ) -> impl Future<Output = Result<Grant, Error>> {
+        self.authorize_uses(context, call, request.uses(), R::IS_DIAGNOSTIC)
+    }
+
+    /// The part of [`Self::authorize`] that is compiled once for all types of request.
+    async fn authorize_uses(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        uses: Vec<Use<'_>>,
+        is_diagnostic: bool,
     ) -> Result<Grant, Error> {
         let mut access = self.view.current();
-        if !R::IS_DIAGNOSTIC && !self.view.has_caught_up() && self.view.is_in_use(&access) {
-            access = Box::pin(self.view.catch_up()).await?;
+        if !is_diagnostic && !self.view.has_caught_up() && self.view.is_in_use(&access) {
+            access = self.view.catch_up().await?;
         }
-        let needs = self.qualify(context, &access, None, request.uses()).await?;
+        let needs = self.qualify(context, &access, None, uses).await?;
         let mut decision = self.decide(context, &needs, &access);
         if decision.is_err() {
-            access = Box::pin(self.view.catch_up()).await?;
+            access = self.view.catch_up().await?;
             decision = self.decide(context, &needs, &access);
         }
         let namespace = access.namespace(&context.namespace).filter(|_| needs.iter().any(is_in_namespace));
@@ -437,7 +448,7 @@ impl Guard {
                 || catalog.partitions(name).is_some()
         };
         if !self.view.with_catalog(is_known) {
-            Box::pin(self.view.catch_up()).await?;
+            self.view.catch_up().await?;
         }
         Ok(self.view.with_catalog(|catalog| subject(catalog, name)))
     }

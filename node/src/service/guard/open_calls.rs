@@ -33,7 +33,7 @@ pub(super) struct RevocableCall {
 }
 
 /// An open call, as its listener holds it.
-pub(in crate::service) struct OpenCall {
+pub(crate) struct OpenCall {
     entry: Entry,
     requests: Option<AbortRegistration>,
     responses: AbortRegistration,
@@ -88,13 +88,13 @@ impl RevocableCall {
 
 impl OpenCall {
     /// Returns the requests, which end when the call is revoked.
-    pub(in crate::service) fn requests<T: 'static>(&mut self, requests: Requests<T>) -> Requests<T> {
+    pub(crate) fn requests<T: 'static>(&mut self, requests: Requests<T>) -> Requests<T> {
         let registration = self.requests.take().expect("a call has one stream of requests");
         Abortable::new(requests, registration).boxed()
     }
 
     /// Returns the responses of a stream that has been opened, which end with an error when the call is revoked.
-    pub(in crate::service) fn responses<T: 'static>(
+    pub(crate) fn responses<T: 'static>(
         self,
         opened: Result<Responses<T>, Error>,
     ) -> Result<Responses<T>, Error> {
@@ -114,10 +114,7 @@ impl OpenCall {
     }
 
     /// Waits for the answer of a long poll, unless the call is revoked.
-    pub(in crate::service) async fn answer<T>(
-        self,
-        answer: impl Future<Output = Result<T, Error>>,
-    ) -> Result<T, Error> {
+    pub(crate) async fn answer<T>(self, answer: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
         match Abortable::new(answer, self.responses).await {
             Ok(answer) => answer.map_err(|error| self.entry.localize(error)),
             Err(_) => Err(self.entry.call.cause.get().cloned().expect("a call is revoked with a cause")),

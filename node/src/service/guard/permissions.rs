@@ -13,7 +13,7 @@ type Pattern = WildMatchPattern<'*', '\0'>;
 
 /// An operation on a queue or topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service) enum Action {
+pub(crate) enum Action {
     /// Seeing its settings and counts, which any permission on it allows.
     Describe,
     Configure,
@@ -23,7 +23,7 @@ pub(in crate::service) enum Action {
 
 /// Something that the caller must be allowed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::service) enum Need {
+pub(crate) enum Need {
     /// At least this role.
     Role(Role),
     /// To be this user, or an administrator.
@@ -43,7 +43,7 @@ const DEFAULT_EXCHANGE: &str = "amq.default";
 
 /// Whose rights apply.
 #[derive(Clone, Copy)]
-pub(in crate::service) enum Rights<'a> {
+pub(crate) enum Rights<'a> {
     /// All rights: for an anonymous client where no authentication is required.
     All,
     Of(&'a User),
@@ -53,7 +53,7 @@ pub(in crate::service) enum Rights<'a> {
 
 impl<'a> Rights<'a> {
     /// Returns the rights of a caller that the guard has admitted, on this node or another.
-    pub(in crate::service) fn of(principal: &Principal, access: &'a Access) -> Self {
+    pub(crate) fn of(principal: &Principal, access: &'a Access) -> Self {
         match principal {
             Principal::Anonymous => Self::All,
             Principal::User(name) => access.user(name).map_or(Self::None, Self::Of),
@@ -61,7 +61,7 @@ impl<'a> Rights<'a> {
     }
 
     /// Whether a listing may show a queue or topic, given by its qualified name.
-    pub(in crate::service) fn may_list(self, catalog: &Catalog, qualified: &str) -> bool {
+    pub(crate) fn may_list(self, catalog: &Catalog, qualified: &str) -> bool {
         self.has(Role::Monitor) || {
             let (namespace, name) = names::split(subject(catalog, qualified));
             self.may(Action::Describe, namespace, name)
@@ -69,11 +69,11 @@ impl<'a> Rights<'a> {
     }
 
     /// Whether the caller may know of a namespace.
-    pub(in crate::service) fn may_enter(self, namespace: &str) -> bool {
+    pub(crate) fn may_enter(self, namespace: &str) -> bool {
         self.has(Role::Monitor) || matches!(self, Self::Of(user) if user.permissions.contains_key(namespace))
     }
 
-    pub(in crate::service) const fn has(self, role: Role) -> bool {
+    pub(crate) const fn has(self, role: Role) -> bool {
         match self {
             Self::All => true,
             Self::Of(user) => user.role as u8 >= role as u8,
@@ -128,7 +128,7 @@ impl<'a> Rights<'a> {
         }
     }
 
-    pub(in crate::service) fn may(self, action: Action, namespace: &str, name: &str) -> bool {
+    pub(crate) fn may(self, action: Action, namespace: &str, name: &str) -> bool {
         if self.has(if action == Action::Describe { Role::Monitor } else { Role::Admin }) {
             return true;
         }

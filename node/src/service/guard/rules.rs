@@ -16,7 +16,7 @@ use crate::broker::Role;
 
 /// One thing that a request uses. Every name of a queue or topic in it must be one: the guard checks and qualifies no
 /// other.
-pub(in crate::service) enum Use<'a> {
+pub(crate) enum Use<'a> {
     Queue(&'static [Action], &'a mut String),
     Topic(&'static [Action], &'a mut String),
     Policy(&'a mut String),
@@ -25,7 +25,7 @@ pub(in crate::service) enum Use<'a> {
 }
 
 /// A request of a client.
-pub(in crate::service) trait Rule {
+pub(crate) trait Rule {
     /// Whether it proves its right by itself, with a join token.
     const NEEDS_NO_LOGIN: bool = false;
 
@@ -145,7 +145,7 @@ rules! {
 }
 
 /// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.
-pub(in crate::service) struct DeleteOffsets {
+pub(crate) struct DeleteOffsets {
     pub group: String,
     /// Their names, quoted.
     pub topics: String,
@@ -162,7 +162,7 @@ impl Rule for DeleteOffsets {
 }
 
 /// The request for a node's metrics, which name queues of all namespaces.
-pub(in crate::service) struct Scrape;
+pub(crate) struct Scrape;
 
 macro_rules! diagnostics {
     ($($request:ty => $role:ident;)*) => {$(

@@ -7,22 +7,25 @@ mod overrides;
 
 use skein_kafka::ResponseError;
 
-pub(in crate::service) use self::definitions::{check_kafka_config, needs_seventh_level};
-pub(crate) use self::{
+pub use self::{
     changes::NewTopic,
     definitions::{ConfigDefinition, ConfigType, TOPIC_CONFIGS},
     lookup::{TopicView, kafka_group_config},
-    overrides::{ConfigChange, ConfigOperation, ConfigOverrides, TopicConfig},
+    overrides::{ConfigChange, ConfigOperation, ConfigOverrides},
+};
+pub(crate) use self::{
+    definitions::{check_kafka_config, needs_seventh_level},
+    overrides::TopicConfig,
 };
 use super::TopicKey;
 use crate::service::Error;
 
 /// How many topics of one request are served at once. They share entries of the catalog, and questions to its leader.
-pub(crate) const TOPICS_AT_ONCE: usize = 32;
+pub const TOPICS_AT_ONCE: usize = 32;
 
 /// Why a topic was not described or changed.
 #[derive(Debug, Clone, PartialEq)]
-pub(crate) enum TopicError {
+pub enum TopicError {
     /// By a rule of Kafka, which has an error for it.
     Refused(ResponseError, String),
     /// A native call has failed.
@@ -30,7 +33,8 @@ pub(crate) enum TopicError {
 }
 
 impl TopicError {
-    pub(crate) fn refused(code: ResponseError, message: impl Into<String>) -> Self {
+    /// Creates a refusal with a Kafka error code and a message for the client.
+    pub fn refused(code: ResponseError, message: impl Into<String>) -> Self {
         Self::Refused(code, message.into())
     }
 

@@ -25,6 +25,7 @@ use crate::{
         Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
         router::LEADER_WAIT_MAX,
     },
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -36,22 +37,28 @@ const PROBE_AGAIN_AFTER: Duration = Duration::from_millis(100);
 
 /// A node that Kafka clients can connect to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Broker {
+pub struct Broker {
+    /// The Kafka broker id.
     pub id: i32,
+    /// The advertised host name or IP address, without brackets.
     pub host: String,
+    /// The advertised Kafka port.
     pub port: u16,
 }
 
 /// The leader of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Leader {
+pub struct Leader {
+    /// The leader's broker id.
     pub broker: i32,
+    /// The leader epoch.
     pub epoch: i32,
 }
 
 /// The cluster at one moment, as this node sees it.
 #[derive(Debug, Clone)]
-pub(crate) struct ClusterView {
+pub struct ClusterView {
+    /// The cluster id that is reported to Kafka clients.
     pub cluster_id: String,
     /// This node.
     pub this: i32,
@@ -69,7 +76,7 @@ struct ShardView {
 }
 
 /// Finds out which leaders are dead, with few probes for many callers.
-pub(in crate::service) struct LeaderProbes {
+pub(crate) struct LeaderProbes {
     handles: Arc<NodeHandles>,
     /// When the last round of probes began, and who refused it.
     last_round: Mutex<Option<(Instant, BTreeSet<NodeId>)>>,
@@ -78,32 +85,31 @@ pub(in crate::service) struct LeaderProbes {
 
 impl Service {
     /// Admits a Kafka connection to the namespace of its context.
-    pub(crate) async fn open_kafka_connection(
-        &self,
-        context: &RequestContext,
-    ) -> Result<OpenConnection, Error> {
+    #[boxed]
+    pub async fn open_kafka_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
         require_level(&self.handles, FeatureLevel::FIFTH, "Kafka's protocol").await?;
         self.open_connection(context).await
     }
 
     /// Returns the cluster as this node knows it now.
-    pub(crate) fn kafka_cluster(&self) -> ClusterView {
+    pub fn kafka_cluster(&self) -> ClusterView {
         ClusterView::of(&self.handles, &BTreeSet::new())
     }
 
     /// Returns the cluster once every message shard has a leader that is alive, or after a second.
-    pub(crate) async fn settled_kafka_cluster(&self) -> ClusterView {
+    #[boxed]
+    pub async fn settled_kafka_cluster(&self) -> ClusterView {
         let dead = Box::pin(self.kafka.leaders.settle()).await;
         ClusterView::of(&self.handles, &dead)
     }
 
     /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
-    pub(crate) fn leader_changes(&self) -> watch::Receiver<u64> {
+    pub fn leader_changes(&self) -> watch::Receiver<u64> {
         self.kafka.leaders.changes.subscribe()
     }
 
     /// Feeds [`Self::leader_changes`] for as long as the node runs.
-    pub(in crate::service) async fn watch_leaders(&self) {
+    pub(crate) async fn watch_leaders(&self) {
         let (mut leaders, mut health) =
             (self.handles.groups.leader_changes(), self.handles.sightings.clone());
         loop {
@@ -141,26 +147,28 @@ impl ClusterView {
     }
 
     /// Returns the leader of a shard, if it is among the brokers.
-    pub(crate) fn leader(&self, shard: ShardId) -> Option<i32> {
+    pub fn leader(&self, shard: ShardId) -> Option<i32> {
         self.shards.get(&shard)?.leader
     }
 
     /// Returns the leader of a partition, if it is among the brokers.
-    pub(crate) fn partition_leader(&self, placement: Placement) -> Option<Leader> {
+    pub fn partition_leader(&self, placement: Placement) -> Option<Leader> {
         let shard = self.shards.get(&placement.shard)?;
         Some(Leader { broker: shard.leader?, epoch: placement.epoch(shard.term) })
     }
 
-    pub(crate) fn replicas(&self, shard: ShardId) -> &[i32] {
+    /// Returns the broker ids of a shard's replicas; empty if the shard is unknown.
+    pub fn replicas(&self, shard: ShardId) -> &[i32] {
         self.shards.get(&shard).map_or(&[], |shard| &shard.replicas)
     }
 
     /// Returns the replicas that are alive.
-    pub(crate) fn in_sync(&self, shard: ShardId) -> Vec<i32> {
+    pub fn in_sync(&self, shard: ShardId) -> Vec<i32> {
         self.replicas(shard).iter().copied().filter(|id| self.broker(*id).is_some()).collect()
     }
 
-    pub(crate) fn broker(&self, id: i32) -> Option<&Broker> {
+    /// Returns the broker with this id; `None` if it is unknown, is not alive or has no Kafka address.
+    pub fn broker(&self, id: i32) -> Option<&Broker> {
         self.brokers.iter().find(|broker| broker.id == id)
     }
 }
@@ -181,7 +189,7 @@ fn broker_id(node: NodeId) -> i32 {
 }
 
 impl LeaderProbes {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
         Self { handles: Arc::clone(handles), last_round: Mutex::default(), changes: watch::Sender::new(0) }
     }
 

@@ -23,8 +23,9 @@ const QUEUES_UNTIL_WRAP: u64 = 1 << 20;
 
 /// The values that determine the leader and the leader epoch of a partition.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Placement {
-    pub(crate) shard: ShardId,
+pub struct Placement {
+    /// The shard that holds the partition.
+    pub shard: ShardId,
     pub(super) epoch_base: u64,
 }
 

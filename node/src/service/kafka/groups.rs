@@ -18,7 +18,7 @@ use skein_kafka::ResponseError;
 use skein_proto::{ids::ShardId, limits, names};
 
 pub(super) use self::coordinators::Coordinators;
-pub(crate) use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
+pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
 use self::term::Term;
 use super::Broker;
 use crate::{
@@ -26,19 +26,19 @@ use crate::{
         Error, ErrorKind, RequestContext, Service,
         guard::{Action, Rule},
     },
-    tasks::TaskGroup,
+    tasks::{TaskGroup, boxed},
 };
 
 impl Service {
     /// Coordinates the groups of each shard while this node leads it. Never returns.
-    pub(in crate::service) async fn coordinate_continually(&self) {
+    pub(crate) async fn coordinate_continually(&self) {
         let tasks = TaskGroup::default();
         self.kafka.groups.start(&tasks);
         std::future::pending::<()>().await;
     }
 
     /// Tells a shard's coordinator, if it is running, of the groups that a restore has stored behind its back.
-    pub(in crate::service) fn adopt_kafka_groups(&self, shard: ShardId) {
+    pub(crate) fn adopt_kafka_groups(&self, shard: ShardId) {
         for term in self.kafka.groups.running().iter().filter(|term| term.raft.shard() == shard) {
             term.adopt_stored();
         }
@@ -46,12 +46,13 @@ impl Service {
 
     /// Returns the coordinator of each group. It is for the coordinator to refuse an invalid name: some clients repeat
     /// this question for ever, whatever the error.
-    pub(crate) async fn find_coordinators(
+    #[boxed]
+    pub async fn find_coordinators(
         &self,
         context: &RequestContext,
         groups: &[&str],
     ) -> Vec<Result<Broker, ResponseError>> {
-        let cluster = Box::pin(self.settled_kafka_cluster()).await;
+        let cluster = self.settled_kafka_cluster().await;
         let mut found = Vec::with_capacity(groups.len());
         for group in groups {
             let allowed = Box::pin(self.allow(context, "FindCoordinator", Action::Describe, group)).await;
@@ -120,7 +121,7 @@ impl Service {
 }
 
 /// Stored groups are found by this, so it never changes.
-pub(in crate::service) fn shard_of(qualified: &str, shard_count: u32) -> ShardId {
+pub(crate) fn shard_of(qualified: &str, shard_count: u32) -> ShardId {
     ShardId::new(1 + crc32c::crc32c(qualified.as_bytes()) % shard_count)
 }
 

@@ -10,15 +10,8 @@ mod topics;
 use std::sync::Arc;
 
 pub(super) use self::groups::shard_of as coordinator_shard;
-use self::topics::{ClusterTag, Topics};
-pub(crate) use self::{
-    admin::*,
-    cluster::*,
-    epochs::Placement,
-    groups::*,
-    records::*,
-    topics::{TopicKey, is_topic_name},
-};
+use self::topics::{ClusterTag, Topics, is_topic_name};
+pub use self::{admin::*, cluster::*, epochs::Placement, groups::*, records::*, topics::TopicKey};
 use super::{
     NodeHandles, RequestContext, Service,
     guard::{Action, Need},

@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-pub(crate) use self::{
+pub use self::{
     error::{PartitionError, RecordFault},
     fetch::{FetchLimits, FetchedRecords},
     offsets::{ListedOffset, OffsetQuery},

@@ -12,14 +12,16 @@ pub(super) const NAME_BYTES_MAX: usize = 249;
 
 /// How a request names a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) enum TopicKey<'a> {
+pub enum TopicKey<'a> {
+    /// The name of the topic.
     Name(&'a str),
+    /// The Kafka topic id.
     Id(Uuid),
 }
 
 /// A queue as Kafka clients see it.
 #[derive(Debug, Clone)]
-pub(in crate::service) struct Topic {
+pub(crate) struct Topic {
     /// Its name within its namespace.
     pub name: String,
     pub id: Uuid,
@@ -31,7 +33,7 @@ pub(in crate::service) struct Topic {
 
 /// Finds the topics of one namespace in this node's catalog, which may be behind.
 #[derive(Clone, Copy)]
-pub(in crate::service) struct Topics<'a> {
+pub(crate) struct Topics<'a> {
     catalog: &'a Catalog,
     namespace: &'a str,
     cluster: ClusterTag,
@@ -39,7 +41,7 @@ pub(in crate::service) struct Topics<'a> {
 
 /// The first half of each topic id. The second half is the id of the topic's first queue, which is never used again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service) struct ClusterTag(u64);
+pub(crate) struct ClusterTag(u64);
 
 /// Whether Kafka allows this name for a topic. Queues with other names are hidden from its clients.
 pub(crate) fn is_topic_name(name: &str) -> bool {
@@ -48,7 +50,7 @@ pub(crate) fn is_topic_name(name: &str) -> bool {
 }
 
 impl ClusterTag {
-    pub(in crate::service) fn of(cluster_id: &str) -> Self {
+    pub(crate) fn of(cluster_id: &str) -> Self {
         let hash = Sha256::digest(cluster_id);
         let half = u64::from_be_bytes(*hash.first_chunk().expect("a SHA-256 has 32 bytes"));
         // Kafka reserves the ids that begin with zeros, and avoids those whose base64 begins with a dash.
@@ -60,33 +62,29 @@ impl ClusterTag {
     /// Producers of a lost cluster go on in its successor, which hands out numbers from 1 until it is restored. So
     /// 20 bits of the tag go above the number's lower half. Its upper half counts restores, and stays on top, because
     /// ids must rise.
-    pub(in crate::service) const fn producer_id(self, number: u64) -> u64 {
+    pub(crate) const fn producer_id(self, number: u64) -> u64 {
         ((number >> 32) << 52 | (self.0 & 0xf_ffff) << 32 | (number & 0xffff_ffff)) & (u64::MAX >> 1)
     }
 }
 
 impl<'a> Topics<'a> {
-    pub(in crate::service) const fn new(
-        catalog: &'a Catalog,
-        namespace: &'a str,
-        cluster: ClusterTag,
-    ) -> Self {
+    pub(crate) const fn new(catalog: &'a Catalog, namespace: &'a str, cluster: ClusterTag) -> Self {
         Self { catalog, namespace, cluster }
     }
 
-    pub(in crate::service) fn by_name(&self, name: &str) -> Option<Topic> {
+    pub(crate) fn by_name(&self, name: &str) -> Option<Topic> {
         let first = self.partition(name, 0)?;
         let id = Uuid::from_u64_pair(self.cluster.0, first.id.get());
         Some(Topic { name: name.to_owned(), id, partitions: first.settings.partitions.max(1), first })
     }
 
-    pub(in crate::service) fn by_id(&self, id: Uuid) -> Option<Topic> {
+    pub(crate) fn by_id(&self, id: Uuid) -> Option<Topic> {
         let (name, _) = self.place_of(QueueId::new(id.as_u64_pair().1))?;
         self.by_name(name).filter(|topic| topic.id == id)
     }
 
     /// Returns the queue of a topic's partition.
-    pub(in crate::service) fn partition(&self, topic: &str, partition: u32) -> Option<QueueRef> {
+    pub(crate) fn partition(&self, topic: &str, partition: u32) -> Option<QueueRef> {
         let whole = is_topic_name(topic).then(|| names::qualify(self.namespace, topic))?;
         if let Some(queue) = self.catalog.queue(&whole) {
             let is_shown = partition == 0 && queue.exclusive_to().is_none();
@@ -97,12 +95,12 @@ impl<'a> Topics<'a> {
         Some(QueueRef::new(&name, queue))
     }
 
-    pub(in crate::service) fn placement(&self, queue: &QueueRef) -> Placement {
+    pub(crate) fn placement(&self, queue: &QueueRef) -> Placement {
         Placement::of(queue, self.catalog)
     }
 
     /// Returns the topic and the partition that a queue is, if it exists and is shown in this namespace.
-    pub(in crate::service) fn place_of(&self, queue: QueueId) -> Option<(&'a str, u32)> {
+    pub(crate) fn place_of(&self, queue: QueueId) -> Option<(&'a str, u32)> {
         let qualified = self.catalog.queue_name(queue)?;
         let (found, (namespace, name)) = (self.catalog.queue(qualified)?, names::split(qualified));
         let place = if found.settings.partitions > 0 { partitions::parse(name)? } else { (name, 0) };
@@ -111,7 +109,7 @@ impl<'a> Topics<'a> {
     }
 
     /// Returns all topics, whether or not the caller may know of them.
-    pub(in crate::service) fn all(&self) -> Vec<Topic> {
+    pub(crate) fn all(&self) -> Vec<Topic> {
         let before = names::before_namespace(self.namespace);
         let queues = self.catalog.queues_after(&before);
         let here = queues.take_while(|(name, _)| names::split(name).0 == self.namespace);

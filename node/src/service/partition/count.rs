@@ -19,19 +19,19 @@ const COUNT_WAIT_MAX: Duration = Duration::from_secs(2);
 const RETRY_AFTER: Duration = Duration::from_millis(10);
 
 /// How often a call restarts because partitions were added.
-pub(in crate::service) const EXPANSIONS_MAX: u32 = 8;
+pub(crate) const EXPANSIONS_MAX: u32 = 8;
 
 /// Tells the consumers of a partition when partitions are added.
-pub(in crate::service) struct PartitionCount {
+pub(crate) struct PartitionCount {
     /// How many partitions are known; 0 for a queue that is no partition.
-    pub(in crate::service) known: u32,
+    pub(crate) known: u32,
     resolver: Resolver,
     queue: QueueRef,
     catalog_applied: watch::Receiver<u64>,
 }
 
 impl PartitionCount {
-    pub(in crate::service) fn of(resolver: &Resolver, queue: &QueueRef) -> Self {
+    pub(crate) fn of(resolver: &Resolver, queue: &QueueRef) -> Self {
         Self {
             catalog_applied: resolver.catalog_changes(),
             known: resolver.partitions_with(queue),
@@ -41,7 +41,7 @@ impl PartitionCount {
     }
 
     /// Waits until partitions are added, and returns how many there are then.
-    pub(in crate::service) async fn next(&mut self) -> u32 {
+    pub(crate) async fn next(&mut self) -> u32 {
         while self.known > 0 && self.catalog_applied.changed().await.is_ok() {
             let now = self.resolver.partitions_with(&self.queue);
             if now > self.known {
@@ -54,7 +54,7 @@ impl PartitionCount {
 }
 
 /// Repeats a call as long as the partition does not know the current partition count, and so has done nothing.
-pub(in crate::service) async fn retry_while_count_pending<T, F>(ask: impl Fn() -> F) -> Result<T, Error>
+pub(crate) async fn retry_while_count_pending<T, F>(ask: impl Fn() -> F) -> Result<T, Error>
 where
     F: Future<Output = Result<T, Error>>,
 {

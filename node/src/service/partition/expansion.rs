@@ -33,14 +33,14 @@ const CATCH_UP_MAX: Duration = Duration::from_secs(1);
 
 /// Guards the partitions that this node leads. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct Expansion {
+pub(crate) struct Expansion {
     handles: Arc<NodeHandles>,
     resolver: Resolver,
     shards: LocalShards,
 }
 
 impl Expansion {
-    pub(in crate::service) fn new(handles: &Arc<NodeHandles>) -> Self {
+    pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
         Self {
             handles: Arc::clone(handles),
             resolver: Resolver::new(handles),
@@ -49,14 +49,14 @@ impl Expansion {
     }
 
     /// Makes sure that a queue whose shard this node leads is open, and ready for messages.
-    pub(in crate::service) async fn ensure_open(&self, queue: &QueueRef) -> Result<(), Error> {
+    pub(crate) async fn ensure_open(&self, queue: &QueueRef) -> Result<(), Error> {
         self.shards.open(queue).await?;
         if queue.partitions_before == 0 { Ok(()) } else { Box::pin(self.ensure_groups_of_older(queue)).await }
     }
 
     /// Returns `group`'s progress in a partition, which gates delivery from partition `newer`: by this node's replica,
     /// which may lag, or else by the leader. `None` if neither knows.
-    pub(in crate::service) async fn progress(
+    pub(crate) async fn progress(
         &self,
         queue: &QueueRef,
         newer: u32,
@@ -69,7 +69,7 @@ impl Expansion {
     }
 
     /// Returns the progress by this node's replica; `None` if there is none.
-    pub(in crate::service) fn local_progress(
+    pub(crate) fn local_progress(
         &self,
         queue: &QueueRef,
         newer: u32,
@@ -81,7 +81,7 @@ impl Expansion {
     }
 
     /// Returns the progress by the leader, if one is known, and else by this node's replica.
-    pub(in crate::service) async fn leader_progress(
+    pub(crate) async fn leader_progress(
         &self,
         queue: &QueueRef,
         newer: u32,
@@ -98,7 +98,7 @@ impl Expansion {
     /// Makes a publisher try again if it spreads messages over more partitions than this one, which this node leads,
     /// knows of. A publisher that spreads them over fewer is refused only once the log says so: its batch may have
     /// been stored before.
-    pub(in crate::service) fn check_partitions(&self, queue: &QueueRef, known: u32) -> Result<(), Error> {
+    pub(crate) fn check_partitions(&self, queue: &QueueRef, known: u32) -> Result<(), Error> {
         let partitions = self
             .shards
             .group(queue.shard)?
@@ -174,7 +174,7 @@ impl Expansion {
     /// wait, its consumers would get messages of a key before those that were published earlier.
     ///
     /// A group that has begun here does not wait again: no more messages of these keys come into older partitions.
-    pub(in crate::service) async fn wait_for_older_partitions(&self, queue: &QueueRef, group: &str) {
+    pub(crate) async fn wait_for_older_partitions(&self, queue: &QueueRef, group: &str) {
         if self.has_begun(queue, group).await {
             return;
         }
@@ -193,7 +193,7 @@ impl Expansion {
     }
 
     /// Whether [`Self::wait_for_older_partitions`] would make a consumer wait now.
-    pub(in crate::service) async fn is_behind_older(&self, queue: &QueueRef, group: &str) -> bool {
+    pub(crate) async fn is_behind_older(&self, queue: &QueueRef, group: &str) -> bool {
         queue.partitions_before > 0
             && !self.has_begun(queue, group).await
             && !self.are_older_partitions_done(queue, group).await
@@ -255,6 +255,6 @@ impl Expansion {
 }
 
 /// Returns how long to wait before partitions are looked at again, if that took so long.
-pub(in crate::service) fn pause_after(took: Duration, at_least: Duration) -> Duration {
+pub(crate) fn pause_after(took: Duration, at_least: Duration) -> Duration {
     (took * POLL_PAUSE_FACTOR).clamp(at_least, POLL_PAUSE_MAX)
 }

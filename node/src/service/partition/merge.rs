@@ -14,7 +14,7 @@ use skein_proto::{
 use crate::service::{Error, errors, response_size};
 
 /// An answer for a partitioned queue that is combined from the answers of its partitions.
-pub(in crate::service) trait Merge: Sized {
+pub(crate) trait Merge: Sized {
     /// Whether it answers a call that changes something.
     const IS_CHANGE: bool = true;
 
@@ -89,10 +89,7 @@ impl Merge for SeekGroupResponse {
 }
 
 /// Describes a partitioned queue from its partitions.
-pub(in crate::service) fn describe(
-    queue: &str,
-    partitions: impl Iterator<Item = QueueInfo>,
-) -> Option<QueueInfo> {
+pub(crate) fn describe(queue: &str, partitions: impl Iterator<Item = QueueInfo>) -> Option<QueueInfo> {
     let mut settings = None;
     let mut counts = QueueCounts::default();
     let mut are_known = true;

@@ -93,7 +93,7 @@ impl DestinationQuery {
         if !is_new || context.origin != Origin::Client || has_level() {
             return Ok(());
         }
-        Box::pin(resolver.catch_up_catalog()).await;
+        resolver.catch_up_catalog().await;
         let message = "partial, to_topic and queue_id need feature level 4; upgrade every node, and see \
                        skein cluster status";
         let too_low = || Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message);

@@ -48,7 +48,10 @@ use super::{
     resolver::{QueueRef, Resolver},
     router::{Route, Router},
 };
-use crate::peer::forward::{PublishSharesRequest, SendToGroupRequest};
+use crate::{
+    peer::forward::{PublishSharesRequest, SendToGroupRequest},
+    tasks::boxed,
+};
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]
@@ -110,6 +113,7 @@ impl PublishService {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub(super) async fn publish(
         &self,
         context: &RequestContext,
@@ -125,6 +129,7 @@ impl PublishService {
     ///
     /// # Errors
     /// When the stream cannot be opened.
+    #[boxed]
     pub(super) async fn publish_across_leaders(
         &self,
         context: &RequestContext,
@@ -312,6 +317,7 @@ impl Service {
     }
 
     /// Whether a requester receives the replies to this address, as far as its node can be asked.
+    #[boxed]
     pub async fn is_reply_address_alive(&self, context: &RequestContext, name: &str) -> bool {
         let name = limits::is_valid_name(name).then(|| names::qualify(&context.namespace, name));
         match name.as_deref().and_then(ReplyAddress::parse) {

@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// A batch to store.
-pub(in crate::service) struct Submission {
+pub(crate) struct Submission {
     pub producer: u64,
     pub sequence: u64,
     pub batch: Bytes,
@@ -48,7 +48,7 @@ pub(in crate::service) struct Submission {
 
 /// Where a batch comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::service) enum Source {
+pub(crate) enum Source {
     Publisher,
     /// A publisher for which a full queue stores the first messages that fit.
     PartialPublisher,
@@ -59,7 +59,7 @@ pub(in crate::service) enum Source {
 }
 
 /// The rules for a batch, derived from its queue's settings.
-pub(in crate::service) struct Rules {
+pub(crate) struct Rules {
     pub limits: MessageLimits,
     pub allowances: Allowances,
     /// Whether messages need a key, and each becomes a block of its own.
@@ -69,7 +69,7 @@ pub(in crate::service) struct Rules {
 }
 
 /// The leader's part of publishing.
-pub(in crate::service) struct QueueWriter {
+pub(crate) struct QueueWriter {
     shards: LocalShards,
     expansion: Expansion,
     clock: Clock,
@@ -81,11 +81,7 @@ pub(in crate::service) struct QueueWriter {
 }
 
 impl QueueWriter {
-    pub(in crate::service) fn new(
-        handles: &NodeHandles,
-        expansion: &Expansion,
-        quotas: &Arc<Quotas>,
-    ) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, expansion: &Expansion, quotas: &Arc<Quotas>) -> Self {
         Self {
             shards: LocalShards::new(handles),
             expansion: expansion.clone(),
@@ -98,18 +94,14 @@ impl QueueWriter {
     }
 
     /// Makes a queue ready for a publisher that knows of so many partitions, and returns its shard's group.
-    pub(in crate::service) async fn prepare(
-        &self,
-        queue: &QueueRef,
-        partitions: u32,
-    ) -> Result<&Arc<RaftGroup>, Error> {
+    pub(crate) async fn prepare(&self, queue: &QueueRef, partitions: u32) -> Result<&Arc<RaftGroup>, Error> {
         self.expansion.ensure_open(queue).await?;
         self.expansion.check_partitions(queue, partitions)?;
         self.shards.group(queue.shard)
     }
 
     /// Publishes one batch to a queue whose shard this node leads.
-    pub(in crate::service) async fn send(
+    pub(crate) async fn send(
         &self,
         queue: &QueueRef,
         request: SendRequest,
@@ -126,7 +118,7 @@ impl QueueWriter {
     }
 
     /// Like [`Self::send`], for messages that only one consumer group gets.
-    pub(in crate::service) async fn send_to_group(
+    pub(crate) async fn send_to_group(
         &self,
         queue: &QueueRef,
         request: SendRequest,
@@ -147,7 +139,7 @@ impl QueueWriter {
 
     /// Returns the rules for the messages of a batch. They are checked one by one if their ids count. Takes the
     /// batch's permit, so that the queue's settings are read after the wait for it, during which they may change.
-    pub(in crate::service) fn rules(
+    pub(crate) fn rules(
         &self,
         _admitted: &OwnedSemaphorePermit,
         group: &RaftGroup,
@@ -175,7 +167,7 @@ impl QueueWriter {
     }
 
     /// Checks and admits a batch, and proposes it.
-    pub(in crate::service) async fn submit(
+    pub(crate) async fn submit(
         &self,
         group: &RaftGroup,
         queue: &QueueRef,
@@ -189,7 +181,7 @@ impl QueueWriter {
 
     /// Like [`Self::submit`], for batches to several queues of a shard. They share an admission and an entry, and have
     /// an outcome each. None is proposed if one is refused here.
-    pub(in crate::service) async fn submit_all(
+    pub(crate) async fn submit_all(
         &self,
         group: &RaftGroup,
         submissions: Vec<(Arc<QueueRef>, Submission)>,
@@ -280,7 +272,7 @@ pub(super) const fn admitted_bytes(batch: &[u8], routed_count: usize) -> usize {
 }
 
 /// Returns which messages of a producer's newest batches a queue has got through a topic.
-pub(in crate::service) fn routed_by(group: &RaftGroup, queue: &QueueRef, producer: u64) -> Vec<RoutedBatch> {
+pub(crate) fn routed_by(group: &RaftGroup, queue: &QueueRef, producer: u64) -> Vec<RoutedBatch> {
     group.replica().with_messages(|shard| {
         let Some(queue) = shard.queue(queue.id) else { return Vec::new() };
         let batch = |(sequence, places): (Sequence, &OffsetSet)| {
@@ -294,7 +286,7 @@ pub(in crate::service) fn routed_by(group: &RaftGroup, queue: &QueueRef, produce
 }
 
 /// Turns the outcome of a batch into the confirm for its publisher.
-pub(in crate::service) fn confirm(
+pub(crate) fn confirm(
     sequence: u64,
     outcome: Result<CommandOutcome, ProposeError>,
     queue: &str,

@@ -155,7 +155,7 @@ impl Session {
 }
 
 /// Returns the next batch of a stream; `None` if the client has ended it.
-pub(in crate::service) async fn next_batch(
+pub(crate) async fn next_batch(
     inbound: &mut Requests<PublishRequest>,
 ) -> Result<Option<PublishBatch>, Error> {
     match inbound.next().await {

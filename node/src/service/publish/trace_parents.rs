@@ -6,7 +6,7 @@ use crate::{
 };
 
 /// Returns the sampled parents in a checked batch, by position. A node that exports no traces does not look.
-pub(in crate::service) fn trace_parents(batch: &[u8]) -> Vec<(u32, TraceParent)> {
+pub(crate) fn trace_parents(batch: &[u8]) -> Vec<(u32, TraceParent)> {
     if !TRACES.are_exported() {
         return Vec::new();
     }

@@ -66,7 +66,7 @@ impl Call for RedriveRoundRequest {
 
 /// Runs the rounds of all redrives. Cheap to clone.
 #[derive(Clone)]
-pub(in crate::service) struct Rounds {
+pub(crate) struct Rounds {
     resolver: Resolver,
     shards: LocalShards,
     publishing: PublishService,
@@ -104,7 +104,7 @@ struct Letter {
 }
 
 impl Rounds {
-    pub(in crate::service) fn new(handles: &NodeHandles, publishing: &PublishService) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, publishing: &PublishService) -> Self {
         Self {
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),
@@ -114,7 +114,7 @@ impl Rounds {
     }
 
     /// Runs a round on the leader of its queue.
-    pub(in crate::service) async fn run(
+    pub(crate) async fn run(
         &self,
         context: &RequestContext,
         request: RedriveRoundRequest,

@@ -30,7 +30,7 @@ impl Service {
     }
 
     /// Serves a call of this node or of another.
-    pub(in crate::service) async fn propose_restore(
+    pub(crate) async fn propose_restore(
         &self,
         context: &RequestContext,
         request: ProposeRestoreRequest,

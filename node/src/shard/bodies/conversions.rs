@@ -33,7 +33,7 @@ const INLINE_BYTES_MAX: usize = 64 << 10;
 pub(super) type BlockId = (ShardId, u64, u32);
 
 /// A node's converted batches.
-pub(in crate::shard) struct Conversions {
+pub(crate) struct Conversions {
     cache: Mutex<Cache>,
     /// Whether anything is cached, and a task drops what is idle. Spares readers of native batches the lock.
     is_in_use: AtomicBool,
@@ -56,7 +56,7 @@ pub(super) struct ConvertedBatch {
 }
 
 impl Conversions {
-    pub(in crate::shard) fn new() -> Arc<Self> {
+    pub(crate) fn new() -> Arc<Self> {
         let slots = Arc::new(Semaphore::new(CONCURRENT_MAX));
         Arc::new(Self { cache: Mutex::default(), is_in_use: AtomicBool::new(false), slots })
     }

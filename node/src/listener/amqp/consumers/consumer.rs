@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::{
     super::context::ChannelContext,
-    outlet::DeliveryWriter,
+    delivery_writer::DeliveryWriter,
     subscription::{Allowance, Feed, Subscription},
     tags::{Deadline, Run, Settle, Source, Tags},
 };

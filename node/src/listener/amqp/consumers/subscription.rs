@@ -117,8 +117,7 @@ impl Subscription {
         let credit = credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS));
         subscribe.credit = Some(credit);
         let (service, request) = (Arc::clone(&context.service), Arc::clone(&context.request));
-        let opening =
-            async move { Box::pin(service.consume(&request, subscribe, requests, FailoverBy::Node)).await };
+        let opening = async move { service.consume(&request, subscribe, requests, FailoverBy::Node).await };
         let subscription = Self {
             requests: Some(mailbox),
             paused: None,

@@ -20,7 +20,7 @@ pub(super) struct Source {
 
 /// How a client settles delivered messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::listener::amqp) enum Settle {
+pub(crate) enum Settle {
     Ack,
     /// They are delivered again at once.
     Requeue,

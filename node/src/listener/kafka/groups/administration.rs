@@ -11,21 +11,18 @@ use skein_kafka::messages::{
 use super::code_of;
 use crate::listener::kafka::call::Call;
 
-pub(in crate::listener::kafka) async fn list_groups(
-    call: &Call<'_>,
-    request: ListGroupsRequest,
-) -> ListGroupsResponse {
-    let listed = Box::pin(call.service.list_coordinated(call.context, &request)).await;
+pub(crate) async fn list_groups(call: &Call<'_>, request: ListGroupsRequest) -> ListGroupsResponse {
+    let listed = call.service.list_coordinated(call.context, &request).await;
     ListGroupsResponse::default().with_error_code(code_of(&listed)).with_groups(listed.unwrap_or_default())
 }
 
-pub(in crate::listener::kafka) async fn describe_groups(
+pub(crate) async fn describe_groups(
     call: &Call<'_>,
     request: DescribeGroupsRequest,
 ) -> DescribeGroupsResponse {
     let mut response = DescribeGroupsResponse::default();
     for id in distinct(request.groups) {
-        let described = Box::pin(call.service.describe_classic_group(call.context, &id, call.version)).await;
+        let described = call.service.describe_classic_group(call.context, &id, call.version).await;
         let mut group = described.unwrap_or_else(|error| {
             describe_groups_response::DescribedGroup::default().with_error_code(error.code())
         });
@@ -37,13 +34,13 @@ pub(in crate::listener::kafka) async fn describe_groups(
     response
 }
 
-pub(in crate::listener::kafka) async fn consumer_group_describe(
+pub(crate) async fn consumer_group_describe(
     call: &Call<'_>,
     request: ConsumerGroupDescribeRequest,
 ) -> ConsumerGroupDescribeResponse {
     let mut response = ConsumerGroupDescribeResponse::default();
     for id in distinct(request.group_ids) {
-        let described = Box::pin(call.service.describe_consumer_group(call.context, &id)).await;
+        let described = call.service.describe_consumer_group(call.context, &id).await;
         let mut group = described.unwrap_or_else(|error| {
             consumer_group_describe_response::DescribedGroup::default().with_error_code(error.code())
         });
@@ -55,10 +52,7 @@ pub(in crate::listener::kafka) async fn consumer_group_describe(
     response
 }
 
-pub(in crate::listener::kafka) async fn delete_groups(
-    call: &Call<'_>,
-    request: DeleteGroupsRequest,
-) -> DeleteGroupsResponse {
+pub(crate) async fn delete_groups(call: &Call<'_>, request: DeleteGroupsRequest) -> DeleteGroupsResponse {
     let mut response = DeleteGroupsResponse::default();
     for id in distinct(request.groups_names) {
         let deleted = call.service.delete_coordinated(call.context, &id).await;

@@ -21,7 +21,7 @@ const GROUP: i8 = 0;
 const TRANSACTION: i8 = 1;
 const SHARE: i8 = 2;
 
-pub(in crate::listener::kafka) async fn find_coordinator(
+pub(crate) async fn find_coordinator(
     call: &Call<'_>,
     request: FindCoordinatorRequest,
 ) -> FindCoordinatorResponse {
@@ -30,7 +30,7 @@ pub(in crate::listener::kafka) async fn find_coordinator(
     let mut coordinators = Vec::with_capacity(keys.len());
     if request.key_type == GROUP {
         let groups: Vec<&str> = keys.iter().map(StrBytes::as_str).collect();
-        for found in Box::pin(call.service.find_coordinators(call.context, &groups)).await {
+        for found in call.service.find_coordinators(call.context, &groups).await {
             coordinators.push(match found {
                 Ok(broker) => Coordinator::default()
                     .with_node_id(BrokerId(broker.id))
@@ -60,7 +60,7 @@ pub(in crate::listener::kafka) async fn find_coordinator(
 /// Defines handlers that pass their request to the coordinator.
 macro_rules! coordinated {
     ($($name:ident: $kind:ident($request:ty) -> $response:ty;)*) => {$(
-        pub(in crate::listener::kafka) async fn $name(call: &Call<'_>, request: $request) -> $response {
+        pub(crate) async fn $name(call: &Call<'_>, request: $request) -> $response {
             let client = (call.version, call.client_id.as_str());
             match Box::pin(call.service.coordinate(call.context, client, Request::$kind(request))).await {
                 Response::$kind(response) => response,

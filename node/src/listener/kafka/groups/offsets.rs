@@ -27,10 +27,7 @@ use crate::{
 const GROUP_ERROR_SINCE: i16 = 2;
 const BATCHED_SINCE: i16 = 8;
 
-pub(in crate::listener::kafka) async fn offset_commit(
-    call: &Call<'_>,
-    request: OffsetCommitRequest,
-) -> OffsetCommitResponse {
+pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest) -> OffsetCommitResponse {
     let committer = Committer {
         version: call.version,
         member_id: &request.member_id,
@@ -46,8 +43,7 @@ pub(in crate::listener::kafka) async fn offset_commit(
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
         }));
     }
-    let committed =
-        Box::pin(call.service.commit_offsets(call.context, &request.group_id, &committer, &offsets)).await;
+    let committed = call.service.commit_offsets(call.context, &request.group_id, &committer, &offsets).await;
     let of_group = code_of(&committed);
     let mut verdicts = committed.unwrap_or_default().into_iter();
     let topics = request.topics.iter().map(|topic| {
@@ -63,12 +59,9 @@ pub(in crate::listener::kafka) async fn offset_commit(
     OffsetCommitResponse::default().with_topics(topics.collect())
 }
 
-pub(in crate::listener::kafka) async fn offset_fetch(
-    call: &Call<'_>,
-    request: OffsetFetchRequest,
-) -> OffsetFetchResponse {
+pub(crate) async fn offset_fetch(call: &Call<'_>, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let queries = queries_of(&request, call.version);
-    let answers = Box::pin(call.service.fetch_offsets(call.context, &queries)).await;
+    let answers = call.service.fetch_offsets(call.context, &queries).await;
     let mut groups: Vec<_> = queries
         .iter()
         .zip(answers)
@@ -80,10 +73,7 @@ pub(in crate::listener::kafka) async fn offset_fetch(
     unbatched(groups.pop().unwrap_or_default())
 }
 
-pub(in crate::listener::kafka) async fn offset_delete(
-    call: &Call<'_>,
-    request: OffsetDeleteRequest,
-) -> OffsetDeleteResponse {
+pub(crate) async fn offset_delete(call: &Call<'_>, request: OffsetDeleteRequest) -> OffsetDeleteResponse {
     let mut partitions = Vec::new();
     for topic in &request.topics {
         partitions.extend(

@@ -11,13 +11,15 @@ use super::{
     access::{access_command, keyed_access_record},
     settings,
 };
-use crate::broker::{
-    Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode,
-    DeadLetterRoute, DeclaredBinding, Destination, MemberState, NamedBinding, NodeAddresses, NodeCommand,
-    Policy, QueueDeclaration, Record, RecordKey, Routing, Settings, TopicDeclaration, TopologyCommand,
-    TopologyKey, TopologyRecord,
+use crate::{
+    broker::{
+        Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode,
+        DeadLetterRoute, DeclaredBinding, Destination, MemberState, NamedBinding, NodeAddresses, NodeCommand,
+        Policy, QueueDeclaration, Record, RecordKey, Routing, Settings, TopicDeclaration, TopologyCommand,
+        TopologyKey, TopologyRecord,
+    },
+    raft::Proposed,
 };
-use crate::raft::Proposed;
 
 pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
     prop_oneof![

@@ -27,7 +27,7 @@ const QUEUE: QueueId = QueueId::new(1);
 const SHARD: ShardId = ShardId::new(1);
 
 /// Entries for a message shard.
-pub(crate) fn shard_entries() -> Vec<Bytes> {
+pub fn shard_entries() -> Vec<Bytes> {
     let group = GroupId::new(1);
     let range = |first, count| OffsetRange::new(Offset::new(first), count);
     let back = |first, attempt| Return {
@@ -81,7 +81,7 @@ pub(crate) fn shard_entries() -> Vec<Bytes> {
 }
 
 /// [`shard_entries`], and entries that remove what those created.
-pub(crate) fn shard_ends() -> Vec<Bytes> {
+pub fn shard_ends() -> Vec<Bytes> {
     let group = GroupId::new(1);
     let moved = Command::DeadLettersMoved { queue: QUEUE, group, up_to: Sequence::new(1) };
     let mut entries = shard_entries();
@@ -95,7 +95,7 @@ pub(crate) fn shard_ends() -> Vec<Bytes> {
 }
 
 /// Entries for the catalog.
-pub(crate) fn catalog_entries() -> Vec<Bytes> {
+pub fn catalog_entries() -> Vec<Bytes> {
     let create = |name: &str, dead_letter_queue: Option<&str>| {
         let dead_letter_queue = dead_letter_queue.map(str::to_owned);
         let settings = Settings { max_deliveries: 3, dead_letter_queue, ..Settings::default() };
@@ -147,7 +147,7 @@ fn access_commands() -> Vec<Proposed> {
 }
 
 /// A checkpoint of the state that these entries make: its position, and its records.
-pub(crate) fn checkpoint(shard: ShardId, payloads: &[Bytes]) -> (Vec<u8>, Vec<StoredRecord>) {
+pub fn checkpoint(shard: ShardId, payloads: &[Bytes]) -> (Vec<u8>, Vec<StoredRecord>) {
     let machine = match shard {
         ShardId::CATALOG => Machine::Catalog(Catalog::new()),
         _ => Machine::Messages(Shard::new()),
@@ -166,7 +166,7 @@ pub(crate) fn checkpoint(shard: ShardId, payloads: &[Bytes]) -> (Vec<u8>, Vec<St
 }
 
 /// A snapshot in pieces.
-pub(crate) fn pieces() -> Vec<SnapshotPiece> {
+pub fn pieces() -> Vec<SnapshotPiece> {
     let payloads = shard_entries();
     let (position, stored) = checkpoint(SHARD, &payloads);
     let part = Parts::new(vec![(11, Bytes::from_static(b"some")), (15, Bytes::from_static(b"more"))]);
@@ -189,7 +189,7 @@ pub(crate) fn pieces() -> Vec<SnapshotPiece> {
 }
 
 /// A leader's request, with an entry of every kind.
-pub(crate) fn append_request() -> AppendRequest {
+pub fn append_request() -> AppendRequest {
     let id = |index| EntryId { term: 3, index };
     let membership = RaftEntry::new(log_id(id(6)), EntryPayload::Membership(membership()));
     let entries = vec![
@@ -202,7 +202,7 @@ pub(crate) fn append_request() -> AppendRequest {
 }
 
 /// A vote.
-pub(crate) fn vote() -> Vote {
+pub fn vote() -> Vote {
     Vote { term: 3, node: NodeId::new(2), committed: true }
 }
 

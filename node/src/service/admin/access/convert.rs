@@ -126,7 +126,7 @@ fn patterns(list: &str, given: &[String], are_regex: bool) -> Result<Vec<String>
 }
 
 /// Describes a user, without its secrets.
-pub(in crate::service) fn describe_user(user: &User) -> node::User {
+pub(crate) fn describe_user(user: &User) -> node::User {
     let role = match user.role {
         Role::None => node::Role::None,
         Role::Monitor => node::Role::Monitor,

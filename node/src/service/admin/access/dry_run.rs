@@ -15,35 +15,26 @@ use crate::{
 };
 
 /// The password is checked, and not hashed: no later change depends on it.
-pub(in crate::service) fn create_user(
-    scratch: &mut ScratchCatalog,
-    request: CreateUserRequest,
-) -> Result<(), Error> {
+pub(crate) fn create_user(scratch: &mut ScratchCatalog, request: CreateUserRequest) -> Result<(), Error> {
     convert::check_user_name(&request.name)?;
     convert::check_password(&request.password)?;
     let (role, quota) = (convert::role(request.role)?, convert::quota(request.quota));
     apply(scratch, &AccessCommand::CreateUser { name: request.name, role, password: None, quota })
 }
 
-pub(in crate::service) fn update_user(
-    scratch: &mut ScratchCatalog,
-    request: UpdateUserRequest,
-) -> Result<(), Error> {
+pub(crate) fn update_user(scratch: &mut ScratchCatalog, request: UpdateUserRequest) -> Result<(), Error> {
     convert::check_user_name(&request.name)?;
     let role = request.role.map(convert::role).transpose()?;
     let quota = request.quota.map(|quota| convert::quota(Some(quota)));
     apply(scratch, &AccessCommand::UpdateUser { name: request.name, role, quota })
 }
 
-pub(in crate::service) fn delete_user(
-    scratch: &mut ScratchCatalog,
-    request: DeleteUserRequest,
-) -> Result<(), Error> {
+pub(crate) fn delete_user(scratch: &mut ScratchCatalog, request: DeleteUserRequest) -> Result<(), Error> {
     convert::check_user_name(&request.name)?;
     apply(scratch, &AccessCommand::DeleteUser { name: request.name })
 }
 
-pub(in crate::service) fn set_permission(
+pub(crate) fn set_permission(
     scratch: &mut ScratchCatalog,
     request: SetPermissionRequest,
 ) -> Result<(), Error> {
@@ -52,7 +43,7 @@ pub(in crate::service) fn set_permission(
     apply(scratch, &AccessCommand::SetPermission { user: request.user, namespace, permission })
 }
 
-pub(in crate::service) fn set_jwt_subjects(
+pub(crate) fn set_jwt_subjects(
     scratch: &mut ScratchCatalog,
     SetJwtSubjectsRequest { user, subjects }: SetJwtSubjectsRequest,
 ) -> Result<(), Error> {
@@ -61,7 +52,7 @@ pub(in crate::service) fn set_jwt_subjects(
     apply(scratch, &AccessCommand::SetJwtSubjects { user, subjects })
 }
 
-pub(in crate::service) fn create_namespace(
+pub(crate) fn create_namespace(
     scratch: &mut ScratchCatalog,
     CreateNamespaceRequest { name, quota }: CreateNamespaceRequest,
 ) -> Result<(), Error> {
@@ -69,7 +60,7 @@ pub(in crate::service) fn create_namespace(
     apply(scratch, &AccessCommand::CreateNamespace { name, quota: convert::quota(quota) })
 }
 
-pub(in crate::service) fn update_namespace(
+pub(crate) fn update_namespace(
     scratch: &mut ScratchCatalog,
     UpdateNamespaceRequest { name, quota }: UpdateNamespaceRequest,
 ) -> Result<(), Error> {
@@ -77,7 +68,7 @@ pub(in crate::service) fn update_namespace(
     apply(scratch, &AccessCommand::UpdateNamespace { name, quota: convert::quota(quota) })
 }
 
-pub(in crate::service) fn set_default_queue_type(
+pub(crate) fn set_default_queue_type(
     scratch: &mut ScratchCatalog,
     SetDefaultQueueTypeRequest { name, default_queue_type }: SetDefaultQueueTypeRequest,
 ) -> Result<(), Error> {

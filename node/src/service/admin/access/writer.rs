@@ -13,6 +13,7 @@ use crate::{
         Error, ErrorKind, NodeHandles, RequestContext, admin::catalog_writer::CatalogWriter, errors,
         forwarding::Call, resolver::Resolver, router::Router,
     },
+    tasks::boxed,
 };
 
 /// Reads and changes the catalog's users and namespaces. Cheap to clone.
@@ -41,6 +42,7 @@ impl AccessWriter {
     }
 
     /// Waits, with a timeout, until this node has every change confirmed before the call. Returns whether it has.
+    #[boxed]
     pub(super) async fn catch_up(&self) -> bool {
         self.resolver.catch_up_catalog().await
     }
@@ -69,11 +71,13 @@ impl AccessWriter {
     }
 
     /// Makes a change, and returns whether anything had to change. This node leads the catalog.
+    #[boxed]
     pub(super) async fn change(&self, command: &AccessCommand) -> Result<bool, Error> {
         self.change_user(command, Subject::of(command).user).await
     }
 
     /// Like [`change`](Self::change), for a command that has only the id of its user.
+    #[boxed]
     pub(super) async fn change_user(&self, command: &AccessCommand, user: &str) -> Result<bool, Error> {
         let outcome = match self.catalog.propose(&CatalogCommand::Access(command.clone())).await? {
             CatalogOutcome::Access(outcome) => outcome,
@@ -85,11 +89,13 @@ impl AccessWriter {
         Ok(changed)
     }
 
+    #[boxed]
     pub(super) async fn propagate(&self) {
         self.catalog.propagate().await;
     }
 
     /// Makes a change on this node's own authority, whichever node leads.
+    #[boxed]
     pub(super) async fn submit(
         &self,
         context: &RequestContext,
@@ -100,6 +106,7 @@ impl AccessWriter {
     }
 
     /// Serves [`submit`](Self::submit), of this node or of another.
+    #[boxed]
     pub(super) async fn propose(
         &self,
         context: &RequestContext,

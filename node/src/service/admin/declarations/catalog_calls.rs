@@ -6,11 +6,9 @@ use futures::future;
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
-use super::{effective, locality::Locality, refusals};
+use super::{effective, locality::Locality, queue_arguments::type_of, refusals};
 use crate::{
-    broker::{
-        CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, QueueType, Settings, TopologyCommand,
-    },
+    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand},
     peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
     service::{
         Error, ErrorKind, NodeHandles, Principal, RequestContext,
@@ -20,6 +18,7 @@ use crate::{
         resolver::{QueueRef, Resolver},
         router::Router,
     },
+    tasks::boxed,
     watches::ReadWatch as _,
 };
 
@@ -57,6 +56,7 @@ impl CatalogCalls {
     }
 
     /// Creates a queue unless its name is taken, and returns whether it did. Its shard opens it on first use.
+    #[boxed]
     pub(super) async fn create(
         &self,
         context: &RequestContext,
@@ -79,6 +79,7 @@ impl CatalogCalls {
     }
 
     /// Deletes queues on this node's own authority. Fails if others need one of them.
+    #[boxed]
     pub(super) async fn delete(&self, queues: &[QueueToDelete]) -> Result<(), Error> {
         for queues in queues.chunks(DELETIONS_MAX) {
             let request = ChangeQueuesRequest { delete: queues.to_vec(), create: None };
@@ -88,6 +89,7 @@ impl CatalogCalls {
     }
 
     /// Serves a call of this node or of another.
+    #[boxed]
     pub(super) async fn serve(
         &self,
         context: &RequestContext,
@@ -123,7 +125,7 @@ impl CatalogCalls {
             client_node_id,
         } = queue;
         let owner = ConnectionId { node: NodeId::new(owner_node_id), boot: owner_boot, number: owner_number };
-        let queue_type = QueueType::of(&arguments::decode(&arguments));
+        let queue_type = type_of(&arguments::decode(&arguments));
         let declaration = QueueDeclaration {
             durable,
             auto_delete,

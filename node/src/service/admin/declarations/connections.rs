@@ -10,7 +10,11 @@ use skein_proto::ids::NodeId;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::{broker::ConnectionId, service::RequestContext, tasks};
+use crate::{
+    broker::ConnectionId,
+    service::RequestContext,
+    tasks::{self, boxed},
+};
 
 /// The open connections that may own queues: one entry each, and none for other connections.
 pub(super) struct OwningConnections {
@@ -74,6 +78,7 @@ impl OwningConnections {
     }
 
     /// Waits until a connection has ended whose queues nobody deletes yet.
+    #[boxed]
     pub(super) async fn next_end(&self) {
         self.ended.notified().await;
     }

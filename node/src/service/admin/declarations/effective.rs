@@ -8,6 +8,7 @@ use skein_proto::{
     node::{Arguments, value::Kind},
 };
 
+use super::queue_arguments::type_of;
 use crate::{
     broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Settings},
     service::admin::arguments,
@@ -96,7 +97,7 @@ impl Sources {
     fn of(declaration: &QueueDeclaration) -> Self {
         let (arguments, policy) =
             (arguments::decode(&declaration.arguments), arguments::decode(&declaration.policy));
-        Self { queue_type: QueueType::of(&arguments), arguments, policy }
+        Self { queue_type: type_of(&arguments), arguments, policy }
     }
 
     fn overflow(&self) -> Overflow {

@@ -26,6 +26,7 @@ use crate::{
         forward::{QueueToDelete, QueueUse},
     },
     service::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef},
+    tasks::boxed,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
 
@@ -84,6 +85,7 @@ impl ExclusiveQueues {
     }
 
     /// Waits briefly for an exclusive queue to be deleted, since its connection may have ended. Returns whether it is.
+    #[boxed]
     pub(super) async fn wait_released(&self, queue: &QueueRef) -> bool {
         let Some(owner) = owner(&queue.settings) else { return false };
         let replica = self.handles.groups.catalog().replica();
@@ -102,6 +104,7 @@ impl ExclusiveQueues {
     }
 
     /// Deletes the queues of the caller's connection, which is closing. Failed deletions are left to the reconciler.
+    #[boxed]
     pub(super) async fn release(&self, context: &RequestContext) {
         let Some(connection) = self.connections.end(context) else { return };
         let queues = self.to_delete(|catalog| {
@@ -114,6 +117,7 @@ impl ExclusiveQueues {
     }
 
     /// Deletes the queues whose connections have ended. Never returns.
+    #[boxed]
     pub(super) async fn reconcile(&self) {
         let (mut health, mut leadership) =
             (self.handles.sightings.clone(), self.handles.groups.catalog().leadership());

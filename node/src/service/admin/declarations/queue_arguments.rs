@@ -72,17 +72,15 @@ const KNOWN: [(&str, Option<QueueType>, Values); 18] = [
     ("x-quorum-initial-group-size", QUORUM, Values::Integer(1, i64::MAX, "")),
 ];
 
-impl QueueType {
-    /// Returns the type of a queue whose arguments have been checked.
-    pub(in crate::service::admin) fn of(arguments: &Arguments) -> Self {
-        if type_named(arguments) == "quorum" { Self::Quorum } else { Self::Classic }
-    }
+/// Returns the type of a queue whose arguments have been checked.
+pub(in crate::service::admin) fn type_of(arguments: &Arguments) -> QueueType {
+    if type_named(arguments) == "quorum" { QueueType::Quorum } else { QueueType::Classic }
+}
 
-    const fn module(self) -> &'static str {
-        match self {
-            Self::Classic => "rabbit_classic_queue",
-            Self::Quorum => "rabbit_quorum_queue",
-        }
+const fn rabbitmq_module(queue_type: QueueType) -> &'static str {
+    match queue_type {
+        QueueType::Classic => "rabbit_classic_queue",
+        QueueType::Quorum => "rabbit_quorum_queue",
     }
 }
 
@@ -105,7 +103,7 @@ pub(super) fn check(name: &str, declaration: &Declaration) -> Result<(), Error> 
     let invalid =
         |key: &str, why: &str| errors::invalid_setting(format!("invalid arg '{key}' for {}{why}", queue()));
     let queue_type = check_type(given).map_err(|why| invalid(TYPE, &format!(": {why}")))?;
-    let of_type = || format!(" of queue type {}", queue_type.module());
+    let of_type = || format!(" of queue type {}", rabbitmq_module(queue_type));
     if let Some(key) = UNSUPPORTED_QUEUE_ARGUMENTS.iter().find(|key| given.values.contains_key(**key)) {
         return Err(invalid(key, &of_type()));
     }
@@ -150,7 +148,7 @@ pub(super) fn check_equivalent(name: &str, received: &Declaration, settings: &Se
     arguments::check_flag(&queue, "durable", received.durable && !received.exclusive, *durable)?;
     arguments::check_flag(&queue, "auto_delete", received.auto_delete, *auto_delete)?;
     let current = arguments::decode(current);
-    let queue_type = QueueType::of(&current);
+    let queue_type = type_of(&current);
     let taken = KNOWN.iter().filter(|(_, only, _)| only.is_none_or(|only| only == queue_type));
     let keys: Vec<_> = taken.map(|(key, ..)| *key).collect();
     arguments::check_equivalent(&queue, &keys, given, &current)?;

@@ -21,6 +21,7 @@ use crate::{
         shards::LocalShards,
     },
     shard::{ReadyCounts, ReadyError, RetireIf},
+    tasks::boxed,
 };
 
 /// How long the dead letters of a retired queue have to be moved. A client is waiting.
@@ -46,6 +47,7 @@ impl ShardCalls {
     }
 
     /// Makes a call on a queue, whose name and id it fills in.
+    #[boxed]
     pub(super) async fn call(
         &self,
         context: &RequestContext,
@@ -63,6 +65,7 @@ impl ShardCalls {
     }
 
     /// Serves the call of another node.
+    #[boxed]
     pub(super) async fn serve(
         &self,
         context: &RequestContext,

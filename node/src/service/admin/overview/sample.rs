@@ -14,6 +14,7 @@ use tokio::{task, time};
 use crate::{
     broker::{self, Group, Queue},
     service::{NodeHandles, shards::LocalShards, stats::backlog},
+    tasks::boxed,
 };
 
 /// How many of the deepest queues an overview names.
@@ -90,6 +91,7 @@ impl Sample {
     }
 
     /// Sums up the queues of a namespace that may be listed. A partition goes by the name of its queue for that.
+    #[boxed]
     pub(super) async fn sum(
         &self,
         namespace: &str,

@@ -104,7 +104,7 @@ impl Matcher {
 
 /// Returns the local name of the alternate topic that a policy gives the topic of this qualified name. The topic's own
 /// argument has precedence. The answer holds for as long as [`Catalog::policy_revision`] stays.
-pub(in crate::service) fn alternate_topic(catalog: &Catalog, topic: &str) -> Option<String> {
+pub(crate) fn alternate_topic(catalog: &Catalog, topic: &str) -> Option<String> {
     Matcher::new(policies_beside(catalog, topic)).alternate_topic(topic)
 }
 

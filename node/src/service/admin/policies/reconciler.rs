@@ -11,12 +11,17 @@ use tokio::time;
 
 use super::Matcher;
 use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, QueueType, Settings},
+    broker::{Catalog, CatalogCommand, CatalogOutcome, Settings},
     service::{
         Error, NodeHandles,
-        admin::{arguments, catalog_writer::CatalogWriter, declarations::with_policy},
+        admin::{
+            arguments,
+            catalog_writer::CatalogWriter,
+            declarations::{type_of, with_policy},
+        },
         resolver::Resolver,
     },
+    tasks::boxed,
 };
 
 /// How often to look without a change of the catalog: this node may have begun to lead, or a round may have failed.
@@ -56,6 +61,7 @@ impl PolicyReconciler {
     }
 
     /// Reconciles while this node leads the catalog. Never returns.
+    #[boxed]
     pub(super) async fn run(&self) {
         let (mut reached, mut changes) = (None, self.resolver.catalog_changes());
         loop {
@@ -69,6 +75,7 @@ impl PolicyReconciler {
     }
 
     /// Reconciles the queues of one namespace, or of all.
+    #[boxed]
     pub(super) async fn apply_to_all(&self, namespace: Option<&str>) -> Result<(), Error> {
         let mut after = namespace.map(names::before_namespace).unwrap_or_default();
         loop {
@@ -116,8 +123,7 @@ impl PolicyReconciler {
             let Some(declaration) = &current.declaration else { continue };
             let matcher =
                 matchers.entry(names::split(name).0).or_insert_with(|| Matcher::beside(&self.handles, name));
-            let policy =
-                matcher.queue_definition(name, QueueType::of(&arguments::decode(&declaration.arguments)));
+            let policy = matcher.queue_definition(name, type_of(&arguments::decode(&declaration.arguments)));
             updates
                 .extend(with_policy(current, &policy).map(|settings| self.update(name, current, settings)));
         }

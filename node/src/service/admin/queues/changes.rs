@@ -16,7 +16,7 @@ use crate::{
     },
 };
 
-pub(in crate::service) fn try_create(
+pub(crate) fn try_create(
     scratch: &mut ScratchCatalog,
     context: &RequestContext,
     request: &CreateQueueRequest,
@@ -26,19 +26,13 @@ pub(in crate::service) fn try_create(
     created(&scratch.catalog, outcome, request, &settings).map(drop)
 }
 
-pub(in crate::service) fn try_update(
-    scratch: &mut ScratchCatalog,
-    request: &UpdateQueueRequest,
-) -> Result<(), Error> {
+pub(crate) fn try_update(scratch: &mut ScratchCatalog, request: &UpdateQueueRequest) -> Result<(), Error> {
     let (command, settings) = update(&scratch.catalog, scratch.shard_count, request)?;
     let outcome = scratch.apply(command)?;
     updated(&scratch.catalog, &outcome, &request.name, &settings).map(drop)
 }
 
-pub(in crate::service) fn try_delete(
-    scratch: &mut ScratchCatalog,
-    request: &DeleteQueueRequest,
-) -> Result<(), Error> {
+pub(crate) fn try_delete(scratch: &mut ScratchCatalog, request: &DeleteQueueRequest) -> Result<(), Error> {
     let outcome = scratch.apply(deletion(request)?)?;
     deleted(&scratch.catalog, outcome, &request.name)
 }

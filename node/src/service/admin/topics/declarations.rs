@@ -25,6 +25,7 @@ use crate::{
         forwarding::Call,
         guard::Rights,
     },
+    tasks::boxed,
 };
 
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
@@ -33,7 +34,8 @@ const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
 
 impl TopicAdmin {
     /// Declares a topic, or checks that it exists.
-    pub(in crate::service) async fn declare(
+    #[boxed]
+    pub(crate) async fn declare(
         &self,
         context: &RequestContext,
         request: DeclareTopicRequest,
@@ -54,7 +56,8 @@ impl TopicAdmin {
     }
 
     /// Deletes a topic, if there is one.
-    pub(in crate::service) async fn remove(
+    #[boxed]
+    pub(crate) async fn remove(
         &self,
         context: &RequestContext,
         request: RemoveTopicRequest,
@@ -70,7 +73,8 @@ impl TopicAdmin {
     }
 
     /// Binds a queue or a topic to a topic, unless it is bound so.
-    pub(in crate::service) async fn declare_binding(
+    #[boxed]
+    pub(crate) async fn declare_binding(
         &self,
         context: &RequestContext,
         request: DeclareBindingRequest,
@@ -80,7 +84,8 @@ impl TopicAdmin {
     }
 
     /// Removes a declared binding, if there is one.
-    pub(in crate::service) async fn remove_binding(
+    #[boxed]
+    pub(crate) async fn remove_binding(
         &self,
         context: &RequestContext,
         request: RemoveBindingRequest,
@@ -90,7 +95,8 @@ impl TopicAdmin {
     }
 
     /// Lists one page of declared bindings.
-    pub(in crate::service) async fn list_bindings(
+    #[boxed]
+    pub(crate) async fn list_bindings(
         &self,
         context: &RequestContext,
         request: ListBindingsRequest,
@@ -174,6 +180,7 @@ impl TopicAdmin {
     }
 
     /// Returns whether the command has changed anything. This node leads the catalog.
+    #[boxed]
     pub(super) async fn propose(&self, command: &TopologyCommand) -> Result<bool, Error> {
         let changed =
             applied(command, self.catalog.propose(&CatalogCommand::Topology(command.clone())).await?)?;
@@ -196,7 +203,7 @@ impl TopicAdmin {
     }
 }
 
-pub(in crate::service) fn try_declare(
+pub(crate) fn try_declare(
     scratch: &mut ScratchCatalog,
     DeclareTopicRequest { name, declaration }: DeclareTopicRequest,
 ) -> Result<(), Error> {
@@ -209,17 +216,11 @@ pub(in crate::service) fn try_declare(
     }
 }
 
-pub(in crate::service) fn try_bind(
-    scratch: &mut ScratchCatalog,
-    request: &DeclareBindingRequest,
-) -> Result<(), Error> {
+pub(crate) fn try_bind(scratch: &mut ScratchCatalog, request: &DeclareBindingRequest) -> Result<(), Error> {
     try_command(scratch, &TopologyCommand::DeclareBinding(rules::binding(request.binding.as_ref())?))
 }
 
-pub(in crate::service) fn try_unbind(
-    scratch: &mut ScratchCatalog,
-    request: &RemoveBindingRequest,
-) -> Result<(), Error> {
+pub(crate) fn try_unbind(scratch: &mut ScratchCatalog, request: &RemoveBindingRequest) -> Result<(), Error> {
     try_command(scratch, &TopologyCommand::RemoveBinding(rules::binding(request.binding.as_ref())?))
 }
 

@@ -14,29 +14,36 @@ use skein_proto::{
 };
 
 use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey};
-use crate::service::{
-    Effect, Error, RequestContext, Service,
-    admin::{retry::across_leaders, settings},
-    errors,
-    guard::Action,
-    kafka::{is_topic_name, topics::Topic},
+use crate::{
+    service::{
+        Effect, Error, RequestContext, Service,
+        admin::{retry::across_leaders, settings},
+        errors,
+        guard::Action,
+        kafka::{is_topic_name, topics::Topic},
+    },
+    tasks::boxed,
 };
 
 /// A topic to create.
 #[derive(Debug)]
-pub(crate) struct NewTopic<'a> {
+pub struct NewTopic<'a> {
+    /// The name of the topic.
     pub name: &'a str,
+    /// The number of partitions.
     pub partitions: i32,
     /// -1 for the default.
     pub replication_factor: i16,
     /// The nodes that the client wants for each partition, if it has a wish. They are checked, and not used.
     pub assignments: Vec<Vec<i32>>,
+    /// The topic's initial configuration, as changes to the defaults.
     pub config: Vec<ConfigChange<'a>>,
 }
 
 impl Service {
     /// Creates a topic, and returns its id and its configuration. Without a topic to show, the id is nil.
-    pub(crate) async fn create_kafka_topic(
+    #[boxed]
+    pub async fn create_kafka_topic(
         &self,
         context: &RequestContext,
         new: &NewTopic<'_>,
@@ -68,7 +75,8 @@ impl Service {
     }
 
     /// Deletes a topic, and returns its name and its id.
-    pub(crate) async fn delete_kafka_topic(
+    #[boxed]
+    pub async fn delete_kafka_topic(
         &self,
         context: &RequestContext,
         key: TopicKey<'_>,
@@ -97,7 +105,7 @@ impl Service {
     }
 
     /// Raises the number of a topic's partitions. `assignments` are for those that are added.
-    pub(crate) async fn grow_kafka_topic(
+    pub async fn grow_kafka_topic(
         &self,
         context: &RequestContext,
         (name, partitions): (&str, i32),
@@ -130,7 +138,7 @@ impl Service {
     }
 
     /// Changes a topic's configuration. With `replaces`, each key that the changes do not set reverts to its default.
-    pub(crate) async fn configure_kafka_topic(
+    pub async fn configure_kafka_topic(
         &self,
         context: &RequestContext,
         name: &str,

@@ -39,7 +39,7 @@ const NEVER: &str = "9223372036854775807";
 const CODECS: &[&str] = &["uncompressed", "zstd", "lz4", "snappy", "gzip", "producer"];
 
 /// All of them, by name.
-pub(crate) const TOPIC_CONFIGS: &[ConfigDefinition] = &[
+pub const TOPIC_CONFIGS: &[ConfigDefinition] = &[
     define(CLEANUP_POLICY, "delete", CleanupPolicies, "log.cleanup.policy"),
     define("compression.gzip.level", "-1", GzipLevel, "compression.gzip.level"),
     define("compression.lz4.level", "9", Int(1, 17), "compression.lz4.level"),
@@ -90,8 +90,10 @@ pub(crate) const TOPIC_CONFIGS: &[ConfigDefinition] = &[
 
 /// One configuration of topics.
 #[derive(Debug)]
-pub(crate) struct ConfigDefinition {
+pub struct ConfigDefinition {
+    /// The configuration's name, such as `segment.ms`.
     pub name: &'static str,
+    /// The default value, as text.
     pub default: &'static str,
     /// The configuration of brokers that gives the default.
     pub broker_name: Option<&'static str>,
@@ -100,12 +102,18 @@ pub(crate) struct ConfigDefinition {
 
 /// The type of a value, with its number in Kafka's protocol.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ConfigType {
+pub enum ConfigType {
+    /// `true` or `false`.
     Boolean = 1,
+    /// A string.
     String = 2,
+    /// A signed 32-bit integer.
     Int = 3,
+    /// A signed 64-bit integer.
     Long = 5,
+    /// A 64-bit floating-point number.
     Double = 6,
+    /// A comma-separated list.
     List = 7,
 }
 
@@ -126,14 +134,14 @@ enum Values {
 }
 
 /// Checks a topic's configuration, and returns it with each value in its usual form. The error is a sentence.
-pub(in crate::service) fn check_kafka_config(
+pub(crate) fn check_kafka_config(
     given: &BTreeMap<String, String>,
 ) -> Result<BTreeMap<String, String>, String> {
     given.iter().map(|(name, value)| Ok((name.clone(), ConfigDefinition::of(name)?.check(value)?))).collect()
 }
 
 /// Whether a node below the seventh feature level would refuse this configuration, and so every change of its queue.
-pub(in crate::service) fn needs_seventh_level(config: &BTreeMap<String, String>) -> bool {
+pub(crate) fn needs_seventh_level(config: &BTreeMap<String, String>) -> bool {
     let segment_bytes = config.get(SEGMENT_BYTES).and_then(|bytes| bytes.trim().parse::<i32>().ok());
     let mut added = UNLISTED.into_iter().chain([DEAD_LETTERS_OF_GROUPS, MAX_DECOMPRESSED_BYTES]);
     added.any(|name| config.contains_key(name))
@@ -164,7 +172,8 @@ impl ConfigDefinition {
         }
     }
 
-    pub(crate) const fn config_type(&self) -> ConfigType {
+    /// Returns the Kafka type of the configuration's values.
+    pub const fn config_type(&self) -> ConfigType {
         match self.values {
             Boolean => ConfigType::Boolean,
             Int(..) | GzipLevel => ConfigType::Int,
@@ -176,7 +185,7 @@ impl ConfigDefinition {
     }
 
     /// Whether this key affects a node's behaviour. Other keys are only recorded.
-    pub(crate) fn has_effect(&self) -> bool {
+    pub fn has_effect(&self) -> bool {
         let mapped =
             [CLEANUP_POLICY, DELETE_RETENTION_MS, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS];
         let read = [MAX_MESSAGE_BYTES, TIMESTAMP_AFTER_MAX_MS, TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE];

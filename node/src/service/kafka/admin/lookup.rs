@@ -18,6 +18,7 @@ use crate::{
             topics::{Topic, Topics},
         },
     },
+    tasks::boxed,
 };
 
 /// How long an answer about known topics waits for the catalog's leader: many round trips, and less than a failover may
@@ -32,22 +33,25 @@ const AUTO_CREATIONS_MAX: usize = 4 * TOPICS_AT_ONCE;
 
 /// A topic with the placement of each partition.
 #[derive(Debug, Clone)]
-pub(crate) struct TopicView {
+pub struct TopicView {
+    /// The name of the topic.
     pub name: String,
+    /// The Kafka topic id.
     pub id: Uuid,
+    /// The placement of each partition, by partition index.
     pub partitions: Vec<Placement>,
 }
 
 /// A caller's permissions on a topic that is visible to it.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct TopicRights {
+pub struct TopicRights {
     pub may_publish: bool,
     pub may_consume: bool,
     pub may_configure: bool,
 }
 
 /// Returns the times that apply to all consumer groups of KIP-848, by Kafka's names.
-pub(crate) fn kafka_group_config() -> [(&'static str, u64); 2] {
+pub fn kafka_group_config() -> [(&'static str, u64); 2] {
     let settings = skein_coordinator::Settings::default();
     [
         ("consumer.heartbeat.interval.ms", settings.consumer_heartbeat_interval_ms),
@@ -57,12 +61,14 @@ pub(crate) fn kafka_group_config() -> [(&'static str, u64); 2] {
 
 impl Service {
     /// Lets the catalog catch up, but not for long. Returns whether it has.
-    pub(crate) async fn refresh_kafka_topics(&self) -> bool {
+    #[boxed]
+    pub async fn refresh_kafka_topics(&self) -> bool {
         time::timeout(REFRESH_MAX, self.catch_up_topics()).await.unwrap_or(false)
     }
 
     /// Returns the topics that the caller may know of.
-    pub(crate) async fn list_kafka_topics(&self, context: &RequestContext) -> Result<Vec<TopicView>, Error> {
+    #[boxed]
+    pub async fn list_kafka_topics(&self, context: &RequestContext) -> Result<Vec<TopicView>, Error> {
         self.guard.require(context, "Metadata", Need::Namespace).await?;
         let views = |topics: Topics<'_>| topics.all().into_iter().map(|topic| view(topics, topic)).collect();
         let mut views: Vec<TopicView> = self.with_topics(context, views);
@@ -74,7 +80,8 @@ impl Service {
 
     /// Returns the topic of each key. `is_current` is the answer of [`Self::refresh_kafka_topics`]. With
     /// `new_partitions`, missing topics are created.
-    pub(crate) async fn find_kafka_topics(
+    #[boxed]
+    pub async fn find_kafka_topics(
         &self,
         context: &RequestContext,
         keys: &[TopicKey<'_>],
@@ -107,7 +114,8 @@ impl Service {
     }
 
     /// Returns the configuration of a topic.
-    pub(crate) async fn kafka_topic_config(
+    #[boxed]
+    pub async fn kafka_topic_config(
         &self,
         context: &RequestContext,
         name: &str,
@@ -126,7 +134,8 @@ impl Service {
     }
 
     /// Allows a caller to see the configuration of a consumer group, or to change it.
-    pub(crate) async fn allow_kafka_group_config(
+    #[boxed]
+    pub async fn allow_kafka_group_config(
         &self,
         context: &RequestContext,
         group: &str,
@@ -139,7 +148,8 @@ impl Service {
         context.until_deadline(self.allow(context, call, action, group)).await
     }
 
-    pub(crate) fn kafka_topic_rights(&self, context: &RequestContext, topic: &str) -> TopicRights {
+    /// Returns the caller's permissions on a topic in its namespace.
+    pub fn kafka_topic_rights(&self, context: &RequestContext, topic: &str) -> TopicRights {
         let access = self.guard.access();
         let may = |action| Rights::of(&context.principal, &access).may(action, &context.namespace, topic);
         TopicRights {
@@ -149,12 +159,13 @@ impl Service {
         }
     }
 
-    pub(crate) fn is_kafka_cluster_admin(&self, context: &RequestContext) -> bool {
+    /// Whether the caller has the admin role.
+    pub fn is_kafka_cluster_admin(&self, context: &RequestContext) -> bool {
         Rights::of(&context.principal, &self.guard.access()).has(Role::Admin)
     }
 
     /// Returns how many replicas each partition has.
-    pub(crate) fn kafka_replication_factor(&self) -> i16 {
+    pub fn kafka_replication_factor(&self) -> i16 {
         let catalog = self.handles.groups.catalog().replica();
         let replicas =
             catalog.with_catalog(|catalog| catalog.nodes().count().min(catalog.shard_replicas() as usize));

@@ -29,19 +29,25 @@ pub(crate) struct TopicConfig {
 
 /// The configurations that a topic sets itself. All values are checked.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(crate) struct ConfigOverrides(BTreeMap<String, String>);
+pub struct ConfigOverrides(BTreeMap<String, String>);
 
 /// A change of one configuration.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct ConfigChange<'a> {
+pub struct ConfigChange<'a> {
+    /// The name of the configuration.
     pub name: &'a str,
+    /// The operation to apply.
     pub operation: ConfigOperation,
+    /// The value to set, or the comma-separated items to append or subtract. `Delete` ignores it.
     pub value: &'a str,
 }
 
+/// An operation on one configuration of a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ConfigOperation {
+pub enum ConfigOperation {
+    /// Sets the value.
     Set,
+    /// Removes the override, so that the default applies.
     Delete,
     /// Adds items to a list.
     Append,
@@ -94,12 +100,12 @@ impl ConfigOverrides {
     }
 
     /// Returns the topic's own value; `None` if the default applies.
-    pub(crate) fn get(&self, name: &str) -> Option<&str> {
+    pub fn get(&self, name: &str) -> Option<&str> {
         self.0.get(name).map(String::as_str)
     }
 
     /// Returns the configurations that the topic's description has.
-    pub(crate) fn described(&self) -> impl Iterator<Item = &'static ConfigDefinition> {
+    pub fn described(&self) -> impl Iterator<Item = &'static ConfigDefinition> {
         TOPIC_CONFIGS
             .iter()
             .filter(|definition| definition.is_listed() || self.0.contains_key(definition.name))

@@ -10,9 +10,12 @@ use skein_kafka::{
 use skein_proto::{names, node::DeleteKafkaGroupRequest};
 
 use super::term::Term;
-use crate::service::{
-    RequestContext, Service,
-    guard::{Action, Rights},
+use crate::{
+    service::{
+        RequestContext, Service,
+        guard::{Action, Rights},
+    },
+    tasks::boxed,
 };
 
 /// The numbers of Kafka's operations on a group, with the actions that allow them: READ, DELETE and DESCRIBE.
@@ -20,7 +23,8 @@ const OPERATIONS: [(u8, Action); 3] = [(3, Action::Consume), (6, Action::Configu
 
 impl Service {
     /// Lists the groups that this node coordinates and the caller may see. Clients ask every node.
-    pub(crate) async fn list_coordinated(
+    #[boxed]
+    pub async fn list_coordinated(
         &self,
         context: &RequestContext,
         request: &ListGroupsRequest,
@@ -48,7 +52,8 @@ impl Service {
     }
 
     /// Describes a classic group.
-    pub(crate) async fn describe_classic_group(
+    #[boxed]
+    pub async fn describe_classic_group(
         &self,
         context: &RequestContext,
         group: &str,
@@ -59,7 +64,8 @@ impl Service {
     }
 
     /// Describes a group of KIP-848, unless its members have a topic that the caller may not see.
-    pub(crate) async fn describe_consumer_group(
+    #[boxed]
+    pub async fn describe_consumer_group(
         &self,
         context: &RequestContext,
         group: &str,
@@ -79,7 +85,7 @@ impl Service {
     }
 
     /// Returns the caller's authorised operations on a group, as Kafka's bit set.
-    pub(crate) fn operations_on_group(&self, context: &RequestContext, group: &str) -> i32 {
+    pub fn operations_on_group(&self, context: &RequestContext, group: &str) -> i32 {
         let access = self.guard.access();
         let rights = Rights::of(&context.principal, &access);
         let allowed =
@@ -88,7 +94,8 @@ impl Service {
     }
 
     /// Deletes a group that has no members.
-    pub(crate) async fn delete_coordinated(
+    #[boxed]
+    pub async fn delete_coordinated(
         &self,
         context: &RequestContext,
         group: &str,

@@ -14,7 +14,10 @@ use skein_proto::{
 };
 
 use super::term::Term;
-use crate::service::{Error, Principal, RequestContext, Service, guard::Rights, shards::LocalShards};
+use crate::{
+    service::{Error, Principal, RequestContext, Service, guard::Rights, shards::LocalShards},
+    tasks::boxed,
+};
 
 /// How long to wait for the leader of a queue's shard. A replica here answers in its place.
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -41,7 +44,8 @@ pub(super) enum EndOffsetSource {
 
 impl Service {
     /// Returns up to `count_max` of the groups that this node coordinates, by qualified name and greatest lag first.
-    pub(crate) async fn kafka_groups_by_lag(&self, count_max: usize) -> Vec<KafkaGroup> {
+    #[boxed]
+    pub async fn kafka_groups_by_lag(&self, count_max: usize) -> Vec<KafkaGroup> {
         let mut groups = Vec::new();
         for term in self.kafka.groups.running() {
             groups.extend(
@@ -55,12 +59,12 @@ impl Service {
     }
 
     /// Returns how many generations and epochs this node's coordinators have begun.
-    pub(crate) fn kafka_rebalances_total(&self) -> u64 {
+    pub fn kafka_rebalances_total(&self) -> u64 {
         self.kafka.groups.rebalances_total()
     }
 
     /// Tells where queues end, by this node's replica of their shard.
-    pub(in crate::service) async fn queue_ends(
+    pub(crate) async fn queue_ends(
         &self,
         context: &RequestContext,
         request: QueueEndsRequest,

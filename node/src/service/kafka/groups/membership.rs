@@ -21,7 +21,7 @@ struct CallerTopics<'a> {
 
 impl Service {
     /// Serves a request about membership. Its answer tells of nothing that the next coordinator would not know.
-    pub(crate) async fn coordinate(
+    pub async fn coordinate(
         &self,
         context: &RequestContext,
         (version, client_id): (i16, &str),

@@ -18,6 +18,7 @@ use crate::{
         resolver::QueueRef,
         shards::LocalShards,
     },
+    tasks::boxed,
 };
 
 /// Kafka's default of `offset.metadata.max.bytes`.
@@ -32,35 +33,49 @@ type Partition<'a> = (&'a str, i32);
 type Verdict = Result<(), ResponseError>;
 
 /// One offset of a commit.
-pub(crate) struct OffsetToCommit<'a> {
+pub struct OffsetToCommit<'a> {
+    /// The topic name and partition index.
     pub partition: Partition<'a>,
+    /// The offset at which the group will resume.
     pub offset: i64,
+    /// The leader epoch of the last consumed record; -1 if unknown.
     pub leader_epoch: i32,
+    /// The client's metadata, stored with the offset.
     pub metadata: &'a str,
 }
 
 /// Asks for the offsets of one group.
-pub(crate) struct GroupQuery<'a> {
+pub struct GroupQuery<'a> {
+    /// The group id.
     pub group: &'a str,
+    /// The caller's member id; `None` if it gave none.
     pub member_id: Option<&'a str>,
+    /// The caller's member epoch; -1 if it gave none.
     pub member_epoch: i32,
     /// `None`: all for which the group has an offset.
     pub partitions: Option<Vec<Partition<'a>>>,
 }
 
 /// A partition's committed offset. Without one, the numbers are -1.
-pub(crate) struct FetchedOffset {
+pub struct FetchedOffset {
+    /// The name of the topic.
     pub topic: Arc<str>,
+    /// The partition index.
     pub partition: i32,
+    /// The committed offset; -1 if there is none.
     pub offset: i64,
+    /// The leader epoch committed with the offset; -1 if there is none.
     pub leader_epoch: i32,
+    /// The metadata committed with the offset; empty if there is none.
     pub metadata: String,
+    /// The error for this partition; `None` on success.
     pub error: Option<ResponseError>,
 }
 
 impl Service {
     /// Commits offsets, and returns how each has fared.
-    pub(crate) async fn commit_offsets(
+    #[boxed]
+    pub async fn commit_offsets(
         &self,
         context: &RequestContext,
         group: &str,
@@ -90,7 +105,8 @@ impl Service {
     }
 
     /// Returns offsets with every commit that was answered before the call, by any coordinator.
-    pub(crate) async fn fetch_offsets(
+    #[boxed]
+    pub async fn fetch_offsets(
         &self,
         context: &RequestContext,
         queries: &[GroupQuery<'_>],
@@ -105,7 +121,8 @@ impl Service {
     }
 
     /// Deletes offsets of topics that no member subscribes to, and returns how each has fared.
-    pub(crate) async fn delete_offsets(
+    #[boxed]
+    pub async fn delete_offsets(
         &self,
         context: &RequestContext,
         group: &str,

@@ -21,12 +21,15 @@ use super::{
     lag::{EndOffsetSource, Progress},
     term::Term,
 };
-use crate::service::{
-    Error, ErrorKind, RequestContext, Service, errors,
-    guard::{Action, Localize as _, Rights},
-    kafka::topics::Topics,
-    resolver::Resolver,
-    response_size::{ITEMS_BYTES_MAX, item_bytes},
+use crate::{
+    service::{
+        Error, ErrorKind, RequestContext, Service, errors,
+        guard::{Action, Localize as _, Rights},
+        kafka::topics::Topics,
+        resolver::Resolver,
+        response_size::{ITEMS_BYTES_MAX, item_bytes},
+    },
+    tasks::boxed,
 };
 
 /// The most groups in one page of a list. With the longest names, they take less than 2 MiB.
@@ -37,6 +40,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn list_kafka_groups(
         &self,
         context: &RequestContext,
@@ -50,6 +54,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn get_kafka_group(
         &self,
         context: &RequestContext,
@@ -63,6 +68,7 @@ impl Service {
     ///
     /// # Errors
     /// See [`Error`].
+    #[boxed]
     pub async fn delete_kafka_group(
         &self,
         context: &RequestContext,
@@ -72,7 +78,7 @@ impl Service {
         self.guard.unary(context, "DeleteKafkaGroup", request, serve).await
     }
 
-    pub(in crate::service) async fn view_kafka_group(
+    pub(crate) async fn view_kafka_group(
         &self,
         context: &RequestContext,
         request: GetKafkaGroupRequest,
@@ -89,7 +95,7 @@ impl Service {
         self.kafka.groups.router().on_shard(context, shard, request, local).await
     }
 
-    pub(in crate::service) async fn remove_kafka_group(
+    pub(crate) async fn remove_kafka_group(
         &self,
         context: &RequestContext,
         request: DeleteKafkaGroupRequest,
@@ -111,7 +117,7 @@ impl Service {
     }
 
     /// Lists a page of the groups that one shard's leader coordinates.
-    pub(in crate::service) async fn kafka_groups_of_shard(
+    pub(crate) async fn kafka_groups_of_shard(
         &self,
         context: &RequestContext,
         request: ShardKafkaGroupsRequest,

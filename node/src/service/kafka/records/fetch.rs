@@ -45,23 +45,26 @@ const UNSETTLED_WAIT_MAX: Duration = Duration::from_millis(10);
 
 /// The limits of a whole Fetch.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FetchLimits {
+pub struct FetchLimits {
     /// How long to wait for `bytes_min`.
-    pub(crate) wait: Duration,
-    pub(crate) bytes_min: usize,
-    pub(crate) bytes_max: usize,
+    pub wait: Duration,
+    /// The amount of record data to wait for, in bytes.
+    pub bytes_min: usize,
+    /// The limit on record data in the response, in bytes. The first batch may exceed it.
+    pub bytes_max: usize,
     /// Whether the client may be one that does not get past a batch without records.
-    pub(crate) is_old_client: bool,
+    pub is_old_client: bool,
 }
 
 /// The records that a Fetch has read from one partition.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct FetchedRecords {
+pub struct FetchedRecords {
     /// The first offset of the partition, and the one after its last.
-    pub(crate) start: u64,
-    pub(crate) end: u64,
+    pub start: u64,
+    /// The offset after the partition's last record.
+    pub end: u64,
     /// Whole batches.
-    pub(crate) batches: Bytes,
+    pub batches: Bytes,
 }
 
 /// State shared by all Fetches on one node.
@@ -93,7 +96,7 @@ struct Cursor<'a> {
 
 impl Service {
     /// Reads from each key's partition, and waits for records until `hurried` resolves at the latest.
-    pub(crate) async fn kafka_fetch(
+    pub async fn kafka_fetch(
         &self,
         context: &RequestContext,
         (keys, froms): (&[PartitionKey<'_>], &[FetchFrom]),

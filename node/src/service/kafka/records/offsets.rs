@@ -15,6 +15,7 @@ use super::{
 use crate::{
     broker::{Command, Outcome, QueueChange},
     service::{RequestContext, Service, errors, guard::Action, kafka::TopicConfig, shards::LocalShards},
+    tasks::boxed,
 };
 
 /// How long all searches of one request may take: less than clients wait for an answer.
@@ -22,26 +23,32 @@ const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Which offset of a partition is wanted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum OffsetQuery {
+pub enum OffsetQuery {
+    /// The first offset of the partition.
     Start,
+    /// The offset after the partition's last record.
     End,
     /// That of the first record with this timestamp or a later one.
     Time(i64),
+    /// The offset of the record with the greatest timestamp.
     GreatestTime,
+    /// A kind of query that this node does not support.
     Unknown,
 }
 
 /// An offset that was asked for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct ListedOffset {
-    pub(crate) offset: u64,
+pub struct ListedOffset {
+    /// The offset that the query found.
+    pub offset: u64,
     /// The timestamp of its record, if it was found by that.
-    pub(crate) timestamp_ms: Option<i64>,
+    pub timestamp_ms: Option<i64>,
 }
 
 impl Service {
     /// Answers a query for each key; `None` where no record matches.
-    pub(crate) async fn kafka_list_offsets(
+    #[boxed]
+    pub async fn kafka_list_offsets(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -60,7 +67,8 @@ impl Service {
 
     /// Returns the leader epoch and the end of each key's partition. Applied records are never truncated, so that is
     /// where every epoch may be taken to end.
-    pub(crate) async fn kafka_epoch_ends(
+    #[boxed]
+    pub async fn kafka_epoch_ends(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -74,7 +82,8 @@ impl Service {
     }
 
     /// Deletes the records before an offset of each key's partition; all of them for -1. Returns the new starts.
-    pub(crate) async fn kafka_delete_records(
+    #[boxed]
+    pub async fn kafka_delete_records(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],

@@ -27,11 +27,13 @@ use crate::{
 
 /// How a request names a partition.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct PartitionKey<'a> {
-    pub(crate) topic: TopicKey<'a>,
-    pub(crate) index: i32,
+pub struct PartitionKey<'a> {
+    /// The topic's name or id.
+    pub topic: TopicKey<'a>,
+    /// The partition index.
+    pub index: i32,
     /// The leader epoch that the client knows; negative if it knows none.
-    pub(crate) leader_epoch: i32,
+    pub leader_epoch: i32,
 }
 
 /// A partition that this node leads.

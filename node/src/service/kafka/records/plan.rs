@@ -14,9 +14,11 @@ const COVER_BYTES: usize = 78;
 
 /// A Fetch's start offset and byte limit for one partition.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct FetchFrom {
-    pub(crate) offset: i64,
-    pub(crate) bytes_max: usize,
+pub struct FetchFrom {
+    /// The first offset to read.
+    pub offset: i64,
+    /// The limit for this partition, in bytes. The first batch of the response may exceed it.
+    pub bytes_max: usize,
 }
 
 /// The blocks of all partitions of a response.
@@ -59,8 +61,8 @@ impl Plan {
         self.is_full || self.bytes.saturating_add(self.unused_bytes) >= bytes_min
     }
 
-    /// Adds as many of a partition's `blocks` as fit. `blocks` yields every block with messages in `requested`. The first
-    /// block of a response always fits, or its consumer would be stuck.
+    /// Adds as many of a partition's `blocks` as fit. `blocks` yields every block with messages in `requested`. The
+    /// first block of a response always fits, or its consumer would be stuck.
     pub(super) fn add(
         &mut self,
         blocks: impl Iterator<Item = Block>,

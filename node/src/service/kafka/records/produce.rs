@@ -23,6 +23,7 @@ use crate::{
         RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas,
         router::LEADER_WAIT_MAX, shards::LocalShards,
     },
+    tasks::boxed,
     telemetry::TRACES,
 };
 
@@ -36,21 +37,22 @@ const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(10);
 const COUNT_POSITION: usize = 57;
 
 /// The batches of one request, on their way to a quorum.
-pub(crate) struct ProposedBatches {
+pub struct ProposedBatches {
     /// How long a quota has delayed them.
-    pub(crate) throttle: Duration,
+    pub throttle: Duration,
     batches: Vec<Result<InFlight, PartitionError>>,
     deadline: Instant,
 }
 
 /// Where a batch is in its partition.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct StoredBatch {
-    pub(crate) offset: u64,
+pub struct StoredBatch {
+    /// The offset of the batch's first record.
+    pub offset: u64,
     /// The first offset of the partition.
-    pub(crate) start: u64,
+    pub start: u64,
     /// Set if its records got the broker's time.
-    pub(crate) append_time_ms: Option<i64>,
+    pub append_time_ms: Option<i64>,
 }
 
 struct InFlight {
@@ -76,7 +78,8 @@ struct ProduceContext {
 
 impl Service {
     /// Proposes a batch for each key. Batches that are proposed after this returns are stored after these.
-    pub(crate) async fn kafka_produce(
+    #[boxed]
+    pub async fn kafka_produce(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -211,7 +214,7 @@ impl Service {
 
 impl ProposedBatches {
     /// Waits until each batch is on a quorum's disks or refused, or the request's time is over.
-    pub(crate) async fn outcomes(self) -> Vec<Result<StoredBatch, PartitionError>> {
+    pub async fn outcomes(self) -> Vec<Result<StoredBatch, PartitionError>> {
         let mut outcomes = Vec::with_capacity(self.batches.len());
         for batch in self.batches {
             outcomes.push(match batch {

@@ -13,6 +13,7 @@ use crate::{
     peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse},
     raft::{CommandOutcome, Proposed},
     service::{Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need},
+    tasks::boxed,
 };
 
 /// How many ids a node takes at once, for one entry of the catalog.
@@ -35,14 +36,15 @@ pub(super) struct ProducerIds(Mutex<Option<(Range<u64>, Instant)>>);
 
 impl Service {
     /// Returns an id that no producer of the cluster has had, nor one of the cluster that it replaces.
-    pub(crate) async fn kafka_producer_id(&self, context: &RequestContext) -> Result<u64, Error> {
+    #[boxed]
+    pub async fn kafka_producer_id(&self, context: &RequestContext) -> Result<u64, Error> {
         self.guard.require(context, "InitProducerId", Need::Namespace).await?;
         let next = time::timeout(ID_WAIT_MAX, Box::pin(self.next_producer_id())).await;
         next.unwrap_or_else(|_| Err(errors::deadline_passed()))
     }
 
     /// Serves a call of this node or of another.
-    pub(in crate::service) async fn allocate_producer_ids(
+    pub(crate) async fn allocate_producer_ids(
         &self,
         context: &RequestContext,
         request: AllocateProducerIdsRequest,

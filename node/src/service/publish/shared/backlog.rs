@@ -9,7 +9,7 @@ use skein_proto::{
 };
 use tokio::sync::OwnedSemaphorePermit;
 
-use super::flight::{PendingConfirms, Run};
+use super::pending_confirms::{PendingConfirms, Run};
 use crate::{
     batch::{self, Fields},
     service::Error,

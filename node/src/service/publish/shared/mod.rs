@@ -3,8 +3,8 @@
 
 mod backlog;
 mod budget;
-mod flight;
 mod outbox;
+mod pending_confirms;
 mod producer;
 mod publisher;
 mod routes;
@@ -22,9 +22,9 @@ use tokio::time;
 use self::producer::Producer;
 pub(super) use self::{
     budget::{Budget, Charge},
-    flight::Run,
+    pending_confirms::Run,
 };
-pub use self::{flight::Refusal, outbox::Finished, publisher::Publisher};
+pub use self::{outbox::Finished, pending_confirms::Refusal, publisher::Publisher};
 use super::{PublishService, replies::ReplyAddress};
 use crate::service::{NodeHandles, RequestContext, Service, resolver::SharedCatchUp};
 

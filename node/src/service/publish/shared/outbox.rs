@@ -14,7 +14,7 @@ use skein_proto::node::Reason;
 use super::{
     Target,
     budget::Charge,
-    flight::{PendingConfirms, Refusal},
+    pending_confirms::{PendingConfirms, Refusal},
     staging::{Chunk, Staging},
 };
 use crate::service::{Error, ErrorKind, publish::PublishService};

@@ -24,7 +24,7 @@ use super::{
     OUTAGE_MAX,
     backlog::Backlog,
     budget::Charge,
-    flight::{PendingConfirms, Run},
+    pending_confirms::{PendingConfirms, Run},
 };
 use crate::{
     broker::{Outcome, Overflow},

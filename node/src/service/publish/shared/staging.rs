@@ -8,7 +8,7 @@ use super::{
     Target,
     backlog::BATCH_BYTES,
     budget::Charge,
-    flight::{PendingConfirms, Run},
+    pending_confirms::{PendingConfirms, Run},
 };
 
 /// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.

@@ -18,5 +18,5 @@ mod unrouted;
 mod walk;
 
 pub(super) use self::publish::TopicPublisher;
-pub(in crate::service) use self::routing::entry_shard;
+pub(crate) use self::routing::entry_shard;
 pub use self::{tables::RoutingTables, unrouted::UNROUTED};

@@ -12,7 +12,7 @@ use crate::{
 
 /// Returns the shard whose leader takes publishes to a topic. Any node could take them; this spreads them over the
 /// nodes, and moves them when leaders move.
-pub(in crate::service) fn entry_shard(topic: &str, shard_count: u32) -> ShardId {
+pub(crate) fn entry_shard(topic: &str, shard_count: u32) -> ShardId {
     ShardId::new(1 + crc32c::crc32c(topic.as_bytes()) % shard_count.max(1))
 }
 

@@ -13,13 +13,7 @@ use crate::{
 impl RoutingTables {
     /// Replaces `queues` by the queues that get an encoded message which is published to the topic of this qualified
     /// name: sorted, each once, and a partitioned one as its first partition. Returns whether the topic exists.
-    pub(crate) fn route(
-        &self,
-        catalog: &Catalog,
-        topic: &str,
-        message: &[u8],
-        queues: &mut Vec<QueueId>,
-    ) -> bool {
+    pub fn route(&self, catalog: &Catalog, topic: &str, message: &[u8], queues: &mut Vec<QueueId>) -> bool {
         let fields = Fields::of(message);
         let mut extra_keys: Vec<_> = fields.extra_keys().collect();
         extra_keys.sort_unstable();

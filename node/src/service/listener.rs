@@ -21,25 +21,28 @@ const TRY_AGAIN_AFTER: Duration = Duration::from_millis(50);
 const LOOK_EVERY: Duration = Duration::from_millis(500);
 
 /// A connection that a port has accepted.
-pub(crate) struct IncomingConnection {
-    pub(crate) socket: Box<dyn Socket>,
-    pub(crate) info: ConnectionInfo,
+pub struct IncomingConnection {
+    /// The connection's byte stream.
+    pub socket: Box<dyn Socket>,
+    /// The details of the connection and its client.
+    pub info: ConnectionInfo,
     /// Whether it speaks plain text to a node that requires TLS.
-    pub(crate) lacks_tls: bool,
-    pub(crate) is_tls: bool,
+    pub lacks_tls: bool,
+    /// Whether the connection uses TLS.
+    pub is_tls: bool,
     /// Takes one of the node's slots for connections, after the login. False if none is free.
-    pub(crate) admit: Box<dyn Fn() -> bool + Send + Sync>,
+    pub admit: Box<dyn Fn() -> bool + Send + Sync>,
 }
 
 /// Knows whether the node has reached no quorum for so long that its clients should go elsewhere.
 #[derive(Default)]
-pub(super) struct CutOff(watch::Sender<bool>);
+pub struct CutOff(watch::Sender<bool>);
 
 /// Counts one in a gauge, until it is dropped.
-pub(super) struct GaugeGuard(Gauge);
+pub struct GaugeGuard(Gauge);
 
 /// Repeats a call without effect for a while, as long as it says that it may succeed later.
-pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
+pub async fn patiently<T, F: Future<Output = Result<T, Error>>>(
     mut call: impl FnMut() -> F,
 ) -> Result<T, Error> {
     let deadline = Instant::now() + PATIENCE;
@@ -54,7 +57,7 @@ pub(super) async fn patiently<T, F: Future<Output = Result<T, Error>>>(
 
 impl CutOff {
     /// Notes whether the node has been without a quorum for this long. Never returns.
-    pub(super) async fn watch(&self, slot: &ServiceSlot, limit: Duration) {
+    pub async fn watch(&self, slot: &ServiceSlot, limit: Duration) {
         let mut since = None;
         loop {
             time::sleep(LOOK_EVERY).await;
@@ -66,14 +69,15 @@ impl CutOff {
     }
 
     /// Waits until it has.
-    pub(super) async fn wait(&self) {
+    pub async fn wait(&self) {
         // Cannot fail: the sender is borrowed.
         let _ = self.0.subscribe().wait_for(|is_cut_off| *is_cut_off).await;
     }
 }
 
 impl GaugeGuard {
-    pub(super) fn new(gauge: &Gauge) -> Self {
+    /// Increments the gauge, and returns a guard that decrements it when dropped.
+    pub fn new(gauge: &Gauge) -> Self {
         gauge.inc();
         Self(gauge.clone())
     }

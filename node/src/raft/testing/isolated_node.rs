@@ -28,23 +28,24 @@ use crate::{
 };
 
 /// The shard with messages.
-pub(crate) const SHARD: ShardId = ShardId::new(1);
+pub const SHARD: ShardId = ShardId::new(1);
 
 /// The queue in a [`snapshot`].
-pub(crate) const QUEUE: QueueId = QueueId::new(1);
+pub const QUEUE: QueueId = QueueId::new(1);
 
 /// The size of the batch in a [`snapshot`], in bytes.
-pub(crate) const BATCH_BYTES: usize = 200 << 10;
+pub const BATCH_BYTES: usize = 200 << 10;
 
 /// Longer than any test, so that no node stands for election.
 const NEVER: Duration = Duration::from_secs(3_600);
 
 /// A clock that stands still until it is set.
 #[derive(Default)]
-pub(crate) struct SetTime(Mutex<Duration>);
+pub struct SetTime(Mutex<Duration>);
 
 impl SetTime {
-    pub(crate) fn set(&self, time: Duration) {
+    /// Sets both the monotonic and the wall clock.
+    pub fn set(&self, time: Duration) {
         *self.0.lock().unwrap() = time;
     }
 }
@@ -60,17 +61,21 @@ impl TimeSource for SetTime {
 }
 
 /// A node that hears no other node.
-pub(crate) struct IsolatedNode {
-    pub(crate) groups: RaftGroups,
-    pub(crate) log: Log,
-    pub(crate) time: Arc<SetTime>,
-    pub(crate) disk: watch::Sender<DiskState>,
+pub struct IsolatedNode {
+    /// The node's Raft groups.
+    pub groups: RaftGroups,
+    /// The node's log.
+    pub log: Log,
+    /// The node's time source, which the test sets.
+    pub time: Arc<SetTime>,
+    /// The sender through which the test sets the disk state.
+    pub disk: watch::Sender<DiskState>,
     _dir: TempDir,
 }
 
 impl IsolatedNode {
     /// Starts the node. Its peers have the entry `theirs`.
-    pub(crate) async fn start(theirs: Option<KeptEntry>) -> Self {
+    pub async fn start(theirs: Option<KeptEntry>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let options = LogOptions { segment_bytes: 1 << 20, ..LogOptions::default() };
         let log = Log::open(Arc::new(FaultyDisk::new(1)), Path::new("log"), options, drop).unwrap();
@@ -84,14 +89,15 @@ impl IsolatedNode {
     }
 
     /// Forms a cluster of this node alone, which then leads all shards.
-    pub(crate) async fn lead(&self) {
+    pub async fn lead(&self) {
         for group in self.groups.iter() {
             group.initialize(&[NodeId::new(1)].into()).await.unwrap();
             group.leadership().wait_for(|known| known.leader.is_some()).await.unwrap();
         }
     }
 
-    pub(crate) fn group(&self) -> &Arc<RaftGroup> {
+    /// Returns the Raft group of the test shard.
+    pub fn group(&self) -> &Arc<RaftGroup> {
         self.groups.get(SHARD).unwrap()
     }
 }
@@ -117,7 +123,7 @@ pub(crate) fn parts(log: &Log, peers: FakePeers) -> RegistryDeps {
 }
 
 /// Returns the entry with the batch of a [`snapshot`], as another replica has it.
-pub(crate) fn stored() -> KeptEntry {
+pub fn stored() -> KeptEntry {
     KeptEntry { index: 2, term: 1, parts: Parts::whole(payloads().remove(1)) }
 }
 
@@ -134,7 +140,7 @@ pub(crate) fn snapshot() -> Vec<SnapshotPiece> {
 }
 
 /// Returns a [`snapshot`] that lacks the batch's entry, although the state refers to it.
-pub(crate) fn snapshot_without_entries() -> Vec<SnapshotPiece> {
+pub fn snapshot_without_entries() -> Vec<SnapshotPiece> {
     let mut pieces = snapshot();
     pieces.retain(|piece| !matches!(piece, SnapshotPiece::Entries(_)));
     if let Some(SnapshotPiece::End { entry_count, .. }) = pieces.last_mut() {
@@ -153,7 +159,7 @@ fn payloads() -> Vec<Bytes> {
 }
 
 /// Sends a snapshot, or a part of one.
-pub(crate) async fn send(group: &RaftGroup, pieces: Vec<SnapshotPiece>) -> Result<(), ReceiveError> {
+pub async fn send(group: &RaftGroup, pieces: Vec<SnapshotPiece>) -> Result<(), ReceiveError> {
     let mut pieces = pieces.into_iter();
     let Some(SnapshotPiece::Begin(begin)) = pieces.next() else { panic!("a snapshot begins with a begin") };
     let pieces = stream::iter(pieces.map(Ok)).boxed();

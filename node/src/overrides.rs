@@ -1,7 +1,7 @@
 //! Replaces two functions of the C library, so that sled's writes call the [hooks](super::hooks).
 //!
 //! The replacements affect the whole process. So this file is a module of the program `skein-node`, and of the unit
-//! tests, but not of the library.
+//! tests of storage and raft, but of no library.
 
 use std::io;
 

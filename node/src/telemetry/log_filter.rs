@@ -1,0 +1,57 @@
+//! Translates the targets of `SKEIN_LOG` from the modules of `skein_node` to the crates that define them.
+
+/// Each module below `skein_node`, and its target below `skein_node_`.
+const TARGETS: [(&str, &str); 20] = [
+    ("auth", "auth"),
+    ("checkpoint", "storage::checkpoint"),
+    ("config", "config"),
+    ("disk", "env::disk"),
+    ("env::net", "env::net"),
+    ("free_space", "env::free_space"),
+    ("http", "http::monitoring"),
+    ("listener::amqp", "amqp"),
+    ("listener::grpc", "grpc"),
+    ("listener::http", "http"),
+    ("listener::kafka", "kafka"),
+    ("log", "storage::log"),
+    ("peer", "peer"),
+    ("pki", "tls::pki"),
+    ("planted", "planted"),
+    ("raft", "raft"),
+    ("service", "service"),
+    ("shard", "shard"),
+    ("telemetry", "env::telemetry"),
+    ("tls", "tls"),
+];
+
+/// Returns the filter with an added directive for each inner crate that one of its targets covers.
+pub(super) fn with_inner_crates(filter: &str) -> String {
+    let mut directives = vec![filter.to_owned()];
+    for directive in filter.split(',').filter_map(|directive| directive.trim().strip_prefix("skein_node::")) {
+        let (given, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+        for (module, target) in TARGETS {
+            // Targets match by prefix, so `listener` covers `listener::amqp`.
+            if let Some(below) = given.strip_prefix(module).or(module.starts_with(given).then_some("")) {
+                directives.push(format!("skein_node_{target}{below}{rest}"));
+            }
+        }
+    }
+    directives.join(",")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_released_target_also_names_its_crate() {
+        for (filter, added) in [
+            ("warn,skein_node=info,skein_node::controller=debug", ""),
+            ("skein_node::raft::election=debug,warn", ",skein_node_raft::election=debug"),
+            ("skein_node::log[append]=off", ",skein_node_storage::log[append]=off"),
+            ("skein_node::listener", ",skein_node_amqp,skein_node_grpc,skein_node_http,skein_node_kafka"),
+        ] {
+            assert_eq!(with_inner_crates(filter), format!("{filter}{added}"));
+        }
+    }
+}
