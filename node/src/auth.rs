@@ -21,6 +21,7 @@ mod tokens;
 use std::{net::SocketAddr, sync::Arc};
 
 use prometheus_client::metrics::gauge::Gauge;
+use skein_node_env::{Env, clock::Clock, tasks::boxed};
 
 pub use self::{
     credentials::Credentials,
@@ -30,7 +31,7 @@ pub use self::{
     tokens::new_token,
 };
 use self::{jwt::JwtLogins, login::Proof, password_logins::PasswordLogins};
-use crate::{broker::Access, clock::Clock, config::AuthConfig, env::Env, tasks::boxed};
+use crate::{broker::Access, config::AuthConfig};
 
 /// Verifies the credentials of all listeners of a node. Cheap to clone.
 #[derive(Clone)]

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::disk;
 use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
@@ -27,7 +28,6 @@ pub use self::{
 pub use crate::tls::{TlsConfig, TlsMode};
 use crate::{
     broker::NodeAddresses,
-    disk,
     peer::Members,
     raft::{Scrubbing, Timers},
 };

@@ -11,12 +11,11 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
-use skein_proto::{features::FeatureLevel, ids::NodeId};
-
-use crate::{
+use skein_node_env::{
     disk::{self, DirLock, Disk},
     random::Random,
 };
+use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 /// The file that says which node the directory belongs to.
 const IDENTITY_FILE: &str = "node.json";
@@ -420,8 +419,9 @@ impl NodeIdentity {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::disk::RealDisk;
+
     use super::*;
-    use crate::disk::RealDisk;
 
     #[test]
     fn a_directory_is_bound_to_its_node_and_cluster_and_to_one_process() {

@@ -10,6 +10,7 @@ mod enrollment;
 mod members;
 mod trust;
 
+use skein_node_env::Env;
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -24,7 +25,6 @@ use self::{
 use crate::{
     config::{Config, NodeConfig, TlsMode},
     datadir::{DataDir, DataDirError, NodeIdentity},
-    env::Env,
     peer::dial_member,
     pki::JoinToken,
     tls::NodeTls,

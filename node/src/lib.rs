@@ -6,6 +6,7 @@
 //! confirms. On the leader, the [`shard`]'s delivery task is notified, the [`dispatch`]er picks a consumer, and the
 //! consumer's stream reads the body from the log. [`node`] wires the parts; [`controller`] brings the cluster to the
 //! state that it should have.
+#![allow(deprecated, reason = "deprecated names are released too")]
 
 #[deprecated(since = "0.2.0", note = "use `service` and `listener::grpc`")]
 pub mod api;
@@ -14,15 +15,41 @@ pub mod batch;
 pub mod bootstrap;
 pub mod broker;
 pub mod checkpoint;
-pub mod clock;
+/// The clock of a node.
+pub mod clock {
+    pub use skein_node_env::clock::{Clock, TimeSource, millis};
+}
 pub mod config;
 pub mod controller;
 pub mod datadir;
-pub mod disk;
+/// The file system, behind a trait.
+pub mod disk {
+    pub use skein_node_env::disk::{
+        Access, DirLock, Disk, DiskFile, FreeSpace, RealDisk, WRITE_ALIGNMENT_BYTES, is_readable_by_others,
+        read_text, read_text_from, replace_secret, replace_text,
+    };
+
+    #[cfg(feature = "fuzzing")]
+    #[doc(hidden)]
+    pub mod faulty {
+        pub use skein_node_env::disk::faulty::{Fault, FaultyDisk};
+    }
+}
 pub mod dispatch;
-pub mod env;
+/// The environment that a node is started in: its clock, randomness, disk and network.
+pub mod env {
+    pub use skein_node_env::Env;
+
+    /// The network, behind a trait.
+    pub mod net {
+        pub use skein_node_env::net::{ConnectionInfo, Listener, ListenerRole, Network, Socket, Tcp};
+    }
+}
 pub mod formation;
-pub mod free_space;
+#[doc(hidden)]
+pub mod free_space {
+    pub use skein_node_env::free_space::{DiskState, Watched, watch};
+}
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzz;
@@ -35,14 +62,25 @@ pub mod offsets;
 pub mod peer;
 pub mod pki;
 #[doc(hidden)]
-pub mod planted;
-mod platform;
+pub mod planted {
+    pub use skein_node_planted::{Bug, is_planted};
+}
 pub mod program;
 pub mod raft;
-pub mod random;
+/// The source of random numbers.
+pub mod random {
+    pub use skein_node_env::random::{Random, random_name, random_u64};
+}
 pub mod service;
 pub mod shard;
-pub mod tasks;
-pub mod telemetry;
+#[doc(hidden)]
+pub mod tasks {
+    pub use skein_node_env::tasks::{TaskGroup, spawn, spawn_blocking, spawn_thread};
+}
+#[doc(hidden)]
+pub mod telemetry {
+    pub use skein_node_env::telemetry::{
+        Counted, Histogram, Metrics, TRACES, TelemetryError, TraceId, Traces, start,
+    };
+}
 pub mod tls;
-mod watches;

@@ -28,6 +28,12 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{
+    Env,
+    free_space::{self, DiskState},
+    tasks::{self, TaskGroup},
+    watches::ReadWatch as _,
+};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -42,8 +48,6 @@ use crate::{
     config::{Config, NodeConfig},
     controller::introduce,
     datadir::{DataDir, DataDirError, NodeIdentity},
-    env::Env,
-    free_space::{self, DiskState},
     joining::{self, JoinError},
     log::{Log, LogFailure, LogOptions, OpenError},
     peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport},
@@ -53,9 +57,7 @@ use crate::{
     },
     service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog},
     shard::ShardServers,
-    tasks::{self, TaskGroup},
     tls::TlsError,
-    watches::ReadWatch as _,
 };
 
 /// The most bytes in flight from a leader to a follower before any is on disk there: 64 requests of 1 MiB.

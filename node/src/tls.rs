@@ -27,6 +27,7 @@ use std::{
 
 use bytes::BytesMut;
 use rustls::ClientConfig;
+use skein_node_env::{Env, net::Socket};
 use skein_proto::ids::NodeId;
 
 pub use self::{
@@ -37,10 +38,7 @@ pub use self::{
     verify::{client_config_builder, explain, probe_config},
 };
 use self::{credentials::Credentials, files::Contents};
-use crate::{
-    env::{Env, net::Socket},
-    pki::NodeName,
-};
+use crate::pki::NodeName;
 
 /// The first byte of a TLS connection. No HTTP request begins with it.
 pub const HANDSHAKE_RECORD: u8 = 0x16;

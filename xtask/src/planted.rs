@@ -12,7 +12,7 @@ use crate::suite::{self, Build, Job};
 /// How many bugs every run of all tests plants.
 const SAMPLE_COUNT: usize = 3;
 
-/// A bug of `node/src/planted.rs`, and the cluster test that must notice it.
+/// A bug of `node/planted/src/lib.rs`, and the cluster test that must notice it.
 struct Plant {
     bug: &'static str,
     test: &'static str,
@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn every_bug_is_planted_and_in_the_table_of_the_documentation() {
-        let node = include_str!("../../node/src/planted.rs");
+        let node = include_str!("../../node/planted/src/lib.rs");
         let variants = node.lines().filter_map(|line| line.strip_prefix("    ")?.strip_suffix(','));
         let is_name = |name: &&str| name.chars().all(char::is_alphanumeric);
         let mut planted: BTreeSet<_> = variants.filter(is_name).collect();

@@ -1,8 +1,7 @@
 //! Fingerprints, which replace credentials in caches so that no cache holds a secret.
 
 use ring::hmac;
-
-use crate::random::Random;
+use skein_node_env::random::Random;
 
 /// An HMAC-SHA-256.
 pub(super) type Fingerprint = [u8; 32];

@@ -2,8 +2,9 @@
 
 use std::{collections::VecDeque, ops::Range};
 
+use skein_node_planted::{Bug, is_planted};
+
 use super::IdsRecord;
-use crate::planted::{Bug, is_planted};
 
 /// The most ids that a queue remembers. At some 50 bytes each that is 50 MB on every node.
 pub const QUEUE_IDS_MAX: usize = 1_000_000;

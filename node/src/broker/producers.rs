@@ -2,16 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::{Offset, ProducerId, Sequence},
     limits::PRODUCER_BATCHES_IN_FLIGHT_MAX,
 };
 
 use super::{ProducerRecord, RoutedBatch};
-use crate::{
-    offsets::OffsetSet,
-    planted::{Bug, is_planted},
-};
+use crate::offsets::OffsetSet;
 
 /// A producer that published nothing for this long, by the shard's elapsed time, is forgotten. A day is longer than any
 /// outage that a producer would wait out with an unconfirmed batch.

@@ -18,6 +18,7 @@ use std::{
     sync::Arc,
 };
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, QueueId, Sequence},
@@ -35,10 +36,7 @@ use super::{
     Properties, Return, Settings, blocks::Blocks, dedup_window::DedupWindow, group::ReturnOutcome,
     live::LiveTally, producers::Producers,
 };
-use crate::{
-    offsets::{OffsetRange, OffsetSet},
-    planted::{Bug, is_planted},
-};
+use crate::offsets::{OffsetRange, OffsetSet};
 
 /// A named log of messages.
 ///

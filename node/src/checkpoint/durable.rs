@@ -17,6 +17,7 @@ use std::{
     sync::Arc,
 };
 
+use skein_node_env::platform::USES_LINUX_CALLS;
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -24,7 +25,6 @@ use super::{
     copies::{self, Copies},
     hooks::{self, LargeValues},
 };
-use crate::platform::USES_LINUX_CALLS;
 
 /// sled stores larger values as separate files. The limit is a quarter of sled's segments of 512 KiB, less some room
 /// for sled's own headers.

@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
     leaders::{self, Leaders, Move, is_balanced, next_move},
@@ -18,11 +19,8 @@ use tokio::sync::watch;
 use super::reachable_since::ReachableSince;
 use crate::{
     broker::{MemberState, Placement},
-    clock::Clock,
-    free_space::DiskState,
     peer::PeerHealth,
     raft::{RaftGroup, RaftGroups, Transport},
-    watches::ReadWatch as _,
 };
 
 /// How often to count leaders.

@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::watches::ReadWatch as _;
 use tokio::sync::watch;
 
 use crate::{
     broker::{CatalogCommand, NodeCommand},
     peer::{Identity, LevelSurvey, PeerHealth},
     raft::{Proposed, RaftGroups},
-    watches::ReadWatch as _,
 };
 
 /// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.

@@ -14,15 +14,14 @@ use futures::{
     StreamExt as _,
     stream::{self},
 };
+use skein_node_env::{clock::Clock, watches::ReadWatch as _};
 use skein_proto::ids::{QueueId, ShardId};
 use tokio_stream::wrappers::WatchStream;
 
 use crate::{
     broker::{CatalogQueue, Command, Outcome, Queue, Settings},
-    clock::Clock,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups},
     shard::raise_of,
-    watches::ReadWatch as _,
 };
 
 /// The pause after a proposal failed, for leadership to settle. Also how soon the settings follow that were changed

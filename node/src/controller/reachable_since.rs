@@ -6,10 +6,11 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{clock::Clock, tasks, watches::UpdateWatch as _};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
-use crate::{clock::Clock, peer::PeerHealth, tasks, watches::UpdateWatch as _};
+use crate::peer::PeerHealth;
 
 /// A node flaps if it was reachable for less than [`SHORT_STAY`] this many times in a row. It counts again once it has
 /// stayed for longer.

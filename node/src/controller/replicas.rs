@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::SHARD_REPLICAS_DEFAULT,
@@ -21,7 +22,6 @@ use crate::{
     broker::{ClusterNode, MemberState, Placement, place},
     peer::PeerHealth,
     raft::{MembershipError, RaftGroup, RaftGroups, Transport},
-    watches::ReadWatch as _,
 };
 
 /// How often to look at the shards.

@@ -15,6 +15,7 @@ use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
 };
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::{Offset, QueueId},
     limits::GROUP_CONSUMERS_MAX,
@@ -31,10 +32,7 @@ use super::{
     round::Round,
     timers::Timers,
 };
-use crate::{
-    offsets::OffsetRange,
-    planted::{Bug, is_planted},
-};
+use crate::offsets::OffsetRange;
 
 /// All groups and consumers of one shard.
 #[derive(Debug, Default)]

@@ -5,6 +5,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
 };
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
@@ -16,10 +17,7 @@ use super::{
     suspects::Suspects,
     timers::NewTimers,
 };
-use crate::{
-    offsets::{OffsetRange, OffsetRuns, OffsetSet},
-    planted::{Bug, is_planted},
-};
+use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 /// One consumer group. Every offset below `next_offset` is in exactly one state: leased, ready, in its key's queue,
 /// delayed, fresh, or not the dispatcher's (acked, dead-lettered, or being returned to the core).

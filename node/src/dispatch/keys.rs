@@ -7,12 +7,10 @@ mod backlog;
 
 use std::collections::{BTreeMap, BTreeSet, btree_map::Entry};
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::Offset;
 
-use crate::{
-    offsets::{OffsetRange, OffsetSet},
-    planted::{Bug, is_planted},
-};
+use crate::offsets::{OffsetRange, OffsetSet};
 
 /// How many messages are looked at before any consumer needs them, and in one poll. All key queues share as many,
 /// unless messages have to be watched for when they are due or expire. Each takes some 60 bytes.

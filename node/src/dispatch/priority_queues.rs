@@ -2,10 +2,9 @@
 
 use std::collections::{BTreeMap, btree_map::Entry};
 
-use crate::{
-    offsets::{OffsetRange, OffsetRuns},
-    planted::{Bug, is_planted},
-};
+use skein_node_planted::{Bug, is_planted};
+
+use crate::offsets::{OffsetRange, OffsetRuns};
 
 /// Messages with the attempts so far, the highest priority first, and the lowest offset first within a priority. Lower
 /// priorities can have a share of their own: while they wait, one in every few messages is the one with the lowest

@@ -5,6 +5,7 @@ use axum::{
     http::header::CONTENT_TYPE,
     response::IntoResponse,
 };
+use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -14,11 +15,7 @@ use super::{
         Scrape,
     },
 };
-use crate::{
-    raft::{FollowerLag, RaftGroup},
-    telemetry::Metrics,
-    watches::ReadWatch as _,
-};
+use crate::raft::{FollowerLag, RaftGroup};
 
 /// Returns all metrics in the Prometheus text format. `?queues=` gives the number of queues to report, those with the
 /// longest backlog first, or `all`. As many Kafka groups are reported.

@@ -23,14 +23,13 @@ use axum::{
     routing::{any, get},
     serve::Listener,
 };
+use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
 
 use self::management::{GuestRule, Management};
 use crate::{
     log::Log,
     raft::RaftGroup,
     service::{NodeHandles, ServiceSlot},
-    telemetry::Metrics,
-    watches::ReadWatch as _,
 };
 
 /// The state that the handlers read.

@@ -6,8 +6,7 @@ use prometheus_client::{
     encoding::{EncodeCounterValue, EncodeGaugeValue, EncodeMetric, MetricEncoder, NoLabelSet},
     metrics::MetricType,
 };
-
-use crate::telemetry::{Histogram, Metrics};
+use skein_node_env::telemetry::{Histogram, Metrics};
 
 /// The type of a metric.
 #[derive(Debug, Clone, Copy)]

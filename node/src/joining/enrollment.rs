@@ -10,6 +10,10 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use skein_node_env::{
+    Env,
+    disk::{self, Disk},
+};
 use skein_proto::{
     ids::NodeId,
     node::{EnrollNodeRequest, EnrollNodeResponse, enrollment_client::EnrollmentClient},
@@ -25,8 +29,6 @@ use crate::{
     broker::NodeAddresses,
     config::{NodeConfig, TlsConfig},
     datadir::DataDirError,
-    disk::{self, Disk},
-    env::Env,
     pki::{Certificate, Host, JoinToken, NodeName, PkiError, PrivateKey, files},
 };
 
@@ -286,8 +288,9 @@ fn failed(dir: &Path, doing: &'static str) -> impl FnOnce(io::Error) -> DataDirE
 mod tests {
     use std::{collections::BTreeSet, sync::Arc};
 
+    use skein_node_env::disk::faulty::{Fault, FaultyDisk};
+
     use super::*;
-    use crate::disk::faulty::{Fault, FaultyDisk};
 
     #[test]
     fn a_key_that_may_have_been_sent_survives_a_loss_of_power_until_it_is_recorded() {

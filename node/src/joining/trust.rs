@@ -15,12 +15,12 @@ use rustls::{
     pki_types::{CertificateDer, ServerName, UnixTime},
     server::ParsedCertificate,
 };
+use skein_node_env::Env;
 use skein_proto::node::{EnrollNodeRequest, enrollment_client::EnrollmentClient};
 use tonic::transport::Channel;
 
 use super::members::{CALL_TIMEOUT, Failure, endpoint};
 use crate::{
-    env::Env,
     peer::dial_with_config,
     pki::{Certificate, JoinToken},
     tls,

@@ -1,7 +1,8 @@
 //! The buffer in which batches are assembled, aligned as direct writes require.
 
+use skein_node_env::disk::WRITE_ALIGNMENT_BYTES;
+
 use super::format::{BLOCK_BYTES, pad_to_block};
-use crate::disk::WRITE_ALIGNMENT_BYTES;
 
 /// The size up to which a batch is filled, in bytes. Beyond a few MiB a larger write is no faster per byte, and
 /// whatever waits for the batch waits longer.

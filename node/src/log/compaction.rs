@@ -7,6 +7,7 @@ use std::{
     sync::{Arc, atomic::Ordering, mpsc},
 };
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -19,7 +20,6 @@ use super::{
     segment::{IndexPlace, Segment},
     segment_set::encode_numbers,
 };
-use crate::planted::{Bug, is_planted};
 
 /// For how many entries the needed parts are asked at a time.
 const ASKED_ENTRIES_MAX: u64 = 4096;

@@ -13,14 +13,15 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{
+    disk::{Access, Disk, DiskFile},
+    tasks,
+};
+
 use super::{
     Log,
     error::{LogFailure, Operation},
     format::{NUMBER_MAX, SegmentNumber},
-};
-use crate::{
-    disk::{Access, Disk, DiskFile},
-    tasks,
 };
 
 const SEGMENT_SUFFIX: &str = ".seg";
@@ -345,8 +346,9 @@ impl Drop for SegmentAllocator {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::disk::faulty::FaultyDisk;
+
     use super::*;
-    use crate::disk::faulty::FaultyDisk;
 
     const SEGMENT_BYTES: u64 = 2 * SHRINK_STEP_BYTES + 4096;
 

@@ -3,10 +3,10 @@
 use std::fmt;
 
 use bytes::Bytes;
+use skein_node_env::disk::WRITE_ALIGNMENT_BYTES;
 use skein_proto::ids::ShardId;
 
 use super::Entry;
-use crate::disk::WRITE_ALIGNMENT_BYTES;
 
 /// The version of the format that this program writes, and the newest that it reads.
 pub(super) const FORMAT_VERSION: u32 = 1;

@@ -7,6 +7,7 @@ use std::{path::Path, sync::Arc};
 
 use bytes::Bytes;
 pub use directory::directory;
+use skein_node_env::disk::faulty::FaultyDisk;
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -19,7 +20,6 @@ use super::{
     index_block::{self, decode_metadata, encode_metadata},
     recovery::read_record,
 };
-use crate::disk::faulty::FaultyDisk;
 
 /// The id of the log that made-up segments belong to.
 const LOG_ID: u64 = 7;

@@ -2,6 +2,7 @@
 
 use std::{io, ops::Range, path::Path, sync::Arc};
 
+use skein_node_env::disk::Disk;
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -13,7 +14,6 @@ use super::{
     segment::{FoundBatch, Segment},
     segment_scan::{find_batch, io_error, open_segment, read_known_header},
 };
-use crate::disk::Disk;
 
 /// The contents of a log.
 #[derive(Debug)]

@@ -56,14 +56,13 @@ pub use read_only::LogReader;
 use recovery::{RecoveredLog, recover};
 pub use retained::{KeptEntry, Part, Parts};
 use segment::{IndexPlace, Slot};
+use skein_node_env::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
 use skein_proto::ids::ShardId;
 use state::{Shared, State, Urgency};
 pub use verify::DamagedRecord;
 use witness::{DurableMarker, LostFile};
 pub use witness::{Lost, LostWrite};
 use writer::{ActiveSegment, SealReserve, SegmentStart, Writer};
-
-use crate::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
 
 /// The smallest segment: room for a header, some batches and an index.
 pub const SEGMENT_BYTES_MIN: u64 = 64 << 10;

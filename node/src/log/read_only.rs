@@ -3,6 +3,7 @@
 use std::{ops::Range, path::Path, sync::Arc};
 
 use bytes::Bytes;
+use skein_node_env::disk::Disk;
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -12,7 +13,6 @@ use super::{
     shard_metadata::ShardMetadata,
     state::{Shared, State},
 };
-use crate::disk::Disk;
 
 /// Reads a log. Cheap to clone. All reads block.
 #[derive(Clone)]

@@ -4,6 +4,7 @@
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 
 use bytes::Bytes;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -22,7 +23,6 @@ use super::{
     },
     writer::write_durably,
 };
-use crate::planted::{Bug, is_planted};
 
 /// The log found in a directory.
 pub(super) struct RecoveredLog {

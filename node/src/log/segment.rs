@@ -4,6 +4,7 @@ use std::{io, path::PathBuf, sync::Arc};
 
 use bytes::Bytes;
 use rustix::io::Errno;
+use skein_node_env::disk::DiskFile;
 
 use super::{
     format::{
@@ -13,7 +14,6 @@ use super::{
     index_block::{self, IndexBlock},
     positions::{Position, SegmentPositions},
 };
-use crate::disk::DiskFile;
 
 /// A segment that entries are read from. It may outlive its place in the log: a reader whose file was recycled in the
 /// meantime finds checksums that do not match.

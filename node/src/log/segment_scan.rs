@@ -2,6 +2,8 @@
 
 use std::{io, path::Path};
 
+use skein_node_env::disk::Access;
+
 use super::{
     error::{Damage, OpenError},
     files::SegmentFiles,
@@ -11,7 +13,6 @@ use super::{
     },
     segment::{FoundBatch, Segment, read_header},
 };
-use crate::disk::Access;
 
 /// How much is read at once when searching for batches after a damaged one, in bytes.
 const SEARCH_BYTES: usize = 1 << 20;

@@ -11,6 +11,7 @@ use std::{
     task::Wake,
 };
 
+use skein_node_env::{tasks, telemetry::Histogram};
 use skein_proto::ids::ShardId;
 use tokio::sync::Notify;
 
@@ -25,7 +26,6 @@ use super::{
     segment::Slot,
     shard_metadata::ShardMetadata,
 };
-use crate::{tasks, telemetry::Histogram};
 
 /// The smallest segment that a node can be configured with. From this size on, a payload may exceed half a segment.
 const NODE_SEGMENT_BYTES_MIN: u64 = 16 << 20;

@@ -11,8 +11,9 @@ use std::{
     sync::mpsc::{Receiver, channel},
 };
 
+use skein_node_env::disk::{Disk, RealDisk, faulty::FaultyDisk};
+
 use super::*;
-use crate::disk::{Disk, RealDisk, faulty::FaultyDisk};
 
 const A: ShardId = ShardId::new(1);
 const B: ShardId = ShardId::new(2);

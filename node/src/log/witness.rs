@@ -13,6 +13,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use skein_node_env::disk::{self, Access, Disk, DiskFile};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -26,7 +27,6 @@ use super::{
     segment_scan::io_error,
     writer::write_durably,
 };
-use crate::disk::{self, Access, Disk, DiskFile};
 
 const MARKER_FILE: &str = "witness";
 const LOST_FILE: &str = "lost-write.json";
@@ -231,14 +231,14 @@ mod tests {
     use std::{fs, sync::mpsc};
 
     use bytes::Bytes;
-
-    use super::*;
-    use crate::{
+    use skein_node_env::{
         clock::Clock,
         disk::{RealDisk, faulty::FaultyDisk},
-        log::{Entry, Log, LogOptions},
         random::Random,
     };
+
+    use super::*;
+    use crate::log::{Entry, Log, LogOptions};
 
     const SHARD: ShardId = ShardId::new(1);
     const OTHER: ShardId = ShardId::new(2);

@@ -8,6 +8,10 @@ use std::{
     thread,
 };
 
+use skein_node_env::{
+    clock::Clock,
+    disk::{DirLock, DiskFile},
+};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -24,10 +28,6 @@ use super::{
     segment_set::RUN_BYTES,
     state::{Item, Shared},
     witness::DurableMarker,
-};
-use crate::{
-    clock::Clock,
-    disk::{DirLock, DiskFile},
 };
 
 /// The state of the writer thread.

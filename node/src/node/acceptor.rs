@@ -9,6 +9,10 @@ mod tests;
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use futures::{Stream, stream};
+use skein_node_env::{
+    net::{Coalescing, Listener, Socket, coalesce},
+    tasks,
+};
 use tokio::{
     sync::mpsc,
     time::{self, Instant},
@@ -22,11 +26,7 @@ use super::{
     opening::{Encryption, Opener},
     pending::{Pending, PendingPool},
 };
-use crate::{
-    env::net::{Coalescing, Listener, Socket, coalesce},
-    tasks,
-    tls::{NodeTls, Protocol},
-};
+use crate::tls::{NodeTls, Protocol};
 
 /// The pause after a connection could not be accepted, for example because the whole system has no file left.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);

@@ -12,6 +12,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{net::ConnectionInfo, telemetry::LogLimit};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{self, Instant},
@@ -19,7 +20,6 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::pending::Pending;
-use crate::{env::net::ConnectionInfo, telemetry::LogLimit};
 
 /// How long a connection stays open when no more is read from it and all its calls have been answered: time for the
 /// client to read why they were refused. Further calls on it would hang.

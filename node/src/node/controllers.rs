@@ -2,21 +2,18 @@
 
 use std::sync::Arc;
 
+use skein_node_env::{clock::Clock, free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
 use tokio::sync::{mpsc, watch};
 
 use super::{NodeFailure, local::LocalNode};
 use crate::{
-    clock::Clock,
     controller::{
         self, Activities, LeaderBalance, LevelReconciler, MemberListReconciler, ReachableSince,
         ReplicaReconciler,
     },
     datadir::NodeIdentity,
-    free_space::DiskState,
     peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth},
     raft::{FastFailover, RaftGroups, Transport},
-    tasks::TaskGroup,
-    watches::ReadWatch as _,
 };
 
 /// The most dead nodes whose shards wait for new leaders.

@@ -10,11 +10,11 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use skein_node_env::tasks;
 use tokio::sync::{Notify, oneshot};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::pending::Pending;
-use crate::tasks;
 
 /// After so many handshakes other tasks run: a few milliseconds with an RSA key.
 const BURST: usize = 4;

@@ -3,6 +3,12 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, getrlimit};
+use skein_node_env::{
+    Env,
+    net::{Listener, ListenerRole},
+    tasks::{self, TaskGroup},
+    telemetry::Metrics,
+};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::server::Connected as _;
@@ -18,16 +24,10 @@ use super::{
 };
 use crate::{
     config::NodeConfig,
-    env::{
-        Env,
-        net::{Listener, ListenerRole},
-    },
     http::{self as monitoring, HttpState},
     listener::{amqp::AmqpListener, http::HttpApi, kafka::KafkaListener},
     peer::Identity,
     service::{ServiceSlot, listener::IncomingConnection},
-    tasks::{self, TaskGroup},
-    telemetry::Metrics,
     tls::{NodeTls, Protocol},
 };
 

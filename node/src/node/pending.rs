@@ -10,13 +10,12 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::telemetry::LogLimit;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{self, Instant},
 };
 use tokio_util::sync::CancellationToken;
-
-use crate::telemetry::LogLimit;
 
 /// How long a connection is safe from newer ones: some round trips, so that a peer can make its call, and a probe gets
 /// its greeting, however small the pool is.
@@ -143,8 +142,9 @@ impl Entries {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::tasks;
+
     use super::*;
-    use crate::tasks;
 
     /// Enters the pool, and leaves it when the token is cancelled, as a connection does.
     async fn connect(pool: &PendingPool, host: u8) -> CancellationToken {

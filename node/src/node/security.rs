@@ -1,11 +1,10 @@
 //! Loads a node's certificates when it starts, and keeps them current.
 
+use skein_node_env::{Env, tasks::TaskGroup};
 use skein_proto::ids::NodeId;
 
 use crate::{
     config::NodeConfig,
-    env::Env,
-    tasks::TaskGroup,
     tls::{NodeTls, TlsError},
 };
 

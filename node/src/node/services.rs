@@ -4,6 +4,7 @@ mod gate;
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::{net::ListenerRole, telemetry::LogLimit, watches::UpdateWatch as _};
 use skein_proto::{
     DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
@@ -22,15 +23,12 @@ use self::gate::Gate;
 use super::acceptor::Acceptor;
 use crate::{
     broker::{Catalog, MemberState},
-    env::net::ListenerRole,
     listener::grpc,
     peer::{
         Identity, IdentityCheck, PeerService,
         forward::{FRAMES_BYTES_MAX, ForwardService},
     },
     service::{NodeHandles, Service, ServiceLimits, ServiceSlot},
-    telemetry::LogLimit,
-    watches::UpdateWatch as _,
 };
 
 /// How often to check that a silent connection is still alive.
@@ -178,6 +176,13 @@ mod tests {
     use std::convert::Infallible;
 
     use futures::future;
+    use skein_node_env::{
+        net::{
+            ConnectionInfo, Network,
+            memory::{MemoryNetwork, REMOTE_ADDR},
+        },
+        tasks,
+    };
     use skein_proto::{
         features::FeatureLevel,
         ids::NodeId,
@@ -188,16 +193,11 @@ mod tests {
 
     use super::*;
     use crate::{
-        env::net::{
-            ConnectionInfo, Network,
-            memory::{MemoryNetwork, REMOTE_ADDR},
-        },
         node::{
             acceptor::{ListenerKind, PendingLimits},
             connection_limit::{ConnectionLimit, Slots},
         },
         peer::{Members, NodeVersion, dial},
-        tasks,
     };
 
     #[tokio::test]

@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::{tasks::TaskGroup, telemetry::Metrics};
 use skein_proto::ids::NodeId;
 use tonic_health::server::HealthReporter;
 
@@ -14,8 +15,6 @@ use crate::{
     log::Log,
     service::{NodeHandles, Service, ServiceSlot},
     shard::InternalClient,
-    tasks::TaskGroup,
-    telemetry::Metrics,
 };
 
 /// How long a new cluster waits for its first administrator before it answers clients all the same.

@@ -3,6 +3,12 @@
 
 use std::{net::SocketAddr, path::Path};
 
+use skein_node_env::{
+    clock::{Clock, TimeSource},
+    disk::{FreeSpace, faulty::FaultyDisk},
+    net::{Network, memory::MemoryNetwork},
+    random::Random,
+};
 use skein_proto::broker::{
     CreateQueueRequest, GetClusterRequest, Message, MessageBatch, ReceiveRequest, SendRequest,
     broker_client::BrokerClient, cluster_client::ClusterClient, queues_client::QueuesClient,
@@ -14,13 +20,7 @@ use tonic::{
 };
 
 use super::*;
-use crate::{
-    clock::{Clock, TimeSource},
-    disk::{FreeSpace, faulty::FaultyDisk},
-    env::net::{Network, memory::MemoryNetwork},
-    peer::dial,
-    random::Random,
-};
+use crate::peer::dial;
 
 /// A condition that has not come true by then never will.
 const LIMIT: Duration = Duration::from_secs(60);

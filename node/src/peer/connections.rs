@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{Env, telemetry::LogLimit, watches::ReadWatch as _};
 use skein_proto::{
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
@@ -23,10 +24,7 @@ use tonic::{
 use super::{Identity, dial::Dialer, identity_check::IdentityStamp, probe};
 use crate::{
     broker::NodeAddresses,
-    env::Env,
-    telemetry::LogLimit,
     tls::{self, NodeTls},
-    watches::ReadWatch as _,
 };
 
 /// A peer that does not accept a connection within this time is down, or might as well be.

@@ -10,6 +10,10 @@ use std::{
 use futures::{FutureExt as _, future::BoxFuture};
 use hyper_util::rt::TokioIo;
 use rustls::ClientConfig;
+use skein_node_env::{
+    net::{Coalescing, Network, Socket, coalesce},
+    telemetry::LogLimit,
+};
 use skein_proto::ids::NodeId;
 use tokio::time;
 use tonic::{
@@ -17,11 +21,7 @@ use tonic::{
     transport::{Channel, Endpoint, Uri},
 };
 
-use crate::{
-    env::net::{Coalescing, Network, Socket, coalesce},
-    telemetry::LogLimit,
-    tls::{self, NodeTls},
-};
+use crate::tls::{self, NodeTls};
 
 /// As long as keepalive takes to close a connection in plain text. A frozen node accepts connections and makes no
 /// handshake: the failure detector, which waits less, must see that as silence and not as a refusal.
@@ -132,6 +132,7 @@ impl Service<Uri> for Dialer {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::net::memory::MemoryNetwork;
     use skein_proto::{
         peer::{HelloRequest, peer_client::PeerClient},
         status::was_never_sent,
@@ -139,12 +140,9 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::{
-        env::net::memory::MemoryNetwork,
-        tls::{
-            Protocol,
-            testing::{Files, IssuedCertificate},
-        },
+    use crate::tls::{
+        Protocol,
+        testing::{Files, IssuedCertificate},
     };
 
     const TIMEOUT: Duration = Duration::from_secs(1);

@@ -12,6 +12,11 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{
+    clock::Clock,
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -25,12 +30,7 @@ use super::{
     Connections, Identity, NodeVersion, convert, identity_check,
     probe::{self, ProbeResult},
 };
-use crate::{
-    clock::Clock,
-    raft::RaftGroups,
-    tasks,
-    watches::{ReadWatch as _, UpdateWatch as _},
-};
+use crate::raft::RaftGroups;
 
 /// How often a node sends a heartbeat to its peers.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

@@ -11,6 +11,7 @@ use std::{
 };
 
 use futures::{Stream, StreamExt as _};
+use skein_node_env::tasks;
 use skein_proto::{
     ids::NodeId,
     peer::{AppendEachRequest, AppendEachResponse, AppendRequest as AppendMessage, AppendResponse},
@@ -22,12 +23,9 @@ use tokio::{
 use tonic::Streaming;
 
 use super::{Connections, convert, transport::CALL_TIMEOUT};
-use crate::{
-    raft::{
-        TransportError,
-        wire::{AppendRequest, AppendResult},
-    },
-    tasks,
+use crate::raft::{
+    TransportError,
+    wire::{AppendRequest, AppendResult},
 };
 
 /// The most appends that wait to be sent to one peer, and the most that wait for its answers. Each shard has one append

@@ -5,15 +5,13 @@
 //! would cost confirmed messages. So would a replica that applies entries of a feature level that it does not support:
 //! calls from and to a node that is too old for the cluster are refused as well.
 
+use skein_node_env::watches::ReadWatch as _;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::watch;
 use tonic::{Request, Status, codegen::http::HeaderMap, metadata::MetadataValue, service::Interceptor};
 
 use super::Identity;
-use crate::{
-    planted::{Bug, is_planted},
-    watches::ReadWatch as _,
-};
 
 const CLUSTER: &str = "skein-cluster-id";
 const TARGET: &str = "skein-target-node-id";

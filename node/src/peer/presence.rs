@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
+use skein_node_env::clock::Clock;
 use skein_proto::ids::NodeId;
 use tokio::sync::{mpsc, watch};
 
 use super::{Connections, Dismissal, FailureDetector, PeerHealth};
-use crate::{clock::Clock, raft::RaftGroups};
+use crate::raft::RaftGroups;
 
 /// Watches the other nodes.
 #[deprecated(note = "use `FailureDetector`")]

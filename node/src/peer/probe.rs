@@ -6,12 +6,11 @@
 
 use std::time::Duration;
 
+use skein_node_env::net::{Network, Socket};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     time,
 };
-
-use crate::env::net::{Network, Socket};
 
 /// What an HTTP/2 client sends first: the connection preface, and a SETTINGS frame without settings.
 const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
@@ -70,12 +69,12 @@ pub(super) async fn probe(
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::net::{Tcp, memory::MemoryNetwork};
     use tokio::net::TcpListener;
     use tokio_stream::wrappers::TcpListenerStream;
     use tonic::{service::Routes, transport::Server};
 
     use super::*;
-    use crate::env::net::{Tcp, memory::MemoryNetwork};
 
     const LIMIT: Duration = Duration::from_secs(10);
 

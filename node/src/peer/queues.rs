@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     peer::{LookAtPartitionRequest, WaitOpenRequest},
 };
 
 use super::{Connections, convert};
-use crate::{broker::PartitionProgress, tasks::boxed};
+use crate::broker::PartitionProgress;
 
 /// How long to wait for an answer before the caller asks again.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);

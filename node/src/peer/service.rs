@@ -6,6 +6,12 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream, stream::BoxStream};
+use skein_node_env::{
+    clock::Clock,
+    free_space::DiskState,
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, QueueId, ShardId},
@@ -25,15 +31,9 @@ use super::{
     Members, NodeVersion, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats, identity_check,
     snapshots,
 };
-use crate::{
-    clock::Clock,
-    free_space::DiskState,
-    raft::{
-        NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
-        wire::{AppendResult, LeaderStatus, SnapshotPiece},
-    },
-    tasks,
-    watches::{ReadWatch as _, UpdateWatch as _},
+use crate::raft::{
+    NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
+    wire::{AppendResult, LeaderStatus, SnapshotPiece},
 };
 
 /// Who this node is, as it tells its peers.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{
     ids::{NodeId, ShardId},
     peer,
@@ -27,7 +28,6 @@ use crate::{
             VoteRequest, VoteResponse,
         },
     },
-    watches::ReadWatch as _,
 };
 
 /// How long to wait for the answer to a call. By default, followers wait about as long before they elect another

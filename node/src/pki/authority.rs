@@ -6,10 +6,10 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyUsagePurpose, SanType,
 };
+use skein_node_env::Env;
 use time::OffsetDateTime;
 
 use super::{Certificate, Host, NodeName, PkiError, PrivateKey, PublicKey, names::SCHEME};
-use crate::env::Env;
 
 /// How long a generated CA is valid: replacing it means visiting every client.
 pub const CA_DAYS: u32 = 3_650;

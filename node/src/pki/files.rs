@@ -2,7 +2,7 @@
 
 use std::{io, path::Path};
 
-use crate::{disk, env::Env};
+use skein_node_env::{Env, disk};
 
 /// The certificates of the CAs that sign those of nodes.
 pub const CA: &str = "ca.crt";

@@ -9,6 +9,7 @@ use std::{
 use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use skein_client::{BackupSummary, BackupWriter};
+use skein_node_env::{clock::Clock, random::Random};
 use skein_proto::{
     broker::{BackupHead, ShardSummary},
     ids::ShardId,
@@ -16,11 +17,7 @@ use skein_proto::{
 };
 
 use super::stopped::{self, StoppedDir};
-use crate::{
-    clock::Clock,
-    raft::{Remedy, ReplayedShard, Section},
-    random::Random,
-};
+use crate::raft::{Remedy, ReplayedShard, Section};
 
 /// The last time that RFC 3339 can say, in milliseconds since the Unix epoch.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;

@@ -8,13 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_env::Env;
 use skein_proto::ids::NodeId;
 
 use super::credentials::{cluster_name, make_dir, write_secret, write_text};
-use crate::{
-    env::Env,
-    pki::{self, Authority, Certificate, Host, NodeName, PrivateKey, files},
-};
+use crate::pki::{self, Authority, Certificate, Host, NodeName, PrivateKey, files};
 
 /// What `skein-node certificate` takes.
 #[derive(clap::Args)]

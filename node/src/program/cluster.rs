@@ -15,13 +15,13 @@ use std::{
 use anyhow::{Context as _, bail};
 use rustix::process::{Pid, Signal, kill_process};
 use skein_client::{Client, Tls};
+use skein_node_env::Env;
 
 use self::protocol_port::ProtocolPort;
 use super::{
     credentials::{AdminLogin, ClusterFile, Credentials, NodeEntry, PASSWORD_FILE, sections},
     init::{AMQP_PORT, KAFKA_PORT},
 };
-use crate::env::Env;
 
 /// The directory with the certificates and the admin's password of a secure cluster.
 const SECRETS_DIR: &str = "secrets";
@@ -111,7 +111,10 @@ impl LocalCluster {
         }
         let temporary = dir.is_none();
         let dir = dir.map_or_else(
-            || std::env::temp_dir().join(format!("skein-{:016x}", crate::random::Random::real().u64())),
+            || {
+                std::env::temp_dir()
+                    .join(format!("skein-{:016x}", skein_node_env::random::Random::real().u64()))
+            },
             Path::to_owned,
         );
         fs::create_dir_all(&dir).with_context(|| format!("{} cannot be made", dir.display()))?;

@@ -4,13 +4,10 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use serde::Serialize;
+use skein_node_env::{Env, disk};
 use skein_proto::ids::NodeId;
 
-use crate::{
-    disk,
-    env::Env,
-    pki::{self, Authority, Host, NodeName, PrivateKey, files},
-};
+use crate::pki::{self, Authority, Host, NodeName, PrivateKey, files};
 
 /// The first user.
 pub(super) const ADMIN: &str = "admin";

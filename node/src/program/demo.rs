@@ -10,6 +10,7 @@ use anyhow::{Context as _, bail};
 use bytes::Bytes;
 use serde::Serialize;
 use skein_client::{Client, Message, QueueSettings, ShardId};
+use skein_node_env::{Env, clock::Clock, tasks, watches::UpdateWatch as _};
 use tokio::{sync::watch, task::JoinHandle};
 
 use self::{
@@ -18,7 +19,6 @@ use self::{
     screen::Screen,
 };
 use super::cluster::{LocalCluster, Ports};
-use crate::{clock::Clock, env::Env, tasks, watches::UpdateWatch as _};
 
 const QUEUE: &str = "demo";
 const GROUP: &str = "demo";

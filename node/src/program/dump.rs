@@ -9,11 +9,11 @@ use std::{
 };
 
 use anyhow::{Context as _, anyhow, bail};
+use skein_node_env::disk::{Disk, RealDisk};
 use skein_proto::ids::ShardId;
 
 use super::stopped::{self, CheckpointCopy};
 use crate::{
-    disk::{Disk, RealDisk},
     log::{self, Inspection, RecordReport, SegmentReport, ShardReport, ShardShare},
     raft::SavedStates,
 };

@@ -13,13 +13,12 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::client::legacy::Error as ClientError;
 use rustls::ClientConfig;
+use skein_node_env::{clock::Clock, disk};
 use skein_proto::ids::NodeId;
 
 use super::http_client::Connector;
 use crate::{
-    clock::Clock,
     config::NodeConfig,
-    disk,
     tls::{self, pem},
 };
 
@@ -170,8 +169,9 @@ mod tests {
         net::TcpListener,
     };
 
+    use skein_node_env::tasks;
+
     use super::*;
-    use crate::tasks;
 
     /// Asks a server that answers with these bytes.
     fn asked(answer: &'static str) -> Result<String, String> {

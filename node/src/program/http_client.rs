@@ -16,12 +16,10 @@ use hyper_util::{
     rt::{TokioExecutor, TokioIo},
 };
 use rustls::ClientConfig;
+use skein_node_env::net::{Network as _, Socket, Tcp};
 use tonic::codegen::Service;
 
-use crate::{
-    env::net::{Network as _, Socket, Tcp},
-    tls,
-};
+use crate::tls;
 
 /// Callers have a timeout for their whole request, too.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

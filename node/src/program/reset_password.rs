@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_env::Env;
 use skein_proto::{
     ids::NodeId,
     limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX},
@@ -22,7 +23,6 @@ use crate::{
         recovery::{self, INITIAL_ADMIN, ResetFile, ResetRequest},
     },
     config::NodeConfig,
-    env::Env,
 };
 
 /// How often to look whether the node is done.

@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use skein_node_env::{Env, tasks};
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
@@ -22,9 +23,7 @@ use super::unconfigured::UnconfiguredOptions;
 use crate::{
     checkpoint::Checkpoints,
     config::{Guest, NodeConfig},
-    env::Env,
     node::{Node, NodeFailure, StartError},
-    tasks,
 };
 
 /// The number of open files that the log of a large disk may need, with segments of the usual size.

@@ -8,16 +8,18 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use skein_node_env::{
+    disk::{DirLock, Disk as _, RealDisk},
+    random::Random,
+};
 use skein_proto::ids::{QueueId, ShardId};
 
 use crate::{
     broker::{CatalogQueueRecord, Record, RecordKey},
     checkpoint::Checkpoints,
     datadir::NodeIdentity,
-    disk::{DirLock, Disk as _, RealDisk},
     log::LogReader,
     raft::{FrozenState, ReplayedShard, StoppedNode},
-    random::Random,
 };
 
 /// A data directory, in which no node can start while this lives.

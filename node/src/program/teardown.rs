@@ -13,8 +13,7 @@ use std::{
 };
 
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
-
-use crate::platform::USES_LINUX_CALLS;
+use skein_node_env::platform::USES_LINUX_CALLS;
 
 /// What `ps` and `top` call the second process.
 const NAME: &CStr = c"skein-teardown";

@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_env::Env;
 
 use super::{
     credentials::write_text,
@@ -18,7 +19,6 @@ use super::{
 use crate::{
     config::NodeConfig,
     datadir::DataDir,
-    env::Env,
     pki::{Host, JoinToken},
 };
 

@@ -6,6 +6,10 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::{
+    tasks,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use tokio::{
     sync::{Semaphore, watch},
     time::{self, Instant},
@@ -15,10 +19,6 @@ use super::{
     adapter::handle::RaftHandle,
     error::GroupFailure,
     state::frozen::{FrozenError, FrozenState},
-};
-use crate::{
-    tasks,
-    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// How long removals pause for a backup that does not go on. Saving the checkpoints of all shards takes far less.

@@ -12,6 +12,14 @@ use futures::{
     Stream, StreamExt as _,
     stream::{self, BoxStream},
 };
+use skein_node_env::{
+    clock::Clock,
+    free_space::DiskState,
+    tasks,
+    tasks::boxed,
+    telemetry::{Histogram, TraceId},
+    watches::ReadWatch as _,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -50,13 +58,6 @@ use super::{
         AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
         SnapshotPiece, TransferRequest, VoteRequest, VoteResponse,
     },
-};
-use crate::{
-    clock::Clock,
-    free_space::DiskState,
-    tasks::{self, boxed},
-    telemetry::{Histogram, TraceId},
-    watches::ReadWatch as _,
 };
 
 /// How long a proposal waits for a quorum to acknowledge a new leader, for which it has just voted.

@@ -12,16 +12,16 @@ mod segment_pool;
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
+use skein_node_env::{
+    clock::{Clock, millis},
+    free_space::DiskState,
+    watches::ReadWatch as _,
+};
 use tokio::sync::watch;
 
 use self::compaction::{Compactor, Pressure};
 use super::{error::GroupFailure, group::RaftGroup, state::damage::Repairs};
-use crate::{
-    clock::{Clock, millis},
-    free_space::DiskState,
-    log::{Log, LogFailure},
-    watches::ReadWatch as _,
-};
+use crate::log::{Log, LogFailure};
 
 /// A checkpoint is saved after this many bytes of applied entries. A restart replays at most about that many.
 const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;

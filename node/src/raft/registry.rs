@@ -11,6 +11,9 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{
+    clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
+};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{mpsc, watch},
@@ -39,12 +42,7 @@ use super::{
 use crate::{
     broker::{Catalog, MemberState, Placement},
     checkpoint::CheckpointError,
-    clock::Clock,
-    free_space::DiskState,
     log::Log,
-    tasks::{self, boxed},
-    telemetry::Histogram,
-    watches::ReadWatch as _,
 };
 
 /// If the groups take longer than this to start, one of them waits for other nodes to repair its log, and they may wait

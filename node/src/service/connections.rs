@@ -4,6 +4,7 @@ use futures::{
     FutureExt as _,
     future::{self, BoxFuture},
 };
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -14,13 +15,9 @@ use super::{
     Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::OpenNamespace,
     resolver::Resolver, shards::LocalShards,
 };
-use crate::{
-    auth::{
-        Credentials,
-        scram::{Challenge, Mechanism},
-    },
-    tasks::boxed,
-    watches::ReadWatch as _,
+use crate::auth::{
+    Credentials,
+    scram::{Challenge, Mechanism},
 };
 
 /// A connection that has been admitted to its namespace.

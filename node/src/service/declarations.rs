@@ -1,13 +1,14 @@
 //! The calls of `Declarations` that need more than a rule of the guard: reserved names, and exclusive queues.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     names::{self, RESERVED_PREFIX},
     node::{self, Reason},
 };
 
 use super::{Error, ErrorKind, RequestContext, Service, guard::Localize as _, resolver::Resolver};
-use crate::{broker::Catalog, tasks::boxed};
+use crate::broker::Catalog;
 
 impl Service {
     /// Serves a [`node::DeclareQueueRequest`].

@@ -2,13 +2,13 @@
 
 use std::time::Duration;
 
+use skein_node_env::watches::ReadWatch as _;
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
 use super::{Error, ErrorKind, errors};
-use crate::watches::ReadWatch as _;
 
 /// How long a session goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(30);

@@ -5,17 +5,15 @@ use std::{
     sync::Arc,
 };
 
+use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
 use super::{Admission, RoutingTables};
 use crate::{
-    clock::Clock,
-    free_space::DiskState,
     peer::{Connections, LevelSurvey, PeerHealth},
     raft::{RaftGroups, Transport},
     shard::ShardServers,
-    watches::ReadWatch as _,
 };
 
 /// Descriptions of the replica changes in progress, per shard.

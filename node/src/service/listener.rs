@@ -3,15 +3,13 @@
 use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
+use skein_node_env::net::{ConnectionInfo, Socket};
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
-use crate::{
-    env::net::{ConnectionInfo, Socket},
-    service::{Error, ErrorKind, ServiceSlot},
-};
+use crate::service::{Error, ErrorKind, ServiceSlot};
 
 /// How long a step waits for a node that starts, or for an election, and how often it is tried.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -45,6 +45,8 @@ mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
+use skein_node_env::{tasks::boxed, telemetry::Metrics};
+
 pub use self::{
     admin::ListedConnection,
     admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
@@ -72,7 +74,7 @@ use self::{
     redrive::Rounds,
     router::Router,
 };
-use crate::{auth::Authenticator, config::AuthConfig, tasks::boxed, telemetry::Metrics};
+use crate::{auth::Authenticator, config::AuthConfig};
 pub use crate::{broker::Traffic, config::ServiceLimits};
 
 /// All calls of one node. Its parts are private, so that no listener gets around the guard.

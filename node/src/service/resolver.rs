@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     limits, names,
@@ -16,8 +17,6 @@ use super::{Error, NodeHandles, errors};
 use crate::{
     broker::{Catalog, CatalogQueue, Settings},
     raft::{self, RaftGroups, Transport},
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.

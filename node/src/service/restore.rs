@@ -8,6 +8,7 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use skein_node_env::{tasks, tasks::boxed};
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -31,7 +32,6 @@ use crate::{
     broker::{BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard},
     peer::forward::ProposeRestoreResponse,
     raft::Proposed,
-    tasks::{self, boxed},
 };
 
 /// The most sections that a restore is told of: more than a cluster has shards.

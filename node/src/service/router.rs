@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
@@ -15,8 +16,6 @@ use super::{
 use crate::{
     peer::{PeerHealth, forward::Forwarder},
     raft::RaftGroups,
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// How long a call waits for a shard to have a leader: longer than a failover takes. An election that relies on timers

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{GroupId, NodeId, ShardId};
 
 use super::{
@@ -13,8 +14,6 @@ use crate::{
     broker::{Command, Outcome, Queue, Settings},
     raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups},
     shard::{DeliveryHandle, ShardServer, ShardServers},
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// The shards on this node. Cheap to clone.

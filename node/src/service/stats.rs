@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
     node::{Group, Overflow, Queue, QueueSettings},
 };
 
 use super::{NodeHandles, admin::LocalView, resolver::Resolver};
-use crate::{
-    broker::{self, DropCounts, GroupTraffic, Traffic},
-    tasks::boxed,
-};
+use crate::broker::{self, DropCounts, GroupTraffic, Traffic};
 
 /// Stats of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]

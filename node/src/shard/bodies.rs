@@ -9,6 +9,8 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use skein_kafka::records;
+use skein_node_env::tasks;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
     limits::BATCH_BYTES_MAX,
@@ -22,9 +24,7 @@ use crate::{
     broker::{BlockSlice, Shard},
     log::{KeptEntry, Log, Part, ReadError},
     offsets::OffsetRange,
-    planted::{Bug, is_planted},
     raft::RaftGroup,
-    tasks,
 };
 
 /// How much a stream reads from disk at once, in bytes: messages published one after the other lie near each other.

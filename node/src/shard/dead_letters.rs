@@ -16,6 +16,8 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
+use skein_node_env::telemetry::LogLimit;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     broker::Message,
     dead_letter,
@@ -41,9 +43,7 @@ use crate::{
     batch,
     broker::{BlockSlice, Command, DeadLetter, DeadLetterReason, DeadLetterRoute, QueueChange},
     dispatch::GroupKey,
-    planted::{Bug, is_planted},
     raft::{ProposeError, Proposed, RaftGroup},
-    telemetry::LogLimit,
 };
 
 /// The pause after a failed publish; a dead-letter queue without a leader gets one within a second or two.

@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use skein_node_env::tasks;
 use skein_proto::{ids::QueueId, names};
 use tokio::time;
 
@@ -14,7 +15,6 @@ use super::internal_client::InternalClient;
 use crate::{
     broker::{Queue, Shard},
     raft::RaftGroup,
-    tasks,
 };
 
 /// No more timers go off while this many queues are being retired or deleted: about one entry of the catalog.

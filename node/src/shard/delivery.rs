@@ -28,6 +28,12 @@ use futures::{
     future::{self, BoxFuture},
     stream::FuturesUnordered,
 };
+use skein_node_env::{
+    clock::{Clock, millis},
+    random::Random,
+    tasks,
+    telemetry::TRACES,
+};
 use skein_proto::{
     ids::{Offset, QueueId},
     limits::GROUP_CONSUMERS_LISTED_MAX,
@@ -64,15 +70,11 @@ use super::{
 };
 use crate::{
     broker::{self, Command, Event, Shard},
-    clock::{Clock, millis},
     dispatch::{
         Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption,
     },
     offsets::{OffsetRange, OffsetSet},
     raft::RaftGroup,
-    random::Random,
-    tasks,
-    telemetry::TRACES,
 };
 
 /// The most requests queued for the delivery task. Further callers wait in order, so any number of consumers fit.

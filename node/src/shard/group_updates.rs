@@ -3,16 +3,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::QueueId;
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
-use crate::{
-    dispatch::{ConsumerId, GroupKey},
-    watches::ReadWatch as _,
-};
+use crate::dispatch::{ConsumerId, GroupKey};
 
 /// The shortest time between two updates of the size to one consumer.
 const SIZE_INTERVAL_MIN: Duration = Duration::from_millis(100);
@@ -179,10 +177,10 @@ mod tests {
     };
 
     use futures::FutureExt as _;
+    use skein_node_env::tasks;
     use skein_proto::ids::GroupId;
 
     use super::*;
-    use crate::tasks;
 
     const KEY: GroupKey = GroupKey { queue: QueueId::new(1), group: GroupId::new(1) };
 

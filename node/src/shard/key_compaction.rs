@@ -13,6 +13,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
+use skein_node_env::{
+    clock::{Clock, millis},
+    random::Random,
+    tasks,
+};
 use skein_proto::{
     ids::{Offset, QueueId},
     names,
@@ -30,11 +35,8 @@ use super::bodies::{Bodies, BodyError, BodyReader};
 use crate::{
     batch::{self, Fields},
     broker::{ActiveSegment, BlockSlice, Command, Outcome, Queue, QueueChange},
-    clock::{Clock, millis},
     offsets::OffsetRange,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
-    random::Random,
-    tasks,
 };
 
 /// The most passes on a node at once, so that one long pass does not hold up all shards.

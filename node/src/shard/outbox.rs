@@ -307,7 +307,7 @@ mod tests {
         let (sender, mut outbox) = outbox(ConsumerId::new(1), mpsc::unbounded_channel().0);
         let shared = Arc::clone(&outbox.shared);
         assert_eq!(shared.lock().items.capacity(), 0);
-        let receiver = crate::tasks::spawn(async move {
+        let receiver = skein_node_env::tasks::spawn(async move {
             let mut items = Vec::new();
             while let count @ 1.. = outbox.receive(&mut items, 30).await {
                 assert!(count <= 30);

@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_env::clock::Clock;
 use skein_proto::names;
 use tokio::time;
 
 use crate::{
     broker::{Command, DropReason, Group, Loss, Queue},
-    clock::Clock,
     raft::{Proposed, RaftGroup},
 };
 

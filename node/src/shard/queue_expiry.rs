@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_proto::{ids::QueueId, names};
 use tokio::{sync::watch, time};
 
@@ -9,7 +10,6 @@ use super::internal_client::{InternalClient, InternalClientError};
 use crate::{
     broker::{Command, Outcome, Queue},
     raft::{CommandOutcome, Proposed, RaftGroup},
-    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The queues that expire when they are unused, and since when they have been unused.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_env::{clock::Clock, random::Random, tasks, tasks::boxed, watches::UpdateWatch as _};
 use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
@@ -17,12 +18,8 @@ use super::{
 };
 use crate::{
     broker::{Command, Outcome, Position, Shard},
-    clock::Clock,
     log::Log,
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
-    random::Random,
-    tasks::{self, boxed},
-    watches::UpdateWatch as _,
 };
 
 /// The pause before asking again whether this node leads: a new leader needs one round trip to a quorum.

@@ -9,6 +9,7 @@ use rustls::{
     server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier, danger::ClientCertVerifier},
     sign::{CertifiedKey, SingleCertAndKey},
 };
+use skein_node_env::clock::Clock;
 use skein_proto::ids::NodeId;
 
 use super::{
@@ -18,7 +19,7 @@ use super::{
     pem,
     verify::{self, NodeVerifier, PROVIDER},
 };
-use crate::{clock::Clock, pki::NodeName};
+use crate::pki::NodeName;
 
 /// Who is at the other end of an accepted connection, as far as TLS proves it.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -2,8 +2,9 @@
 
 use std::{io, path::Path};
 
+use skein_node_env::disk::{self, Access, Disk};
+
 use super::{TlsConfig, TlsError};
-use crate::disk::{self, Access, Disk};
 
 /// Several times the bundle of all public CAs.
 const FILE_BYTES_MAX: usize = 1 << 20;

@@ -9,9 +9,8 @@ use std::{
 };
 
 use bytes::{Buf as _, BytesMut};
+use skein_node_env::net::Socket;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
-
-use crate::env::net::Socket;
 
 /// Four records of the largest size.
 const BUFFER_BYTES: usize = 64 << 10;

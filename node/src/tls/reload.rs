@@ -5,6 +5,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::tasks;
 use tokio::time::{self, Instant};
 
 use super::{
@@ -12,7 +13,6 @@ use super::{
     credentials::Credentials,
     files::{self, Contents},
 };
-use crate::tasks;
 
 /// How often the files are read. They are a few KiB in the page cache.
 const READ_EVERY: Duration = Duration::from_secs(1);

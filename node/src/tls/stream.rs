@@ -4,6 +4,7 @@ use std::{io, net::Ipv4Addr, sync::Arc, time::Duration};
 
 use bytes::BytesMut;
 use rustls::{ClientConfig, ServerConfig, pki_types::ServerName};
+use skein_node_env::net::Socket;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     time,
@@ -11,7 +12,6 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, TlsConnector, client, server};
 
 use super::read_ahead::ReadAhead;
-use crate::env::net::Socket;
 
 /// The encrypted bytes that a caller may have waiting, and so the most of one system call. Accepted connections are
 /// many, and keep the 64 KiB of rustls.

@@ -7,15 +7,16 @@ use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, SanType,
 };
+use skein_node_env::{
+    Env,
+    clock::Clock,
+    disk::{self, faulty::FaultyDisk},
+    net::memory::MemoryNetwork,
+    random::Random,
+};
 use skein_proto::ids::NodeId;
 
 use super::{NodeTls, TlsConfig, TlsError, TlsMode};
-use crate::{
-    clock::Clock,
-    disk::{self, faulty::FaultyDisk},
-    env::{Env, net::memory::MemoryNetwork},
-    random::Random,
-};
 
 /// A certificate and its key, as PEM.
 #[derive(Clone)]

@@ -4,6 +4,7 @@ use std::{io::Write as _, process::Command};
 
 use rcgen::{ExtendedKeyUsagePurpose, date_time_ymd};
 use rustls::{SupportedProtocolVersion, version};
+use skein_node_env::{clock::Clock, disk};
 use time::OffsetDateTime;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -13,7 +14,6 @@ use super::{
     verify::{NodeVerifier, PROVIDER},
     *,
 };
-use crate::{clock::Clock, disk};
 
 const NODE_1: &str = "skein://flock/node/1";
 

@@ -15,10 +15,10 @@ use rustls::{
     server::ParsedCertificate,
     time_provider::TimeProvider,
 };
+use skein_node_env::clock::Clock;
 use skein_proto::ids::NodeId;
 
 use super::certificate::{self, Subject, time_text};
-use crate::clock::Clock;
 
 /// ring, with AES-128 first: every message is encrypted several times on its way, and that is the fastest cipher.
 pub(super) static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {

@@ -10,15 +10,15 @@ use std::{
 use jsonwebtoken::Algorithm;
 use prometheus_client::metrics::gauge::Gauge;
 use serde_json::Value;
-use tokio::sync::watch;
-
-use super::key::Key;
-use crate::{
+use skein_node_env::{
+    Env,
     disk::{Access, Disk},
-    env::Env,
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
+use tokio::sync::watch;
+
+use super::key::Key;
 
 /// How often the file is read. Comparing its bytes also notices a swapped symbolic link, as in a Kubernetes volume.
 const READ_EVERY: Duration = Duration::from_secs(1);

@@ -9,6 +9,7 @@ use ring::{
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _},
 };
 use serde_json::{Value, json};
+use skein_node_env::{Env, disk::replace_text};
 use skein_proto::features::FeatureLevel;
 use tokio::time::{advance, sleep};
 
@@ -17,8 +18,6 @@ use crate::{
     auth::Authenticator,
     broker::{AccessCommand, Catalog, Quota, Role},
     config::AuthConfig,
-    disk::replace_text,
-    env::Env,
 };
 
 /// An RSA public key, and a JWT for each algorithm that OpenSSL signed with it. ring cannot generate RSA keys.

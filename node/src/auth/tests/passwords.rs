@@ -3,6 +3,7 @@
 use std::{sync::mpsc, time::Duration};
 
 use futures::{FutureExt as _, future::join_all};
+use skein_node_env::random::Random;
 use tokio::{sync::oneshot, time::advance};
 
 use super::{Fixture, assert_invalid};
@@ -15,7 +16,6 @@ use crate::{
         throttle::Address,
     },
     broker::PasswordVerifier,
-    random::Random,
 };
 
 const WRONG: &str = "the user name or the password is wrong";

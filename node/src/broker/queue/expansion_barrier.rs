@@ -1,14 +1,11 @@
 //! The expansion barrier, which keeps keys in order while partitions are added. A partition records from which offset
 //! on it has no messages of the keys that moved.
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::Offset;
 
 use super::Queue;
-use crate::{
-    broker::Outcome,
-    offsets::OffsetRange,
-    planted::{Bug, is_planted},
-};
+use crate::{broker::Outcome, offsets::OffsetRange};
 
 /// One addition of partitions, as an older partition records it.
 ///

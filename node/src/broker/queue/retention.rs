@@ -1,5 +1,6 @@
 //! Retention: a queue drops messages that all groups have acked, or that exceed its limits.
 
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::features::FeatureLevel;
 
 use super::{
@@ -10,10 +11,7 @@ use super::{
     },
     Batch, DeadLetterReason, Group, Offset, OffsetRange, Queue,
 };
-use crate::{
-    offsets::OffsetSet,
-    planted::{Bug, is_planted},
-};
+use crate::offsets::OffsetSet;
 
 /// With more ranges of acked, dead or redriven messages than this, whole blocks count towards the limit. Looking
 /// at this many takes a few tenths of a millisecond, which a full queue would spend on each publish.

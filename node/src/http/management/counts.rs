@@ -8,6 +8,7 @@ use std::{
 };
 
 use futures::future;
+use skein_node_env::clock::Clock;
 use skein_proto::{
     names::DEFAULT_GROUP,
     node::{GetQueueRequest, Queue, QueueCounts},
@@ -15,10 +16,7 @@ use skein_proto::{
 use tokio::time;
 
 use super::{listing::PAGE_ITEMS_MAX, refusal::Refusal};
-use crate::{
-    clock::Clock,
-    service::{ErrorKind, RequestContext, Service},
-};
+use crate::service::{ErrorKind, RequestContext, Service};
 
 /// How many queues are asked for at a time.
 const AT_ONCE: usize = 64;

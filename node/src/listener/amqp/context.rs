@@ -6,13 +6,11 @@ use std::{
 };
 
 use bytes::Bytes;
+use skein_node_env::Env;
 use skein_proto::{names, node::ClientProtocol};
 
 use super::output::Output;
-use crate::{
-    env::Env,
-    service::{ListedConnection, RequestContext, Service},
-};
+use crate::service::{ListedConnection, RequestContext, Service};
 
 /// One channel. Clones share everything.
 #[derive(Clone)]

@@ -8,6 +8,7 @@ use skein_amqp::{
     protocol::connection::{self, AMQPMethod as Method},
     types::{AMQPValue, FieldTable},
 };
+use skein_node_env::net::ConnectionInfo;
 use skein_proto::{limits, names, node::Reason};
 use tokio::time;
 
@@ -18,12 +19,9 @@ use super::{
     shared::Shared,
     wire::Wire,
 };
-use crate::{
-    env::net::ConnectionInfo,
-    service::{
-        ErrorKind, OpenConnection, Principal, RequestContext, Service,
-        listener::{IncomingConnection, patiently},
-    },
+use crate::service::{
+    ErrorKind, OpenConnection, Principal, RequestContext, Service,
+    listener::{IncomingConnection, patiently},
 };
 
 /// The protocol header that clients sent before the specification had its own.

@@ -27,15 +27,13 @@ mod wire;
 
 use std::sync::Arc;
 
+use skein_node_env::{Env, tasks::boxed, telemetry::Metrics};
 use tokio_util::sync::CancellationToken;
 
 use self::{connection::Connection, shared::Shared};
 use crate::{
     config::AmqpConfig,
-    env::Env,
     service::{ServiceSlot, listener::IncomingConnection},
-    tasks::boxed,
-    telemetry::Metrics,
 };
 
 /// Serves the AMQP connections of one node. Clones share everything.

@@ -4,15 +4,17 @@ use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use skein_amqp::{Code, Exception};
+use skein_node_env::{
+    Env,
+    telemetry::{LogLimit, Metrics},
+};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{content, meter::Meter};
 use crate::{
     config::AmqpConfig,
-    env::Env,
     service::{ServiceSlot, listener::CutOff},
-    telemetry::{LogLimit, Metrics},
 };
 
 /// How long a node may reach no quorum before it sends its clients elsewhere: much longer than an election, and shorter

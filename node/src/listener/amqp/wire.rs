@@ -11,13 +11,13 @@ use std::{
 use bytes::{Buf as _, Bytes, BytesMut};
 use futures::FutureExt as _;
 use skein_amqp::{BadFrame, Frame};
+use skein_node_env::net::Socket;
 use tokio::{
     io::{AsyncRead as _, AsyncWrite as _, ReadBuf},
     task::unconstrained,
 };
 
 use super::output::Output;
-use crate::env::net::Socket;
 
 /// The most of one read. It goes to the stack first, so that a connection holds only as much memory as has arrived.
 const READ_BYTES_MAX: usize = 64 << 10;

@@ -68,7 +68,7 @@ macro_rules! unary_calls {
                 &'service self,
                 request: Request<node::$request>,
             ) -> futures::future::BoxFuture<'call, Result<Response<node::$response>, Status>> {
-                #[crate::tasks::boxed]
+                #[skein_node_env::tasks::boxed]
                 async fn serve(
                     slot: &ServiceSlot,
                     mut request: Request<node::$request>,

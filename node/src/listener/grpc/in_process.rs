@@ -2,6 +2,7 @@
 
 use bytes::{BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, Full};
+use skein_node_env::net::ConnectionInfo;
 use skein_proto::{ASKED_NODE_METADATA, REASON_TRAILER, node::Reason};
 use tokio::sync::watch;
 use tonic::{
@@ -16,7 +17,6 @@ use tonic::{
 
 use super::{SameCluster, delivery_body::PREFIX_BYTES, login::authenticate};
 use crate::{
-    env::net::ConnectionInfo,
     peer::Identity,
     service::{Error, ErrorKind, RequestContext, ServiceSlot},
 };

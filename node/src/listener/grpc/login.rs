@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, future::BoxFuture};
+use skein_node_env::net::ConnectionInfo;
 use tonic::{
     Extensions, Status,
     body::Body,
@@ -20,7 +21,6 @@ use tonic::{
 use super::{Listing, request::describe_caller};
 use crate::{
     auth::Credentials,
-    env::net::ConnectionInfo,
     service::{Error, RequestContext, ServiceSlot},
 };
 

@@ -11,6 +11,7 @@ mod login;
 mod request;
 mod status;
 
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
@@ -48,7 +49,6 @@ pub use self::{
 use crate::{
     peer::Identity,
     service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit},
-    watches::ReadWatch as _,
 };
 
 /// The HTTP/2 streams of a connection that are kept for short calls.

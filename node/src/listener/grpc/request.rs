@@ -4,15 +4,13 @@ use std::{future::ready, time::Duration};
 
 use futures::StreamExt as _;
 use percent_encoding::percent_decode;
+use skein_node_env::net::ConnectionInfo;
 use skein_proto::{FAILOVER_METADATA, NAMESPACE_METADATA, limits::is_valid_name, node::Reason};
 use tonic::{
     Extensions, Request, Status, Streaming, codegen::http::HeaderMap, transport::server::TcpConnectInfo,
 };
 
-use crate::{
-    env::net::ConnectionInfo,
-    service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests},
-};
+use crate::service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests};
 
 /// How long a client may take to send the first message of a stream.
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(10);

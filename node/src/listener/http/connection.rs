@@ -5,10 +5,9 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{net::ConnectionInfo, tasks, watches::UpdateWatch as _};
 use tokio::{sync::watch, time};
 use tokio_util::sync::CancellationToken;
-
-use crate::{env::net::ConnectionInfo, tasks, watches::UpdateWatch as _};
 
 /// How long a client has to read an answer and send its next request. Longer than common clients keep an idle
 /// connection, so that they close it first.

@@ -7,6 +7,7 @@ use skein_kafka::{
     Header, Request, Response, ResponseError, StrBytes,
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
+use skein_node_env::net::ConnectionInfo;
 use skein_proto::node::Reason;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -22,7 +23,6 @@ use super::{
 };
 use crate::{
     auth::Credentials,
-    env::net::ConnectionInfo,
     service::{Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently},
 };
 

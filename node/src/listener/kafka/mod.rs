@@ -22,6 +22,11 @@ mod topics;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use skein_node_env::{
+    Env,
+    tasks::boxed,
+    telemetry::{LogLimit, Metrics},
+};
 use tokio::io;
 
 use self::{
@@ -32,13 +37,10 @@ use self::{
 };
 use crate::{
     config::KafkaConfig,
-    env::Env,
     service::{
         ServiceSlot,
         listener::{CutOff, GaugeGuard, IncomingConnection},
     },
-    tasks::boxed,
-    telemetry::{LogLimit, Metrics},
 };
 
 /// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.

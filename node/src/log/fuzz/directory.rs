@@ -12,6 +12,7 @@ use std::{
 };
 
 use bytes::Bytes;
+use skein_node_env::disk::{Disk, faulty::FaultyDisk};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -26,7 +27,6 @@ use super::{
     },
     dir, options,
 };
-use crate::disk::{Disk, faulty::FaultyDisk};
 
 /// The places in the header of what is needed here, and of the flags below, which nothing else reads.
 const LOG_ID_AT: usize = 16;

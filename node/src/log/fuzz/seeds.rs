@@ -4,6 +4,7 @@
 use std::sync::{Arc, mpsc::channel};
 
 use bytes::Bytes;
+use skein_node_env::disk::faulty::FaultyDisk;
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -24,7 +25,6 @@ use super::{
     directory::{CHOICES_AT, choice},
     options,
 };
-use crate::disk::faulty::FaultyDisk;
 
 const A: ShardId = ShardId::new(1);
 const B: ShardId = ShardId::new(2);

@@ -5,8 +5,9 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::disk::faulty::Fault;
+
 use super::*;
-use crate::disk::faulty::Fault;
 
 fn check(direct_io: bool, later: u64, fault: Fault, operation: Operation) {
     let disk = FaultyDisk::new(later);

@@ -4,9 +4,9 @@
 use std::sync::{Arc, Mutex};
 
 use proptest::prelude::*;
+use skein_node_env::disk::faulty::Fault;
 
 use super::*;
-use crate::disk::faulty::Fault;
 
 #[derive(Debug, Clone, Copy)]
 enum Step {

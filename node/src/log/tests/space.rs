@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeSet, ops::ControlFlow};
 
+use skein_node_env::disk::faulty::Fault;
+
 use super::{
     super::{format::BLOCK_BYTES, state::RECENT_INDEXES_MAX},
     *,
 };
-use crate::disk::faulty::Fault;
 
 const PAYLOAD_BYTES: usize = 3000;
 

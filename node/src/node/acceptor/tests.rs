@@ -1,11 +1,11 @@
 //! Tests the limits and the deadlines of connections, and what closing one does.
 
 use futures::FutureExt as _;
+use skein_node_env::net::{Network, Tcp, memory::MemoryNetwork};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 use crate::{
-    env::net::{Network, Tcp, memory::MemoryNetwork},
     node::{connection::PENDING_BYTES_MAX, connection_limit::ConnectionLimit},
     tls::{
         HANDSHAKE_RECORD,

@@ -11,6 +11,7 @@ use futures::{
     future::{self, BoxFuture, Either},
 };
 use http_body_util::Limited;
+use skein_node_env::{net::ListenerRole, telemetry::LogLimit};
 use skein_proto::REASON_TRAILER;
 use tonic::{
     Code, Status,
@@ -26,9 +27,7 @@ use tonic::{
 
 use super::{IdentityCheck, Reason};
 use crate::{
-    env::net::ListenerRole,
     node::{connection::ConnectionContext, connection_limit::PendingCall, opening::Encryption},
-    telemetry::LogLimit,
     tls::Caller,
 };
 

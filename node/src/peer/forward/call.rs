@@ -3,9 +3,8 @@
 use std::{net::SocketAddr, time::Duration};
 
 use bytes::Bytes;
+use skein_node_env::clock::millis;
 use skein_proto::peer::{ForwardEnd, ForwardOpen};
-
-use crate::clock::millis;
 
 /// The longest text of a failure, in bytes. It may quote the client's input.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;

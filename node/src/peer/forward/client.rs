@@ -12,6 +12,7 @@ use futures::{
     future::{BoxFuture, Shared},
     stream::BoxStream,
 };
+use skein_node_env::tasks;
 use skein_proto::{
     broker::Reason,
     features::FeatureLevel,
@@ -28,7 +29,7 @@ use super::{
     legacy,
     link::{CallReceiver, CallSender, Link, Role},
 };
-use crate::{peer::Connections, tasks};
+use crate::peer::Connections;
 
 /// How long a leader may take to accept a link.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);

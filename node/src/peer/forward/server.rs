@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::{StreamExt as _, stream::BoxStream};
+use skein_node_env::tasks;
 use skein_proto::peer::{ForwardFrames, forwarding_server::Forwarding};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -11,7 +12,6 @@ use super::{
     call::{CallHeader, Failure},
     link::{CallReceiver, CallSender, Link, Role},
 };
-use crate::tasks;
 
 /// A call that another node forwards.
 pub struct IncomingCall {

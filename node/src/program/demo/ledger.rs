@@ -5,7 +5,7 @@ use std::{
     time::Duration,
 };
 
-use crate::clock::Clock;
+use skein_node_env::clock::Clock;
 
 /// The record of all messages, shared by the publisher, the consumer and the screen.
 pub(super) struct Ledger {

@@ -7,12 +7,12 @@ use std::{
     time::Duration,
 };
 
-use tokio::{io::copy_bidirectional, sync::Semaphore};
-
-use crate::{
-    env::{Env, net::Socket},
+use skein_node_env::{
+    Env,
+    net::Socket,
     tasks::{self, TaskGroup},
 };
+use tokio::{io::copy_bidirectional, sync::Semaphore};
 
 /// A browser opens six connections for each address.
 const CONNECTIONS_MAX: usize = 64;

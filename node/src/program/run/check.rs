@@ -3,12 +3,12 @@
 use std::{io, path::Path};
 
 use anyhow::Context as _;
+use skein_node_env::Env;
 
 use crate::{
     auth::{Authenticator, recovery},
     config::{AuthConfig, NodeConfig},
     datadir::{DataDirError, NodeIdentity},
-    env::Env,
     joining,
     pki::{self, Authority, Certificate, JoinToken},
     tls::{NodeTls, TlsConfig},

@@ -6,12 +6,9 @@ use anyhow::{Context as _, anyhow, ensure};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 use rustls::{ClientConfig, RootCertStore};
+use skein_node_env::{clock::Clock, disk};
 
-use crate::{
-    clock::Clock,
-    disk,
-    tls::{self, pem},
-};
+use crate::tls::{self, pem};
 
 /// The only encoding and transport that is spoken, and OpenTelemetry's default.
 const PROTOCOL: &str = "http/protobuf";

@@ -2,12 +2,11 @@
 
 use std::io;
 
+use skein_node_env::tasks;
 use tokio::{
     runtime::{Builder, Handle, Runtime},
     sync::oneshot,
 };
-
-use crate::tasks;
 
 /// How many tasks a single thread runs before it ends a turn although more are ready: about a millisecond of small
 /// work. With tokio's 61, a busy node made a third more fsyncs.

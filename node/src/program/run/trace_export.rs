@@ -7,17 +7,17 @@ use anyhow::{Context as _, bail};
 use axum::http::{Method, Request, StatusCode, header::CONTENT_TYPE};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use tokio::time::{sleep, timeout};
-use tokio_util::sync::CancellationToken;
-
-use super::collector::Collector;
-use crate::{
+use skein_node_env::{
     clock::Clock,
-    program::http_client::{Connector, HttpClient},
     random::Random,
     tasks,
     telemetry::{LogLimit, OtlpRequests, TRACES},
 };
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::collector::Collector;
+use crate::program::http_client::{Connector, HttpClient};
 
 /// OpenTelemetry's default.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);

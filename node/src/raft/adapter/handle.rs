@@ -6,6 +6,7 @@ use openraft::{
     RaftMetrics, RaftState, ReadPolicy, async_runtime::watch::WatchReceiver as _, errors::Fatal,
     raft::linearizable_read::Linearizer,
 };
+use skein_node_env::{clock::Clock, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -17,7 +18,6 @@ use super::{
     state_machine::Raft,
 };
 use crate::{
-    clock::Clock,
     log::EntryId,
     raft::{
         error::GroupFailure,
@@ -26,7 +26,6 @@ use crate::{
         types::TypeConfig,
         wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
     },
-    watches::ReadWatch as _,
 };
 
 /// One shard's openraft instance on this node.

@@ -10,21 +10,20 @@ use openraft::{
     OptionalSend, RaftLogReader,
     storage::{IOFlushed, LogState, RaftLogStorage},
 };
+use skein_node_env::{tasks, telemetry::TRACES};
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::{oneshot, watch};
 
 use super::self_vote::SelfVote;
 use crate::{
     log::{Entry, Log, LogFailure, ReadError},
-    planted::{Bug, is_planted},
     raft::{
         codec::metadata,
         state::damage::Repairs,
         types::{RaftEntry, RaftLogId, RaftVote, TypeConfig},
         wire::{Vote, entry_id, log_id},
     },
-    tasks,
-    telemetry::TRACES,
 };
 
 /// The most bytes of entries in one AppendEntries, except that one entry always goes. Matches the proposer's entry size

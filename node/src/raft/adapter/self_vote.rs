@@ -12,9 +12,10 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{clock::Clock, watches::ReadWatch as _};
 use tokio::sync::watch;
 
-use crate::{clock::Clock, log::LogFailure, watches::ReadWatch as _};
+use crate::log::LogFailure;
 
 /// The appends and self-votes of a shard that are not durable yet. Clones share it.
 #[derive(Clone)]
@@ -97,12 +98,12 @@ mod tests {
         raft::VoteRequest,
         storage::{IOFlushed, RaftLogStorage as _},
     };
+    use skein_node_env::disk::faulty::FaultyDisk;
     use skein_proto::ids::{NodeId, ShardId};
     use tokio::time;
 
     use super::*;
     use crate::{
-        disk::faulty::FaultyDisk,
         log::{EntryId, Log, LogOptions},
         raft::{
             adapter::log_store::LogStore,

@@ -10,10 +10,11 @@ use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder, alias,
     storage::{EntryResponder, RaftStateMachine, Snapshot},
 };
+use skein_node_env::tasks;
+use skein_node_planted::{Bug, is_planted};
 
 use crate::{
     log::Entry,
-    planted::{Bug, is_planted},
     raft::{
         codec::metadata::{self, Position},
         state::{
@@ -23,7 +24,6 @@ use crate::{
         types::{Outcomes, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig},
         wire::{entry_id, log_id},
     },
-    tasks,
 };
 
 /// A running openraft instance.
@@ -151,13 +151,13 @@ mod tests {
     use std::{path::Path, sync::Arc};
 
     use bytes::Bytes;
+    use skein_node_env::disk::faulty::{Fault, FaultyDisk};
     use skein_proto::ids::ShardId;
 
     use super::*;
     use crate::{
         broker::Shard,
         checkpoint::Checkpoints,
-        disk::faulty::{Fault, FaultyDisk},
         log::{EntryId, Log, LogOptions},
         raft::state::{
             damage::Repairs,

@@ -3,6 +3,7 @@
 
 use std::sync::{Arc, Mutex, PoisonError};
 
+use skein_node_env::watches::ReadWatch as _;
 use tokio::sync::watch;
 
 use crate::{
@@ -11,7 +12,6 @@ use crate::{
         adapter::handle::RaftHandle,
         wire::{ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
     },
-    watches::ReadWatch as _,
 };
 
 /// One replica's part in elections.

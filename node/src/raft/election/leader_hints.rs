@@ -4,13 +4,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use openraft::{async_runtime::watch::WatchReceiver as _, metrics::RaftServerMetrics};
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
-use crate::{
-    raft::{adapter::handle::RaftHandle, topology::ReplicaSet, types::TypeConfig},
-    watches::ReadWatch as _,
-};
+use crate::raft::{adapter::handle::RaftHandle, topology::ReplicaSet, types::TypeConfig};
 
 /// A node's announcement that it leads a shard.
 #[derive(Debug, Clone, PartialEq, Eq)]

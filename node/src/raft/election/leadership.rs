@@ -7,6 +7,8 @@
 use std::{sync::Arc, time::Duration};
 
 use openraft::{Instant as _, ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
+use skein_node_env::{clock::Clock, watches::UpdateWatch as _};
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{mpsc, watch},
@@ -14,17 +16,12 @@ use tokio::{
 };
 
 use super::leader_hints::{LeaderHint, has_replica};
-use crate::{
-    clock::Clock,
-    planted::{Bug, is_planted},
-    raft::{
-        adapter::state_machine::Raft,
-        error::GroupFailure,
-        state::replica::Replica,
-        topology::{LeaderChanges, Leadership},
-        transport::Transport,
-    },
-    watches::UpdateWatch as _,
+use crate::raft::{
+    adapter::state_machine::Raft,
+    error::GroupFailure,
+    state::replica::Replica,
+    topology::{LeaderChanges, Leadership},
+    transport::Transport,
 };
 
 /// How many times in a lease a leader checks its quorum.

@@ -12,6 +12,7 @@ use std::{
 
 use futures::future::join_all;
 use openraft::RaftState;
+use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_proto::ids::NodeId;
 
 use super::{eligibility::Eligibility, leader_hints::LeaderHints};
@@ -24,8 +25,6 @@ use crate::{
         types::TypeConfig,
         wire::{ReplicaStatus, Vote, VoteRequest},
     },
-    tasks,
-    watches::ReadWatch as _,
 };
 
 /// How often a recovering replica checks whether it has recovered, and asks the peers that have not answered yet.

@@ -4,23 +4,21 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future::join_all;
 use openraft::{RaftMetrics, ServerState, async_runtime::watch::WatchReceiver as _};
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::NodeId;
 use tokio::time;
 
 use super::eligibility::Eligibility;
-use crate::{
-    raft::{
-        adapter::handle::RaftHandle,
-        replication::{
-            pacing::Pacer,
-            pause::{Pause, PauseGuard},
-            progress::{LACKING_ENTRIES_MAX, Progress},
-        },
-        topology::Leadership,
-        transport::Transport,
-        types::TypeConfig,
+use crate::raft::{
+    adapter::handle::RaftHandle,
+    replication::{
+        pacing::Pacer,
+        pause::{Pause, PauseGuard},
+        progress::{LACKING_ENTRIES_MAX, Progress},
     },
-    watches::ReadWatch as _,
+    topology::Leadership,
+    transport::Transport,
+    types::TypeConfig,
 };
 
 /// How long to wait until the target of a transfer leads. After that, another node may lead.

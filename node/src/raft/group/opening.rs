@@ -3,20 +3,18 @@
 use std::sync::Arc;
 
 use openraft::{Config, SnapshotPolicy};
+use skein_node_env::clock::millis;
 use skein_proto::ids::{NodeId, ShardId};
 
-use crate::{
-    clock::millis,
-    raft::{
-        adapter::{
-            log_store::LogStore,
-            state_machine::{Raft, StateMachine},
-        },
-        error::{GroupError, GroupFailure},
-        replication::network::Network,
-        state::store::ShardStore,
-        timers::Timers,
+use crate::raft::{
+    adapter::{
+        log_store::LogStore,
+        state_machine::{Raft, StateMachine},
     },
+    error::{GroupError, GroupFailure},
+    replication::network::Network,
+    state::store::ShardStore,
+    timers::Timers,
 };
 
 /// Starts openraft, which applies the entries known to be committed and reads the rest of the log. If other replicas

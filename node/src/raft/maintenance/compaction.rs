@@ -9,6 +9,7 @@ use std::{
     sync::Arc,
 };
 
+use skein_node_env::tasks;
 use skein_proto::ids::ShardId;
 
 use super::pace::pace;
@@ -20,7 +21,6 @@ use crate::{
         group::RaftGroup,
         state::{damage::Repairs, replica::Replica},
     },
-    tasks,
 };
 
 /// The approximate number of bytes that a part takes in a segment besides its own.

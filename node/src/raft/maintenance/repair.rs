@@ -17,13 +17,13 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::clock::Clock;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
 
 pub use self::source::{MayBeReplaced, RepairSource};
 use self::source::{is_committed, term_at};
 use crate::{
-    clock::Clock,
     log::{KeptEntry, Log},
     raft::{
         group::RaftGroup,

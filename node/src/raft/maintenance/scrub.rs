@@ -3,12 +3,12 @@
 
 use std::time::Duration;
 
+use skein_node_env::{clock::Clock, tasks};
+
 use super::pace::pace;
 use crate::{
-    clock::Clock,
     log::{Log, ReadError, SegmentId},
     raft::state::damage::Repairs,
-    tasks,
 };
 
 /// How the log is scrubbed.

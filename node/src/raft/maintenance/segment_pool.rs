@@ -3,7 +3,7 @@
 //! Removing a file holds up all writes to the disk, and a new file is slower to write than a used one. So a log keeps
 //! the files that it would soon have to create again, and deletes them when it is idle.
 
-use crate::free_space::DiskState;
+use skein_node_env::free_space::DiskState;
 
 /// Kept by a log that does not fill a segment from one pass over the segments to the next.
 const SPARES_MIN: u64 = 1;

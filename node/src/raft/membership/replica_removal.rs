@@ -19,19 +19,17 @@ use std::{
 
 use bytes::Bytes;
 use openraft::{RaftState, ServerState, async_runtime::watch::WatchReceiver as _};
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::NodeId;
 
-use crate::{
-    raft::{
-        adapter::handle::RaftHandle,
-        codec::metadata::{self, Position},
-        election::{leader_hints::LeaderHints, transfer::LeadershipTransfer},
-        snapshot::SnapshotReceiver,
-        transport::Transport,
-        types::TypeConfig,
-        wire::{LeaderStatus, Vote, entry_id},
-    },
-    watches::ReadWatch as _,
+use crate::raft::{
+    adapter::handle::RaftHandle,
+    codec::metadata::{self, Position},
+    election::{leader_hints::LeaderHints, transfer::LeadershipTransfer},
+    snapshot::SnapshotReceiver,
+    transport::Transport,
+    types::TypeConfig,
+    wire::{LeaderStatus, Vote, entry_id},
 };
 
 /// Both sides of removing a replica: the node that discards it, and the leader that names the position.

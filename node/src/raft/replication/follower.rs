@@ -14,20 +14,22 @@ use futures::{
     stream::{self, BoxStream},
 };
 use openraft::async_runtime::watch::WatchReceiver as _;
+use skein_node_env::{
+    clock::{Clock, millis},
+    tasks,
+    watches::ReadWatch as _,
+};
+use skein_node_planted::{Bug, is_planted};
 use tokio::sync::watch;
 
 use crate::{
-    clock::{Clock, millis},
     log::{EntryId, Lost},
-    planted::{Bug, is_planted},
     raft::{
         adapter::handle::RaftHandle,
         codec::metadata,
         error::GroupFailure,
         wire::{AppendRequest, AppendResult, Vote},
     },
-    tasks,
-    watches::ReadWatch as _,
 };
 
 /// How long a heartbeat waits for openraft's own answer, which waits for fsync.

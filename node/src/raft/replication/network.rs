@@ -19,6 +19,9 @@ use openraft::{
         TransferLeaderResponse, VoteRequest as RaftVoteRequest, VoteResponse as RaftVoteResponse,
     },
 };
+use skein_node_env::tasks;
+#[cfg(feature = "planted-bugs")]
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
@@ -26,22 +29,17 @@ use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
 #[cfg(feature = "planted-bugs")]
 use crate::log::EntryId;
 #[cfg(feature = "planted-bugs")]
-use crate::planted::{Bug, is_planted};
-#[cfg(feature = "planted-bugs")]
 use crate::raft::transport::AppendResults;
-use crate::{
-    raft::{
-        adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
-        snapshot::{SnapshotSender, Throttle},
-        state::store::SnapshotData,
-        transport::{
-            AppendRequests, Transport, TransportError,
-            appends::{AppendGuard, abandoned_error, until_abandoned},
-        },
-        types::TypeConfig,
-        wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
+use crate::raft::{
+    adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
+    snapshot::{SnapshotSender, Throttle},
+    state::store::SnapshotData,
+    transport::{
+        AppendRequests, Transport, TransportError,
+        appends::{AppendGuard, abandoned_error, until_abandoned},
     },
-    tasks,
+    types::TypeConfig,
+    wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
 };
 
 /// How long a leader that keeps quiet delays openraft's attempts to send. Otherwise it would try again at once.

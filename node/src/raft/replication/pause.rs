@@ -1,8 +1,7 @@
 //! Makes a shard's proposer wait while leadership is transferred.
 
+use skein_node_env::watches::ReadWatch as _;
 use tokio::sync::watch;
-
-use crate::watches::ReadWatch as _;
 
 /// The end that makes the proposer wait.
 pub(crate) struct Pause {

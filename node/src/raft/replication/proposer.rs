@@ -11,20 +11,22 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWriteResult};
+use skein_node_env::{
+    clock::Clock,
+    telemetry::{Histogram, TRACES, TraceId},
+};
 use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{pacing::Pacer, pause::PauseWatch};
 use crate::{
     broker::{CatalogOutcome, Outcome},
-    clock::Clock,
     raft::{
         adapter::state_machine::Raft,
         codec::{self, EntryHead, Proposed},
         topology::Leadership,
         types::{Body, Outcomes, TypeConfig},
     },
-    telemetry::{Histogram, TRACES, TraceId},
 };
 
 /// How many commands may wait to be proposed. Admission limits their bytes; this limits their number.

@@ -14,13 +14,17 @@ use std::{
 
 use futures::{Stream, StreamExt as _, stream::BoxStream};
 use openraft::{async_runtime::watch::WatchReceiver as _, storage::Snapshot};
+use skein_node_env::{
+    clock::{Clock, millis},
+    free_space::DiskState,
+    tasks,
+    watches::ReadWatch as _,
+};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
     checkpoint::{CheckpointError, Staged, StoredRecord},
-    clock::{Clock, millis},
-    free_space::DiskState,
     log::{KeptEntry, LogFailure},
     raft::{
         adapter::state_machine::{Raft, snapshot_meta},
@@ -32,8 +36,6 @@ use crate::{
         state::store::{ShardStore, SnapshotData},
         wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
     },
-    tasks,
-    watches::ReadWatch as _,
 };
 
 /// How many answers may wait for the sender to take them.

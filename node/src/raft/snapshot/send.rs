@@ -4,6 +4,8 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range, pin::pin, sync::Arc,
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use skein_node_env::tasks;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::BATCH_BYTES_MAX,
@@ -15,7 +17,6 @@ use crate::{
     broker::LivePart,
     checkpoint::CheckpointError,
     log::{KeptEntry, Part, Parts, ReadError},
-    planted::{Bug, is_planted},
     raft::{
         codec::{
             digest::{Digest, Tally},
@@ -28,7 +29,6 @@ use crate::{
         transport::{SnapshotAnswers, SnapshotPieces, Transport, TransportError},
         wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
     },
-    tasks,
 };
 
 /// How many pieces with entries may be on their way, and not on the receiver's disk yet.
@@ -399,11 +399,12 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::clock::Clock;
+
     use super::*;
     use crate::{
         broker::Shard,
         checkpoint::Checkpoints,
-        clock::Clock,
         raft::{
             maintenance::repair::Repairer,
             state::{

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use crate::clock::Clock;
+use skein_node_env::clock::Clock;
 
 /// Lets a limited number of bytes per second pass. Time in which nothing was sent is not made up for.
 pub(crate) struct Throttle {
@@ -58,8 +58,10 @@ impl Throttle {
 mod tests {
     use std::sync::Arc;
 
+    use skein_node_env::clock::TimeSource;
+
     use super::*;
-    use crate::{clock::TimeSource, raft::testing::SetTime};
+    use crate::raft::testing::SetTime;
 
     #[test]
     fn what_is_sent_waits_for_what_was_sent_before() {

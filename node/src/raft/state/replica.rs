@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use skein_node_env::watches;
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
@@ -24,7 +25,6 @@ use crate::{
         types::{Membership, Outcomes, StoredMembership},
         wire::{StateDigest, entry_id, log_id},
     },
-    watches,
 };
 
 /// How many digests a replica keeps. Peers ask every second, and marks come every few seconds at the most.

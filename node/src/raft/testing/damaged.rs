@@ -2,11 +2,11 @@
 
 use std::{path::Path, sync::Arc};
 
+use skein_node_env::disk::{Disk as _, faulty::FaultyDisk};
 use skein_proto::ids::ShardId;
 
 use super::fuzz::seeds;
 use crate::{
-    disk::{Disk as _, faulty::FaultyDisk},
     log::{Entry, EntryId, KeptEntry, Log, LogOptions, Parts},
     raft::codec::metadata,
 };

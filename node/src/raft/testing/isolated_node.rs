@@ -9,6 +9,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use skein_node_env::{
+    clock::{Clock, TimeSource},
+    disk::faulty::FaultyDisk,
+    free_space::DiskState,
+};
 use skein_proto::ids::{NodeId, QueueId, ShardId};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
@@ -16,9 +21,6 @@ use tokio::sync::{mpsc, watch};
 use super::{fuzz::seeds, peers::FakePeers};
 use crate::{
     broker::{Command, Settings},
-    clock::{Clock, TimeSource},
-    disk::faulty::FaultyDisk,
-    free_space::DiskState,
     log::{KeptEntry, Log, LogOptions, Parts},
     raft::{
         RaftGroup, RaftGroups, ReceiveError, RegistryDeps, Repairs, Scrubbing, Timers,

@@ -8,14 +8,13 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage as _},
     testing::log::{StoreBuilder, Suite},
 };
+use skein_node_env::{clock::Clock, disk::RealDisk};
 use skein_proto::ids::{NodeId, ShardId};
 use tempfile::TempDir;
 
 use crate::{
     broker::Shard,
     checkpoint::Checkpoints,
-    clock::Clock,
-    disk::RealDisk,
     log::{EntryId, Log, LogOptions},
     raft::{
         adapter::{log_store::LogStore, self_vote::SelfVote, state_machine::StateMachine},

@@ -11,11 +11,12 @@ use futures::{
     FutureExt as _, Stream, StreamExt as _,
     stream::{self, BoxStream},
 };
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use super::{AppendResults, TransportError};
-use crate::{raft::wire::AppendRequest, watches::ReadWatch as _};
+use crate::raft::wire::AppendRequest;
 
 /// Append requests on their way to a follower. They end when nothing waits for the answers any more. This is a type of
 /// its own because the compiler cannot see that a future holding a boxed stream of any lifetime is `Send`.
@@ -133,7 +134,7 @@ mod tests {
         });
         let (mut requests, awaited) = AppendRequests::new(stream);
         assert!(requests.next().await.is_some());
-        let waiting = crate::tasks::spawn(async move { requests.next().await.is_none() });
+        let waiting = skein_node_env::tasks::spawn(async move { requests.next().await.is_none() });
         while source.try_lock().is_ok() {
             tokio::task::yield_now().await;
         }

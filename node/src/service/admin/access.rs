@@ -8,6 +8,7 @@ mod writer;
 
 use std::{path::PathBuf, sync::Arc};
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
     names::DEFAULT_NAMESPACE,
@@ -36,7 +37,6 @@ use crate::{
     service::{
         Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
     },
-    tasks::boxed,
 };
 
 /// The most users in one page of the list.

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
@@ -10,8 +11,6 @@ use crate::{
     broker::{CatalogCommand, CatalogOutcome},
     raft::{CommandOutcome, Proposed},
     service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards},
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// How long a change waits for the other nodes to apply it.

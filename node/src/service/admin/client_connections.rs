@@ -6,16 +6,14 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::NodeId,
     node::{ClientConnection, ClientProtocol, ListConnectionsRequest, ListConnectionsResponse},
 };
 
 use super::every_node::ask_others;
-use crate::{
-    service::{Error, NodeHandles, Origin, Principal, RequestContext, router::Router},
-    tasks::boxed,
-};
+use crate::service::{Error, NodeHandles, Origin, Principal, RequestContext, router::Router};
 
 /// The most connections in one page. With the longest names, that is about 1 MiB.
 const PAGE_MAX: u32 = 1_000;

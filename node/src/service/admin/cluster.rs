@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
+use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
     node::{
@@ -23,8 +24,6 @@ use crate::{
         Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark,
         errors, router::Router, shards::LocalShards,
     },
-    tasks::{self, boxed},
-    watches::ReadWatch as _,
 };
 
 /// The most topologies queued for a client that has not read them yet.

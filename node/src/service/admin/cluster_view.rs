@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::future;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{NodeId, ShardId},
     node::{GetQueueRequest, ListQueuesRequest, ListQueuesResponse, Queue as QueueInfo},
@@ -13,15 +14,12 @@ use skein_proto::{
 use tokio::time;
 
 use super::LocalView;
-use crate::{
-    service::{
-        NodeHandles, Origin, RequestContext,
-        resolver::{QueueRef, Resolver},
-        response_size,
-        router::Router,
-        shards::LocalShards,
-    },
-    tasks::boxed,
+use crate::service::{
+    NodeHandles, Origin, RequestContext,
+    resolver::{QueueRef, Resolver},
+    response_size,
+    router::Router,
+    shards::LocalShards,
 };
 
 /// How long to wait for a node's answer about its queues.

@@ -18,6 +18,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     names,
     node::{
@@ -46,7 +47,6 @@ use crate::{
         resolver::{self, QueueRef, Resolver},
         router::Router,
     },
-    tasks::boxed,
 };
 
 /// The calls on declared queues.

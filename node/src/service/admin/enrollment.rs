@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::NODE_TEXT_BYTES_MAX,
@@ -23,8 +24,6 @@ use crate::{
     peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest},
     pki::{self, Authority, Host, NodeName, PkiError, SigningRequest},
     service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, router::Router},
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// The largest signing request: one for an RSA key of 4096 bits has some 1,200 bytes.

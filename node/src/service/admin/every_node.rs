@@ -3,13 +3,11 @@
 use std::time::Duration;
 
 use futures::future;
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
-use crate::{
-    service::{NodeHandles, RequestContext, forwarding::Call, router::Router},
-    watches::ReadWatch as _,
-};
+use crate::service::{NodeHandles, RequestContext, forwarding::Call, router::Router};
 
 /// How long a node may take to answer: less than the 1.6 s that `skein` waits for the node that asks.
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(1_200);

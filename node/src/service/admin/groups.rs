@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skein_node_env::{clock::Clock, tasks::boxed};
 use skein_proto::{
     ids::Offset,
     node::{
@@ -15,7 +16,6 @@ use skein_proto::{
 use super::{LocalView, ScratchCatalog, group_waits};
 use crate::{
     broker::{Command, Outcome, Unpark},
-    clock::Clock,
     dispatch::{GroupKey, Obstacle},
     offsets::OffsetRange,
     service::{
@@ -27,7 +27,6 @@ use crate::{
         shards::LocalShards,
     },
     shard::Inspection,
-    tasks::boxed,
 };
 
 /// How long moving, changing or deleting a group waits for its dead letters to be moved. Shorter than clients wait for

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -24,8 +25,6 @@ use crate::{
     peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse},
     pki::{Certificate, JoinToken, PkiError},
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, resolver::Resolver, router::Router},
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// How long a list waits for the catalog to catch up. `skein cluster status` waits for it, also without a quorum.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId},
@@ -21,7 +22,6 @@ use crate::{
         NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,
     },
     shard::GroupCounts,
-    tasks::boxed,
 };
 
 /// The most queues in one page of a list.

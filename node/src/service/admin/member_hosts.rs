@@ -7,13 +7,13 @@ use std::{
 };
 
 use futures::future;
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{ids::NodeId, node::Reason};
 
 use super::tls_files;
 use crate::{
     pki::{Certificate, Host},
     service::{Error, ErrorKind, NodeHandles, errors},
-    watches::ReadWatch as _,
 };
 
 /// The most hosts that a node may ask for: those for peers, HTTP, gRPC clients and Kafka clients.

@@ -3,6 +3,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -21,7 +22,6 @@ use crate::{
     },
     peer::is_host_and_port,
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router},
-    tasks::boxed,
 };
 
 /// How long a node that joins may take to accept a connection. It is up already, since it sent the call.

@@ -5,6 +5,7 @@ mod reconciler;
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS, is_supported_policy_key},
     limits, names,
@@ -26,7 +27,6 @@ use crate::{
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors, regex, resolver::Resolver, router::Router,
     },
-    tasks::boxed,
 };
 
 /// What a policy may apply to.

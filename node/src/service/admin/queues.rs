@@ -5,6 +5,7 @@ pub(crate) mod changes;
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     node::{
         CreateQueueRequest, CreateQueueResponse, DeleteQueueRequest, DeleteQueueResponse, GetQueueRequest,
@@ -28,7 +29,6 @@ use crate::{
         router::Router,
         shards::LocalShards,
     },
-    tasks::boxed,
 };
 
 /// How often a change of settings is attempted while other callers change the same queue.

@@ -2,16 +2,14 @@
 
 use std::time::Duration;
 
+use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{features::FeatureLevel, node::Reason};
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
-use crate::{
-    service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, resolver::Resolver},
-    watches::ReadWatch as _,
-};
+use crate::service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, resolver::Resolver};
 
 /// How long a call goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);

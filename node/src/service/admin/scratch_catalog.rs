@@ -1,12 +1,12 @@
 //! A copy of the catalog, on which a dry run makes its changes.
 
+use skein_node_env::tasks;
 use skein_proto::ids::ShardId;
 
 use crate::{
     broker::{Catalog, CatalogCommand, CatalogOutcome, EntryMeta},
     raft::{ProposeError, Proposed},
     service::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver, restore},
-    tasks,
 };
 
 /// Stands in for the catalog's Raft group: it applies commands at once, and for nobody else to see.

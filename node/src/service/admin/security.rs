@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::future;
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -18,9 +19,7 @@ use crate::{
     auth::Authenticator,
     config::{AuthConfig, TlsMode},
     service::{Error, NodeHandles, Origin, RequestContext, router::Router},
-    tasks::boxed,
     tls::NodeTls,
-    watches::ReadWatch as _,
 };
 
 /// How long to wait for another node's warnings. `skein cluster status` waits for them, also while a node freezes.

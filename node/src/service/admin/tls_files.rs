@@ -2,11 +2,11 @@
 
 use std::{io, path::Path};
 
+use skein_node_env::Env;
 use skein_proto::{ids::NodeId, node::Reason};
 
 use super::every_node::ask_others;
 use crate::{
-    env::Env,
     peer::forward::CheckCaKeyRequest,
     pki::{self, Authority, Certificate},
     service::{Error, ErrorKind, NodeHandles, RequestContext, router::Router},

@@ -8,6 +8,7 @@ mod rules;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
+use skein_node_env::tasks::boxed;
 use skein_proto::node::{
     BindRequest, BindResponse, Binding as BindingInfo, CreateTopicRequest, CreateTopicResponse,
     DeleteTopicRequest, DeleteTopicResponse, GetTopicRequest, GetTopicResponse, ListTopicsRequest,
@@ -27,7 +28,6 @@ use crate::{
         response_size,
         router::Router,
     },
-    tasks::boxed,
 };
 
 /// The default and the largest number of topics in one page of a list.

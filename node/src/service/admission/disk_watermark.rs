@@ -1,15 +1,14 @@
 //! Rejects publishes unless the leader and a quorum are above the free-space watermark. Nothing else is rejected: acks,
 //! purges and deletions free space.
 
+use skein_node_env::{free_space::DiskState, watches::ReadWatch as _};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use crate::{
-    free_space::DiskState,
     peer::PeerHealth,
     raft::RaftGroup,
     service::{Error, NodeHandles, errors},
-    watches::ReadWatch as _,
 };
 
 /// There is too little free space to store another publish.

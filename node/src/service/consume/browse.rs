@@ -3,6 +3,7 @@
 use std::{cell::Cell, sync::Arc};
 
 use bytes::Bytes;
+use skein_node_env::tasks;
 use skein_proto::{
     ids::{GroupId, Offset},
     node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
@@ -26,7 +27,6 @@ use crate::{
         stream::Responder,
     },
     shard::BodyError,
-    tasks,
 };
 
 /// The most blocks that are located at a time, with the shard's state locked.

@@ -2,13 +2,14 @@
 
 use std::sync::Arc;
 
+use skein_node_planted::{Bug, is_planted};
+
 use super::budgeted_reader::BudgetedReader;
 use crate::{
     batch::{self, Fields},
     broker::Shard,
     dispatch::{ConsumerId, GroupKey},
     offsets::OffsetRange,
-    planted::{Bug, is_planted},
     raft::Replica,
     service::{
         Error,

@@ -15,6 +15,7 @@ mod wire;
 
 use std::sync::Arc;
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     limits, names,
     node::{
@@ -34,7 +35,6 @@ use super::{
     router::{Route, Router},
     shards::LocalShards,
 };
-use crate::tasks::boxed;
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use skein_node_env::tasks;
 use skein_proto::{
     ids::Offset,
     limits,
@@ -22,7 +23,6 @@ use crate::{
         response_size::{self, MatchedMessages},
     },
     shard::{ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled},
-    tasks,
 };
 
 /// The longest that a call waits for a message.

@@ -7,6 +7,7 @@ use futures::{
     FutureExt as _, StreamExt as _, TryStreamExt as _,
     future::{self, BoxFuture, OptionFuture},
 };
+use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_proto::node::{
     Cancel, ConsumeRequest, ConsumeResponse, Credit, Leave, Poll, SettleFailure, Subscribe,
     consume_request::Request,
@@ -15,13 +16,9 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ConsumeService, ledger::Ledger};
-use crate::{
-    service::{
-        Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-        stream::Responder,
-    },
-    tasks,
-    watches::ReadWatch as _,
+use crate::service::{
+    Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
+    stream::Responder,
 };
 
 /// The most requests queued for the leader.

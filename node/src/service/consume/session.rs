@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt as _;
+use skein_node_env::tasks;
 use skein_proto::{
     node::{
         ConsumeRequest, ConsumeResponse, Leave, Polled, Subscribe, Subscribed,
@@ -29,7 +30,6 @@ use crate::{
         partition::PartitionCount, resolver::QueueRef, stream::Responder,
     },
     shard::{ConsumerOptions, DeliveryHandle, JoinMode},
-    tasks,
 };
 
 /// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.

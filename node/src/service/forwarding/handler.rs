@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use prost::Message;
+use skein_node_env::tasks;
 use skein_proto::node::{
     self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
 };
@@ -20,7 +21,6 @@ use crate::{
         Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
         ServiceSlot, errors,
     },
-    tasks,
 };
 
 impl ForwardHandler for ServiceSlot {

@@ -5,6 +5,7 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use skein_node_env::tasks::boxed;
 use skein_proto::node::Reason;
 use tokio::{sync::Mutex, time::Instant};
 
@@ -12,7 +13,6 @@ use crate::{
     broker::{Access, Catalog},
     raft::RaftGroups,
     service::{Error, ErrorKind, NodeHandles, resolver::Resolver},
-    tasks::boxed,
 };
 
 /// Reads this node's catalog, and lets it catch up.

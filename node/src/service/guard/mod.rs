@@ -12,6 +12,7 @@ mod rules;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
+use skein_node_env::{clock::Clock, telemetry::Metrics};
 use skein_proto::{limits, names, node::Reason, partitions};
 
 use self::{
@@ -38,9 +39,7 @@ use crate::{
         scram::{Challenge, Mechanism},
     },
     broker::{Access, Catalog, Role},
-    clock::Clock,
     config::AuthConfig,
-    telemetry::Metrics,
 };
 
 /// How often open calls are checked. This is how long they may outlive their rights.

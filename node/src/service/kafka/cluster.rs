@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::future;
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -20,13 +21,9 @@ use tokio::{
 };
 
 use super::Placement;
-use crate::{
-    service::{
-        Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
-        router::LEADER_WAIT_MAX,
-    },
-    tasks::boxed,
-    watches::ReadWatch as _,
+use crate::service::{
+    Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
+    router::LEADER_WAIT_MAX,
 };
 
 /// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.

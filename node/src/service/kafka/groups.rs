@@ -15,18 +15,16 @@ mod view;
 use std::sync::Arc;
 
 use skein_kafka::ResponseError;
+use skein_node_env::tasks::{TaskGroup, boxed};
 use skein_proto::{ids::ShardId, limits, names};
 
 pub(super) use self::coordinators::Coordinators;
 pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
 use self::term::Term;
 use super::Broker;
-use crate::{
-    service::{
-        Error, ErrorKind, RequestContext, Service,
-        guard::{Action, Rule},
-    },
-    tasks::{TaskGroup, boxed},
+use crate::service::{
+    Error, ErrorKind, RequestContext, Service,
+    guard::{Action, Rule},
 };
 
 impl Service {

@@ -16,6 +16,7 @@ mod writer;
 
 use std::sync::Arc;
 
+use skein_node_env::{tasks, watches::ReadWatch as _};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 pub use self::{
@@ -27,11 +28,7 @@ pub use self::{
     produce::StoredBatch,
 };
 use self::{fetch::FetchState, producer_ids::ProducerIds, resumption::Resumptions};
-use crate::{
-    service::{NodeHandles, admission::DiskWatermark, partition::Expansion},
-    tasks,
-    watches::ReadWatch as _,
-};
+use crate::service::{NodeHandles, admission::DiskWatermark, partition::Expansion};
 
 /// The most batches that are inflated or converted at once. Each takes a thread, and up to some 50 MiB.
 const INFLATIONS_MAX: usize = 4;

@@ -4,13 +4,13 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::Offset;
 use tokio::time;
 
 use crate::{
     broker::{Command, Outcome, PartitionProgress, Position},
     dispatch::GroupKey,
-    planted::{Bug, is_planted},
     service::{
         Error, NodeHandles, errors,
         resolver::{QueueRef, Resolver},

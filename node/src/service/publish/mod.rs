@@ -15,6 +15,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
     limits, names,
@@ -48,10 +49,7 @@ use super::{
     resolver::{QueueRef, Resolver},
     router::{Route, Router},
 };
-use crate::{
-    peer::forward::{PublishSharesRequest, SendToGroupRequest},
-    tasks::boxed,
-};
+use crate::peer::forward::{PublishSharesRequest, SendToGroupRequest};
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]

@@ -1,5 +1,6 @@
 //! Sends a batch to the partition that it belongs to, for publishers that do not know of partitions.
 
+use skein_node_env::random::Random;
 use skein_proto::{
     node::{Reason, SendRequest, SendResponse},
     partitions::{self, KeyHash},
@@ -7,7 +8,6 @@ use skein_proto::{
 
 use crate::{
     batch::{self, Fields},
-    random::Random,
     service::{
         Error, ErrorKind, errors,
         partition::{EXPANSIONS_MAX, Expansion, retry_while_count_pending},

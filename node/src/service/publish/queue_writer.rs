@@ -4,6 +4,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
+use skein_node_env::{
+    clock::Clock,
+    telemetry::{TRACES, TraceId},
+};
 use skein_proto::{
     ids::{ProducerId, Sequence},
     limits,
@@ -15,7 +19,6 @@ use super::trace_parents;
 use crate::{
     batch::{self, Allowances, Checked, Fields, MessageLimits},
     broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
-    clock::Clock,
     offsets::OffsetSet,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::{
@@ -29,7 +32,6 @@ use crate::{
         shards::LocalShards,
     },
     shard::dead_letters::DEAD_LETTER_BYTES_MAX,
-    telemetry::{TRACES, TraceId},
 };
 
 /// A batch to store.

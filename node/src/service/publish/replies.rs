@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
     names::{self, DIRECT_REPLY_TO},
@@ -26,8 +27,6 @@ use crate::{
         Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
         stopping::unless_stopping,
     },
-    tasks,
-    watches::ReadWatch as _,
 };
 
 /// A requester that has this many bytes unread gets no more replies.

@@ -7,6 +7,7 @@ use futures::{
     StreamExt as _, TryStreamExt as _,
     stream::{self, BoxStream},
 };
+use skein_node_env::tasks;
 use skein_proto::{
     limits::PRODUCER_BATCHES_IN_FLIGHT_MAX,
     node::{
@@ -21,9 +22,8 @@ use super::{
     PublishService,
     session::{self, Confirms},
 };
-use crate::{
-    service::{Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover},
-    tasks,
+use crate::service::{
+    Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
 };
 
 /// The client's batches, each with its share of the node's budget.

@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
+use skein_node_env::tasks;
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
@@ -29,7 +30,6 @@ use crate::{
         in_flight::{self, InFlight, Outcomes},
         resolver::QueueRef,
     },
-    tasks,
 };
 
 /// The most responses queued for a client that has not read them yet. Further confirms gather in the next response.

@@ -6,10 +6,10 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use skein_node_env::tasks;
 use tokio_util::sync::CancellationToken;
 
 use super::Holder;
-use crate::tasks;
 
 /// Cheap to clone.
 #[derive(Clone, Default)]

@@ -7,6 +7,7 @@ mod stored_bytes;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
+use skein_node_env::telemetry::Metrics;
 use skein_proto::{
     ids::{NamespaceId, UserId},
     node::{Reason, ShardUsageRequest, ShardUsageResponse},
@@ -15,10 +16,7 @@ use tokio::time;
 
 use self::{connections::ConnectionCounts, publish_rate::PublishRates, stored_bytes::StoredBytes};
 use super::{Error, ErrorKind, NodeHandles, RequestContext, resolver::QueueRef, router::Router};
-use crate::{
-    broker::{Access, Quota},
-    telemetry::Metrics,
-};
+use crate::broker::{Access, Quota};
 
 /// How often stored bytes are measured. A quota is exceeded by the bytes published in about this time.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);

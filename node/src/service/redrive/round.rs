@@ -8,6 +8,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
+use skein_node_env::tasks;
 use skein_proto::{
     broker::Message,
     features::FeatureLevel,
@@ -33,7 +34,6 @@ use crate::{
         shards::LocalShards,
     },
     shard::{BodyError, Suspension},
-    tasks,
 };
 
 /// This many messages with consecutive offsets share a producer: a queue remembers 10,000 producers. It is also the

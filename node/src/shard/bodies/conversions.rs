@@ -11,10 +11,11 @@ use std::{
 
 use bytes::Bytes;
 use skein_kafka::records;
+use skein_node_env::tasks;
 use skein_proto::{ids::ShardId, limits::BATCH_MESSAGES_MAX};
 use tokio::{sync::Semaphore, time};
 
-use crate::{batch, tasks};
+use crate::batch;
 
 /// The most that a node keeps, in bytes and in batches: a few of the largest batches, or one for each busy reader.
 const CACHED_BYTES_MAX: usize = 64 << 20;

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use skein_node_env::telemetry::TRACES;
+
 use super::{
     super::{
         filter_scan::{FilterScan, plan_scan},
@@ -14,7 +16,6 @@ use crate::{
     broker::{Group, Shard},
     dispatch::GroupRun,
     offsets::OffsetSet,
-    telemetry::TRACES,
 };
 
 impl Deliverer {
@@ -76,6 +77,7 @@ mod tests {
     use std::{pin::pin, time::Duration};
 
     use futures::FutureExt as _;
+    use skein_node_env::{clock::Clock, random::Random};
     use skein_proto::ids::{GroupId, Offset};
     use tokio::{
         sync::{mpsc, oneshot, watch},
@@ -95,14 +97,12 @@ mod tests {
     };
     use crate::{
         broker::{Command, Position, Settings},
-        clock::Clock,
         dispatch::{Credit, GroupKey},
         offsets::OffsetRange,
         raft::{
             Proposed,
             testing::{IsolatedNode, QUEUE},
         },
-        random::Random,
     };
 
     const GRACE: Duration = Duration::from_secs(2);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use skein_node_env::clock::millis;
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
@@ -11,7 +12,6 @@ use super::{
 };
 use crate::{
     broker::{Command, Outcome, Queue, QueueChange},
-    clock::millis,
     dispatch::GroupKey,
     raft::{CommandOutcome, ProposeError, Proposed},
 };

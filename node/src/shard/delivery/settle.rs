@@ -3,6 +3,8 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
+use skein_node_env::{clock::millis, telemetry::TRACES};
+use skein_node_planted::{Bug, is_planted};
 
 use super::{
     super::{
@@ -16,12 +18,9 @@ use super::{
 };
 use crate::{
     broker::{Command, Outcome, QueueChange, Return, Shard},
-    clock::millis,
     dispatch::{Expired, GroupKey, Now, Refusal, Returned},
     offsets::OffsetRange,
-    planted::{Bug, is_planted},
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
-    telemetry::TRACES,
 };
 
 /// A settlement that came back from replication.

@@ -2,6 +2,7 @@
 
 use std::sync::Mutex;
 
+use skein_node_env::clock::TimeSource as _;
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId},
@@ -14,7 +15,6 @@ use crate::{
         CatalogCommand, MessageMeta, NodeAddresses, NodeCommand, Outcome, Overflow, Properties,
         QueueDeclaration, Settings,
     },
-    clock::TimeSource as _,
     offsets::OffsetRuns,
     raft::{
         CommandOutcome, Proposed,

@@ -203,10 +203,10 @@ impl Tags {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_env::random::Random;
     use skein_proto::ids::Offset;
 
     use super::*;
-    use crate::random::Random;
 
     fn source(consumer: u64) -> Source {
         Source { consumer, partition: 0 }

@@ -1,12 +1,12 @@
 //! Gives entries from this node's log to peers whose own copy is damaged. This needs no running group: of two nodes
 //! that start at the same time, each may have an entry that the other cannot start without.
 
+use skein_node_env::tasks;
 use skein_proto::ids::ShardId;
 
 use crate::{
     log::{KeptEntry, Log},
     raft::{codec::metadata, state::damage::Repairs},
-    tasks,
 };
 
 /// Gives entries to peers whose own copy is damaged. Cheap to clone.

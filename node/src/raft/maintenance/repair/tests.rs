@@ -2,10 +2,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use skein_node_env::{clock::TimeSource, watches::ReadWatch as _};
+
 use super::*;
 use crate::{
     broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard},
-    clock::TimeSource,
     log::{Entry, EntryId, Parts},
     raft::{
         GroupError, OpenGroupsError, RaftGroups, RegistryDeps,
@@ -20,7 +21,6 @@ use crate::{
         },
         wire::{TransferRequest, Vote, VoteRequest},
     },
-    watches::ReadWatch as _,
 };
 
 /// Opening groups takes milliseconds, but seconds on a busy machine.

@@ -7,10 +7,11 @@ use futures::{
     channel::mpsc::{UnboundedReceiver, UnboundedSender, unbounded},
 };
 use proptest::prelude::*;
+use skein_node_env::tasks;
 use skein_proto::ids::ShardId;
 
 use super::*;
-use crate::{log::Entry, raft::wire::Vote, tasks};
+use crate::{log::Entry, raft::wire::Vote};
 
 const FAST: NodeId = NodeId::new(2);
 const SLOW: NodeId = NodeId::new(3);

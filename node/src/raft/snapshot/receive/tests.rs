@@ -3,12 +3,12 @@
 use std::{future, path::Path};
 
 use futures::{FutureExt as _, future::BoxFuture, stream};
+use skein_node_env::disk::faulty::{Fault, FaultyDisk};
 use skein_proto::ids::NodeId;
 
 use super::*;
 use crate::{
     checkpoint::Checkpoint,
-    disk::faulty::{Fault, FaultyDisk},
     log::{Log, LogOptions},
     raft::{
         RaftGroup, RaftGroups,

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_env::{Env, tasks};
 use skein_proto::features::FeatureLevel;
 use tokio::time;
 
@@ -19,9 +20,7 @@ use crate::{
     },
     broker::{AccessCommand, Catalog, PasswordVerifier},
     config::AuthConfig,
-    env::Env,
     service::{Error, ErrorKind, NodeHandles, RequestContext},
-    tasks,
 };
 
 /// The pause after a change failed, for leadership to settle.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skein_node_env::tasks::boxed;
 use skein_proto::features::FeatureLevel;
 
 use super::refusals::{self, Subject};
@@ -13,7 +14,6 @@ use crate::{
         Error, ErrorKind, NodeHandles, RequestContext, admin::catalog_writer::CatalogWriter, errors,
         forwarding::Call, resolver::Resolver, router::Router,
     },
-    tasks::boxed,
 };
 
 /// Reads and changes the catalog's users and namespaces. Cheap to clone.

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
@@ -18,8 +19,6 @@ use crate::{
         resolver::{QueueRef, Resolver},
         router::Router,
     },
-    tasks::boxed,
-    watches::ReadWatch as _,
 };
 
 /// The most queues that one call deletes.

@@ -10,6 +10,10 @@ use std::{
 };
 
 use futures::future;
+use skein_node_env::{
+    tasks::boxed,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time::{self, Instant};
 
@@ -26,8 +30,6 @@ use crate::{
         forward::{QueueToDelete, QueueUse},
     },
     service::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef},
-    tasks::boxed,
-    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// How long a node may be silent before its queues are deleted. A node that is cut off closes its connections earlier.

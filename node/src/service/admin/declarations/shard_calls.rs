@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
@@ -21,7 +22,6 @@ use crate::{
         shards::LocalShards,
     },
     shard::{ReadyCounts, ReadyError, RetireIf},
-    tasks::boxed,
 };
 
 /// How long the dead letters of a retired queue have to be moved. A client is waiting.

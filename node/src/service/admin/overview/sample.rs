@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use futures::future;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{QueueId, ShardId},
     names,
@@ -14,7 +15,6 @@ use tokio::{task, time};
 use crate::{
     broker::{self, Group, Queue},
     service::{NodeHandles, shards::LocalShards, stats::backlog},
-    tasks::boxed,
 };
 
 /// How many of the deepest queues an overview names.

@@ -6,6 +6,7 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_env::tasks::boxed;
 use skein_proto::{ids::QueueId, names};
 use tokio::time;
 
@@ -21,7 +22,6 @@ use crate::{
         },
         resolver::Resolver,
     },
-    tasks::boxed,
 };
 
 /// How often to look without a change of the catalog: this node may have begun to lead, or a round may have failed.

@@ -2,6 +2,7 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
     names,
@@ -25,7 +26,6 @@ use crate::{
         forwarding::Call,
         guard::Rights,
     },
-    tasks::boxed,
 };
 
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the

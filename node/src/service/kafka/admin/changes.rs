@@ -6,6 +6,7 @@ use std::{
 };
 
 use skein_kafka::{ResponseError, Uuid};
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
     limits::{PARTITIONS_MAX, SHARD_REPLICAS_DEFAULT},
@@ -14,15 +15,12 @@ use skein_proto::{
 };
 
 use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey};
-use crate::{
-    service::{
-        Effect, Error, RequestContext, Service,
-        admin::{retry::across_leaders, settings},
-        errors,
-        guard::Action,
-        kafka::{is_topic_name, topics::Topic},
-    },
-    tasks::boxed,
+use crate::service::{
+    Effect, Error, RequestContext, Service,
+    admin::{retry::across_leaders, settings},
+    errors,
+    guard::Action,
+    kafka::{is_topic_name, topics::Topic},
 };
 
 /// A topic to create.

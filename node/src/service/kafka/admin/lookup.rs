@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::future;
 use skein_kafka::{ResponseError, Uuid};
+use skein_node_env::tasks::boxed;
 use skein_proto::node::Reason;
 use tokio::time;
 
@@ -18,7 +19,6 @@ use crate::{
             topics::{Topic, Topics},
         },
     },
-    tasks::boxed,
 };
 
 /// How long an answer about known topics waits for the catalog's leader: many round trips, and less than a failover may

@@ -7,15 +7,13 @@ use skein_kafka::{
         list_groups_response::ListedGroup,
     },
 };
+use skein_node_env::tasks::boxed;
 use skein_proto::{names, node::DeleteKafkaGroupRequest};
 
 use super::term::Term;
-use crate::{
-    service::{
-        RequestContext, Service,
-        guard::{Action, Rights},
-    },
-    tasks::boxed,
+use crate::service::{
+    RequestContext, Service,
+    guard::{Action, Rights},
 };
 
 /// The numbers of Kafka's operations on a group, with the actions that allow them: READ, DELETE and DESCRIBE.

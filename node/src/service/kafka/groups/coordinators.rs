@@ -4,6 +4,10 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
 use skein_kafka::ResponseError;
+use skein_node_env::{
+    tasks::TaskGroup,
+    watches::{ReadWatch as _, UpdateWatch as _},
+};
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};
 
@@ -14,8 +18,6 @@ use crate::{
         router::{LEADER_WAIT_MAX, Router},
     },
     shard::ShardServer,
-    tasks::TaskGroup,
-    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The pause before a coordinator that could not replicate begins again in the same term.

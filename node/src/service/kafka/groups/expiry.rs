@@ -2,10 +2,11 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use skein_node_env::clock::millis;
 use skein_proto::ids::QueueId;
 
 use super::term::{Groups, Term};
-use crate::{broker::Coordination, clock::millis, service::NodeHandles};
+use crate::{broker::Coordination, service::NodeHandles};
 
 /// Kafka's default of `offsets.retention.minutes`.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);

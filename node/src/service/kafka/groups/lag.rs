@@ -8,16 +8,14 @@ use std::{
 
 use futures::future::join_all;
 use skein_coordinator::Summary;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     node::{KafkaGroup, QueueEndsRequest, QueueEndsResponse},
 };
 
 use super::term::Term;
-use crate::{
-    service::{Error, Principal, RequestContext, Service, guard::Rights, shards::LocalShards},
-    tasks::boxed,
-};
+use crate::service::{Error, Principal, RequestContext, Service, guard::Rights, shards::LocalShards};
 
 /// How long to wait for the leader of a queue's shard. A replica here answers in its place.
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);

@@ -11,10 +11,11 @@ use std::{
 
 use skein_coordinator::RegexToMatch;
 use skein_kafka::ResponseError;
+use skein_node_env::{clock::Clock, tasks};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 use super::re2;
-use crate::{clock::Clock, service::regex, tasks};
+use crate::service::regex;
 
 /// The most memory of a compiled expression: tens of thousands of characters, with its repetitions written out.
 const COMPILED_BYTES_MAX: usize = 4 << 20;

@@ -7,6 +7,7 @@ use std::{
 
 use skein_coordinator::Committer;
 use skein_kafka::ResponseError;
+use skein_node_env::tasks::boxed;
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{pending::size_of_offset, term::Term};
@@ -18,7 +19,6 @@ use crate::{
         resolver::QueueRef,
         shards::LocalShards,
     },
-    tasks::boxed,
 };
 
 /// Kafka's default of `offset.metadata.max.bytes`.

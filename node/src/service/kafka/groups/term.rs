@@ -12,6 +12,7 @@ use futures::{StreamExt as _, stream::FuturesOrdered};
 use prometheus_client::metrics::counter::Counter;
 use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
+use skein_node_env::clock::millis;
 use tokio::{
     sync::{Notify, oneshot},
     time::{self, Instant},
@@ -23,7 +24,6 @@ use super::{
 };
 use crate::{
     broker::{Command, CoordinatedGroup, Coordination, Outcome},
-    clock::millis,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::NodeHandles,
 };

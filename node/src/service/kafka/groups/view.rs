@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use skein_coordinator::MemberSummary;
 use skein_kafka::ResponseError;
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
@@ -21,15 +22,12 @@ use super::{
     lag::{EndOffsetSource, Progress},
     term::Term,
 };
-use crate::{
-    service::{
-        Error, ErrorKind, RequestContext, Service, errors,
-        guard::{Action, Localize as _, Rights},
-        kafka::topics::Topics,
-        resolver::Resolver,
-        response_size::{ITEMS_BYTES_MAX, item_bytes},
-    },
-    tasks::boxed,
+use crate::service::{
+    Error, ErrorKind, RequestContext, Service, errors,
+    guard::{Action, Localize as _, Rights},
+    kafka::topics::Topics,
+    resolver::Resolver,
+    response_size::{ITEMS_BYTES_MAX, item_bytes},
 };
 
 /// The most groups in one page of a list. With the longest names, they take less than 2 MiB.

@@ -11,6 +11,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
+use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_proto::ids::Offset;
 use tokio::{
     sync::Notify,
@@ -27,7 +28,6 @@ use crate::{
     broker::{BlockSlice, Queue},
     service::{Charge, RequestContext, Service, errors, guard::Action},
     shard::BodyError,
-    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.

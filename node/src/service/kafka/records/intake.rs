@@ -4,6 +4,7 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use skein_kafka::records::{self, Checked, NO_TIMESTAMP, RecordView};
+use skein_node_env::telemetry::{TRACES, TraceParent};
 use skein_proto::{ids::QueueId, limits};
 
 use super::{PartitionError, RecordFault};
@@ -12,7 +13,6 @@ use crate::{
     broker::{MessageMeta, RecordProducer, Settings},
     raft::Proposed,
     service::{kafka::TopicConfig, publish::trace_parents},
-    telemetry::{TRACES, TraceParent},
 };
 
 /// The most faulty records of a batch that a refusal names.

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures::future;
+use skein_node_env::tasks::boxed;
 use skein_proto::{ids::Offset, names};
 use tokio::time::{self, Instant};
 
@@ -15,7 +16,6 @@ use super::{
 use crate::{
     broker::{Command, Outcome, QueueChange},
     service::{RequestContext, Service, errors, guard::Action, kafka::TopicConfig, shards::LocalShards},
-    tasks::boxed,
 };
 
 /// How long all searches of one request may take: less than clients wait for an answer.

@@ -3,6 +3,7 @@
 use std::{borrow::Cow, collections::BTreeMap};
 
 use futures::future;
+use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_proto::{ids::ShardId, node::Reason};
 use tokio::time::{self, Instant};
 
@@ -22,7 +23,6 @@ use crate::{
         shards::LocalShards,
     },
     shard::{DeliveryHandle, ShardServer},
-    watches::{ReadWatch as _, UpdateWatch as _},
 };
 
 /// How a request names a partition.

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
+use skein_node_env::{tasks::boxed, telemetry::TRACES};
 use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::oneshot,
@@ -23,8 +24,6 @@ use crate::{
         RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas,
         router::LEADER_WAIT_MAX, shards::LocalShards,
     },
-    tasks::boxed,
-    telemetry::TRACES,
 };
 
 /// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.

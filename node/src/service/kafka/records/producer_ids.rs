@@ -2,6 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
+use skein_node_env::tasks::boxed;
 use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::Mutex,
@@ -13,7 +14,6 @@ use crate::{
     peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse},
     raft::{CommandOutcome, Proposed},
     service::{Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need},
-    tasks::boxed,
 };
 
 /// How many ids a node takes at once, for one entry of the catalog.

@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
+use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, QueueId},
     names,
@@ -33,8 +34,6 @@ use crate::{
         Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
         publish::PublishService, resolver::QueueRef,
     },
-    tasks,
-    watches::ReadWatch as _,
 };
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.

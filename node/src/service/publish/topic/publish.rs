@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future};
 use sha2::{Digest as _, Sha256};
+use skein_node_env::tasks;
 use skein_proto::{
     ids::{ProducerId, QueueId, ShardId},
     limits,
@@ -38,7 +39,6 @@ use crate::{
         resolver::Resolver,
         router::{Route, Router},
     },
-    tasks,
 };
 
 /// Publishes to topics. Any node can do so.

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
+use skein_node_env::tasks;
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits,
@@ -21,7 +22,6 @@ use crate::{
         publish::queue_writer::{self, QueueWriter, Source, Submission},
         resolver::{QueueRef, Resolver},
     },
-    tasks,
 };
 
 /// The most queues that a writer remembers as open. Beyond that some were unbound, and it forgets them all.

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use prost::Message;
+use skein_node_env::tasks;
 use skein_proto::{
     limits,
     node::{
@@ -24,7 +25,6 @@ use crate::{
         resolver::QueueRef,
         router::{Route, Router},
     },
-    tasks,
 };
 
 /// The most batches queued for the stream.

@@ -1,6 +1,6 @@
 //! The network as a node needs it: listening, connecting, and byte streams. gRPC and HTTP run on top of it.
 
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod memory;
 mod tcp;
 

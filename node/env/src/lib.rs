@@ -7,7 +7,15 @@
 //! - openraft draws its election jitter from the thread's random generator;
 //! - timers and deadlines are tokio's, and follow tokio's clock.
 
+pub mod clock;
+pub mod disk;
+pub mod free_space;
 pub mod net;
+pub mod platform;
+pub mod random;
+pub mod tasks;
+pub mod telemetry;
+pub mod watches;
 
 use std::sync::Arc;
 

@@ -1,6 +1,6 @@
 //! The file system as the log and the identity files need it: small enough that a faulty twin can stand in for it.
 
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod faulty;
 #[cfg(target_os = "linux")]
 mod linux;

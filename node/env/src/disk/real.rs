@@ -13,12 +13,10 @@ use rustix::{
     fs::{FlockOperation, flock, statvfs},
     io::Errno,
 };
+use skein_node_planted::{Bug, is_planted};
 
 use super::{Access, DirLock, Disk, DiskFile, FreeSpace};
-use crate::{
-    planted::{Bug, is_planted},
-    platform::USES_LINUX_CALLS,
-};
+use crate::platform::USES_LINUX_CALLS;
 
 /// The name of the file whose lock stands for the lock of its directory.
 const LOCK_FILE_NAME: &str = "lock";

@@ -12,7 +12,7 @@ use prometheus_client::{
 ///
 /// ```
 /// use prometheus_client::metrics::counter::Counter;
-/// use skein_node::telemetry::Metrics;
+/// use skein_node_env::telemetry::Metrics;
 ///
 /// let (metrics, refused) = (Metrics::default(), Counter::<u64>::default());
 /// metrics.register("skein_streams_refused_total", "Streams that were refused.", refused.clone());
