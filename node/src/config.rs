@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::NodeAddresses;
 use skein_node_env::disk;
 use skein_proto::ids::NodeId;
 
@@ -27,7 +28,6 @@ pub use self::{
 };
 pub use crate::tls::{TlsConfig, TlsMode};
 use crate::{
-    broker::NodeAddresses,
     peer::Members,
     raft::{Scrubbing, Timers},
 };

@@ -11,9 +11,38 @@
 #[deprecated(since = "0.2.0", note = "use `service` and `listener::grpc`")]
 pub mod api;
 pub mod auth;
-pub mod batch;
+#[doc(hidden)]
+pub mod batch {
+    pub use skein_node_core::batch::{
+        Allowances, BatchError, Checked, Fields, MessageLimits, check, check_converted, check_with, cut,
+        encoded_messages, messages, single, split, without_later_fields,
+    };
+}
 pub mod bootstrap;
-pub mod broker;
+#[doc(hidden)]
+pub mod broker {
+    pub use skein_node_core::broker::{
+        Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Backoff, BackupItem,
+        BackupPiece, BackupTotals, BatchRun, Binding, Block, BlockSlice, BlockSpan, COMMITTED_OFFSETS_MAX,
+        COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, Catalog, CatalogCommand, CatalogOutcome, CatalogQueue,
+        CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode, Command, CommittedOffset,
+        Compaction, ConnectionId, ConsumerSummary, CoordinatedGroup, Coordination, DeadLetter,
+        DeadLetterInfo, DeadLetterReason, DeadLetterRoute, DeadLetterRun, DeclaredBinding, Destination,
+        DropCounts, DropReason, EachMessage, EntryMeta, Event, FittedPublish, GiveUpReason, GivenUp, Group,
+        GroupRecord, Growth, IMPLICIT_TOPICS, IdHash, IdsRecord, KafkaKey, KafkaProducerRecord,
+        KafkaQueueRecord, KafkaStateRecord, Live, LivePart, LogTime, Loss, Losses, MemberState, MessageMeta,
+        NamedBinding, Namespace, NodeAddresses, NodeCommand, NodeOutcome, Outcome, Overflow, PAGE_BLOCKS,
+        PARKED_RANGES_MAX, PRODUCER_IDLE_MAX_MS, PageRecord, PartitionLook, PartitionProgress,
+        PasswordVerifier, Permission, Placement, Policy, Position, ProducerRecord, Properties, PublishPart,
+        PublishedBatch, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX, Queue, QueueChange, QueueDeclaration, QueuePart,
+        QueueRecord, Quota, ReadyRecord, Record, RecordKey, RecordProducer, RecordsPublish, RestoreError,
+        RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep, RestoreSurvey,
+        Retention, Return, Returned, Role, Routed, RoutedBatch, Routing, SavedPages, ScramVerifier,
+        SecretBytes, Section, Settings, Shard, ShardRecord, Spill, StagedQueue, Standing, TimeSpan, Topic,
+        TopicBindings, TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome,
+        TopologyRecord, Unpark, User, Waiting, place,
+    };
+}
 pub mod checkpoint;
 /// The clock of a node.
 pub mod clock {
@@ -35,7 +64,14 @@ pub mod disk {
         pub use skein_node_env::disk::faulty::{Fault, FaultyDisk};
     }
 }
-pub mod dispatch;
+#[doc(hidden)]
+pub mod dispatch {
+    pub use skein_node_core::dispatch::{
+        AddConsumerError, Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, Expired,
+        GroupCounts, GroupKey, GroupRun, GroupStart, Now, Ready, Refusal, Resumption, Returned, Rules,
+        Settlements, Stored, Waiting,
+    };
+}
 /// The environment that a node is started in: its clock, randomness, disk and network.
 pub mod env {
     pub use skein_node_env::Env;
@@ -58,7 +94,10 @@ pub mod joining;
 pub mod listener;
 pub mod log;
 pub mod node;
-pub mod offsets;
+#[doc(hidden)]
+pub mod offsets {
+    pub use skein_node_core::offsets::{OffsetRange, OffsetRuns, OffsetSet};
+}
 pub mod peer;
 pub mod pki;
 #[doc(hidden)]

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::{Access, ScramVerifier, User};
 use skein_node_env::{Env, clock::Clock, tasks};
 use skein_proto::ids::UserId;
 use tokio::sync::watch;
@@ -27,7 +28,6 @@ use super::{
     scram::{Answer, Challenge, Mechanism},
     throttle::{Address, Throttle, Turn},
 };
-use crate::broker::{Access, ScramVerifier, User};
 
 /// The wrong passwords for one user from one address that cause a wait: more than a person mistypes.
 pub(super) const USER_FAILURES: u32 = 5;

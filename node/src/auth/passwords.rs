@@ -6,11 +6,11 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use skein_node_core::broker::{PasswordVerifier, ScramVerifier, SecretBytes};
 use skein_node_env::{Env, random::Random, tasks, tasks::boxed};
 use tokio::sync::Semaphore;
 
 use super::{error::Busy, fingerprint::random_bytes, scram::Mechanism, throttle::Address};
-use crate::broker::{PasswordVerifier, ScramVerifier, SecretBytes};
 
 /// The iterations of PBKDF2: some tens of milliseconds. A verifier records its own, so this can be raised.
 const ITERATIONS: u32 = 100_000;

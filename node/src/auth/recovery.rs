@@ -11,10 +11,9 @@ use std::{
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use serde::{Deserialize, Serialize};
+use skein_node_core::broker::{self, PasswordVerifier, ScramVerifier, SecretBytes};
 use skein_node_env::{Env, disk};
 use skein_proto::limits::{self, PASSWORD_BYTES_MAX};
-
-use crate::broker::{self, PasswordVerifier, ScramVerifier, SecretBytes};
 
 /// The name of the first administrator.
 pub const INITIAL_ADMIN: &str = broker::INITIAL_ADMIN;

@@ -3,9 +3,8 @@
 use std::{borrow::Cow, num::NonZeroU32};
 
 use ring::{digest, hmac, pbkdf2};
+use skein_node_core::broker::{FormerPassword, PasswordVerifier, ScramVerifier, SecretBytes};
 use subtle::ConstantTimeEq as _;
-
-use crate::broker::{FormerPassword, PasswordVerifier, ScramVerifier, SecretBytes};
 
 /// A SCRAM mechanism.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

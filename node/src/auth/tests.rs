@@ -6,12 +6,12 @@ mod scram_logins;
 
 use std::time::Duration;
 
+use skein_node_core::broker::{ApiToken, User};
 use skein_node_env::{clock::TimeSource, disk::faulty::FaultyDisk, net::Tcp, random::Random};
 use skein_proto::ids::UserId;
 use tokio::time::Instant;
 
 use super::*;
-use crate::broker::{ApiToken, User};
 
 /// The wall time at which a test begins, in seconds.
 const START_S: u64 = 1_000_000;

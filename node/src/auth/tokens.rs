@@ -1,6 +1,7 @@
 //! API tokens: `skein_`, the user's id, `_`, and 256 random bits in hexadecimal.
 
 use ring::digest::{SHA256, digest};
+use skein_node_core::broker::{Access, SecretBytes};
 use skein_node_env::random::Random;
 use skein_proto::ids::UserId;
 use subtle::ConstantTimeEq as _;
@@ -9,7 +10,6 @@ use super::{
     error::LoginError,
     login::{Login, Proof},
 };
-use crate::broker::{Access, SecretBytes};
 
 /// Tells an API token from a JWT, and lets secret scanners find one.
 pub(super) const PREFIX: &str = "skein_";

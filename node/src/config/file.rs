@@ -10,6 +10,7 @@ use std::{
 };
 
 use serde::Deserialize;
+use skein_node_core::broker::NodeAddresses;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
 
@@ -22,7 +23,6 @@ use super::{
     security::{AuthFile, Paths, TlsFile},
 };
 use crate::{
-    broker::NodeAddresses,
     peer::{Members, is_host_and_port},
     raft::Scrubbing,
 };

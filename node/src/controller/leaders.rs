@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::{MemberState, Placement};
 use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 
 use super::reachable_since::ReachableSince;
 use crate::{
-    broker::{MemberState, Placement},
     peer::PeerHealth,
     raft::{RaftGroup, RaftGroups, Transport},
 };

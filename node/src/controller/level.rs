@@ -2,11 +2,11 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_core::broker::{CatalogCommand, NodeCommand};
 use skein_node_env::watches::ReadWatch as _;
 use tokio::sync::watch;
 
 use crate::{
-    broker::{CatalogCommand, NodeCommand},
     peer::{Identity, LevelSurvey, PeerHealth},
     raft::{Proposed, RaftGroups},
 };

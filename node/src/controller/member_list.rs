@@ -5,14 +5,14 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_core::broker::{
+    AccessCommand, Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand, MemberState,
+    NodeCommand,
+};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use crate::{
-    broker::{
-        AccessCommand, Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand,
-        MemberState, NodeCommand,
-    },
     peer::{Connections, Identity, MemberList, Members},
     raft::{Proposed, RaftGroups, Transport},
 };
@@ -158,8 +158,9 @@ fn accepted(catalog: &Catalog) -> impl Iterator<Item = (NodeId, &ClusterNode)> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::NodeAddresses;
+
     use super::*;
-    use crate::broker::NodeAddresses;
 
     #[test]
     fn founders_are_reached_where_the_configuration_says_and_others_where_they_said() {

@@ -14,12 +14,12 @@ use futures::{
     StreamExt as _,
     stream::{self},
 };
+use skein_node_core::broker::{CatalogQueue, Command, Outcome, Queue, Settings};
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
 use skein_proto::ids::{QueueId, ShardId};
 use tokio_stream::wrappers::WatchStream;
 
 use crate::{
-    broker::{CatalogQueue, Command, Outcome, Queue, Settings},
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups},
     shard::raise_of,
 };
@@ -212,13 +212,11 @@ fn difference<'a>(
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::CatalogCommand;
     use skein_proto::ids::ShardId;
 
     use super::*;
-    use crate::{
-        broker::CatalogCommand,
-        raft::testing::{IsolatedNode, QUEUE, SHARD},
-    };
+    use crate::raft::testing::{IsolatedNode, QUEUE, SHARD};
 
     const SOON: Duration = Duration::from_secs(30);
 

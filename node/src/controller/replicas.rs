@@ -9,6 +9,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::{ClusterNode, MemberState, Placement, place};
 use skein_node_env::watches::ReadWatch as _;
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -19,7 +20,6 @@ use tokio::sync::watch;
 use self::plan::{PlanInputs, Reason, Step};
 use super::reachable_since::ReachableSince;
 use crate::{
-    broker::{ClusterNode, MemberState, Placement, place},
     peer::PeerHealth,
     raft::{MembershipError, RaftGroup, RaftGroups, Transport},
 };
@@ -244,8 +244,9 @@ impl DesiredState {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::NodeAddresses;
+
     use super::*;
-    use crate::broker::NodeAddresses;
 
     #[test]
     fn who_replaces_a_replacement_replaces_the_first_one() {

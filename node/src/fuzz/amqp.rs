@@ -7,9 +7,8 @@ use skein_amqp::{
     decode, encode,
     protocol::{AMQPClass, queue},
 };
+use skein_node_core::batch::{self, Allowances, MessageLimits};
 use skein_proto::{broker::MessageBatch, features::FeatureLevel};
-
-use crate::batch::{self, Allowances, MessageLimits};
 
 const FRAMING: Framing = Framing { channel: 1, frame_max: FRAME_BYTES_MIN };
 

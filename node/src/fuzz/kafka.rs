@@ -6,9 +6,8 @@ use skein_kafka::{
     Request, decode_request,
     records::{self, Builder},
 };
+use skein_node_core::batch;
 use skein_proto::broker::MessageBatch;
-
-use crate::batch;
 
 /// Where a batch has its CRC, which covers all that follows.
 const CRC: std::ops::Range<usize> = 17..21;

@@ -10,6 +10,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{
     Env,
     disk::{self, Disk},
@@ -26,7 +27,6 @@ use super::{
     trust,
 };
 use crate::{
-    broker::NodeAddresses,
     config::{NodeConfig, TlsConfig},
     datadir::DataDirError,
     pki::{Certificate, Host, JoinToken, NodeName, PkiError, PrivateKey, files},

@@ -4,6 +4,7 @@ mod gate;
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_core::broker::{Catalog, MemberState};
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit, watches::UpdateWatch as _};
 use skein_proto::{
     DESCRIPTORS,
@@ -22,7 +23,6 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 use self::gate::Gate;
 use super::acceptor::Acceptor;
 use crate::{
-    broker::{Catalog, MemberState},
     listener::grpc,
     peer::{
         Identity, IdentityCheck, PeerService,

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{Env, telemetry::LogLimit, watches::ReadWatch as _};
 use skein_proto::{
     ids::NodeId,
@@ -22,10 +23,7 @@ use tonic::{
 };
 
 use super::{Identity, dial::Dialer, identity_check::IdentityStamp, probe};
-use crate::{
-    broker::NodeAddresses,
-    tls::{self, NodeTls},
-};
+use crate::tls::{self, NodeTls};
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
+use skein_node_core::broker::PartitionProgress;
 use skein_proto::{
     ids::{NodeId, ShardId},
     peer,
 };
 
 use crate::{
-    broker::PartitionProgress,
     log::{Entry, EntryId},
     raft::{
         LeaderAnnouncement, ReplicaSet,

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skein_node_core::broker::PartitionProgress;
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
@@ -9,7 +10,6 @@ use skein_proto::{
 };
 
 use super::{Connections, convert};
-use crate::broker::PartitionProgress;
 
 /// How long to wait for an answer before the caller asks again.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);

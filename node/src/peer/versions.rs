@@ -2,9 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skein_node_core::broker::{Catalog, MemberState};
 use skein_proto::{features::FeatureLevel, ids::NodeId, limits::NODE_TEXT_BYTES_MAX, peer};
-
-use crate::broker::{Catalog, MemberState};
 
 /// The most characters of a version that are kept: more than any release has.
 const VERSION_CHARS_MAX: usize = 64;

@@ -11,6 +11,10 @@ use prost::Message as _;
 use serde_json::{Map, Value};
 use skein_client::{Message, Provenance};
 use skein_kafka::records;
+use skein_node_core::{
+    batch,
+    broker::{Block, GroupRecord, QueuePart, Record, RecordKey},
+};
 use skein_proto::{
     broker as wire,
     ids::{Offset, QueueId},
@@ -18,11 +22,7 @@ use skein_proto::{
 };
 
 use super::stopped::{self, StoppedDir};
-use crate::{
-    batch,
-    broker::{Block, GroupRecord, QueuePart, Record, RecordKey},
-    raft::FrozenState,
-};
+use crate::raft::FrozenState;
 
 /// What `skein-node export` takes.
 #[derive(clap::Args)]

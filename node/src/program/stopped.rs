@@ -8,6 +8,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail};
+use skein_node_core::broker::{CatalogQueueRecord, Record, RecordKey};
 use skein_node_env::{
     disk::{DirLock, Disk as _, RealDisk},
     random::Random,
@@ -15,7 +16,6 @@ use skein_node_env::{
 use skein_proto::ids::{QueueId, ShardId};
 
 use crate::{
-    broker::{CatalogQueueRecord, Record, RecordKey},
     checkpoint::Checkpoints,
     datadir::NodeIdentity,
     log::LogReader,

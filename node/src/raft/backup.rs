@@ -144,14 +144,12 @@ impl Freezer {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use skein_node_core::broker::{Command, QueuePart, Record, RecordKey, Settings};
 
     use super::*;
-    use crate::{
-        broker::{Command, QueuePart, Record, RecordKey, Settings},
-        raft::{
-            codec::Proposed,
-            testing::{IsolatedNode, QUEUE},
-        },
+    use crate::raft::{
+        codec::Proposed,
+        testing::{IsolatedNode, QUEUE},
     };
 
     #[tokio::test]

@@ -24,12 +24,11 @@ use bytes::Bytes;
 pub use entry::{Commands, DecodedEntry, EntryHead, Proposed, decode_entry, encode_entry};
 pub use record::{KEY_BYTES_MAX, decode_record, encode_key, encode_record, queue_key_prefix};
 pub use restore::decode_piece;
-use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
-
-use crate::{
+use skein_node_core::{
     broker::{BlockSpan, IdHash},
     offsets::OffsetRange,
 };
+use skein_proto::{features::FeatureLevel, ids::Offset, storage::current as wire};
 
 /// Why bytes cannot be decoded as an entry or a record.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -11,6 +11,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::{Catalog, MemberState, Placement};
 use skein_node_env::{
     clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
 };
@@ -39,11 +40,7 @@ use super::{
     topology::LeaderChanges,
     transport::Transport,
 };
-use crate::{
-    broker::{Catalog, MemberState, Placement},
-    checkpoint::CheckpointError,
-    log::Log,
-};
+use crate::{checkpoint::CheckpointError, log::Log};
 
 /// If the groups take longer than this to start, one of them waits for other nodes to repair its log, and they may wait
 /// for this node to lead a shard.

@@ -4,8 +4,7 @@ use std::fmt;
 
 use bytes::Bytes;
 use openraft::{EntryPayload, RaftTypeConfig, Vote, alias, impls::leader_id_std::LeaderId};
-
-use crate::broker::{CatalogOutcome, Outcome};
+use skein_node_core::broker::{CatalogOutcome, Outcome};
 
 /// The type configuration of every raft group.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]

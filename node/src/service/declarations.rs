@@ -1,6 +1,7 @@
 //! The calls of `Declarations` that need more than a rule of the guard: reserved names, and exclusive queues.
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use skein_node_core::broker::Catalog;
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     names::{self, RESERVED_PREFIX},
@@ -8,7 +9,6 @@ use skein_proto::{
 };
 
 use super::{Error, ErrorKind, RequestContext, Service, guard::Localize as _, resolver::Resolver};
-use crate::broker::Catalog;
 
 impl Service {
     /// Serves a [`node::DeclareQueueRequest`].

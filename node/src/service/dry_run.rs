@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use futures::StreamExt as _;
 use prost::Message as _;
+use skein_node_core::broker::Role;
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     limits,
@@ -23,7 +24,6 @@ use super::{
     guard::{Need, localize_error},
     response_size,
 };
-use crate::broker::Role;
 
 /// The most dry runs of a node at a time, since each holds a copy of the catalog. Others wait.
 const RUNS_MAX: usize = 2;

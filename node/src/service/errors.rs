@@ -3,6 +3,11 @@
 
 use std::{borrow::Cow, time::Duration};
 
+use skein_node_core::{
+    batch::BatchError,
+    broker::{Outcome, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX},
+    dispatch::{AddConsumerError, Refusal},
+};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::{NAME_BYTES_MAX, is_valid_name},
@@ -15,9 +20,6 @@ use super::{
     admission::{DiskFull, OverBudget},
 };
 use crate::{
-    batch::BatchError,
-    broker::{Outcome, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX},
-    dispatch::{AddConsumerError, Refusal},
     raft::{ProposeError, TransferError},
     shard::{BodyError, JoinError, MalformedToken, SettleError, SubscribeError},
 };

@@ -1,13 +1,13 @@
 //! Filters for messages, as clients write them: checked once, and then applied to encoded messages.
 
 use prost::Message as _;
+use skein_node_core::batch::Fields;
 use skein_proto::{
     node::{self as wire, filter::Filter as Choice},
     patterns,
 };
 
 use super::{Error, ErrorKind};
-use crate::batch::Fields;
 
 /// The deepest nesting of filters.
 const DEPTH_MAX: usize = 8;

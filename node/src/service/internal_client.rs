@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use skein_node_core::batch::{self, Fields};
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     node::{DeleteQueueRequest, Routed, SendRequest},
@@ -17,12 +18,9 @@ use super::{
     filter::{self, Filter},
     resolver::Resolver,
 };
-use crate::{
-    batch::{self, Fields},
-    shard::{
-        DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
-        dead_letters::{Fate, RoutedLetters},
-    },
+use crate::shard::{
+    DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
+    dead_letters::{Fate, RoutedLetters},
 };
 
 /// The most messages on their way to partitions at once.

@@ -45,6 +45,7 @@ mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
+pub use skein_node_core::broker::Traffic;
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 
 pub use self::{
@@ -74,8 +75,8 @@ use self::{
     redrive::Rounds,
     router::Router,
 };
+pub use crate::config::ServiceLimits;
 use crate::{auth::Authenticator, config::AuthConfig};
-pub use crate::{broker::Traffic, config::ServiceLimits};
 
 /// All calls of one node. Its parts are private, so that no listener gets around the guard.
 pub struct Service {

@@ -1,5 +1,6 @@
 //! Checks the positions in a queue that clients name.
 
+use skein_node_core::broker::Position;
 use skein_node_env::clock::Clock;
 use skein_proto::{
     ids::Offset,
@@ -7,7 +8,6 @@ use skein_proto::{
 };
 
 use super::{Error, ErrorKind, errors};
-use crate::broker::Position;
 
 /// The clock skew that is allowed between clients and nodes. Only a time that is further ahead counts as future.
 const CLOCK_SKEW_MS_MAX: u64 = 5_000;

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
+use skein_node_core::broker::{Catalog, CatalogQueue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
@@ -14,10 +15,7 @@ use tokio::{
 };
 
 use super::{Error, NodeHandles, errors};
-use crate::{
-    broker::{Catalog, CatalogQueue, Settings},
-    raft::{self, RaftGroups, Transport},
-};
+use crate::raft::{self, RaftGroups, Transport};
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);

@@ -8,6 +8,9 @@ use std::{collections::BTreeSet, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use skein_node_core::broker::{
+    BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard,
+};
 use skein_node_env::{tasks, tasks::boxed};
 use skein_proto::{
     features::FeatureLevel,
@@ -28,11 +31,7 @@ use super::{
     errors,
     resolver::{QueueRef, Resolver},
 };
-use crate::{
-    broker::{BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard},
-    peer::forward::ProposeRestoreResponse,
-    raft::Proposed,
-};
+use crate::{peer::forward::ProposeRestoreResponse, raft::Proposed};
 
 /// The most sections that a restore is told of: more than a cluster has shards.
 const SECTIONS_MAX: usize = 4_096;

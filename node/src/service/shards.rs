@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use skein_node_core::broker::{Command, Outcome, Queue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{GroupId, NodeId, ShardId};
 
@@ -11,7 +12,6 @@ use super::{
     router::LEADER_WAIT_MAX,
 };
 use crate::{
-    broker::{Command, Outcome, Queue, Settings},
     raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups},
     shard::{DeliveryHandle, ShardServer, ShardServers},
 };

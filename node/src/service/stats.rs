@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skein_node_core::broker::{self, DropCounts, GroupTraffic, Traffic};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
@@ -9,7 +10,6 @@ use skein_proto::{
 };
 
 use super::{NodeHandles, admin::LocalView, resolver::Resolver};
-use crate::broker::{self, DropCounts, GroupTraffic, Traffic};
 
 /// Stats of a queue.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -1,10 +1,11 @@
 //! Keeps the dispatcher in step with the replicated state: where groups stand at first, and what each event changes.
 
-use super::stored::{StoredMessages, group_start, rules};
-use crate::{
+use skein_node_core::{
     broker::{Event, Queue, Shard},
     dispatch::{ConsumerId, Dispatcher, GroupKey},
 };
+
+use super::stored::{StoredMessages, group_start, rules};
 
 /// The effects of an event outside the dispatcher.
 #[derive(Debug, Default, PartialEq, Eq)]

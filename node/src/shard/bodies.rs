@@ -9,6 +9,11 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use skein_kafka::records;
+use skein_node_core::{
+    batch,
+    broker::{BlockSlice, Shard},
+    offsets::OffsetRange,
+};
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
@@ -20,10 +25,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 pub(super) use self::conversions::Conversions;
 use self::conversions::ConvertedBatch;
 use crate::{
-    batch,
-    broker::{BlockSlice, Shard},
     log::{KeptEntry, Log, Part, ReadError},
-    offsets::OffsetRange,
     raft::RaftGroup,
 };
 

@@ -16,6 +16,11 @@ use std::{
 use bytes::Bytes;
 use futures::{StreamExt as _, stream::FuturesUnordered};
 use prost::Message as _;
+use skein_node_core::{
+    batch,
+    broker::{BlockSlice, Command, DeadLetter, DeadLetterReason, DeadLetterRoute, QueueChange},
+    dispatch::GroupKey,
+};
 use skein_node_env::telemetry::LogLimit;
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
@@ -39,12 +44,7 @@ use super::{
     bodies::{Bodies, BodyError},
     internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
 };
-use crate::{
-    batch,
-    broker::{BlockSlice, Command, DeadLetter, DeadLetterReason, DeadLetterRoute, QueueChange},
-    dispatch::GroupKey,
-    raft::{ProposeError, Proposed, RaftGroup},
-};
+use crate::raft::{ProposeError, Proposed, RaftGroup};
 
 /// The pause after a failed publish; a dead-letter queue without a leader gets one within a second or two.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -486,11 +486,11 @@ fn place_of(sequence: Sequence) -> u32 {
 #[cfg(test)]
 mod tests {
     use futures::future::BoxFuture;
+    use skein_node_core::broker::DeadLetterInfo;
     use skein_proto::ids::Offset;
 
     use super::*;
     use crate::{
-        broker::DeadLetterInfo,
         raft::testing::{IsolatedNode, QUEUE, send, snapshot_without_entries},
         shard::bodies::Conversions,
     };

@@ -28,6 +28,13 @@ use futures::{
     future::{self, BoxFuture},
     stream::FuturesUnordered,
 };
+use skein_node_core::{
+    broker::{self, Command, Event, Shard},
+    dispatch::{
+        Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption,
+    },
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_node_env::{
     clock::{Clock, millis},
     random::Random,
@@ -68,14 +75,7 @@ use super::{
     stored::StoredMessages,
     tracked_group::TrackedGroup,
 };
-use crate::{
-    broker::{self, Command, Event, Shard},
-    dispatch::{
-        Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, GroupKey, GroupRun, Now, Resumption,
-    },
-    offsets::{OffsetRange, OffsetSet},
-    raft::RaftGroup,
-};
+use crate::raft::RaftGroup;
 
 /// The most requests queued for the delivery task. Further callers wait in order, so any number of consumers fit.
 const MAILBOX_MAX: usize = 1_024;

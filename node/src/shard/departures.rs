@@ -3,9 +3,8 @@
 //! A departure must not overtake the acks that its consumer has put into the mailbox before, and must not wait for a
 //! busy mailbox to become empty. So it waits for just the requests that were there when it was noticed.
 
+use skein_node_core::dispatch::ConsumerId;
 use tokio::sync::mpsc;
-
-use crate::dispatch::ConsumerId;
 
 /// Gathers departures, so that a lost connection with thousands of consumers is one step for the dispatcher. Holds at
 /// most one entry for each consumer.

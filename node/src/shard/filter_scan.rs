@@ -7,18 +7,18 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_core::{
+    batch,
+    broker::{BlockSlice, Shard},
+    dispatch::GroupRun,
+    offsets::{OffsetRange, OffsetSet},
+};
 use tokio::time;
 
 use super::{
     bodies::{Bodies, BodyError},
     handle::DeliveryHandle,
     internal_client::InternalClient,
-};
-use crate::{
-    batch,
-    broker::{BlockSlice, Shard},
-    dispatch::GroupRun,
-    offsets::{OffsetRange, OffsetSet},
 };
 
 /// The most messages that are scanned at once.
@@ -127,13 +127,13 @@ fn range_of(block: &BlockSlice) -> OffsetRange {
 
 #[cfg(test)]
 mod tests {
-    use skein_proto::ids::{GroupId, Offset, QueueId};
-
-    use super::*;
-    use crate::{
+    use skein_node_core::{
         broker::{BlockSpan, Command, EntryMeta, Position, Settings},
         dispatch::GroupKey,
     };
+    use skein_proto::ids::{GroupId, Offset, QueueId};
+
+    use super::*;
 
     const KEY: GroupKey = GroupKey { queue: QueueId::new(1), group: GroupId::new(1) };
     const RUN: GroupRun = GroupRun { key: KEY, seek_count: 0 };

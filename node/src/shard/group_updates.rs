@@ -3,14 +3,13 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use skein_node_core::dispatch::{ConsumerId, GroupKey};
 use skein_node_env::watches::ReadWatch as _;
 use skein_proto::ids::QueueId;
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
-
-use crate::dispatch::{ConsumerId, GroupKey};
 
 /// The shortest time between two updates of the size to one consumer.
 const SIZE_INTERVAL_MIN: Duration = Duration::from_millis(100);

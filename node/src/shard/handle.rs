@@ -1,5 +1,12 @@
 //! The handle to a shard's delivery task, and the requests and answers that go through it.
 
+use skein_node_core::{
+    dispatch::{
+        AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerLoad, ConsumerOptions, Credit, GroupKey,
+        GroupRun, Refusal, Waits,
+    },
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_proto::ids::{Offset, QueueId};
 use tokio::sync::{mpsc, oneshot};
 
@@ -9,13 +16,6 @@ use super::{
     outbox::{Outbox, OutboxItem},
     questions::{Question, ReadyCounts, ReadyError, RetireIf},
     redrive::Suspension,
-};
-use crate::{
-    dispatch::{
-        AddConsumerError, AddWithError, Claim, ConsumerId, ConsumerLoad, ConsumerOptions, Credit, GroupKey,
-        GroupRun, Refusal, Waits,
-    },
-    offsets::{OffsetRange, OffsetSet},
 };
 
 /// Handle to a running delivery task.

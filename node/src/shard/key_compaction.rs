@@ -13,6 +13,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
+use skein_node_core::{
+    batch::{self, Fields},
+    broker::{ActiveSegment, BlockSlice, Command, Outcome, Queue, QueueChange},
+    offsets::OffsetRange,
+};
 use skein_node_env::{
     clock::{Clock, millis},
     random::Random,
@@ -32,12 +37,7 @@ use self::{
     schedule::{QueueView, Schedule, cost_of, time_for},
 };
 use super::bodies::{Bodies, BodyError, BodyReader};
-use crate::{
-    batch::{self, Fields},
-    broker::{ActiveSegment, BlockSlice, Command, Outcome, Queue, QueueChange},
-    offsets::OffsetRange,
-    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
-};
+use crate::raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 /// The most passes on a node at once, so that one long pass does not hold up all shards.
 pub(super) const CONCURRENT_PASSES_MAX: usize = 2;

@@ -2,9 +2,8 @@
 
 use std::{fmt, str::FromStr};
 
+use skein_node_core::dispatch::ConsumerId;
 use skein_proto::ids::Offset;
-
-use crate::dispatch::ConsumerId;
 
 /// Names one delivery. Valid at the leader of the term it was given in, until the lease ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -1,7 +1,7 @@
 //! Joins the parts that serve a shard on its leader: the raft group, the dispatcher, and the log that holds bodies.
 //!
 //! Every node has a [`ShardServer`] for each message shard. While its node leads, the server runs a delivery task
-//! ([`delivery`]) that owns the [`Dispatcher`](crate::dispatch::Dispatcher), one that moves dead letters
+//! ([`delivery`]) that owns the [`Dispatcher`](skein_node_core::dispatch::Dispatcher), one that moves dead letters
 //! ([`dead_letters`]), one that deletes unused queues ([`queue_expiry`]), one that applies the filters of groups
 //! without consumers ([`filter_scan`]), one that watches parked and dropped messages ([`parking`]), one that deletes
 //! the groups that earlier redrives left ([`redrive`]) and one that compacts queues by key ([`key_compaction`]). All of
@@ -43,8 +43,7 @@ pub use outbox::{Outbox, OutboxItem};
 pub use questions::{ReadyCounts, ReadyError, RetireIf};
 pub use redrive::Suspension;
 pub use server::{ShardServer, ShardServers, raise_of};
-
-pub use crate::dispatch::ConsumerOptions;
+pub use skein_node_core::dispatch::ConsumerOptions;
 
 /// The former name of [`GroupUpdates`].
 #[deprecated(since = "0.2.0", note = "use `GroupUpdates`")]

@@ -13,13 +13,12 @@ use std::{
     task::{Poll, Waker},
 };
 
-use skein_proto::{ids::Offset, limits};
-use tokio::{sync::mpsc, time::Instant};
-
-use crate::{
+use skein_node_core::{
     broker::BlockSlice,
     dispatch::{ConsumerId, Delivery},
 };
+use skein_proto::{ids::Offset, limits};
+use tokio::{sync::mpsc, time::Instant};
 
 /// An outbox that has grown beyond this many items gives its memory back when it is emptied.
 const IDLE_CAPACITY_MAX: usize = 16;
@@ -230,10 +229,10 @@ impl Drop for Outbox {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::dispatch::GroupKey;
     use skein_proto::ids::{GroupId, QueueId};
 
     use super::*;
-    use crate::dispatch::GroupKey;
 
     /// A message of 10 bytes that is a block of its own, at this offset and position.
     fn item(first: u64, position: u32) -> OutboxItem {

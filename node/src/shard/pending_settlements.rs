@@ -1,12 +1,11 @@
 //! Deliveries that have ended, on their way to be replicated.
 
-use skein_proto::ids::{GroupId, QueueId};
-
-use crate::{
+use skein_node_core::{
     broker::{Command, Return},
     dispatch::GroupKey,
     offsets::OffsetRange,
 };
+use skein_proto::ids::{GroupId, QueueId};
 
 /// The most ranges of one kind in one command. An entry stays well below a peer's message size limit.
 pub(super) const COMMAND_RANGES_MAX: usize = 4_096;

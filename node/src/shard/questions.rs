@@ -1,6 +1,7 @@
 //! Requests that depend on which messages of a queue are ready. They wait while that is not known: during the grace
 //! period, and while a requeued message is on its way back.
 
+use skein_node_core::dispatch::ConsumerId;
 use skein_proto::ids::Offset;
 use tokio::sync::oneshot;
 
@@ -8,7 +9,6 @@ use super::{
     handle::{SettleError, Subscribe, Unsettled},
     redrive::Suspension,
 };
-use crate::dispatch::ConsumerId;
 
 /// The default group of a queue, as AMQP describes it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

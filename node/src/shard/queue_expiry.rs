@@ -2,15 +2,13 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_core::broker::{Command, Outcome, Queue};
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_proto::{ids::QueueId, names};
 use tokio::{sync::watch, time};
 
 use super::internal_client::{InternalClient, InternalClientError};
-use crate::{
-    broker::{Command, Outcome, Queue},
-    raft::{CommandOutcome, Proposed, RaftGroup},
-};
+use crate::raft::{CommandOutcome, Proposed, RaftGroup};
 
 /// The queues that expire when they are unused, and since when they have been unused.
 #[derive(Debug, Default)]
@@ -138,8 +136,9 @@ async fn delete(
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{EntryMeta, Settings, Shard};
+
     use super::*;
-    use crate::broker::{EntryMeta, Settings, Shard};
 
     fn open(shard: &mut Shard, queues: &[(u64, Option<u64>)]) {
         let open = |&(id, expires_ms): &(u64, Option<u64>)| Command::OpenQueue {

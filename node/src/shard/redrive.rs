@@ -2,6 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_core::{
+    broker::{Command, Outcome, Position, Queue, QueueChange, Shard},
+    dispatch::GroupKey,
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, QueueId},
@@ -16,12 +21,7 @@ use super::{
     handle::DeliveryHandle,
     pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements},
 };
-use crate::{
-    broker::{Command, Outcome, Position, Queue, QueueChange, Shard},
-    dispatch::GroupKey,
-    offsets::{OffsetRange, OffsetSet},
-    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
-};
+use crate::raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 /// How often a leader looks for harmful legacy groups. It deletes those that it finds twice in a row: an older client
 /// creates the group a moment before it subscribes.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_core::broker::{Command, Outcome, Position, Shard};
 use skein_node_env::{clock::Clock, random::Random, tasks, tasks::boxed, watches::UpdateWatch as _};
 use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -17,7 +18,6 @@ use super::{
     parking, queue_expiry, redrive,
 };
 use crate::{
-    broker::{Command, Outcome, Position, Shard},
     log::Log,
     raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups},
 };

@@ -1,12 +1,11 @@
 //! The dispatcher's view of the core: the stored messages, and the groups' positions.
 
-use skein_proto::ids::{Offset, QueueId};
-
-use crate::{
+use skein_node_core::{
     broker::{self, Queue, Settings, Shard},
     dispatch::{GroupKey, GroupStart, Ready, Rules, Stored, Waiting},
     offsets::{OffsetRange, OffsetRuns, OffsetSet},
 };
+use skein_proto::ids::{Offset, QueueId};
 
 /// The messages of a shard. A block's messages are taken to be of one size: the bytes that a consumer holds are then
 /// right for whole blocks, and never off by more than a block.

@@ -6,13 +6,13 @@ mod model;
 mod world;
 
 use proptest::{collection::vec, prelude::*};
-use skein_proto::ids::Offset;
-
-use self::world::World;
-use crate::{
+use skein_node_core::{
     broker::{Backoff, BatchRun, Overflow, Properties, Retention, Settings},
     offsets::OffsetRange,
 };
+use skein_proto::ids::Offset;
+
+use self::world::World;
 
 /// How long a delivery lasts, in milliseconds.
 const LEASE_MS: u32 = 50;

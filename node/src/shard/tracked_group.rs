@@ -4,13 +4,12 @@
 //! there are, and a *window* of the oldest open messages, beyond which nothing is delivered. If all streams resume, the
 //! next leader knows all leases. If one does not, any message in the window may have been delivered.
 
-use skein_proto::ids::{GroupId, Offset};
-
-use crate::{
+use skein_node_core::{
     broker::{ConsumerSummary, Queue},
     dispatch::{ConsumerId, Occupancy},
     offsets::OffsetRange,
 };
+use skein_proto::ids::{GroupId, Offset};
 
 /// How long a consumer may take to come back before it no longer keeps an auto-delete queue.
 const RETURN_WAIT_MS: u64 = 30_000;

@@ -1,8 +1,7 @@
 //! Says which command lets a JWT log in whose subject is no user's.
 
+use skein_node_core::broker::{Access, INITIAL_ADMIN};
 use skein_proto::limits::{self, NAME_BYTES_MAX};
-
-use crate::broker::{Access, INITIAL_ADMIN};
 
 /// How the subjects of Kubernetes' service accounts begin. The namespace, a colon and the name follow.
 const SERVICE_ACCOUNT: &str = "system:serviceaccount:";

@@ -3,19 +3,17 @@
 use std::{sync::mpsc, time::Duration};
 
 use futures::{FutureExt as _, future::join_all};
+use skein_node_core::broker::PasswordVerifier;
 use skein_node_env::random::Random;
 use tokio::{sync::oneshot, time::advance};
 
 use super::{Fixture, assert_invalid};
-use crate::{
-    auth::{
-        Busy, Credentials, Login, LoginError, hash_password,
-        password_logins::{ADDRESS_FAILURES, USER_FAILURES},
-        passwords::{QUEUED_MAX, QUEUED_PER_SOURCE_MAX, Source, Ticket},
-        scram::Mechanism,
-        throttle::Address,
-    },
-    broker::PasswordVerifier,
+use crate::auth::{
+    Busy, Credentials, Login, LoginError, hash_password,
+    password_logins::{ADDRESS_FAILURES, USER_FAILURES},
+    passwords::{QUEUED_MAX, QUEUED_PER_SOURCE_MAX, Source, Ticket},
+    scram::Mechanism,
+    throttle::Address,
 };
 
 const WRONG: &str = "the user name or the password is wrong";

@@ -3,17 +3,15 @@
 use std::{num::NonZeroU32, sync::Arc, time::Duration};
 
 use ring::{digest, hmac, pbkdf2};
+use skein_node_core::broker::{AccessCommand, Catalog, PasswordVerifier, Quota, Role};
 use skein_proto::features::FeatureLevel;
 use tokio::time::advance;
 
 use super::{Fixture, assert_invalid};
-use crate::{
-    auth::{
-        Credentials, Login, LoginError,
-        password_logins::{ADDRESS_FAILURES, USER_FAILURES},
-        scram::Mechanism,
-    },
-    broker::{AccessCommand, Catalog, PasswordVerifier, Quota, Role},
+use crate::auth::{
+    Credentials, Login, LoginError,
+    password_logins::{ADDRESS_FAILURES, USER_FAILURES},
+    scram::Mechanism,
 };
 
 const HERE: &str = "192.0.2.1:1";

@@ -151,12 +151,12 @@ mod tests {
     use std::{path::Path, sync::Arc};
 
     use bytes::Bytes;
+    use skein_node_core::broker::Shard;
     use skein_node_env::disk::faulty::{Fault, FaultyDisk};
     use skein_proto::ids::ShardId;
 
     use super::*;
     use crate::{
-        broker::Shard,
         checkpoint::Checkpoints,
         log::{EntryId, Log, LogOptions},
         raft::state::{

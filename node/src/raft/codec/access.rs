@@ -4,16 +4,16 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
+use skein_node_core::broker::{
+    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission,
+    QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
+};
 use skein_proto::{
     ids::{NamespaceId, UserId},
     storage::current::{self as wire, catalog_access::Command as WireCommand},
 };
 
 use super::{DecodeError, invitations};
-use crate::broker::{
-    AccessCommand, AccessKey, AccessRecord, ApiToken, FormerPassword, PasswordVerifier, Permission,
-    QueueType, Quota, Role, ScramVerifier, SecretBytes, User,
-};
 
 /// Encodes a command by itself, for a node that asks the catalog's leader to propose it.
 #[must_use]

@@ -4,6 +4,9 @@ use std::collections::VecDeque;
 
 use bytes::Bytes;
 use prost::Message as _;
+use skein_node_core::broker::{
+    BackupItem, BackupTotals, Block, CommittedOffset, Exporter, Record, RecordKey,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
@@ -11,7 +14,6 @@ use skein_proto::{
 };
 
 use super::record::keyed_to_wire;
-use crate::broker::{BackupItem, BackupTotals, Block, CommittedOffset, Exporter, Record, RecordKey};
 
 /// The size that pieces stay below, unless one item is larger: each becomes an entry when it is restored.
 const PIECE_BYTES: usize = 1 << 20;

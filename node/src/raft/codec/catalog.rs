@@ -1,5 +1,6 @@
 //! Encodes and decodes the catalog's commands.
 
+use skein_node_core::broker::{CatalogCommand, Settings};
 use skein_proto::{
     ids::QueueId,
     storage::current::{self as wire, command::Command as WireCommand},
@@ -10,7 +11,6 @@ use super::{
     settings::{settings_from_wire, settings_to_wire},
     topology,
 };
-use crate::broker::{CatalogCommand, Settings};
 
 pub(super) fn command_to_wire(command: &CatalogCommand) -> WireCommand {
     match command {

@@ -1,12 +1,12 @@
 //! Encodes and decodes the changes of a queue from the fourth feature level on, and the record that they fill.
 
+use skein_node_core::broker::{Command, ConsumerSummary, QueueChange, ReadyRecord};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId, Sequence},
     storage::current::{self as wire, change_queue::Change},
 };
 
 use super::{DecodeError, kafka, range_from_wire, range_to_wire, required_range};
-use crate::broker::{Command, ConsumerSummary, QueueChange, ReadyRecord};
 
 /// # Panics
 /// If the change is a publish, which is not complete without its batch.

@@ -5,9 +5,9 @@
 use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
+use skein_node_core::broker::{Record, RecordKey};
 
 use crate::{
-    broker::{Record, RecordKey},
     checkpoint::{CheckpointError, CheckpointReader},
     raft::codec,
 };
@@ -113,14 +113,14 @@ fn hash(key: &[u8], value: &[u8]) -> u64 {
 #[cfg(test)]
 mod tests {
     use proptest::{collection::vec, prelude::*};
+    use skein_node_core::{
+        broker::{BlockSpan, Command, EntryMeta, IdHash, MessageMeta, Position, Properties, Settings, Shard},
+        offsets::OffsetRange,
+    };
     use skein_proto::ids::{GroupId, Offset, QueueId, ShardId};
 
     use super::*;
-    use crate::{
-        broker::{BlockSpan, Command, EntryMeta, IdHash, MessageMeta, Position, Properties, Settings, Shard},
-        checkpoint::Checkpoints,
-        offsets::OffsetRange,
-    };
+    use crate::checkpoint::Checkpoints;
 
     const QUEUE: QueueId = QueueId::new(1);
 

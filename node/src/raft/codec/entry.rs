@@ -7,6 +7,13 @@ use prost::{
     Message as _,
     encoding::{self, DecodeContext},
 };
+use skein_node_core::{
+    broker::{
+        BackupPiece, BatchRun, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
+        Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed, Unpark,
+    },
+    offsets::OffsetRange,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence, ShardId},
@@ -17,13 +24,6 @@ use super::{
     DecodeError, catalog, change, kafka, level, range_from_wire, range_to_wire, required_range, restore,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
     span_in,
-};
-use crate::{
-    broker::{
-        BackupPiece, BatchRun, CatalogCommand, Command, EntryMeta, FittedPublish, IdHash, MessageMeta,
-        Position, PublishPart, QueueChange, RecordProducer, RecordsPublish, Return, Routed, Unpark,
-    },
-    offsets::OffsetRange,
 };
 
 /// The tags of `EntryBody`'s fields. An entry is written field by field, since its commands are encoded one by one.

@@ -1,12 +1,12 @@
 //! Encodes and decodes the commands and records of invitations.
 
+use skein_node_core::broker::{Enrollment, Invitation, InvitationChange, InvitationCommand};
 use skein_proto::{
     ids::NodeId,
     storage::current::{self as wire, catalog_invitation::Change as WireChange},
 };
 
 use super::{DecodeError, nodes::optional_node};
-use crate::broker::{Enrollment, Invitation, InvitationChange, InvitationCommand};
 
 pub(super) fn command_to_wire(command: InvitationCommand) -> wire::CatalogInvitation {
     let change = match command.change {

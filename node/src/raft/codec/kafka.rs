@@ -2,16 +2,16 @@
 
 use bytes::Bytes;
 use prost::Message;
+use skein_node_core::broker::{
+    Command, CommittedOffset, Coordination, KafkaKey, KafkaProducerRecord, KafkaQueueRecord,
+    KafkaStateRecord, PublishedBatch, RecordProducer, TimeSpan,
+};
 use skein_proto::{
     ids::{Offset, QueueId},
     storage::current::{self as wire, coordinate::Change},
 };
 
 use super::{DecodeError, range_from_wire, range_to_wire};
-use crate::broker::{
-    Command, CommittedOffset, Coordination, KafkaKey, KafkaProducerRecord, KafkaQueueRecord,
-    KafkaStateRecord, PublishedBatch, RecordProducer, TimeSpan,
-};
 
 pub(super) fn producer_to_wire(producer: RecordProducer) -> wire::RecordProducer {
     let RecordProducer { id, epoch, first_sequence } = producer;

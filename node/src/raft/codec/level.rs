@@ -3,6 +3,7 @@
 //! An older node stops at a command that it does not know, and silently skips a field that it does not know. So every
 //! command and field that was added after the first level must be named here.
 
+use skein_node_core::broker::{AccessRecord, Record};
 use skein_proto::{
     features::FeatureLevel,
     limits::PARTITIONS_MAX,
@@ -15,7 +16,6 @@ use skein_proto::{
 };
 
 use super::record;
-use crate::broker::{AccessRecord, Record};
 
 /// Returns the lowest level at which every replica applies this command in the same way.
 pub(super) fn needed_by(command: &Command) -> FeatureLevel {

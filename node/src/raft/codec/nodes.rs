@@ -1,5 +1,6 @@
 //! Encodes and decodes the cluster's nodes: the commands that change them, and their checkpoint records.
 
+use skein_node_core::broker::{ClusterNode, MemberState, NodeAddresses, NodeCommand};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -7,7 +8,6 @@ use skein_proto::{
 };
 
 use super::DecodeError;
-use crate::broker::{ClusterNode, MemberState, NodeAddresses, NodeCommand};
 
 pub(super) fn command_to_wire(command: &NodeCommand) -> WireCommand {
     match command {

@@ -4,6 +4,12 @@ mod restore;
 
 use bytes::Bytes;
 use prost::Message;
+use skein_node_core::broker::{
+    AccessKey, Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord,
+    DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey,
+    LogTime, PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
+    RoutedBatch, ShardRecord, TopologyKey,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NamespaceId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId, TopicId, UserId},
@@ -16,12 +22,6 @@ use super::{
     DecodeError, access, change, id_from_wire, kafka, nodes, range_from_wire, range_to_wire, required_range,
     settings::{properties_from_wire, properties_to_wire, settings_from_wire, settings_to_wire},
     topology,
-};
-use crate::broker::{
-    AccessKey, Binding, Block, BlockSpan, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord,
-    DeadLetterInfo, DeadLetterReason, DeadLetterRun, DropCounts, GroupRecord, Growth, IdsRecord, KafkaKey,
-    LogTime, PageRecord, ProducerRecord, PublishedBatch, QueuePart, QueueRecord, Record, RecordKey, Returned,
-    RoutedBatch, ShardRecord, TopologyKey,
 };
 
 /// The version that values begin with. A change that old readers would misread needs a new version.

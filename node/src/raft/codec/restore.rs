@@ -4,6 +4,9 @@ use std::convert::Infallible;
 
 use bytes::Bytes;
 use prost::{Message, encoding};
+use skein_node_core::broker::{
+    BackupItem, BackupPiece, Block, CatalogCommand, Command, CommittedOffset, RestoreStep,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{Offset, QueueId, ShardId},
@@ -13,7 +16,6 @@ use skein_proto::{
 use super::{
     DecodeError, backup::item_to_wire, record::keyed_from_wire, settings::properties_from_wire, span_in,
 };
-use crate::broker::{BackupItem, BackupPiece, Block, CatalogCommand, Command, CommittedOffset, RestoreStep};
 
 /// The most fields of a piece. Twice as many as fit, and checked first: decoding takes memory for each, however short.
 const PIECE_FIELDS_MAX: usize = 1 << 17;

@@ -1,5 +1,9 @@
 //! Encodes and decodes settings and properties, which both entries and records carry.
 
+use skein_node_core::broker::{
+    Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, Properties, QueueDeclaration, Retention,
+    Settings,
+};
 use skein_proto::{
     ids::NodeId,
     limits::{PARK_MS_DEFAULT, PARTITIONS_MAX},
@@ -7,10 +11,6 @@ use skein_proto::{
 };
 
 use super::DecodeError;
-use crate::broker::{
-    Backoff, Compaction, ConnectionId, DeadLetterRoute, Overflow, Properties, QueueDeclaration, Retention,
-    Settings,
-};
 
 pub(super) fn settings_to_wire(settings: &Settings) -> wire::Settings {
     let Backoff { delay_ms, delay_max_ms, multiplier } = settings.redelivery;

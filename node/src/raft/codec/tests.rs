@@ -9,6 +9,15 @@ mod restore;
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*};
+use skein_node_core::{
+    broker::{
+        Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
+        DeadLetterRun, DropCounts, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta, Overflow,
+        PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record,
+        RecordKey, Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord, Unpark,
+    },
+    offsets::OffsetRange,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, Offset, ProducerId, QueueId, Sequence},
@@ -18,15 +27,6 @@ use self::catalog::{catalog_command, keyed_catalog_record};
 use super::{
     Commands, DecodeError, EntryHead, Proposed, decode_entry, decode_record, encode_entry, encode_key,
     encode_record, queue_key_prefix,
-};
-use crate::{
-    broker::{
-        Backoff, BatchRun, Block, BlockSpan, CatalogCommand, Command, DeadLetterInfo, DeadLetterReason,
-        DeadLetterRun, DropCounts, GroupRecord, Growth, IdHash, IdsRecord, LogTime, MessageMeta, Overflow,
-        PageRecord, Position, ProducerRecord, Properties, PublishedBatch, QueuePart, QueueRecord, Record,
-        RecordKey, Retention, Return, Returned, Routed, RoutedBatch, Settings, ShardRecord, Unpark,
-    },
-    offsets::OffsetRange,
 };
 
 fn queue() -> impl Strategy<Value = QueueId> {
@@ -504,9 +504,8 @@ fn batches_for_several_queues_come_back_and_lie_where_they_are_said_to() {
 
 #[test]
 fn an_entry_names_the_level_that_it_needs_and_is_refused_above_the_newest() {
+    use skein_node_core::broker::NodeCommand;
     use skein_proto::features::FeatureLevel;
-
-    use crate::broker::NodeCommand;
 
     let head = EntryHead { leader_time_ms: 1, replicated_index: 1 };
     let of_nodes = |command| Proposed::catalog(&CatalogCommand::Node(command));

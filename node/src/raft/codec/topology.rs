@@ -4,6 +4,10 @@
 
 use bytes::Bytes;
 use prost::Message;
+use skein_node_core::broker::{
+    DeclaredBinding, Destination, NamedBinding, Policy, Routing, TopicDeclaration, TopologyCommand,
+    TopologyKey, TopologyRecord,
+};
 use skein_proto::{
     ids::{QueueId, TopicId},
     storage::current::{
@@ -14,10 +18,6 @@ use skein_proto::{
 use super::{
     DecodeError,
     settings::{settings_from_wire, settings_to_wire},
-};
-use crate::broker::{
-    DeclaredBinding, Destination, NamedBinding, Policy, Routing, TopicDeclaration, TopologyCommand,
-    TopologyKey, TopologyRecord,
 };
 
 pub(super) fn command_to_wire(command: &TopologyCommand) -> AnyCommand {

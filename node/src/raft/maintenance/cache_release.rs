@@ -87,13 +87,12 @@ impl ShardTurn {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{Command, Settings};
+
     use super::*;
-    use crate::{
-        broker::{Command, Settings},
-        raft::{
-            codec::Proposed,
-            testing::{BATCH_BYTES, IsolatedNode, QUEUE, SHARD},
-        },
+    use crate::raft::{
+        codec::Proposed,
+        testing::{BATCH_BYTES, IsolatedNode, QUEUE, SHARD},
     };
 
     #[tokio::test]

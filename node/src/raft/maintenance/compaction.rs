@@ -9,12 +9,12 @@ use std::{
     sync::Arc,
 };
 
+use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
 use skein_proto::ids::ShardId;
 
 use super::pace::pace;
 use crate::{
-    broker::LivePart,
     log::{Log, LogFailure, Part, RewriteError, SegmentId, SegmentSurvey},
     raft::{
         error::GroupFailure,

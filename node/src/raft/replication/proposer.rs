@@ -11,6 +11,7 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
 use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWriteResult};
+use skein_node_core::broker::{CatalogOutcome, Outcome};
 use skein_node_env::{
     clock::Clock,
     telemetry::{Histogram, TRACES, TraceId},
@@ -19,14 +20,11 @@ use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
 
 use super::{pacing::Pacer, pause::PauseWatch};
-use crate::{
-    broker::{CatalogOutcome, Outcome},
-    raft::{
-        adapter::state_machine::Raft,
-        codec::{self, EntryHead, Proposed},
-        topology::Leadership,
-        types::{Body, Outcomes, TypeConfig},
-    },
+use crate::raft::{
+    adapter::state_machine::Raft,
+    codec::{self, EntryHead, Proposed},
+    topology::Leadership,
+    types::{Body, Outcomes, TypeConfig},
 };
 
 /// How many commands may wait to be proposed. Admission limits their bytes; this limits their number.

@@ -4,6 +4,7 @@ use std::{cmp::Ordering, collections::BTreeMap, ops::Range, pin::pin, sync::Arc,
 
 use bytes::Bytes;
 use futures::StreamExt as _;
+use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
@@ -14,7 +15,6 @@ use tokio::sync::mpsc;
 
 use super::{PIECE_BYTES, Throttle};
 use crate::{
-    broker::LivePart,
     checkpoint::CheckpointError,
     log::{KeptEntry, Part, Parts, ReadError},
     raft::{
@@ -399,11 +399,11 @@ impl Call {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::Shard;
     use skein_node_env::clock::Clock;
 
     use super::*;
     use crate::{
-        broker::Shard,
         checkpoint::Checkpoints,
         raft::{
             maintenance::repair::Repairer,

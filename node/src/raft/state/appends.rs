@@ -2,10 +2,9 @@
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
+use skein_node_core::broker::{Command, Outcome};
 use skein_proto::ids::QueueId;
 use tokio::sync::Notify;
-
-use crate::broker::{Command, Outcome};
 
 /// The readers that wait at one replica.
 #[derive(Default)]
@@ -89,10 +88,10 @@ const fn bit_of(queue: QueueId) -> QueueBits {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use skein_node_core::broker::BlockSpan;
     use skein_proto::ids::Offset;
 
     use super::*;
-    use crate::broker::BlockSpan;
 
     #[test]
     fn a_reader_is_woken_for_what_is_stored_in_its_queues_while_it_watches() {

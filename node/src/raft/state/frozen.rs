@@ -3,6 +3,7 @@
 use std::cell::RefCell;
 
 use bytes::Bytes;
+use skein_node_core::broker::{BlockSpan, Record, RecordKey};
 use skein_proto::ids::ShardId;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 
@@ -11,7 +12,6 @@ use super::{
     store::ShardStore,
 };
 use crate::{
-    broker::{BlockSpan, Record, RecordKey},
     checkpoint::{Checkpoint, CheckpointError},
     log::{EntryId, KeptEntry, LogReader, Part, ReadError},
     raft::codec::{

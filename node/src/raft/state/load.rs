@@ -1,10 +1,10 @@
 //! Loads a shard's state from the records of a checkpoint.
 
+use skein_node_core::broker::{Catalog, Record, RecordKey, RestoreError, Shard, Spill};
 use skein_proto::ids::ShardId;
 
 use super::{pages::PageMemory, replica::Machine};
 use crate::{
-    broker::{Catalog, Record, RecordKey, RestoreError, Shard, Spill},
     checkpoint::{Checkpoint, CheckpointError, StoredRecord},
     raft::codec::{
         self,

@@ -7,11 +7,11 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use skein_node_core::broker::{PageRecord, QueuePart, Record, RecordKey, SavedPages, Spill};
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::replica::Replica;
 use crate::{
-    broker::{PageRecord, QueuePart, Record, RecordKey, SavedPages, Spill},
     checkpoint::{Checkpoint, CheckpointReader},
     raft::codec,
 };

@@ -9,6 +9,7 @@ use std::{
     },
 };
 
+use skein_node_core::broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard};
 use skein_node_env::watches;
 use skein_proto::{
     features::FeatureLevel,
@@ -18,7 +19,6 @@ use tokio::sync::{Notify, watch};
 
 use super::appends::{AppendWaiters, AppendWatch};
 use crate::{
-    broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard},
     log::{Entry, EntryId},
     raft::{
         codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},

@@ -2,16 +2,14 @@
 
 use bytes::Bytes;
 use prost::Message as _;
+use skein_node_core::broker::{Block, RecordKey};
 use skein_proto::{
     broker::{Message, MessageBatch, ShardSummary},
     dead_letter::HEADER_DAMAGED,
 };
 
 use super::frozen::{FrozenError, FrozenState};
-use crate::{
-    broker::{Block, RecordKey},
-    raft::codec::PieceEncoder,
-};
+use crate::raft::codec::PieceEncoder;
 
 /// What to do about an entry that cannot be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -5,13 +5,13 @@ pub mod seeds;
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skein_node_core::broker::{
+    BackupItem, Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, RecordsPublish,
+    Shard,
+};
 use skein_proto::ids::{Offset, ShardId};
 
 use crate::{
-    broker::{
-        BackupItem, Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey,
-        RecordsPublish, Shard,
-    },
     log::{self, Entry},
     raft::{
         adapter::state_machine::snapshot_meta,
@@ -258,10 +258,10 @@ fn encode_records(records: impl IntoIterator<Item = (RecordKey, Record)>) -> Vec
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{MessageMeta, Properties, QueueDeclaration, Settings};
     use skein_proto::ids::QueueId;
 
     use super::*;
-    use crate::broker::{MessageMeta, Properties, QueueDeclaration, Settings};
 
     #[test]
     fn a_fitted_publish_is_encoded_again_with_its_batch() {

@@ -9,6 +9,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
+use skein_node_core::broker::{Command, Settings};
 use skein_node_env::{
     clock::{Clock, TimeSource},
     disk::faulty::FaultyDisk,
@@ -20,7 +21,6 @@ use tokio::sync::{mpsc, watch};
 
 use super::{fuzz::seeds, peers::FakePeers};
 use crate::{
-    broker::{Command, Settings},
     log::{KeptEntry, Log, LogOptions, Parts},
     raft::{
         RaftGroup, RaftGroups, ReceiveError, RegistryDeps, Repairs, Scrubbing, Timers,

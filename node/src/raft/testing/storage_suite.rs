@@ -8,12 +8,12 @@ use openraft::{
     storage::{IOFlushed, RaftLogStorage as _},
     testing::log::{StoreBuilder, Suite},
 };
+use skein_node_core::broker::Shard;
 use skein_node_env::{clock::Clock, disk::RealDisk};
 use skein_proto::ids::{NodeId, ShardId};
 use tempfile::TempDir;
 
 use crate::{
-    broker::Shard,
     checkpoint::Checkpoints,
     log::{EntryId, Log, LogOptions},
     raft::{

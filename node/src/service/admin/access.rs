@@ -8,6 +8,7 @@ mod writer;
 
 use std::{path::PathBuf, sync::Arc};
 
+use skein_node_core::broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
@@ -31,7 +32,6 @@ pub(super) use self::refusals::refused_name;
 use self::{reconciler::AccessReconciler, writer::AccessWriter};
 use crate::{
     auth::{self, Passwords},
-    broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User},
     config::AuthConfig,
     peer::forward::{ProposeAccessRequest, ProposeAccessResponse},
     service::{

@@ -3,12 +3,12 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome},
     raft::{CommandOutcome, Proposed},
     service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards},
 };

@@ -6,6 +6,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
+use skein_node_core::broker::{MemberState, Placement};
 use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -18,7 +19,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use crate::{
-    broker::{MemberState, Placement},
     raft::{RaftGroup, ReplicaSet},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark,

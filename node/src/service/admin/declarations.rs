@@ -18,6 +18,9 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::future;
+use skein_node_core::broker::{
+    Catalog, CatalogCommand, QueueDeclaration, QueueType, Settings, TopologyCommand,
+};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     names,
@@ -38,7 +41,6 @@ pub(super) use self::{
 };
 use super::{ScratchCatalog, arguments, policies, queues::known_parts, retry};
 use crate::{
-    broker::{Catalog, CatalogCommand, QueueDeclaration, QueueType, Settings, TopologyCommand},
     peer::forward::{
         ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
     },

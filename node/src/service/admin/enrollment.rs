@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use skein_node_core::broker::{InvitationOutcome, MemberState, NodeAddresses, NodeOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -19,7 +20,6 @@ use super::{
     tls_files::{self, KeyHolders},
 };
 use crate::{
-    broker::{InvitationOutcome, MemberState, NodeAddresses, NodeOutcome},
     config::AuthConfig,
     peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest},
     pki::{self, Authority, Host, NodeName, PkiError, SigningRequest},

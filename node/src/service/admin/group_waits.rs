@@ -1,8 +1,7 @@
 //! Describes why a group's messages wait, and the load of its consumers.
 
+use skein_node_core::dispatch::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
 use skein_proto::node::{GroupConsumer, GroupWait, WaitReason};
-
-use crate::dispatch::{ConsumerLoad, DelayedMessages, Obstacle, Waits};
 
 /// Returns an entry for each reason that has messages, in the order of the reasons.
 pub(super) fn describe_waits(waits: &Waits, is_behind_older: bool, dead_letters: u64) -> Vec<GroupWait> {

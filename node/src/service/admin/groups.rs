@@ -2,6 +2,11 @@
 
 use std::time::Duration;
 
+use skein_node_core::{
+    broker::{Command, Outcome, Unpark},
+    dispatch::{GroupKey, Obstacle},
+    offsets::OffsetRange,
+};
 use skein_node_env::{clock::Clock, tasks::boxed};
 use skein_proto::{
     ids::Offset,
@@ -15,9 +20,6 @@ use skein_proto::{
 
 use super::{LocalView, ScratchCatalog, group_waits};
 use crate::{
-    broker::{Command, Outcome, Unpark},
-    dispatch::{GroupKey, Obstacle},
-    offsets::OffsetRange,
     service::{
         Error, NodeHandles, RequestContext, errors, filter,
         partition::Expansion,

@@ -2,6 +2,11 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_core::broker::{
+    AccessCommand, AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, ClusterNode, Enrollment,
+    Invitation, InvitationChange, InvitationCommand, InvitationOutcome, MemberState, NodeCommand,
+    NodeOutcome,
+};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     features::FeatureLevel,
@@ -16,11 +21,6 @@ use tokio::time;
 
 use super::{catalog_writer::CatalogWriter, nodes, tls_files};
 use crate::{
-    broker::{
-        AccessCommand, AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, ClusterNode, Enrollment,
-        Invitation, InvitationChange, InvitationCommand, InvitationOutcome, MemberState, NodeCommand,
-        NodeOutcome,
-    },
     config::TlsMode,
     peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse},
     pki::{Certificate, JoinToken, PkiError},

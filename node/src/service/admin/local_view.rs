@@ -2,6 +2,10 @@
 
 use std::sync::Arc;
 
+use skein_node_core::{
+    broker::{Group, Queue},
+    dispatch::GroupKey,
+};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
@@ -15,8 +19,6 @@ use skein_proto::{
 
 use super::{arguments, settings};
 use crate::{
-    broker::{Group, Queue},
-    dispatch::GroupKey,
     raft::RaftGroups,
     service::{
         NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,

@@ -3,6 +3,9 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_core::broker::{
+    AccessOutcome, CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
+};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
@@ -17,9 +20,6 @@ use skein_proto::{
 
 use super::{catalog_writer::CatalogWriter, invitations};
 use crate::{
-    broker::{
-        AccessOutcome, CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
-    },
     peer::is_host_and_port,
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router},
 };

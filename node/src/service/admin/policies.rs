@@ -5,6 +5,9 @@ mod reconciler;
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_core::broker::{
+    AccessOutcome, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome,
+};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS, is_supported_policy_key},
@@ -22,11 +25,8 @@ use self::reconciler::PolicyReconciler;
 use super::{
     ScratchCatalog, access, arguments, catalog_writer::CatalogWriter, declarations::check_policy_value, retry,
 };
-use crate::{
-    broker::{AccessOutcome, CatalogCommand, CatalogOutcome, Policy, TopologyCommand, TopologyOutcome},
-    service::{
-        Error, ErrorKind, NodeHandles, RequestContext, errors, regex, resolver::Resolver, router::Router,
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, RequestContext, errors, regex, resolver::Resolver, router::Router,
 };
 
 /// What a policy may apply to.

@@ -5,6 +5,7 @@ pub(crate) mod changes;
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_core::broker::{Command, Outcome};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     node::{
@@ -17,18 +18,15 @@ use skein_proto::{
 use tokio::time::{self, Instant};
 
 use super::{catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
-use crate::{
-    broker::{Command, Outcome},
-    service::{
-        Error, ErrorKind, NodeHandles, Origin, RequestContext,
-        connections::require_level,
-        errors,
-        partition::{self, Expansion},
-        resolver::{QueueRef, Resolver},
-        response_size,
-        router::Router,
-        shards::LocalShards,
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, Origin, RequestContext,
+    connections::require_level,
+    errors,
+    partition::{self, Expansion},
+    resolver::{QueueRef, Resolver},
+    response_size,
+    router::Router,
+    shards::LocalShards,
 };
 
 /// How often a change of settings is attempted while other callers change the same queue.

@@ -1,10 +1,10 @@
 //! A copy of the catalog, on which a dry run makes its changes.
 
+use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, EntryMeta};
 use skein_node_env::tasks;
 use skein_proto::ids::ShardId;
 
 use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, EntryMeta},
     raft::{ProposeError, Proposed},
     service::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver, restore},
 };

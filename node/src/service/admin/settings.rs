@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skein_node_core::broker::{Backoff, Compaction, DeadLetterRoute, Overflow, Retention, Settings};
 use skein_proto::{
     features::FeatureLevel,
     limits::{self, LOWER_PRIORITY_PERCENT_MAX, NAME_BYTES_MAX, PARTITIONS_MAX},
@@ -14,15 +15,12 @@ use skein_proto::{
     partitions,
 };
 
-use crate::{
-    broker::{Backoff, Compaction, DeadLetterRoute, Overflow, Retention, Settings},
-    service::{
-        Error,
-        consume::{DURATION_MS_MAX, check_duration},
-        errors,
-        kafka::{check_kafka_config, needs_seventh_level},
-        resolver,
-    },
+use crate::service::{
+    Error,
+    consume::{DURATION_MS_MAX, check_duration},
+    errors,
+    kafka::{check_kafka_config, needs_seventh_level},
+    resolver,
 };
 
 /// The shortest lease. Anything shorter expires on its way to the consumer.
@@ -666,7 +664,7 @@ mod tests {
             max_messages: Some(0),
             limits_spare_leased: true,
             overflow: Overflow::DropOldest,
-            declaration: Some(crate::broker::QueueDeclaration::default()),
+            declaration: Some(skein_node_core::broker::QueueDeclaration::default()),
             ..Settings::default()
         };
         let given = QueueSettings { lease_ms: 500, expires_ms: 2, ..QueueSettings::default() };

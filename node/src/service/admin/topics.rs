@@ -8,6 +8,7 @@ mod rules;
 
 use std::sync::{Arc, atomic::AtomicU64};
 
+use skein_node_core::broker::{Catalog, CatalogCommand, Topic};
 use skein_node_env::tasks::boxed;
 use skein_proto::node::{
     BindRequest, BindResponse, Binding as BindingInfo, CreateTopicRequest, CreateTopicResponse,
@@ -18,16 +19,13 @@ use skein_proto::node::{
 
 use self::catch_up::SharedCatchUp;
 use super::catalog_writer::CatalogWriter;
-use crate::{
-    broker::{Catalog, CatalogCommand, Topic},
-    service::{
-        Error, NodeHandles, RequestContext, errors, filter,
-        guard::Rights,
-        publish::entry_shard,
-        resolver::{self, Resolver},
-        response_size,
-        router::Router,
-    },
+use crate::service::{
+    Error, NodeHandles, RequestContext, errors, filter,
+    guard::Rights,
+    publish::entry_shard,
+    resolver::{self, Resolver},
+    response_size,
+    router::Router,
 };
 
 /// The default and the largest number of topics in one page of a list.

@@ -3,6 +3,11 @@
 use std::{cell::Cell, sync::Arc};
 
 use bytes::Bytes;
+use skein_node_core::{
+    batch::{self, Fields},
+    broker::{BlockSlice, Outcome, Position, Queue},
+    offsets::OffsetRange,
+};
 use skein_node_env::tasks;
 use skein_proto::{
     ids::{GroupId, Offset},
@@ -14,9 +19,6 @@ use super::{
     subscriptions::Subscriptions,
 };
 use crate::{
-    batch::{self, Fields},
-    broker::{BlockSlice, Outcome, Position, Queue},
-    offsets::OffsetRange,
     raft::Replica,
     service::{
         Charged, Error, ErrorKind, RequestContext, Responses, errors,

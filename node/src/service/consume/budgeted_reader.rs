@@ -3,10 +3,10 @@
 //! The size of a Kafka batch says little about the size of its messages. So they are read only up to the reserved
 //! capacity, and a reader that encounters such a batch reserves capacity for its next response.
 
+use skein_node_core::broker::BlockSlice;
 use skein_proto::ids::QueueId;
 
 use crate::{
-    broker::BlockSlice,
     service::{DeliveryBudget, Error, admission::Reservation},
     shard::{BodyError, BodyReader, Piece},
 };

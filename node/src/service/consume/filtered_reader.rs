@@ -2,14 +2,16 @@
 
 use std::sync::Arc;
 
-use skein_node_planted::{Bug, is_planted};
-
-use super::budgeted_reader::BudgetedReader;
-use crate::{
+use skein_node_core::{
     batch::{self, Fields},
     broker::Shard,
     dispatch::{ConsumerId, GroupKey},
     offsets::OffsetRange,
+};
+use skein_node_planted::{Bug, is_planted};
+
+use super::budgeted_reader::BudgetedReader;
+use crate::{
     raft::Replica,
     service::{
         Error,

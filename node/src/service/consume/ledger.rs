@@ -2,6 +2,7 @@
 
 use std::{collections::VecDeque, mem};
 
+use skein_node_core::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 use skein_proto::{
     ids::Offset,
     limits,
@@ -12,7 +13,6 @@ use skein_proto::{
 };
 
 use super::wire::range_requests;
-use crate::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 
 /// The most settlements, and ranges in them, that wait for an answer: an ack of its own for each message that a
 /// consumer can hold. Beyond them, the client's requests wait.

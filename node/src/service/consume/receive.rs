@@ -2,6 +2,11 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use skein_node_core::{
+    batch,
+    dispatch::{ConsumerId, Credit, GroupKey},
+    offsets::OffsetRange,
+};
 use skein_node_env::tasks;
 use skein_proto::{
     ids::Offset,
@@ -14,9 +19,6 @@ use tokio::time::Instant;
 
 use super::{budgeted_reader, filtered_reader::FilteredReader, subscriptions::Subscriptions, wire};
 use crate::{
-    batch,
-    dispatch::{ConsumerId, Credit, GroupKey},
-    offsets::OffsetRange,
     service::{
         Charged, Error, RequestContext, errors,
         resolver::QueueRef,

@@ -6,6 +6,7 @@
 use std::sync::Arc;
 
 use futures::StreamExt as _;
+use skein_node_core::dispatch::{ConsumerId, GroupKey};
 use skein_node_env::tasks;
 use skein_proto::{
     node::{
@@ -24,7 +25,6 @@ use super::{
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
 use crate::{
-    dispatch::{ConsumerId, GroupKey},
     service::{
         Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
         partition::PartitionCount, resolver::QueueRef, stream::Responder,

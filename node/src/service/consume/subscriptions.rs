@@ -2,12 +2,14 @@
 
 use std::sync::Arc;
 
+use skein_node_core::{
+    broker::{Outcome, Position},
+    dispatch::{Credit, GroupKey},
+};
 use skein_proto::{features::FeatureLevel, node::Reason};
 
 use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
 use crate::{
-    broker::{Outcome, Position},
-    dispatch::{Credit, GroupKey},
     service::{
         DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
         partition::Expansion,

@@ -1,5 +1,9 @@
 //! Validates the requests on a consume stream, and converts answers to their wire form.
 
+use skein_node_core::{
+    dispatch::{Claim, ConsumerId, Credit, GroupKey, GroupRun},
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
     limits,
@@ -10,8 +14,6 @@ use skein_proto::{
 };
 
 use crate::{
-    dispatch::{Claim, ConsumerId, Credit, GroupKey, GroupRun},
-    offsets::{OffsetRange, OffsetSet},
     service::{Error, errors, response_size},
     shard::{SettleError, SettleItem, SettleKind, Unsettled},
 };

@@ -5,12 +5,12 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use skein_node_core::broker::{Access, Catalog};
 use skein_node_env::tasks::boxed;
 use skein_proto::node::Reason;
 use tokio::{sync::Mutex, time::Instant};
 
 use crate::{
-    broker::{Access, Catalog},
     raft::RaftGroups,
     service::{Error, ErrorKind, NodeHandles, resolver::Resolver},
 };

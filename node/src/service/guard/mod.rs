@@ -12,6 +12,7 @@ mod rules;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
+use skein_node_core::broker::{Access, Catalog, Role};
 use skein_node_env::{clock::Clock, telemetry::Metrics};
 use skein_proto::{limits, names, node::Reason, partitions};
 
@@ -38,7 +39,6 @@ use crate::{
         Authenticator, Credentials, Login, LoginError,
         scram::{Challenge, Mechanism},
     },
-    broker::{Access, Catalog, Role},
     config::AuthConfig,
 };
 

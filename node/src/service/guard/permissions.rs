@@ -1,12 +1,10 @@
 //! The only place that makes authorisation decisions. An action is denied unless a role or permission allows it.
 
+use skein_node_core::broker::{Access, Catalog, Role, User};
 use skein_proto::{names, node::Reason};
 use wildmatch::WildMatchPattern;
 
-use crate::{
-    broker::{Access, Catalog, Role, User},
-    service::{Error, ErrorKind, Principal, regex},
-};
+use crate::service::{Error, ErrorKind, Principal, regex};
 
 /// `*` stands for any text. The wildcard for one character is turned off: no pattern has a control character.
 type Pattern = WildMatchPattern<'*', '\0'>;
@@ -161,10 +159,10 @@ pub(super) fn subject<'a>(catalog: &Catalog, qualified: &'a str) -> &'a str {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::Permission;
     use skein_proto::ids::UserId;
 
     use super::*;
-    use crate::broker::Permission;
 
     #[test]
     fn only_rabbitmqs_permissions_know_the_default_exchange() {

@@ -3,6 +3,7 @@
 
 use std::fmt::Debug;
 
+use skein_node_core::broker::Role;
 use skein_proto::node::{self, QueueSettings};
 
 use super::{
@@ -12,7 +13,6 @@ use super::{
         Need,
     },
 };
-use crate::broker::Role;
 
 /// One thing that a request uses. Every name of a queue or topic in it must be one: the guard checks and qualifies no
 /// other.

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use skein_amqp::dead_letter::{delay_by_header, is_cycle};
+use skein_node_core::{batch, broker::Catalog};
 use skein_proto::{
     broker::{Message, MessageBatch},
     ids::QueueId,
@@ -16,8 +17,6 @@ use skein_proto::{
 
 use super::{as_one, send_to_partitions};
 use crate::{
-    batch,
-    broker::Catalog,
     service::{Error, NodeHandles, PublishService, RequestContext, resolver::Resolver},
     shard::{
         DeadLetterBatch, InternalClientError,

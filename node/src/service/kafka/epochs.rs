@@ -4,12 +4,13 @@
 //! Terms differ between shards, and begin anew in a new cluster. So each queue adds a base to the term, which rises
 //! with the queue's id and with each restore.
 
+use skein_node_core::broker::Catalog;
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
 };
 
-use crate::{broker::Catalog, service::resolver::QueueRef};
+use crate::service::resolver::QueueRef;
 
 /// How far apart the bases of consecutive queues are: more than the terms of a cluster's shards differ.
 const TERMS_PER_QUEUE: u64 = 1 << 10;

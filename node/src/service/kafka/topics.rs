@@ -2,10 +2,11 @@
 
 use sha2::{Digest as _, Sha256};
 use skein_kafka::Uuid;
+use skein_node_core::broker::Catalog;
 use skein_proto::{ids::QueueId, names, partitions};
 
 use super::Placement;
-use crate::{broker::Catalog, service::resolver::QueueRef};
+use crate::service::resolver::QueueRef;
 
 /// Kafka's limit, which leaves room for the suffix of a partition.
 pub(super) const NAME_BYTES_MAX: usize = 249;

@@ -4,18 +4,18 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_core::{
+    broker::{Command, Outcome, PartitionProgress, Position},
+    dispatch::GroupKey,
+};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::ids::Offset;
 use tokio::time;
 
-use crate::{
-    broker::{Command, Outcome, PartitionProgress, Position},
-    dispatch::GroupKey,
-    service::{
-        Error, NodeHandles, errors,
-        resolver::{QueueRef, Resolver},
-        shards::LocalShards,
-    },
+use crate::service::{
+    Error, NodeHandles, errors,
+    resolver::{QueueRef, Resolver},
+    shards::LocalShards,
 };
 
 /// The shortest pause before a partition that waits for older ones checks them again.

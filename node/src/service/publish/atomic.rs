@@ -3,6 +3,10 @@
 use std::collections::BTreeSet;
 
 use bytes::Bytes;
+use skein_node_core::{
+    batch::{self, Checked, MessageLimits},
+    broker::{BatchRun, Outcome, PublishedBatch},
+};
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, ATOMIC_QUEUES_MAX},
@@ -12,8 +16,6 @@ use skein_proto::{
 
 use super::queue_writer::{QueueWriter, Rules, require_keys};
 use crate::{
-    batch::{self, Checked, MessageLimits},
-    broker::{BatchRun, Outcome, PublishedBatch},
     raft::{CommandOutcome, ProposeError, Proposed},
     service::{
         Error, ErrorKind, errors,

@@ -1,5 +1,6 @@
 //! Resolves the name in a publish to a queue, a partitioned queue, a topic or a reply address.
 
+use skein_node_core::broker::{Catalog, CatalogQueue};
 use skein_proto::{
     features::FeatureLevel,
     node::{PublishOpen, Reason, SendRequest},
@@ -7,12 +8,9 @@ use skein_proto::{
 };
 
 use super::replies::ReplyAddress;
-use crate::{
-    broker::{Catalog, CatalogQueue},
-    service::{
-        Error, ErrorKind, Origin, RequestContext, errors,
-        resolver::{self, QueueRef, Resolver},
-    },
+use crate::service::{
+    Error, ErrorKind, Origin, RequestContext, errors,
+    resolver::{self, QueueRef, Resolver},
 };
 
 /// A request's constraints on its destination, besides the name.

@@ -1,18 +1,16 @@
 //! Sends a batch to the partition that it belongs to, for publishers that do not know of partitions.
 
+use skein_node_core::batch::{self, Fields};
 use skein_node_env::random::Random;
 use skein_proto::{
     node::{Reason, SendRequest, SendResponse},
     partitions::{self, KeyHash},
 };
 
-use crate::{
-    batch::{self, Fields},
-    service::{
-        Error, ErrorKind, errors,
-        partition::{EXPANSIONS_MAX, Expansion, retry_while_count_pending},
-        resolver::Resolver,
-    },
+use crate::service::{
+    Error, ErrorKind, errors,
+    partition::{EXPANSIONS_MAX, Expansion, retry_while_count_pending},
+    resolver::Resolver,
 };
 
 /// Chooses partitions.

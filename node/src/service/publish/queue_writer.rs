@@ -4,6 +4,11 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
+use skein_node_core::{
+    batch::{self, Allowances, Checked, Fields, MessageLimits},
+    broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
+    offsets::OffsetSet,
+};
 use skein_node_env::{
     clock::Clock,
     telemetry::{TRACES, TraceId},
@@ -17,9 +22,6 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::trace_parents;
 use crate::{
-    batch::{self, Allowances, Checked, Fields, MessageLimits},
-    broker::{self, BatchRun, IdHash, MessageMeta, Outcome},
-    offsets::OffsetSet,
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::{
         Admission, Error, ErrorKind, NodeHandles,

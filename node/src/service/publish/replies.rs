@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
+use skein_node_core::batch::{self, Allowances, Checked, MessageLimits};
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -21,12 +22,9 @@ use super::{
     entry_shard, session,
     shared::{Budget, Charge, Run},
 };
-use crate::{
-    batch::{self, Allowances, Checked, MessageLimits},
-    service::{
-        Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
-        stopping::unless_stopping,
-    },
+use crate::service::{
+    Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
+    stopping::unless_stopping,
 };
 
 /// A requester that has this many bytes unread gets no more replies.

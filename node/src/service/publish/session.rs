@@ -8,6 +8,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
+use skein_node_core::batch::Allowances;
 use skein_node_env::tasks;
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -23,7 +24,6 @@ use tokio_stream::wrappers::ReceiverStream;
 
 use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
 use crate::{
-    batch::Allowances,
     raft::{CommandOutcome, ProposeError, RaftGroup},
     service::{
         Error, NodeHandles, Requests, Responses, errors,

@@ -1,8 +1,7 @@
 //! Finds the messages of a batch whose publishers' traces are to be continued.
 
+use skein_node_core::batch::{self, Fields};
 use skein_node_env::telemetry::{PARENTS_PER_BATCH_MAX, TRACES, TraceParent};
-
-use crate::batch::{self, Fields};
 
 /// Returns the sampled parents in a checked batch, by position. A node that exports no traces does not look.
 pub(crate) fn trace_parents(batch: &[u8]) -> Vec<(u32, TraceParent)> {

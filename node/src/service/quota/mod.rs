@@ -7,6 +7,7 @@ mod stored_bytes;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
+use skein_node_core::broker::{Access, Quota};
 use skein_node_env::telemetry::Metrics;
 use skein_proto::{
     ids::{NamespaceId, UserId},
@@ -16,7 +17,6 @@ use tokio::time;
 
 use self::{connections::ConnectionCounts, publish_rate::PublishRates, stored_bytes::StoredBytes};
 use super::{Error, ErrorKind, NodeHandles, RequestContext, resolver::QueueRef, router::Router};
-use crate::broker::{Access, Quota};
 
 /// How often stored bytes are measured. A quota is exceeded by the bytes published in about this time.
 const MEASURE_EVERY: Duration = Duration::from_secs(1);

@@ -6,13 +6,13 @@ use std::{
     time::Duration,
 };
 
-use tokio::time::{self, Instant};
-
-use super::Holder;
-use crate::{
+use skein_node_core::{
     batch,
     broker::{Access, Quota},
 };
+use tokio::time::{self, Instant};
+
+use super::Holder;
 
 /// The burst allowance of a publisher that was idle, in seconds at its permitted rate.
 const BURST_S: f64 = 1.0;
@@ -155,10 +155,10 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::User;
     use skein_proto::{ids::UserId, names::DEFAULT_NAMESPACE};
 
     use super::*;
-    use crate::broker::User;
 
     const APP: UserId = UserId::new(1);
     const OWN_WAIT_MAX: Duration = Duration::from_secs(10);

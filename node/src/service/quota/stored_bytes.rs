@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::future;
+use skein_node_core::broker::Access;
 use skein_proto::{
     ids::{ShardId, UserId},
     names,
@@ -14,7 +15,6 @@ use skein_proto::{
 };
 
 use crate::{
-    broker::Access,
     raft::RaftGroups,
     service::{Error, NodeHandles, RequestContext, errors, resolver::QueueRef, router::Router},
 };

@@ -8,6 +8,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use prost::Message as _;
+use skein_node_core::{
+    batch,
+    broker::Queue,
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_node_env::tasks;
 use skein_proto::{
     broker::Message,
@@ -23,9 +28,6 @@ use tokio::{
 
 use super::{interrupted, letter, saturated};
 use crate::{
-    batch,
-    broker::Queue,
-    offsets::{OffsetRange, OffsetSet},
     peer::forward::{RedriveRoundRequest, RedriveRoundResponse},
     service::{
         Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,

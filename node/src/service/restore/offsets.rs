@@ -3,11 +3,11 @@
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
+use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
 use super::piece;
 use crate::{
-    broker::{BackupItem, BackupPiece, RestoreHead},
     raft::Proposed,
     service::{Error, RequestContext, Service},
 };

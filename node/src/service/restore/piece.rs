@@ -4,6 +4,12 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skein_kafka::records;
+use skein_node_core::{
+    batch::{self, Allowances, BatchError, MessageLimits},
+    broker::{
+        BackupItem, BackupPiece, Block, Catalog, KafkaKey, KafkaStateRecord, Record, RecordKey, RestoreHead,
+    },
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -11,14 +17,7 @@ use skein_proto::{
     names,
 };
 
-use crate::{
-    batch::{self, Allowances, BatchError, MessageLimits},
-    broker::{
-        BackupItem, BackupPiece, Block, Catalog, KafkaKey, KafkaStateRecord, Record, RecordKey, RestoreHead,
-    },
-    raft::codec,
-    service::kafka::coordinator_shard,
-};
+use crate::{raft::codec, service::kafka::coordinator_shard};
 
 /// The largest piece: the largest batch plus its metadata.
 const PIECE_BYTES_MAX: usize = LARGE_BATCH_BYTES_MAX + 1_024;
@@ -125,10 +124,10 @@ fn is_deliverable(block: &Block, payload: &Bytes) -> bool {
 mod tests {
     use bytes::BytesMut;
     use prost::Message as _;
+    use skein_node_core::broker::{BlockSpan, Properties};
     use skein_proto::{broker::Message, ids::Offset};
 
     use super::*;
-    use crate::broker::{BlockSpan, Properties};
 
     fn passes(stored: &Bytes, count: u32) -> bool {
         let span = BlockSpan { position: 0, length: stored.len() as u32 };

@@ -1,9 +1,9 @@
 //! Gets a step of a restore to the leader of its shard, and turns the outcome into an answer.
 
+use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
 use skein_proto::{ids::ShardId, node::Reason};
 
 use crate::{
-    broker::{CatalogOutcome, Outcome, RestoreOutcome},
     peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse},
     raft::{CommandOutcome, Proposed},
     service::{

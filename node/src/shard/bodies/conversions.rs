@@ -11,11 +11,10 @@ use std::{
 
 use bytes::Bytes;
 use skein_kafka::records;
+use skein_node_core::batch;
 use skein_node_env::tasks;
 use skein_proto::{ids::ShardId, limits::BATCH_MESSAGES_MAX};
 use tokio::{sync::Semaphore, time};
-
-use crate::batch;
 
 /// The most that a node keeps, in bytes and in batches: a few of the largest batches, or one for each busy reader.
 const CACHED_BYTES_MAX: usize = 64 << 20;
@@ -198,10 +197,10 @@ impl ConvertedBatch {
 mod tests {
     use bytes::BytesMut;
     use prost::Message as _;
+    use skein_node_core::batch::Fields;
     use skein_proto::broker::Message;
 
     use super::*;
-    use crate::batch::Fields;
 
     fn id(index: u64) -> BlockId {
         (ShardId::new(1), index, 0)

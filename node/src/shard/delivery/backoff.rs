@@ -1,6 +1,6 @@
 //! How long a message waits that was nacked without a delay.
 
-use crate::broker::{Backoff, Settings};
+use skein_node_core::broker::{Backoff, Settings};
 
 /// Where the queue sets no redelivery delay, this many attempts are followed by the next one at once.
 const ATTEMPTS_WITHOUT_DELAY: u32 = 3;

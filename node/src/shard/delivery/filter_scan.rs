@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use skein_node_core::{
+    broker::{Group, Shard},
+    dispatch::GroupRun,
+    offsets::OffsetSet,
+};
 use skein_node_env::telemetry::TRACES;
 
 use super::{
@@ -11,11 +16,6 @@ use super::{
         stored::StoredMessages,
     },
     Deliverer, SettleReply,
-};
-use crate::{
-    broker::{Group, Shard},
-    dispatch::GroupRun,
-    offsets::OffsetSet,
 };
 
 impl Deliverer {
@@ -77,6 +77,11 @@ mod tests {
     use std::{pin::pin, time::Duration};
 
     use futures::FutureExt as _;
+    use skein_node_core::{
+        broker::{Command, Position, Settings},
+        dispatch::{Credit, GroupKey},
+        offsets::OffsetRange,
+    };
     use skein_node_env::{clock::Clock, random::Random};
     use skein_proto::ids::{GroupId, Offset};
     use tokio::{
@@ -95,14 +100,9 @@ mod tests {
         },
         *,
     };
-    use crate::{
-        broker::{Command, Position, Settings},
-        dispatch::{Credit, GroupKey},
-        offsets::OffsetRange,
-        raft::{
-            Proposed,
-            testing::{IsolatedNode, QUEUE},
-        },
+    use crate::raft::{
+        Proposed,
+        testing::{IsolatedNode, QUEUE},
     };
 
     const GRACE: Duration = Duration::from_secs(2);

@@ -3,6 +3,10 @@
 use std::sync::Arc;
 
 use futures::FutureExt as _;
+use skein_node_core::{
+    broker::{Command, Outcome, Queue, QueueChange},
+    dispatch::GroupKey,
+};
 use skein_node_env::clock::millis;
 use skein_proto::ids::{Offset, QueueId};
 
@@ -10,11 +14,7 @@ use super::{
     super::questions::{Answer, ReadyError},
     Deliverer, OrderedStep,
 };
-use crate::{
-    broker::{Command, Outcome, Queue, QueueChange},
-    dispatch::GroupKey,
-    raft::{CommandOutcome, ProposeError, Proposed},
-};
+use crate::raft::{CommandOutcome, ProposeError, Proposed};
 
 /// A command to retire a queue that came back from replication.
 pub(super) struct RetireResult {

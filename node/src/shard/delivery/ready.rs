@@ -2,6 +2,11 @@
 
 use std::sync::Arc;
 
+use skein_node_core::{
+    broker::{Command, Overflow, Queue, QueueChange, Shard},
+    dispatch::{ConsumerId, Dispatcher, GroupKey, Stored as _},
+    offsets::OffsetRange,
+};
 use skein_proto::{
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
@@ -15,11 +20,6 @@ use super::{
         stored::StoredMessages,
     },
     Deliverer, SettleReply,
-};
-use crate::{
-    broker::{Command, Overflow, Queue, QueueChange, Shard},
-    dispatch::{ConsumerId, Dispatcher, GroupKey, Stored as _},
-    offsets::OffsetRange,
 };
 
 /// The default group of a queue, and its counts.

@@ -3,6 +3,11 @@
 use std::collections::BTreeMap;
 
 use futures::FutureExt as _;
+use skein_node_core::{
+    broker::{Command, Outcome, QueueChange, Return, Shard},
+    dispatch::{Expired, GroupKey, Now, Refusal, Returned},
+    offsets::OffsetRange,
+};
 use skein_node_env::{clock::millis, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
 
@@ -16,12 +21,7 @@ use super::{
     Deliverer, OrderedStep, SettleReply,
     backoff::{Wait, wait_after_nack},
 };
-use crate::{
-    broker::{Command, Outcome, QueueChange, Return, Shard},
-    dispatch::{Expired, GroupKey, Now, Refusal, Returned},
-    offsets::OffsetRange,
-    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
-};
+use crate::raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 /// A settlement that came back from replication.
 pub(super) struct SettlementResult {

@@ -3,17 +3,17 @@
 use std::sync::Arc;
 
 use futures::{FutureExt as _, future};
+use skein_node_core::{
+    broker::{Group, Shard},
+    dispatch::GroupKey,
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_proto::ids::QueueId;
 use tokio::sync::oneshot;
 
 use super::{
     super::{redrive::Suspension, stored::StoredMessages},
     Deliverer, OrderedStep,
-};
-use crate::{
-    broker::{Group, Shard},
-    dispatch::GroupKey,
-    offsets::{OffsetRange, OffsetSet},
 };
 
 impl Deliverer {

@@ -2,6 +2,13 @@
 
 use std::sync::Mutex;
 
+use skein_node_core::{
+    broker::{
+        CatalogCommand, MessageMeta, NodeAddresses, NodeCommand, Outcome, Overflow, Properties,
+        QueueDeclaration, Settings,
+    },
+    offsets::OffsetRuns,
+};
 use skein_node_env::clock::TimeSource as _;
 use skein_proto::{
     features::FeatureLevel,
@@ -11,11 +18,6 @@ use tokio::{task::JoinHandle, time};
 
 use super::*;
 use crate::{
-    broker::{
-        CatalogCommand, MessageMeta, NodeAddresses, NodeCommand, Outcome, Overflow, Properties,
-        QueueDeclaration, Settings,
-    },
-    offsets::OffsetRuns,
     raft::{
         CommandOutcome, Proposed,
         testing::{IsolatedNode, QUEUE, SetTime},

@@ -1,5 +1,9 @@
 //! Keeps the summaries of tracked groups ahead of their deliveries, and holds a group back until they are.
 
+use skein_node_core::{
+    broker::{Command, Queue, QueueChange, Shard},
+    dispatch::{ConsumerId, ConsumerOptions, Credit, GroupKey},
+};
 use skein_proto::{features::FeatureLevel, ids::QueueId};
 use tokio::sync::oneshot;
 
@@ -9,10 +13,6 @@ use super::{
         tracked_group::{ConsumerCounts, TrackedGroup, is_counted},
     },
     Deliverer,
-};
-use crate::{
-    broker::{Command, Queue, QueueChange, Shard},
-    dispatch::{ConsumerId, ConsumerOptions, Credit, GroupKey},
 };
 
 /// A consumer that gets its credit and its answer once a replicated summary counts it. So the next leader knows of

@@ -9,10 +9,10 @@
 
 use std::collections::BTreeMap;
 
+use skein_node_core::offsets::OffsetRange;
 use skein_proto::ids::Offset;
 
 use super::schedule::cost_of;
-use crate::offsets::OffsetRange;
 
 /// Bounds the memory of a pass, and the size of its commands. One block may exceed the numbers of keys.
 #[derive(Debug, Clone, Copy)]

@@ -5,11 +5,11 @@
 
 use std::{collections::VecDeque, time::Duration};
 
+use skein_node_core::offsets::OffsetRange;
 use skein_node_env::clock::millis;
 use skein_proto::ids::Offset;
 
 use super::pass::Summary;
-use crate::offsets::OffsetRange;
 
 /// How much a pass reads in a second. The unit of cost is a byte.
 const COST_PER_S: u64 = 64 << 20;

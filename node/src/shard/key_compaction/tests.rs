@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use skein_node_core::offsets::OffsetRange;
 use skein_node_env::random::Random;
 use skein_proto::ids::Offset;
 
@@ -9,7 +10,6 @@ use super::{
     pass::{Block, Limits, Pass, Record},
     schedule::{QueueView, Schedule},
 };
-use crate::offsets::OffsetRange;
 
 const TOMBSTONE_MS: u64 = 20_000;
 const ROOMY: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 20, ranges: 512, blocks: 16_384 };

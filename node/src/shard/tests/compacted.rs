@@ -1,9 +1,6 @@
 //! What consumers get of a queue whose messages compaction drops while they wait or are held.
 
-use skein_proto::ids::{GroupId, Offset, QueueId};
-
-use super::super::{apply_events::apply_event, stored::StoredMessages};
-use crate::{
+use skein_node_core::{
     broker::{
         BlockSpan, Command, Compaction, EntryMeta, MessageMeta, Position, Properties, QueueChange, Retention,
         Return, Settings, Shard,
@@ -11,6 +8,9 @@ use crate::{
     dispatch::{ConsumerId, Credit, Dispatcher, GroupKey, Now},
     offsets::OffsetRange,
 };
+use skein_proto::ids::{GroupId, Offset, QueueId};
+
+use super::super::{apply_events::apply_event, stored::StoredMessages};
 
 const QUEUE: QueueId = QueueId::new(1);
 const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::{
+use skein_node_core::{
     broker::{BatchRun, Command, Position, Properties, Retention, Return, Settings},
     dispatch::ConsumerId,
     offsets::OffsetRange,

@@ -4,6 +4,11 @@ mod checks;
 
 use std::collections::{BTreeMap, VecDeque};
 
+use skein_node_core::{
+    broker::{BatchRun, BlockSpan, Command, EntryMeta, Position, Return, Settings, Shard},
+    dispatch::{Claim, ConsumerId, Credit, Dispatcher, GroupKey, Now},
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_proto::ids::{GroupId, Offset, QueueId, Sequence};
 
 use super::{
@@ -14,11 +19,6 @@ use super::{
     },
     End, LEASE_MS, Step,
     model::{DeliveryState, Group, Model, offsets},
-};
-use crate::{
-    broker::{BatchRun, BlockSpan, Command, EntryMeta, Position, Return, Settings, Shard},
-    dispatch::{Claim, ConsumerId, Credit, Dispatcher, GroupKey, Now},
-    offsets::{OffsetRange, OffsetSet},
 };
 
 const QUEUE: QueueId = QueueId::new(1);

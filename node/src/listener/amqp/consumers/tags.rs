@@ -2,9 +2,8 @@
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
+use skein_node_core::offsets::OffsetRange;
 use tokio::time::Instant;
-
-use crate::offsets::OffsetRange;
 
 /// Deliveries whose deadlines are this close share a run, and the later deadline.
 const DEADLINE_SLACK: Duration = Duration::from_millis(500);

@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use prost::Message;
+use skein_node_core::broker::{
+    Record, RecordKey, RestoreHead, RestoreKey, RestoreRecord, RestoreStage, Section, StagedQueue,
+};
 use skein_proto::{
     ids::{QueueId, ShardId},
     storage::current as wire,
 };
 
 use super::{DecodeError, decode_key, decode_record, encode_key, encode_record, kind};
-use crate::broker::{
-    Record, RecordKey, RestoreHead, RestoreKey, RestoreRecord, RestoreStage, Section, StagedQueue,
-};
 
 /// The byte after the kind of a key: which record it is.
 mod part {

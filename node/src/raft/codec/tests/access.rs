@@ -7,20 +7,18 @@ use proptest::{
     option,
     prelude::*,
 };
+use skein_node_core::broker::{
+    AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, Enrollment, Invitation,
+    InvitationChange, InvitationCommand, NodeCommand, PasswordVerifier, Permission, Position, QueueType,
+    Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NamespaceId, NodeId, QueueId, UserId},
     names,
 };
 
-use crate::{
-    broker::{
-        AccessCommand, AccessKey, AccessRecord, ApiToken, CatalogCommand, Command, Enrollment, Invitation,
-        InvitationChange, InvitationCommand, NodeCommand, PasswordVerifier, Permission, Position, QueueType,
-        Quota, Record, RecordKey, Role, ScramVerifier, SecretBytes, Settings, User,
-    },
-    raft::codec::{Proposed, decode_access_command, encode_access_command},
-};
+use crate::raft::codec::{Proposed, decode_access_command, encode_access_command};
 
 const NAME: &str = ".{0,9}";
 

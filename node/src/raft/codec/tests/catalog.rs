@@ -2,6 +2,12 @@
 
 use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*, sample::select};
+use skein_node_core::broker::{
+    Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode,
+    DeadLetterRoute, DeclaredBinding, Destination, MemberState, NamedBinding, NodeAddresses, NodeCommand,
+    Policy, QueueDeclaration, Record, RecordKey, Routing, Settings, TopicDeclaration, TopologyCommand,
+    TopologyKey, TopologyRecord,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, QueueId, ShardId, TopicId},
@@ -11,15 +17,7 @@ use super::{
     access::{access_command, keyed_access_record},
     settings,
 };
-use crate::{
-    broker::{
-        Binding, CatalogCommand, CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode,
-        DeadLetterRoute, DeclaredBinding, Destination, MemberState, NamedBinding, NodeAddresses, NodeCommand,
-        Policy, QueueDeclaration, Record, RecordKey, Routing, Settings, TopicDeclaration, TopologyCommand,
-        TopologyKey, TopologyRecord,
-    },
-    raft::Proposed,
-};
+use crate::raft::Proposed;
 
 pub(super) fn catalog_command() -> impl Strategy<Value = CatalogCommand> {
     prop_oneof![

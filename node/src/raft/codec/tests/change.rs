@@ -1,9 +1,10 @@
 //! The commands, settings and records of queues that the fourth feature level has added.
 
-use super::*;
-use crate::broker::{
+use skein_node_core::broker::{
     ConnectionId, ConsumerSummary, DeadLetterRoute, FittedPublish, QueueChange, QueueDeclaration, ReadyRecord,
 };
+
+use super::*;
 
 const QUEUE: QueueId = QueueId::new(3);
 const GROUP: GroupId = GroupId::new(4);

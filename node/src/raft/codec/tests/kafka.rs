@@ -1,10 +1,11 @@
 //! The commands, settings and records that the fifth feature level has added.
 
-use super::*;
-use crate::broker::{
+use skein_node_core::broker::{
     CommittedOffset, Compaction, Coordination, KafkaKey, KafkaProducerRecord, KafkaQueueRecord,
     KafkaStateRecord, QueueChange, RecordProducer, RecordsPublish, TimeSpan,
 };
+
+use super::*;
 
 const QUEUE: QueueId = QueueId::new(3);
 const HEAD: EntryHead = EntryHead { leader_time_ms: 1, replicated_index: 0 };

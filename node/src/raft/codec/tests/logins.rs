@@ -1,18 +1,16 @@
 //! The commands and records that the seventh feature level has added for logins.
 
+use skein_node_core::broker::{
+    AccessCommand, AccessKey, AccessRecord, BackupItem, BackupPiece, CatalogCommand, FormerPassword, Record,
+    RecordKey, RestoreStep, SecretBytes,
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId, UserId},
 };
 
-use crate::{
-    broker::{
-        AccessCommand, AccessKey, AccessRecord, BackupItem, BackupPiece, CatalogCommand, FormerPassword,
-        Record, RecordKey, RestoreStep, SecretBytes,
-    },
-    raft::codec::{
-        Proposed, decode_access_command, decode_record, encode_access_command, encode_key, encode_record,
-    },
+use crate::raft::codec::{
+    Proposed, decode_access_command, decode_record, encode_access_command, encode_key, encode_record,
 };
 
 fn hidden() -> SecretBytes {

@@ -3,13 +3,11 @@
 use std::convert::Infallible;
 
 use prost::Message as _;
+use skein_node_core::broker::{BackupItem, BackupPiece, Catalog, EntryMeta, RestoreKey, RestoreStep, Shard};
 use skein_proto::{ids::ShardId, storage::current as wire};
 
 use super::*;
-use crate::{
-    broker::{BackupItem, BackupPiece, Catalog, EntryMeta, RestoreKey, RestoreStep, Shard},
-    raft::codec::{PieceEncoder, decode_piece},
-};
+use crate::raft::codec::{PieceEncoder, decode_piece};
 
 const QUEUE: QueueId = QueueId::new(1);
 const SHARD: ShardId = ShardId::new(1);

@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use skein_node_core::broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard};
 use skein_node_env::{clock::TimeSource, watches::ReadWatch as _};
 
 use super::*;
 use crate::{
-    broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard},
     log::{Entry, EntryId, Parts},
     raft::{
         GroupError, OpenGroupsError, RaftGroups, RegistryDeps,

@@ -2,16 +2,18 @@
 
 use bytes::Bytes;
 use openraft::{BasicNode, EntryPayload, entry::RaftEntry as _};
-use skein_proto::ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId};
-
-use crate::{
+use skein_node_core::{
     broker::{
         AccessCommand, ApiToken, BatchRun, Catalog, CatalogCommand, Command, Overflow, PasswordVerifier,
         Permission, Position as ReadFrom, Properties, Quota, Retention, Return, ScramVerifier, SecretBytes,
         Settings, Shard,
     },
-    log::{Entry, EntryId, KeptEntry, Parts},
     offsets::OffsetRange,
+};
+use skein_proto::ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId};
+
+use crate::{
+    log::{Entry, EntryId, KeptEntry, Parts},
     raft::{
         codec::{
             self, EntryHead, Proposed,

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 
+use skein_node_core::broker::{
+    ApiToken, Catalog, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, User,
+};
 use skein_proto::{
     limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX, PERMISSION_PATTERNS_MAX, USER_JWT_SUBJECTS_MAX},
     node::{self, Reason},
 };
 
-use crate::{
-    broker::{ApiToken, Catalog, Namespace, PasswordVerifier, Permission, QueueType, Quota, Role, User},
-    service::{Error, ErrorKind, errors, regex},
-};
+use crate::service::{Error, ErrorKind, errors, regex};
 
 /// How much of a refused name or pattern an error repeats.
 const SHOWN_CHARS_MAX: usize = 40;

@@ -1,5 +1,6 @@
 //! Changes users and namespaces in a dry run.
 
+use skein_node_core::broker::{AccessCommand, CatalogCommand, CatalogOutcome};
 use skein_proto::node::{
     CreateNamespaceRequest, CreateUserRequest, DeleteUserRequest, SetDefaultQueueTypeRequest,
     SetJwtSubjectsRequest, SetPermissionRequest, UpdateNamespaceRequest, UpdateUserRequest,
@@ -9,10 +10,7 @@ use super::{
     convert,
     refusals::{self, Subject},
 };
-use crate::{
-    broker::{AccessCommand, CatalogCommand, CatalogOutcome},
-    service::{Error, admin::ScratchCatalog},
-};
+use crate::service::{Error, admin::ScratchCatalog};
 
 /// The password is checked, and not hashed: no later change depends on it.
 pub(crate) fn create_user(scratch: &mut ScratchCatalog, request: CreateUserRequest) -> Result<(), Error> {

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_core::broker::{AccessCommand, Catalog, PasswordVerifier};
 use skein_node_env::{Env, tasks};
 use skein_proto::features::FeatureLevel;
 use tokio::time;
@@ -18,7 +19,6 @@ use crate::{
         Passwords,
         recovery::{self, INITIAL_ADMIN, ResetFile},
     },
-    broker::{AccessCommand, Catalog, PasswordVerifier},
     config::AuthConfig,
     service::{Error, ErrorKind, NodeHandles, RequestContext},
 };

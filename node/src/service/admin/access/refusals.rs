@@ -1,5 +1,6 @@
 //! Says why the catalog refused a change of users or namespaces, or a queue that does not fit a quota.
 
+use skein_node_core::broker::{AccessCommand, AccessOutcome};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -8,10 +9,7 @@ use skein_proto::{
     node::Reason,
 };
 
-use crate::{
-    broker::{AccessCommand, AccessOutcome},
-    service::{Error, ErrorKind, admin::invitations},
-};
+use crate::service::{Error, ErrorKind, admin::invitations};
 
 /// The names in a command. Empty where it has none.
 #[derive(Clone, Copy, Default)]

@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
+use skein_node_core::broker::{Access, AccessCommand, CatalogCommand, CatalogOutcome, User};
 use skein_node_env::tasks::boxed;
 use skein_proto::features::FeatureLevel;
 
 use super::refusals::{self, Subject};
 use crate::{
-    broker::{Access, AccessCommand, CatalogCommand, CatalogOutcome, User},
     peer::forward::{ProposeAccessRequest, ProposeAccessResponse},
     raft::codec,
     service::{

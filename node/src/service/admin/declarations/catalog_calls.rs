@@ -3,13 +3,15 @@
 use std::{sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_core::broker::{
+    CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand,
+};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
 use super::{effective, locality::Locality, queue_arguments::type_of, refusals};
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand},
     peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
     service::{
         Error, ErrorKind, NodeHandles, Principal, RequestContext,

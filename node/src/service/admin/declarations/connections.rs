@@ -6,12 +6,13 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use skein_node_core::broker::ConnectionId;
 use skein_node_env::{tasks, tasks::boxed};
 use skein_proto::ids::NodeId;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
-use crate::{broker::ConnectionId, service::RequestContext};
+use crate::service::RequestContext;
 
 /// The open connections that may own queues: one entry each, and none for other connections.
 pub(super) struct OwningConnections {

@@ -3,16 +3,14 @@
 use std::time::Duration;
 
 use bytes::Bytes;
+use skein_node_core::broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Settings};
 use skein_proto::{
     limits::LONG_DELAY_MS_MAX,
     node::{Arguments, value::Kind},
 };
 
 use super::queue_arguments::type_of;
-use crate::{
-    broker::{DeadLetterRoute, Overflow, QueueDeclaration, QueueType, Settings},
-    service::admin::arguments,
-};
+use crate::service::admin::arguments;
 
 /// How often a quorum queue delivers a message again, unless it is told otherwise.
 const DELIVERY_LIMIT_DEFAULT: u64 = 20;

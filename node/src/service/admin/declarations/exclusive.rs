@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::future;
+use skein_node_core::broker::{Catalog, ConnectionId, Settings};
 use skein_node_env::{
     tasks::boxed,
     watches::{ReadWatch as _, UpdateWatch as _},
@@ -24,7 +25,6 @@ use super::{
     shard_calls::{ShardCalls, request},
 };
 use crate::{
-    broker::{Catalog, ConnectionId, Settings},
     peer::{
         PeerHealth,
         forward::{QueueToDelete, QueueUse},

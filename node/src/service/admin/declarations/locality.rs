@@ -2,13 +2,11 @@
 
 use std::sync::Arc;
 
+use skein_node_core::broker::Catalog;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::{
-    broker::Catalog,
-    service::{NodeHandles, shards::LocalShards},
-};
+use crate::service::{NodeHandles, shards::LocalShards};
 
 /// The most queues that are placed at a time. Each choice is blind to the others, so a burst would fill one shard.
 const PLACING_MAX: usize = 4;
@@ -64,8 +62,9 @@ fn all(shard_count: u32) -> impl Iterator<Item = ShardId> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{CatalogCommand, Settings};
+
     use super::*;
-    use crate::broker::{CatalogCommand, Settings};
 
     /// Creates queues for clients of these nodes. Returns the loads of eight shards, which three nodes lead in turn,
     /// and how many queues are led by their client's node.

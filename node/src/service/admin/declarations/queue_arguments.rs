@@ -1,5 +1,6 @@
 //! RabbitMQ's queue arguments: which of them each type of queue takes, their values, and when two declarations agree.
 
+use skein_node_core::broker::{Overflow, QueueDeclaration, QueueType, Settings};
 use skein_proto::{
     arguments::UNSUPPORTED_QUEUE_ARGUMENTS,
     limits::{self, NAME_BYTES_MAX},
@@ -7,13 +8,10 @@ use skein_proto::{
     node::{Arguments, QueueDeclaration as Declaration, Value, value::Kind},
 };
 
-use crate::{
-    broker::{Overflow, QueueDeclaration, QueueType, Settings},
-    service::{
-        Error,
-        admin::arguments::{self, shown, shown_text, type_name},
-        errors,
-    },
+use crate::service::{
+    Error,
+    admin::arguments::{self, shown, shown_text, type_name},
+    errors,
 };
 
 /// The longest time to live and expiry.

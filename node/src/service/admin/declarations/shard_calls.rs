@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use skein_node_core::broker::{Command, Outcome, Position, Queue};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{Offset, QueueId},
@@ -12,7 +13,6 @@ use tokio::time;
 
 use super::refusals;
 use crate::{
-    broker::{Command, Outcome, Position, Queue},
     peer::forward::{QueueUse, UseQueueRequest, UseQueueResponse},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors,

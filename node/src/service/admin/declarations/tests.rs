@@ -1,9 +1,9 @@
 //! From RabbitMQ's arguments and policies to settings and refusals.
 
+use skein_node_core::broker::{DeadLetterRoute, Overflow, Settings};
 use skein_proto::node::{Arguments, Value, value::Kind};
 
 use super::*;
-use crate::broker::{DeadLetterRoute, Overflow, Settings};
 
 /// Reads `key=value` pairs. A value is an integer or a flag if it looks like one.
 fn table(pairs: &str) -> Arguments {

@@ -3,6 +3,7 @@
 use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use futures::future;
+use skein_node_core::broker::{self, Group, Queue};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::{QueueId, ShardId},
@@ -12,10 +13,7 @@ use skein_proto::{
 };
 use tokio::{task, time};
 
-use crate::{
-    broker::{self, Group, Queue},
-    service::{NodeHandles, shards::LocalShards, stats::backlog},
-};
+use crate::service::{NodeHandles, shards::LocalShards, stats::backlog};
 
 /// How many of the deepest queues an overview names.
 const DEEPEST_MAX: usize = 10;

@@ -4,19 +4,17 @@ use std::{cmp::Reverse, sync::Arc};
 
 use bytes::Bytes;
 use prost::Message as _;
+use skein_node_core::broker::{Catalog, Policy, QueueType};
 use skein_proto::{
     arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS},
     names,
     node::{Arguments, value::Kind},
 };
 
-use crate::{
-    broker::{Catalog, Policy, QueueType},
-    service::{
-        NodeHandles,
-        admin::arguments,
-        regex::{self, Regex},
-    },
+use crate::service::{
+    NodeHandles,
+    admin::arguments,
+    regex::{self, Regex},
 };
 
 /// RabbitMQ passes over a policy that has a key which a type of queue does not know, and takes the next one.

@@ -6,22 +6,20 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures::future;
+use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_node_env::tasks::boxed;
 use skein_proto::{ids::QueueId, names};
 use tokio::time;
 
 use super::Matcher;
-use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, Settings},
-    service::{
-        Error, NodeHandles,
-        admin::{
-            arguments,
-            catalog_writer::CatalogWriter,
-            declarations::{type_of, with_policy},
-        },
-        resolver::Resolver,
+use crate::service::{
+    Error, NodeHandles,
+    admin::{
+        arguments,
+        catalog_writer::CatalogWriter,
+        declarations::{type_of, with_policy},
     },
+    resolver::Resolver,
 };
 
 /// How often to look without a change of the catalog: this node may have begun to lead, or a round may have failed.

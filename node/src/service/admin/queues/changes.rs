@@ -1,19 +1,17 @@
 //! Turns the requests that create, change and delete queues into commands of the catalog, and their outcomes into
 //! answers. Calls and dry runs share this.
 
+use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, Settings};
 use skein_proto::{
     features::FeatureLevel,
     ids::QueueId,
     node::{CreateQueueRequest, DeleteQueueRequest, Reason, UpdateQueueRequest},
 };
 
-use crate::{
-    broker::{Catalog, CatalogCommand, CatalogOutcome, Settings},
-    service::{
-        Error, ErrorKind, Principal, RequestContext,
-        admin::{ScratchCatalog, access, settings},
-        errors, resolver,
-    },
+use crate::service::{
+    Error, ErrorKind, Principal, RequestContext,
+    admin::{ScratchCatalog, access, settings},
+    errors, resolver,
 };
 
 pub(crate) fn try_create(

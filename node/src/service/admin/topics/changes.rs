@@ -1,6 +1,7 @@
 //! Turns the requests that create, change, bind and delete topics into commands of the catalog, and their outcomes into
 //! answers. Calls and dry runs share this.
 
+use skein_node_core::broker::{Binding, Catalog, CatalogCommand, CatalogOutcome, Topic, TopologyCommand};
 use skein_proto::{
     limits::NAME_BYTES_MAX,
     names,
@@ -8,13 +9,10 @@ use skein_proto::{
 };
 
 use super::declarations::try_command;
-use crate::{
-    broker::{Binding, Catalog, CatalogCommand, CatalogOutcome, Topic, TopologyCommand},
-    service::{
-        Error, ErrorKind,
-        admin::{ScratchCatalog, access},
-        errors, filter, resolver, response_size,
-    },
+use crate::service::{
+    Error, ErrorKind,
+    admin::{ScratchCatalog, access},
+    errors, filter, resolver, response_size,
 };
 
 /// The maximum encoding overhead of a binding in a response, excluding its name and its filter.
@@ -188,8 +186,9 @@ fn some(name: &str) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{EntryMeta, Settings};
+
     use super::*;
-    use crate::broker::{EntryMeta, Settings};
 
     #[test]
     fn bindings_with_long_names_stop_before_a_response_is_too_large() {

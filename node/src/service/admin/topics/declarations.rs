@@ -2,6 +2,10 @@
 
 use std::{sync::atomic::Ordering, time::Duration};
 
+use skein_node_core::broker::{
+    AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Routing, TopicDeclaration, TopologyCommand,
+    TopologyOutcome,
+};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::ShardId,
@@ -14,18 +18,12 @@ use skein_proto::{
 };
 
 use super::{TopicAdmin, listing, rules};
-use crate::{
-    broker::{
-        AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Routing, TopicDeclaration, TopologyCommand,
-        TopologyOutcome,
-    },
-    service::{
-        Error, RequestContext,
-        admin::{ScratchCatalog, access, arguments, retry},
-        errors,
-        forwarding::Call,
-        guard::Rights,
-    },
+use crate::service::{
+    Error, RequestContext,
+    admin::{ScratchCatalog, access, arguments, retry},
+    errors,
+    forwarding::Call,
+    guard::Rights,
 };
 
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the

@@ -1,15 +1,13 @@
 //! Cuts the declared bindings of a namespace into pages.
 
 use bytes::Bytes;
+use skein_node_core::broker::{Catalog, DeclaredBinding, Destination, NamedBinding, Topic};
 use skein_proto::{
     names,
     node::{self as wire, ListBindingsResponse},
 };
 
-use crate::{
-    broker::{Catalog, DeclaredBinding, Destination, NamedBinding, Topic},
-    service::{admin::arguments, response_size},
-};
+use crate::service::{admin::arguments, response_size};
 
 const PAGE_MAX: usize = 1_000;
 
@@ -79,8 +77,9 @@ fn describe(catalog: &Catalog, source: &Topic, binding: &DeclaredBinding) -> Opt
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{AccessCommand, CatalogCommand, Quota};
+
     use super::{super::rules, *};
-    use crate::broker::{AccessCommand, CatalogCommand, Quota};
 
     #[test]
     fn pages_have_each_visible_binding_of_the_namespace_once() {

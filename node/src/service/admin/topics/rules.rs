@@ -1,17 +1,15 @@
 //! Checks declarations of topics and bindings by RabbitMQ's rules. Refusals have its texts, which clients match.
 
+use skein_node_core::broker::{NamedBinding, Routing, TopicDeclaration, TopologyLimit};
 use skein_proto::{
     names,
     node::{self as wire, Arguments, Reason, Value, value::Kind},
 };
 
-use crate::{
-    broker::{NamedBinding, Routing, TopicDeclaration, TopologyLimit},
-    service::{
-        Error, ErrorKind,
-        admin::arguments::{self, resource},
-        errors, resolver,
-    },
+use crate::service::{
+    Error, ErrorKind,
+    admin::arguments::{self, resource},
+    errors, resolver,
 };
 
 const ALTERNATE: &str = "alternate-exchange";

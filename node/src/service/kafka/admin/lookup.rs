@@ -4,20 +4,18 @@ use std::time::Duration;
 
 use futures::future;
 use skein_kafka::{ResponseError, Uuid};
+use skein_node_core::broker::Role;
 use skein_node_env::tasks::boxed;
 use skein_proto::node::Reason;
 use tokio::time;
 
 use super::{ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
-use crate::{
-    broker::Role,
-    service::{
-        Error, ErrorKind, RequestContext, Service,
-        guard::{Action, Need, Rights},
-        kafka::{
-            Placement, is_topic_name,
-            topics::{Topic, Topics},
-        },
+use crate::service::{
+    Error, ErrorKind, RequestContext, Service,
+    guard::{Action, Need, Rights},
+    kafka::{
+        Placement, is_topic_name,
+        topics::{Topic, Topics},
     },
 };
 

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use skein_kafka::ResponseError;
+use skein_node_core::broker::{self, Settings};
 use skein_proto::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
 
 use super::{
@@ -13,7 +14,6 @@ use super::{
         TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, items,
     },
 };
-use crate::broker::{self, Settings};
 
 /// The part of a topic's configuration needed to produce and delete records.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -265,8 +265,10 @@ fn number(config: &BTreeMap<String, String>, name: &str) -> i64 {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::ActiveSegment;
+
     use super::{ConfigOperation::*, *};
-    use crate::{broker::ActiveSegment, service::admin::settings};
+    use crate::service::admin::settings;
 
     const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
 

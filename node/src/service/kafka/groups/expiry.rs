@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
+use skein_node_core::broker::Coordination;
 use skein_node_env::clock::millis;
 use skein_proto::ids::QueueId;
 
 use super::term::{Groups, Term};
-use crate::{broker::Coordination, service::NodeHandles};
+use crate::service::NodeHandles;
 
 /// Kafka's default of `offsets.retention.minutes`.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);

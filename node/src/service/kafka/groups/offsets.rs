@@ -7,18 +7,16 @@ use std::{
 
 use skein_coordinator::Committer;
 use skein_kafka::ResponseError;
+use skein_node_core::broker::{CommittedOffset, Coordination};
 use skein_node_env::tasks::boxed;
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{pending::size_of_offset, term::Term};
-use crate::{
-    broker::{CommittedOffset, Coordination},
-    service::{
-        RequestContext, Service,
-        guard::{Action, DeleteOffsets, Rights},
-        resolver::QueueRef,
-        shards::LocalShards,
-    },
+use crate::service::{
+    RequestContext, Service,
+    guard::{Action, DeleteOffsets, Rights},
+    resolver::QueueRef,
+    shards::LocalShards,
 };
 
 /// Kafka's default of `offset.metadata.max.bytes`.

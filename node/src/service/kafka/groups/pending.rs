@@ -3,9 +3,8 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use skein_kafka::ResponseError;
+use skein_node_core::broker::{CommittedOffset, Coordination};
 use tokio::sync::watch;
-
-use crate::broker::{CommittedOffset, Coordination};
 
 /// No more changes are proposed while this many bytes of them are in flight: an entry's worth. The states that wait
 /// meanwhile replace each other.

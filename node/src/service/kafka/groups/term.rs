@@ -12,6 +12,7 @@ use futures::{StreamExt as _, stream::FuturesOrdered};
 use prometheus_client::metrics::counter::Counter;
 use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
+use skein_node_core::broker::{Command, CoordinatedGroup, Coordination, Outcome};
 use skein_node_env::clock::millis;
 use tokio::{
     sync::{Notify, oneshot},
@@ -23,7 +24,6 @@ use super::{
     pending::{PendingChanges, Receipt},
 };
 use crate::{
-    broker::{Command, CoordinatedGroup, Coordination, Outcome},
     raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::NodeHandles,
 };

@@ -11,6 +11,7 @@ use std::{
 
 use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
+use skein_node_core::broker::{BlockSlice, Queue};
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_proto::ids::Offset;
 use tokio::{
@@ -25,7 +26,6 @@ use super::{
     writer::RecordWriter,
 };
 use crate::{
-    broker::{BlockSlice, Queue},
     service::{Charge, RequestContext, Service, errors, guard::Action},
     shard::BodyError,
 };

@@ -4,13 +4,15 @@ use std::ops::RangeInclusive;
 
 use bytes::Bytes;
 use skein_kafka::records::{self, Checked, NO_TIMESTAMP, RecordView};
+use skein_node_core::{
+    batch,
+    broker::{MessageMeta, RecordProducer, Settings},
+};
 use skein_node_env::telemetry::{TRACES, TraceParent};
 use skein_proto::{ids::QueueId, limits};
 
 use super::{PartitionError, RecordFault};
 use crate::{
-    batch,
-    broker::{MessageMeta, RecordProducer, Settings},
     raft::Proposed,
     service::{kafka::TopicConfig, publish::trace_parents},
 };

@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use futures::future;
+use skein_node_core::broker::{Command, Outcome, QueueChange};
 use skein_node_env::tasks::boxed;
 use skein_proto::{ids::Offset, names};
 use tokio::time::{self, Instant};
@@ -13,9 +14,8 @@ use super::{
     partitions::{PartitionLookup, confirm_partitions, refuse_repeated},
     search::Hit,
 };
-use crate::{
-    broker::{Command, Outcome, QueueChange},
-    service::{RequestContext, Service, errors, guard::Action, kafka::TopicConfig, shards::LocalShards},
+use crate::service::{
+    RequestContext, Service, errors, guard::Action, kafka::TopicConfig, shards::LocalShards,
 };
 
 /// How long all searches of one request may take: less than clients wait for an answer.

@@ -2,9 +2,8 @@
 
 use std::ops::Range;
 
+use skein_node_core::broker::{Block, BlockSlice};
 use skein_proto::ids::Offset;
-
-use crate::broker::{Block, BlockSlice};
 
 /// The most blocks of one response. They are located with their shard's state locked, in well under a millisecond.
 const BLOCKS_MAX: usize = 16_384;

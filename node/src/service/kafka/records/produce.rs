@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
+use skein_node_core::broker::{Command, Outcome, Queue, QueueChange};
 use skein_node_env::{tasks::boxed, telemetry::TRACES};
 use skein_proto::features::FeatureLevel;
 use tokio::{
@@ -18,7 +19,6 @@ use super::{
     resumption::SequencedBatch,
 };
 use crate::{
-    broker::{Command, Outcome, Queue, QueueChange},
     raft::{CommandOutcome, ProposeError, RaftGroup},
     service::{
         RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas,

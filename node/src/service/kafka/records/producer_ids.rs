@@ -2,6 +2,7 @@
 
 use std::{ops::Range, time::Duration};
 
+use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::tasks::boxed;
 use skein_proto::features::FeatureLevel;
 use tokio::{
@@ -10,7 +11,6 @@ use tokio::{
 };
 
 use crate::{
-    broker::{CatalogCommand, CatalogOutcome},
     peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse},
     raft::{CommandOutcome, Proposed},
     service::{Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need},

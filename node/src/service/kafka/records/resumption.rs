@@ -12,10 +12,10 @@ use std::{
 };
 
 use bytes::Buf as _;
+use skein_node_core::broker::RecordProducer;
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::PartitionKey;
-use crate::broker::RecordProducer;
 
 /// The most refused batches that are remembered, in about 2 MiB. Each is needed only for one backoff of its client.
 const REFUSALS_MAX: usize = 65_536;

@@ -2,12 +2,14 @@
 
 use bytes::Bytes;
 use skein_kafka::records::{self, BatchError};
+use skein_node_core::{
+    batch,
+    broker::{BlockSlice, Queue},
+};
 use skein_proto::{ids::Offset, node::Reason};
 
 use super::{PartitionError, Records, partitions::LeaderPartition, plan::slice_from};
 use crate::{
-    batch,
-    broker::{BlockSlice, Queue},
     service::{Error, ErrorKind, errors},
     shard::BodyError,
 };

@@ -6,6 +6,10 @@ use skein_kafka::{
     ResponseError,
     records::{self, Builder},
 };
+use skein_node_core::{
+    batch,
+    broker::{Block, BlockSlice, BlockSpan, Compaction, Properties, Settings},
+};
 use skein_proto::{
     broker::{Message, MessageBatch},
     ids::{Offset, ShardId},
@@ -19,11 +23,7 @@ use super::{
     search::{SearchMode, find_in},
     writer::RecordWriter,
 };
-use crate::{
-    batch,
-    broker::{Block, BlockSlice, BlockSpan, Compaction, Properties, Settings},
-    service::kafka::Placement,
-};
+use crate::service::kafka::Placement;
 
 const NOW_MS: u64 = 1_000_000;
 

@@ -4,12 +4,12 @@ use std::ops::Range;
 
 use bytes::BytesMut;
 use skein_kafka::records::{self, Builder};
-
-use crate::{
+use skein_node_core::{
     batch,
     broker::{BlockSlice, Settings},
-    service::kafka::TopicConfig,
 };
+
+use crate::service::kafka::TopicConfig;
 
 /// How much a message may grow as a record, in bytes: by the head of a batch, and by the names of headers for its
 /// properties.

@@ -3,6 +3,7 @@
 use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
+use skein_node_core::batch::{self, Fields};
 use skein_proto::{
     limits::{BATCH_MESSAGES_MAX, PRODUCER_BATCHES_IN_FLIGHT_MAX},
     node::PublishBatch,
@@ -10,10 +11,7 @@ use skein_proto::{
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::pending_confirms::{PendingConfirms, Run};
-use crate::{
-    batch::{self, Fields},
-    service::Error,
-};
+use crate::service::Error;
 
 /// So many bytes are sent without waiting for a confirm, as a shard's proposer does it.
 pub(super) const BATCH_BYTES: usize = 256 << 10;

@@ -12,10 +12,11 @@ use std::{
 
 use bytes::Bytes;
 use futures::task::AtomicWaker;
+use skein_node_core::batch;
 use tokio::sync::watch;
 
 use super::budget::Charge;
-use crate::{batch, service::Error};
+use crate::service::Error;
 
 /// Messages of a publisher that a queue has not stored. If the error is of the kind `Unavailable`, it may have.
 #[derive(Debug, Clone)]

@@ -10,6 +10,7 @@ use std::{
 };
 
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
+use skein_node_core::broker::{Outcome, Overflow};
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_proto::{
     ids::{NodeId, QueueId},
@@ -28,7 +29,6 @@ use super::{
     pending_confirms::{PendingConfirms, Run},
 };
 use crate::{
-    broker::{Outcome, Overflow},
     raft::Leadership,
     service::{
         Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,

@@ -6,6 +6,7 @@ use std::{
 };
 
 use bytes::BytesMut;
+use skein_node_core::batch::{self, Allowances, MessageLimits};
 use skein_proto::features::FeatureLevel;
 
 use super::{
@@ -13,10 +14,7 @@ use super::{
     outbox::{Finished, Outbox},
     routes::{Keys, Routes},
 };
-use crate::{
-    batch::{self, Allowances, MessageLimits},
-    service::{Error, RequestContext, Service, errors},
-};
+use crate::service::{Error, RequestContext, Service, errors};
 
 /// Publishes single messages to topics, in order. Each queue stores them in that order, once, also if its leader
 /// changes. Messages are numbered from 1.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, mem, sync::Arc};
 
+use skein_node_core::{batch, broker::Catalog};
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits, names, partitions,
@@ -9,15 +10,11 @@ use skein_proto::{
 use tokio::sync::watch;
 
 use super::{OUTAGE_MAX, Target};
-use crate::{
-    batch,
-    broker::Catalog,
-    service::{
-        Error, RequestContext, Service, errors,
-        failover::Failover,
-        publish::{UNROUTED, internal_topic, queue_writer, replies::ReplyAddress},
-        quota::Quotas,
-    },
+use crate::service::{
+    Error, RequestContext, Service, errors,
+    failover::Failover,
+    publish::{UNROUTED, internal_topic, queue_writer, replies::ReplyAddress},
+    quota::Quotas,
 };
 
 /// The most topics that are remembered. Another one costs a check of the client's rights.

@@ -154,10 +154,11 @@ impl Chunk {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::batch;
     use skein_proto::ids::QueueId;
 
     use super::*;
-    use crate::{batch, service::publish::shared::budget::Budget};
+    use crate::service::publish::shared::budget::Budget;
 
     fn stage(staging: &mut Staging, message: &[u8], queues: &[u64]) {
         staging.buffer().extend_from_slice(&batch::single(message, &[]));

@@ -3,9 +3,8 @@
 use std::{collections::BTreeMap, ops::Range};
 
 use bytes::{Bytes, BytesMut};
+use skein_node_core::batch::{self, Fields};
 use skein_proto::ids::QueueId;
-
-use crate::batch::{self, Fields};
 
 /// A batch, divided among queues.
 #[derive(Debug)]
@@ -59,6 +58,7 @@ impl FanOut {
 #[cfg(test)]
 mod tests {
     use prost::Message as _;
+    use skein_node_core::broker::{Binding, Topic};
     use skein_proto::{
         broker::{Message, MessageBatch},
         ids::TopicId,
@@ -66,10 +66,7 @@ mod tests {
     };
 
     use super::*;
-    use crate::{
-        broker::{Binding, Topic},
-        service::publish::topic::routing::RoutingTable,
-    };
+    use crate::service::publish::topic::routing::RoutingTable;
 
     #[test]
     fn each_queue_gets_what_its_bindings_want() {

@@ -2,9 +2,8 @@
 
 use prost::{Message as _, encoding};
 use skein_amqp::Field;
+use skein_node_core::batch::Fields;
 use skein_proto::node::{Value, value::Kind};
-
-use crate::batch::Fields;
 
 /// The argument that says how the others are matched.
 const MODE: &[u8] = b"x-match";

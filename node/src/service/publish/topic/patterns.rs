@@ -1,7 +1,7 @@
 //! Matches keys with the patterns of declared bindings. Sorted patterns are a tree of words already: those that begin
 //! with the same words lie together.
 
-use crate::broker::{Destination, TopicBindings};
+use skein_node_core::broker::{Destination, TopicBindings};
 
 /// Adds to `matched` the patterns that a key matches, possibly more than once, and possibly such that no binding has.
 ///

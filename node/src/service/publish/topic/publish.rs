@@ -5,6 +5,7 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, future};
 use sha2::{Digest as _, Sha256};
+use skein_node_core::batch::{self, Checked, Fields, MessageLimits};
 use skein_node_env::tasks;
 use skein_proto::{
     ids::{ProducerId, QueueId, ShardId},
@@ -27,7 +28,6 @@ use super::{
     unconfirmed::ConfirmedCount,
 };
 use crate::{
-    batch::{self, Checked, Fields, MessageLimits},
     peer::forward::PublishSharesRequest,
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,

@@ -2,13 +2,10 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use skein_node_core::{batch::Fields, broker::Topic};
 use skein_proto::ids::{QueueId, ShardId};
 
-use crate::{
-    batch::Fields,
-    broker::Topic,
-    service::filter::{self, Filter, Word},
-};
+use crate::service::filter::{self, Filter, Word};
 
 /// Returns the shard whose leader takes publishes to a topic. Any node could take them; this spreads them over the
 /// nodes, and moves them when leaders move.
@@ -180,6 +177,7 @@ impl Words {
 mod tests {
     use proptest::{collection::vec, prelude::*};
     use prost::Message as _;
+    use skein_node_core::broker::Binding;
     use skein_proto::{
         broker::Message,
         ids::TopicId,
@@ -187,7 +185,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::broker::Binding;
 
     fn part() -> impl Strategy<Value = wire::Filter> {
         let choice = prop_oneof![

@@ -5,13 +5,11 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
+use skein_node_core::broker::{Catalog, Topic, TopologyLimit};
 use skein_proto::{ids::TopicId, limits, names};
 
 use super::routing::RoutingTable;
-use crate::{
-    broker::{Catalog, Topic, TopologyLimit},
-    service::admin::policies,
-};
+use crate::service::admin::policies;
 
 /// Below this many tables, the tables of deleted topics are not swept.
 const SWEEP_MIN: usize = 64;
@@ -93,8 +91,9 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_core::broker::{CatalogCommand, EntryMeta};
+
     use super::*;
-    use crate::broker::{CatalogCommand, EntryMeta};
 
     #[test]
     fn tables_stay_while_their_topics_do() {

@@ -6,6 +6,9 @@ use bytes::Bytes;
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use prost::Message as _;
 use skein_amqp::{Properties, Table};
+use skein_node_core::broker::{
+    Catalog, CatalogCommand, NamedBinding, Routing, TopicDeclaration, TopologyCommand,
+};
 use skein_proto::{
     broker::Message,
     ids::QueueId,
@@ -13,7 +16,6 @@ use skein_proto::{
 };
 
 use super::RoutingTables;
-use crate::broker::{Catalog, CatalogCommand, NamedBinding, Routing, TopicDeclaration, TopologyCommand};
 
 fn keyed(key: &str) -> Message {
     Message { key: key.to_owned().into(), ..Message::default() }
@@ -95,7 +97,7 @@ fn a_message_passes_the_levels_of_celerys_delays() {
     for level in 1..=28 {
         let (name, below) = (format!("level {level}"), format!("level {}", level - 1));
         catalog.declare(&name, TopicDeclaration::plain(Routing::Topic));
-        catalog.declare_queue(&name, crate::broker::Settings::default());
+        catalog.declare_queue(&name, skein_node_core::broker::Settings::default());
         let higher = "*.".repeat(28 - level);
         catalog.connect(NamedBinding::of_queue(&name, &name, &format!("{higher}1.#")));
         catalog.connect(NamedBinding::of_topic(&name, &below, &format!("{higher}0.#")));

@@ -2,13 +2,13 @@
 
 use std::collections::BTreeSet;
 
-use skein_proto::ids::{QueueId, TopicId};
-
-use super::{RoutingTables, headers::Headers, patterns};
-use crate::{
+use skein_node_core::{
     batch::Fields,
     broker::{Catalog, DeclaredBinding, Destination, Routing, Topic, TopicBindings},
 };
+use skein_proto::ids::{QueueId, TopicId};
+
+use super::{RoutingTables, headers::Headers, patterns};
 
 impl RoutingTables {
     /// Replaces `queues` by the queues that get an encoded message which is published to the topic of this qualified

@@ -1,17 +1,17 @@
 //! Compares what the core and the dispatcher do with what the model allows, message by message.
 
+use skein_node_core::{
+    broker::Return,
+    dispatch::{Claim, ConsumerId, Delivery, Expired, Returned},
+    offsets::{OffsetRange, OffsetSet},
+};
 use skein_proto::ids::Offset;
 
 use super::{
     super::model::{DeliveryState, MessageState, offsets},
     CREDITS, QUEUE, World, key,
 };
-use crate::{
-    broker::Return,
-    dispatch::{Claim, ConsumerId, Delivery, Expired, Returned},
-    offsets::{OffsetRange, OffsetSet},
-    shard::{pending_settlements::PendingSettlements, tests::LEASE_MS},
-};
+use crate::shard::{pending_settlements::PendingSettlements, tests::LEASE_MS};
 
 impl World {
     /// Compares what became of each message for each group.

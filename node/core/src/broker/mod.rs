@@ -34,7 +34,7 @@ mod restore;
 mod settings;
 mod shard;
 mod spill;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 mod testing;
 #[cfg(test)]
 mod tests;

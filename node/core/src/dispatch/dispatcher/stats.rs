@@ -93,7 +93,7 @@ impl Dispatcher {
     }
 
     /// Whether the isolation of suspects keeps a consumer from taking messages.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "testing"))]
     pub fn is_kept_idle(&self, id: ConsumerId) -> bool {
         self.consumers.get(&id).is_some_and(|consumer| consumer.idle_until_ms.is_some())
     }

@@ -66,7 +66,7 @@ impl Dispatcher {
     }
 
     /// Creates a dispatcher that has few messages of each key in memory, so that small tests reach the limit.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "testing"))]
     pub fn with_short_key_queues() -> Self {
         Self { key_queue_max: KeyQueueMax(2), ..Self::default() }
     }
@@ -197,7 +197,7 @@ impl Dispatcher {
     }
 
     /// Adds a consumer that was not there before.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "testing"))]
     pub fn add_consumer(
         &mut self,
         key: GroupKey,

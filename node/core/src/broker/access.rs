@@ -225,7 +225,7 @@ impl Access {
     }
 
     /// Returns a state with these users.
-    #[cfg(any(test, feature = "fuzzing"))]
+    #[cfg(any(test, feature = "testing"))]
     pub fn with_users(users: impl IntoIterator<Item = User>) -> Self {
         let users: BTreeMap<_, _> =
             users.into_iter().map(|user| (user.name.clone(), Arc::new(user))).collect();
