@@ -43,7 +43,12 @@ pub mod broker {
         TopologyRecord, Unpark, User, Waiting, place,
     };
 }
-pub mod checkpoint;
+#[doc(hidden)]
+pub mod checkpoint {
+    pub use skein_node_storage::checkpoint::{
+        Changing, Checkpoint, CheckpointError, CheckpointReader, Checkpoints, Staged, StoredRecord,
+    };
+}
 /// The clock of a node.
 pub mod clock {
     pub use skein_node_env::clock::{Clock, TimeSource, millis};
@@ -92,7 +97,15 @@ pub mod fuzz;
 pub mod http;
 pub mod joining;
 pub mod listener;
-pub mod log;
+#[doc(hidden)]
+pub mod log {
+    pub use skein_node_storage::log::{
+        Damage, DamagedRecord, Done, Entry, EntryId, Inspection, KeptEntry, Log, LogFailure, LogOptions,
+        LogStats, Lost, LostWrite, OpenError, Operation, Part, Parts, ReadError, RecordReport, RewriteError,
+        Rewritten, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATE_BYTES_MAX, SegmentFault, SegmentId,
+        SegmentReport, SegmentSurvey, ShardReport, ShardShare, ShardState, Stage, inspect,
+    };
+}
 pub mod node;
 #[doc(hidden)]
 pub mod offsets {

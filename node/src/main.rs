@@ -6,9 +6,9 @@ mod overrides;
 use std::{process::ExitCode, thread, time::Duration};
 
 use clap::{Parser, Subcommand};
-#[cfg(all(target_os = "linux", target_env = "gnu"))]
-use skein_node::checkpoint::hooks;
 use skein_node::{program, tasks, telemetry};
+#[cfg(all(target_os = "linux", target_env = "gnu"))]
+use skein_node_storage::checkpoint::hooks;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;

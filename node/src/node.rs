@@ -34,6 +34,7 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
+use skein_node_storage::log::{Log, LogFailure, LogOptions, OpenError};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -49,7 +50,6 @@ use crate::{
     controller::introduce,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
-    log::{Log, LogFailure, LogOptions, OpenError},
     peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport},
     raft::{
         GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,

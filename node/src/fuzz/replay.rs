@@ -10,10 +10,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use skein_node_storage::log;
 use skein_proto::ids::ShardId;
 
 use super::{LENGTH_BYTES, amqp, checkpoint, entry, kafka, record, segment, snapshot};
-use crate::{log, peer, raft};
+use crate::{peer, raft};
 
 type Target = fn(&[u8]) -> bool;
 

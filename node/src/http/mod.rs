@@ -24,10 +24,10 @@ use axum::{
     serve::Listener,
 };
 use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
+use skein_node_storage::log::Log;
 
 use self::management::{GuestRule, Management};
 use crate::{
-    log::Log,
     raft::RaftGroup,
     service::{NodeHandles, ServiceSlot},
 };

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_env::{tasks::TaskGroup, telemetry::Metrics};
+use skein_node_storage::log::Log;
 use skein_proto::ids::NodeId;
 use tonic_health::server::HealthReporter;
 
@@ -12,7 +13,6 @@ use crate::{
     config::{Guest, NodeConfig},
     datadir::NodeIdentity,
     http::HttpState,
-    log::Log,
     service::{NodeHandles, Service, ServiceSlot},
     shard::InternalClient,
 };

@@ -3,19 +3,15 @@
 use std::collections::BTreeSet;
 
 use skein_node_core::broker::PartitionProgress;
+use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     ids::{NodeId, ShardId},
     peer,
 };
 
-use crate::{
-    log::{Entry, EntryId},
-    raft::{
-        LeaderAnnouncement, ReplicaSet,
-        wire::{
-            AppendRequest, AppendResult, ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse,
-        },
-    },
+use crate::raft::{
+    LeaderAnnouncement, ReplicaSet,
+    wire::{AppendRequest, AppendResult, ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
 };
 
 /// The error for a peer's message that lacks a required field.

@@ -183,10 +183,11 @@ impl Stream for OutgoingAppends {
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt as _, future, stream};
+    use skein_node_storage::log::EntryId;
     use skein_proto::{ids::ShardId, peer::append_response};
 
     use super::*;
-    use crate::{log::EntryId, raft::wire::Vote};
+    use crate::raft::wire::Vote;
 
     fn request(shard: u32) -> AppendRequest {
         let vote = Vote { term: 1, node: NodeId::new(1), committed: true };

@@ -4,14 +4,12 @@
 //! Snapshot contents carry checksums, since the receiver writes them to its disk.
 
 use bytes::Bytes;
+use skein_node_storage::log::{KeptEntry, Parts};
 use skein_proto::{ids::ShardId, peer};
 use tonic::Status;
 
 use super::convert::{MissingField, required, vote_from_proto, vote_to_proto};
-use crate::{
-    log::{KeptEntry, Parts},
-    raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord},
-};
+use crate::raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord};
 
 pub(super) fn piece_to_proto(piece: SnapshotPiece) -> peer::SnapshotPiece {
     use peer::snapshot_piece::Piece as Proto;

@@ -8,6 +8,7 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use skein_node_env::watches::ReadWatch as _;
+use skein_node_storage::log::KeptEntry;
 use skein_proto::{
     ids::{NodeId, ShardId},
     peer,
@@ -19,14 +20,11 @@ use super::{
     Connections, connections::Peer, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats::Heartbeats,
     snapshots,
 };
-use crate::{
-    log::KeptEntry,
-    raft::{
-        AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
-        wire::{
-            AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest,
-            VoteRequest, VoteResponse,
-        },
+use crate::raft::{
+    AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
+    wire::{
+        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest, VoteRequest,
+        VoteResponse,
     },
 };
 

@@ -15,13 +15,13 @@ use std::{
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use skein_node_env::{Env, tasks};
+use skein_node_storage::checkpoint::Checkpoints;
 use skein_proto::ids::NodeId;
 use tokio::signal::unix::{SignalKind, signal};
 
 use self::{client_ports::ClientPort, runtime::NodeRuntime, trace_export::TraceExport};
 use super::unconfigured::UnconfiguredOptions;
 use crate::{
-    checkpoint::Checkpoints,
     config::{Guest, NodeConfig},
     node::{Node, NodeFailure, StartError},
 };

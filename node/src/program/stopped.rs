@@ -13,12 +13,11 @@ use skein_node_env::{
     disk::{DirLock, Disk as _, RealDisk},
     random::Random,
 };
+use skein_node_storage::{checkpoint::Checkpoints, log::LogReader};
 use skein_proto::ids::{QueueId, ShardId};
 
 use crate::{
-    checkpoint::Checkpoints,
     datadir::NodeIdentity,
-    log::LogReader,
     raft::{FrozenState, ReplayedShard, StoppedNode},
 };
 

@@ -14,11 +14,11 @@ use std::{
 
 use futures::future;
 use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::mpsc, time};
 
 use super::{group::RaftGroup, registry::RaftGroups, transport::Transport, wire::ReplicaStatus};
-use crate::log::EntryId;
 
 /// How long to wait for a replica's status.
 const ASK_TIMEOUT: Duration = Duration::from_millis(25);

@@ -17,11 +17,11 @@ use skein_node_env::{
     free_space::DiskState,
     watches::ReadWatch as _,
 };
+use skein_node_storage::log::{Log, LogFailure};
 use tokio::sync::watch;
 
 use self::compaction::{Compactor, Pressure};
 use super::{error::GroupFailure, group::RaftGroup, state::damage::Repairs};
-use crate::log::{Log, LogFailure};
 
 /// A checkpoint is saved after this many bytes of applied entries. A restart replays at most about that many.
 const CHECKPOINT_EVERY_BYTES: u64 = 64 << 20;

@@ -15,6 +15,7 @@ use skein_node_core::broker::{Catalog, MemberState, Placement};
 use skein_node_env::{
     clock::Clock, free_space::DiskState, tasks, tasks::boxed, telemetry::Histogram, watches::ReadWatch as _,
 };
+use skein_node_storage::{checkpoint::CheckpointError, log::Log};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{mpsc, watch},
@@ -40,7 +41,6 @@ use super::{
     topology::LeaderChanges,
     transport::Transport,
 };
-use crate::{checkpoint::CheckpointError, log::Log};
 
 /// If the groups take longer than this to start, one of them waits for other nodes to repair its log, and they may wait
 /// for this node to lead a shard.

@@ -10,6 +10,7 @@ use std::{
 
 pub use appends::AppendRequests;
 use futures::{Stream, StreamExt as _, future::BoxFuture, stream::BoxStream};
+use skein_node_storage::log::KeptEntry;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -18,7 +19,6 @@ use super::wire::{
     AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotPiece, StateDigest,
     TransferRequest, VoteRequest, VoteResponse,
 };
-use crate::log::KeptEntry;
 
 /// Why a call to a peer failed.
 #[derive(Debug, thiserror::Error)]

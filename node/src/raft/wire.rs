@@ -2,12 +2,12 @@
 
 use bytes::Bytes;
 use openraft::alias;
+/// A record of a checkpoint.
+pub use skein_node_storage::checkpoint::StoredRecord;
+use skein_node_storage::log::{Entry, EntryId, KeptEntry};
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::types::{RaftLogId, RaftVote, TypeConfig};
-/// A record of a checkpoint.
-pub use crate::checkpoint::StoredRecord;
-use crate::log::{Entry, EntryId, KeptEntry};
 
 /// A vote for a node to lead in a term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -16,6 +16,7 @@ use skein_node_core::{
 };
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
+use skein_node_storage::log::{KeptEntry, Log, Part, ReadError};
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
     limits::BATCH_BYTES_MAX,
@@ -24,10 +25,7 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub(super) use self::conversions::Conversions;
 use self::conversions::ConvertedBatch;
-use crate::{
-    log::{KeptEntry, Log, Part, ReadError},
-    raft::RaftGroup,
-};
+use crate::raft::RaftGroup;
 
 /// How much a stream reads from disk at once, in bytes: messages published one after the other lie near each other.
 const READ_AHEAD_BYTES: usize = 256 << 10;

@@ -1,15 +1,13 @@
 //! Inputs to start from: one message of each kind.
 
 use prost::Message as _;
+use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::super::{convert, snapshots};
-use crate::{
-    log::EntryId,
-    raft::{
-        fuzz::seeds,
-        wire::{AppendResult, SnapshotAnswer, SnapshotPiece, TransferRequest, VoteRequest, VoteResponse},
-    },
+use crate::raft::{
+    fuzz::seeds,
+    wire::{AppendResult, SnapshotAnswer, SnapshotPiece, TransferRequest, VoteRequest, VoteResponse},
 };
 
 /// A snapshot's pieces.

@@ -3,9 +3,9 @@
 use std::io::{self, Write};
 
 use serde_json::{Value, json};
+use skein_node_storage::log::{RecordReport, SegmentReport, ShardReport, Stage};
 
 use super::Report;
-use crate::log::{RecordReport, SegmentReport, ShardReport, Stage};
 
 const MIB: u64 = 1 << 20;
 

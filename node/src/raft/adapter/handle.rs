@@ -7,6 +7,7 @@ use openraft::{
     raft::linearizable_read::Linearizer,
 };
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
+use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{mpsc, oneshot, watch},
@@ -17,15 +18,12 @@ use super::{
     heartbeat_acks::{HeartbeatAcks, Stamp},
     state_machine::Raft,
 };
-use crate::{
-    log::EntryId,
-    raft::{
-        error::GroupFailure,
-        state::{replica::Replica, store::ShardStore},
-        topology::{Leadership, ReplicaSet},
-        types::TypeConfig,
-        wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
-    },
+use crate::raft::{
+    error::GroupFailure,
+    state::{replica::Replica, store::ShardStore},
+    topology::{Leadership, ReplicaSet},
+    types::TypeConfig,
+    wire::{ReplicaStatus, Vote, VoteRequest, entry_id},
 };
 
 /// One shard's openraft instance on this node.

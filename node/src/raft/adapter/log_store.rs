@@ -12,18 +12,16 @@ use openraft::{
 };
 use skein_node_env::{tasks, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
+use skein_node_storage::log::{Entry, Log, LogFailure, ReadError};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::{oneshot, watch};
 
 use super::self_vote::SelfVote;
-use crate::{
-    log::{Entry, Log, LogFailure, ReadError},
-    raft::{
-        codec::metadata,
-        state::damage::Repairs,
-        types::{RaftEntry, RaftLogId, RaftVote, TypeConfig},
-        wire::{Vote, entry_id, log_id},
-    },
+use crate::raft::{
+    codec::metadata,
+    state::damage::Repairs,
+    types::{RaftEntry, RaftLogId, RaftVote, TypeConfig},
+    wire::{Vote, entry_id, log_id},
 };
 
 /// The most bytes of entries in one AppendEntries, except that one entry always goes. Matches the proposer's entry size

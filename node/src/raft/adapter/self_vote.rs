@@ -13,9 +13,8 @@ use std::{
 };
 
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
+use skein_node_storage::log::LogFailure;
 use tokio::sync::watch;
-
-use crate::log::LogFailure;
 
 /// The appends and self-votes of a shard that are not durable yet. Clones share it.
 #[derive(Clone)]
@@ -99,21 +98,19 @@ mod tests {
         storage::{IOFlushed, RaftLogStorage as _},
     };
     use skein_node_env::disk::faulty::FaultyDisk;
+    use skein_node_storage::log::{EntryId, Log, LogOptions};
     use skein_proto::ids::{NodeId, ShardId};
     use tokio::time;
 
     use super::*;
-    use crate::{
-        log::{EntryId, Log, LogOptions},
-        raft::{
-            adapter::log_store::LogStore,
-            replication::network::Network,
-            snapshot::Throttle,
-            state::damage::Repairs,
-            testing::peers::FakePeers,
-            types::RaftEntry,
-            wire::{Vote, VoteResponse, log_id},
-        },
+    use crate::raft::{
+        adapter::log_store::LogStore,
+        replication::network::Network,
+        snapshot::Throttle,
+        state::damage::Repairs,
+        testing::peers::FakePeers,
+        types::RaftEntry,
+        wire::{Vote, VoteResponse, log_id},
     };
 
     const NODE: NodeId = NodeId::new(1);

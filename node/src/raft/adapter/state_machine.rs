@@ -12,18 +12,16 @@ use openraft::{
 };
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
+use skein_node_storage::log::Entry;
 
-use crate::{
-    log::Entry,
-    raft::{
-        codec::metadata::{self, Position},
-        state::{
-            load,
-            store::{ShardStore, SnapshotData},
-        },
-        types::{Outcomes, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig},
-        wire::{entry_id, log_id},
+use crate::raft::{
+    codec::metadata::{self, Position},
+    state::{
+        load,
+        store::{ShardStore, SnapshotData},
     },
+    types::{Outcomes, RaftLogId, SnapshotMeta, StoredMembership, TypeConfig},
+    wire::{entry_id, log_id},
 };
 
 /// A running openraft instance.
@@ -120,7 +118,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Checkpointer {
 
     /// Saves a checkpoint. Takes the changes and notes the position under one lock, and only then writes to disk. A
     /// failure after that is final: the changes are gone from the dirty set, and openraft stops the node. The caller
-    /// must have the right to [change](crate::checkpoint::Checkpoint::try_change) the checkpoint.
+    /// must have the right to [change](skein_node_storage::checkpoint::Checkpoint::try_change) the checkpoint.
     async fn build_snapshot(&mut self) -> Result<alias::SnapshotOf<TypeConfig, SnapshotData>, io::Error> {
         let mut changes = self.store.replica.take_changes();
         if is_planted(Bug::CheckpointLacks) {
@@ -153,17 +151,17 @@ mod tests {
     use bytes::Bytes;
     use skein_node_core::broker::Shard;
     use skein_node_env::disk::faulty::{Fault, FaultyDisk};
+    use skein_node_storage::{
+        checkpoint::Checkpoints,
+        log::{EntryId, Log, LogOptions},
+    };
     use skein_proto::ids::ShardId;
 
     use super::*;
-    use crate::{
-        checkpoint::Checkpoints,
-        log::{EntryId, Log, LogOptions},
-        raft::state::{
-            damage::Repairs,
-            pages::PageMemory,
-            replica::{Machine, Replica},
-        },
+    use crate::raft::state::{
+        damage::Repairs,
+        pages::PageMemory,
+        replica::{Machine, Replica},
     };
 
     /// An entry that a quorum has is applied even if this node's disk does not have it yet.

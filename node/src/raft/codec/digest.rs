@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 
 use sha2::{Digest as _, Sha256};
 use skein_node_core::broker::{Record, RecordKey};
+use skein_node_storage::checkpoint::{CheckpointError, CheckpointReader};
 
-use crate::{
-    checkpoint::{CheckpointError, CheckpointReader},
-    raft::codec,
-};
+use crate::raft::codec;
 
 /// Encoded records by their keys; `None` for those that are deleted.
 pub(crate) type EncodedChanges = BTreeMap<Vec<u8>, Option<Vec<u8>>>;
@@ -117,10 +115,10 @@ mod tests {
         broker::{BlockSpan, Command, EntryMeta, IdHash, MessageMeta, Position, Properties, Settings, Shard},
         offsets::OffsetRange,
     };
+    use skein_node_storage::checkpoint::Checkpoints;
     use skein_proto::ids::{GroupId, Offset, QueueId, ShardId};
 
     use super::*;
-    use crate::checkpoint::Checkpoints;
 
     const QUEUE: QueueId = QueueId::new(1);
 

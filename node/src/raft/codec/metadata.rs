@@ -8,15 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use openraft::{BasicNode, EntryPayload, entry::RaftEntry as _};
 use prost::Message as _;
+use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{ids::NodeId, storage};
 
 use super::digest::{Digest, Tally};
-use crate::{
-    log::{Entry, EntryId},
-    raft::{
-        types::{Body, Membership, RaftEntry},
-        wire::{Vote, entry_id, log_id},
-    },
+use crate::raft::{
+    types::{Body, Membership, RaftEntry},
+    wire::{Vote, entry_id, log_id},
 };
 
 /// The first byte of a membership's payload: a protobuf tag of field 0, which does not exist.

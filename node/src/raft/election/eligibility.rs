@@ -4,14 +4,12 @@
 use std::sync::{Arc, Mutex, PoisonError};
 
 use skein_node_env::watches::ReadWatch as _;
+use skein_node_storage::log::Lost;
 use tokio::sync::watch;
 
-use crate::{
-    log::Lost,
-    raft::{
-        adapter::handle::RaftHandle,
-        wire::{ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
-    },
+use crate::raft::{
+    adapter::handle::RaftHandle,
+    wire::{ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
 };
 
 /// One replica's part in elections.

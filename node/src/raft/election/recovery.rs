@@ -13,18 +13,16 @@ use std::{
 use futures::future::join_all;
 use openraft::RaftState;
 use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_storage::log::{EntryId, Log, Lost};
 use skein_proto::ids::NodeId;
 
 use super::{eligibility::Eligibility, leader_hints::LeaderHints};
-use crate::{
-    log::{EntryId, Log, Lost},
-    raft::{
-        adapter::handle::RaftHandle,
-        error::GroupFailure,
-        transport::Transport,
-        types::TypeConfig,
-        wire::{ReplicaStatus, Vote, VoteRequest},
-    },
+use crate::raft::{
+    adapter::handle::RaftHandle,
+    error::GroupFailure,
+    transport::Transport,
+    types::TypeConfig,
+    wire::{ReplicaStatus, Vote, VoteRequest},
 };
 
 /// How often a recovering replica checks whether it has recovered, and asks the peers that have not answered yet.

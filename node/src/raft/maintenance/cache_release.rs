@@ -4,7 +4,9 @@
 
 use std::{convert::Infallible, sync::Arc, time::Duration};
 
-use crate::{log::Log, raft::group::RaftGroup};
+use skein_node_storage::log::Log;
+
+use crate::raft::group::RaftGroup;
 
 /// How soon a pass is repeated while the log does not grow, if entries had to stay.
 const RETRY_AFTER: Duration = Duration::from_millis(500);

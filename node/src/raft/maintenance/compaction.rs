@@ -11,16 +11,14 @@ use std::{
 
 use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
+use skein_node_storage::log::{Log, LogFailure, Part, RewriteError, SegmentId, SegmentSurvey};
 use skein_proto::ids::ShardId;
 
 use super::pace::pace;
-use crate::{
-    log::{Log, LogFailure, Part, RewriteError, SegmentId, SegmentSurvey},
-    raft::{
-        error::GroupFailure,
-        group::RaftGroup,
-        state::{damage::Repairs, replica::Replica},
-    },
+use crate::raft::{
+    error::GroupFailure,
+    group::RaftGroup,
+    state::{damage::Repairs, replica::Replica},
 };
 
 /// The approximate number of bytes that a part takes in a segment besides its own.
@@ -285,13 +283,11 @@ mod tests {
 
     use bytes::Bytes;
     use openraft::async_runtime::watch::WatchReceiver as _;
+    use skein_node_storage::log::{Entry, EntryId};
     use skein_proto::ids::NodeId;
 
     use super::*;
-    use crate::{
-        log::{Entry, EntryId},
-        raft::testing::{BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, stored},
-    };
+    use crate::raft::testing::{BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, stored};
 
     /// Appends entries that nothing needs to a shard's log, until a segment is full.
     fn fill_segment(log: &Log, shard: ShardId) {

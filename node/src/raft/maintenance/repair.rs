@@ -18,21 +18,19 @@ use std::{
 };
 
 use skein_node_env::clock::Clock;
+use skein_node_storage::log::{KeptEntry, Log};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::oneshot;
 
 pub use self::source::{MayBeReplaced, RepairSource};
 use self::source::{is_committed, term_at};
-use crate::{
-    log::{KeptEntry, Log},
-    raft::{
-        group::RaftGroup,
-        state::{
-            damage::{Damage, Repairs},
-            replica::Replica,
-        },
-        transport::{Transport, TransportError},
+use crate::raft::{
+    group::RaftGroup,
+    state::{
+        damage::{Damage, Repairs},
+        replica::Replica,
     },
+    transport::{Transport, TransportError},
 };
 
 /// How long to wait before asking again if some peers could not be asked.

@@ -4,12 +4,10 @@
 use std::time::Duration;
 
 use skein_node_env::{clock::Clock, tasks};
+use skein_node_storage::log::{Log, ReadError, SegmentId};
 
 use super::pace::pace;
-use crate::{
-    log::{Log, ReadError, SegmentId},
-    raft::state::damage::Repairs,
-};
+use crate::raft::state::damage::Repairs;
 
 /// How the log is scrubbed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -119,7 +119,7 @@ impl ReplicaRemoval {
         }
         let read = |state: &RaftState<TypeConfig>| state.log_ids.last().map(entry_id);
         let Ok(last) = self.handle.raft.with_raft_state(read).await else { return false };
-        let rank = |id: Option<crate::log::EntryId>| id.map(|id| (id.term, id.index));
+        let rank = |id: Option<skein_node_storage::log::EntryId>| id.map(|id| (id.term, id.index));
         if rank(last) > rank(position.applied) {
             return false;
         }

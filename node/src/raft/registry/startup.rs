@@ -6,19 +6,17 @@
 
 use std::{path::Path, sync::Arc};
 
+use skein_node_storage::checkpoint::{Checkpoint, Checkpoints};
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::{OpenGroupsError, RegistryDeps};
-use crate::{
-    checkpoint::{Checkpoint, Checkpoints},
-    raft::{
-        codec::metadata::{self, Position},
-        error::GroupError,
-        state::{
-            load::{self, LoadError},
-            pages::PageMemory,
-            replica::Replica,
-        },
+use crate::raft::{
+    codec::metadata::{self, Position},
+    error::GroupError,
+    state::{
+        load::{self, LoadError},
+        pages::PageMemory,
+        replica::Replica,
     },
 };
 

@@ -20,16 +20,14 @@ use skein_node_env::{
     watches::ReadWatch as _,
 };
 use skein_node_planted::{Bug, is_planted};
+use skein_node_storage::log::{EntryId, Lost};
 use tokio::sync::watch;
 
-use crate::{
-    log::{EntryId, Lost},
-    raft::{
-        adapter::handle::RaftHandle,
-        codec::metadata,
-        error::GroupFailure,
-        wire::{AppendRequest, AppendResult, Vote},
-    },
+use crate::raft::{
+    adapter::handle::RaftHandle,
+    codec::metadata,
+    error::GroupFailure,
+    wire::{AppendRequest, AppendResult, Vote},
 };
 
 /// How long a heartbeat waits for openraft's own answer, which waits for fsync.
@@ -194,10 +192,10 @@ fn answer_without_entries(vote: Vote, request: &AppendRequest) -> Result<AppendR
 
 #[cfg(test)]
 mod tests {
+    use skein_node_storage::log::Entry;
     use skein_proto::ids::{NodeId, ShardId};
 
     use super::*;
-    use crate::log::Entry;
 
     #[test]
     fn who_needs_a_snapshot_takes_nothing_else_and_answers_no_deposed_leader() {

@@ -75,13 +75,11 @@ impl MatchIndexHints {
 #[cfg(test)]
 mod tests {
     use bytes::Bytes;
+    use skein_node_storage::log::{Entry, EntryId};
     use skein_proto::ids::ShardId;
 
     use super::*;
-    use crate::{
-        log::{Entry, EntryId},
-        raft::wire::Vote,
-    };
+    use crate::raft::wire::Vote;
 
     const SHARD: ShardId = ShardId::new(1);
     const FOLLOWER: NodeId = NodeId::new(2);

@@ -22,12 +22,12 @@ use openraft::{
 use skein_node_env::tasks;
 #[cfg(feature = "planted-bugs")]
 use skein_node_planted::{Bug, is_planted};
+#[cfg(feature = "planted-bugs")]
+use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
 
 use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
-#[cfg(feature = "planted-bugs")]
-use crate::log::EntryId;
 #[cfg(feature = "planted-bugs")]
 use crate::raft::transport::AppendResults;
 use crate::raft::{

@@ -12,13 +12,11 @@ use std::{
 };
 
 use futures::{Stream, StreamExt as _, stream::Fuse};
+use skein_node_storage::log::EntryId;
 use skein_proto::ids::NodeId;
 use tokio::time::{self, Instant, Sleep};
 
-use crate::{
-    log::EntryId,
-    raft::wire::{AppendRequest, AppendResult},
-};
+use crate::raft::wire::{AppendRequest, AppendResult};
 
 /// How long after the previous request a commit notice waits for an entry.
 const NOTICE_WAIT_MAX: Duration = Duration::from_millis(10);

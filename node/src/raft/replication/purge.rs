@@ -9,14 +9,12 @@ use std::{
 };
 
 use openraft::RaftMetrics;
+use skein_node_storage::log::SegmentId;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use super::{lagging_followers::LaggingFollowers, progress::Progress};
-use crate::{
-    log::SegmentId,
-    raft::{adapter::handle::RaftHandle, error::GroupFailure, types::TypeConfig},
-};
+use crate::raft::{adapter::handle::RaftHandle, error::GroupFailure, types::TypeConfig};
 
 /// Purges one shard's log.
 pub(crate) struct Purger {

@@ -20,22 +20,22 @@ use skein_node_env::{
     tasks,
     watches::ReadWatch as _,
 };
+use skein_node_storage::{
+    checkpoint::{CheckpointError, Staged, StoredRecord},
+    log::{KeptEntry, LogFailure},
+};
 use tokio::sync::{OwnedMutexGuard, mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{
-    checkpoint::{CheckpointError, Staged, StoredRecord},
-    log::{KeptEntry, LogFailure},
-    raft::{
-        adapter::state_machine::{Raft, snapshot_meta},
-        codec::{
-            digest::Tally,
-            metadata::{self, Position, RecordError},
-        },
-        error::GroupFailure,
-        state::store::{ShardStore, SnapshotData},
-        wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
+use crate::raft::{
+    adapter::state_machine::{Raft, snapshot_meta},
+    codec::{
+        digest::Tally,
+        metadata::{self, Position, RecordError},
     },
+    error::GroupFailure,
+    state::store::{ShardStore, SnapshotData},
+    wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
 };
 
 /// How many answers may wait for the sender to take them.

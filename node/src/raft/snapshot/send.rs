@@ -7,6 +7,10 @@ use futures::StreamExt as _;
 use skein_node_core::broker::LivePart;
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
+use skein_node_storage::{
+    checkpoint::CheckpointError,
+    log::{KeptEntry, Part, Parts, ReadError},
+};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::BATCH_BYTES_MAX,
@@ -14,21 +18,17 @@ use skein_proto::{
 use tokio::sync::mpsc;
 
 use super::{PIECE_BYTES, Throttle};
-use crate::{
-    checkpoint::CheckpointError,
-    log::{KeptEntry, Part, Parts, ReadError},
-    raft::{
-        codec::{
-            digest::{Digest, Tally},
-            metadata::{self, Position, RecordError},
-        },
-        state::{
-            load,
-            store::{ShardStore, SnapshotData},
-        },
-        transport::{SnapshotAnswers, SnapshotPieces, Transport, TransportError},
-        wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
+use crate::raft::{
+    codec::{
+        digest::{Digest, Tally},
+        metadata::{self, Position, RecordError},
     },
+    state::{
+        load,
+        store::{ShardStore, SnapshotData},
+    },
+    transport::{SnapshotAnswers, SnapshotPieces, Transport, TransportError},
+    wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, Vote},
 };
 
 /// How many pieces with entries may be on their way, and not on the receiver's disk yet.
@@ -291,7 +291,7 @@ struct UnreadableEntry {
 
 /// Reads the live parts of the entry at `first`, and of those in `list` that the same read of the log returns.
 fn read_live(
-    log: &crate::log::Log,
+    log: &skein_node_storage::log::Log,
     shard: ShardId,
     first: u64,
     list: &BTreeMap<u64, Vec<LivePart>>,
@@ -401,21 +401,19 @@ impl Call {
 mod tests {
     use skein_node_core::broker::Shard;
     use skein_node_env::clock::Clock;
+    use skein_node_storage::checkpoint::Checkpoints;
 
     use super::*;
-    use crate::{
-        checkpoint::Checkpoints,
-        raft::{
-            maintenance::repair::Repairer,
-            state::{
-                damage::Repairs,
-                pages::PageMemory,
-                replica::{Machine, Replica},
-            },
-            testing::{
-                damaged::{DAMAGED, SHARD, entries, log, whole_entry},
-                peers::FakePeers,
-            },
+    use crate::raft::{
+        maintenance::repair::Repairer,
+        state::{
+            damage::Repairs,
+            pages::PageMemory,
+            replica::{Machine, Replica},
+        },
+        testing::{
+            damaged::{DAMAGED, SHARD, entries, log, whole_entry},
+            peers::FakePeers,
         },
     };
 

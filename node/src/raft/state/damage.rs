@@ -9,10 +9,9 @@ use std::{
     time::Duration,
 };
 
+use skein_node_storage::log::Log;
 use skein_proto::ids::ShardId;
 use tokio::sync::{Notify, watch};
-
-use crate::log::Log;
 
 /// How long a reader waits for a repair before it is told of the damage.
 const REPAIR_WAIT_MAX: Duration = Duration::from_secs(2);

@@ -4,6 +4,10 @@ use std::cell::RefCell;
 
 use bytes::Bytes;
 use skein_node_core::broker::{BlockSpan, Record, RecordKey};
+use skein_node_storage::{
+    checkpoint::{Checkpoint, CheckpointError},
+    log::{EntryId, KeptEntry, LogReader, Part, ReadError},
+};
 use skein_proto::ids::ShardId;
 use tokio::sync::{OwnedRwLockReadGuard, OwnedSemaphorePermit};
 
@@ -11,14 +15,10 @@ use super::{
     load::{self, LoadError},
     store::ShardStore,
 };
-use crate::{
-    checkpoint::{Checkpoint, CheckpointError},
-    log::{EntryId, KeptEntry, LogReader, Part, ReadError},
-    raft::codec::{
-        self,
-        digest::{Digest, Tally},
-        metadata,
-    },
+use crate::raft::codec::{
+    self,
+    digest::{Digest, Tally},
+    metadata,
 };
 
 /// How much is read along with an entry, in bytes. The next blocks of a queue usually lie there.

@@ -1,16 +1,14 @@
 //! Loads a shard's state from the records of a checkpoint.
 
 use skein_node_core::broker::{Catalog, Record, RecordKey, RestoreError, Shard, Spill};
+use skein_node_storage::checkpoint::{Checkpoint, CheckpointError, StoredRecord};
 use skein_proto::ids::ShardId;
 
 use super::{pages::PageMemory, replica::Machine};
-use crate::{
-    checkpoint::{Checkpoint, CheckpointError, StoredRecord},
-    raft::codec::{
-        self,
-        digest::{Digest, Tally},
-        metadata::{self, Position},
-    },
+use crate::raft::codec::{
+    self,
+    digest::{Digest, Tally},
+    metadata::{self, Position},
 };
 
 /// Why no state can be loaded from a checkpoint.

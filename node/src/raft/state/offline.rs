@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, ops::Range, path::Path};
 
+use skein_node_storage::checkpoint::{CheckpointError, Checkpoints};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -9,7 +10,6 @@ use super::{
     pages::PageMemory,
     replica::Replica,
 };
-use crate::checkpoint::{CheckpointError, Checkpoints};
 
 /// The states of shards, as their checkpoints have them.
 pub struct SavedStates {

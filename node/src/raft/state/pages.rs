@@ -8,13 +8,11 @@ use std::{
 };
 
 use skein_node_core::broker::{PageRecord, QueuePart, Record, RecordKey, SavedPages, Spill};
+use skein_node_storage::checkpoint::{Checkpoint, CheckpointReader};
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::replica::Replica;
-use crate::{
-    checkpoint::{Checkpoint, CheckpointReader},
-    raft::codec,
-};
+use crate::raft::codec;
 
 /// The memory for pages that all shards of a node share.
 #[derive(Debug)]
@@ -123,7 +121,7 @@ mod tests {
         assert_eq!(memory.share(two, 140), 70, "of 200");
         assert_eq!(memory.taken_bytes(), 200);
         let dir = tempfile::tempdir().unwrap();
-        let checkpoints = crate::checkpoint::Checkpoints::open(dir.path()).unwrap();
+        let checkpoints = skein_node_storage::checkpoint::Checkpoints::open(dir.path()).unwrap();
         let keeps = |shard| memory.spill_loading(shard, &checkpoints.shard(shard).unwrap()).keep_bytes;
         assert_eq!((keeps(one), keeps(two), keeps(three)), (0, 40, 0));
     }

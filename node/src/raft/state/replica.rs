@@ -11,6 +11,7 @@ use std::{
 
 use skein_node_core::broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard};
 use skein_node_env::watches;
+use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
@@ -18,13 +19,10 @@ use skein_proto::{
 use tokio::sync::{Notify, watch};
 
 use super::appends::{AppendWaiters, AppendWatch};
-use crate::{
-    log::{Entry, EntryId},
-    raft::{
-        codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},
-        types::{Membership, Outcomes, StoredMembership},
-        wire::{StateDigest, entry_id, log_id},
-    },
+use crate::raft::{
+    codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},
+    types::{Membership, Outcomes, StoredMembership},
+    wire::{StateDigest, entry_id, log_id},
 };
 
 /// How many digests a replica keeps. Peers ask every second, and marks come every few seconds at the most.

@@ -3,6 +3,10 @@
 use std::{path::Path, sync::Arc};
 
 use openraft::EntryPayload;
+use skein_node_storage::{
+    checkpoint::{Checkpoint, CheckpointError, Checkpoints},
+    log::{Entry, EntryId, LogReader},
+};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -11,11 +15,7 @@ use super::{
     pages::PageMemory,
     replica::{Changes, Replica},
 };
-use crate::{
-    checkpoint::{Checkpoint, CheckpointError, Checkpoints},
-    log::{Entry, EntryId, LogReader},
-    raft::codec::{self, digest::encode_changes, metadata},
-};
+use crate::raft::codec::{self, digest::encode_changes, metadata};
 
 /// The most that pages of blocks take in memory while a shard is replayed, in bytes.
 const PAGE_BYTES_MAX: u64 = 64 << 20;

@@ -2,6 +2,10 @@
 
 use std::{io, sync::Arc};
 
+use skein_node_storage::{
+    checkpoint::{Changing, Checkpoint, CheckpointError, Staged},
+    log::Log,
+};
 use skein_proto::ids::ShardId;
 use tokio::sync::oneshot;
 
@@ -11,13 +15,9 @@ use super::{
     pages::PageMemory,
     replica::{Changes, Replica},
 };
-use crate::{
-    checkpoint::{Changing, Checkpoint, CheckpointError, Staged},
-    log::Log,
-    raft::codec::{
-        digest::{EncodedChanges, encode_changes},
-        metadata::{self, Position},
-    },
+use crate::raft::codec::{
+    digest::{EncodedChanges, encode_changes},
+    metadata::{self, Position},
 };
 
 /// A shard's data on this node, from which snapshots are made. Cheap to clone.

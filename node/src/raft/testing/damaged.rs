@@ -3,13 +3,11 @@
 use std::{path::Path, sync::Arc};
 
 use skein_node_env::disk::{Disk as _, faulty::FaultyDisk};
+use skein_node_storage::log::{Entry, EntryId, KeptEntry, Log, LogOptions, Parts};
 use skein_proto::ids::ShardId;
 
 use super::fuzz::seeds;
-use crate::{
-    log::{Entry, EntryId, KeptEntry, Log, LogOptions, Parts},
-    raft::codec::metadata,
-};
+use crate::raft::codec::metadata;
 
 /// The shard.
 pub(crate) const SHARD: ShardId = ShardId::new(1);

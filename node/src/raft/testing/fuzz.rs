@@ -9,20 +9,18 @@ use skein_node_core::broker::{
     BackupItem, Catalog, Command, FittedPublish, PublishPart, QueueChange, Record, RecordKey, RecordsPublish,
     Shard,
 };
+use skein_node_storage::log::{self, Entry};
 use skein_proto::ids::{Offset, ShardId};
 
-use crate::{
-    log::{self, Entry},
-    raft::{
-        adapter::state_machine::snapshot_meta,
-        codec::{self, Commands, DecodedEntry, Proposed, metadata},
-        snapshot::{last_index, whole},
-        state::{
-            load,
-            replica::{Machine, Replica},
-        },
-        wire::{AppendRequest, SnapshotPiece, StoredRecord},
+use crate::raft::{
+    adapter::state_machine::snapshot_meta,
+    codec::{self, Commands, DecodedEntry, Proposed, metadata},
+    snapshot::{last_index, whole},
+    state::{
+        load,
+        replica::{Machine, Replica},
     },
+    wire::{AppendRequest, SnapshotPiece, StoredRecord},
 };
 
 /// How many dead letters of a group are looked at: one record can stand for 2^64.

@@ -15,18 +15,16 @@ use skein_node_env::{
     disk::faulty::FaultyDisk,
     free_space::DiskState,
 };
+use skein_node_storage::log::{KeptEntry, Log, LogOptions, Parts};
 use skein_proto::ids::{NodeId, QueueId, ShardId};
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 
 use super::{fuzz::seeds, peers::FakePeers};
-use crate::{
-    log::{KeptEntry, Log, LogOptions, Parts},
-    raft::{
-        RaftGroup, RaftGroups, ReceiveError, RegistryDeps, Repairs, Scrubbing, Timers,
-        codec::{self, EntryHead, Proposed},
-        wire::{SnapshotBegin, SnapshotPiece},
-    },
+use crate::raft::{
+    RaftGroup, RaftGroups, ReceiveError, RegistryDeps, Repairs, Scrubbing, Timers,
+    codec::{self, EntryHead, Proposed},
+    wire::{SnapshotBegin, SnapshotPiece},
 };
 
 /// The shard with messages.

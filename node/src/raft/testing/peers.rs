@@ -3,18 +3,13 @@
 use std::{future, sync::Mutex, time::Duration};
 
 use futures::{FutureExt as _, future::BoxFuture};
+use skein_node_storage::log::KeptEntry;
 use skein_proto::ids::{NodeId, ShardId};
 
-use crate::{
-    log::KeptEntry,
-    raft::{
-        transport::{
-            AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
-        },
-        wire::{
-            AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, TransferRequest, VoteRequest,
-            VoteResponse,
-        },
+use crate::raft::{
+    transport::{AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError},
+    wire::{
+        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, TransferRequest, VoteRequest, VoteResponse,
     },
 };
 

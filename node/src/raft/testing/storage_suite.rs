@@ -10,23 +10,23 @@ use openraft::{
 };
 use skein_node_core::broker::Shard;
 use skein_node_env::{clock::Clock, disk::RealDisk};
+use skein_node_storage::{
+    checkpoint::Checkpoints,
+    log::{EntryId, Log, LogOptions},
+};
 use skein_proto::ids::{NodeId, ShardId};
 use tempfile::TempDir;
 
-use crate::{
-    checkpoint::Checkpoints,
-    log::{EntryId, Log, LogOptions},
-    raft::{
-        adapter::{log_store::LogStore, self_vote::SelfVote, state_machine::StateMachine},
-        state::{
-            damage::Repairs,
-            pages::PageMemory,
-            replica::{Machine, Replica},
-            store::ShardStore,
-        },
-        types::{RaftEntry, TypeConfig},
-        wire::log_id,
+use crate::raft::{
+    adapter::{log_store::LogStore, self_vote::SelfVote, state_machine::StateMachine},
+    state::{
+        damage::Repairs,
+        pages::PageMemory,
+        replica::{Machine, Replica},
+        store::ShardStore,
     },
+    types::{RaftEntry, TypeConfig},
+    wire::log_id,
 };
 
 struct Builder;

@@ -2,12 +2,10 @@
 //! that start at the same time, each may have an entry that the other cannot start without.
 
 use skein_node_env::tasks;
+use skein_node_storage::log::{KeptEntry, Log};
 use skein_proto::ids::ShardId;
 
-use crate::{
-    log::{KeptEntry, Log},
-    raft::{codec::metadata, state::damage::Repairs},
-};
+use crate::raft::{codec::metadata, state::damage::Repairs};
 
 /// Gives entries to peers whose own copy is damaged. Cheap to clone.
 #[derive(Clone)]

@@ -4,23 +4,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use skein_node_core::broker::{Catalog, CatalogCommand, NodeAddresses, NodeCommand, Shard};
 use skein_node_env::{clock::TimeSource, watches::ReadWatch as _};
+use skein_node_storage::log::{Entry, EntryId, Parts};
 
 use super::*;
-use crate::{
-    log::{Entry, EntryId, Parts},
-    raft::{
-        GroupError, OpenGroupsError, RaftGroups, RegistryDeps,
-        codec::{self, EntryHead, Proposed, metadata},
-        state::{damage::RepairCounts, replica::Machine},
-        testing::{
-            IsolatedNode,
-            damaged::{DAMAGED, SHARD, entries, log, whole_entry},
-            fuzz::seeds,
-            parts,
-            peers::FakePeers,
-        },
-        wire::{TransferRequest, Vote, VoteRequest},
+use crate::raft::{
+    GroupError, OpenGroupsError, RaftGroups, RegistryDeps,
+    codec::{self, EntryHead, Proposed, metadata},
+    state::{damage::RepairCounts, replica::Machine},
+    testing::{
+        IsolatedNode,
+        damaged::{DAMAGED, SHARD, entries, log, whole_entry},
+        fuzz::seeds,
+        parts,
+        peers::FakePeers,
     },
+    wire::{TransferRequest, Vote, VoteRequest},
 };
 
 /// Opening groups takes milliseconds, but seconds on a busy machine.

@@ -8,10 +8,11 @@ use futures::{
 };
 use proptest::prelude::*;
 use skein_node_env::tasks;
+use skein_node_storage::log::Entry;
 use skein_proto::ids::ShardId;
 
 use super::*;
-use crate::{log::Entry, raft::wire::Vote};
+use crate::raft::wire::Vote;
 
 const FAST: NodeId = NodeId::new(2);
 const SLOW: NodeId = NodeId::new(3);

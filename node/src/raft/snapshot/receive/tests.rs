@@ -4,21 +4,20 @@ use std::{future, path::Path};
 
 use futures::{FutureExt as _, future::BoxFuture, stream};
 use skein_node_env::disk::faulty::{Fault, FaultyDisk};
+use skein_node_storage::{
+    checkpoint::Checkpoint,
+    log::{Log, LogOptions},
+};
 use skein_proto::ids::NodeId;
 
 use super::*;
-use crate::{
-    checkpoint::Checkpoint,
-    log::{Log, LogOptions},
-    raft::{
-        RaftGroup, RaftGroups,
-        snapshot::{SnapshotSender, Throttle, send::SendError},
-        testing::{
-            BATCH_BYTES, IsolatedNode, QUEUE, SHARD, fuzz::seeds, parts, peers::FakePeers, send, snapshot,
-            stored,
-        },
-        transport::{SnapshotPieces, TransportError},
+use crate::raft::{
+    RaftGroup, RaftGroups,
+    snapshot::{SnapshotSender, Throttle, send::SendError},
+    testing::{
+        BATCH_BYTES, IsolatedNode, QUEUE, SHARD, fuzz::seeds, parts, peers::FakePeers, send, snapshot, stored,
     },
+    transport::{SnapshotPieces, TransportError},
 };
 
 /// Returns peers that pass snapshots on to this group. When a snapshot ends early, nothing may hold the checkpoint that

@@ -10,19 +10,17 @@ use skein_node_core::{
     },
     offsets::OffsetRange,
 };
+use skein_node_storage::log::{Entry, EntryId, KeptEntry, Parts};
 use skein_proto::ids::{GroupId, NodeId, Offset, ProducerId, QueueId, Sequence, ShardId};
 
-use crate::{
-    log::{Entry, EntryId, KeptEntry, Parts},
-    raft::{
-        codec::{
-            self, EntryHead, Proposed,
-            metadata::{self, Position},
-        },
-        state::replica::{Machine, Replica},
-        types::{Membership, RaftEntry},
-        wire::{AppendRequest, SnapshotBegin, SnapshotPiece, StoredRecord, Vote, log_id},
+use crate::raft::{
+    codec::{
+        self, EntryHead, Proposed,
+        metadata::{self, Position},
     },
+    state::replica::{Machine, Replica},
+    types::{Membership, RaftEntry},
+    wire::{AppendRequest, SnapshotBegin, SnapshotPiece, StoredRecord, Vote, log_id},
 };
 
 const QUEUE: QueueId = QueueId::new(1);

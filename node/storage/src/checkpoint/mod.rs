@@ -9,7 +9,7 @@ mod durable;
 #[doc(hidden)]
 pub mod hooks;
 #[cfg(all(test, target_os = "linux", target_env = "gnu"))]
-#[path = "../overrides.rs"]
+#[path = "../../../src/overrides.rs"]
 mod overrides;
 mod staged;
 mod steps;

@@ -13,7 +13,7 @@ mod compaction;
 mod error;
 mod files;
 mod format;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
 mod index;
 mod index_block;

@@ -1,0 +1,4 @@
+//! A node's data on disk: one [`log`] for all shards, and a [`checkpoint`] of each shard's state.
+
+pub mod checkpoint;
+pub mod log;
