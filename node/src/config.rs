@@ -16,6 +16,7 @@ use std::{
 
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::disk;
+use skein_node_raft::{Scrubbing, Timers};
 use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
@@ -26,11 +27,8 @@ pub use self::{
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     security::{AuthConfig, JwtConfig},
 };
+use crate::peer::Members;
 pub use crate::tls::{TlsConfig, TlsMode};
-use crate::{
-    peer::Members,
-    raft::{Scrubbing, Timers},
-};
 
 /// The longest line or message that an error repeats whole.
 const QUOTED_BYTES_MAX: usize = 1_000;

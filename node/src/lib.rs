@@ -118,7 +118,33 @@ pub mod planted {
     pub use skein_node_planted::{Bug, is_planted};
 }
 pub mod program;
-pub mod raft;
+#[doc(hidden)]
+pub mod raft {
+    pub use skein_node_raft::{
+        AppendRequests, AppendResults, CommandOutcome, Comparisons, FastFailover, FollowerLag, GroupError,
+        GroupFailure, GroupsParts, LeaderAnnouncement, LeaderChanges, Leadership, Led, LoadError,
+        MaintenanceError, MayBeReplaced, MembershipError, NeedsSnapshot, OpenGroupsError, PageMemory,
+        ProposeError, Proposed, RaftGroup, RaftGroups, ReceiveError, RegistryDeps, RepairSource, Repairs,
+        Replica, ReplicaSet, SavedStates, SavedStatesError, Scrubbing, SnapshotAnswers, SnapshotPieces,
+        Succession, Timers, TransferError, Transport, TransportError, UpkeepFailure,
+    };
+
+    pub mod codec {
+        pub use skein_node_raft::codec::{
+            Commands, DecodeError, DecodedEntry, EntryHead, KEY_BYTES_MAX, PieceEncoder, Proposed,
+            decode_access_command, decode_entry, decode_record, encode_access_command, encode_entry,
+            encode_key, encode_record, queue_key_prefix,
+        };
+    }
+
+    pub mod wire {
+        pub use skein_node_raft::wire::{
+            AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
+            SnapshotPiece, Standing, Standpoint, StateDigest, StoredRecord, TransferRequest, Vote,
+            VoteRequest, VoteResponse,
+        };
+    }
+}
 /// The source of random numbers.
 pub mod random {
     pub use skein_node_env::random::{Random, random_name, random_u64};

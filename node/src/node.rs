@@ -34,6 +34,10 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
+use skein_node_raft::{
+    GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
+    Transport,
+};
 use skein_node_storage::log::{Log, LogFailure, LogOptions, OpenError};
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
@@ -51,10 +55,6 @@ use crate::{
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
     peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport},
-    raft::{
-        GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
-        Transport,
-    },
     service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog},
     shard::ShardServers,
     tls::TlsError,

@@ -3,10 +3,10 @@
 use std::time::Duration;
 
 use serde::Deserialize;
+use skein_node_raft::Timers;
 use toml::Spanned;
 
 use super::file::{Contradiction, refuse, unwritten};
-use crate::raft::Timers;
 
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields, default)]

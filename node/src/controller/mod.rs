@@ -17,8 +17,7 @@ pub use queues::reconcile_queues;
 pub use reachable_since::ReachableSince;
 pub use replica_gc::gc_removed_replicas;
 pub use replicas::{Activities, ReplicaReconciler, placed_at_first};
-
-use crate::raft::{RaftGroups, Transport};
+use skein_node_raft::{RaftGroups, Transport};
 
 /// Deprecated name of [`ReplicaReconciler`].
 #[deprecated(note = "use `ReplicaReconciler`")]

@@ -16,13 +16,11 @@ use futures::{
 };
 use skein_node_core::broker::{CatalogQueue, Command, Outcome, Queue, Settings};
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups};
 use skein_proto::ids::{QueueId, ShardId};
 use tokio_stream::wrappers::WatchStream;
 
-use crate::{
-    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups},
-    shard::raise_of,
-};
+use crate::shard::raise_of;
 
 /// The pause after a proposal failed, for leadership to settle. Also how soon the settings follow that were changed
 /// while their queue was retired, once the queue is kept after all.
@@ -213,10 +211,10 @@ fn difference<'a>(
 #[cfg(test)]
 mod tests {
     use skein_node_core::broker::CatalogCommand;
+    use skein_node_raft::testing::{IsolatedNode, QUEUE, SHARD};
     use skein_proto::ids::ShardId;
 
     use super::*;
-    use crate::raft::testing::{IsolatedNode, QUEUE, SHARD};
 
     const SOON: Duration = Duration::from_secs(30);
 

@@ -2,9 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_raft::{RaftGroups, Transport};
 use skein_proto::ids::ShardId;
-
-use crate::raft::{RaftGroups, Transport};
 
 /// How often to look for such replicas. Only disk space depends on it.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

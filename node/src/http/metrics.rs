@@ -6,6 +6,7 @@ use axum::{
     response::IntoResponse,
 };
 use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
+use skein_node_raft::{FollowerLag, RaftGroup};
 use skein_proto::ids::ShardId;
 
 use super::{
@@ -15,7 +16,6 @@ use super::{
         Scrape,
     },
 };
-use crate::raft::{FollowerLag, RaftGroup};
 
 /// Returns all metrics in the Prometheus text format. `?queues=` gives the number of queues to report, those with the
 /// longest backlog first, or `all`. As many Kafka groups are reported.

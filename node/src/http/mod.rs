@@ -24,13 +24,11 @@ use axum::{
     serve::Listener,
 };
 use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
+use skein_node_raft::RaftGroup;
 use skein_node_storage::log::Log;
 
 use self::management::{GuestRule, Management};
-use crate::{
-    raft::RaftGroup,
-    service::{NodeHandles, ServiceSlot},
-};
+use crate::service::{NodeHandles, ServiceSlot};
 
 /// The state that the handlers read.
 #[derive(Clone)]

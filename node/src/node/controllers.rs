@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skein_node_env::{clock::Clock, free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
+use skein_node_raft::{FastFailover, RaftGroups, Transport};
 use tokio::sync::{mpsc, watch};
 
 use super::{NodeFailure, local::LocalNode};
@@ -13,7 +14,6 @@ use crate::{
     },
     datadir::NodeIdentity,
     peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth},
-    raft::{FastFailover, RaftGroups, Transport},
 };
 
 /// The most dead nodes whose shards wait for new leaders.

@@ -6,12 +6,12 @@ use std::{
 };
 
 use futures::future;
+use skein_node_raft::{GroupFailure, RaftGroups};
 use skein_proto::ids::{NodeId, ShardId};
 
 use crate::{
     controller::placed_at_first,
     datadir::{DataDir, NodeIdentity},
-    raft::{GroupFailure, RaftGroups},
 };
 
 /// How long a group may have no leader before others than its founder form it: the founder may be lost for good. Much

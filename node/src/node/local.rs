@@ -1,6 +1,7 @@
 //! Finds out which node this is when it starts: from its data directory, the cluster that it joined, or the
 //! configuration.
 
+use skein_node_raft::RaftGroups;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 
 use crate::{
@@ -8,7 +9,6 @@ use crate::{
     datadir::NodeIdentity,
     joining::JoinError,
     peer::{Identity, Members, NodeVersion},
-    raft::RaftGroups,
 };
 
 /// Which node this is when it starts.

@@ -1,17 +1,16 @@
-//! Converts between protobuf's peer messages and the plain types of [`raft::wire`](crate::raft::wire).
+//! Converts between protobuf's peer messages and the plain types of [`raft::wire`](skein_node_raft::wire).
 
 use std::collections::BTreeSet;
 
 use skein_node_core::broker::PartitionProgress;
+use skein_node_raft::{
+    LeaderAnnouncement, ReplicaSet,
+    wire::{AppendRequest, AppendResult, ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
+};
 use skein_node_storage::log::{Entry, EntryId};
 use skein_proto::{
     ids::{NodeId, ShardId},
     peer,
-};
-
-use crate::raft::{
-    LeaderAnnouncement, ReplicaSet,
-    wire::{AppendRequest, AppendResult, ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
 };
 
 /// The error for a peer's message that lacks a required field.

@@ -17,6 +17,7 @@ use skein_node_env::{
     tasks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
+use skein_node_raft::RaftGroups;
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -30,7 +31,6 @@ use super::{
     Connections, Identity, NodeVersion, convert, identity_check,
     probe::{self, ProbeResult},
 };
-use crate::raft::RaftGroups;
 
 /// How often a node sends a heartbeat to its peers.
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

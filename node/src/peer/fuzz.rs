@@ -5,10 +5,10 @@ pub mod seeds;
 use std::fmt::Debug;
 
 use prost::Message;
+use skein_node_raft::wire::{AppendRequest, SnapshotPiece};
 use skein_proto::peer;
 
 use super::{convert, snapshots};
-use crate::raft::wire::{AppendRequest, SnapshotPiece};
 
 /// Decodes a snapshot's pieces after correcting their checksums. `None` if one of them is invalid.
 pub fn pieces(encoded: &[&[u8]]) -> Option<Vec<SnapshotPiece>> {

@@ -12,6 +12,10 @@ use std::{
 
 use futures::{Stream, StreamExt as _};
 use skein_node_env::tasks;
+use skein_node_raft::{
+    TransportError,
+    wire::{AppendRequest, AppendResult},
+};
 use skein_proto::{
     ids::NodeId,
     peer::{AppendEachRequest, AppendEachResponse, AppendRequest as AppendMessage, AppendResponse},
@@ -23,10 +27,6 @@ use tokio::{
 use tonic::Streaming;
 
 use super::{Connections, convert, transport::CALL_TIMEOUT};
-use crate::raft::{
-    TransportError,
-    wire::{AppendRequest, AppendResult},
-};
 
 /// The most appends that wait to be sent to one peer, and the most that wait for its answers. Each shard has one append
 /// under way, plus those that were given up because they took too long.
@@ -169,7 +169,7 @@ impl PendingAppends {
     }
 }
 
-/// A stream whose type contains no lifetime; see [`AppendRequests`](crate::raft::AppendRequests).
+/// A stream whose type contains no lifetime; see [`AppendRequests`](skein_node_raft::AppendRequests).
 struct OutgoingAppends(mpsc::Receiver<AppendEachRequest>);
 
 impl Stream for OutgoingAppends {
@@ -183,11 +183,11 @@ impl Stream for OutgoingAppends {
 #[cfg(test)]
 mod tests {
     use futures::{FutureExt as _, future, stream};
+    use skein_node_raft::wire::Vote;
     use skein_node_storage::log::EntryId;
     use skein_proto::{ids::ShardId, peer::append_response};
 
     use super::*;
-    use crate::raft::wire::Vote;
 
     fn request(shard: u32) -> AppendRequest {
         let vote = Vote { term: 1, node: NodeId::new(1), committed: true };

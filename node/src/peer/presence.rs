@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use skein_node_env::clock::Clock;
+use skein_node_raft::RaftGroups;
 use skein_proto::ids::NodeId;
 use tokio::sync::{mpsc, watch};
 
 use super::{Connections, Dismissal, FailureDetector, PeerHealth};
-use crate::raft::RaftGroups;
 
 /// Watches the other nodes.
 #[deprecated(note = "use `FailureDetector`")]

@@ -12,6 +12,10 @@ use skein_node_env::{
     tasks,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
+use skein_node_raft::{
+    NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
+    wire::{AppendResult, LeaderStatus, SnapshotPiece},
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, QueueId, ShardId},
@@ -30,10 +34,6 @@ use tonic::{Request, Response, Status, Streaming};
 use super::{
     Members, NodeVersion, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats, identity_check,
     snapshots,
-};
-use crate::raft::{
-    NeedsSnapshot, RaftGroup, RaftGroups, ReceiveError, RepairSource,
-    wire::{AppendResult, LeaderStatus, SnapshotPiece},
 };
 
 /// Who this node is, as it tells its peers.

@@ -1,15 +1,15 @@
 //! Converts snapshot pieces and repaired entries between protobuf's types and the plain ones of
-//! [`raft::wire`](crate::raft::wire).
+//! [`raft::wire`](skein_node_raft::wire).
 //!
 //! Snapshot contents carry checksums, since the receiver writes them to its disk.
 
 use bytes::Bytes;
+use skein_node_raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord};
 use skein_node_storage::log::{KeptEntry, Parts};
 use skein_proto::{ids::ShardId, peer};
 use tonic::Status;
 
 use super::convert::{MissingField, required, vote_from_proto, vote_to_proto};
-use crate::raft::wire::{SnapshotAnswer, SnapshotBegin, SnapshotPiece, StoredRecord};
 
 pub(super) fn piece_to_proto(piece: SnapshotPiece) -> peer::SnapshotPiece {
     use peer::snapshot_piece::Piece as Proto;

@@ -8,6 +8,13 @@ use std::{
 
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use skein_node_env::watches::ReadWatch as _;
+use skein_node_raft::{
+    AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
+    wire::{
+        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest, VoteRequest,
+        VoteResponse,
+    },
+};
 use skein_node_storage::log::KeptEntry;
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -19,13 +26,6 @@ use tonic::{Code, Request, Status};
 use super::{
     Connections, connections::Peer, convert, failure_detector::HEARTBEAT_INTERVAL, heartbeats::Heartbeats,
     snapshots,
-};
-use crate::raft::{
-    AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
-    wire::{
-        AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, StateDigest, TransferRequest, VoteRequest,
-        VoteResponse,
-    },
 };
 
 /// How long to wait for the answer to a call. By default, followers wait about as long before they elect another

@@ -10,6 +10,7 @@ use anyhow::{Context as _, ensure};
 use serde_json::{Value, json};
 use skein_client::{BackupSummary, BackupWriter};
 use skein_node_env::{clock::Clock, random::Random};
+use skein_node_raft::{Remedy, ReplayedShard, Section};
 use skein_proto::{
     broker::{BackupHead, ShardSummary},
     ids::ShardId,
@@ -17,7 +18,6 @@ use skein_proto::{
 };
 
 use super::stopped::{self, StoppedDir};
-use crate::raft::{Remedy, ReplayedShard, Section};
 
 /// The last time that RFC 3339 can say, in milliseconds since the Unix epoch.
 const TIME_MS_MAX: u64 = 253_402_300_799_999;

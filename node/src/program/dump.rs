@@ -10,11 +10,11 @@ use std::{
 
 use anyhow::{Context as _, anyhow, bail};
 use skein_node_env::disk::{Disk, RealDisk};
+use skein_node_raft::SavedStates;
 use skein_node_storage::log::{self, Inspection, RecordReport, SegmentReport, ShardReport, ShardShare};
 use skein_proto::ids::ShardId;
 
 use super::stopped::{self, CheckpointCopy};
-use crate::raft::SavedStates;
 
 mod print;
 

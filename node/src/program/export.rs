@@ -15,6 +15,7 @@ use skein_node_core::{
     batch,
     broker::{Block, GroupRecord, QueuePart, Record, RecordKey},
 };
+use skein_node_raft::FrozenState;
 use skein_proto::{
     broker as wire,
     ids::{Offset, QueueId},
@@ -22,7 +23,6 @@ use skein_proto::{
 };
 
 use super::stopped::{self, StoppedDir};
-use crate::raft::FrozenState;
 
 /// What `skein-node export` takes.
 #[derive(clap::Args)]

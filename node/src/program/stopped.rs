@@ -13,13 +13,11 @@ use skein_node_env::{
     disk::{DirLock, Disk as _, RealDisk},
     random::Random,
 };
+use skein_node_raft::{FrozenState, ReplayedShard, StoppedNode};
 use skein_node_storage::{checkpoint::Checkpoints, log::LogReader};
 use skein_proto::ids::{QueueId, ShardId};
 
-use crate::{
-    datadir::NodeIdentity,
-    raft::{FrozenState, ReplayedShard, StoppedNode},
-};
+use crate::datadir::NodeIdentity;
 
 /// A data directory, in which no node can start while this lives.
 pub(super) struct StoppedDir {

@@ -7,6 +7,7 @@ use std::{sync::Arc, time::Duration};
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use skein_node_env::{tasks, tasks::boxed};
+use skein_node_raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
 use skein_proto::{
     ids::ShardId,
     node::{
@@ -24,7 +25,6 @@ use super::{
     stopping::unless_stopping,
     stream::Responder,
 };
-use crate::raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
 
 /// How long a client may ask for no piece. Each shard of the cluster adds a second, since they take turns: so a client
 /// that reads 1 MiB a second is always fast enough.

@@ -8,6 +8,7 @@ use skein_node_core::{
     broker::{Outcome, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX},
     dispatch::{AddConsumerError, Refusal},
 };
+use skein_node_raft::{ProposeError, TransferError};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::{NAME_BYTES_MAX, is_valid_name},
@@ -19,10 +20,7 @@ use super::{
     Error, ErrorKind,
     admission::{DiskFull, OverBudget},
 };
-use crate::{
-    raft::{ProposeError, TransferError},
-    shard::{BodyError, JoinError, MalformedToken, SettleError, SubscribeError},
-};
+use crate::shard::{BodyError, JoinError, MalformedToken, SettleError, SubscribeError};
 
 /// How much of an invalid name is quoted. Escaped, a character takes up to ten bytes.
 const SHOWN_CHARS_MAX: usize = 32;

@@ -4,6 +4,7 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Catalog, CatalogQueue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_raft::{self as raft, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, QueueId, ShardId},
     limits, names,
@@ -15,7 +16,6 @@ use tokio::{
 };
 
 use super::{Error, NodeHandles, errors};
-use crate::raft::{self, RaftGroups, Transport};
 
 /// How long a lookup waits for this node's catalog to catch up with its leader's.
 const CATCH_UP_MAX: Duration = Duration::from_secs(2);

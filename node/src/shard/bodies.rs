@@ -16,6 +16,7 @@ use skein_node_core::{
 };
 use skein_node_env::tasks;
 use skein_node_planted::{Bug, is_planted};
+use skein_node_raft::RaftGroup;
 use skein_node_storage::log::{KeptEntry, Log, Part, ReadError};
 use skein_proto::{
     ids::{Offset, QueueId, ShardId},
@@ -25,7 +26,6 @@ use tokio::sync::{Semaphore, SemaphorePermit};
 
 pub(super) use self::conversions::Conversions;
 use self::conversions::ConvertedBatch;
-use crate::raft::RaftGroup;
 
 /// How much a stream reads from disk at once, in bytes: messages published one after the other lie near each other.
 const READ_AHEAD_BYTES: usize = 256 << 10;
@@ -393,8 +393,11 @@ fn place_of(read: &[KeptEntry], index: u64) -> Option<usize> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_raft::testing::{
+        BATCH_BYTES, IsolatedNode, QUEUE, send, snapshot_without_entries, stored,
+    };
+
     use super::*;
-    use crate::raft::testing::{BATCH_BYTES, IsolatedNode, QUEUE, send, snapshot_without_entries, stored};
 
     #[tokio::test]
     async fn a_kept_message_that_the_log_has_lost_comes_from_another_replica() {

@@ -23,6 +23,7 @@ use skein_node_core::{
 };
 use skein_node_env::telemetry::LogLimit;
 use skein_node_planted::{Bug, is_planted};
+use skein_node_raft::{ProposeError, Proposed, RaftGroup};
 use skein_proto::{
     broker::Message,
     dead_letter,
@@ -44,7 +45,6 @@ use super::{
     bodies::{Bodies, BodyError},
     internal_client::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
 };
-use crate::raft::{ProposeError, Proposed, RaftGroup};
 
 /// The pause after a failed publish; a dead-letter queue without a leader gets one within a second or two.
 const RETRY_AFTER: Duration = Duration::from_millis(200);
@@ -487,13 +487,11 @@ fn place_of(sequence: Sequence) -> u32 {
 mod tests {
     use futures::future::BoxFuture;
     use skein_node_core::broker::DeadLetterInfo;
+    use skein_node_raft::testing::{IsolatedNode, QUEUE, send, snapshot_without_entries};
     use skein_proto::ids::Offset;
 
     use super::*;
-    use crate::{
-        raft::testing::{IsolatedNode, QUEUE, send, snapshot_without_entries},
-        shard::bodies::Conversions,
-    };
+    use crate::shard::bodies::Conversions;
 
     /// FilterPredicate no message, and has no other answer.
     struct NoMatchClient;

@@ -9,11 +9,11 @@ use std::{
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
 use skein_node_core::broker::{Queue, Shard};
 use skein_node_env::tasks;
+use skein_node_raft::RaftGroup;
 use skein_proto::{ids::QueueId, names};
 use tokio::time;
 
 use super::internal_client::InternalClient;
-use crate::raft::RaftGroup;
 
 /// No more timers go off while this many queues are being retired or deleted: about one entry of the catalog.
 const UNDER_WAY_MAX: usize = 256;

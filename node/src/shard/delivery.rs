@@ -41,6 +41,7 @@ use skein_node_env::{
     tasks,
     telemetry::TRACES,
 };
+use skein_node_raft::RaftGroup;
 use skein_proto::{
     ids::{Offset, QueueId},
     limits::GROUP_CONSUMERS_LISTED_MAX,
@@ -75,7 +76,6 @@ use super::{
     stored::StoredMessages,
     tracked_group::TrackedGroup,
 };
-use crate::raft::RaftGroup;
 
 /// The most requests queued for the delivery task. Further callers wait in order, so any number of consumers fit.
 const MAILBOX_MAX: usize = 1_024;

@@ -23,6 +23,7 @@ use skein_node_env::{
     random::Random,
     tasks,
 };
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 use skein_proto::{
     ids::{Offset, QueueId},
     names,
@@ -37,7 +38,6 @@ use self::{
     schedule::{QueueView, Schedule, cost_of, time_for},
 };
 use super::bodies::{Bodies, BodyError, BodyReader};
-use crate::raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 /// The most passes on a node at once, so that one long pass does not hold up all shards.
 pub(super) const CONCURRENT_PASSES_MAX: usize = 2;

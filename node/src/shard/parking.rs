@@ -5,10 +5,9 @@ use std::{sync::Arc, time::Duration};
 use futures::future;
 use skein_node_core::broker::{Command, DropReason, Group, Loss, Queue};
 use skein_node_env::clock::Clock;
+use skein_node_raft::{Proposed, RaftGroup};
 use skein_proto::names;
 use tokio::time;
-
-use crate::raft::{Proposed, RaftGroup};
 
 /// How often a leader checks, as often as for other things that queues keep too long.
 const CHECK_EVERY: Duration = Duration::from_secs(1);

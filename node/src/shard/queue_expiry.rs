@@ -4,11 +4,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Queue};
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_raft::{CommandOutcome, Proposed, RaftGroup};
 use skein_proto::{ids::QueueId, names};
 use tokio::{sync::watch, time};
 
 use super::internal_client::{InternalClient, InternalClientError};
-use crate::raft::{CommandOutcome, Proposed, RaftGroup};
 
 /// The queues that expire when they are unused, and since when they have been unused.
 #[derive(Debug, Default)]

@@ -7,6 +7,7 @@ use skein_node_core::{
     dispatch::GroupKey,
     offsets::{OffsetRange, OffsetSet},
 };
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, QueueId},
@@ -21,7 +22,6 @@ use super::{
     handle::DeliveryHandle,
     pending_settlements::{COMMAND_RANGES_MAX, PendingSettlements},
 };
-use crate::raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 /// How often a leader looks for harmful legacy groups. It deletes those that it finds twice in a row: an older client
 /// creates the group a moment before it subscribes.

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Command, Outcome, Position, Shard};
 use skein_node_env::{clock::Clock, random::Random, tasks, tasks::boxed, watches::UpdateWatch as _};
+use skein_node_raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups};
 use skein_node_storage::log::Log;
 use skein_proto::ids::{QueueId, ShardId};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
@@ -18,7 +19,6 @@ use super::{
     key_compaction::{self, Cleaner},
     parking, queue_expiry, redrive,
 };
-use crate::raft::{CommandOutcome, Leadership, ProposeError, Proposed, RaftGroup, RaftGroups};
 
 /// The pause before asking again whether this node leads: a new leader needs one round trip to a quorum.
 const CONFIRM_AGAIN_AFTER: Duration = Duration::from_millis(5);

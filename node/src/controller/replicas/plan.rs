@@ -6,9 +6,8 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use skein_node_raft::ReplicaSet;
 use skein_proto::ids::NodeId;
-
-use crate::raft::ReplicaSet;
 
 /// The inputs for deciding the next step. This node leads the shard.
 #[derive(Debug, Clone)]

@@ -1,14 +1,14 @@
 //! Inputs to start from: one message of each kind.
 
 use prost::Message as _;
+use skein_node_raft::{
+    fuzz::seeds,
+    wire::{AppendResult, SnapshotAnswer, SnapshotPiece, TransferRequest, VoteRequest, VoteResponse},
+};
 use skein_node_storage::log::EntryId;
 use skein_proto::ids::{NodeId, ShardId};
 
 use super::super::{convert, snapshots};
-use crate::raft::{
-    fuzz::seeds,
-    wire::{AppendResult, SnapshotAnswer, SnapshotPiece, TransferRequest, VoteRequest, VoteResponse},
-};
 
 /// A snapshot's pieces.
 pub fn pieces() -> Vec<Vec<u8>> {

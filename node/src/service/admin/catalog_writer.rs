@@ -5,13 +5,11 @@ use std::{sync::Arc, time::Duration};
 use futures::future;
 use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
-use crate::{
-    raft::{CommandOutcome, Proposed},
-    service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards},
-};
+use crate::service::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards};
 
 /// How long a change waits for the other nodes to apply it.
 const PROPAGATION_WAIT_MAX: Duration = Duration::from_secs(2);

@@ -8,6 +8,7 @@ use std::{
 use futures::{StreamExt as _, stream};
 use skein_node_core::broker::{MemberState, Placement};
 use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
+use skein_node_raft::{RaftGroup, ReplicaSet};
 use skein_proto::{
     ids::{NodeId, ShardId},
     node::{
@@ -18,12 +19,9 @@ use skein_proto::{
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
-use crate::{
-    raft::{RaftGroup, ReplicaSet},
-    service::{
-        Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark,
-        errors, router::Router, shards::LocalShards,
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark, errors,
+    router::Router, shards::LocalShards,
 };
 
 /// The most topologies queued for a client that has not read them yet.

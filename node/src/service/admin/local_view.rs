@@ -7,6 +7,7 @@ use skein_node_core::{
     dispatch::GroupKey,
 };
 use skein_node_env::tasks::boxed;
+use skein_node_raft::RaftGroups;
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId},
@@ -19,7 +20,6 @@ use skein_proto::{
 
 use super::{arguments, settings};
 use crate::{
-    raft::RaftGroups,
     service::{
         NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,
     },

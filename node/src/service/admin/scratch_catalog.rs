@@ -2,12 +2,10 @@
 
 use skein_node_core::broker::{Catalog, CatalogCommand, CatalogOutcome, EntryMeta};
 use skein_node_env::tasks;
+use skein_node_raft::{ProposeError, Proposed};
 use skein_proto::ids::ShardId;
 
-use crate::{
-    raft::{ProposeError, Proposed},
-    service::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver, restore},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver, restore};
 
 /// Stands in for the catalog's Raft group: it applies commands at once, and for nobody else to see.
 pub(crate) struct ScratchCatalog {

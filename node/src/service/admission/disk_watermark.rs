@@ -2,12 +2,12 @@
 //! purges and deletions free space.
 
 use skein_node_env::{free_space::DiskState, watches::ReadWatch as _};
+use skein_node_raft::RaftGroup;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 use crate::{
     peer::PeerHealth,
-    raft::RaftGroup,
     service::{Error, NodeHandles, errors},
 };
 

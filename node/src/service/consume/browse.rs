@@ -9,6 +9,7 @@ use skein_node_core::{
     offsets::OffsetRange,
 };
 use skein_node_env::tasks;
+use skein_node_raft::Replica;
 use skein_proto::{
     ids::{GroupId, Offset},
     node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
@@ -19,7 +20,6 @@ use super::{
     subscriptions::Subscriptions,
 };
 use crate::{
-    raft::Replica,
     service::{
         Charged, Error, ErrorKind, RequestContext, Responses, errors,
         filter::{self, Filter},

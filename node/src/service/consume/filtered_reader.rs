@@ -9,10 +9,10 @@ use skein_node_core::{
     offsets::OffsetRange,
 };
 use skein_node_planted::{Bug, is_planted};
+use skein_node_raft::Replica;
 
 use super::budgeted_reader::BudgetedReader;
 use crate::{
-    raft::Replica,
     service::{
         Error,
         admission::Reservation,

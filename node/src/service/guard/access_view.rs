@@ -7,13 +7,11 @@ use std::sync::{
 
 use skein_node_core::broker::{Access, Catalog};
 use skein_node_env::tasks::boxed;
+use skein_node_raft::RaftGroups;
 use skein_proto::node::Reason;
 use tokio::{sync::Mutex, time::Instant};
 
-use crate::{
-    raft::RaftGroups,
-    service::{Error, ErrorKind, NodeHandles, resolver::Resolver},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, resolver::Resolver};
 
 /// Reads this node's catalog, and lets it catch up.
 pub(super) struct AccessView {

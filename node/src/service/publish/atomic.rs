@@ -7,6 +7,7 @@ use skein_node_core::{
     batch::{self, Checked, MessageLimits},
     broker::{BatchRun, Outcome, PublishedBatch},
 };
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed};
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, ATOMIC_QUEUES_MAX},
@@ -15,12 +16,9 @@ use skein_proto::{
 };
 
 use super::queue_writer::{QueueWriter, Rules, require_keys};
-use crate::{
-    raft::{CommandOutcome, ProposeError, Proposed},
-    service::{
-        Error, ErrorKind, errors,
-        resolver::{QueueRef, Resolver},
-    },
+use crate::service::{
+    Error, ErrorKind, errors,
+    resolver::{QueueRef, Resolver},
 };
 
 /// Publishes a batch to each of several queues, of which `first` is one. This node leads their shard.

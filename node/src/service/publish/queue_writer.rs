@@ -13,6 +13,7 @@ use skein_node_env::{
     clock::Clock,
     telemetry::{TRACES, TraceId},
 };
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 use skein_proto::{
     ids::{ProducerId, Sequence},
     limits,
@@ -22,7 +23,6 @@ use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::trace_parents;
 use crate::{
-    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
     service::{
         Admission, Error, ErrorKind, NodeHandles,
         admission::DiskWatermark,

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, stream};
 use skein_node_core::batch::Allowances;
 use skein_node_env::tasks;
+use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
@@ -23,13 +24,10 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
-use crate::{
-    raft::{CommandOutcome, ProposeError, RaftGroup},
-    service::{
-        Error, NodeHandles, Requests, Responses, errors,
-        in_flight::{self, InFlight, Outcomes},
-        resolver::QueueRef,
-    },
+use crate::service::{
+    Error, NodeHandles, Requests, Responses, errors,
+    in_flight::{self, InFlight, Outcomes},
+    resolver::QueueRef,
 };
 
 /// The most responses queued for a client that has not read them yet. Further confirms gather in the next response.

@@ -8,16 +8,14 @@ use std::{
 
 use futures::future;
 use skein_node_core::broker::Access;
+use skein_node_raft::RaftGroups;
 use skein_proto::{
     ids::{ShardId, UserId},
     names,
     node::{ShardUsageRequest, ShardUsageResponse},
 };
 
-use crate::{
-    raft::RaftGroups,
-    service::{Error, NodeHandles, RequestContext, errors, resolver::QueueRef, router::Router},
-};
+use crate::service::{Error, NodeHandles, RequestContext, errors, resolver::QueueRef, router::Router};
 
 /// How long to wait for the node that has a shard's replica.
 const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);

@@ -4,13 +4,11 @@ use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
+use skein_node_raft::Proposed;
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
 use super::piece;
-use crate::{
-    raft::Proposed,
-    service::{Error, RequestContext, Service},
-};
+use crate::service::{Error, RequestContext, Service};
 
 impl Service {
     /// Call it when all sections are whole. A consumer would skip the new messages below an offset that is too high.

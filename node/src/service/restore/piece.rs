@@ -10,6 +10,7 @@ use skein_node_core::{
         BackupItem, BackupPiece, Block, Catalog, KafkaKey, KafkaStateRecord, Record, RecordKey, RestoreHead,
     },
 };
+use skein_node_raft::codec;
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -17,7 +18,7 @@ use skein_proto::{
     names,
 };
 
-use crate::{raft::codec, service::kafka::coordinator_shard};
+use crate::service::kafka::coordinator_shard;
 
 /// The largest piece: the largest batch plus its metadata.
 const PIECE_BYTES_MAX: usize = LARGE_BATCH_BYTES_MAX + 1_024;

@@ -83,6 +83,10 @@ mod tests {
         offsets::OffsetRange,
     };
     use skein_node_env::{clock::Clock, random::Random};
+    use skein_node_raft::{
+        Proposed,
+        testing::{IsolatedNode, QUEUE},
+    };
     use skein_proto::ids::{GroupId, Offset};
     use tokio::{
         sync::{mpsc, oneshot, watch},
@@ -99,10 +103,6 @@ mod tests {
             tests::Catalog,
         },
         *,
-    };
-    use crate::raft::{
-        Proposed,
-        testing::{IsolatedNode, QUEUE},
     };
 
     const GRACE: Duration = Duration::from_secs(2);

@@ -8,13 +8,13 @@ use skein_node_core::{
     dispatch::GroupKey,
 };
 use skein_node_env::clock::millis;
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed};
 use skein_proto::ids::{Offset, QueueId};
 
 use super::{
     super::questions::{Answer, ReadyError},
     Deliverer, OrderedStep,
 };
-use crate::raft::{CommandOutcome, ProposeError, Proposed};
 
 /// A command to retire a queue that came back from replication.
 pub(super) struct RetireResult {

@@ -10,6 +10,7 @@ use skein_node_core::{
 };
 use skein_node_env::{clock::millis, telemetry::TRACES};
 use skein_node_planted::{Bug, is_planted};
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 use super::{
     super::{
@@ -21,7 +22,6 @@ use super::{
     Deliverer, OrderedStep, SettleReply,
     backoff::{Wait, wait_after_nack},
 };
-use crate::raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 
 /// A settlement that came back from replication.
 pub(super) struct SettlementResult {

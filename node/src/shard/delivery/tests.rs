@@ -10,6 +10,10 @@ use skein_node_core::{
     offsets::OffsetRuns,
 };
 use skein_node_env::clock::TimeSource as _;
+use skein_node_raft::{
+    CommandOutcome, Proposed,
+    testing::{IsolatedNode, QUEUE, SetTime},
+};
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId},
@@ -17,15 +21,9 @@ use skein_proto::{
 use tokio::{task::JoinHandle, time};
 
 use super::*;
-use crate::{
-    raft::{
-        CommandOutcome, Proposed,
-        testing::{IsolatedNode, QUEUE, SetTime},
-    },
-    shard::{
-        DeadLetterBatch, FilterPredicate, InternalClientError, ReadyError, RetireIf, SettleItem, SettleKind,
-        Subscription,
-    },
+use crate::shard::{
+    DeadLetterBatch, FilterPredicate, InternalClientError, ReadyError, RetireIf, SettleItem, SettleKind,
+    Subscription,
 };
 
 const KEY: GroupKey = GroupKey { queue: QUEUE, group: GroupId::new(1) };

@@ -14,6 +14,7 @@ use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
 use skein_kafka::{ResponseError, messages::ListGroupsRequest};
 use skein_node_core::broker::{Command, CoordinatedGroup, Coordination, Outcome};
 use skein_node_env::clock::millis;
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
 use tokio::{
     sync::{Notify, oneshot},
     time::{self, Instant},
@@ -23,10 +24,7 @@ use super::{
     expiry,
     pending::{PendingChanges, Receipt},
 };
-use crate::{
-    raft::{CommandOutcome, ProposeError, Proposed, RaftGroup},
-    service::NodeHandles,
-};
+use crate::service::NodeHandles;
 
 /// A reply, and the store that must be replicated before it is sent.
 pub(super) type DeferredReply = (Response, Option<Receipt>);

@@ -9,13 +9,11 @@ use skein_node_core::{
     broker::{MessageMeta, RecordProducer, Settings},
 };
 use skein_node_env::telemetry::{TRACES, TraceParent};
+use skein_node_raft::Proposed;
 use skein_proto::{ids::QueueId, limits};
 
 use super::{PartitionError, RecordFault};
-use crate::{
-    raft::Proposed,
-    service::{kafka::TopicConfig, publish::trace_parents},
-};
+use crate::service::{kafka::TopicConfig, publish::trace_parents};
 
 /// The most faulty records of a batch that a refusal names.
 const FAULTS_MAX: usize = 1_000;

@@ -5,12 +5,12 @@ use std::{borrow::Cow, collections::BTreeMap};
 use futures::future;
 use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_raft::Leadership;
 use skein_proto::{ids::ShardId, node::Reason};
 use tokio::time::{self, Instant};
 
 use super::PartitionError;
 use crate::{
-    raft::Leadership,
     service::{
         RequestContext, Service, errors,
         guard::Action,

@@ -6,6 +6,7 @@ use bytes::Bytes;
 use skein_kafka::records::RECORDS_MAX;
 use skein_node_core::broker::{Command, Outcome, Queue, QueueChange};
 use skein_node_env::{tasks::boxed, telemetry::TRACES};
+use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::oneshot,
@@ -18,12 +19,9 @@ use super::{
     partitions::{LeaderPartition, refuse_repeated},
     resumption::SequencedBatch,
 };
-use crate::{
-    raft::{CommandOutcome, ProposeError, RaftGroup},
-    service::{
-        RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas,
-        router::LEADER_WAIT_MAX, shards::LocalShards,
-    },
+use crate::service::{
+    RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas, router::LEADER_WAIT_MAX,
+    shards::LocalShards,
 };
 
 /// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.

@@ -4,6 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::tasks::boxed;
+use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::features::FeatureLevel;
 use tokio::{
     sync::Mutex,
@@ -12,7 +13,6 @@ use tokio::{
 
 use crate::{
     peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse},
-    raft::{CommandOutcome, Proposed},
     service::{Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need},
 };
 

@@ -12,6 +12,7 @@ use std::{
 use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use skein_node_core::broker::{Outcome, Overflow};
 use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_raft::Leadership;
 use skein_proto::{
     ids::{NodeId, QueueId},
     names,
@@ -28,12 +29,9 @@ use super::{
     budget::Charge,
     pending_confirms::{PendingConfirms, Run},
 };
-use crate::{
-    raft::Leadership,
-    service::{
-        Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-        publish::PublishService, resolver::QueueRef,
-    },
+use crate::service::{
+    Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
+    publish::PublishService, resolver::QueueRef,
 };
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.

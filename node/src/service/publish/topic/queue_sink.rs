@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use futures::{FutureExt as _, future};
+use skein_node_raft::RaftGroups;
 use skein_proto::{
     ids::QueueId,
     node::{Confirm, Routed, RoutedBatch},
@@ -21,10 +22,7 @@ use super::{
     partitioner::{Partitioner, Shares},
     target::{ConfirmFuture, Connector, Target, is_not_found},
 };
-use crate::{
-    raft::RaftGroups,
-    service::{Error, partition::retry_while_count_pending, resolver::QueueRef},
-};
+use crate::service::{Error, partition::retry_while_count_pending, resolver::QueueRef};
 
 /// One queue of a topic.
 pub(super) struct QueueSink {

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
 use skein_node_env::tasks;
+use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits,
@@ -15,7 +16,6 @@ use tokio_stream::wrappers::ReceiverStream;
 use super::target::{ConfirmFuture, is_not_found};
 use crate::{
     peer::forward::{PublishSharesRequest, QueueShare},
-    raft::{CommandOutcome, ProposeError, RaftGroup},
     service::{
         Error, ErrorKind, NodeHandles, Requests, Responses, errors,
         partition::retry_while_count_pending,

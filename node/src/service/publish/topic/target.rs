@@ -6,6 +6,7 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture};
 use prost::Message;
 use skein_node_env::tasks;
+use skein_node_raft::{ProposeError, RaftGroup};
 use skein_proto::{
     limits,
     node::{
@@ -16,15 +17,12 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{
-    raft::{ProposeError, RaftGroup},
-    service::{
-        Admission, Error, RequestContext, Responses, errors,
-        forwarding::{PUBLISH, Remote},
-        publish::queue_writer::{self, QueueWriter, Submission},
-        resolver::QueueRef,
-        router::{Route, Router},
-    },
+use crate::service::{
+    Admission, Error, RequestContext, Responses, errors,
+    forwarding::{PUBLISH, Remote},
+    publish::queue_writer::{self, QueueWriter, Submission},
+    resolver::QueueRef,
+    router::{Route, Router},
 };
 
 /// The most batches queued for the stream.

@@ -1,0 +1,58 @@
+//! The commands and records that the seventh feature level has added for logins.
+
+use skein_node_core::broker::{
+    AccessCommand, AccessKey, AccessRecord, BackupItem, BackupPiece, CatalogCommand, FormerPassword, Record,
+    RecordKey, RestoreStep, SecretBytes,
+};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{NodeId, ShardId, UserId},
+};
+
+use crate::codec::{
+    Proposed, decode_access_command, decode_record, encode_access_command, encode_key, encode_record,
+};
+
+fn hidden() -> SecretBytes {
+    SecretBytes(b"hidden".to_vec())
+}
+
+#[test]
+fn the_commands_round_trip_need_the_seventh_level_and_print_no_secret() {
+    for command in [
+        AccessCommand::SetDecoySecret { secret: hidden() },
+        AccessCommand::SetJwtSubjects { user: "ann".into(), subjects: ["a:b".into(), "c".into()].into() },
+        AccessCommand::SetJwtSubjects { user: "ann".into(), subjects: [].into() },
+    ] {
+        assert_eq!(decode_access_command(encode_access_command(&command)), Ok(command.clone()));
+        let proposed = Proposed::catalog(&CatalogCommand::Access(command));
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+        assert!(!format!("{proposed:?}").contains("hidden"), "{proposed:?}");
+    }
+}
+
+#[test]
+fn the_records_round_trip_sort_as_their_keys_and_are_not_restored_below_the_seventh_level() {
+    let former = FormerPassword { sha256: hidden(), sha512: SecretBytes(vec![1]) };
+    let records = [
+        (AccessKey::DecoySecret, AccessRecord::DecoySecret(hidden())),
+        (AccessKey::JwtSubjects(UserId::new(2)), AccessRecord::JwtSubjects([].into())),
+        (AccessKey::JwtSubjects(UserId::new(256)), AccessRecord::JwtSubjects(["a:b".into()].into())),
+        (AccessKey::FormerPasswords(UserId::new(1)), AccessRecord::FormerPasswords(vec![former])),
+    ];
+    let keys = records
+        .iter()
+        .map(|(key, _)| *key)
+        .chain([AccessKey::Invitation(NodeId::new(1)), AccessKey::User(UserId::new(1))]);
+    let keys: Vec<_> = [AccessKey::Head].into_iter().chain(keys).map(RecordKey::Access).collect();
+    assert!(keys.is_sorted() && keys.is_sorted_by_key(|key| encode_key(*key)));
+    for (key, record) in records {
+        let (key, record) = (RecordKey::Access(key), Record::Access(record));
+        assert_eq!(decode_record(&encode_key(key), &encode_record(&record)), Ok((key, record.clone())));
+        let items = vec![BackupItem::Record(key, Box::new(record))];
+        let step =
+            RestoreStep::Define(BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items });
+        let proposed = Proposed::catalog(&CatalogCommand::Restore { backup: "b".into(), step });
+        assert_eq!(proposed.cluster_level_needed(), FeatureLevel::SEVENTH);
+    }
+}

@@ -1,0 +1,123 @@
+//! Decides whether a replica may vote and stand for election. One that may lack entries that it has acknowledged, or
+//! whose state is wrong, could otherwise undo committed entries.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use skein_node_env::watches::ReadWatch as _;
+use skein_node_storage::log::Lost;
+use tokio::sync::watch;
+
+use crate::{
+    adapter::handle::RaftHandle,
+    wire::{ReplicaStatus, TransferRequest, Vote, VoteRequest, VoteResponse},
+};
+
+/// One replica's part in elections.
+pub(crate) struct Eligibility {
+    handle: Arc<RaftHandle>,
+    /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
+    pub(super) lost: watch::Sender<Option<Lost>>,
+    /// Whether the node lets the replica stand for election, provided that it is intact.
+    is_allowed: Mutex<bool>,
+}
+
+impl Eligibility {
+    /// The replica does not stand for election before it is [allowed](Self::allow) to.
+    pub(crate) fn new(handle: Arc<RaftHandle>) -> Self {
+        let lost = watch::Sender::new(handle.store.log.lost_write().and_then(|lost| lost.of(handle.shard)));
+        Self { handle, lost, is_allowed: Mutex::new(false) }
+    }
+
+    /// Watches the replica's part of a possibly lost write while it recovers.
+    pub(crate) fn lost(&self) -> watch::Receiver<Option<Lost>> {
+        self.lost.subscribe()
+    }
+
+    pub(crate) fn is_recovering(&self) -> bool {
+        self.lost.current().is_some()
+    }
+
+    /// Whether the replica may have promised a later leader to take no entries from this one.
+    pub(crate) fn may_have_lost_vote(&self) -> bool {
+        *self.lost.current() == Some(Lost::Unknown)
+    }
+
+    /// Lets the replica stand for election whenever it is intact.
+    pub(crate) fn allow(&self) {
+        self.configure(Some(true));
+    }
+
+    /// Keeps the replica from standing for election.
+    pub(super) fn forbid(&self) {
+        self.configure(Some(false));
+    }
+
+    /// Must be called whenever the replica has become intact, or ceased to be.
+    pub(crate) fn refresh(&self) {
+        self.configure(None);
+    }
+
+    /// The replica's vote and the end of its log. `None` if it may not lead, or if the group has stopped.
+    pub(crate) async fn status(&self) -> Option<ReplicaStatus> {
+        if self.may_lead() { self.handle.status().await } else { None }
+    }
+
+    /// Answers a candidate. `None` if the group has failed, or if this replica's log is damaged.
+    pub(crate) async fn handle_vote(&self, request: VoteRequest) -> Option<VoteResponse> {
+        let RaftHandle { shard, raft, store, .. } = &*self.handle;
+        if store.repairs.is_unfit(*shard) {
+            return None;
+        }
+        if self.must_withhold(&request) {
+            // Other replicas that have lost a write learn this one's vote and log from the answer.
+            let ReplicaStatus { vote, last } = self.handle.status().await?;
+            return Some(VoteResponse { vote, granted: false, last });
+        }
+        let pre_vote = request.pre_vote;
+        let request = request.into_raft();
+        let response = if pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
+        response.ok().as_ref().map(VoteResponse::from_raft)
+    }
+
+    /// Takes part in a leadership transfer, unless this replica is its target and may not lead. Returns whether it did.
+    pub(crate) async fn handle_transfer(&self, request: TransferRequest) -> bool {
+        if request.to == self.handle.node && !self.may_lead() {
+            return false;
+        }
+        self.handle.raft.handle_transfer_leader(request.into_raft()).await.is_ok_and(|answer| answer.is_ok())
+    }
+
+    /// Starts an election at once, as if the node that has this replica's vote had transferred leadership to it.
+    pub(crate) async fn campaign(&self, vote: Vote) {
+        let request =
+            TransferRequest { shard: self.handle.shard, from: vote, to: self.handle.node, last: None };
+        // A refusal means that another replica was faster.
+        self.handle_transfer(request).await;
+    }
+
+    fn configure(&self, is_allowed: Option<bool>) {
+        // Held throughout, so that openraft is left with the newest answer.
+        let mut known = self.is_allowed.lock().unwrap_or_else(PoisonError::into_inner);
+        *known = is_allowed.unwrap_or(*known);
+        self.handle.raft.runtime_config().elect(*known && self.is_intact());
+    }
+
+    /// Whether a vote for this candidate could undo entries that the replica acknowledged before it lost a write.
+    fn must_withhold(&self, request: &VoteRequest) -> bool {
+        match *self.lost.current() {
+            None => false,
+            Some(Lost::EntriesUpTo(lost)) => request.last < Some(lost),
+            Some(Lost::Unknown) => true,
+        }
+    }
+
+    fn may_lead(&self) -> bool {
+        !self.handle.store.repairs.is_unfit(self.handle.shard) && self.is_intact()
+    }
+
+    /// Whether the replica has all that it has acknowledged, and a state that can be trusted.
+    fn is_intact(&self) -> bool {
+        let replica = self.handle.replica();
+        !self.is_recovering() && !replica.is_rebuilding() && !*replica.is_wrong().current()
+    }
+}

@@ -1,0 +1,221 @@
+//! Tracks who leads a shard, as far as this node knows, and does Raft's check-quorum.
+//!
+//! A leader that no quorum has answered for the length of a lease steps down: the others may have elected another. But
+//! they do not while its heartbeats reach them, even if their answers are lost or late (an asymmetric partition). So it
+//! also goes quiet: it sends no entries and no heartbeats.
+
+use std::{sync::Arc, time::Duration};
+
+use openraft::{Instant as _, ServerState, async_runtime::watch::WatchReceiver as _, errors::Fatal};
+use skein_node_env::{clock::Clock, watches::UpdateWatch as _};
+use skein_node_planted::{Bug, is_planted};
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::{
+    sync::{mpsc, watch},
+    time::{self, Interval, MissedTickBehavior},
+};
+
+use super::leader_hints::{LeaderHint, has_replica};
+use crate::{
+    adapter::state_machine::Raft,
+    error::GroupFailure,
+    state::replica::Replica,
+    topology::{LeaderChanges, Leadership},
+    transport::Transport,
+};
+
+/// How many times in a lease a leader checks its quorum.
+const CHECKS_PER_LEASE: u32 = 4;
+
+/// How many leases a leader without a quorum stays quiet: more than the others need to elect a leader. Then it sends
+/// again until its next check, because the partition may have healed, and perhaps no other node has a quorum.
+const QUIET_LEASES: u32 = 3;
+
+/// How many leases a leader waits for answers from a quorum that the failure detector reports alive, before it goes
+/// quiet.
+const ANSWER_LEASES: u32 = 1;
+
+/// The task that tracks who leads a group.
+pub(crate) struct LeadershipWatch {
+    pub node: NodeId,
+    pub shard: ShardId,
+    pub raft: Raft,
+    pub replica: Arc<Replica>,
+    pub clock: Clock,
+    /// After this long without an answer from a quorum, followers may elect another leader.
+    pub lease: Duration,
+    /// Set while this node must send no entries and no heartbeats.
+    pub quiet: watch::Sender<bool>,
+    /// Has the failure detector's last contact with each node.
+    pub transport: Arc<dyn Transport>,
+    /// The newest leader hint.
+    pub hint: watch::Receiver<Option<LeaderHint>>,
+    /// Updated whenever the shard's leader changes.
+    pub leader_changes: watch::Sender<LeaderChanges>,
+}
+
+impl LeadershipWatch {
+    /// Runs until the group ends. Reports a failure if the group was not asked to stop.
+    pub(crate) async fn run(
+        mut self,
+        leadership: watch::Sender<Leadership>,
+        failures: mpsc::UnboundedSender<GroupFailure>,
+    ) {
+        let mut metrics = self.raft.server_metrics();
+        let mut checks = self.checks();
+        // The term in which this node leads, and since when.
+        let mut leads: Option<(u64, Duration)> = None;
+        let mut quorum_loss = QuorumLoss::default();
+        loop {
+            let (term, leader) = {
+                let metrics = metrics.borrow_watched();
+                let hint = self.hint.current_and_update();
+                // openraft takes the leader from the vote. A restarted leader still has it, but no longer leads.
+                let leads_itself = metrics.state == ServerState::Leader && !self.replica.is_hollow();
+                let leader = metrics.current_leader.map(NodeId::new);
+                if has_replica(self.node, &metrics, hint.as_ref()) {
+                    (
+                        metrics.vote.leader_id.term,
+                        leader.filter(|leader| *leader != self.node || leads_itself),
+                    )
+                } else {
+                    // The vote that this node had as a replica, if it was one, means nothing any more.
+                    hint.as_ref().map_or((0, None), |hint| (hint.announced.term, Some(hint.leader)))
+                }
+            };
+            leads = match leads {
+                _ if leader != Some(self.node) => None,
+                Some((led, since)) if led == term => Some((led, since)),
+                _ => Some((term, self.clock.monotonic())),
+            };
+            let is_cut_off = leads.is_some_and(|(_, since)| self.is_cut_off(since));
+            let now = self.clock.monotonic();
+            quorum_loss.note(now, is_cut_off, || self.is_quorum_alive());
+            let is_quiet = quorum_loss.keeps_quiet(now, self.lease);
+            self.quiet.send_if_modified(|quiet| std::mem::replace(quiet, is_quiet) != is_quiet);
+            let now = Leadership { term, leader: leader.filter(|_| !is_cut_off) };
+            let changed = leadership.send_if_modified(|known| std::mem::replace(known, now) != now);
+            if changed {
+                self.leader_changes.send_modify(|changes| *changes.entry(self.shard).or_default() += 1);
+            }
+            if changed && is_cut_off {
+                tracing::warn!(shard = %self.shard, term, "no quorum answers; this node steps down as leader");
+            }
+            tokio::select! {
+                changed = metrics.changed() => if changed.is_err() { break },
+                // An error means that the group is stopping, which the metrics tell.
+                Ok(()) = self.hint.changed() => {}
+                _ = checks.tick(), if leads.is_some() => {}
+            }
+        }
+        let ended = self.raft.metrics().borrow_watched().running_state.clone();
+        if let Err(fatal) = ended
+            && !matches!(fatal, Fatal::Stopped)
+        {
+            // The node may be gone already, and with it the receiver.
+            let _ = failures.send(GroupFailure { shard: self.shard, reason: fatal.to_string() });
+        }
+    }
+
+    /// Returns the moments at which a leader checks its quorum. They are the same for all shards of a node: waking up
+    /// costs an idle node far more than the check itself.
+    fn checks(&self) -> Interval {
+        let every = self.lease / CHECKS_PER_LEASE;
+        let since_last = every.mul_f64(self.clock.monotonic().div_duration_f64(every).fract());
+        let mut checks = time::interval_at(time::Instant::now() + every.saturating_sub(since_last), every);
+        checks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+        checks
+    }
+
+    /// Whether the failure detector reports a quorum alive. It will then answer, unless the partition is asymmetric.
+    fn is_quorum_alive(&self) -> bool {
+        let metrics = self.raft.metrics();
+        let voters: Vec<_> =
+            metrics.borrow_watched().membership_config.voter_ids().map(NodeId::new).collect();
+        let now = self.clock.monotonic();
+        let is_alive = |voter: &&NodeId| {
+            let heard_at = self.transport.heard_at(**voter);
+            **voter == self.node || heard_at.is_some_and(|at| now.saturating_sub(at) <= self.lease)
+        };
+        voters.iter().filter(is_alive).count() > voters.len() / 2
+    }
+
+    /// Whether a quorum has stopped answering this node, which has led since `since`.
+    fn is_cut_off(&self, since: Duration) -> bool {
+        if is_planted(Bug::CutOffLeaderStays) {
+            return false;
+        }
+        let metrics = self.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        let unanswered = match &metrics.last_quorum_acked {
+            // A single voter is its own quorum, and needs no answers.
+            _ if metrics.membership_config.voter_ids().count() <= 1 => return false,
+            Some(acked) => acked.elapsed(),
+            None => self.clock.monotonic().saturating_sub(since),
+        };
+        unanswered > self.lease
+    }
+}
+
+/// How long a leader has been without a quorum. All times are of the monotonic clock.
+#[derive(Debug, Default)]
+struct QuorumLoss {
+    cut_off_since: Option<Duration>,
+    /// Since when the failure detector has nevertheless reported a quorum alive.
+    alive_since: Option<Duration>,
+}
+
+impl QuorumLoss {
+    fn note(&mut self, now: Duration, is_cut_off: bool, is_quorum_alive: impl FnOnce() -> bool) {
+        self.cut_off_since = is_cut_off.then(|| self.cut_off_since.unwrap_or(now));
+        let is_alive = is_cut_off && is_quorum_alive();
+        self.alive_since = is_alive.then(|| self.alive_since.unwrap_or(now));
+    }
+
+    /// Whether the leader must be quiet. Not at once while a quorum is alive: the partition may heal, and then it leads
+    /// on. But the quorum's answers may always come too late, so in the end it goes quiet all the same.
+    fn keeps_quiet(&self, now: Duration, lease: Duration) -> bool {
+        let Some(cut_off_since) = self.cut_off_since else { return false };
+        let begun = self.alive_since.map_or(cut_off_since, |alive_since| alive_since + lease * ANSWER_LEASES);
+        let quiet = lease * QUIET_LEASES;
+        let round = quiet + lease / CHECKS_PER_LEASE;
+        now.checked_sub(begun)
+            .is_some_and(|since| since.as_nanos() % round.as_nanos().max(1) < quiet.as_nanos())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const LEASE: Duration = Duration::from_millis(1_000);
+
+    /// Returns the checks at which the leader is quiet, by who is alive then. They are a quarter of a lease apart.
+    fn quiet(checks: u32, is_cut_off: impl Fn(u32) -> bool, is_alive: impl Fn(u32) -> bool) -> Vec<u32> {
+        let mut quorum_loss = QuorumLoss::default();
+        let keeps_quiet = |look: &u32| {
+            let now = LEASE / CHECKS_PER_LEASE * *look;
+            quorum_loss.note(now, is_cut_off(*look), || is_alive(*look));
+            quorum_loss.keeps_quiet(now, LEASE)
+        };
+        (0..checks).filter(keeps_quiet).collect()
+    }
+
+    #[test]
+    fn a_leader_that_hears_nobody_keeps_quiet_and_speaks_now_and_then() {
+        let expected: Vec<_> = (3..15).chain(16..20).collect();
+        assert_eq!(quiet(20, |look| look >= 3, |_| false), expected);
+        assert_eq!(quiet(20, |_| false, |_| false), [0; 0]);
+    }
+
+    #[test]
+    fn a_leader_that_hears_a_majority_again_speaks_at_once() {
+        assert_eq!(quiet(12, |look| (3..9).contains(&look), |look| look >= 7), [3, 4, 5, 6]);
+    }
+
+    #[test]
+    fn a_leader_that_is_answered_too_late_keeps_quiet_in_the_end() {
+        let expected: Vec<_> = (7..19).chain(20..24).collect();
+        assert_eq!(quiet(24, |look| look >= 3, |_| true), expected);
+    }
+}

@@ -1,0 +1,100 @@
+//! The only user of openraft: groups that agree on commands, keep them in the node's log, and apply them.
+//!
+//! The path of a command: [`RaftGroup::propose_later`] → [`replication::proposer`] batches queued commands into one
+//! entry → openraft appends the entry ([`adapter::log_store`]) and sends it to the followers
+//! ([`replication::network`]) → once a quorum has fsynced it, [`adapter::state_machine`] applies it to the [`Replica`]
+//! on every node → the proposer delivers the outcomes.
+//!
+//! Each module names only those below it, and `cargo xtask tidy` refuses a cycle:
+//!
+//! | module | job |
+//! |---|---|
+//! | [`failover`] | elects new leaders for a dead node's shards without waiting for timeouts |
+//! | [`registry`] | opens, holds and closes all groups of the node |
+//! | [`maintenance`] | checkpoints, compaction, scrubbing, repair, comparing and rebuilding replicas |
+//! | [`group`] | wires one shard's parts, and is their public face |
+//! | [`backup`] | freezes a shard's state for a backup |
+//! | [`membership`] | adds and removes replicas |
+//! | [`election`] | who leads, who may lead, leadership transfer, recovery from a lost write |
+//! | [`replication`] | proposing, sending and taking entries, followers' progress, purging |
+//! | [`snapshot`] | sends and receives snapshots |
+//! | [`adapter`] | openraft's storage traits, and the handle to a running instance |
+//! | [`state`] | a replica's state, in memory and in its checkpoint |
+//! | [`codec`] | entries and records as bytes |
+//! | [`transport`], [`wire`] | calls to peers, and their messages |
+//! | [`error`], [`timers`], [`topology`], [`types`] | plain types |
+//!
+//! openraft's types do not leave this module, and nothing here knows protobuf services or sockets.
+
+mod adapter;
+mod backup;
+pub mod codec;
+mod election;
+mod error;
+mod failover;
+mod group;
+mod maintenance;
+mod membership;
+mod registry;
+mod replication;
+mod snapshot;
+mod state;
+#[cfg(any(test, feature = "testing"))]
+pub mod testing;
+mod timers;
+mod topology;
+mod transport;
+mod types;
+pub mod wire;
+
+pub use backup::FreezeError;
+pub use codec::Proposed;
+pub use election::{leader_hints::LeaderAnnouncement, transfer::TransferError};
+pub use error::{GroupError, GroupFailure};
+pub use failover::FastFailover;
+pub use group::RaftGroup;
+/// Deprecated name of [`MaintenanceError`]. Not a type alias, through which variants could not be imported.
+pub use maintenance::MaintenanceError as UpkeepFailure;
+pub use maintenance::{
+    MaintenanceError,
+    comparison::Comparisons,
+    repair::{MayBeReplaced, RepairSource},
+    scrub::Scrubbing,
+};
+pub use membership::MembershipError;
+pub use registry::{OpenGroupsError, RaftGroups, RegistryDeps};
+pub use replication::{
+    follower::NeedsSnapshot,
+    progress::FollowerLag,
+    proposer::{CommandOutcome, ProposeError},
+};
+pub use snapshot::ReceiveError;
+pub use state::{
+    damage::Repairs,
+    frozen::{FrozenError, FrozenState},
+    load::LoadError,
+    offline::{SavedStates, SavedStatesError},
+    pages::PageMemory,
+    replica::Replica,
+    section::{Remedy, Section},
+    stopped::{ReplayedShard, StoppedNode},
+};
+#[cfg(any(test, feature = "testing"))]
+pub use testing::fuzz;
+pub use timers::Timers;
+pub use topology::{LeaderChanges, Leadership, ReplicaSet};
+pub use transport::{
+    AppendRequests, AppendResults, SnapshotAnswers, SnapshotPieces, Transport, TransportError,
+};
+
+/// Deprecated name of [`RegistryDeps`].
+#[deprecated(note = "use `RegistryDeps`")]
+pub type GroupsParts = RegistryDeps;
+
+/// Deprecated name of [`LeaderAnnouncement`].
+#[deprecated(note = "use `LeaderAnnouncement`")]
+pub type Led = LeaderAnnouncement;
+
+/// Deprecated name of [`FastFailover`].
+#[deprecated(note = "use `FastFailover`")]
+pub type Succession = FastFailover;

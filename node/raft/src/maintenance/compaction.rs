@@ -1,0 +1,408 @@
+//! Log compaction. The log knows where entries lie, and the shards' states know which parts of them some consumer group
+//! may still need. A segment without such parts is retired; a segment with few is rewritten first.
+//!
+//! No segment is retired that a saved checkpoint refers to. A pass first finds the live parts, then checkpoints every
+//! shard, and only then retires segments. The next pass finds parts that have lost their last reader in between.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use skein_node_core::broker::LivePart;
+use skein_node_env::tasks;
+use skein_node_storage::log::{Log, LogFailure, Part, RewriteError, SegmentId, SegmentSurvey};
+use skein_proto::ids::ShardId;
+
+use super::pace::pace;
+use crate::{
+    error::GroupFailure,
+    group::RaftGroup,
+    state::{damage::Repairs, replica::Replica},
+};
+
+/// The approximate number of bytes that a part takes in a segment besides its own.
+const PART_OVERHEAD_BYTES: u64 = 48;
+
+/// How many ranges of entries a state is asked about at once. Each may take a read of a spilled page, and applying and
+/// delivering wait for that.
+const RANGES_AT_ONCE: usize = 16;
+
+/// A segment is rewritten if less than one part in this many is needed. That writes at most as many bytes as it frees.
+const NEEDED_PART: u64 = 2;
+
+/// The same while the log grows fast. Publishers need the disk more than anyone needs the space, and messages that are
+/// live now may soon be acked.
+const NEEDED_PART_WHEN_BUSY: u64 = 4;
+
+/// How many segments are rewritten in one pass. Limits how long checkpoints wait for it. If there are more, the next
+/// pass follows at once.
+const REWRITES_PER_PASS_MAX: usize = 4;
+
+/// How fast segments are rewritten, in bytes read and written per second; at most a third of that is written. Slow
+/// compared with what a disk and a core can do, so that publishers hardly notice while they wait for a confirm, and
+/// still faster than most clusters fill segments.
+const REWRITE_BYTES_PER_S: u64 = 96 << 20;
+
+/// What to do with a segment.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Verdict {
+    Keep,
+    Rewrite,
+    Retire,
+}
+
+/// The resource that is under pressure during a pass.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Pressure {
+    None,
+    /// The log grows fast. Segments that would take much work are left for later.
+    Writes,
+    /// The disk is low. Rewriting takes space before it frees any, so as little as possible is rewritten at a time.
+    Disk,
+}
+
+/// Compacts the log, pass by pass.
+pub(crate) struct Compactor {
+    log: Log,
+    repairs: Repairs,
+    /// Segments that were found and rewritten, but not retired: some shard has not been checkpointed since.
+    plan: Option<Plan>,
+    /// Whether the last pass left segments that are worth rewriting, and could free some.
+    has_more: bool,
+    /// Segments that could not be rewritten. Others go first, since these may never be.
+    failed: BTreeSet<SegmentId>,
+}
+
+/// The findings of a pass, which it will act on.
+#[derive(Debug, Default)]
+struct Plan {
+    retire: Vec<SegmentId>,
+    /// The segments that are worth rewriting, each with the bytes that are needed of it.
+    rewrite: Vec<(SegmentId, u64)>,
+    /// The shards that have not been checkpointed since.
+    unsaved: BTreeSet<ShardId>,
+    /// How many snapshots each shard had begun to receive before the pass.
+    snapshots_begun: BTreeMap<ShardId, u64>,
+}
+
+impl Compactor {
+    pub(crate) fn new(log: Log, repairs: Repairs) -> Self {
+        Self { log, repairs, plan: None, has_more: false, failed: BTreeSet::new() }
+    }
+
+    /// Whether another pass has work to do now.
+    pub(crate) const fn has_more(&self) -> bool {
+        self.has_more && self.plan.is_none()
+    }
+
+    /// Finds the segments that can go, and rewrites those that are worth it. They go with [`finish`](Self::finish).
+    pub(crate) async fn begin(&mut self, groups: &[Arc<RaftGroup>], pressure: Pressure) {
+        if self.plan.is_some() {
+            // Segments that were rewritten once must not be rewritten again and again.
+            return;
+        }
+        let snapshots_begun =
+            groups.iter().map(|group| (group.shard(), group.receiver.begun_count())).collect();
+        let (log, groups_of_plan) = (self.log.clone(), groups.to_vec());
+        // On a blocking thread, because this reads spilled pages of the states again.
+        let planned = tasks::spawn_blocking(move || plan_pass(&log, &groups_of_plan, pressure)).await;
+        let mut plan = planned.expect("judging segments does not panic");
+        self.failed.retain(|failed| plan.rewrite.iter().any(|(segment, _)| segment == failed));
+        if self.failed.len() == plan.rewrite.len() {
+            // All have failed, and each gets another turn: some may have been repaired since.
+            self.failed.clear();
+        }
+        let chosen = plan.choose_rewrites(pressure, &self.failed);
+        let are_left = chosen.len() < plan.rewrite.len();
+        for segment in chosen {
+            if self.rewrite(segment, groups).await {
+                plan.retire.push(segment);
+            } else {
+                self.failed.insert(segment);
+            }
+        }
+        self.has_more = are_left && !plan.retire.is_empty();
+        let unsaved = groups.iter().map(|group| group.shard()).collect();
+        self.plan = Some(Plan { unsaved, snapshots_begun, ..plan });
+    }
+
+    /// Checkpoints every shard, except those whose checkpoint is being sent to another node. They have their turn in
+    /// another pass; it does not matter if others are being sent by then.
+    pub(crate) async fn checkpoint(&mut self, groups: &[Arc<RaftGroup>]) -> Result<(), GroupFailure> {
+        for group in groups {
+            if group.checkpoint().await?
+                && let Some(plan) = &mut self.plan
+            {
+                plan.unsaved.remove(&group.shard());
+            }
+        }
+        Ok(())
+    }
+
+    /// Retires the segments that were found, once every shard has been checkpointed. A snapshot that has begun since
+    /// may refer to entries of an earlier snapshot that nothing needed until then. They are not written again, so their
+    /// segments stay.
+    pub(crate) async fn finish(&mut self, groups: &[Arc<RaftGroup>]) -> Result<(), LogFailure> {
+        let Some(plan) = self.plan.take_if(|plan| plan.unsaved.is_empty()) else { return Ok(()) };
+        let Plan { mut retire, snapshots_begun, .. } = plan;
+        // Held until the segments are gone.
+        let mut held_off = Vec::new();
+        for group in groups {
+            let begun_count = snapshots_begun.get(&group.shard());
+            match begun_count.and_then(|begun_count| group.receiver.hold_off(*begun_count)) {
+                Some(turn) => held_off.push(turn),
+                None => {
+                    let kept = self.log.segments_with_kept(group.shard());
+                    retire.retain(|segment| !kept.contains(segment));
+                }
+            }
+        }
+        if retire.is_empty() {
+            return Ok(());
+        }
+        let log = self.log.clone();
+        let retired = tasks::spawn_blocking(move || log.retire(&retire)).await;
+        retired.expect("retiring segments does not panic").map(drop)
+    }
+
+    /// Rewrites a segment. Returns whether its live parts now lie elsewhere.
+    async fn rewrite(&self, segment: SegmentId, groups: &[Arc<RaftGroup>]) -> bool {
+        let log = self.log.clone();
+        let replicas: Vec<_> = groups.iter().map(|group| Arc::clone(group.replica())).collect();
+        let rewritten = tasks::spawn_blocking(move || {
+            let mut live = |shard: ShardId, entries| live_parts(&replicas, shard, entries);
+            log.rewrite(segment, &mut live, &mut |bytes| pace(bytes, REWRITE_BYTES_PER_S))
+        });
+        match rewritten.await.expect("rewriting a segment does not panic") {
+            Ok(rewritten) => {
+                tracing::info!(%segment, bytes = rewritten.bytes, "a segment was rewritten by compaction");
+                true
+            }
+            Err(RewriteError::Stopped) => false,
+            Err(error) => {
+                tracing::error!(%segment, %error, "a segment cannot be compacted; it stays for now");
+                if let Some((shard, index)) = error.damaged_entry() {
+                    self.repairs.report(shard, index);
+                }
+                false
+            }
+        }
+    }
+}
+
+impl Plan {
+    /// Returns the segments to rewrite in this pass. Those that have `failed` before come last.
+    fn choose_rewrites(&self, pressure: Pressure, failed: &BTreeSet<SegmentId>) -> Vec<SegmentId> {
+        let mut candidates = self.rewrite.clone();
+        let mut count_max = REWRITES_PER_PASS_MAX;
+        if pressure == Pressure::Disk {
+            candidates.sort_by_key(|(_, live_bytes)| *live_bytes);
+            count_max = usize::from(self.retire.is_empty());
+        }
+        candidates.sort_by_key(|(segment, _)| failed.contains(segment));
+        candidates.into_iter().take(count_max).map(|(segment, _)| segment).collect()
+    }
+}
+
+fn plan_pass(log: &Log, groups: &[Arc<RaftGroup>], pressure: Pressure) -> Plan {
+    let needed_part = if pressure == Pressure::Writes { NEEDED_PART_WHEN_BUSY } else { NEEDED_PART };
+    let segments = log.survey();
+    let mut live_bytes = vec![0; segments.len()];
+    for group in groups {
+        add_live_bytes(log, group, &segments, &mut live_bytes);
+        // Without its state a replica cannot tell which of its messages are needed, and they may be the last copies.
+        // They give way only to the disk space that its snapshot needs.
+        if group.is_rebuilding() && pressure != Pressure::Disk {
+            for (segment, live_bytes) in segments.iter().zip(&mut live_bytes) {
+                if segment.shards.iter().any(|share| share.shard == group.shard()) {
+                    *live_bytes += segment.file_bytes;
+                }
+            }
+        }
+    }
+    let mut plan = Plan::default();
+    for (segment, live_bytes) in segments.iter().zip(live_bytes) {
+        match verdict(segment, live_bytes, needed_part) {
+            Verdict::Keep => {}
+            Verdict::Rewrite => plan.rewrite.push((segment.id, live_bytes)),
+            Verdict::Retire => plan.retire.push(segment.id),
+        }
+    }
+    plan
+}
+
+/// Adds a group's live bytes in each segment. Segments that may hold entries from a snapshot, to which no state refers
+/// yet, count as entirely live.
+fn add_live_bytes(log: &Log, group: &RaftGroup, segments: &[SegmentSurvey], live_bytes: &mut [u64]) {
+    let staged = match group.receiver.has_staged() {
+        true => log.segments_with_kept(group.shard()),
+        false => BTreeSet::new(),
+    };
+    let (mut places, mut ranges) = (Vec::new(), Vec::new());
+    for (place, segment) in segments.iter().enumerate() {
+        if staged.contains(&segment.id) {
+            live_bytes[place] += segment.file_bytes;
+            continue;
+        }
+        let shares = segment.shards.iter().filter(|share| share.shard == group.shard());
+        for range in shares.flat_map(|share| &share.entries) {
+            places.push(place);
+            ranges.push(range.clone());
+        }
+    }
+    // Asked about a few ranges at a time, so that nothing has to wait for all of them. Parts that are not needed now
+    // will not be needed later.
+    let live = ranges.chunks(RANGES_AT_ONCE).flat_map(|ranges| group.replica().live_in(ranges));
+    for (place, live) in places.into_iter().zip(live) {
+        live_bytes[place] += live.bytes + live.parts * PART_OVERHEAD_BYTES;
+    }
+}
+
+fn verdict(segment: &SegmentSurvey, live_bytes: u64, needed_part: u64) -> Verdict {
+    if !segment.is_sealed || segment.has_raft_entries {
+        Verdict::Keep
+    } else if live_bytes == 0 {
+        Verdict::Retire
+    } else if live_bytes * needed_part < segment.file_bytes {
+        Verdict::Rewrite
+    } else {
+        Verdict::Keep
+    }
+}
+
+fn live_parts(replicas: &[Arc<Replica>], shard: ShardId, entries: std::ops::Range<u64>) -> Vec<Part> {
+    let replica = replicas.iter().find(|replica| replica.shard() == shard);
+    let parts = replica.map(|replica| replica.live_parts(entries)).unwrap_or_default();
+    parts.into_iter().map(|LivePart { index, position, length }| Part { index, position, length }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use bytes::Bytes;
+    use openraft::async_runtime::watch::WatchReceiver as _;
+    use skein_node_storage::log::{Entry, EntryId};
+    use skein_proto::ids::NodeId;
+
+    use super::*;
+    use crate::testing::{BATCH_BYTES, IsolatedNode, SHARD, send, snapshot, stored};
+
+    /// Appends entries that nothing needs to a shard's log, until a segment is full.
+    fn fill_segment(log: &Log, shard: ShardId) {
+        let payload = Bytes::from(vec![0; BATCH_BYTES]);
+        let written = log.survey().last().map(|segment| segment.id);
+        while log.survey().last().map(|segment| segment.id) == written {
+            let index = log.shard_state(shard).last.map_or(1, |last| last.index + 1);
+            let (done, durable) = std::sync::mpsc::channel();
+            let entry = Entry { index, term: 1, payload: payload.clone() };
+            log.append(shard, vec![entry], Box::new(move |result| drop(done.send(result))));
+            durable.recv().unwrap().unwrap();
+            log.purge(shard, EntryId { term: 1, index });
+        }
+    }
+
+    /// Lets a group apply an entry that its checkpoint does not have.
+    async fn change(group: &RaftGroup) {
+        group.progress.write_empty_entry(1).await.unwrap();
+        let metrics = group.handle.raft.metrics();
+        let is_saved = || {
+            let metrics = metrics.borrow_watched();
+            metrics.last_applied == metrics.snapshot || metrics.last_applied != metrics.local_committed
+        };
+        while is_saved() {
+            tokio::task::yield_now().await;
+        }
+    }
+
+    #[tokio::test]
+    async fn segments_go_though_in_every_pass_some_checkpoint_is_being_sent() {
+        let node = IsolatedNode::start(None).await;
+        let groups: Vec<_> = node.groups.iter().cloned().collect();
+        fill_segment(&node.log, ShardId::new(99));
+        let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
+        compactor.begin(&groups, Pressure::None).await;
+        for group in &groups {
+            group.initialize(&[NodeId::new(1)].into()).await.unwrap();
+        }
+        for (pass, sent) in (1..).zip(&groups) {
+            for group in &groups {
+                change(group).await;
+            }
+            let _held = sent.handle.store.checkpoint.hold().await;
+            compactor.checkpoint(&groups).await.unwrap();
+            compactor.finish(&groups).await.unwrap();
+            assert_eq!(compactor.plan.is_none(), pass == groups.len(), "pass {pass}");
+        }
+    }
+
+    #[tokio::test]
+    async fn what_a_snapshot_finds_here_stays_though_it_was_about_to_go() {
+        let node = IsolatedNode::start(None).await;
+        let groups: Vec<_> = node.groups.iter().cloned().collect();
+        fill_segment(&node.log, SHARD);
+        let mut broken_off = snapshot();
+        broken_off.truncate(2);
+        send(node.group(), broken_off).await.unwrap_err();
+        fill_segment(&node.log, ShardId::new(99));
+        let segments: Vec<_> = node.log.survey().iter().map(|segment| segment.id).collect();
+        let mut compactor = Compactor::new(node.log.clone(), Repairs::default());
+        compactor.begin(&groups, Pressure::None).await;
+        let retire = compactor.plan.take().unwrap().retire;
+        assert_eq!(retire, segments[..1], "the next stream may go on where this one ended");
+
+        node.time.set(Duration::from_secs(600));
+        compactor.begin(&groups, Pressure::None).await;
+        assert_eq!(compactor.plan.as_ref().unwrap().retire, segments[..2]);
+        send(node.group(), snapshot()).await.unwrap();
+        compactor.checkpoint(&groups).await.unwrap();
+        compactor.finish(&groups).await.unwrap();
+        assert_eq!(node.log.survey()[0].id, segments[1]);
+        assert_eq!(node.log.read_kept(SHARD, 2, 0).unwrap(), [stored()]);
+    }
+
+    /// What compaction by key leaves of a segment.
+    #[tokio::test]
+    async fn many_tiny_parts_take_no_more_space_than_is_counted_for_them() {
+        const PART_BYTES: u32 = 20;
+        let (node, shard) = (IsolatedNode::start(None).await, ShardId::new(99));
+        fill_segment(&node.log, shard);
+        let segment = node.log.survey().remove(0);
+        let share = segment.shards.iter().find(|share| share.shard == shard).unwrap();
+        let live = |entries: std::ops::Range<u64>| -> Vec<Part> {
+            let positions = || (100..BATCH_BYTES as u32 - PART_BYTES).step_by(10 * PART_BYTES as usize);
+            let parts_of =
+                |index| positions().map(move |position| Part { index, position, length: PART_BYTES });
+            entries.flat_map(parts_of).collect()
+        };
+        let parts = live(share.entries[0].clone());
+        let counted = parts.len() as u64 * (u64::from(PART_BYTES) + PART_OVERHEAD_BYTES);
+        let purged = SegmentSurvey { has_raft_entries: false, shards: Vec::new(), ..segment };
+        assert_eq!(verdict(&purged, counted, NEEDED_PART), Verdict::Rewrite);
+
+        let before = node.log.stats().bytes_written;
+        let mut asked = |asked: ShardId, entries| if asked == shard { live(entries) } else { Vec::new() };
+        node.log.rewrite(purged.id, &mut asked, &mut |_| std::ops::ControlFlow::Continue(())).unwrap();
+        assert!(node.log.stats().bytes_written - before <= counted);
+        assert_eq!(node.log.retire(&[purged.id]).unwrap(), [purged.id]);
+        for part in parts.into_iter().step_by(97) {
+            assert_eq!(node.log.read_part(shard, part).unwrap().len(), PART_BYTES as usize);
+        }
+    }
+
+    #[tokio::test]
+    async fn on_a_low_disk_dead_segments_go_first_and_then_the_emptiest() {
+        let node = IsolatedNode::start(None).await;
+        (0..2).for_each(|_| fill_segment(&node.log, ShardId::new(99)));
+        let [dead, fuller, emptier] = [0, 1, 2].map(|place| node.log.survey()[place].id);
+        let mut plan =
+            Plan { retire: vec![dead], rewrite: vec![(fuller, 900), (emptier, 1)], ..Plan::default() };
+        let none = BTreeSet::new();
+        assert_eq!(plan.choose_rewrites(Pressure::None, &none), [fuller, emptier]);
+        assert_eq!(plan.choose_rewrites(Pressure::Disk, &none), []);
+        plan.retire.clear();
+        assert_eq!(plan.choose_rewrites(Pressure::Disk, &none), [emptier]);
+        assert_eq!(plan.choose_rewrites(Pressure::Disk, &[emptier].into()), [fuller]);
+    }
+}

@@ -1,0 +1,219 @@
+//! The follower's side of replication: takes appends and heartbeats from a leader, and answers them.
+
+use std::{
+    future::ready,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::{
+    Stream, StreamExt as _,
+    stream::{self, BoxStream},
+};
+use openraft::async_runtime::watch::WatchReceiver as _;
+use skein_node_env::{
+    clock::{Clock, millis},
+    tasks,
+    watches::ReadWatch as _,
+};
+use skein_node_planted::{Bug, is_planted};
+use skein_node_storage::log::{EntryId, Lost};
+use tokio::sync::watch;
+
+use crate::{
+    adapter::handle::RaftHandle,
+    codec::metadata,
+    error::GroupFailure,
+    wire::{AppendRequest, AppendResult, Vote},
+};
+
+/// How long a heartbeat waits for openraft's own answer, which waits for fsync.
+const DISK_WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// Takes one shard's entries from its leader.
+pub(crate) struct Follower {
+    pub handle: Arc<RaftHandle>,
+    /// The replica's part of a possibly lost last write of the log; cleared once it has recovered.
+    pub lost: watch::Receiver<Option<Lost>>,
+    /// Set while the replica is being removed, and must take no entries.
+    pub is_being_removed: Arc<AtomicBool>,
+    pub leader_contact: LeaderContact,
+}
+
+/// When a follower last had an append or a heartbeat from its leader. Clones share it.
+#[derive(Clone)]
+pub(crate) struct LeaderContact {
+    clock: Clock,
+    /// By the monotonic clock; 0 for never.
+    at_ms: Arc<AtomicU64>,
+}
+
+impl LeaderContact {
+    pub(crate) fn new(clock: Clock) -> Self {
+        Self { clock, at_ms: Arc::default() }
+    }
+
+    pub(crate) fn is_within(&self, time: Duration) -> bool {
+        let at_ms = self.at_ms.load(Ordering::Relaxed);
+        at_ms > 0 && millis(self.clock.monotonic()).saturating_sub(at_ms) < millis(time)
+    }
+
+    fn note(&self) {
+        self.at_ms.store(millis(self.clock.monotonic()), Ordering::Relaxed);
+    }
+}
+
+impl Follower {
+    /// Takes a stream of appends from a leader and answers each in order. Ends after a refusal.
+    ///
+    /// # Errors
+    /// See [`NeedsSnapshot`]. The leader then drops what it was about to send.
+    pub(crate) fn handle_append<S>(
+        &self,
+        requests: S,
+    ) -> BoxStream<'static, Result<AppendResult, NeedsSnapshot>>
+    where
+        S: Stream<Item = AppendRequest> + Send + 'static,
+    {
+        let (replica, is_being_removed) =
+            (Arc::clone(self.handle.replica()), Arc::clone(&self.is_being_removed));
+        let takes_entries = move || {
+            is_planted(Bug::HollowTakesEntries)
+                || !is_being_removed.load(Ordering::Acquire) && !replica.is_hollow()
+        };
+        if *self.lost.current() == Some(Lost::Unknown) {
+            // It may have forgotten a vote for a later leader. This one sees a broken call, and retries.
+            return stream::empty().boxed();
+        }
+        if !takes_entries() {
+            let vote: Vote = self.handle.raft.server_metrics().borrow_watched().vote.into();
+            return requests.take(1).map(move |request| answer_without_entries(vote, &request)).boxed();
+        }
+        // A request that does not decode ends the stream: the leader sees a broken call and starts a new one.
+        let leader_contact = self.leader_contact.clone();
+        let agrees = self.agreement_check();
+        let requests = requests
+            .take_while(move |request| ready(takes_entries() && agrees(request)))
+            .inspect(move |_| leader_contact.note())
+            .map(AppendRequest::into_raft)
+            .take_while(|request| ready(request.is_ok()))
+            .filter_map(|request| ready(request.ok()));
+        self.handle
+            .raft
+            .stream_append(requests.boxed())
+            .take_while(|result| ready(result.is_ok()))
+            .filter_map(|result| ready(result.ok().as_ref().map(AppendResult::from_raft)))
+            .map(Ok)
+            .boxed()
+    }
+
+    /// Answers a single append, usually a heartbeat. `None` if there is no answer.
+    ///
+    /// openraft answers only when everything that it has accepted is on disk, and a leader waits for one heartbeat
+    /// interval. So a slow disk would cost the leader its lease. But a heartbeat asks only whether its sender still
+    /// leads, and that can be answered without the disk.
+    pub(crate) async fn handle_append_one(&self, request: AppendRequest) -> Option<AppendResult> {
+        let (vote, previous, is_heartbeat) = (request.vote, request.previous, request.entries.is_empty());
+        let mut answers = self.handle_append(stream::once(ready(request)));
+        if is_heartbeat {
+            match tokio::time::timeout(DISK_WAIT_MAX, answers.next()).await {
+                Ok(answer) => return answer?.ok(),
+                Err(_) if self.follows(vote, previous) => {
+                    // openraft must still hear the leader.
+                    tasks::spawn(async move { answers.next().await });
+                    return Some(AppendResult::Matched(previous));
+                }
+                Err(_) => {}
+            }
+        }
+        answers.next().await?.ok()
+    }
+
+    /// Whether this replica has the entry, and has voted for no later leader: the log has each vote before any
+    /// candidate does.
+    fn follows(&self, leader: Vote, entry: Option<EntryId>) -> bool {
+        let log = &self.handle.store.log;
+        let vote = log.shard_state(self.handle.shard).vote.and_then(|vote| metadata::decode_vote(&vote).ok());
+        let has =
+            |id: EntryId| log.term_at(self.handle.shard, id.index).is_ok_and(|term| term == Some(id.term));
+        vote == Some(leader) && entry.is_none_or(has)
+    }
+
+    /// Returns a check that a leader agrees with the entries that this replica has applied. openraft takes that for
+    /// granted. If it does not, disks have lost more than Raft allows, and this replica may have the only copy of
+    /// confirmed entries. So the node stops.
+    fn agreement_check(&self) -> impl Fn(&AppendRequest) -> bool + Send + use<> {
+        let (shard, log, failures) =
+            (self.handle.shard, self.handle.store.log.clone(), self.handle.failures.clone());
+        let (applied, metrics) = (self.handle.replica().applied_index(), self.handle.raft.server_metrics());
+        move |request| {
+            let applied = *applied.current();
+            let sent = request.entries.iter().map(|entry| EntryId { term: entry.term, index: entry.index });
+            let mut ids = request.previous.into_iter().chain(sent).take_while(|id| id.index <= applied);
+            let differs = |id: &EntryId| {
+                log.term_at(shard, id.index).is_ok_and(|own| own.is_some_and(|own| own != id.term))
+            };
+            // A deposed leader may well have other entries.
+            let is_deposed = || request.vote.term < metrics.borrow_watched().vote.leader_id.term;
+            let Some(EntryId { index, .. }) = ids.find(differs).filter(|_| !is_deposed()) else {
+                return true;
+            };
+            let reason = format!(
+                "node {}, which leads, has another entry at index {index} than the one that is committed here. Keep \
+                 this data directory: it may hold confirmed messages that the other nodes have lost",
+                request.vote.node
+            );
+            // Nobody listens once the node is stopping.
+            let _ = failures.send(GroupFailure { shard, reason });
+            false
+        }
+    }
+}
+
+/// The leader sent the first entry of the log to a replica that was discarded here.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+#[error("this replica needs a snapshot")]
+pub struct NeedsSnapshot;
+
+/// The answer of a replica that needs a snapshot: whatever its log seems to have, it says that it lacks the previous
+/// entry. The leader then goes back to entries that it has purged, and sends a snapshot. A deposed leader is told that
+/// it is deposed: it must not count this answer towards a quorum.
+fn answer_without_entries(vote: Vote, request: &AppendRequest) -> Result<AppendResult, NeedsSnapshot> {
+    match request.previous {
+        _ if vote.term > request.vote.term => Ok(AppendResult::HigherVote(vote)),
+        Some(previous) => Ok(AppendResult::Conflict(previous)),
+        None if request.entries.is_empty() => Ok(AppendResult::Matched(None)),
+        None => Err(NeedsSnapshot),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_node_storage::log::Entry;
+    use skein_proto::ids::{NodeId, ShardId};
+
+    use super::*;
+
+    #[test]
+    fn who_needs_a_snapshot_takes_nothing_else_and_answers_no_deposed_leader() {
+        let vote = |term| Vote { term, node: NodeId::new(1), committed: true };
+        let request = |term, previous: Option<u64>, count: u64| AppendRequest {
+            shard: ShardId::new(1),
+            vote: vote(term),
+            previous: previous.map(|index| EntryId { term: 1, index }),
+            leader_commit: None,
+            entries: (0..count).map(|index| Entry { index, term, payload: bytes::Bytes::new() }).collect(),
+        };
+        let answer = |request: AppendRequest| answer_without_entries(vote(3), &request);
+        assert_eq!(answer(request(2, Some(5), 1)), Ok(AppendResult::HigherVote(vote(3))));
+        assert_eq!(answer(request(2, None, 0)), Ok(AppendResult::HigherVote(vote(3))));
+        let lacks = AppendResult::Conflict(EntryId { term: 1, index: 5 });
+        assert_eq!(answer(request(3, Some(5), 1)), Ok(lacks));
+        assert_eq!(answer(request(4, Some(5), 0)), Ok(lacks));
+        assert_eq!(answer(request(3, None, 0)), Ok(AppendResult::Matched(None)));
+        assert_eq!(answer(request(3, None, 1)), Err(NeedsSnapshot));
+    }
+}

@@ -1,0 +1,411 @@
+//! openraft's network, on top of the [`Transport`] by which raft groups reach their peers.
+
+use std::{collections::BTreeSet, pin::pin, sync::Arc, time::Duration};
+
+use futures::{
+    FutureExt as _, Stream, StreamExt as _, TryFutureExt as _, TryStreamExt as _,
+    future::BoxFuture,
+    stream::{self, BoxStream},
+};
+use openraft::{
+    OptionalSend, alias,
+    errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable},
+    network::{
+        Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption,
+        RaftNetworkFactory,
+    },
+    raft::{
+        AppendEntriesRequest, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
+        TransferLeaderResponse, VoteRequest as RaftVoteRequest, VoteResponse as RaftVoteResponse,
+    },
+};
+use skein_node_env::tasks;
+#[cfg(feature = "planted-bugs")]
+use skein_node_planted::{Bug, is_planted};
+#[cfg(feature = "planted-bugs")]
+use skein_node_storage::log::EntryId;
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::{sync::watch, time};
+
+use super::{match_index_hint::MatchIndexHints, pacing::Pacer};
+#[cfg(feature = "planted-bugs")]
+use crate::transport::AppendResults;
+use crate::{
+    adapter::{heartbeat_acks::HeartbeatAcks, self_vote::SelfVote},
+    snapshot::{SnapshotSender, Throttle},
+    state::store::SnapshotData,
+    transport::{
+        AppendRequests, Transport, TransportError,
+        appends::{AppendGuard, abandoned_error, until_abandoned},
+    },
+    types::TypeConfig,
+    wire::{AppendRequest, AppendResult, TransferRequest, VoteRequest},
+};
+
+/// How long a leader that keeps quiet delays openraft's attempts to send. Otherwise it would try again at once.
+const QUIET_PAUSE: Duration = Duration::from_millis(100);
+
+/// How long replication to a peer pauses after a failed call: at first, and at most. Short at first because a restarted
+/// peer is back within milliseconds. The pause ends as soon as the failure detector has contact again.
+const BACKOFF_FIRST: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
+
+/// How long to wait before sending a snapshot again to a peer whose disk was too full for it. Space is not freed within
+/// seconds, and each time the peer scans the part of the snapshot that it already has.
+const DISK_FULL_PAUSE: Duration = Duration::from_secs(10);
+
+/// How long sending a snapshot's entries may pin the sender's checkpoint, and with it the log after that. The state,
+/// which comes last and is small, always pins it. After the timeout, the remaining entries are sent, and the next
+/// snapshot brings a newer state and the entries added meanwhile. Its timeout is longer by this factor, so that even a
+/// receiver that hardly keeps up finishes eventually.
+const SNAPSHOT_PIN_FIRST: Duration = Duration::from_secs(30);
+const SNAPSHOT_PIN_FACTOR: u32 = 4;
+
+/// Makes openraft's clients for one shard.
+#[derive(Clone)]
+pub(crate) struct Network {
+    transport: Arc<dyn Transport>,
+    shard: ShardId,
+    throttle: Arc<Throttle>,
+    quiet: watch::Receiver<bool>,
+    abandoned: watch::Receiver<BTreeSet<NodeId>>,
+    self_vote: SelfVote,
+    hints: MatchIndexHints,
+    pacer: Pacer,
+    heartbeat_acks: HeartbeatAcks,
+}
+
+impl Network {
+    /// Makes a network that sends no entries and no heartbeats while `quiet` is true. Whenever `abandoned` changes, the
+    /// streams of entries to those nodes end.
+    pub(crate) fn new(
+        transport: Arc<dyn Transport>,
+        shard: ShardId,
+        throttle: Arc<Throttle>,
+        quiet: watch::Receiver<bool>,
+        abandoned: watch::Receiver<BTreeSet<NodeId>>,
+        self_vote: SelfVote,
+    ) -> Self {
+        let (hints, pacer, heartbeat_acks) = Default::default();
+        Self { transport, shard, throttle, quiet, abandoned, self_vote, hints, pacer, heartbeat_acks }
+    }
+
+    /// The answers to this network's heartbeats.
+    pub(crate) fn heartbeat_acks(&self) -> HeartbeatAcks {
+        self.heartbeat_acks.clone()
+    }
+
+    /// The pacer that delays this network's appends.
+    pub(crate) fn pacer(&self) -> Pacer {
+        self.pacer.clone()
+    }
+
+    /// The self-votes that the log store is still writing.
+    pub(crate) fn self_vote(&self) -> SelfVote {
+        self.self_vote.clone()
+    }
+}
+
+impl RaftNetworkFactory<TypeConfig> for Network {
+    type Network = PeerClient;
+
+    async fn new_client(&mut self, target: u64, _: &openraft::BasicNode) -> PeerClient {
+        self.client(target, AppendMode::Stream)
+    }
+
+    async fn new_heartbeat_client(&mut self, target: u64, _: &openraft::BasicNode) -> PeerClient {
+        self.client(target, AppendMode::OneByOne)
+    }
+}
+
+impl Network {
+    fn client(&self, target: u64, append_mode: AppendMode) -> PeerClient {
+        PeerClient {
+            transport: Arc::clone(&self.transport),
+            shard: self.shard,
+            target: NodeId::new(target),
+            append_mode,
+            throttle: Arc::clone(&self.throttle),
+            quiet: self.quiet.clone(),
+            abandoned: self.abandoned.clone(),
+            self_vote: self.self_vote.clone(),
+            hints: self.hints.clone(),
+            pacer: self.pacer.clone(),
+            heartbeat_acks: self.heartbeat_acks.clone(),
+            calls_failed: 0,
+            snapshots_outdated: 0,
+        }
+    }
+}
+
+/// Whether appends go through a long-lived stream, or each as a call of its own. Heartbeats are calls: openraft opens a
+/// stream for every single one, and a call costs a fraction of that.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum AppendMode {
+    Stream,
+    OneByOne,
+}
+
+/// One shard's client to one peer.
+pub(crate) struct PeerClient {
+    transport: Arc<dyn Transport>,
+    shard: ShardId,
+    target: NodeId,
+    append_mode: AppendMode,
+    throttle: Arc<Throttle>,
+    quiet: watch::Receiver<bool>,
+    abandoned: watch::Receiver<BTreeSet<NodeId>>,
+    self_vote: SelfVote,
+    hints: MatchIndexHints,
+    pacer: Pacer,
+    heartbeat_acks: HeartbeatAcks,
+    /// How many calls for a stream of appends have failed in a row.
+    calls_failed: u32,
+    /// How many snapshots have brought entries, but were outdated before the state could follow.
+    snapshots_outdated: u32,
+}
+
+type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
+
+impl NetStreamAppend<TypeConfig> for PeerClient {
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        _: RPCOption,
+    ) -> BoxFuture<'s, RpcResult<BoxStream<'s, RpcResult<StreamAppendResult<TypeConfig>>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
+    {
+        let shard = self.shard;
+        let mut requests = input.map(move |request| AppendRequest::from_raft(shard, request)).fuse();
+        // Only followers that are abandoned from now on count.
+        self.abandoned.mark_unchanged();
+        Box::pin(async move {
+            if self.append_mode == AppendMode::OneByOne {
+                return self.append(AppendRequests::new(requests)).await;
+            }
+            let first = if self.hints.has(self.target) { requests.next().await } else { None };
+            match first.as_ref().and_then(|first| self.hints.answer(self.target, first)) {
+                Some(answer) => Ok(stream::iter([Ok(answer.into_raft())]).boxed()),
+                None => {
+                    let paced = self.pacer.pace(self.target, stream::iter(first).chain(requests));
+                    self.append(AppendRequests::new(paced)).await
+                }
+            }
+        })
+    }
+}
+
+impl PeerClient {
+    /// Sends requests to the peer, and returns its answers.
+    async fn append(
+        &mut self,
+        (requests, awaited): (AppendRequests, AppendGuard),
+    ) -> RpcResult<BoxStream<'static, RpcResult<StreamAppendResult<TypeConfig>>>> {
+        let (transport, target) = (Arc::clone(&self.transport), self.target);
+        let (mut quiet, abandoned) = (self.quiet.clone(), self.abandoned.clone());
+        // The only voter of a shard leads without an answer, and may have learners.
+        self.self_vote.saved().await;
+        // An error means that the group is stopping.
+        let speaks = quiet.wait_for(|quiet| !quiet);
+        if time::timeout(QUIET_PAUSE, speaks).await.is_err() {
+            return Err(rpc_error(quiet_error(target)));
+        }
+        let answers = match self.append_mode {
+            #[cfg(feature = "planted-bugs")]
+            AppendMode::Stream if is_planted(Bug::FollowersNotWaitedFor) => {
+                answer_for(transport, target, requests)
+            }
+            AppendMode::Stream => match tokio::select! {
+                opened = transport.append(target, requests) => opened,
+                abandoned = abandoned_error(target, abandoned.clone()) => Err(abandoned),
+                _ = quiet.wait_for(|quiet| *quiet) => return Err(rpc_error(quiet_error(target))),
+            } {
+                Ok(answers) => {
+                    self.calls_failed = 0;
+                    let answers = until_abandoned(answers, target, abandoned);
+                    answers.inspect_ok(self.pacer.note_answers(target)).boxed()
+                }
+                Err(error) => {
+                    // openraft pauses only before it hands out a request, and none was taken from it here.
+                    let _ = time::timeout(pause(self.calls_failed), transport.hear(target)).await;
+                    self.calls_failed = self.calls_failed.saturating_add(1);
+                    return Err(rpc_error(error));
+                }
+            },
+            AppendMode::OneByOne => {
+                let acks = self.heartbeat_acks.clone();
+                requests
+                    .then(move |request| send_heartbeat(transport.as_ref(), target, request, &acks))
+                    .boxed()
+            }
+        };
+        let answers = answers.map(move |answer| {
+            // Dropped with the answers, or with this call.
+            let _awaited = &awaited;
+            answer.map(AppendResult::into_raft).map_err(rpc_error)
+        });
+        // An error means that the group is stopping. The stream ends, and the next one is refused above.
+        let falls_quiet = async move { drop(quiet.wait_for(|quiet| *quiet).await) };
+        Ok(answers.take_until(falls_quiet.boxed()).boxed())
+    }
+}
+
+/// Sends a heartbeat, and records its answer. A task does that, because openraft stops waiting after one interval, and
+/// a later answer still counts for a read.
+fn send_heartbeat(
+    transport: &dyn Transport,
+    target: NodeId,
+    request: AppendRequest,
+    acks: &HeartbeatAcks,
+) -> BoxFuture<'static, Result<AppendResult, TransportError>> {
+    let (acks, sent) = (acks.clone(), acks.stamp(request.vote.term));
+    let answer = transport.append_one(target, request);
+    let recorded = tasks::spawn(answer.inspect_ok(move |answer| acks.record(target, sent, *answer)));
+    let stopped = move |_| Err(TransportError::Broken { node: target, reason: "this node stops".to_owned() });
+    recorded.unwrap_or_else(stopped).boxed()
+}
+
+impl NetVote<TypeConfig> for PeerClient {
+    async fn vote(
+        &mut self,
+        request: RaftVoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> RpcResult<RaftVoteResponse<TypeConfig>> {
+        self.ask_vote(&request, false).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: RaftVoteRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> RpcResult<RaftVoteResponse<TypeConfig>> {
+        self.ask_vote(&request, true).await
+    }
+}
+
+impl PeerClient {
+    async fn ask_vote(
+        &self,
+        request: &RaftVoteRequest<TypeConfig>,
+        pre_vote: bool,
+    ) -> RpcResult<RaftVoteResponse<TypeConfig>> {
+        let request = VoteRequest::from_raft(self.shard, request, pre_vote);
+        let response = self.transport.vote(self.target, request).await.map_err(rpc_error)?;
+        self.hints.note(self.target, &request, &response);
+        self.self_vote.saved().await;
+        Ok(response.into_raft())
+    }
+}
+
+impl NetTransferLeader<TypeConfig> for PeerClient {
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<TypeConfig>,
+        _: RPCOption,
+    ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
+        let request = TransferRequest::from_raft(self.shard, &request);
+        self.transport.transfer_leader(self.target, request).await.map_err(rpc_error)?;
+        Ok(Ok(()))
+    }
+}
+
+impl NetSnapshot<TypeConfig> for PeerClient {
+    type SnapshotData = SnapshotData;
+
+    /// Sends a snapshot. There is no time limit, because the time it takes depends on the snapshot's size. The call
+    /// ends if the receiver stops answering.
+    async fn full_snapshot(
+        &mut self,
+        vote: alias::VoteOf<TypeConfig>,
+        snapshot: alias::SnapshotOf<TypeConfig, SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + OptionalSend + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
+        let pin_max = SNAPSHOT_PIN_FIRST * SNAPSHOT_PIN_FACTOR.saturating_pow(self.snapshots_outdated);
+        let pin_expired = time::sleep(pin_max);
+        let sender = SnapshotSender::new(snapshot.snapshot, Arc::clone(&self.throttle));
+        let (transport, target) = (self.transport.as_ref(), self.target);
+        let sent = async move { sender?.send(transport, target, vote.into(), pin_expired).await };
+        let mut cancel = pin!(cancel);
+        let sent = tokio::select! {
+            closed = &mut cancel => return Err(StreamingError::Closed(closed)),
+            sent = sent => sent,
+        };
+        let error = match sent {
+            Ok(vote) => return Ok(SnapshotResponse::new(vote.into())),
+            Err(error) => error,
+        };
+        if error.is_outdated() {
+            self.snapshots_outdated += 1;
+            tracing::info!(shard = %self.shard, to = %self.target, %error, "a newer snapshot follows");
+        } else if error.is_unreachable() {
+            tracing::debug!(shard = %self.shard, to = %self.target, %error, "no snapshot can be sent");
+        } else {
+            tracing::warn!(shard = %self.shard, to = %self.target, %error, "a snapshot was not installed");
+        }
+        if error.is_disk_full()
+            && let Ok(closed) = time::timeout(DISK_FULL_PAUSE, cancel).await
+        {
+            return Err(StreamingError::Closed(closed));
+        }
+        // Reported as unreachable whatever the error was: only then does openraft pause before it tries again.
+        Err(StreamingError::Unreachable(Unreachable::new(&error)))
+    }
+}
+
+impl NetBackoff<TypeConfig> for PeerClient {
+    fn backoff(&self) -> Option<Backoff> {
+        Some(Backoff::new((0..).map(pause)))
+    }
+}
+
+/// How long to pause after a failed call, when `failed_before` calls in a row had failed before it.
+fn pause(failed_before: u32) -> Duration {
+    (BACKOFF_FIRST * 2_u32.saturating_pow(failed_before)).min(BACKOFF_MAX)
+}
+
+/// How much later a follower gets entries than this node claims.
+#[cfg(feature = "planted-bugs")]
+const SENT_LATER_BY: Duration = Duration::from_millis(2);
+
+/// How many requests may be delayed at a time. More are lost, which is acceptable for a planted bug.
+#[cfg(feature = "planted-bugs")]
+const SENT_LATER_MAX: usize = 65_536;
+
+/// Answers at once, in place of the follower, that it has everything. It gets everything a while later.
+#[cfg(feature = "planted-bugs")]
+fn answer_for(transport: Arc<dyn Transport>, target: NodeId, requests: AppendRequests) -> AppendResults {
+    let (later, delayed) = tokio::sync::mpsc::channel::<AppendRequest>(SENT_LATER_MAX);
+    let delayed = tokio_stream::wrappers::ReceiverStream::new(delayed).then(|request| async {
+        time::sleep(SENT_LATER_BY).await;
+        request
+    });
+    tasks::spawn(async move {
+        let (delayed, _awaited) = AppendRequests::new(delayed);
+        let Ok(answers) = transport.append(target, delayed).await else { return };
+        answers.for_each(|_| async {}).await;
+    });
+    let answers = requests.map(move |request| {
+        let last = request.entries.last().map(|entry| EntryId { term: entry.term, index: entry.index });
+        let matched = AppendResult::Matched(last.or(request.previous));
+        let _ = later.try_send(request);
+        Ok(matched)
+    });
+    answers.boxed()
+}
+
+fn quiet_error(node: NodeId) -> TransportError {
+    let reason =
+        "this node has lost its quorum, and sends nothing so that the others elect a leader".to_owned();
+    TransportError::Unreachable { node, reason }
+}
+
+fn rpc_error(error: TransportError) -> RPCError<TypeConfig> {
+    match error {
+        error @ TransportError::Unreachable { .. } => RPCError::Unreachable(Unreachable::new(&error)),
+        error @ (TransportError::NoRoom { .. } | TransportError::Broken { .. }) => {
+            RPCError::Network(NetworkError::new(&error))
+        }
+    }
+}

@@ -1,0 +1,371 @@
+//! Batches a shard's commands into raft entries: whatever queued up while earlier entries were being replicated.
+
+use std::{
+    collections::VecDeque,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture, stream::FuturesOrdered};
+use openraft::{errors::ClientWriteError, impls::OneshotResponder, raft::ClientWriteResult};
+use skein_node_core::broker::{CatalogOutcome, Outcome};
+use skein_node_env::{
+    clock::Clock,
+    telemetry::{Histogram, TRACES, TraceId},
+};
+use skein_proto::{features::FeatureLevel, ids::NodeId, limits::BATCH_BYTES_MAX};
+use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot, watch};
+
+use super::{pacing::Pacer, pause::PauseWatch};
+use crate::{
+    adapter::state_machine::Raft,
+    codec::{self, EntryHead, Proposed},
+    topology::Leadership,
+    types::{Body, Outcomes, TypeConfig},
+};
+
+/// How many commands may wait to be proposed. Admission limits their bytes; this limits their number.
+pub(crate) const MAILBOX_MAX: usize = 4_096;
+
+/// An entry takes no more commands once it has this many bytes of them.
+const ENTRY_BYTES_MAX: usize = 1 << 20;
+
+/// An entry takes no more proposals once it has this many commands, or many tiny ones would take long to apply.
+const ENTRY_COMMANDS_MAX: usize = 4_096;
+
+/// Commands that come while an entry is in flight wait for its outcome, and share the next one. Once this many bytes
+/// are queued, they wait no longer, as long as fewer than `IN_FLIGHT_MAX` entries are in flight.
+const WORTHWHILE_BYTES: usize = 256 << 10;
+const IN_FLIGHT_MAX: usize = 16;
+
+/// How long a command that is not urgent waits for others to share its entry. An ack that shares an entry with the next
+/// publish costs no fsync of its own.
+const PATIENCE: Duration = Duration::from_millis(1);
+
+/// How long to wait for an outcome once this node no longer leads: its successor may be about to tell it.
+const OUTCOME_WAIT_MAX: Duration = Duration::from_millis(300);
+
+/// The outcome of one command.
+#[derive(Debug, Clone, PartialEq)]
+#[expect(clippy::large_enum_variant, reason = "the fields of its variants are public, and stay unboxed")]
+pub enum CommandOutcome {
+    /// The outcome of a message shard's command.
+    Shard(Outcome),
+    /// The outcome of a command for the catalog.
+    Catalog(CatalogOutcome),
+}
+
+/// Why a command has no outcome.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ProposeError {
+    /// This node does not lead the shard: the command was not proposed.
+    #[error("this node does not lead the shard")]
+    NotLeader {
+        /// The node that leads, if known.
+        leader: Option<NodeId>,
+    },
+    /// Leadership moved while the command was in flight: it may take effect, or not.
+    #[error("leadership moved while the command was in flight; whether it takes effect is unknown")]
+    OutcomeUnknown,
+    /// The group is stopping: the command was not proposed.
+    #[error("the shard is shutting down")]
+    Stopped,
+    /// Some replica might not understand the command: it was not proposed.
+    #[error("this needs feature level {needed}, and the cluster has level {cluster}")]
+    FeatureLevelTooLow {
+        /// The level that the command needs.
+        needed: FeatureLevel,
+        /// The cluster's level, as far as this node knows.
+        cluster: FeatureLevel,
+    },
+}
+
+pub(crate) struct Proposal {
+    /// Commands that come just before `proposed` in its entry, with their traces. Most proposals have none.
+    pub before: Vec<(Proposed, Option<TraceId>)>,
+    pub proposed: Proposed,
+    pub reply: Reply,
+    /// Held until the outcome is known, so that admission counts bytes in flight.
+    pub permit: Option<OwnedSemaphorePermit>,
+    /// The command is not urgent, and may wait for others to share its entry.
+    pub patient: bool,
+    /// The trace of the command's batch, if it is traced.
+    pub trace: Option<TraceId>,
+}
+
+/// Where the outcomes of a proposal go.
+pub(crate) enum Reply {
+    One(oneshot::Sender<Result<CommandOutcome, ProposeError>>),
+    All(oneshot::Sender<Result<Vec<CommandOutcome>, ProposeError>>),
+}
+
+/// A caller that waits for the outcomes of its commands.
+struct OutcomeWaiter {
+    reply: Reply,
+    _permit: Option<OwnedSemaphorePermit>,
+    command_count: usize,
+    /// The traces of the commands that have one, by the commands' positions in the entry.
+    traces: Vec<(usize, TraceId)>,
+}
+
+type EntryOutcome = (Vec<OutcomeWaiter>, Result<ClientWriteResult<TypeConfig>, ProposeError>);
+
+pub(crate) struct Proposer {
+    raft: Raft,
+    leadership: watch::Receiver<Leadership>,
+    clock: Clock,
+    confirm_times: Arc<Histogram>,
+    /// The newest index known to be on every replica's disk. The group keeps it up to date.
+    replicated_index: Arc<AtomicU64>,
+    queued: VecDeque<Proposal>,
+    queued_bytes: usize,
+    queued_commands: usize,
+    /// When the queued commands are due to be proposed.
+    due: Duration,
+    in_flight: FuturesOrdered<BoxFuture<'static, EntryOutcome>>,
+    pause: PauseWatch,
+    pacer: Pacer,
+}
+
+impl Proposal {
+    pub(crate) fn commands(&self) -> impl Iterator<Item = &Proposed> {
+        self.before.iter().map(|(proposed, _)| proposed).chain([&self.proposed])
+    }
+
+    fn encoded_len(&self) -> usize {
+        self.commands().map(Proposed::encoded_len).sum()
+    }
+
+    /// Adds the commands to those of an entry.
+    fn add_to(self, commands: &mut Vec<Proposed>) -> OutcomeWaiter {
+        let Self { before, proposed, reply, permit, trace, .. } = self;
+        let (command_count, mut traces) = (before.len() + 1, Vec::new());
+        for (proposed, trace) in before.into_iter().chain([(proposed, trace)]) {
+            traces.extend(trace.map(|trace| (commands.len(), trace)));
+            commands.push(proposed);
+        }
+        OutcomeWaiter { reply, _permit: permit, command_count, traces }
+    }
+}
+
+impl Reply {
+    /// Takes one outcome for each command. The caller may be gone: the commands took effect all the same.
+    pub(crate) fn send(self, mut outcomes: impl Iterator<Item = CommandOutcome>) {
+        match self {
+            Self::One(reply) => {
+                let _ = reply.send(outcomes.next().ok_or(ProposeError::OutcomeUnknown));
+            }
+            Self::All(reply) => {
+                let _ = reply.send(Ok(outcomes.collect()));
+            }
+        }
+    }
+
+    pub(crate) fn refuse(self, error: ProposeError) {
+        match self {
+            Self::One(reply) => {
+                let _ = reply.send(Err(error));
+            }
+            Self::All(reply) => {
+                let _ = reply.send(Err(error));
+            }
+        }
+    }
+}
+
+impl Proposer {
+    pub(crate) fn new(
+        raft: Raft,
+        leadership: watch::Receiver<Leadership>,
+        clock: Clock,
+        confirm_times: Arc<Histogram>,
+        replicated_index: Arc<AtomicU64>,
+        pause: PauseWatch,
+        pacer: Pacer,
+    ) -> Self {
+        Self {
+            raft,
+            leadership,
+            clock,
+            confirm_times,
+            replicated_index,
+            queued: VecDeque::new(),
+            queued_bytes: 0,
+            queued_commands: 0,
+            due: Duration::MAX,
+            in_flight: FuturesOrdered::new(),
+            pause,
+            pacer,
+        }
+    }
+
+    /// Runs until every handle to the mailbox is gone and everything in flight has its outcome.
+    pub(crate) async fn run(mut self, mut mailbox: mpsc::Receiver<Proposal>) {
+        let mut open = true;
+        // One reading of the clock decides both whether to propose and whether to wait. With two, a command that became
+        // due in between would be neither proposed nor waited for.
+        let mut patience_left = self.patience_left();
+        while open || !self.queued.is_empty() || !self.in_flight.is_empty() {
+            tokio::select! {
+                biased;
+                Some((waiting, result)) = self.in_flight.next(), if !self.in_flight.is_empty() => {
+                    on_finished(waiting, result);
+                }
+                received = mailbox.recv(), if open && self.wants_more() => match received {
+                    Some(proposal) => self.on_proposal(proposal),
+                    None => open = false,
+                },
+                () = tokio::time::sleep(patience_left), if !self.queued.is_empty() && !patience_left.is_zero() => {}
+                // An error means that the group is stopping, and that nothing wants a pause any more.
+                Ok(()) = self.pause.changed() => {}
+            }
+            while self.wants_more()
+                && let Ok(proposal) = mailbox.try_recv()
+            {
+                self.on_proposal(proposal);
+            }
+            patience_left = self.patience_left();
+            while self.is_worthwhile(patience_left) && !self.pause.is_wanted() {
+                self.propose().await;
+                patience_left = self.patience_left();
+            }
+            self.pause.tell(self.in_flight.is_empty());
+        }
+    }
+
+    fn patience_left(&self) -> Duration {
+        self.due.saturating_sub(self.clock.monotonic())
+    }
+
+    /// Whether to take more commands from the mailbox. One entry's worth is gathered at a time; the rest waits in the
+    /// mailbox, which is backpressure on its senders.
+    fn wants_more(&self) -> bool {
+        self.queued_bytes < ENTRY_BYTES_MAX && self.queued_commands < ENTRY_COMMANDS_MAX
+    }
+
+    fn is_worthwhile(&self, patience_left: Duration) -> bool {
+        let is_due = self.in_flight.is_empty() && patience_left.is_zero();
+        let is_full = !self.wants_more() || self.queued_bytes >= WORTHWHILE_BYTES;
+        !self.queued.is_empty() && (is_due || (is_full && self.in_flight.len() < IN_FLIGHT_MAX))
+    }
+
+    fn on_proposal(&mut self, proposal: Proposal) {
+        let now = self.clock.monotonic();
+        self.due = self.due.min(if proposal.patient { now + PATIENCE } else { now });
+        self.queued_bytes += proposal.encoded_len();
+        self.queued_commands += proposal.before.len() + 1;
+        self.queued.push_back(proposal);
+    }
+
+    async fn propose(&mut self) {
+        // A large message gets an entry of its own, or reading its neighbours from disk would mean reading it too. It
+        // can only be the last, as nothing is taken from the mailbox behind it.
+        let last_bytes = self.queued.back().map_or(0, Proposal::encoded_len);
+        let large =
+            if self.queued.len() > 1 && last_bytes > BATCH_BYTES_MAX { self.queued.pop_back() } else { None };
+        let mut commands = Vec::with_capacity(self.queued_commands);
+        let waiting: Vec<_> = self.queued.drain(..).map(|proposal| proposal.add_to(&mut commands)).collect();
+        self.queued_bytes = 0;
+        self.queued_commands = 0;
+        self.due = Duration::MAX;
+        if let Some(large) = large {
+            self.on_proposal(large);
+        }
+        let replicated_index = self.replicated_index.load(Ordering::Relaxed);
+        let head = EntryHead { leader_time_ms: self.clock.wall_ms(), replicated_index };
+        let body = codec::encode_entry(head, &commands);
+        self.pacer.note_entry(commands.iter().all(Proposed::is_traffic));
+        waiting
+            .iter()
+            .flat_map(|waiting| &waiting.traces)
+            .for_each(|&(_, trace)| TRACES.propose(trace, &body));
+        let (responder, outcome) = OneshotResponder::new_pair();
+        let (clock, confirm_times) = (self.clock.clone(), Arc::clone(&self.confirm_times));
+        let begun = clock.monotonic();
+        let outcome_deadline = outcome_deadline(self.leadership.clone(), NodeId::new(*self.raft.node_id()));
+        let sent = self.raft.client_write_ff(Body(body), Some(responder)).await;
+        self.in_flight.push_back(
+            async move {
+                let result = match sent {
+                    Ok(()) => tokio::select! {
+                        outcome = outcome => outcome.map_err(|_| ProposeError::OutcomeUnknown),
+                        () = outcome_deadline => Err(ProposeError::OutcomeUnknown),
+                    },
+                    Err(_) => Err(ProposeError::Stopped),
+                };
+                if matches!(result, Ok(Ok(_))) {
+                    confirm_times.record(clock.monotonic().saturating_sub(begun));
+                }
+                (waiting, result)
+            }
+            .boxed(),
+        );
+    }
+}
+
+/// Completes a while after this node has stopped leading. An outcome is then no longer waited for: a leader that is cut
+/// off would otherwise wait until it is reconnected, while others lead.
+async fn outcome_deadline(mut leadership: watch::Receiver<Leadership>, node: NodeId) {
+    let leads = |now: &Leadership| now.leader == Some(node);
+    // This node may not know yet that it leads. An error means that the group is stopping, and openraft tells that to
+    // the callers that wait.
+    let begun = tokio::time::timeout(OUTCOME_WAIT_MAX, leadership.wait_for(leads)).await;
+    let Ok(is_going_on) = begun.map(|leads| leads.is_ok()) else { return };
+    if !is_going_on || leadership.wait_for(|now| !leads(now)).await.is_err() {
+        return std::future::pending().await;
+    }
+    tokio::time::sleep(OUTCOME_WAIT_MAX).await;
+}
+
+fn on_finished(waiting: Vec<OutcomeWaiter>, result: Result<ClientWriteResult<TypeConfig>, ProposeError>) {
+    let outcomes = result.and_then(|written| match written {
+        Ok(response) => Ok(response.data),
+        Err(ClientWriteError::ForwardToLeader(forward)) => {
+            Err(ProposeError::NotLeader { leader: forward.leader_id.map(NodeId::new) })
+        }
+        Err(_) => Err(ProposeError::OutcomeUnknown),
+    });
+    match outcomes {
+        Ok(Outcomes::Shard(outcomes)) => {
+            for &(position, trace) in waiting.iter().flat_map(|waiting| &waiting.traces) {
+                follow(trace, outcomes.get(position));
+            }
+            answer(waiting, outcomes.into_iter().map(CommandOutcome::Shard));
+        }
+        Ok(Outcomes::Catalog(outcomes)) => answer(waiting, outcomes.into_iter().map(CommandOutcome::Catalog)),
+        // This replica is being rebuilt, and has skipped the entry.
+        Ok(Outcomes::None) => refuse(waiting, ProposeError::OutcomeUnknown),
+        Err(error) => refuse(waiting, error),
+    }
+}
+
+fn answer(waiting: Vec<OutcomeWaiter>, mut outcomes: impl ExactSizeIterator<Item = CommandOutcome>) {
+    let command_count: usize = waiting.iter().map(|waiting| waiting.command_count).sum();
+    assert_eq!(outcomes.len(), command_count, "each command has one outcome");
+    for OutcomeWaiter { reply, command_count, .. } in waiting {
+        reply.send(outcomes.by_ref().take(command_count));
+    }
+}
+
+fn refuse(waiting: Vec<OutcomeWaiter>, error: ProposeError) {
+    for OutcomeWaiter { reply, traces, .. } in waiting {
+        traces.into_iter().for_each(|(_, trace)| TRACES.give_up(trace));
+        reply.refuse(error);
+    }
+}
+
+/// Continues the trace of a batch that was stored, and ends any other.
+fn follow(trace: TraceId, outcome: Option<&Outcome>) {
+    match outcome {
+        Some(Outcome::Published { first_offset, count, duplicate: false }) => {
+            TRACES.store(trace, *first_offset, *count);
+        }
+        Some(Outcome::Deduplicated { first_offset, count, discarded }) if discarded < count => {
+            TRACES.store(trace, *first_offset, *count);
+        }
+        _ => TRACES.give_up(trace),
+    }
+}

@@ -1,0 +1,85 @@
+//! Purges a group's log: entries that every replica has, and entries too old to be kept for lagging followers.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+};
+
+use openraft::RaftMetrics;
+use skein_node_storage::log::SegmentId;
+use skein_proto::ids::NodeId;
+use tokio::sync::watch;
+
+use super::{lagging_followers::LaggingFollowers, progress::Progress};
+use crate::{adapter::handle::RaftHandle, error::GroupFailure, types::TypeConfig};
+
+/// Purges one shard's log.
+pub(crate) struct Purger {
+    handle: Arc<RaftHandle>,
+    progress: Progress,
+    /// How far openraft was last asked to purge; `u64::MAX` for never.
+    requested_index: AtomicU64,
+    lagging: Mutex<LaggingFollowers>,
+    /// The followers that were last abandoned. The network ends their streams, so that their entries can be purged.
+    abandoned: watch::Sender<BTreeSet<NodeId>>,
+}
+
+impl Purger {
+    pub(crate) fn new(
+        handle: Arc<RaftHandle>,
+        progress: Progress,
+        abandoned: watch::Sender<BTreeSet<NodeId>>,
+    ) -> Self {
+        let requested_index = AtomicU64::new(u64::MAX);
+        Self { handle, progress, requested_index, lagging: Mutex::default(), abandoned }
+    }
+
+    /// Purges entries that the checkpoint covers and that either every replica has or that lie in segments before
+    /// `kept`. Replicas that lack some of them are sent a snapshot.
+    ///
+    /// # Errors
+    /// When the group has failed.
+    pub(crate) async fn purge(&self, kept: SegmentId) -> Result<(), GroupFailure> {
+        let RaftHandle { shard, raft, store, clock, .. } = &*self.handle;
+        let metrics = self.handle.metrics();
+        let Some(saved) = metrics.snapshot.as_ref().map(|id| id.index()) else { return Ok(()) };
+        let replicated = store.replica.replicated_index();
+        let too_old = store.log.last_index_before(*shard, kept);
+        let upto = saved.min(too_old.map_or(replicated, |too_old| too_old.max(replicated)));
+        let lacking = self.lacking(&metrics, upto);
+        let abandoned = {
+            let mut lagging = self.lagging.lock().unwrap_or_else(PoisonError::into_inner);
+            lagging.note(clock.monotonic(), &lacking)
+        };
+        if metrics.purged.is_some_and(|purged| purged.index() >= upto) {
+            return Ok(());
+        }
+        if self.requested_index.swap(upto, Ordering::Relaxed) == upto && self.handle.is_leader() {
+            // If the leader is about to send the entries in question to a node that is down, openraft defers the purge
+            // until some other follower has advanced. In a shard without writes none would, so write an entry.
+            self.progress.write_empty_entry(clock.wall_ms()).await?;
+        } else {
+            raft.trigger().purge_log(upto).await.map_err(|fatal| self.handle.failure(&fatal))?;
+        }
+        if !abandoned.is_empty() {
+            tracing::info!(%shard, ?abandoned, "followers lag more and more; they get snapshots instead");
+            // Only now: when their streams end, openraft purges as far as it was asked to.
+            self.abandoned.send_replace(abandoned);
+        }
+        Ok(())
+    }
+
+    /// Returns the followers that are being sent entries up to `upto`, and about how many bytes each lacks. Those that
+    /// lack purged entries are being sent a snapshot, which pins none.
+    fn lacking(&self, metrics: &RaftMetrics<TypeConfig>, upto: u64) -> BTreeMap<NodeId, u64> {
+        let purged = metrics.purged.map_or(0, |id| id.index());
+        let followers = metrics.replication.iter().flatten();
+        let reached =
+            followers.map(|(node, id)| (NodeId::new(*node), id.as_ref().map_or(0, |id| id.index())));
+        let behind = reached.filter(|(_, reached)| (purged..upto).contains(reached));
+        behind.map(|(node, reached)| (node, self.handle.log_bytes_after(reached))).collect()
+    }
+}

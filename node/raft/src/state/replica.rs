@@ -1,0 +1,487 @@
+//! One shard's replicated state on this node: written by the apply worker, read by everything else.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    ops::Range,
+    sync::{
+        Arc, Mutex, MutexGuard,
+        atomic::{AtomicBool, AtomicU32, Ordering},
+    },
+};
+
+use skein_node_core::broker::{Catalog, Live, LivePart, Queue, Record, RecordKey, Shard};
+use skein_node_env::watches;
+use skein_node_storage::log::{Entry, EntryId};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::{QueueId, ShardId},
+};
+use tokio::sync::{Notify, watch};
+
+use super::appends::{AppendWaiters, AppendWatch};
+use crate::{
+    codec::{self, Commands, DecodeError, digest::Digest, metadata::Position},
+    types::{Membership, Outcomes, StoredMembership},
+    wire::{StateDigest, entry_id, log_id},
+};
+
+/// How many digests a replica keeps. Peers ask every second, and marks come every few seconds at the most.
+const DIGESTS_MAX: usize = 8;
+
+/// The replicated state of a shard.
+#[derive(Debug)]
+pub(crate) enum Machine {
+    /// Shard 0.
+    Catalog(Catalog),
+    /// Every other shard.
+    Messages(Shard),
+}
+
+impl Machine {
+    fn empty(shard: ShardId) -> Self {
+        if shard == ShardId::CATALOG { Self::Catalog(Catalog::new()) } else { Self::Messages(Shard::new()) }
+    }
+
+    fn take_changes(&mut self) -> Vec<(RecordKey, Option<Record>)> {
+        match self {
+            Self::Catalog(catalog) => catalog.take_changes(),
+            Self::Messages(shard) => shard.take_changes(),
+        }
+    }
+
+    /// The cluster's feature level, which only the catalog knows.
+    fn feature_level(&self) -> FeatureLevel {
+        match self {
+            Self::Catalog(catalog) => catalog.feature_level(),
+            Self::Messages(_) => FeatureLevel::FIRST,
+        }
+    }
+
+    /// Whether the state refers to bodies in the log.
+    pub(crate) fn holds_messages(&self) -> bool {
+        match self {
+            Self::Catalog(_) => false,
+            Self::Messages(shard) => shard.next_live_index(0).is_some(),
+        }
+    }
+}
+
+/// A shard's state, and how far it has come. The lock is held for one entry at a time, and never across an await.
+pub struct Replica {
+    shard: ShardId,
+    state: Mutex<State>,
+    applied_index: watch::Sender<u64>,
+    appends: AppendWaiters,
+    /// Changes under the state's lock. Read without the lock, because every append reads it.
+    is_hollow: AtomicBool,
+    /// The same goes for the catalog's feature level, which every proposal reads.
+    feature_level: AtomicU32,
+    /// Set from when the state is found wrong until it is discarded.
+    is_wrong: watch::Sender<bool>,
+}
+
+struct State {
+    machine: Machine,
+    applied: Option<EntryId>,
+    membership: StoredMembership,
+    bytes_since_checkpoint: u64,
+    is_rebuilding: bool,
+    /// The digest of the newest checkpoint.
+    saved_digest: Digest,
+    /// The changes from that checkpoint up to the newest mark, if there was one since.
+    marked: Option<MarkChanges>,
+    /// The index of the newest mark; 0 if there was none since the state was loaded.
+    mark_index: u64,
+    /// The digests at the newest marks that are saved, oldest first.
+    digests: VecDeque<(u64, u64)>,
+}
+
+/// The changes that lead to a mark: an entry without commands, at which replicas are compared.
+#[derive(Default)]
+pub(crate) struct MarkChanges {
+    pub index: u64,
+    pub records: BTreeMap<RecordKey, Option<Record>>,
+}
+
+impl State {
+    fn at(machine: Machine, position: Option<Position>) -> Self {
+        let applied = position.as_ref().and_then(|position| position.applied);
+        let is_rebuilding = position.as_ref().is_some_and(|position| position.is_rebuilding);
+        let saved_digest = position.as_ref().and_then(|position| position.digest).unwrap_or_default();
+        let membership = position.map_or_else(StoredMembership::default, |position| {
+            StoredMembership::new(position.membership_id.map(log_id), position.membership)
+        });
+        Self {
+            machine,
+            applied,
+            membership,
+            bytes_since_checkpoint: 0,
+            is_rebuilding,
+            saved_digest,
+            marked: None,
+            mark_index: 0,
+            digests: VecDeque::new(),
+        }
+    }
+
+    /// The index up to which readers can count on the state. Those of a discarded state wait for the new one.
+    fn readable_index(&self) -> u64 {
+        self.applied.filter(|_| !self.is_rebuilding).map_or(0, |applied| applied.index)
+    }
+
+    fn mark(&mut self, index: u64) {
+        let marked = self.marked.get_or_insert_default();
+        marked.index = index;
+        marked.records.extend(self.machine.take_changes());
+        self.mark_index = index;
+    }
+}
+
+fn is_hollow(position: Option<&Position>) -> bool {
+    position.is_some_and(|position| position.is_hollow)
+}
+
+/// An entry that was read intact but does not belong to this shard, or cannot be understood.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ApplyError {
+    /// The body does not decode.
+    #[error("entry {index} of shard {shard} cannot be decoded: {source}")]
+    Undecodable {
+        /// The shard.
+        shard: ShardId,
+        /// The entry's index.
+        index: u64,
+        /// The decoder's error.
+        source: DecodeError,
+    },
+    /// Catalog commands in a message shard, or the other way round.
+    #[error("entry {index} of shard {shard} holds commands of the other kind of shard")]
+    WrongKind {
+        /// The shard.
+        shard: ShardId,
+        /// The entry's index.
+        index: u64,
+    },
+}
+
+/// The content of a checkpoint: the records that changed since the last one, and the position of the state with them.
+pub(crate) struct Changes {
+    /// The digest of the last checkpoint.
+    pub saved_digest: Digest,
+    /// Changes that come before `records`.
+    pub marked: Option<MarkChanges>,
+    pub records: Vec<(RecordKey, Option<Record>)>,
+    pub position: Position,
+}
+
+impl Replica {
+    pub(crate) fn new(shard: ShardId, machine: Machine, position: Option<Position>) -> Self {
+        let is_hollow = AtomicBool::new(is_hollow(position.as_ref()));
+        let feature_level = AtomicU32::new(machine.feature_level().get());
+        let state = State::at(machine, position);
+        let applied_index = watch::Sender::new(state.readable_index());
+        Self {
+            shard,
+            state: Mutex::new(state),
+            applied_index,
+            appends: AppendWaiters::default(),
+            is_hollow,
+            feature_level,
+            is_wrong: watch::Sender::new(false),
+        }
+    }
+
+    /// Replaces the state.
+    pub(crate) fn replace(&self, machine: Machine, position: Option<Position>) {
+        let is_hollow = is_hollow(position.as_ref());
+        let new = State::at(machine, position);
+        let index = new.readable_index();
+        let mut state = self.lock();
+        *state = new;
+        self.feature_level.fetch_max(state.machine.feature_level().get(), Ordering::Release);
+        self.is_hollow.store(is_hollow, Ordering::Release);
+        drop(state);
+        self.applied_index.send_replace(index);
+    }
+
+    /// Discards the state, which is wrong. Entries are skipped from now on, until a snapshot replaces the state.
+    pub(crate) fn discard(&self) {
+        let mut state = self.lock();
+        let membership = state.membership.clone();
+        let empty = State::at(Machine::empty(self.shard), Some(Position::rebuilding(state.applied)));
+        *state = State { membership, ..empty };
+        self.is_hollow.store(true, Ordering::Release);
+        self.applied_index.send_replace(0);
+        drop(state);
+        self.is_wrong.send_replace(false);
+    }
+
+    /// Says that the state cannot be trusted. It is then discarded and rebuilt.
+    pub(crate) fn declare_wrong(&self) {
+        self.is_wrong.send_replace(true);
+    }
+
+    /// Whether the state was found wrong, and is not discarded yet.
+    pub(crate) fn is_wrong(&self) -> watch::Receiver<bool> {
+        self.is_wrong.subscribe()
+    }
+
+    /// Whether the state was discarded because it was damaged or wrong.
+    pub(crate) fn is_rebuilding(&self) -> bool {
+        self.is_hollow() && self.lock().is_rebuilding
+    }
+
+    /// The digests of the state at its newest marks, oldest first.
+    #[must_use]
+    pub fn digests(&self) -> Vec<StateDigest> {
+        let state = self.lock();
+        state
+            .digests
+            .iter()
+            .map(|&(index, digest)| StateDigest { shard: self.shard, index, digest })
+            .collect()
+    }
+
+    /// Whether a mark waits for a checkpoint, which takes its digest.
+    pub(crate) fn has_unsaved_mark(&self) -> bool {
+        self.lock().marked.is_some()
+    }
+
+    /// Whether anything was applied after the newest mark.
+    pub(crate) fn has_changed_since_mark(&self) -> bool {
+        let state = self.lock();
+        state.readable_index() > state.mark_index
+    }
+
+    /// Notes the digest of a checkpoint that was saved, and the index and digest of the mark in it.
+    pub(crate) fn note_saved(&self, digest: Digest, mark: Option<(u64, u64)>) {
+        let mut state = self.lock();
+        state.saved_digest = digest;
+        state.digests.extend(mark);
+        if state.digests.len() > DIGESTS_MAX {
+            state.digests.pop_front();
+        }
+    }
+
+    /// Changes a message shard, unless it takes pages for saved that are only marked.
+    pub(crate) fn with_saved_messages(&self, change: impl FnOnce(&mut Shard)) {
+        if let State { machine: Machine::Messages(shard), marked: None, .. } = &mut *self.lock() {
+            change(shard);
+        }
+    }
+
+    /// The shard.
+    #[must_use]
+    pub fn shard(&self) -> ShardId {
+        self.shard
+    }
+
+    /// Whether the state was discarded, because the replica was removed or is being rebuilt. The state is then empty,
+    /// whatever [`applied_index`](Self::applied_index) says.
+    #[must_use]
+    pub fn is_hollow(&self) -> bool {
+        self.is_hollow.load(Ordering::Acquire)
+    }
+
+    /// The cluster's feature level, if this is the catalog.
+    pub(crate) fn feature_level(&self) -> FeatureLevel {
+        FeatureLevel::new(self.feature_level.load(Ordering::Acquire))
+    }
+
+    /// Reads the catalog.
+    ///
+    /// # Panics
+    /// When this is not the catalog's shard.
+    pub fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        match &self.lock().machine {
+            Machine::Catalog(catalog) => read(catalog),
+            Machine::Messages(_) => unreachable!("shard {} is not the catalog", self.shard),
+        }
+    }
+
+    /// Reads a message shard, or takes its events.
+    ///
+    /// # Panics
+    /// When this is the catalog's shard.
+    pub fn with_messages<T>(&self, read: impl FnOnce(&mut Shard) -> T) -> T {
+        match &mut self.lock().machine {
+            Machine::Messages(shard) => read(shard),
+            Machine::Catalog(_) => unreachable!("shard {} carries no messages", self.shard),
+        }
+    }
+
+    /// The index of the newest applied entry, now and whenever it grows.
+    #[must_use]
+    pub fn applied_index(&self) -> watch::Receiver<u64> {
+        self.applied_index.subscribe()
+    }
+
+    /// Notifies `woken` whenever one of these queues has grown, and now and then for another, while the watch lives.
+    pub fn watch_appends(
+        &self,
+        queues: impl Iterator<Item = QueueId>,
+        woken: &Arc<Notify>,
+    ) -> AppendWatch<'_> {
+        self.appends.watch(queues, woken)
+    }
+
+    /// Waits until the entry at `index` is applied.
+    pub async fn wait_applied(&self, index: u64) {
+        // Cannot fail: the sender lives as long as `self`.
+        let _ = self.applied_index.subscribe().wait_for(|applied| *applied >= index).await;
+    }
+
+    /// Waits until a queue is open here with its settings as of this revision of the catalog, or a later one.
+    pub async fn wait_open(&self, queue: QueueId, settings_revision: u64) {
+        let mut applied = self.applied_index();
+        let is_open = |open: &Queue| !open.is_retired() && open.settings_revision() >= settings_revision;
+        while !self.with_messages(|shard| shard.queue(queue).is_some_and(is_open)) {
+            // Cannot fail: the sender lives as long as `self`.
+            let _ = applied.changed().await;
+        }
+    }
+
+    /// Waits until a queue is not open here.
+    pub async fn wait_closed(&self, queue: QueueId) {
+        let mut applied = self.applied_index();
+        while self.with_messages(|shard| shard.queue(queue).is_some()) {
+            // Cannot fail: the sender lives as long as `self`.
+            let _ = applied.changed().await;
+        }
+    }
+
+    /// Bytes of entries applied since the last checkpoint.
+    #[must_use]
+    pub fn bytes_since_checkpoint(&self) -> u64 {
+        self.lock().bytes_since_checkpoint
+    }
+
+    /// The index of the newest entry that is known to be on the disks of all replicas.
+    #[must_use]
+    pub fn replicated_index(&self) -> u64 {
+        match &self.lock().machine {
+            Machine::Catalog(catalog) => catalog.replicated_index(),
+            Machine::Messages(shard) => shard.replicated_index(),
+        }
+    }
+
+    /// The parts of these entries that some consumer group may still need. Empty for the catalog, which keeps all it
+    /// needs in its state.
+    pub(crate) fn live_parts(&self, entries: Range<u64>) -> Vec<LivePart> {
+        match &self.lock().machine {
+            Machine::Catalog(_) => Vec::new(),
+            Machine::Messages(shard) => shard.live_parts(entries),
+        }
+    }
+
+    /// How much of each of these ranges of entries some consumer group may still need. The ranges must rise.
+    pub(crate) fn live_in(&self, ranges: &[Range<u64>]) -> Vec<Live> {
+        match &self.lock().machine {
+            Machine::Catalog(_) => vec![Live::default(); ranges.len()],
+            Machine::Messages(shard) => shard.live_in(ranges),
+        }
+    }
+
+    /// The index of the first entry at or after `from` that some consumer group may still need.
+    pub(crate) fn next_live_index(&self, from: u64) -> Option<u64> {
+        match &self.lock().machine {
+            Machine::Catalog(_) => None,
+            Machine::Messages(shard) => shard.next_live_index(from),
+        }
+    }
+
+    /// How many queues [`next_live_index`](Self::next_live_index) asks.
+    pub(crate) fn queue_count(&self) -> usize {
+        match &self.lock().machine {
+            Machine::Catalog(_) => 0,
+            Machine::Messages(shard) => shard.stored_queues().size_hint().0,
+        }
+    }
+
+    pub(crate) fn applied(&self) -> (Option<EntryId>, StoredMembership) {
+        let state = self.lock();
+        (state.applied, state.membership.clone())
+    }
+
+    /// Applies a committed entry that carries commands. The state must not have seen it.
+    pub(crate) fn apply_commands(&self, entry: &Entry) -> Result<Outcomes, ApplyError> {
+        let (shard, index) = (self.shard, entry.index);
+        let decoded = codec::decode_entry(&entry.payload).map_err(|source| ApplyError::Undecodable {
+            shard,
+            index,
+            source,
+        })?;
+        let meta = decoded.head.at(index);
+        let mut state = self.lock();
+        if state.is_rebuilding {
+            self.advance(state, EntryId { term: entry.term, index });
+            return Ok(Outcomes::None);
+        }
+        let outcomes = match (&mut state.machine, &decoded.commands) {
+            (Machine::Messages(shard), Commands::Shard(commands)) => {
+                Outcomes::Shard(shard.apply(meta, commands))
+            }
+            (Machine::Catalog(catalog), Commands::Catalog(commands)) => {
+                Outcomes::Catalog(catalog.apply(meta, commands))
+            }
+            // An entry without commands suits either kind of shard.
+            (Machine::Catalog(catalog), Commands::Shard(commands)) if commands.is_empty() => {
+                Outcomes::Catalog(catalog.apply(meta, &[]))
+            }
+            _ => return Err(ApplyError::WrongKind { shard, index }),
+        };
+        self.feature_level.store(state.machine.feature_level().get(), Ordering::Release);
+        if matches!(&decoded.commands, Commands::Shard(commands) if commands.is_empty()) {
+            state.mark(index);
+        }
+        state.bytes_since_checkpoint += entry.payload.len() as u64;
+        self.advance(state, EntryId { term: entry.term, index });
+        if let (Commands::Shard(commands), Outcomes::Shard(outcomes)) = (&decoded.commands, &outcomes) {
+            self.appends.wake(commands, outcomes);
+        }
+        Ok(outcomes)
+    }
+
+    /// Notes a committed entry without commands: a leader's first entry, or a change of membership.
+    pub(crate) fn apply_consensus(&self, id: EntryId, membership: Option<Membership>) {
+        let mut state = self.lock();
+        if let Some(membership) = membership {
+            state.membership = StoredMembership::new(Some(log_id(id)), membership);
+        }
+        self.advance(state, id);
+    }
+
+    /// Takes the changes that a checkpoint must save.
+    pub(crate) fn take_changes(&self) -> Changes {
+        let mut state = self.lock();
+        state.bytes_since_checkpoint = 0;
+        let records = state.machine.take_changes();
+        let position = Position {
+            applied: state.applied,
+            membership: state.membership.membership().clone(),
+            membership_id: state.membership.log_id().as_ref().map(entry_id),
+            is_hollow: self.is_hollow(),
+            is_rebuilding: state.is_rebuilding,
+            digest: None,
+        };
+        Changes { saved_digest: state.saved_digest, marked: state.marked.take(), records, position }
+    }
+
+    fn advance(&self, mut state: MutexGuard<'_, State>, id: EntryId) {
+        assert!(
+            state.applied.is_none_or(|applied| applied.index < id.index),
+            "entry {} of shard {} applied twice, or after a later one",
+            id.index,
+            self.shard
+        );
+        state.applied = Some(id);
+        let index = state.readable_index();
+        drop(state);
+        self.applied_index.send_replace(index);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        watches::assert_none_held();
+        self.state.lock().expect("applying panicked: the state may be half changed, and the node must stop")
+    }
+}

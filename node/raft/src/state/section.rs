@@ -1,0 +1,83 @@
+//! Turns a frozen state into its section of a backup, one piece at a time.
+
+use bytes::Bytes;
+use prost::Message as _;
+use skein_node_core::broker::{Block, RecordKey};
+use skein_proto::{
+    broker::{Message, MessageBatch, ShardSummary},
+    dead_letter::HEADER_DAMAGED,
+};
+
+use super::frozen::{FrozenError, FrozenState};
+use crate::codec::PieceEncoder;
+
+/// What to do about an entry that cannot be read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Remedy {
+    /// It has been repaired.
+    ReadAgain,
+    /// It is lost. Its messages keep their offsets, and have only a header that says so.
+    Replace,
+    /// Give up and return the read error.
+    Fail,
+}
+
+/// The pieces of one shard.
+pub struct Section {
+    state: FrozenState,
+    encoder: PieceEncoder,
+    /// The last record that the encoder has; `None` before the first.
+    key: Option<RecordKey>,
+    damaged_count: u64,
+}
+
+impl Section {
+    /// Creates a section that starts at the first piece of a frozen state.
+    pub fn new(state: FrozenState) -> Self {
+        Self { encoder: PieceEncoder::new(state.shard()), state, key: None, damaged_count: 0 }
+    }
+
+    /// Returns the next piece; `None` after the last. Blocks. `remedy` gets the index of an entry that cannot be read.
+    pub fn next_piece(&mut self, remedy: &dyn Fn(u64) -> Remedy) -> Result<Option<Bytes>, FrozenError> {
+        let Self { state, encoder, key, damaged_count } = self;
+        let state = &*state;
+        if key.is_none() {
+            state.verify()?;
+        }
+        let mut next_record = || -> Result<_, FrozenError> {
+            let record = state.record_after(*key)?;
+            *key = record.as_ref().map(|(key, _)| *key).or(*key);
+            Ok(record)
+        };
+        let mut read = |block: &Block| {
+            state.body(block.index, block.span).or_else(|error| match remedy(block.index) {
+                Remedy::ReadAgain => state.body(block.index, block.span),
+                Remedy::Replace => {
+                    *damaged_count += u64::from(block.count);
+                    Ok(damaged(block.count))
+                }
+                Remedy::Fail => Err(error),
+            })
+        };
+        encoder.next_piece(&mut next_record, &mut read)
+    }
+
+    /// Returns a summary of all pieces, once the last one is made.
+    pub fn summary(&self) -> ShardSummary {
+        let totals = self.encoder.totals();
+        ShardSummary {
+            index: self.state.last().index,
+            time_ms: totals.time_ms,
+            queues: totals.queues,
+            messages: totals.messages,
+            message_bytes: totals.message_bytes,
+            damaged_messages: self.damaged_count,
+        }
+    }
+}
+
+fn damaged(count: u32) -> Bytes {
+    let headers = [(HEADER_DAMAGED.to_owned(), Bytes::from_static(b"true"))].into();
+    let messages = vec![Message { headers, ..Message::default() }; count as usize];
+    MessageBatch { messages }.encode_to_vec().into()
+}
