@@ -18,6 +18,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
+use skein_node_peer::{Connections, Identity, says_removed, says_too_old};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
     ids::NodeId,
@@ -28,7 +29,6 @@ use tokio::sync::watch;
 use crate::{
     config::Config,
     datadir::{DataDir, DataDirError, NodeIdentity},
-    peer::{Connections, Identity, says_removed, says_too_old},
 };
 
 /// The pause before asking a node again, if it did not answer or has not joined yet.

@@ -16,7 +16,9 @@ use std::{
 
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::disk;
+use skein_node_peer::Members;
 use skein_node_raft::{Scrubbing, Timers};
+pub use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 
 use self::file::{Contradiction, File};
@@ -27,8 +29,6 @@ pub use self::{
     node_config::{NodeConfig, PeerPortError, ServiceLimits},
     security::{AuthConfig, JwtConfig},
 };
-use crate::peer::Members;
-pub use crate::tls::{TlsConfig, TlsMode};
 
 /// The longest line or message that an error repeats whole.
 const QUOTED_BYTES_MAX: usize = 1_000;

@@ -13,11 +13,10 @@ mod replay;
 use bytes::Bytes;
 use prost::Message as _;
 use skein_node_core::batch::{self, Checked, MessageLimits};
+use skein_node_peer as peer;
 use skein_node_raft as raft;
 use skein_node_storage::log;
 use skein_proto::{broker::MessageBatch, ids::ShardId};
-
-use crate::peer;
 
 /// The size of the length before each part, in bytes.
 const LENGTH_BYTES: usize = 2;

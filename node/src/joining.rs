@@ -11,6 +11,8 @@ mod members;
 mod trust;
 
 use skein_node_env::Env;
+use skein_node_peer::dial_member;
+use skein_node_tls::{NodeTls, pki::JoinToken};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -25,9 +27,6 @@ use self::{
 use crate::{
     config::{Config, NodeConfig, TlsMode},
     datadir::{DataDir, DataDirError, NodeIdentity},
-    peer::dial_member,
-    pki::JoinToken,
-    tls::NodeTls,
 };
 
 /// Why a node cannot join.

@@ -111,8 +111,35 @@ pub mod node;
 pub mod offsets {
     pub use skein_node_core::offsets::{OffsetRange, OffsetRuns, OffsetSet};
 }
-pub mod peer;
-pub mod pki;
+#[doc(hidden)]
+pub mod peer {
+    pub use skein_node_peer::{
+        Connections, Dismissal, FailureDetector, Identity, IdentityCheck, Incoming, LevelSurvey, MemberList,
+        Members, NodeVersion, Peer, PeerHealth, PeerService, PeerTransport, Presence, Roster, Sightings,
+        is_host_and_port, says_removed, says_too_old,
+    };
+
+    pub mod forward {
+        pub use skein_node_peer::forward::{
+            AllocateProducerIdsRequest, AllocateProducerIdsResponse, CallHeader, CallReceiver, CallSender,
+            ChangeQueuesRequest, ChangeQueuesResponse, FRAMES_BYTES_MAX, Failure, ForwardError,
+            ForwardHandler, ForwardService, Forwarder, IncomingCall, NewQueue, NodeOverviewRequest,
+            ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse,
+            QueueToDelete, QueueUse, Received, Replies, UseQueueRequest, UseQueueResponse,
+        };
+    }
+}
+#[doc(hidden)]
+pub mod pki {
+    pub use skein_node_tls::pki::{
+        Authority, CA_DAYS, CLIENT_DAYS, Certificate, Fingerprint, Host, JoinToken, NODE_DAYS, NodeName,
+        PkiError, PrivateKey, PublicKey,
+    };
+
+    pub mod files {
+        pub use skein_node_tls::pki::files::{CA, CA_KEY, CLIENT_CA, NODE, NODE_KEY, read};
+    }
+}
 #[doc(hidden)]
 pub mod planted {
     pub use skein_node_planted::{Bug, is_planted};
@@ -161,4 +188,11 @@ pub mod telemetry {
         Counted, Histogram, Metrics, TRACES, TelemetryError, TraceId, Traces, start,
     };
 }
-pub mod tls;
+#[doc(hidden)]
+pub mod tls {
+    pub use skein_node_tls::{Caller, Expiry, NodeTls, TlsConfig, TlsError, TlsMode, client_config_builder};
+
+    pub mod pem {
+        pub use skein_node_tls::pem::{PemError, certificates, private_key};
+    }
+}

@@ -34,11 +34,13 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     watches::ReadWatch as _,
 };
+use skein_node_peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport};
 use skein_node_raft::{
     GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
     Transport,
 };
 use skein_node_storage::log::{Log, LogFailure, LogOptions, OpenError};
+use skein_node_tls::TlsError;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -54,10 +56,8 @@ use crate::{
     controller::introduce,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
-    peer::{Connections, Identity, Members, PeerHealth, PeerService, PeerTransport},
     service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog},
     shard::ShardServers,
-    tls::TlsError,
 };
 
 /// The most bytes in flight from a leader to a follower before any is on disk there: 64 requests of 1 MiB.

@@ -11,6 +11,7 @@ use std::{
 
 use serde::Deserialize;
 use skein_node_core::broker::NodeAddresses;
+use skein_node_peer::{Members, is_host_and_port};
 use skein_node_raft::Scrubbing;
 use skein_proto::{ids::NodeId, limits};
 use toml::Spanned;
@@ -23,7 +24,6 @@ use super::{
     raft::RaftFile,
     security::{AuthFile, Paths, TlsFile},
 };
-use crate::peer::{Members, is_host_and_port};
 
 /// The most shards. Each keeps a stream open to each peer, and all of them share a connection.
 const SHARDS_MAX: u32 = 256;

@@ -3,11 +3,11 @@
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use skein_node_tls::{TlsConfig, TlsMode};
 use skein_proto::ids::NodeId;
 use toml::Spanned;
 
 use super::file::{Contradiction, NODE_ID, refuse};
-use crate::tls::{TlsConfig, TlsMode};
 
 /// How a node authenticates clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]

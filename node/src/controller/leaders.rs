@@ -11,6 +11,7 @@ use std::{
 
 use skein_node_core::broker::{MemberState, Placement};
 use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
+use skein_node_peer::PeerHealth;
 use skein_node_raft::{RaftGroup, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -19,7 +20,6 @@ use skein_proto::{
 use tokio::sync::watch;
 
 use super::reachable_since::ReachableSince;
-use crate::peer::PeerHealth;
 
 /// How often to count leaders.
 const LOOK_EVERY: Duration = Duration::from_secs(1);

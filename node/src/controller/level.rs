@@ -4,10 +4,9 @@ use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{CatalogCommand, NodeCommand};
 use skein_node_env::watches::ReadWatch as _;
+use skein_node_peer::{Identity, LevelSurvey, PeerHealth};
 use skein_node_raft::{Proposed, RaftGroups};
 use tokio::sync::watch;
-
-use crate::peer::{Identity, LevelSurvey, PeerHealth};
 
 /// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

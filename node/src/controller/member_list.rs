@@ -9,11 +9,10 @@ use skein_node_core::broker::{
     AccessCommand, Catalog, CatalogCommand, ClusterNode, InvitationChange, InvitationCommand, MemberState,
     NodeCommand,
 };
+use skein_node_peer::{Connections, Identity, MemberList, Members};
 use skein_node_raft::{Proposed, RaftGroups, Transport};
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
-
-use crate::peer::{Connections, Identity, MemberList, Members};
 
 /// How often to check whether a leaving node has left, and to retry a proposal that failed.
 const LOOK_EVERY: Duration = Duration::from_millis(500);

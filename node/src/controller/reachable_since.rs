@@ -7,10 +7,9 @@ use std::{
 };
 
 use skein_node_env::{clock::Clock, tasks, watches::UpdateWatch as _};
+use skein_node_peer::PeerHealth;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
-
-use crate::peer::PeerHealth;
 
 /// A node flaps if it was reachable for less than [`SHORT_STAY`] this many times in a row. It counts again once it has
 /// stayed for longer.

@@ -11,6 +11,7 @@ use std::{
 
 use skein_node_core::broker::{ClusterNode, MemberState, Placement, place};
 use skein_node_env::watches::ReadWatch as _;
+use skein_node_peer::PeerHealth;
 use skein_node_raft::{MembershipError, RaftGroup, RaftGroups, Transport};
 use skein_proto::{
     ids::{NodeId, ShardId},
@@ -20,7 +21,6 @@ use tokio::sync::watch;
 
 use self::plan::{PlanInputs, Reason, Step};
 use super::reachable_since::ReachableSince;
-use crate::peer::PeerHealth;
 
 /// How often to look at the shards.
 const LOOK_EVERY: Duration = Duration::from_millis(250);

@@ -10,12 +10,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use skein_node_peer as peer;
 use skein_node_raft as raft;
 use skein_node_storage::log;
 use skein_proto::ids::ShardId;
 
 use super::{LENGTH_BYTES, amqp, checkpoint, entry, kafka, record, segment, snapshot};
-use crate::peer;
 
 type Target = fn(&[u8]) -> bool;
 

@@ -15,6 +15,7 @@ use skein_node_env::{
     Env,
     disk::{self, Disk},
 };
+use skein_node_tls::pki::{Certificate, Host, JoinToken, NodeName, PkiError, PrivateKey, files};
 use skein_proto::{
     ids::NodeId,
     node::{EnrollNodeRequest, EnrollNodeResponse, enrollment_client::EnrollmentClient},
@@ -29,7 +30,6 @@ use super::{
 use crate::{
     config::{NodeConfig, TlsConfig},
     datadir::DataDirError,
-    pki::{Certificate, Host, JoinToken, NodeName, PkiError, PrivateKey, files},
 };
 
 /// The record, in the data directory.

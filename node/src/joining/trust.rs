@@ -16,15 +16,15 @@ use rustls::{
     server::ParsedCertificate,
 };
 use skein_node_env::Env;
+use skein_node_peer::dial_with_config;
+use skein_node_tls::{
+    self as tls,
+    pki::{Certificate, JoinToken},
+};
 use skein_proto::node::{EnrollNodeRequest, enrollment_client::EnrollmentClient};
 use tonic::transport::Channel;
 
 use super::members::{CALL_TIMEOUT, Failure, endpoint};
-use crate::{
-    peer::dial_with_config,
-    pki::{Certificate, JoinToken},
-    tls,
-};
 
 /// Makes a call on a channel that connects only if a member of the token's cluster answers at `address`.
 pub(super) async fn call_member<T, F: Future<Output = Result<T, Failure>>>(
@@ -140,8 +140,9 @@ impl ServerCertVerifier for Verifier {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_tls::pki::{Authority, NodeName, PrivateKey};
+
     use super::*;
-    use crate::pki::{Authority, NodeName, PrivateKey};
 
     #[test]
     fn only_a_node_of_the_cluster_with_the_pinned_ca_is_trusted() {

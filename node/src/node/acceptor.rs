@@ -13,6 +13,7 @@ use skein_node_env::{
     net::{Coalescing, Listener, Socket, coalesce},
     tasks,
 };
+use skein_node_tls::{NodeTls, Protocol};
 use tokio::{
     sync::mpsc,
     time::{self, Instant},
@@ -26,7 +27,6 @@ use super::{
     opening::{Encryption, Opener},
     pending::{Pending, PendingPool},
 };
-use crate::tls::{NodeTls, Protocol};
 
 /// The pause after a connection could not be accepted, for example because the whole system has no file left.
 const ACCEPT_AGAIN_AFTER: Duration = Duration::from_millis(100);

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use skein_node_env::{clock::Clock, free_space::DiskState, tasks::TaskGroup, watches::ReadWatch as _};
+use skein_node_peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth};
 use skein_node_raft::{FastFailover, RaftGroups, Transport};
 use tokio::sync::{mpsc, watch};
 
@@ -13,7 +14,6 @@ use crate::{
         ReplicaReconciler,
     },
     datadir::NodeIdentity,
-    peer::{Connections, Dismissal, FailureDetector, Identity, PeerHealth},
 };
 
 /// The most dead nodes whose shards wait for new leaders.

@@ -9,6 +9,8 @@ use axum::{
     middleware,
     serve::IncomingStream,
 };
+use skein_node_peer::Identity;
+use skein_node_tls::NodeTls;
 use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
@@ -19,9 +21,7 @@ use crate::{
         grpc::InProcess,
         http::{Hosts, HttpApi, HttpConnection},
     },
-    peer::Identity,
     service::ServiceSlot,
-    tls::NodeTls,
 };
 
 pub(super) fn build(

@@ -9,6 +9,8 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     telemetry::Metrics,
 };
+use skein_node_peer::Identity;
+use skein_node_tls::{NodeTls, Protocol};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::transport::server::Connected as _;
@@ -26,9 +28,7 @@ use crate::{
     config::NodeConfig,
     http::{self as monitoring, HttpState},
     listener::{amqp::AmqpListener, http::HttpApi, kafka::KafkaListener},
-    peer::Identity,
     service::{ServiceSlot, listener::IncomingConnection},
-    tls::{NodeTls, Protocol},
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.

@@ -1,6 +1,7 @@
 //! Finds out which node this is when it starts: from its data directory, the cluster that it joined, or the
 //! configuration.
 
+use skein_node_peer::{Identity, Members, NodeVersion};
 use skein_node_raft::RaftGroups;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 
@@ -8,7 +9,6 @@ use crate::{
     config::{Config, NodeConfig},
     datadir::NodeIdentity,
     joining::JoinError,
-    peer::{Identity, Members, NodeVersion},
 };
 
 /// Which node this is when it starts.

@@ -4,6 +4,7 @@ use std::{io, net::SocketAddr};
 
 use bytes::{Bytes, BytesMut};
 use skein_node_env::{net::Socket, telemetry::LogLimit};
+use skein_node_tls::{self as tls, Caller, HANDSHAKE_RECORD, NodeTls, Protocol, TlsMode};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio_util::sync::CancellationToken;
 
@@ -11,7 +12,6 @@ use super::{
     handshake_queue::HandshakeQueue,
     pending::{Pending, PendingPool},
 };
-use crate::tls::{self, Caller, HANDSHAKE_RECORD, NodeTls, Protocol, TlsMode};
 
 /// The HTTP/2 client preface. The server has no timer until it has read that.
 const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";

@@ -6,6 +6,10 @@ use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Catalog, MemberState};
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit, watches::UpdateWatch as _};
+use skein_node_peer::{
+    Identity, IdentityCheck, PeerService,
+    forward::{FRAMES_BYTES_MAX, ForwardService},
+};
 use skein_proto::{
     DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
@@ -24,10 +28,6 @@ use self::gate::Gate;
 use super::acceptor::Acceptor;
 use crate::{
     listener::grpc,
-    peer::{
-        Identity, IdentityCheck, PeerService,
-        forward::{FRAMES_BYTES_MAX, ForwardService},
-    },
     service::{NodeHandles, Service, ServiceLimits, ServiceSlot},
 };
 
@@ -183,6 +183,7 @@ mod tests {
         },
         tasks,
     };
+    use skein_node_peer::{Members, NodeVersion, dial};
     use skein_proto::{
         features::FeatureLevel,
         ids::NodeId,
@@ -192,12 +193,9 @@ mod tests {
     use tonic::{Request, body::Body, codegen::http, transport::Endpoint};
 
     use super::*;
-    use crate::{
-        node::{
-            acceptor::{ListenerKind, PendingLimits},
-            connection_limit::{ConnectionLimit, Slots},
-        },
-        peer::{Members, NodeVersion, dial},
+    use crate::node::{
+        acceptor::{ListenerKind, PendingLimits},
+        connection_limit::{ConnectionLimit, Slots},
     };
 
     #[tokio::test]

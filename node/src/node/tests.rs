@@ -9,6 +9,7 @@ use skein_node_env::{
     net::{Network, memory::MemoryNetwork},
     random::Random,
 };
+use skein_node_peer::dial;
 use skein_proto::broker::{
     CreateQueueRequest, GetClusterRequest, Message, MessageBatch, ReceiveRequest, SendRequest,
     broker_client::BrokerClient, cluster_client::ClusterClient, queues_client::QueuesClient,
@@ -20,7 +21,6 @@ use tonic::{
 };
 
 use super::*;
-use crate::peer::dial;
 
 /// A condition that has not come true by then never will.
 const LIMIT: Duration = Duration::from_secs(60);

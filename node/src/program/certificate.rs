@@ -9,10 +9,10 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use skein_node_env::Env;
+use skein_node_tls::pki::{self, Authority, Certificate, Host, NodeName, PrivateKey, files};
 use skein_proto::ids::NodeId;
 
 use super::credentials::{cluster_name, make_dir, write_secret, write_text};
-use crate::pki::{self, Authority, Certificate, Host, NodeName, PrivateKey, files};
 
 /// What `skein-node certificate` takes.
 #[derive(clap::Args)]

@@ -5,9 +5,8 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use serde::Serialize;
 use skein_node_env::{Env, disk};
+use skein_node_tls::pki::{self, Authority, Host, NodeName, PrivateKey, files};
 use skein_proto::ids::NodeId;
-
-use crate::pki::{self, Authority, Host, NodeName, PrivateKey, files};
 
 /// The first user.
 pub(super) const ADMIN: &str = "admin";

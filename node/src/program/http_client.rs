@@ -17,9 +17,8 @@ use hyper_util::{
 };
 use rustls::ClientConfig;
 use skein_node_env::net::{Network as _, Socket, Tcp};
+use skein_node_tls as tls;
 use tonic::codegen::Service;
-
-use crate::tls;
 
 /// Callers have a timeout for their whole request, too.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,13 +13,13 @@ use std::{
 
 use anyhow::{Context as _, bail};
 use skein_node_env::Env;
+use skein_node_tls::pki;
 
 use self::plan::Plan;
 pub(super) use self::plan::listen_ip;
 use super::credentials::{
     self, AdminLogin, CLUSTER_FILE, ClusterFile, Credentials, NodeEntry, cluster_name, shell_word, write_text,
 };
-use crate::pki;
 
 /// The directory that all nodes share, with `--shared`.
 const SHARED_DIR: &str = "shared";

@@ -11,16 +11,13 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use skein_node_env::Env;
+use skein_node_tls::pki::{Host, JoinToken};
 
 use super::{
     credentials::write_text,
     init::{AMQP_PORT, KAFKA_PORT, listen_ip},
 };
-use crate::{
-    config::NodeConfig,
-    datadir::DataDir,
-    pki::{Host, JoinToken},
-};
+use crate::{config::NodeConfig, datadir::DataDir};
 
 /// The configuration, in the data directory.
 const CONFIG_FILE: &str = "node.toml";

@@ -6,15 +6,13 @@ use std::{
 };
 
 use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
+use skein_node_peer::{Connections, LevelSurvey, PeerHealth};
 use skein_node_raft::{RaftGroups, Transport};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
 use super::{Admission, RoutingTables};
-use crate::{
-    peer::{Connections, LevelSurvey, PeerHealth},
-    shard::ShardServers,
-};
+use crate::shard::ShardServers;
 
 /// Descriptions of the replica changes in progress, per shard.
 pub type Activities = BTreeMap<ShardId, String>;

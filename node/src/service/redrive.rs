@@ -10,6 +10,7 @@ mod round;
 use std::{collections::BTreeMap, time::Duration};
 
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
 use skein_proto::{
     dead_letter::REASONS,
     names,
@@ -26,7 +27,6 @@ use super::{
     quota::Quotas,
     resolver::Resolver,
 };
-use crate::peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
 
 /// The most messages that one call moves.
 const MESSAGES_MAX: u32 = 1_000;

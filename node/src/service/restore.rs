@@ -12,6 +12,7 @@ use skein_node_core::broker::{
     BackupPiece, Catalog, CatalogCommand, RestoreHead, RestoreStage, RestoreStep, restored_shard,
 };
 use skein_node_env::{tasks, tasks::boxed};
+use skein_node_peer::forward::ProposeRestoreResponse;
 use skein_node_raft::Proposed;
 use skein_proto::{
     features::FeatureLevel,
@@ -32,7 +33,6 @@ use super::{
     errors,
     resolver::{QueueRef, Resolver},
 };
-use crate::peer::forward::ProposeRestoreResponse;
 
 /// The most sections that a restore is told of: more than a cluster has shards.
 const SECTIONS_MAX: usize = 4_096;

@@ -3,6 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::{PeerHealth, forward::Forwarder};
 use skein_node_raft::RaftGroups;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::{sync::watch, time};
@@ -14,7 +15,6 @@ use super::{
     resolver::{QueueRef, Resolver},
     shards::LocalShards,
 };
-use crate::peer::{PeerHealth, forward::Forwarder};
 
 /// How long a call waits for a shard to have a leader: longer than a failover takes. An election that relies on timers
 /// may take longer, but a refusal is better than silence, and clients retry.

@@ -3,6 +3,7 @@
 use bytes::{BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, Full};
 use skein_node_env::net::ConnectionInfo;
+use skein_node_peer::Identity;
 use skein_proto::{ASKED_NODE_METADATA, REASON_TRAILER, node::Reason};
 use tokio::sync::watch;
 use tonic::{
@@ -16,10 +17,7 @@ use tonic::{
 };
 
 use super::{SameCluster, delivery_body::PREFIX_BYTES, login::authenticate};
-use crate::{
-    peer::Identity,
-    service::{Error, ErrorKind, RequestContext, ServiceSlot},
-};
+use crate::service::{Error, ErrorKind, RequestContext, ServiceSlot};
 
 /// The node's services for clients.
 pub struct InProcess {

@@ -2,16 +2,14 @@
 
 use futures::FutureExt as _;
 use skein_node_env::net::{Network, Tcp, memory::MemoryNetwork};
+use skein_node_tls::{
+    HANDSHAKE_RECORD,
+    testing::{Files, IssuedCertificate},
+};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
-use crate::{
-    node::{connection::PENDING_BYTES_MAX, connection_limit::ConnectionLimit},
-    tls::{
-        HANDSHAKE_RECORD,
-        testing::{Files, IssuedCertificate},
-    },
-};
+use crate::node::{connection::PENDING_BYTES_MAX, connection_limit::ConnectionLimit};
 
 const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 

@@ -12,6 +12,7 @@ use futures::{
 };
 use http_body_util::Limited;
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit};
+use skein_node_tls::Caller;
 use skein_proto::REASON_TRAILER;
 use tonic::{
     Code, Status,
@@ -26,10 +27,7 @@ use tonic::{
 };
 
 use super::{IdentityCheck, Reason};
-use crate::{
-    node::{connection::ConnectionContext, connection_limit::PendingCall, opening::Encryption},
-    tls::Caller,
-};
+use crate::node::{connection::ConnectionContext, connection_limit::PendingCall, opening::Encryption};
 
 /// How the paths of the peer services begin, and those of the services for clients.
 const PEER_SERVICE: &str = "/skein.peer.v1.";

@@ -8,10 +8,11 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_tls::pki::Host;
 use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX};
 
 use super::{AMQP_PORT, GRPC_PORT, InitOptions, KAFKA_PORT};
-use crate::{config::NodeConfig, pki::Host, program::credentials::sections};
+use crate::{config::NodeConfig, program::credentials::sections};
 
 /// Stands for each node's id.
 const NODE_ID: &str = "{node_id}";

@@ -4,14 +4,16 @@ use std::{io, path::Path};
 
 use anyhow::Context as _;
 use skein_node_env::Env;
+use skein_node_tls::{
+    NodeTls, TlsConfig,
+    pki::{self, Authority, Certificate, JoinToken},
+};
 
 use crate::{
     auth::{Authenticator, recovery},
     config::{AuthConfig, NodeConfig},
     datadir::{DataDirError, NodeIdentity},
     joining,
-    pki::{self, Authority, Certificate, JoinToken},
-    tls::{NodeTls, TlsConfig},
 };
 
 #[expect(clippy::print_stdout, reason = "this is what the program is asked to show")]

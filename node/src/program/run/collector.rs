@@ -7,8 +7,7 @@ use axum::http::{HeaderMap, HeaderName, HeaderValue, Uri};
 use percent_encoding::percent_decode_str;
 use rustls::{ClientConfig, RootCertStore};
 use skein_node_env::{clock::Clock, disk};
-
-use crate::tls::{self, pem};
+use skein_node_tls::{self as tls, pem};
 
 /// The only encoding and transport that is spoken, and OpenTelemetry's default.
 const PROTOCOL: &str = "http/protobuf";

@@ -10,6 +10,7 @@ use std::{path::PathBuf, sync::Arc};
 
 use skein_node_core::broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User};
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
 use skein_proto::{
     features::FeatureLevel,
     names::DEFAULT_NAMESPACE,
@@ -33,7 +34,6 @@ use self::{reconciler::AccessReconciler, writer::AccessWriter};
 use crate::{
     auth::{self, Passwords},
     config::AuthConfig,
-    peer::forward::{ProposeAccessRequest, ProposeAccessResponse},
     service::{
         Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
     },

@@ -22,6 +22,9 @@ use skein_node_core::broker::{
     Catalog, CatalogCommand, QueueDeclaration, QueueType, Settings, TopologyCommand,
 };
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{
+    ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
+};
 use skein_proto::{
     names,
     node::{
@@ -40,15 +43,10 @@ pub(super) use self::{
     queue_arguments::{check_policy_value, type_of},
 };
 use super::{ScratchCatalog, arguments, policies, queues::known_parts, retry};
-use crate::{
-    peer::forward::{
-        ChangeQueuesRequest, ChangeQueuesResponse, QueueToDelete, QueueUse, UseQueueRequest, UseQueueResponse,
-    },
-    service::{
-        Error, NodeHandles, RequestContext, Service, errors,
-        resolver::{self, QueueRef, Resolver},
-        router::Router,
-    },
+use crate::service::{
+    Error, NodeHandles, RequestContext, Service, errors,
+    resolver::{self, QueueRef, Resolver},
+    router::Router,
 };
 
 /// The calls on declared queues.

@@ -7,6 +7,8 @@ use std::sync::Arc;
 
 use skein_node_core::broker::{InvitationOutcome, MemberState, NodeAddresses, NodeOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest};
+use skein_node_tls::pki::{self, Authority, Host, NodeName, PkiError, SigningRequest};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::NODE_TEXT_BYTES_MAX,
@@ -21,8 +23,6 @@ use super::{
 };
 use crate::{
     config::AuthConfig,
-    peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest},
-    pki::{self, Authority, Host, NodeName, PkiError, SigningRequest},
     service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, router::Router},
 };
 

@@ -8,6 +8,8 @@ use skein_node_core::broker::{
     NodeOutcome,
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse};
+use skein_node_tls::pki::{Certificate, JoinToken, PkiError};
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -22,8 +24,6 @@ use tokio::time;
 use super::{catalog_writer::CatalogWriter, nodes, tls_files};
 use crate::{
     config::TlsMode,
-    peer::forward::{RecordEnrollmentRequest, RecordEnrollmentResponse},
-    pki::{Certificate, JoinToken, PkiError},
     service::{Error, ErrorKind, NodeHandles, RequestContext, errors, resolver::Resolver, router::Router},
 };
 

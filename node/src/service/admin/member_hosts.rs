@@ -8,13 +8,11 @@ use std::{
 
 use futures::future;
 use skein_node_env::watches::ReadWatch as _;
+use skein_node_tls::pki::{Certificate, Host};
 use skein_proto::{ids::NodeId, node::Reason};
 
 use super::tls_files;
-use crate::{
-    pki::{Certificate, Host},
-    service::{Error, ErrorKind, NodeHandles, errors},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, errors};
 
 /// The most hosts that a node may ask for: those for peers, HTTP, gRPC clients and Kafka clients.
 const HOSTS_MAX: usize = 4;

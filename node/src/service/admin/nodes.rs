@@ -7,6 +7,7 @@ use skein_node_core::broker::{
     AccessOutcome, CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
 };
 use skein_node_env::tasks::boxed;
+use skein_node_peer::is_host_and_port;
 use skein_proto::{
     features::FeatureLevel,
     ids::NodeId,
@@ -19,10 +20,7 @@ use skein_proto::{
 };
 
 use super::{catalog_writer::CatalogWriter, invitations};
-use crate::{
-    peer::is_host_and_port,
-    service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router};
 
 /// How long a node that joins may take to accept a connection. It is up already, since it sent the call.
 const REACHED_WITHIN: Duration = Duration::from_secs(2);

@@ -5,6 +5,7 @@ mod sample;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_peer::forward::NodeOverviewRequest;
 use skein_proto::{
     ids::NodeId,
     node::{GetOverviewRequest, GetOverviewResponse},
@@ -13,13 +14,10 @@ use tokio::sync::Mutex;
 
 use self::sample::{Sample, add_overview};
 use super::every_node::ask_others;
-use crate::{
-    peer::forward::NodeOverviewRequest,
-    service::{
-        Error, NodeHandles, Principal, RequestContext,
-        guard::{Action, Rights},
-        router::Router,
-    },
+use crate::service::{
+    Error, NodeHandles, Principal, RequestContext,
+    guard::{Action, Rights},
+    router::Router,
 };
 
 /// How long a sample is used. However many callers there are, a node looks at its queues no more often than this.

@@ -8,6 +8,7 @@ use std::{
 
 use futures::future;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_tls::NodeTls;
 use skein_proto::{
     features::FeatureLevel,
     ids::{NodeId, ShardId},
@@ -19,7 +20,6 @@ use crate::{
     auth::Authenticator,
     config::{AuthConfig, TlsMode},
     service::{Error, NodeHandles, Origin, RequestContext, router::Router},
-    tls::NodeTls,
 };
 
 /// How long to wait for another node's warnings. `skein cluster status` waits for them, also while a node freezes.

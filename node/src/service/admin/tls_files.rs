@@ -3,14 +3,12 @@
 use std::{io, path::Path};
 
 use skein_node_env::Env;
+use skein_node_peer::forward::CheckCaKeyRequest;
+use skein_node_tls::pki::{self, Authority, Certificate};
 use skein_proto::{ids::NodeId, node::Reason};
 
 use super::every_node::ask_others;
-use crate::{
-    peer::forward::CheckCaKeyRequest,
-    pki::{self, Authority, Certificate},
-    service::{Error, ErrorKind, NodeHandles, RequestContext, router::Router},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, RequestContext, router::Router};
 
 /// Which nodes can sign certificates, by id.
 #[derive(Debug, Default)]

@@ -2,14 +2,12 @@
 //! purges and deletions free space.
 
 use skein_node_env::{free_space::DiskState, watches::ReadWatch as _};
+use skein_node_peer::PeerHealth;
 use skein_node_raft::RaftGroup;
 use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
-use crate::{
-    peer::PeerHealth,
-    service::{Error, NodeHandles, errors},
-};
+use crate::service::{Error, NodeHandles, errors};
 
 /// There is too little free space to store another publish.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -1,12 +1,11 @@
 //! The calls that can be forwarded, under the names that they have on the wire.
 
 use prost::Message;
-use skein_proto::node;
-
-use crate::peer::forward::{
+use skein_node_peer::forward::{
     CheckCaKeyRequest, CheckCaKeyResponse, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse,
     RecordEnrollmentRequest, RecordEnrollmentResponse, SendToGroupRequest,
 };
+use skein_proto::node;
 
 pub(crate) const PUBLISH: &str = "Broker/Publish";
 pub(crate) const PUBLISH_SHARES: &str = "Topics/PublishShares";

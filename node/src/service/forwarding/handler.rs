@@ -4,23 +4,20 @@ use bytes::Bytes;
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use prost::Message;
 use skein_node_env::tasks;
+use skein_node_peer::forward::{
+    AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest, CheckCaKeyRequest,
+    ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
+    RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
+};
 use skein_proto::node::{
     self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
 };
 use tokio_util::sync::CancellationToken;
 
 use super::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD};
-use crate::{
-    peer::forward::{
-        AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest,
-        CheckCaKeyRequest, ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest,
-        ProposeRestoreRequest, RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest,
-        UseQueueRequest,
-    },
-    service::{
-        Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service,
-        ServiceSlot, errors,
-    },
+use crate::service::{
+    Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service, ServiceSlot,
+    errors,
 };
 
 impl ForwardHandler for ServiceSlot {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use prost::Message;
+use skein_node_peer::forward::{CallHeader, Failure, ForwardError, Forwarder, Received, Replies};
 use skein_proto::{
     ids::{NodeId, ShardId},
     node::{Reason, SendRequest, SendResponse},
@@ -12,11 +13,8 @@ use skein_proto::{
 use tokio::time::Instant;
 
 use super::Call;
-use crate::{
-    peer::forward::{CallHeader, Failure, ForwardError, Forwarder, Received, Replies},
-    service::{
-        Charged, DeliveryBudget, Error, ErrorKind, Principal, RequestContext, Requests, Responses, errors,
-    },
+use crate::service::{
+    Charged, DeliveryBudget, Error, ErrorKind, Principal, RequestContext, Requests, Responses, errors,
 };
 
 /// One shard on another node.

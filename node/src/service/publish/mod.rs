@@ -16,6 +16,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{PublishSharesRequest, SendToGroupRequest};
 use skein_proto::{
     features::FeatureLevel,
     limits, names,
@@ -49,7 +50,6 @@ use super::{
     resolver::{QueueRef, Resolver},
     router::{Route, Router},
 };
-use crate::peer::forward::{PublishSharesRequest, SendToGroupRequest};
 
 /// The calls of publishers. Cheap to clone.
 #[derive(Clone)]

@@ -14,6 +14,7 @@ use skein_node_core::{
     offsets::{OffsetRange, OffsetSet},
 };
 use skein_node_env::tasks;
+use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
 use skein_proto::{
     broker::Message,
     features::FeatureLevel,
@@ -28,7 +29,6 @@ use tokio::{
 
 use super::{interrupted, letter, saturated};
 use crate::{
-    peer::forward::{RedriveRoundRequest, RedriveRoundResponse},
     service::{
         Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,
         forwarding::Call,

@@ -1,15 +1,13 @@
 //! Gets a step of a restore to the leader of its shard, and turns the outcome into an answer.
 
 use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
+use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
 use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::{ids::ShardId, node::Reason};
 
-use crate::{
-    peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse},
-    service::{
-        Error, ErrorKind, RequestContext, Service, admin::retry::across_leaders, admission::DiskWatermark,
-        errors, forwarding::Call, shards::LocalShards,
-    },
+use crate::service::{
+    Error, ErrorKind, RequestContext, Service, admin::retry::across_leaders, admission::DiskWatermark,
+    errors, forwarding::Call, shards::LocalShards,
 };
 
 impl Call for ProposeRestoreRequest {

@@ -4,16 +4,14 @@ use std::sync::Arc;
 
 use skein_node_core::broker::{Access, AccessCommand, CatalogCommand, CatalogOutcome, User};
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
 use skein_node_raft::codec;
 use skein_proto::features::FeatureLevel;
 
 use super::refusals::{self, Subject};
-use crate::{
-    peer::forward::{ProposeAccessRequest, ProposeAccessResponse},
-    service::{
-        Error, ErrorKind, NodeHandles, RequestContext, admin::catalog_writer::CatalogWriter, errors,
-        forwarding::Call, resolver::Resolver, router::Router,
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, RequestContext, admin::catalog_writer::CatalogWriter, errors,
+    forwarding::Call, resolver::Resolver, router::Router,
 };
 
 /// Reads and changes the catalog's users and namespaces. Cheap to clone.

@@ -7,20 +7,18 @@ use skein_node_core::broker::{
     CatalogCommand, CatalogOutcome, ConnectionId, QueueDeclaration, Settings, TopologyCommand,
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete};
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time;
 
 use super::{effective, locality::Locality, queue_arguments::type_of, refusals};
-use crate::{
-    peer::forward::{ChangeQueuesRequest, ChangeQueuesResponse, NewQueue, QueueToDelete},
-    service::{
-        Error, ErrorKind, NodeHandles, Principal, RequestContext,
-        admin::{access, arguments, catalog_writer::CatalogWriter, policies::Matcher, queues::known_parts},
-        errors,
-        forwarding::Call,
-        resolver::{QueueRef, Resolver},
-        router::Router,
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, Principal, RequestContext,
+    admin::{access, arguments, catalog_writer::CatalogWriter, policies::Matcher, queues::known_parts},
+    errors,
+    forwarding::Call,
+    resolver::{QueueRef, Resolver},
+    router::Router,
 };
 
 /// The most queues that one call deletes.

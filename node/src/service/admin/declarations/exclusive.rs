@@ -15,6 +15,10 @@ use skein_node_env::{
     tasks::boxed,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
+use skein_node_peer::{
+    PeerHealth,
+    forward::{QueueToDelete, QueueUse},
+};
 use skein_proto::ids::{NodeId, QueueId};
 use tokio::time::{self, Instant};
 
@@ -24,13 +28,7 @@ use super::{
     refusals,
     shard_calls::{ShardCalls, request},
 };
-use crate::{
-    peer::{
-        PeerHealth,
-        forward::{QueueToDelete, QueueUse},
-    },
-    service::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef},
-};
+use crate::service::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef};
 
 /// How long a node may be silent before its queues are deleted. A node that is cut off closes its connections earlier.
 const SILENCE_MAX: Duration = Duration::from_secs(30);

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use skein_node_core::broker::{Command, Outcome, Position, Queue};
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{QueueUse, UseQueueRequest, UseQueueResponse};
 use skein_proto::{
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
@@ -13,7 +14,6 @@ use tokio::time;
 
 use super::refusals;
 use crate::{
-    peer::forward::{QueueUse, UseQueueRequest, UseQueueResponse},
     service::{
         Error, ErrorKind, NodeHandles, RequestContext, errors,
         forwarding::Call,

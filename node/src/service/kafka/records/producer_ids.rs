@@ -4,6 +4,7 @@ use std::{ops::Range, time::Duration};
 
 use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
 use skein_node_env::tasks::boxed;
+use skein_node_peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse};
 use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::features::FeatureLevel;
 use tokio::{
@@ -11,9 +12,8 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{
-    peer::forward::{AllocateProducerIdsRequest, AllocateProducerIdsResponse},
-    service::{Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need},
+use crate::service::{
+    Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need,
 };
 
 /// How many ids a node takes at once, for one entry of the catalog.

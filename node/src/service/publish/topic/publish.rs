@@ -7,6 +7,7 @@ use futures::{FutureExt as _, StreamExt as _, future};
 use sha2::{Digest as _, Sha256};
 use skein_node_core::batch::{self, Checked, Fields, MessageLimits};
 use skein_node_env::tasks;
+use skein_node_peer::forward::PublishSharesRequest;
 use skein_proto::{
     ids::{ProducerId, QueueId, ShardId},
     limits,
@@ -27,18 +28,15 @@ use super::{
     target::{ConfirmFuture, Connector},
     unconfirmed::ConfirmedCount,
 };
-use crate::{
-    peer::forward::PublishSharesRequest,
-    service::{
-        Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
-        partition::EXPANSIONS_MAX,
-        publish::{
-            queue_writer::{self, QueueWriter},
-            session::{self, Confirms},
-        },
-        resolver::Resolver,
-        router::{Route, Router},
+use crate::service::{
+    Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
+    partition::EXPANSIONS_MAX,
+    publish::{
+        queue_writer::{self, QueueWriter},
+        session::{self, Confirms},
     },
+    resolver::Resolver,
+    router::{Route, Router},
 };
 
 /// Publishes to topics. Any node can do so.

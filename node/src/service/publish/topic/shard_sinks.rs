@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, sync::Arc};
 
 use futures::future;
+use skein_node_peer::forward::{PublishSharesRequest, QueueShare};
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{
@@ -11,11 +12,8 @@ use super::{
     target::{ConfirmFuture, Connector, Upstream},
     unconfirmed::{ConfirmedCount, UnconfirmedBatches},
 };
-use crate::{
-    peer::forward::{PublishSharesRequest, QueueShare},
-    service::{
-        Error, ErrorKind, NodeHandles, forwarding::PUBLISH_SHARES, publish::queue_writer, router::Route,
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, forwarding::PUBLISH_SHARES, publish::queue_writer, router::Route,
 };
 
 /// The most bytes of shares per request, unless a single share is larger: the target size of a log entry. Fan-out to

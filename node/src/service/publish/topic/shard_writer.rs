@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream};
 use skein_node_env::tasks;
+use skein_node_peer::forward::{PublishSharesRequest, QueueShare};
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
 use skein_proto::{
     ids::{QueueId, ShardId},
@@ -14,14 +15,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::target::{ConfirmFuture, is_not_found};
-use crate::{
-    peer::forward::{PublishSharesRequest, QueueShare},
-    service::{
-        Error, ErrorKind, NodeHandles, Requests, Responses, errors,
-        partition::retry_while_count_pending,
-        publish::queue_writer::{self, QueueWriter, Source, Submission},
-        resolver::{QueueRef, Resolver},
-    },
+use crate::service::{
+    Error, ErrorKind, NodeHandles, Requests, Responses, errors,
+    partition::retry_while_count_pending,
+    publish::queue_writer::{self, QueueWriter, Source, Submission},
+    resolver::{QueueRef, Resolver},
 };
 
 /// The most queues that a writer remembers as open. Beyond that some were unbound, and it forgets them all.

@@ -29,7 +29,7 @@ use super::{
     legacy,
     link::{CallReceiver, CallSender, Link, Role},
 };
-use crate::peer::Connections;
+use crate::Connections;
 
 /// How long a leader may take to accept a link.
 const CONNECT_WAIT_MAX: Duration = Duration::from_secs(3);

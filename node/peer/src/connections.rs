@@ -10,6 +10,7 @@ use std::{
 
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{Env, telemetry::LogLimit, watches::ReadWatch as _};
+use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::{
     ids::NodeId,
     limits::{CONNECTION_WINDOW_BYTES, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
@@ -23,7 +24,6 @@ use tonic::{
 };
 
 use super::{Identity, dial::Dialer, identity_check::IdentityStamp, probe};
-use crate::tls::{self, NodeTls};
 
 /// A peer that does not accept a connection within this time is down, or might as well be.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);

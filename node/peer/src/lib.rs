@@ -8,7 +8,7 @@ mod convert;
 mod dial;
 mod failure_detector;
 pub mod forward;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod fuzz;
 mod heartbeats;
 mod identity_check;
@@ -22,7 +22,7 @@ mod transport;
 mod versions;
 
 pub use connections::{Connections, Members, Peer, is_host_and_port};
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub use dial::dial;
 pub use dial::{dial_member, dial_with_config};
 pub use failure_detector::{Dismissal, FailureDetector, PeerHealth};

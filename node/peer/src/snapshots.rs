@@ -117,7 +117,7 @@ fn records_checksum(records: &[peer::SnapshotRecord]) -> u32 {
 }
 
 /// Sets the checksum that a piece should have.
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub(super) fn reseal(piece: &mut peer::SnapshotPiece) {
     use peer::snapshot_piece::Piece as Proto;
     match &mut piece.piece {

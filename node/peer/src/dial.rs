@@ -14,14 +14,13 @@ use skein_node_env::{
     net::{Coalescing, Network, Socket, coalesce},
     telemetry::LogLimit,
 };
+use skein_node_tls::{self as tls, NodeTls};
 use skein_proto::ids::NodeId;
 use tokio::time;
 use tonic::{
     codegen::Service,
     transport::{Channel, Endpoint, Uri},
 };
-
-use crate::tls::{self, NodeTls};
 
 /// As long as keepalive takes to close a connection in plain text. A frozen node accepts connections and makes no
 /// handshake: the failure detector, which waits less, must see that as silence and not as a refusal.
@@ -53,7 +52,7 @@ pub fn dial_with_config(
 }
 
 /// Like [`dial_member`], in plain text.
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub fn dial(network: &Arc<dyn Network>, endpoint: &Endpoint, connect_timeout: Duration) -> Channel {
     dial_member(network, endpoint, connect_timeout, None)
 }
@@ -133,6 +132,10 @@ impl Service<Uri> for Dialer {
 #[cfg(test)]
 mod tests {
     use skein_node_env::net::memory::MemoryNetwork;
+    use skein_node_tls::{
+        Protocol,
+        testing::{Files, IssuedCertificate},
+    };
     use skein_proto::{
         peer::{HelloRequest, peer_client::PeerClient},
         status::was_never_sent,
@@ -140,10 +143,6 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::tls::{
-        Protocol,
-        testing::{Files, IssuedCertificate},
-    };
 
     const TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -7,10 +7,11 @@ mod config;
 mod credentials;
 mod files;
 pub mod pem;
+pub mod pki;
 mod read_ahead;
 mod reload;
 mod stream;
-#[cfg(any(test, feature = "fuzzing"))]
+#[cfg(any(test, feature = "testing"))]
 pub mod testing;
 #[cfg(test)]
 mod tests;
