@@ -3,18 +3,16 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use skein_node_shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 use skein_proto::ids::QueueId;
 
+use crate::service::{Service, ServiceLimits};
 pub use crate::{
     listener::grpc::{BrokerService, ClusterService, QueuesService, TopicsService},
     service::{
         Activities, Admission, GroupStats as GroupFigures, NodeHandles as Api, QueueStats as QueueFigures,
         RoutingTables, ServiceSlot as ApiSlot, UNROUTED, WriteBacklog as Unwritten,
     },
-};
-use crate::{
-    service::{Service, ServiceLimits},
-    shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError},
 };
 
 /// Makes the calls of shards. [`Service`] does that by itself.

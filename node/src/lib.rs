@@ -177,7 +177,22 @@ pub mod random {
     pub use skein_node_env::random::{Random, random_name, random_u64};
 }
 pub mod service;
-pub mod shard;
+#[doc(hidden)]
+pub mod shard {
+    pub use skein_node_shard::{
+        Bodies, BodyError, BodyReader, ConsumerOptions, DeadLetterBatch, DeliveryHandle, FilterPredicate,
+        GroupConsumer, GroupCounts, GroupUpdate, GroupUpdates, InternalClient, InternalClientError,
+        JoinError, JoinMode, LeaseToken, MalformedToken, NewsReader, Outbox, OutboxItem, ReadyCounts,
+        ReadyError, Resumed, RetireIf, SettleError, SettleItem, SettleKind, ShardServer, ShardServers,
+        SubscribeError, Subscription, Unsettled, raise_of,
+    };
+
+    pub mod dead_letters {
+        pub use skein_node_shard::dead_letters::{
+            Courier, CourierError, DEAD_LETTER_BYTES_MAX, Fate, Letters, RoutedLetters, Wants,
+        };
+    }
+}
 #[doc(hidden)]
 pub mod tasks {
     pub use skein_node_env::tasks::{TaskGroup, spawn, spawn_blocking, spawn_thread};

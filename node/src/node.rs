@@ -39,6 +39,7 @@ use skein_node_raft::{
     GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
     Transport,
 };
+use skein_node_shard::ShardServers;
 use skein_node_storage::log::{Log, LogFailure, LogOptions, OpenError};
 use skein_node_tls::TlsError;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
@@ -57,7 +58,6 @@ use crate::{
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
     service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog},
-    shard::ShardServers,
 };
 
 /// The most bytes in flight from a leader to a follower before any is on disk there: 64 requests of 1 MiB.

@@ -17,10 +17,9 @@ use futures::{
 use skein_node_core::broker::{CatalogQueue, Command, Outcome, Queue, Settings};
 use skein_node_env::{clock::Clock, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup, RaftGroups};
+use skein_node_shard::raise_of;
 use skein_proto::ids::{QueueId, ShardId};
 use tokio_stream::wrappers::WatchStream;
-
-use crate::shard::raise_of;
 
 /// The pause after a proposal failed, for leadership to settle. Also how soon the settings follow that were changed
 /// while their queue was retired, once the queue is kept after all.

@@ -3,6 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_env::{tasks::TaskGroup, telemetry::Metrics};
+use skein_node_shard::InternalClient;
 use skein_node_storage::log::Log;
 use skein_proto::ids::NodeId;
 use tonic_health::server::HealthReporter;
@@ -14,7 +15,6 @@ use crate::{
     datadir::NodeIdentity,
     http::HttpState,
     service::{NodeHandles, Service, ServiceSlot},
-    shard::InternalClient,
 };
 
 /// How long a new cluster waits for its first administrator before it answers clients all the same.

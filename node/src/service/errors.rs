@@ -9,6 +9,7 @@ use skein_node_core::{
     dispatch::{AddConsumerError, Refusal},
 };
 use skein_node_raft::{ProposeError, TransferError};
+use skein_node_shard::{BodyError, JoinError, MalformedToken, SettleError, SubscribeError};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits::{NAME_BYTES_MAX, is_valid_name},
@@ -20,7 +21,6 @@ use super::{
     Error, ErrorKind,
     admission::{DiskFull, OverBudget},
 };
-use crate::shard::{BodyError, JoinError, MalformedToken, SettleError, SubscribeError};
 
 /// How much of an invalid name is quoted. Escaped, a character takes up to ten bytes.
 const SHOWN_CHARS_MAX: usize = 32;

@@ -8,11 +8,11 @@ use std::{
 use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
 use skein_node_peer::{Connections, LevelSurvey, PeerHealth};
 use skein_node_raft::{RaftGroups, Transport};
+use skein_node_shard::ShardServers;
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::sync::watch;
 
 use super::{Admission, RoutingTables};
-use crate::shard::ShardServers;
 
 /// Descriptions of the replica changes in progress, per shard.
 pub type Activities = BTreeMap<ShardId, String>;

@@ -7,6 +7,10 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use skein_node_core::batch::{self, Fields};
+use skein_node_shard::{
+    DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
+    dead_letters::{Fate, RoutedLetters},
+};
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     node::{DeleteQueueRequest, Routed, SendRequest},
@@ -17,10 +21,6 @@ use super::{
     Error, PublishService, RequestContext, Service,
     filter::{self, Filter},
     resolver::Resolver,
-};
-use crate::shard::{
-    DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
-    dead_letters::{Fate, RoutedLetters},
 };
 
 /// The most messages on their way to partitions at once.

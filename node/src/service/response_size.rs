@@ -4,9 +4,8 @@
 use bytes::Bytes;
 use prost::Message;
 use skein_node_core::batch;
+use skein_node_shard::dead_letters::DEAD_LETTER_BYTES_MAX;
 use skein_proto::{ids::Offset, limits, node::Queue};
-
-use crate::shard::dead_letters::DEAD_LETTER_BYTES_MAX;
 
 /// The most bytes of an answer's items. The rest is room for its other fields, and for the partition that a forwarding
 /// node adds to each of up to 10,000 received messages.

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use skein_node_core::broker::{Command, Outcome, Queue, Settings};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_raft::{CommandOutcome, Proposed, RaftGroup, RaftGroups};
+use skein_node_shard::{DeliveryHandle, ShardServer, ShardServers};
 use skein_proto::ids::{GroupId, NodeId, ShardId};
 
 use super::{
@@ -12,7 +13,6 @@ use super::{
     resolver::{self, QueueRef},
     router::LEADER_WAIT_MAX,
 };
-use crate::shard::{DeliveryHandle, ShardServer, ShardServers};
 
 /// The shards on this node. Cheap to clone.
 #[derive(Clone)]

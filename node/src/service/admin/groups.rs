@@ -8,6 +8,7 @@ use skein_node_core::{
     offsets::OffsetRange,
 };
 use skein_node_env::{clock::Clock, tasks::boxed};
+use skein_node_shard::Inspection;
 use skein_proto::{
     ids::Offset,
     node::{
@@ -19,16 +20,13 @@ use skein_proto::{
 };
 
 use super::{LocalView, ScratchCatalog, group_waits};
-use crate::{
-    service::{
-        Error, NodeHandles, RequestContext, errors, filter,
-        partition::Expansion,
-        position,
-        resolver::{self, QueueRef, Resolver},
-        router::Router,
-        shards::LocalShards,
-    },
-    shard::Inspection,
+use crate::service::{
+    Error, NodeHandles, RequestContext, errors, filter,
+    partition::Expansion,
+    position,
+    resolver::{self, QueueRef, Resolver},
+    router::Router,
+    shards::LocalShards,
 };
 
 /// How long moving, changing or deleting a group waits for its dead letters to be moved. Shorter than clients wait for

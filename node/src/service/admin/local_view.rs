@@ -8,6 +8,7 @@ use skein_node_core::{
 };
 use skein_node_env::tasks::boxed;
 use skein_node_raft::RaftGroups;
+use skein_node_shard::GroupCounts;
 use skein_proto::{
     features::FeatureLevel,
     ids::{GroupId, NodeId},
@@ -19,11 +20,8 @@ use skein_proto::{
 };
 
 use super::{arguments, settings};
-use crate::{
-    service::{
-        NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,
-    },
-    shard::GroupCounts,
+use crate::service::{
+    NodeHandles, Principal, filter, guard::Rights, resolver::QueueRef, response_size, shards::LocalShards,
 };
 
 /// The most queues in one page of a list.

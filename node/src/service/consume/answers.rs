@@ -10,16 +10,14 @@ use std::{
 };
 
 use futures::future::BoxFuture;
+use skein_node_shard::{SettleError, Unsettled};
 use skein_proto::{limits, node::SettleResult};
 
 use super::wire::settle_result;
-use crate::{
-    service::{
-        Error,
-        in_flight::{self, InFlight, Outcomes},
-        response_size,
-    },
-    shard::{SettleError, Unsettled},
+use crate::service::{
+    Error,
+    in_flight::{self, InFlight, Outcomes},
+    response_size,
 };
 
 /// The most answers and failures in them that wait for a client: an answer for each message that it can hold.

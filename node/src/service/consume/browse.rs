@@ -10,6 +10,7 @@ use skein_node_core::{
 };
 use skein_node_env::tasks;
 use skein_node_raft::Replica;
+use skein_node_shard::BodyError;
 use skein_proto::{
     ids::{GroupId, Offset},
     node::{BrowseRequest, BrowseResponse, BrowsedBatch, Reason, position::Position as Choice},
@@ -19,16 +20,13 @@ use super::{
     budgeted_reader::{self, BudgetedReader},
     subscriptions::Subscriptions,
 };
-use crate::{
-    service::{
-        Charged, Error, ErrorKind, RequestContext, Responses, errors,
-        filter::{self, Filter},
-        position,
-        resolver::QueueRef,
-        response_size::{self, MatchedMessages, Packer, STREAMED_BYTES},
-        stream::Responder,
-    },
-    shard::BodyError,
+use crate::service::{
+    Charged, Error, ErrorKind, RequestContext, Responses, errors,
+    filter::{self, Filter},
+    position,
+    resolver::QueueRef,
+    response_size::{self, MatchedMessages, Packer, STREAMED_BYTES},
+    stream::Responder,
 };
 
 /// The most blocks that are located at a time, with the shard's state locked.

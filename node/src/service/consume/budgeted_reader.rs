@@ -4,12 +4,10 @@
 //! capacity, and a reader that encounters such a batch reserves capacity for its next response.
 
 use skein_node_core::broker::BlockSlice;
+use skein_node_shard::{BodyError, BodyReader, Piece};
 use skein_proto::ids::QueueId;
 
-use crate::{
-    service::{DeliveryBudget, Error, admission::Reservation},
-    shard::{BodyError, BodyReader, Piece},
-};
+use crate::service::{DeliveryBudget, Error, admission::Reservation};
 
 /// Reads the bodies of one stream.
 pub(super) struct BudgetedReader {

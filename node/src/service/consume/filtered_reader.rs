@@ -10,17 +10,15 @@ use skein_node_core::{
 };
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::Replica;
+use skein_node_shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind};
 
 use super::budgeted_reader::BudgetedReader;
-use crate::{
-    service::{
-        Error,
-        admission::Reservation,
-        errors,
-        filter::{self, Filter},
-        response_size::MatchedMessages,
-    },
-    shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind},
+use crate::service::{
+    Error,
+    admission::Reservation,
+    errors,
+    filter::{self, Filter},
+    response_size::MatchedMessages,
 };
 
 /// The redelivery delay for unreadable messages. It equals the interval at which other replicas are asked again for

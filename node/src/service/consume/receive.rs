@@ -8,6 +8,9 @@ use skein_node_core::{
     offsets::OffsetRange,
 };
 use skein_node_env::tasks;
+use skein_node_shard::{
+    ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled,
+};
 use skein_proto::{
     ids::Offset,
     limits,
@@ -18,13 +21,10 @@ use skein_proto::{
 use tokio::time::Instant;
 
 use super::{budgeted_reader, filtered_reader::FilteredReader, subscriptions::Subscriptions, wire};
-use crate::{
-    service::{
-        Charged, Error, RequestContext, errors,
-        resolver::QueueRef,
-        response_size::{self, MatchedMessages},
-    },
-    shard::{ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled},
+use crate::service::{
+    Charged, Error, RequestContext, errors,
+    resolver::QueueRef,
+    response_size::{self, MatchedMessages},
 };
 
 /// The longest that a call waits for a message.

@@ -9,6 +9,7 @@ use futures::{
     StreamExt as _,
     stream::{self, BoxStream},
 };
+use skein_node_shard::{GroupUpdate, GroupUpdates, OutboxItem, Subscription};
 use skein_proto::{
     node::{ConsumeResponse, DeliveryBatch, Polled},
     runtime::WhenWoken,
@@ -17,15 +18,12 @@ use tokio::time::{self, Instant};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{answers::Answers, filtered_reader::FilteredReader, subscriptions::Subscriptions};
-use crate::{
-    service::{
-        Charged, Error, RequestContext, errors,
-        partition::PartitionCount,
-        response_size::{self, MatchedMessages, Packer, SETTLED_BYTES, STREAMED_BYTES},
-        stopping::unless_stopping,
-        stream::Responder,
-    },
-    shard::{GroupUpdate, GroupUpdates, OutboxItem, Subscription},
+use crate::service::{
+    Charged, Error, RequestContext, errors,
+    partition::PartitionCount,
+    response_size::{self, MatchedMessages, Packer, SETTLED_BYTES, STREAMED_BYTES},
+    stopping::unless_stopping,
+    stream::Responder,
 };
 
 /// A consumer that is behind, and neither reads nor settles for the time of a lease, has stalled. The bounds are there

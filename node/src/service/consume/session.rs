@@ -8,6 +8,7 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use skein_node_core::dispatch::{ConsumerId, GroupKey};
 use skein_node_env::tasks;
+use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode};
 use skein_proto::{
     node::{
         ConsumeRequest, ConsumeResponse, Leave, Polled, Subscribe, Subscribed,
@@ -24,12 +25,9 @@ use super::{
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
-use crate::{
-    service::{
-        Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
-        partition::PartitionCount, resolver::QueueRef, stream::Responder,
-    },
-    shard::{ConsumerOptions, DeliveryHandle, JoinMode},
+use crate::service::{
+    Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
+    partition::PartitionCount, resolver::QueueRef, stream::Responder,
 };
 
 /// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.

@@ -6,17 +6,15 @@ use skein_node_core::{
     broker::{Outcome, Position},
     dispatch::{Credit, GroupKey},
 };
+use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription};
 use skein_proto::{features::FeatureLevel, node::Reason};
 
 use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
-use crate::{
-    service::{
-        DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
-        partition::Expansion,
-        resolver::{self, QueueRef, Resolver},
-        shards::LocalShards,
-    },
-    shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription},
+use crate::service::{
+    DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
+    partition::Expansion,
+    resolver::{self, QueueRef, Resolver},
+    shards::LocalShards,
 };
 
 /// The leader's part of consuming.

@@ -4,6 +4,7 @@ use skein_node_core::{
     dispatch::{Claim, ConsumerId, Credit, GroupKey, GroupRun},
     offsets::{OffsetRange, OffsetSet},
 };
+use skein_node_shard::{SettleError, SettleItem, SettleKind, Unsettled};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
     limits,
@@ -13,10 +14,7 @@ use skein_proto::{
     },
 };
 
-use crate::{
-    service::{Error, errors, response_size},
-    shard::{SettleError, SettleItem, SettleKind, Unsettled},
-};
+use crate::service::{Error, errors, response_size};
 
 /// The credit of a consumer that names none.
 pub(super) const CREDIT_DEFAULT: Credit = Credit { messages: 1_000, bytes: 8 << 20 };

@@ -7,6 +7,10 @@ use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use skein_amqp::dead_letter::{delay_by_header, is_cycle};
 use skein_node_core::{batch, broker::Catalog};
+use skein_node_shard::{
+    DeadLetterBatch, InternalClientError,
+    dead_letters::{Fate, RoutedLetters, send_wait_max},
+};
 use skein_proto::{
     broker::{Message, MessageBatch},
     ids::QueueId,
@@ -16,13 +20,7 @@ use skein_proto::{
 };
 
 use super::{as_one, send_to_partitions};
-use crate::{
-    service::{Error, NodeHandles, PublishService, RequestContext, resolver::Resolver},
-    shard::{
-        DeadLetterBatch, InternalClientError,
-        dead_letters::{Fate, RoutedLetters, send_wait_max},
-    },
-};
+use crate::service::{Error, NodeHandles, PublishService, RequestContext, resolver::Resolver};
 
 /// The most queues that are sent to at once, and the most bytes on their way unless it is a single message.
 const TARGETS_AT_ONCE: usize = 32;

@@ -14,6 +14,7 @@ use skein_node_env::{
     telemetry::{TRACES, TraceId},
 };
 use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_shard::dead_letters::DEAD_LETTER_BYTES_MAX;
 use skein_proto::{
     ids::{ProducerId, Sequence},
     limits,
@@ -22,18 +23,15 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 use super::trace_parents;
-use crate::{
-    service::{
-        Admission, Error, ErrorKind, NodeHandles,
-        admission::DiskWatermark,
-        errors,
-        filter::{self, Filter},
-        partition::Expansion,
-        quota::Quotas,
-        resolver::QueueRef,
-        shards::LocalShards,
-    },
-    shard::dead_letters::DEAD_LETTER_BYTES_MAX,
+use crate::service::{
+    Admission, Error, ErrorKind, NodeHandles,
+    admission::DiskWatermark,
+    errors,
+    filter::{self, Filter},
+    partition::Expansion,
+    quota::Quotas,
+    resolver::QueueRef,
+    shards::LocalShards,
 };
 
 /// A batch to store.

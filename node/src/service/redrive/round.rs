@@ -15,6 +15,7 @@ use skein_node_core::{
 };
 use skein_node_env::tasks;
 use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
+use skein_node_shard::{BodyError, Suspension};
 use skein_proto::{
     broker::Message,
     features::FeatureLevel,
@@ -28,14 +29,11 @@ use tokio::{
 };
 
 use super::{interrupted, letter, saturated};
-use crate::{
-    service::{
-        Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,
-        forwarding::Call,
-        resolver::{QueueRef, Resolver},
-        shards::LocalShards,
-    },
-    shard::{BodyError, Suspension},
+use crate::service::{
+    Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,
+    forwarding::Call,
+    resolver::{QueueRef, Resolver},
+    shards::LocalShards,
 };
 
 /// This many messages with consecutive offsets share a producer: a queue remembers 10,000 producers. It is also the

@@ -5,6 +5,7 @@ use std::time::Duration;
 use skein_node_core::broker::{Command, Outcome, Position, Queue};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{QueueUse, UseQueueRequest, UseQueueResponse};
+use skein_node_shard::{ReadyCounts, ReadyError, RetireIf};
 use skein_proto::{
     ids::{Offset, QueueId},
     names::DEFAULT_GROUP,
@@ -13,15 +14,12 @@ use skein_proto::{
 use tokio::time;
 
 use super::refusals;
-use crate::{
-    service::{
-        Error, ErrorKind, NodeHandles, RequestContext, errors,
-        forwarding::Call,
-        resolver::{QueueRef, Resolver},
-        router::Router,
-        shards::LocalShards,
-    },
-    shard::{ReadyCounts, ReadyError, RetireIf},
+use crate::service::{
+    Error, ErrorKind, NodeHandles, RequestContext, errors,
+    forwarding::Call,
+    resolver::{QueueRef, Resolver},
+    router::Router,
+    shards::LocalShards,
 };
 
 /// How long the dead letters of a retired queue have to be moved. A client is waiting.

@@ -8,16 +8,14 @@ use skein_node_env::{
     tasks::TaskGroup,
     watches::{ReadWatch as _, UpdateWatch as _},
 };
+use skein_node_shard::ShardServer;
 use skein_proto::ids::ShardId;
 use tokio::{sync::watch, time};
 
 use super::{matcher::Matcher, term::Term};
-use crate::{
-    service::{
-        NodeHandles,
-        router::{LEADER_WAIT_MAX, Router},
-    },
-    shard::ShardServer,
+use crate::service::{
+    NodeHandles,
+    router::{LEADER_WAIT_MAX, Router},
 };
 
 /// The pause before a coordinator that could not replicate begins again in the same term.

@@ -13,6 +13,7 @@ use bytes::{Bytes, BytesMut};
 use futures::FutureExt as _;
 use skein_node_core::broker::{BlockSlice, Queue};
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_shard::BodyError;
 use skein_proto::ids::Offset;
 use tokio::{
     sync::Notify,
@@ -25,10 +26,7 @@ use super::{
     plan::{Plan, Share},
     writer::RecordWriter,
 };
-use crate::{
-    service::{Charge, RequestContext, Service, errors, guard::Action},
-    shard::BodyError,
-};
+use crate::service::{Charge, RequestContext, Service, errors, guard::Action};
 
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;

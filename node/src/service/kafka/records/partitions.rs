@@ -6,23 +6,21 @@ use futures::future;
 use skein_node_core::broker::Queue;
 use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
 use skein_node_raft::Leadership;
+use skein_node_shard::{DeliveryHandle, ShardServer};
 use skein_proto::{ids::ShardId, node::Reason};
 use tokio::time::{self, Instant};
 
 use super::PartitionError;
-use crate::{
-    service::{
-        RequestContext, Service, errors,
-        guard::Action,
-        kafka::{
-            Placement,
-            topics::{TopicKey, Topics, is_topic_name},
-        },
-        resolver::QueueRef,
-        router::LEADER_WAIT_MAX,
-        shards::LocalShards,
+use crate::service::{
+    RequestContext, Service, errors,
+    guard::Action,
+    kafka::{
+        Placement,
+        topics::{TopicKey, Topics, is_topic_name},
     },
-    shard::{DeliveryHandle, ShardServer},
+    resolver::QueueRef,
+    router::LEADER_WAIT_MAX,
+    shards::LocalShards,
 };
 
 /// How a request names a partition.

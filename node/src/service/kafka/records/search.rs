@@ -6,13 +6,11 @@ use skein_node_core::{
     batch,
     broker::{BlockSlice, Queue},
 };
+use skein_node_shard::BodyError;
 use skein_proto::{ids::Offset, node::Reason};
 
 use super::{PartitionError, Records, partitions::LeaderPartition, plan::slice_from};
-use crate::{
-    service::{Error, ErrorKind, errors},
-    shard::BodyError,
-};
+use crate::service::{Error, ErrorKind, errors};
 
 /// The most blocks that are located at a time, with the shard's state locked.
 const BLOCKS_PER_TURN: usize = 256;

@@ -8,7 +8,7 @@ use std::time::Duration;
 use skein_proto::ids::Sequence;
 use tokio::time::Instant;
 
-use crate::shard::internal_client::Fate;
+use crate::internal_client::Fate;
 
 /// How long a letter that only full queues want keeps its place, so that brief backpressure keeps the order.
 const REFUSED_WAIT: Duration = Duration::from_secs(2);

@@ -11,7 +11,7 @@ use super::{
     super::model::{DeliveryState, MessageState, offsets},
     CREDITS, QUEUE, World, key,
 };
-use crate::shard::{pending_settlements::PendingSettlements, tests::LEASE_MS};
+use crate::{pending_settlements::PendingSettlements, tests::LEASE_MS};
 
 impl World {
     /// Compares what became of each message for each group.

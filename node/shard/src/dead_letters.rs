@@ -491,7 +491,7 @@ mod tests {
     use skein_proto::ids::Offset;
 
     use super::*;
-    use crate::shard::bodies::Conversions;
+    use crate::bodies::Conversions;
 
     /// FilterPredicate no message, and has no other answer.
     struct NoMatchClient;

@@ -21,7 +21,7 @@ use skein_proto::{
 use tokio::{task::JoinHandle, time};
 
 use super::*;
-use crate::shard::{
+use crate::{
     DeadLetterBatch, FilterPredicate, InternalClientError, ReadyError, RetireIf, SettleItem, SettleKind,
     Subscription,
 };
