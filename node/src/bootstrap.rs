@@ -18,6 +18,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures::FutureExt as _;
+use skein_node_config::Config;
 use skein_node_peer::{Connections, Identity, says_removed, says_too_old};
 use skein_node_planted::{Bug, is_planted};
 use skein_proto::{
@@ -26,10 +27,7 @@ use skein_proto::{
 };
 use tokio::sync::watch;
 
-use crate::{
-    config::Config,
-    datadir::{DataDir, DataDirError, NodeIdentity},
-};
+use crate::datadir::{DataDir, DataDirError, NodeIdentity};
 
 /// The pause before asking a node again, if it did not answer or has not joined yet.
 const RETRY_AFTER: Duration = Duration::from_millis(50);

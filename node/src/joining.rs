@@ -10,6 +10,7 @@ mod enrollment;
 mod members;
 mod trust;
 
+use skein_node_config::{Config, NodeConfig, TlsMode};
 use skein_node_env::Env;
 use skein_node_peer::dial_member;
 use skein_node_tls::{NodeTls, pki::JoinToken};
@@ -24,10 +25,7 @@ use self::{
     enrollment::Enrollment,
     members::{CALL_TIMEOUT, Failure, ask_all, endpoint},
 };
-use crate::{
-    config::{Config, NodeConfig, TlsMode},
-    datadir::{DataDir, DataDirError, NodeIdentity},
-};
+use crate::datadir::{DataDir, DataDirError, NodeIdentity};
 
 /// Why a node cannot join.
 #[derive(Debug, thiserror::Error)]

@@ -10,7 +10,23 @@
 
 #[deprecated(since = "0.2.0", note = "use `service` and `listener::grpc`")]
 pub mod api;
-pub mod auth;
+#[doc(hidden)]
+pub mod auth {
+    pub use skein_node_auth::{
+        AuthConfigError, Authenticator, Busy, Credentials, Login, LoginError, Passwords, hash_password,
+        new_token,
+    };
+
+    pub mod recovery {
+        pub use skein_node_auth::recovery::{
+            INITIAL_ADMIN, ResetFile, ResetRequest, password_in, read_password,
+        };
+    }
+
+    pub mod scram {
+        pub use skein_node_auth::scram::{Answer, Challenge, Mechanism};
+    }
+}
 #[doc(hidden)]
 pub mod batch {
     pub use skein_node_core::batch::{
@@ -53,7 +69,13 @@ pub mod checkpoint {
 pub mod clock {
     pub use skein_node_env::clock::{Clock, TimeSource, millis};
 }
-pub mod config;
+/// A node's configuration, and the file that it is read from.
+pub mod config {
+    pub use skein_node_config::{
+        AmqpConfig, AuthConfig, Config, ConfigError, Guest, HttpConfig, JwtConfig, KafkaConfig, Limits,
+        LogConfig, NodeConfig, PeerPortError, ServiceLimits, TlsConfig, TlsMode,
+    };
+}
 pub mod controller;
 pub mod datadir;
 /// The file system, behind a trait.

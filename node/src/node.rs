@@ -28,6 +28,8 @@ use std::{
     time::Duration,
 };
 
+use skein_node_auth::{AuthConfigError, Authenticator};
+use skein_node_config::{Config, NodeConfig};
 use skein_node_env::{
     Env,
     free_space::{self, DiskState},
@@ -51,9 +53,7 @@ use self::{
     serving::ServiceDeps,
 };
 use crate::{
-    auth::{AuthConfigError, Authenticator},
     bootstrap::{self, BootstrapError},
-    config::{Config, NodeConfig},
     controller::introduce,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},

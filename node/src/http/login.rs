@@ -11,12 +11,10 @@ use axum::{
     middleware::Next,
     response::{IntoResponse as _, Response},
 };
+use skein_node_auth::Credentials;
 
 use super::HttpState;
-use crate::{
-    auth::Credentials,
-    service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot},
-};
+use crate::service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot};
 
 pub(super) async fn require_monitor(
     State(state): State<HttpState>,

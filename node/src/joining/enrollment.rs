@@ -10,6 +10,7 @@ use std::{
 };
 
 use serde::{Deserialize, Serialize};
+use skein_node_config::{NodeConfig, TlsConfig};
 use skein_node_core::broker::NodeAddresses;
 use skein_node_env::{
     Env,
@@ -27,10 +28,7 @@ use super::{
     members::{Failure, ask_all},
     trust,
 };
-use crate::{
-    config::{NodeConfig, TlsConfig},
-    datadir::DataDirError,
-};
+use crate::datadir::DataDirError;
 
 /// The record, in the data directory.
 const RECORD_FILE: &str = "enrollment.json";

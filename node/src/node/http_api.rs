@@ -9,6 +9,7 @@ use axum::{
     middleware,
     serve::IncomingStream,
 };
+use skein_node_config::NodeConfig;
 use skein_node_peer::Identity;
 use skein_node_tls::NodeTls;
 use tokio::sync::watch;
@@ -16,7 +17,6 @@ use tonic::transport::server::Connected as _;
 
 use super::{acceptor::Acceptor, connection::ConnectionContext};
 use crate::{
-    config::NodeConfig,
     listener::{
         grpc::InProcess,
         http::{Hosts, HttpApi, HttpConnection},

@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, getrlimit};
+use skein_node_config::NodeConfig;
 use skein_node_env::{
     Env,
     net::{Listener, ListenerRole},
@@ -25,7 +26,6 @@ use super::{
     services::Services,
 };
 use crate::{
-    config::NodeConfig,
     http::{self as monitoring, HttpState},
     listener::{amqp::AmqpListener, http::HttpApi, kafka::KafkaListener},
     service::{ServiceSlot, listener::IncomingConnection},

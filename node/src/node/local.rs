@@ -1,15 +1,12 @@
 //! Finds out which node this is when it starts: from its data directory, the cluster that it joined, or the
 //! configuration.
 
+use skein_node_config::{Config, NodeConfig};
 use skein_node_peer::{Identity, Members, NodeVersion};
 use skein_node_raft::RaftGroups;
 use skein_proto::{features::FeatureLevel, ids::NodeId};
 
-use crate::{
-    config::{Config, NodeConfig},
-    datadir::NodeIdentity,
-    joining::JoinError,
-};
+use crate::{datadir::NodeIdentity, joining::JoinError};
 
 /// Which node this is when it starts.
 pub(super) struct LocalNode {

@@ -1,10 +1,9 @@
 //! Loads a node's certificates when it starts, and keeps them current.
 
+use skein_node_config::NodeConfig;
 use skein_node_env::{Env, tasks::TaskGroup};
 use skein_node_tls::{NodeTls, TlsError};
 use skein_proto::ids::NodeId;
-
-use crate::config::NodeConfig;
 
 /// Returns the node's TLS, if it has any. A task of `background` reloads its files.
 pub(super) fn load_tls(

@@ -2,6 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
+use skein_node_auth::Authenticator;
+use skein_node_config::{Guest, NodeConfig};
 use skein_node_env::{tasks::TaskGroup, telemetry::Metrics};
 use skein_node_shard::InternalClient;
 use skein_node_storage::log::Log;
@@ -10,8 +12,6 @@ use tonic_health::server::HealthReporter;
 
 use super::{level, services::open_to_clients};
 use crate::{
-    auth::Authenticator,
-    config::{Guest, NodeConfig},
     datadir::NodeIdentity,
     http::HttpState,
     service::{NodeHandles, Service, ServiceSlot},

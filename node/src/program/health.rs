@@ -13,12 +13,12 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Limited};
 use hyper_util::client::legacy::Error as ClientError;
 use rustls::ClientConfig;
+use skein_node_config::NodeConfig;
 use skein_node_env::{clock::Clock, disk};
 use skein_node_tls::{self as tls, pem};
 use skein_proto::ids::NodeId;
 
 use super::http_client::Connector;
-use crate::config::NodeConfig;
 
 /// A node on the same machine answers in a thousandth of this. Probes give up later.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);

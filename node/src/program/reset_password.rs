@@ -10,20 +10,17 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_auth::{
+    self as auth,
+    recovery::{self, INITIAL_ADMIN, ResetFile, ResetRequest},
+};
+use skein_node_config::NodeConfig;
 use skein_node_env::Env;
 use skein_proto::{
     ids::NodeId,
     limits::{self, NAME_BYTES_MAX, PASSWORD_BYTES_MAX},
 };
 use tokio::time;
-
-use crate::{
-    auth::{
-        self,
-        recovery::{self, INITIAL_ADMIN, ResetFile, ResetRequest},
-    },
-    config::NodeConfig,
-};
 
 /// How often to look whether the node is done.
 const LOOK_EVERY: Duration = Duration::from_millis(20);

@@ -14,6 +14,7 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use skein_node_config::{Guest, NodeConfig};
 use skein_node_env::{Env, tasks};
 use skein_node_storage::checkpoint::Checkpoints;
 use skein_proto::ids::NodeId;
@@ -21,10 +22,7 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use self::{client_ports::ClientPort, runtime::NodeRuntime, trace_export::TraceExport};
 use super::unconfigured::UnconfiguredOptions;
-use crate::{
-    config::{Guest, NodeConfig},
-    node::{Node, NodeFailure, StartError},
-};
+use crate::node::{Node, NodeFailure, StartError};
 
 /// The number of open files that the log of a large disk may need, with segments of the usual size.
 const FILES_WANTED: u64 = 16_384;

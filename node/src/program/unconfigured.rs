@@ -10,6 +10,7 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_config::NodeConfig;
 use skein_node_env::Env;
 use skein_node_tls::pki::{Host, JoinToken};
 
@@ -17,7 +18,7 @@ use super::{
     credentials::write_text,
     init::{AMQP_PORT, KAFKA_PORT, listen_ip},
 };
-use crate::{config::NodeConfig, datadir::DataDir};
+use crate::datadir::DataDir;
 
 /// The configuration, in the data directory.
 const CONFIG_FILE: &str = "node.toml";

@@ -1,6 +1,7 @@
 //! The calls that listeners make. Each passes the guard, and then goes to the part that serves it.
 
 use futures::{StreamExt as _, stream};
+use skein_node_auth::{Credentials, LoginError};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::NodeId,
@@ -13,7 +14,6 @@ use super::{
     admin::describe_user,
     guard::{Localize, Rights, Scrape},
 };
-use crate::auth::{Credentials, LoginError};
 
 /// Who carries a stream across a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

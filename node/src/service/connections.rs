@@ -4,6 +4,10 @@ use futures::{
     FutureExt as _,
     future::{self, BoxFuture},
 };
+use skein_node_auth::{
+    Credentials,
+    scram::{Challenge, Mechanism},
+};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_proto::{
     features::FeatureLevel,
@@ -14,10 +18,6 @@ use skein_proto::{
 use super::{
     Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::OpenNamespace,
     resolver::Resolver, shards::LocalShards,
-};
-use crate::auth::{
-    Credentials,
-    scram::{Challenge, Mechanism},
 };
 
 /// A connection that has been admitted to its namespace.

@@ -2,12 +2,12 @@
 
 use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
 
+use skein_node_auth::Login;
 use skein_proto::names::DEFAULT_NAMESPACE;
 use tokio::time::{self, Instant};
 use tokio_util::sync::CancellationToken;
 
 use super::{Error, errors};
-use crate::auth::Login;
 
 /// The circumstances of one call. They follow it to partitions, to the queues of a topic, and to other nodes.
 #[derive(Debug, Clone)]

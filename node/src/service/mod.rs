@@ -45,6 +45,9 @@ mod stream;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
+use skein_node_auth::Authenticator;
+use skein_node_config::AuthConfig;
+pub use skein_node_config::ServiceLimits;
 pub use skein_node_core::broker::Traffic;
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
 
@@ -75,8 +78,6 @@ use self::{
     redrive::Rounds,
     router::Router,
 };
-pub use crate::config::ServiceLimits;
-use crate::{auth::Authenticator, config::AuthConfig};
 
 /// All calls of one node. Its parts are private, so that no listener gets around the guard.
 pub struct Service {

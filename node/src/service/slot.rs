@@ -2,8 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
+use skein_node_config::AuthConfig;
+
 use super::{Error, NodeHandles, Service, ServiceLimits, errors};
-use crate::config::AuthConfig;
 
 /// The service, once the node has started. Until then, calls are told to retry.
 #[derive(Clone, Default)]

@@ -27,14 +27,12 @@ mod wire;
 
 use std::sync::Arc;
 
+use skein_node_config::AmqpConfig;
 use skein_node_env::{Env, tasks::boxed, telemetry::Metrics};
 use tokio_util::sync::CancellationToken;
 
 use self::{connection::Connection, shared::Shared};
-use crate::{
-    config::AmqpConfig,
-    service::{ServiceSlot, listener::IncomingConnection},
-};
+use crate::service::{ServiceSlot, listener::IncomingConnection};
 
 /// Serves the AMQP connections of one node. Clones share everything.
 #[derive(Clone)]

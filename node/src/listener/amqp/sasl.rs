@@ -3,8 +3,7 @@
 use std::sync::Arc;
 
 use skein_amqp::{Code, Exception, Field, Table};
-
-use crate::auth::Credentials;
+use skein_node_auth::Credentials;
 
 /// Returns the mechanisms for a client that has shown a certificate with this name, or none.
 pub(super) const fn mechanisms(certificate: Option<&Arc<str>>) -> &'static str {

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
 use skein_amqp::{Code, Exception};
+use skein_node_config::AmqpConfig;
 use skein_node_env::{
     Env,
     telemetry::{LogLimit, Metrics},
@@ -12,10 +13,7 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
 use super::{content, meter::Meter};
-use crate::{
-    config::AmqpConfig,
-    service::{ServiceSlot, listener::CutOff},
-};
+use crate::service::{ServiceSlot, listener::CutOff};
 
 /// How long a node may reach no quorum before it sends its clients elsewhere: much longer than an election, and shorter
 /// than the others wait before they delete its exclusive queues.

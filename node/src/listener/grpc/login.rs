@@ -7,6 +7,7 @@ use std::{
 };
 
 use futures::{FutureExt as _, future::BoxFuture};
+use skein_node_auth::Credentials;
 use skein_node_env::net::ConnectionInfo;
 use tonic::{
     Extensions, Status,
@@ -19,10 +20,7 @@ use tonic::{
 };
 
 use super::{Listing, request::describe_caller};
-use crate::{
-    auth::Credentials,
-    service::{Error, RequestContext, ServiceSlot},
-};
+use crate::service::{Error, RequestContext, ServiceSlot};
 
 /// A node that joins has no login, and proves its right with the token in its request.
 const JOIN_NODE: &str = "/skein.broker.v1.Cluster/JoinNode";

@@ -15,6 +15,7 @@ use skein_kafka::{
     ELEMENTS_MAX, Header, Request, Response,
     messages::{ApiKey, ProduceResponse},
 };
+use skein_node_config::KafkaConfig;
 use skein_proto::node::ClientProtocol;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -29,10 +30,7 @@ use super::{
     frames::{Frame, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
     produce,
 };
-use crate::{
-    config::KafkaConfig,
-    service::{Charge, ListedConnection, RequestContext, Service},
-};
+use crate::service::{Charge, ListedConnection, RequestContext, Service};
 
 /// The most requests that wait for their answer, before backpressure sets in. An idempotent producer sends five.
 const IN_FLIGHT_MAX: usize = 64;

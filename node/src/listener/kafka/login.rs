@@ -7,6 +7,7 @@ use skein_kafka::{
     Header, Request, Response, ResponseError, StrBytes,
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
+use skein_node_auth::Credentials;
 use skein_node_env::net::ConnectionInfo;
 use skein_proto::node::Reason;
 use tokio::{
@@ -21,9 +22,8 @@ use super::{
     frames::{IDLE_MAX, Reader, Writer},
     sasl::{self, Claim, Mechanism, ScramExchange},
 };
-use crate::{
-    auth::Credentials,
-    service::{Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently},
+use crate::service::{
+    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently,
 };
 
 /// How long a SASL exchange may take, with the client's hashing.

@@ -22,6 +22,7 @@ mod topics;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::{counter::Counter, gauge::Gauge};
+use skein_node_config::KafkaConfig;
 use skein_node_env::{
     Env,
     tasks::boxed,
@@ -35,12 +36,9 @@ use self::{
     frames::{FrameMemory, Reader, Writer},
     login::{LoggedIn, Login},
 };
-use crate::{
-    config::KafkaConfig,
-    service::{
-        ServiceSlot,
-        listener::{CutOff, GaugeGuard, IncomingConnection},
-    },
+use crate::service::{
+    ServiceSlot,
+    listener::{CutOff, GaugeGuard, IncomingConnection},
 };
 
 /// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.

@@ -1,12 +1,11 @@
 //! The messages of the SASL mechanisms: PLAIN (RFC 4616), SCRAM (RFC 5802) and OAUTHBEARER (RFC 7628).
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
-use skein_proto::limits;
-
-use crate::auth::{
+use skein_node_auth::{
     Credentials,
     scram::{self, Challenge},
 };
+use skein_proto::limits;
 
 /// With PLAIN, the user whose password is an API token or a JWT.
 const TOKEN_USER: &str = "$token";

@@ -8,11 +8,12 @@ use std::{
 };
 
 use anyhow::{Context as _, bail, ensure};
+use skein_node_config::NodeConfig;
 use skein_node_tls::pki::Host;
 use skein_proto::{ids::NodeId, limits::CLUSTER_NODES_MAX};
 
 use super::{AMQP_PORT, GRPC_PORT, InitOptions, KAFKA_PORT};
-use crate::{config::NodeConfig, program::credentials::sections};
+use crate::program::credentials::sections;
 
 /// Stands for each node's id.
 const NODE_ID: &str = "{node_id}";
@@ -272,9 +273,9 @@ pub(in crate::program) fn listen_ip(host: &Host, is_shared: bool) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use clap::Parser;
+    use skein_node_config::TlsMode;
 
     use super::*;
-    use crate::config::TlsMode;
 
     #[derive(Parser)]
     struct Arguments {

@@ -3,6 +3,8 @@
 use std::{io, path::Path};
 
 use anyhow::Context as _;
+use skein_node_auth::{Authenticator, recovery};
+use skein_node_config::{AuthConfig, NodeConfig};
 use skein_node_env::Env;
 use skein_node_tls::{
     NodeTls, TlsConfig,
@@ -10,8 +12,6 @@ use skein_node_tls::{
 };
 
 use crate::{
-    auth::{Authenticator, recovery},
-    config::{AuthConfig, NodeConfig},
     datadir::{DataDirError, NodeIdentity},
     joining,
 };

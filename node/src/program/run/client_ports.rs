@@ -3,9 +3,8 @@
 
 use std::{num::NonZero, str::FromStr};
 
+use skein_node_config::Config;
 use skein_proto::ids::NodeId;
-
-use crate::config::Config;
 
 /// The port at which clients reach a node, written `ID=PORT`.
 #[derive(Debug, Clone, Copy)]
@@ -52,7 +51,7 @@ mod tests {
     fn told(file: &str, node: u64, ports: &str) -> (String, Vec<String>) {
         let (path, own) =
             (Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file), NodeId::new(node));
-        let mut config = crate::config::NodeConfig::load(&path, Some(own)).unwrap().base;
+        let mut config = skein_node_config::NodeConfig::load(&path, Some(own)).unwrap().base;
         for port in ports.split(',') {
             port.parse::<ClientPort>().unwrap().apply(&mut config, Some(own));
         }

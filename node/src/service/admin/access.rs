@@ -8,6 +8,8 @@ mod writer;
 
 use std::{path::PathBuf, sync::Arc};
 
+use skein_node_auth::{self as auth, Passwords};
+use skein_node_config::AuthConfig;
 use skein_node_core::broker::{AccessCommand, ApiToken, PasswordVerifier, Quota, Role, User};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeAccessRequest, ProposeAccessResponse};
@@ -31,12 +33,8 @@ use skein_proto::{
 pub(crate) use self::convert::describe_user;
 pub(super) use self::refusals::refused_name;
 use self::{reconciler::AccessReconciler, writer::AccessWriter};
-use crate::{
-    auth::{self, Passwords},
-    config::AuthConfig,
-    service::{
-        Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
-    },
+use crate::service::{
+    Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router,
 };
 
 /// The most users in one page of the list.

@@ -5,6 +5,7 @@
 
 use std::sync::Arc;
 
+use skein_node_config::AuthConfig;
 use skein_node_core::broker::{InvitationOutcome, MemberState, NodeAddresses, NodeOutcome};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_peer::forward::{CheckCaKeyRequest, CheckCaKeyResponse, RecordEnrollmentRequest};
@@ -21,10 +22,7 @@ use super::{
     nodes,
     tls_files::{self, KeyHolders},
 };
-use crate::{
-    config::AuthConfig,
-    service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, router::Router},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, router::Router};
 
 /// The largest signing request: one for an RSA key of 4096 bits has some 1,200 bytes.
 const SIGNING_REQUEST_BYTES_MAX: usize = 4_096;

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use skein_node_config::TlsMode;
 use skein_node_core::broker::{
     AccessCommand, AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, ClusterNode, Enrollment,
     Invitation, InvitationChange, InvitationCommand, InvitationOutcome, MemberState, NodeCommand,
@@ -22,9 +23,8 @@ use subtle::ConstantTimeEq as _;
 use tokio::time;
 
 use super::{catalog_writer::CatalogWriter, nodes, tls_files};
-use crate::{
-    config::TlsMode,
-    service::{Error, ErrorKind, NodeHandles, RequestContext, errors, resolver::Resolver, router::Router},
+use crate::service::{
+    Error, ErrorKind, NodeHandles, RequestContext, errors, resolver::Resolver, router::Router,
 };
 
 /// How long a list waits for the catalog to catch up. `skein cluster status` waits for it, also without a quorum.

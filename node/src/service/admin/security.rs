@@ -7,6 +7,8 @@ use std::{
 };
 
 use futures::future;
+use skein_node_auth::Authenticator;
+use skein_node_config::{AuthConfig, TlsMode};
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
 use skein_node_tls::NodeTls;
 use skein_proto::{
@@ -16,11 +18,7 @@ use skein_proto::{
 };
 use tokio::time;
 
-use crate::{
-    auth::Authenticator,
-    config::{AuthConfig, TlsMode},
-    service::{Error, NodeHandles, Origin, RequestContext, router::Router},
-};
+use crate::service::{Error, NodeHandles, Origin, RequestContext, router::Router};
 
 /// How long to wait for another node's warnings. `skein cluster status` waits for them, also while a node freezes.
 const ANSWER_WAIT_MAX: Duration = Duration::from_millis(500);

@@ -5,14 +5,12 @@ use std::{
     time::Duration,
 };
 
+use skein_node_auth::Login;
 use skein_proto::node::Reason;
 use tokio::time::Instant;
 use tracing::field::display;
 
-use crate::{
-    auth::Login,
-    service::{Error, ErrorKind, RequestContext},
-};
+use crate::service::{Error, ErrorKind, RequestContext};
 
 /// The most refusals that are logged in a second. Anybody can cause them, and must not fill the disk with it.
 const REFUSALS_PER_S_MAX: u32 = 100;

@@ -12,6 +12,11 @@ mod rules;
 use std::{sync::Arc, time::Duration};
 
 use prometheus_client::metrics::counter::Counter;
+use skein_node_auth::{
+    Authenticator, Credentials, Login, LoginError,
+    scram::{Challenge, Mechanism},
+};
+use skein_node_config::AuthConfig;
 use skein_node_core::broker::{Access, Catalog, Role};
 use skein_node_env::{clock::Clock, telemetry::Metrics};
 use skein_proto::{limits, names, node::Reason, partitions};
@@ -33,13 +38,6 @@ pub(super) use self::{
 use super::{
     Error, ErrorKind, NodeHandles, Principal, RequestContext, errors,
     quota::{Holder, Quotas},
-};
-use crate::{
-    auth::{
-        Authenticator, Credentials, Login, LoginError,
-        scram::{Challenge, Mechanism},
-    },
-    config::AuthConfig,
 };
 
 /// How often open calls are checked. This is how long they may outlive their rights.

@@ -8,20 +8,18 @@ use std::{
     time::Duration,
 };
 
+use skein_node_auth::{
+    Passwords,
+    recovery::{self, INITIAL_ADMIN, ResetFile},
+};
+use skein_node_config::AuthConfig;
 use skein_node_core::broker::{AccessCommand, Catalog, PasswordVerifier};
 use skein_node_env::{Env, tasks};
 use skein_proto::features::FeatureLevel;
 use tokio::time;
 
 use super::writer::AccessWriter;
-use crate::{
-    auth::{
-        Passwords,
-        recovery::{self, INITIAL_ADMIN, ResetFile},
-    },
-    config::AuthConfig,
-    service::{Error, ErrorKind, NodeHandles, RequestContext},
-};
+use crate::service::{Error, ErrorKind, NodeHandles, RequestContext};
 
 /// The pause after a change failed, for leadership to settle.
 const RETRY_AFTER: Duration = Duration::from_millis(20);

@@ -9,13 +9,14 @@ use ring::{
     signature::{self, EcdsaKeyPair, Ed25519KeyPair, KeyPair as _},
 };
 use serde_json::{Value, json};
+use skein_node_config::AuthConfig;
 use skein_node_core::broker::{AccessCommand, Catalog, Quota, Role};
 use skein_node_env::{Env, disk::replace_text};
 use skein_proto::features::FeatureLevel;
 use tokio::time::{advance, sleep};
 
 use super::{Fixture, START_S, assert_invalid, env};
-use crate::{auth::Authenticator, config::AuthConfig};
+use crate::Authenticator;
 
 /// An RSA public key, and a JWT for each algorithm that OpenSSL signed with it. ring cannot generate RSA keys.
 const RSA: &str = include_str!("rsa.json");

@@ -135,7 +135,7 @@ mod tests {
     use std::path::Path;
 
     use super::*;
-    use crate::config::{Config, NodeConfig};
+    use crate::{Config, NodeConfig};
 
     const GOOD: &str = r#"data_dir = "data"
 advertise = { grpc = "new:7101", http = "new:7201" }

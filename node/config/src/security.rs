@@ -164,7 +164,7 @@ impl Paths<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::config::NodeConfig;
+    use crate::NodeConfig;
 
     const JOINS: &str = r#"data_dir = "data"
 listen = { grpc = "127.0.0.1:7101", http = "127.0.0.1:7201" }

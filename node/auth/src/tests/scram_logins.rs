@@ -8,7 +8,7 @@ use skein_proto::features::FeatureLevel;
 use tokio::time::advance;
 
 use super::{Fixture, assert_invalid};
-use crate::auth::{
+use crate::{
     Credentials, Login, LoginError,
     password_logins::{ADDRESS_FAILURES, USER_FAILURES},
     scram::Mechanism,

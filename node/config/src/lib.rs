@@ -228,7 +228,7 @@ members = [
 
     #[test]
     fn the_example_is_accepted_and_says_what_the_defaults_are() {
-        let example = include_str!("../../deploy/node.example.toml");
+        let example = include_str!("../../../deploy/node.example.toml");
         let with_defaults = parse(GOOD).unwrap();
         assert_eq!(parse(example).unwrap(), with_defaults);
         assert_eq!(with_defaults.shard_count, 8);
@@ -239,9 +239,10 @@ members = [
 
     #[test]
     fn the_files_that_nodes_share_leave_the_id_to_whoever_starts_them() {
-        for shared in
-            [include_str!("../../deploy/compose.toml"), include_str!("../../deploy/kubernetes/node.toml")]
-        {
+        for shared in [
+            include_str!("../../../deploy/compose.toml"),
+            include_str!("../../../deploy/kubernetes/node.toml"),
+        ] {
             for node_id in 1..=3 {
                 let config = parse_as(Some(node_id), shared).unwrap();
                 assert_eq!(config.node, Some(NodeId::new(node_id)));

@@ -9,6 +9,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use serde_json::{Map, Value};
+use skein_node_config::JwtConfig;
 use skein_node_core::broker::Access;
 use skein_node_env::Env;
 
@@ -20,7 +21,6 @@ use super::{
     fingerprint::{Fingerprint, FingerprintKey},
     login::{Login, Proof},
 };
-use crate::config::JwtConfig;
 
 /// How far the issuer's clock may be from the node's.
 const LEEWAY_MS: u64 = 10_000;

@@ -21,6 +21,7 @@ mod tokens;
 use std::{net::SocketAddr, sync::Arc};
 
 use prometheus_client::metrics::gauge::Gauge;
+use skein_node_config::AuthConfig;
 use skein_node_core::broker::Access;
 use skein_node_env::{Env, clock::Clock, tasks::boxed};
 
@@ -32,7 +33,6 @@ pub use self::{
     tokens::new_token,
 };
 use self::{jwt::JwtLogins, login::Proof, password_logins::PasswordLogins};
-use crate::config::AuthConfig;
 
 /// Verifies the credentials of all listeners of a node. Cheap to clone.
 #[derive(Clone)]

@@ -8,7 +8,7 @@ use skein_node_env::random::Random;
 use tokio::{sync::oneshot, time::advance};
 
 use super::{Fixture, assert_invalid};
-use crate::auth::{
+use crate::{
     Busy, Credentials, Login, LoginError, hash_password,
     password_logins::{ADDRESS_FAILURES, USER_FAILURES},
     passwords::{QUEUED_MAX, QUEUED_PER_SOURCE_MAX, Source, Ticket},
