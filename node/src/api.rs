@@ -3,17 +3,15 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+pub use skein_node_service::{
+    Activities, Admission, GroupStats as GroupFigures, NodeHandles as Api, QueueStats as QueueFigures,
+    RoutingTables, ServiceSlot as ApiSlot, UNROUTED, WriteBacklog as Unwritten,
+};
+use skein_node_service::{Service, ServiceLimits};
 use skein_node_shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 use skein_proto::ids::QueueId;
 
-use crate::service::{Service, ServiceLimits};
-pub use crate::{
-    listener::grpc::{BrokerService, ClusterService, QueuesService, TopicsService},
-    service::{
-        Activities, Admission, GroupStats as GroupFigures, NodeHandles as Api, QueueStats as QueueFigures,
-        RoutingTables, ServiceSlot as ApiSlot, UNROUTED, WriteBacklog as Unwritten,
-    },
-};
+pub use crate::listener::grpc::{BrokerService, ClusterService, QueuesService, TopicsService};
 
 /// Makes the calls of shards. [`Service`] does that by itself.
 pub struct ApiCourier(pub Arc<Api>);

@@ -198,7 +198,15 @@ pub mod raft {
 pub mod random {
     pub use skein_node_env::random::{Random, random_name, random_u64};
 }
-pub mod service;
+#[doc(hidden)]
+pub mod service {
+    pub use skein_node_service::{
+        Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, FailoverBy,
+        Finished, GroupStats, NodeHandles, OpenConnection, Origin, OverBudget, Principal, Publisher,
+        QueueStats, Refusal, ReplyMailbox, RequestContext, Requests, Responses, RoutingTables, Service,
+        ServiceLimits, ServiceSlot, StreamLimit, UNROUTED, WriteBacklog,
+    };
+}
 #[doc(hidden)]
 pub mod shard {
     pub use skein_node_shard::{

@@ -41,6 +41,7 @@ use skein_node_raft::{
     GroupFailure, MaintenanceError, OpenGroupsError, RaftGroups, RegistryDeps, RepairSource, Repairs,
     Transport,
 };
+use skein_node_service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog};
 use skein_node_shard::ShardServers;
 use skein_node_storage::log::{Log, LogFailure, LogOptions, OpenError};
 use skein_node_tls::TlsError;
@@ -57,7 +58,6 @@ use crate::{
     controller::introduce,
     datadir::{DataDir, DataDirError, NodeIdentity},
     joining::{self, JoinError},
-    service::{Admission, NodeHandles, RoutingTables, ServiceSlot, WriteBacklog},
 };
 
 /// The most bytes in flight from a leader to a follower before any is on disk there: 64 requests of 1 MiB.

@@ -1,9 +1,9 @@
 //! Metrics of Kafka's consumer groups. Only a group's coordinator reports it, so that each appears once.
 
+use skein_node_service::Service;
 use skein_proto::{names, node::KafkaGroup};
 
 use super::scrape::{Kind, Scrape};
-use crate::service::Service;
 
 /// Adds the metrics of groups, those with the greatest lag first.
 pub(super) async fn add_kafka_groups(scrape: &mut Scrape, service: &Service, groups_max: usize) {

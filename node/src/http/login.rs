@@ -12,9 +12,9 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use skein_node_auth::Credentials;
+use skein_node_service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot};
 
 use super::HttpState;
-use crate::service::{Error, ErrorKind, Principal, RequestContext, ServiceSlot};
 
 pub(super) async fn require_monitor(
     State(state): State<HttpState>,

@@ -25,10 +25,10 @@ use axum::{
 };
 use skein_node_env::{telemetry::Metrics, watches::ReadWatch as _};
 use skein_node_raft::RaftGroup;
+use skein_node_service::{NodeHandles, ServiceSlot};
 use skein_node_storage::log::Log;
 
 use self::management::{GuestRule, Management};
-use crate::service::{NodeHandles, ServiceSlot};
 
 /// The state that the handlers read.
 #[derive(Clone)]

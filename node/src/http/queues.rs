@@ -1,10 +1,10 @@
 //! Metrics of queues and their groups. Only the node that leads a queue's shard reports them, so that each appears
 //! once.
 
+use skein_node_service::{GroupStats, NodeHandles, QueueStats, QueueTraffic, Traffic, UNROUTED};
 use skein_proto::names::{self, DEFAULT_NAMESPACE};
 
 use super::scrape::{Kind, Scrape};
-use crate::service::{GroupStats, NodeHandles, QueueStats, QueueTraffic, Traffic, UNROUTED};
 
 /// How many queues are reported by default: thousands would be too much for most scrapers.
 pub(super) const QUEUES_DEFAULT: usize = 20;

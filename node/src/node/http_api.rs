@@ -11,17 +11,15 @@ use axum::{
 };
 use skein_node_config::NodeConfig;
 use skein_node_peer::Identity;
+use skein_node_service::ServiceSlot;
 use skein_node_tls::NodeTls;
 use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
 use super::{acceptor::Acceptor, connection::ConnectionContext};
-use crate::{
-    listener::{
-        grpc::InProcess,
-        http::{Hosts, HttpApi, HttpConnection},
-    },
-    service::ServiceSlot,
+use crate::listener::{
+    grpc::InProcess,
+    http::{Hosts, HttpApi, HttpConnection},
 };
 
 pub(super) fn build(

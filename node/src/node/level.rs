@@ -4,10 +4,11 @@
 use std::{sync::Arc, time::Duration};
 
 use skein_node_peer::Identity;
+use skein_node_service::NodeHandles;
 use skein_proto::features::FeatureLevel;
 use tokio::{sync::watch, time};
 
-use crate::{datadir::DataDir, service::NodeHandles};
+use crate::datadir::DataDir;
 
 /// How long a new cluster may take to elect the catalog's leader before its nodes answer clients all the same.
 const FOUNDED_WAIT_MAX: Duration = Duration::from_secs(30);

@@ -11,6 +11,7 @@ use skein_node_env::{
     telemetry::Metrics,
 };
 use skein_node_peer::Identity;
+use skein_node_service::{ServiceSlot, listener::IncomingConnection};
 use skein_node_tls::{NodeTls, Protocol};
 use tokio::sync::watch;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
@@ -28,7 +29,6 @@ use super::{
 use crate::{
     http::{self as monitoring, HttpState},
     listener::{amqp::AmqpListener, http::HttpApi, kafka::KafkaListener},
-    service::{ServiceSlot, listener::IncomingConnection},
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.

@@ -10,6 +10,7 @@ use skein_node_peer::{
     Identity, IdentityCheck, PeerService,
     forward::{FRAMES_BYTES_MAX, ForwardService},
 };
+use skein_node_service::{NodeHandles, Service, ServiceLimits, ServiceSlot};
 use skein_proto::{
     DESCRIPTORS,
     limits::{CONNECTION_WINDOW_BYTES, FRAME_BYTES_MAX, LARGE_GRPC_MESSAGE_BYTES_MAX, STREAM_WINDOW_BYTES},
@@ -26,10 +27,7 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 
 use self::gate::Gate;
 use super::acceptor::Acceptor;
-use crate::{
-    listener::grpc,
-    service::{NodeHandles, Service, ServiceLimits, ServiceSlot},
-};
+use crate::listener::grpc;
 
 /// How often to check that a silent connection is still alive.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);

@@ -9,6 +9,7 @@ use std::{
 
 use futures::future;
 use skein_node_env::clock::Clock;
+use skein_node_service::{ErrorKind, RequestContext, Service};
 use skein_proto::{
     names::DEFAULT_GROUP,
     node::{GetQueueRequest, Queue, QueueCounts},
@@ -16,7 +17,6 @@ use skein_proto::{
 use tokio::time;
 
 use super::{listing::PAGE_ITEMS_MAX, refusal::Refusal};
-use crate::service::{ErrorKind, RequestContext, Service};
 
 /// How many queues are asked for at a time.
 const AT_ONCE: usize = 64;

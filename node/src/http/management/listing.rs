@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use percent_encoding::percent_decode_str;
 use serde_json::Value;
+use skein_node_service::regex::{self, Regex};
 
 use super::refusal::Refusal;
-use crate::service::regex::{self, Regex};
 
 /// RabbitMQ's default size of a page, and its largest.
 const PAGE_ITEMS: usize = 100;

@@ -20,11 +20,11 @@ use axum::{
 use percent_encoding::percent_decode_str;
 use serde_json::json;
 use skein_node_auth::Credentials;
+use skein_node_service::{Principal, RequestContext, Service};
 use tokio::{sync::Semaphore, time};
 
 use self::{counts::Sampler, listing::Query, reads::Reads, refusal::Refusal};
 use super::{HttpState, why_not_ready};
-use crate::service::{Principal, RequestContext, Service};
 
 /// The longest that a request takes. Counting 10,000 queues takes a fraction of it.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);

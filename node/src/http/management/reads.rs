@@ -3,6 +3,7 @@
 use std::{borrow::Cow, collections::BTreeMap};
 
 use serde_json::{Value, json};
+use skein_node_service::{NodeHandles, RequestContext, Service};
 use skein_proto::{
     names::{self, namespace_of_vhost},
     node::{
@@ -20,7 +21,6 @@ use super::{
     objects::{self, IMPLICIT_EXCHANGES},
     refusal::Refusal,
 };
-use crate::service::{NodeHandles, RequestContext, Service};
 
 /// The release whose API this follows. Tools use it to decide which requests are supported.
 const RABBITMQ_VERSION: &str = "4.2.0";

@@ -8,9 +8,9 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde_json::{Value, json};
+use skein_node_service::{Error, ErrorKind};
 
 use super::json_response;
-use crate::service::{Error, ErrorKind};
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Refusal {

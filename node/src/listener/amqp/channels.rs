@@ -10,6 +10,7 @@ use skein_amqp::{
     AMQPClass, Code, Exception, Payload, encode,
     protocol::{basic, channel},
 };
+use skein_node_service::listener::GaugeGuard;
 
 use super::{
     channel::Channel,
@@ -19,7 +20,6 @@ use super::{
     meter::Meter,
     shared::Shared,
 };
-use crate::service::listener::GaugeGuard;
 
 /// The most channels of a node. An idle one costs a few KiB.
 const NODE_CHANNELS_MAX: i64 = 1 << 18;

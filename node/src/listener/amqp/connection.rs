@@ -14,6 +14,7 @@ use skein_amqp::{
     protocol::connection::{self, AMQPMethod as Method},
     types::ShortString,
 };
+use skein_node_service::{Error, listener::GaugeGuard};
 use tokio::time::{self, Instant, Sleep};
 
 use super::{
@@ -27,7 +28,6 @@ use super::{
     wakeup::Wakeup,
     wire::Wire,
 };
-use crate::service::{Error, listener::GaugeGuard};
 
 /// The most reads before the channels run. Their messages go into the same batches.
 const READS_MAX: usize = 4;

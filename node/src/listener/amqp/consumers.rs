@@ -27,6 +27,7 @@ use skein_amqp::{
     protocol::basic::{self, AMQPMethod},
     types::ShortString,
 };
+use skein_node_service::{Error, ErrorKind};
 use skein_proto::{
     limits::CREDIT_MESSAGES_MAX,
     names::{DEFAULT_GROUP, DIRECT_REPLY_TO},
@@ -48,7 +49,6 @@ use super::{
     exceptions::{Subject, refusal},
     replies::DirectReplies,
 };
-use crate::service::{Error, ErrorKind};
 
 /// The library under Celery, which raises the prefetch of running consumers for each task that it holds until its time.
 /// It does so with `global` only where the broker calls itself RabbitMQ.

@@ -7,10 +7,10 @@ use std::{
 
 use bytes::Bytes;
 use skein_node_env::Env;
+use skein_node_service::{ListedConnection, RequestContext, Service};
 use skein_proto::{names, node::ClientProtocol};
 
 use super::output::Output;
-use crate::service::{ListedConnection, RequestContext, Service};
 
 /// One channel. Clones share everything.
 #[derive(Clone)]

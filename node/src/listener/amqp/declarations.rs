@@ -6,6 +6,7 @@ use skein_amqp::{
     protocol::{exchange, queue},
     types::{AMQPValue, FieldTable, ShortString},
 };
+use skein_node_service::Error;
 use skein_proto::{
     limits::is_valid_name,
     names::DIRECT_REPLY_TO,
@@ -16,7 +17,6 @@ use super::{
     context::ChannelContext,
     exceptions::{Subject, refusal},
 };
-use crate::service::Error;
 
 /// The declarations of one channel.
 pub(super) struct Declarations {

@@ -1,10 +1,10 @@
 //! Maps the service's errors to reply codes, with the texts that RabbitMQ's clients know.
 
 use skein_amqp::{Code, Exception};
+use skein_node_service::{Error, ErrorKind};
 use skein_proto::node::Reason;
 
 use super::context::ChannelContext;
-use crate::service::{Error, ErrorKind};
 
 /// The resource that a call refers to.
 #[derive(Debug, Clone, Copy)]

@@ -9,6 +9,10 @@ use skein_amqp::{
     types::{AMQPValue, FieldTable},
 };
 use skein_node_env::net::ConnectionInfo;
+use skein_node_service::{
+    ErrorKind, OpenConnection, Principal, RequestContext, Service,
+    listener::{IncomingConnection, patiently},
+};
 use skein_proto::{limits, names, node::Reason};
 use tokio::time;
 
@@ -18,10 +22,6 @@ use super::{
     sasl,
     shared::Shared,
     wire::Wire,
-};
-use crate::service::{
-    ErrorKind, OpenConnection, Principal, RequestContext, Service,
-    listener::{IncomingConnection, patiently},
 };
 
 /// The protocol header that clients sent before the specification had its own.

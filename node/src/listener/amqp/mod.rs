@@ -29,10 +29,10 @@ use std::sync::Arc;
 
 use skein_node_config::AmqpConfig;
 use skein_node_env::{Env, tasks::boxed, telemetry::Metrics};
+use skein_node_service::{ServiceSlot, listener::IncomingConnection};
 use tokio_util::sync::CancellationToken;
 
 use self::{connection::Connection, shared::Shared};
-use crate::service::{ServiceSlot, listener::IncomingConnection};
 
 /// Serves the AMQP connections of one node. Clones share everything.
 #[derive(Clone)]

@@ -4,13 +4,13 @@ use std::{future::poll_fn, ops::Range, sync::Arc};
 
 use bytes::BytesMut;
 use skein_amqp::{Code, Exception, Framing, Prepared, Published, encode};
+use skein_node_service::{Error, ErrorKind, Finished, Publisher};
 use skein_proto::{names::DIRECT_REPLY_TO, node::Reason};
 
 use super::{
     context::ChannelContext,
     exceptions::{Subject, refusal},
 };
-use crate::service::{Error, ErrorKind, Finished, Publisher};
 
 /// The ids of `basic.publish`.
 const PUBLISH: (u16, u16) = (60, 40);

@@ -4,9 +4,9 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use skein_amqp::{Code, Exception};
+use skein_node_service::ReplyMailbox;
 
 use super::context::ChannelContext;
-use crate::service::ReplyMailbox;
 
 /// Receives the direct replies to the requests that a channel publishes.
 pub(super) struct DirectReplies {

@@ -1,6 +1,7 @@
 //! The gRPC services that manage queues, topics, declarations, Kafka's groups, nodes, users and namespaces.
 
 use futures::stream::BoxStream;
+use skein_node_service::ServiceSlot;
 use skein_proto::{
     ASKED_NODE_METADATA,
     ids::NodeId,
@@ -14,7 +15,6 @@ use skein_proto::{
 use tonic::{Request, Response, Status};
 
 use super::{request::context_of, status};
-use crate::service::ServiceSlot;
 
 /// Queues and groups.
 #[derive(Clone)]

@@ -1,11 +1,11 @@
 //! The gRPC service `Backups`.
 
 use futures::stream::BoxStream;
+use skein_node_service::ServiceSlot;
 use skein_proto::node::{self, backups_server::Backups};
 use tonic::{Request, Response, Status};
 
 use super::{admin::unary_calls, request::context_of, status};
-use crate::service::ServiceSlot;
 
 /// Taking and restoring backups.
 pub(super) struct BackupsService(pub ServiceSlot);

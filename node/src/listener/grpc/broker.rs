@@ -1,6 +1,7 @@
 //! The gRPC service `Broker`.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream, stream::BoxStream};
+use skein_node_service::{Charged, Responses, ServiceSlot};
 use skein_proto::node::{
     BrowseRequest, BrowseResponse, ConsumeRequest, ConsumeResponse, PublishRequest, PublishResponse,
     ReceiveRequest, ReceiveResponse, SendRequest, SendResponse, SettleRequest, SettleResponse,
@@ -13,7 +14,6 @@ use super::{
     request::{context_of, failover_of, split_first, wrong_first_message},
     status,
 };
-use crate::service::{Charged, Responses, ServiceSlot};
 
 type Stream<T> = BoxStream<'static, Result<T, Status>>;
 

@@ -1,11 +1,11 @@
 //! The gRPC service `Definitions`.
 
 use futures::{StreamExt as _, TryStreamExt as _};
+use skein_node_service::{Error, ErrorKind, ServiceSlot};
 use skein_proto::node::{CheckChangesRequest, CheckChangesResponse, Reason, definitions_server::Definitions};
 use tonic::{Request, Response, Status, Streaming};
 
 use super::request::context_of;
-use crate::service::{Error, ErrorKind, ServiceSlot};
 
 /// Checking many changes at once.
 pub(super) struct DefinitionsService(pub ServiceSlot);

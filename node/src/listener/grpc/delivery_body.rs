@@ -14,14 +14,13 @@ use bytes::{BufMut as _, Bytes};
 use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
 use http_body::Frame;
 use prost::Message;
+use skein_node_service::{Charged, Responses};
 use tonic::{
     Status,
     body::Body,
     codegen::{Service, http},
     server::NamedService,
 };
-
-use crate::service::{Charged, Responses};
 
 /// A gRPC message follows a flag for compression and its length.
 pub(super) const PREFIX_BYTES: usize = 5;

@@ -4,6 +4,7 @@ use bytes::{BufMut as _, Bytes};
 use http_body_util::{BodyExt as _, Full};
 use skein_node_env::net::ConnectionInfo;
 use skein_node_peer::Identity;
+use skein_node_service::{Error, ErrorKind, RequestContext, ServiceSlot};
 use skein_proto::{ASKED_NODE_METADATA, REASON_TRAILER, node::Reason};
 use tokio::sync::watch;
 use tonic::{
@@ -17,7 +18,6 @@ use tonic::{
 };
 
 use super::{SameCluster, delivery_body::PREFIX_BYTES, login::authenticate};
-use crate::service::{Error, ErrorKind, RequestContext, ServiceSlot};
 
 /// The node's services for clients.
 pub struct InProcess {

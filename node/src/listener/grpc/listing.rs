@@ -2,10 +2,9 @@
 
 use std::sync::{Arc, OnceLock};
 
+use skein_node_service::{ListedConnection, RequestContext, Service};
 use skein_proto::node::ClientProtocol;
 use tonic::codegen::http::{HeaderMap, header::USER_AGENT};
-
-use crate::service::{ListedConnection, RequestContext, Service};
 
 /// Shared by a connection and its requests. The connection leaves the list with the last clone.
 #[derive(Clone)]

@@ -9,6 +9,7 @@ use std::{
 use futures::{FutureExt as _, future::BoxFuture};
 use skein_node_auth::Credentials;
 use skein_node_env::net::ConnectionInfo;
+use skein_node_service::{Error, RequestContext, ServiceSlot};
 use tonic::{
     Extensions, Status,
     body::Body,
@@ -20,7 +21,6 @@ use tonic::{
 };
 
 use super::{Listing, request::describe_caller};
-use crate::service::{Error, RequestContext, ServiceSlot};
 
 /// A node that joins has no login, and proves its right with the token in its request.
 const JOIN_NODE: &str = "/skein.broker.v1.Cluster/JoinNode";

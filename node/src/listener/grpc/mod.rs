@@ -13,6 +13,7 @@ mod status;
 
 use skein_node_env::watches::ReadWatch as _;
 use skein_node_peer::Identity;
+use skein_node_service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit};
 use skein_proto::{
     CLUSTER_ID_METADATA,
     limits::LARGE_GRPC_MESSAGE_BYTES_MAX,
@@ -47,7 +48,6 @@ pub use self::{
     in_process::InProcess,
     listing::Listing,
 };
-use crate::service::{Error, ErrorKind, ServiceLimits, ServiceSlot, StreamLimit};
 
 /// The HTTP/2 streams of a connection that are kept for short calls.
 const SHORT_CALLS_MAX: u32 = 1_024;

@@ -5,12 +5,11 @@ use std::{future::ready, time::Duration};
 use futures::StreamExt as _;
 use percent_encoding::percent_decode;
 use skein_node_env::net::ConnectionInfo;
+use skein_node_service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests};
 use skein_proto::{FAILOVER_METADATA, NAMESPACE_METADATA, limits::is_valid_name, node::Reason};
 use tonic::{
     Extensions, Request, Status, Streaming, codegen::http::HeaderMap, transport::server::TcpConnectInfo,
 };
-
-use crate::service::{Error, ErrorKind, FailoverBy, Principal, RequestContext, Requests};
 
 /// How long a client may take to send the first message of a stream.
 const OPEN_WAIT_MAX: Duration = Duration::from_secs(10);
@@ -90,8 +89,9 @@ fn parse_timeout(text: &str) -> Option<Duration> {
 
 #[cfg(test)]
 mod tests {
+    use skein_node_service::Origin;
+
     use super::*;
-    use crate::service::Origin;
 
     #[tokio::test(start_paused = true)]
     async fn the_deadline_is_taken_from_the_client_and_the_origin_is_not() {

@@ -1,10 +1,9 @@
 //! Adapts the service's streams and errors for gRPC clients.
 
 use futures::{StreamExt as _, TryStreamExt as _, stream::BoxStream};
+use skein_node_service::{Error, Responses};
 use skein_proto::node::Reason;
 use tonic::{Response, Status};
-
-use crate::service::{Error, Responses};
 
 pub(super) fn stream<T: 'static>(responses: Responses<T>) -> Response<BoxStream<'static, Result<T, Status>>> {
     Response::new(responses.map_err(Status::from).boxed())

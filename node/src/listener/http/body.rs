@@ -7,11 +7,11 @@ use bytes::Bytes;
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use serde_json::Value as Json;
+use skein_node_service::ErrorKind;
 use skein_proto::node::Reason;
 use tokio::time::{self, Instant};
 
 use super::{budget::Share, failure::Failure};
-use crate::service::ErrorKind;
 
 /// The longest pause within a body, and the longest that all of it may take: the largest message at 3 Mbit/s.
 const PAUSE_MAX: Duration = Duration::from_secs(10);

@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::TryStreamExt as _;
 use prost::Message as _;
 use serde_json::Value as Json;
+use skein_node_service::{Error, ErrorKind, RequestContext, Service};
 use skein_proto::{
     broker::{MessageBatch, ReceivedMessage},
     limits::RESPONSE_BYTES_MAX,
@@ -13,7 +14,6 @@ use skein_proto::{
 };
 
 use super::{failure::Failure, messages, to_json};
-use crate::service::{Error, ErrorKind, RequestContext, Service};
 
 const MESSAGES_DEFAULT: u32 = 100;
 const MESSAGES_MAX: u32 = 1_000;

@@ -8,11 +8,11 @@ use std::{
 
 use bytes::Bytes;
 use skein_node_env::tasks;
+use skein_node_service::ErrorKind;
 use skein_proto::node::Reason;
 use tokio::sync::Semaphore;
 
 use super::failure::Failure;
-use crate::service::ErrorKind;
 
 /// The limit per node: long polls for some thousand workers, and several of the largest bodies.
 const NODE_MAX: ResourceCounts = ResourceCounts { requests: 4_096, bytes: 256 << 20 };

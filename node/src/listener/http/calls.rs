@@ -6,6 +6,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::DynamicMessage;
+use skein_node_service::{Charge, Charged, ErrorKind, RequestContext};
 use skein_proto::{
     limits::RESPONSE_BYTES_MAX,
     node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult},
@@ -20,7 +21,6 @@ use super::{
     routes::{Action, Route},
     to_json,
 };
-use crate::service::{Charge, Charged, ErrorKind, RequestContext};
 
 /// The longest that a call takes, beside the wait of a long poll: time for several elections.
 const CALL_WITHIN: Duration = Duration::from_secs(30);

@@ -8,9 +8,8 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use serde_json::json;
+use skein_node_service::{Error, ErrorKind};
 use skein_proto::node::Reason;
-
-use crate::service::{Error, ErrorKind};
 
 /// The longest message about a request, in characters. It may quote the request.
 const MESSAGE_CHARS_MAX: usize = 1_000;

@@ -4,10 +4,10 @@ use bytes::Bytes;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, Value};
 use serde_json::{Map, Value as Json};
 use skein_client::{Filter, gateway};
+use skein_node_service::ErrorKind;
 use skein_proto::node::Reason;
 
 use super::{arguments, failure::Failure, messages};
-use crate::service::ErrorKind;
 
 /// The longest text of a filter: twice the maximum size of its 64 conditions.
 const FILTER_BYTES_MAX: usize = 256 << 10;

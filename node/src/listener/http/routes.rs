@@ -3,13 +3,13 @@
 use axum::http::StatusCode;
 use percent_encoding::percent_decode_str;
 use prost_reflect::{MessageDescriptor, MethodDescriptor};
+use skein_node_service::ErrorKind;
 use skein_proto::{
     limits::{BATCH_BYTES_MAX, LARGE_BATCH_BYTES_MAX},
     node::Reason,
 };
 
 use super::{PREFIX, failure::Failure, schema};
-use crate::service::ErrorKind;
 
 /// A method and a path below [`PREFIX`]. A segment in braces names the field of the request that it fills.
 #[derive(Debug)]

@@ -4,10 +4,9 @@ use std::sync::Arc;
 
 use skein_kafka::{ResponseError, StrBytes};
 use skein_node_config::KafkaConfig;
+use skein_node_service::{Effect, Error, ErrorKind, RequestContext, Service};
 use skein_proto::node::Reason;
 use tokio::sync::watch;
-
-use crate::service::{Effect, Error, ErrorKind, RequestContext, Service};
 
 /// One request of a client that has logged in.
 pub(super) struct Call<'a> {

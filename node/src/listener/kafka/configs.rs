@@ -15,17 +15,17 @@ use skein_kafka::{
         incremental_alter_configs_response,
     },
 };
-
-use super::{
-    call::Call,
-    topics::{DistinctItem, TIMEOUT_DEFAULT, distinct, invalid_request, outcome_of},
-};
-use crate::service::{
+use skein_node_service::{
     ErrorKind, RequestContext,
     kafka::{
         ConfigChange, ConfigDefinition, ConfigOperation, ConfigOverrides, ConfigType, TOPIC_CONFIGS,
         TOPICS_AT_ONCE, TopicError, kafka_group_config,
     },
+};
+
+use super::{
+    call::Call,
+    topics::{DistinctItem, TIMEOUT_DEFAULT, distinct, invalid_request, outcome_of},
 };
 
 // The types of resources.

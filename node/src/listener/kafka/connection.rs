@@ -16,6 +16,7 @@ use skein_kafka::{
     messages::{ApiKey, ProduceResponse},
 };
 use skein_node_config::KafkaConfig;
+use skein_node_service::{Charge, ListedConnection, RequestContext, Service};
 use skein_proto::node::ClientProtocol;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -30,7 +31,6 @@ use super::{
     frames::{Frame, IDLE_MAX, Reader, SMALL_BYTES_MAX, Writer},
     produce,
 };
-use crate::service::{Charge, ListedConnection, RequestContext, Service};
 
 /// The most requests that wait for their answer, before backpressure sets in. An idempotent producer sends five.
 const IN_FLIGHT_MAX: usize = 64;

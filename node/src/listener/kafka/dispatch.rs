@@ -6,9 +6,9 @@ use skein_kafka::{
     DecodeError, Header, Request, Response, ResponseError, StrBytes,
     messages::{ApiKey, SaslAuthenticateResponse, SaslHandshakeResponse},
 };
+use skein_node_service::Charge;
 
 use super::{call::Call, configs, fetch, groups, metadata, offsets, produce, topics};
-use crate::service::Charge;
 
 /// A frame that was decoded.
 pub(super) enum DecodedFrame {

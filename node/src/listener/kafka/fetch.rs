@@ -9,14 +9,14 @@ use skein_kafka::{
         fetch_response::{FetchableTopicResponse, NodeEndpoint, PartitionData},
     },
 };
+use skein_node_service::{
+    Charge,
+    kafka::{FetchFrom, FetchLimits, FetchedRecords, PartitionError, PartitionKey},
+};
 
 use super::{
     call::Call,
     partitions::{Hints, read_code_of, topic_key},
-};
-use crate::service::{
-    Charge,
-    kafka::{FetchFrom, FetchLimits, FetchedRecords, PartitionError, PartitionKey},
 };
 
 /// The first versions with topic ids, and with hints at leaders.

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use bytes::{Buf as _, Bytes, BytesMut};
 use skein_kafka::{Header, Response, messages::ApiKey};
+use skein_node_service::Charge;
 use tokio::{
     io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     sync::{Semaphore, SemaphorePermit},
@@ -11,7 +12,6 @@ use tokio::{
 };
 
 use super::closing::Closing;
-use crate::service::Charge;
 
 /// The largest Produce: Kafka's `socket.request.max.bytes`, up to which some clients fill a request.
 pub(super) const PRODUCE_BYTES_MAX: usize = 100 << 20;

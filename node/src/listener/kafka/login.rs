@@ -9,6 +9,9 @@ use skein_kafka::{
 };
 use skein_node_auth::Credentials;
 use skein_node_env::net::ConnectionInfo;
+use skein_node_service::{
+    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently,
+};
 use skein_proto::node::Reason;
 use tokio::{
     io::{AsyncRead, AsyncWrite},
@@ -21,9 +24,6 @@ use super::{
     dispatch::{self, DecodedFrame},
     frames::{IDLE_MAX, Reader, Writer},
     sasl::{self, Claim, Mechanism, ScramExchange},
-};
-use crate::service::{
-    Error, ErrorKind, OpenConnection, Principal, RequestContext, Service, listener::patiently,
 };
 
 /// How long a SASL exchange may take, with the client's hashing.

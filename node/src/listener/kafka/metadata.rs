@@ -12,11 +12,11 @@ use skein_kafka::{
         metadata_response::{MetadataResponseBroker, MetadataResponsePartition, MetadataResponseTopic},
     },
 };
+use skein_node_service::kafka::{ClusterView, Placement, TopicError, TopicKey, TopicView};
 use skein_proto::ids::ShardId;
 use tokio::time::Instant;
 
 use super::{call::Call, topics::status_of};
-use crate::service::kafka::{ClusterView, Placement, TopicError, TopicKey, TopicView};
 
 /// After a lookup that takes longer, such as one that creates a topic, the leaders are determined again.
 const VIEW_AGE_MAX: Duration = Duration::from_millis(20);

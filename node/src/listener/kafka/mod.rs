@@ -28,6 +28,10 @@ use skein_node_env::{
     tasks::boxed,
     telemetry::{LogLimit, Metrics},
 };
+use skein_node_service::{
+    ServiceSlot,
+    listener::{CutOff, GaugeGuard, IncomingConnection},
+};
 use tokio::io;
 
 use self::{
@@ -35,10 +39,6 @@ use self::{
     connection::Connection,
     frames::{FrameMemory, Reader, Writer},
     login::{LoggedIn, Login},
-};
-use crate::service::{
-    ServiceSlot,
-    listener::{CutOff, GaugeGuard, IncomingConnection},
 };
 
 /// How long a node may reach no quorum before it closes its connections. Clients would keep asking it for leaders.

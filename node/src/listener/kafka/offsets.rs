@@ -7,12 +7,12 @@ use skein_kafka::messages::{
     list_offsets_response::{ListOffsetsPartitionResponse, ListOffsetsTopicResponse},
     offset_for_leader_epoch_response::{EpochEndOffset, OffsetForLeaderTopicResult},
 };
+use skein_node_service::kafka::{ListedOffset, OffsetQuery, PartitionKey, TopicKey};
 
 use super::{
     call::Call,
     partitions::{code_of, read_code_of, timeout_of},
 };
-use crate::service::kafka::{ListedOffset, OffsetQuery, PartitionKey, TopicKey};
 
 /// Answers without leader epochs, so that clients do not check for a truncation that cannot happen.
 pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -> ListOffsetsResponse {

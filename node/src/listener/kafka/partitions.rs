@@ -3,12 +3,12 @@
 use std::time::Duration;
 
 use skein_kafka::{ResponseError, StrBytes, Uuid, messages::TopicName};
-
-use super::call::error_of;
-use crate::service::{
+use skein_node_service::{
     Service,
     kafka::{ClusterView, Leader, PartitionError, RecordFault, TopicKey},
 };
+
+use super::call::error_of;
 
 /// How long a request without a timeout may take: the default of Kafka's clients.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);

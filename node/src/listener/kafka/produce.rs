@@ -15,14 +15,14 @@ use skein_kafka::{
         },
     },
 };
+use skein_node_service::{
+    ErrorKind,
+    kafka::{PartitionError, PartitionKey, StoredBatch},
+};
 
 use super::{
     call::Call,
     partitions::{Hints, code_of, timeout_of, topic_key},
-};
-use crate::service::{
-    ErrorKind,
-    kafka::{PartitionError, PartitionKey, StoredBatch},
 };
 
 /// The first versions with hints at leaders, and with topic ids.

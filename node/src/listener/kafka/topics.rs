@@ -15,14 +15,14 @@ use skein_kafka::{
         delete_topics_response::DeletableTopicResult,
     },
 };
+use skein_node_service::{
+    RequestContext,
+    kafka::{ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError, TopicKey},
+};
 
 use super::{
     call::{Call, error_of},
     configs::value_and_source,
-};
-use crate::service::{
-    RequestContext,
-    kafka::{ConfigChange, ConfigOperation, ConfigOverrides, NewTopic, TOPICS_AT_ONCE, TopicError, TopicKey},
 };
 
 /// For requests that name no timeout, or ask not to wait: many failovers, and half of the clients' request timeout.

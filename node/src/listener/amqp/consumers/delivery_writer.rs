@@ -2,12 +2,12 @@
 
 use bytes::BytesMut;
 use skein_amqp::{AMQPClass, Framing, encode, protocol::basic};
+use skein_node_service::Charge;
 
 use super::super::{
     context::ChannelContext,
     output::{Output, Position},
 };
-use crate::service::Charge;
 
 /// One channel's share of its connection's output.
 pub(super) struct DeliveryWriter {

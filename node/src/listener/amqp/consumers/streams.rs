@@ -12,6 +12,7 @@ use futures::{
     StreamExt as _,
     stream::{FuturesUnordered, StreamFuture},
 };
+use skein_node_service::{Charged, Error, ErrorKind};
 use skein_proto::node::{ConsumeResponse, Reason};
 use tokio::time::{self, Instant, Sleep};
 
@@ -22,7 +23,6 @@ use super::{
     subscription::{Allowance, Feed, Subscription},
     tags::{Run, Settle, Source, Tags},
 };
-use crate::service::{Charged, Error, ErrorKind};
 
 /// How long the stream that serves `basic.get` stays open without messages, in case there is another.
 const GETTER_IDLE_MAX: Duration = Duration::from_secs(5);

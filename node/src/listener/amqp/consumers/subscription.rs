@@ -10,6 +10,7 @@ use std::{
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
+use skein_node_service::{Charged, Error, FailoverBy, Responses};
 use skein_proto::{
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
     node::{
@@ -25,7 +26,6 @@ use super::{
     mailbox::Mailbox,
     tags::{Settle, Source},
 };
-use crate::service::{Charged, Error, FailoverBy, Responses};
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
 /// trip at full speed, and is all that a slow reader keeps from others.

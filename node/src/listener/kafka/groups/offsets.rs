@@ -16,12 +16,10 @@ use skein_kafka::{
         },
     },
 };
+use skein_node_service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit};
 
 use super::code_of;
-use crate::{
-    listener::kafka::call::Call,
-    service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit},
-};
+use crate::listener::kafka::call::Call;
 
 /// The first version of OffsetFetch with an error for the whole group, and the first with several groups.
 const GROUP_ERROR_SINCE: i16 = 2;

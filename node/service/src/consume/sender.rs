@@ -1,0 +1,341 @@
+//! Sends the deliveries and answers of a consume stream.
+//!
+//! Bodies are read here and not by the shard's delivery task, so that cold reads for one consumer delay no other. They
+//! are read only when the listener asks for a response, and within the node's budget for deliveries.
+
+use std::{mem, sync::Arc, time::Duration};
+
+use futures::{
+    StreamExt as _,
+    stream::{self, BoxStream},
+};
+use skein_node_shard::{GroupUpdate, GroupUpdates, OutboxItem, Subscription};
+use skein_proto::{
+    node::{ConsumeResponse, DeliveryBatch, Polled},
+    runtime::WhenWoken,
+};
+use tokio::time::{self, Instant};
+use tokio_stream::wrappers::ReceiverStream;
+
+use super::{answers::Answers, filtered_reader::FilteredReader, subscriptions::Subscriptions};
+use crate::{
+    Charged, Error, RequestContext, errors,
+    partition::PartitionCount,
+    response_size::{self, MatchedMessages, Packer, SETTLED_BYTES, STREAMED_BYTES},
+    stopping::unless_stopping,
+    stream::Responder,
+};
+
+/// A consumer that is behind, and neither reads nor settles for the time of a lease, has stalled. The bounds are there
+/// because a lease may be shorter than a pause of the network, or too long to tell anything about a client.
+const STALLED_MIN: Duration = Duration::from_secs(5);
+const STALLED_MAX: Duration = Duration::from_secs(60);
+
+/// A consumer is behind if more than this many responses could have been sent since it last read one.
+const BEHIND_RESPONSES: usize = 4;
+
+/// The most deliveries taken from the outbox at a time.
+const ITEMS_PER_TURN: usize = 512;
+
+type Deliveries = Responder<Charged<ConsumeResponse>>;
+
+/// The sending task of one stream. When it ends, so does the subscription.
+pub(super) struct Sender {
+    pub subscriptions: Arc<Subscriptions>,
+    pub context: RequestContext,
+    pub subscription: Subscription,
+    pub reader: FilteredReader,
+    pub stalled_after: Duration,
+    pub updates: WhenWoken<BoxStream<'static, Update>>,
+    pub answers: Answers,
+    pub questions: WhenWoken<ReceiverStream<Question>>,
+    /// The question that is answered next.
+    pub question: Option<Question>,
+    /// The next response's fields other than deliveries and answers.
+    pub next: ConsumeResponse,
+    /// Deliveries that are taken from the outbox, and not sent yet.
+    pub items: Vec<OutboxItem>,
+    pub items_bytes: usize,
+}
+
+/// A request whose answer has its place among the deliveries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Question {
+    /// The consumer is cancelled. The answer follows the deliveries in its outbox.
+    Cancel,
+    /// The answer shares a response with its message, so that a lost stream loses both or neither.
+    Poll,
+}
+
+/// A change that a consumer is told of.
+pub(super) enum Update {
+    Group(GroupUpdate),
+    Partitions(u32),
+}
+
+/// Why a stream ends.
+enum End {
+    ByClient,
+    Failed(Error),
+    /// The consumer's messages cannot be sent to the client. They go to other consumers without using an attempt.
+    Undeliverable(Error),
+}
+
+pub(super) fn stalled_after(lease_ms: u32) -> Duration {
+    Duration::from_millis(lease_ms.into()).clamp(STALLED_MIN, STALLED_MAX)
+}
+
+pub(super) fn updates_of(group: GroupUpdates, partitions: PartitionCount) -> BoxStream<'static, Update> {
+    let next = |(mut group, mut partitions): (GroupUpdates, PartitionCount)| async move {
+        let update = tokio::select! {
+            update = group.next() => Update::Group(update),
+            count = partitions.next() => Update::Partitions(count),
+        };
+        Some((update, (group, partitions)))
+    };
+    stream::unfold((group, partitions), next).boxed()
+}
+
+impl Sender {
+    pub(super) async fn run(mut self, mut responder: Deliveries) {
+        responder.send(Charged::free(mem::take(&mut self.next)));
+        let (mut stopping, gone) = (self.subscriptions.handles.stopping.clone(), responder.closed());
+        let sending = async {
+            tokio::select! {
+                biased;
+                () = WhenWoken::new(gone) => None,
+                error = self.send_all(&mut responder) => error,
+            }
+        };
+        let error =
+            unless_stopping(&mut stopping, sending).await.unwrap_or_else(|| Some(errors::shutting_down()));
+        // Release the consumer's unacked messages now, not only when the client has read the last response.
+        drop(self.subscription);
+        while self.answers.unread_count() > 0 {
+            let (settled, _) = self.answers.take();
+            responder.send(Charged::free(ConsumeResponse { settled, ..ConsumeResponse::default() }));
+        }
+        if let Some(error) = error {
+            responder.fail(error);
+        }
+    }
+
+    /// Returns why the stream ends; `None` if the client ended it.
+    async fn send_all(&mut self, responder: &mut Deliveries) -> Option<Error> {
+        let end = loop {
+            if let Err(end) = self.gather(responder).await {
+                break end;
+            }
+            // Boxed, so that an idle stream stays small.
+            if let Err(error) = Box::pin(self.send(responder)).await {
+                break End::Undeliverable(error);
+            }
+        };
+        match end {
+            End::ByClient => None,
+            End::Failed(error) => Some(error),
+            End::Undeliverable(error) => {
+                self.take_waiting();
+                Box::pin(self.reader.leave_unsent(&self.items)).await;
+                Some(error)
+            }
+        }
+    }
+
+    /// Collects the next response's content until the listener asks for it. Settlements go on meanwhile.
+    async fn gather(&mut self, responder: &mut Deliveries) -> Result<(), End> {
+        let (mut turns, mut stalled_at) = (0, None);
+        loop {
+            if let Some(refusal) = self.answers.take_refusal() {
+                return Err(End::Failed(refusal));
+            }
+            if self.answers.is_done() {
+                return Err(End::ByClient);
+            }
+            let answer_count = self.answers.unread_count();
+            let has_any = answer_count > 0
+                || !self.items.is_empty()
+                || self.question.is_some()
+                || self.next != ConsumeResponse::default();
+            let backlog = turns + self.items.len() / ITEMS_PER_TURN + self.items_bytes / STREAMED_BYTES;
+            let takes_items = self.answers.is_client_there() && backlog <= BEHIND_RESPONSES;
+            if backlog + answer_count > BEHIND_RESPONSES {
+                stalled_at.get_or_insert_with(|| Instant::now() + self.stalled_after);
+            }
+            tokio::select! {
+                biased;
+                () = self.answers.advance() => stalled_at = None,
+                Some(update) = self.updates.next() => match update {
+                    Update::Group(update) => {
+                        // 0 means unchanged.
+                        self.next.group_consumers = first_set(update.consumers, self.next.group_consumers);
+                        self.next.lease_ms = first_set(update.lease_ms, self.next.lease_ms);
+                    }
+                    Update::Partitions(count) => self.next.partitions = count,
+                },
+                count = self.subscription.outbox().receive(&mut self.items, ITEMS_PER_TURN), if takes_items => {
+                    if count == 0 {
+                        let was_moved = self.reader.was_moved();
+                        return Err(End::Failed(if was_moved { errors::group_moved() } else { errors::leader_moved() }));
+                    }
+                    self.items_bytes += self.items.iter().rev().take(count).map(estimate).sum::<usize>();
+                    turns += 1;
+                }
+                Some(question) = self.questions.next(), if self.question.is_none() => {
+                    self.question = Some(question);
+                    self.take_waiting();
+                }
+                () = responder.demand(), if has_any => return Ok(()),
+                () = sleep_until(stalled_at) => {
+                    if !self.answers.is_replicating() {
+                        return Err(End::Undeliverable(errors::stalled()));
+                    }
+                    stalled_at = None;
+                }
+            }
+        }
+    }
+
+    /// Sends one response, or two for a batch that does not fit one.
+    async fn send(&mut self, responder: &mut Deliveries) -> Result<(), Error> {
+        let (settled, settled_bytes) = self.answers.take();
+        let mut response = ConsumeResponse { settled, ..mem::take(&mut self.next) };
+        let read = match self.question {
+            _ if settled_bytes > SETTLED_BYTES => Ok(()),
+            Some(Question::Poll) => self.poll(&mut response, responder).await,
+            _ => self.deliver(&mut response, responder).await,
+        };
+        if self.question == Some(Question::Cancel) && self.items.is_empty() && read.is_ok() {
+            (self.question, response.cancelled) = (None, true);
+        }
+        if response != ConsumeResponse::default() {
+            responder.send(Charged::free(response));
+        }
+        self.reader.ack_unmatched().await;
+        read
+    }
+
+    /// Answers a poll with the next message that the group wants. Without one, leaves the answer in `response`.
+    async fn poll(
+        &mut self,
+        response: &mut ConsumeResponse,
+        responder: &mut Deliveries,
+    ) -> Result<(), Error> {
+        self.question = None;
+        loop {
+            response.polled = None;
+            let ready_messages = self.reader.poll(self.subscription.consumer()).await?;
+            response.polled = Some(Polled { ready_messages });
+            self.take_waiting();
+            if self.items.is_empty() {
+                return Ok(());
+            }
+            // The first turn may only find out how much memory the message needs.
+            while response.polled.is_some() && !self.items.is_empty() {
+                self.deliver(response, responder).await.inspect_err(|_| response.polled = None)?;
+            }
+            if response.polled.is_none() {
+                return Ok(());
+            }
+            self.reader.ack_unmatched().await;
+        }
+    }
+
+    /// Sends the next deliveries. If there are any, `response` goes with the first ones.
+    async fn deliver(
+        &mut self,
+        response: &mut ConsumeResponse,
+        responder: &mut Deliveries,
+    ) -> Result<(), Error> {
+        if self.items.is_empty() {
+            return Ok(());
+        }
+        let (count, bytes) = self.next_items();
+        let reservation = self.reader.reserve(bytes, STREAMED_BYTES).await?;
+        let mut packer = Packer::new();
+        let read = self.read(count, &mut packer).await;
+        let charge = reservation.hand_over(packer.bytes(), &self.context);
+        for deliveries in packer.into_responses() {
+            let response = ConsumeResponse { deliveries, ..mem::take(response) };
+            responder.send(Charged { response, charge: charge.clone() });
+        }
+        read
+    }
+
+    /// Takes all that is in the outbox now.
+    fn take_waiting(&mut self) {
+        while self.subscription.outbox().take_waiting(&mut self.items) {
+            self.items_bytes += self.items.last().map_or(0, estimate);
+        }
+    }
+
+    /// Returns how many of the items fill a response, and about how many bytes they have.
+    fn next_items(&self) -> (usize, usize) {
+        let mut bytes = 0;
+        let filling = self.items.iter().take_while(|item| {
+            let has_capacity = bytes < STREAMED_BYTES;
+            bytes += if has_capacity { estimate(item) } else { 0 };
+            has_capacity
+        });
+        (filling.count(), bytes)
+    }
+
+    /// Reads the first `count` items, or fewer if they are larger than estimated. Leaves the others in `items`.
+    async fn read(&mut self, count: usize, packer: &mut Packer<DeliveryBatch>) -> Result<(), Error> {
+        let mut waiting = mem::take(&mut self.items).into_iter();
+        for _ in 0..count {
+            let Some(item) = waiting.next() else { break };
+            self.items_bytes -= estimate(&item);
+            if item.leased_until <= Instant::now() {
+                // The client is so slow that the messages are being delivered again already.
+                continue;
+            }
+            let (matched, rest) = match self.reader.read(&item).await {
+                Ok(read) => read,
+                Err(unreadable) => {
+                    self.items.extend(waiting);
+                    self.reader.put_aside(item, &mut self.items).await;
+                    return Err(unreadable);
+                }
+            };
+            for MatchedMessages { first, count, batch } in matched.into_iter().flat_map(response_size::pieces)
+            {
+                let (attempt, published_at_ms) = (item.delivery.attempt, item.slice.published_at_ms);
+                packer.push(DeliveryBatch {
+                    first_offset: first.get(),
+                    count,
+                    attempt,
+                    published_at_ms,
+                    batch,
+                    maybe_redelivered: self.subscription.maybe_redelivered(&item),
+                });
+            }
+            if let Some(rest) = rest {
+                self.items_bytes += estimate(&rest);
+                self.items.push(rest);
+                break;
+            }
+            if packer.bytes() >= STREAMED_BYTES {
+                break;
+            }
+        }
+        self.items.extend(waiting);
+        self.reader.pause();
+        Ok(())
+    }
+}
+
+fn estimate(item: &OutboxItem) -> usize {
+    super::budgeted_reader::estimate(&item.slice)
+}
+
+const fn first_set(new: u32, old: u32) -> u32 {
+    if new == 0 { old } else { new }
+}
+
+async fn sleep_until(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => time::sleep_until(deadline).await,
+        None => std::future::pending().await,
+    }
+}

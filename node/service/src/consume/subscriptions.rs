@@ -1,0 +1,90 @@
+//! Adds consumers to the groups of the queues that this node leads.
+
+use std::sync::Arc;
+
+use skein_node_core::{
+    broker::{Outcome, Position},
+    dispatch::{Credit, GroupKey},
+};
+use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription};
+use skein_proto::{features::FeatureLevel, node::Reason};
+
+use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
+use crate::{
+    DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
+    partition::Expansion,
+    resolver::{self, QueueRef, Resolver},
+    shards::LocalShards,
+};
+
+/// The leader's part of consuming.
+pub(super) struct Subscriptions {
+    pub handles: Arc<NodeHandles>,
+    pub resolver: Resolver,
+    pub shards: LocalShards,
+    pub expansion: Expansion,
+    pub budget: DeliveryBudget,
+}
+
+impl Subscriptions {
+    /// Adds a consumer to a group of a queue whose shard this node leads. Creates the group if there is none.
+    pub(super) async fn subscribe(
+        &self,
+        queue: &QueueRef,
+        group_name: &str,
+        credit: Credit,
+        mode: JoinMode,
+        options: ConsumerOptions,
+    ) -> Result<(GroupKey, DeliveryHandle, Subscription), Error> {
+        resolver::check_group_name(group_name)?;
+        self.expansion.ensure_open(queue).await?;
+        let delivery = self.shards.delivery(queue.shard).await?;
+        // The controller does this as well, but a message may exhaust its attempts sooner.
+        self.shards.server(queue.shard)?.ensure_feature_level().await.map_err(errors::from_propose)?;
+        let group = if mode.was_there() {
+            // Consumers that were in a deleted group must not bring it back.
+            self.shards.find_group(queue, group_name)?
+        } else {
+            let made =
+                self.shards.server(queue.shard)?.ensure_group(queue.id, group_name, Position::First).await;
+            match made.map_err(errors::from_propose)? {
+                Outcome::GroupCreated { group, .. } => group,
+                outcome => return Err(errors::from_outcome(&outcome, &queue.name)),
+            }
+        };
+        let key = GroupKey { queue: queue.id, group };
+        let subscription = delivery
+            .subscribe_with(key, credit, mode, options)
+            .await
+            .map_err(|error| errors::from_subscribe(error, &queue.name, group_name))?;
+        Ok((key, delivery, subscription))
+    }
+
+    /// Refuses a feature that a node of an older version would ignore if it became leader.
+    pub(super) async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
+        let level = || self.handles.groups.catalog().feature_level();
+        if level() < FeatureLevel::FOURTH {
+            self.resolver.catch_up_catalog().await;
+        }
+        if level() >= FeatureLevel::FOURTH {
+            return Ok(());
+        }
+        let message = format!(
+            "{what} needs feature level 4, and the cluster has {}; upgrade every node, and see skein cluster status",
+            level().get()
+        );
+        Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
+    }
+
+    /// Returns a reader for the messages of one consumer.
+    pub(super) fn reader(
+        &self,
+        queue: &QueueRef,
+        key: GroupKey,
+        delivery: DeliveryHandle,
+    ) -> Result<FilteredReader, Error> {
+        let server = self.shards.server(queue.shard)?;
+        let bodies = BudgetedReader::new(server.bodies().reader(), self.budget.clone());
+        Ok(FilteredReader::new(key, Arc::clone(server.group().replica()), delivery, bodies))
+    }
+}

@@ -1,0 +1,267 @@
+//! Serves the calls that other nodes forward, which have passed the guard there.
+
+use bytes::Bytes;
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFuture, stream};
+use prost::Message;
+use skein_node_env::tasks;
+use skein_node_peer::forward::{
+    AllocateProducerIdsRequest, CallHeader, CallReceiver, CallSender, ChangeQueuesRequest, CheckCaKeyRequest,
+    ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
+    RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
+};
+use skein_proto::node::{
+    self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
+};
+use tokio_util::sync::CancellationToken;
+
+use super::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD};
+use crate::{
+    Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service, ServiceSlot,
+    errors,
+};
+
+impl ForwardHandler for ServiceSlot {
+    fn serve(&self, call: IncomingCall) {
+        tasks::spawn(serve(self.clone(), call));
+    }
+}
+
+async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut replies }: IncomingCall) {
+    let evict = CancellationToken::new();
+    let context = context_of(&header, evict.clone());
+    let serving = async {
+        let service = slot.service()?;
+        // These prove their right with a join token.
+        if ![node::JoinNodeRequest::METHOD, node::EnrollNodeRequest::METHOD].contains(&header.method.as_str())
+        {
+            service.guard.admit_forwarded(&context)?;
+        }
+        let first = requests.message().await.ok_or_else(|| malformed("it has no request"))?;
+        let call = ForwardedCall { service, context: &context, replies: &replies };
+        call.start(&header, first, requests)?.await
+    };
+    let outcome = tokio::select! {
+        biased;
+        () = replies.closed() => return,
+        () = evict.cancelled() => {
+            replies.discard();
+            Err(errors::evicted())
+        }
+        outcome = serving => outcome,
+    };
+    replies.set_outcome(outcome.map_err(Into::into));
+}
+
+fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
+    let principal =
+        header.principal.as_deref().map_or(Principal::Anonymous, |name| Principal::User(name.into()));
+    let client = RequestContext::client(principal, header.remote_addr).with_timeout(header.timeout);
+    RequestContext { origin: Origin::Peer, evict: Some(evict), ..client }
+}
+
+/// One forwarded call.
+#[derive(Clone, Copy)]
+struct ForwardedCall<'a> {
+    service: &'a Service,
+    context: &'a RequestContext,
+    replies: &'a CallSender,
+}
+
+/// Boxed for each method, so that a waiting call is not as large as the largest one.
+type CallFuture<'a> = BoxFuture<'a, Result<(), Error>>;
+
+impl<'a> ForwardedCall<'a> {
+    fn start(self, header: &CallHeader, first: Bytes, rest: CallReceiver) -> Result<CallFuture<'a>, Error> {
+        let Self { service, context, .. } = self;
+        Ok(match header.method.as_str() {
+            PUBLISH => {
+                let PublishRequest { request: Some(Open(open)) } = decode(first)? else {
+                    return Err(malformed("it does not begin with open"));
+                };
+                let opened = service.publishing.publish(context, open, decoded(rest));
+                self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
+            }
+            PUBLISH_SHARES => {
+                let opened = service.publishing.store_shares(context, decode(first)?, decoded(rest));
+                self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
+            }
+            CONSUME => {
+                let ConsumeRequest { request: Some(Subscribe(subscribe)) } = decode(first)? else {
+                    return Err(malformed("it does not begin with subscribe"));
+                };
+                self.stream(service.consuming.consume(context, subscribe, decoded(rest)))
+            }
+            BROWSE => self.stream(service.consuming.browse(context, decode(first)?)),
+            READ_SHARD => {
+                let opened = service.backups.read(context, decode(first)?);
+                self.stream(async { Ok(opened.await?.map_ok(Charged::free).boxed()) })
+            }
+            node::ReceiveRequest::METHOD => self.answer(service.consuming.receive(context, decode(first)?)),
+            node::SendRequest::METHOD if header.dead_letter => {
+                self.unary(service.publishing.send_dead_letters(context, decode(first)?))
+            }
+            RedriveRoundRequest::METHOD => self.unary(service.rounds.run(context, decode(first)?)),
+            SendToGroupRequest::METHOD => {
+                let SendToGroupRequest { send, group } = decode(first)?;
+                let send = decode(send)?;
+                self.unary(async move { service.publishing.send_to_group(context, send, &group).await })
+            }
+            ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
+            NodeOverviewRequest::METHOD => self.unary(service.overview.of_node(context, decode(first)?)),
+            ProposeRestoreRequest::METHOD => self.unary(service.propose_restore(context, decode(first)?)),
+            RecordEnrollmentRequest::METHOD => {
+                self.unary(service.invitations.record(context, decode(first)?))
+            }
+            CheckCaKeyRequest::METHOD => self.unary(service.enrollment.check_ca_key(decode(first)?)),
+            ChangeQueuesRequest::METHOD => {
+                self.unary(service.declarations.change_queues(context, decode(first)?))
+            }
+            UseQueueRequest::METHOD => self.unary(service.declarations.use_queue(context, decode(first)?)),
+            node::GetKafkaGroupRequest::METHOD => {
+                self.unary(service.view_kafka_group(context, decode(first)?))
+            }
+            node::DeleteKafkaGroupRequest::METHOD => {
+                self.unary(service.remove_kafka_group(context, decode(first)?))
+            }
+            node::ShardKafkaGroupsRequest::METHOD => {
+                self.unary(service.kafka_groups_of_shard(context, decode(first)?))
+            }
+            node::QueueEndsRequest::METHOD => self.unary(service.queue_ends(context, decode(first)?)),
+            AllocateProducerIdsRequest::METHOD => {
+                self.unary(service.allocate_producer_ids(context, decode(first)?))
+            }
+            method => return self.start_unary(method, first),
+        })
+    }
+
+    fn start_unary(self, method: &str, request: Bytes) -> Result<CallFuture<'a>, Error> {
+        macro_rules! dispatch {
+            ($($request:ident => $part:ident.$call:ident,)*) => {
+                match method {
+                    $(node::$request::METHOD => {
+                        Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
+                    })*
+                    _ => Err(errors::unknown_method(method)),
+                }
+            };
+        }
+        dispatch! {
+            SendRequest => publishing.send,
+            SettleRequest => consuming.settle,
+            CreateQueueRequest => queues.create,
+            UpdateQueueRequest => queues.update,
+            DeleteQueueRequest => queues.delete,
+            ListQueuesRequest => queues.list,
+            GetQueueRequest => queues.get,
+            PurgeQueueRequest => queues.purge,
+            CreateGroupRequest => groups.create,
+            UpdateGroupRequest => groups.update,
+            SeekGroupRequest => groups.seek,
+            DeleteGroupRequest => groups.delete,
+            GetGroupRequest => groups.get,
+            UnparkRequest => groups.unpark,
+            CreateTopicRequest => topics.create,
+            UpdateTopicRequest => topics.update,
+            DeleteTopicRequest => topics.delete,
+            BindRequest => topics.bind,
+            UnbindRequest => topics.unbind,
+            DeclareTopicRequest => topics.declare,
+            RemoveTopicRequest => topics.remove,
+            DeclareBindingRequest => topics.declare_binding,
+            RemoveBindingRequest => topics.remove_binding,
+            SetPolicyRequest => policies.set,
+            DeletePolicyRequest => policies.delete,
+            GetClusterRequest => cluster.get,
+            ListConnectionsRequest => clients.list,
+            TransferLeaderRequest => cluster.transfer_leader,
+            AddNodeRequest => invitations.add,
+            InviteNodeRequest => invitations.invite,
+            RenewInvitationRequest => invitations.renew,
+            EnrollNodeRequest => enrollment.enroll,
+            JoinNodeRequest => nodes.join,
+            RemoveNodeRequest => nodes.remove,
+            DrainNodeRequest => nodes.drain,
+            SetReplicasRequest => nodes.set_replicas,
+            PrepareBackupRequest => backups.prepare,
+            GetSecurityRequest => security.get,
+            ShardUsageRequest => quotas.shard_usage,
+            RaiseFeatureLevelRequest => nodes.raise_feature_level,
+            RequireAuthenticationRequest => access.require_authentication,
+            CreateUserRequest => access.create_user,
+            UpdateUserRequest => access.update_user,
+            DeleteUserRequest => access.delete_user,
+            SetPasswordRequest => access.set_password,
+            SetPermissionRequest => access.set_permission,
+            CreateTokenRequest => access.create_token,
+            RevokeTokenRequest => access.revoke_token,
+            SetJwtSubjectsRequest => access.set_jwt_subjects,
+            CreateNamespaceRequest => access.create_namespace,
+            UpdateNamespaceRequest => access.update_namespace,
+            SetDefaultQueueTypeRequest => access.set_default_queue_type,
+            DeleteNamespaceRequest => access.delete_namespace,
+        }
+    }
+
+    fn unary<A: Message + 'static>(
+        self,
+        call: impl Future<Output = Result<A, Error>> + Send + 'a,
+    ) -> CallFuture<'a> {
+        self.answer(call.map(|answer| answer.map(Charged::free)))
+    }
+
+    fn answer<A: Message + 'static>(
+        self,
+        call: impl Future<Output = Result<Charged<A>, Error>> + Send + 'a,
+    ) -> CallFuture<'a> {
+        async move {
+            let sent = self.reply(call.await?);
+            // A small answer shares its frame with the end of the call.
+            if !self.replies.has_credit() {
+                sent.await;
+            }
+            Ok(())
+        }
+        .boxed()
+    }
+
+    fn stream<A: Message + 'static>(
+        self,
+        open: impl Future<Output = Result<Responses<Charged<A>>, Error>> + Send + 'a,
+    ) -> CallFuture<'a> {
+        // Opening needs far more memory than the open stream.
+        let open = open.boxed();
+        async move {
+            let mut responses = open.await?;
+            self.replies.accept();
+            while let Some(response) = responses.next().await {
+                self.reply(response?).await;
+            }
+            Ok(())
+        }
+        .boxed()
+    }
+
+    /// Resolves once the link has taken the response: that is the backpressure of the client at the other node.
+    fn reply<A: Message>(
+        self,
+        Charged { response, charge }: Charged<A>,
+    ) -> impl Future<Output = ()> + use<'a, A> {
+        self.replies.send(charge.attach(response.encode_to_vec()));
+        self.replies.ready(0)
+    }
+}
+
+fn decode<Q: Message + Default>(request: Bytes) -> Result<Q, Error> {
+    Q::decode(request).map_err(|error| malformed(&error.to_string()))
+}
+
+/// The forwarding node has decoded each request before, so one that cannot be decoded just ends the stream.
+fn decoded<Q: Message + Default + 'static>(requests: CallReceiver) -> Requests<Q> {
+    let next =
+        |mut requests: CallReceiver| async move { Some((decode(requests.message().await?).ok()?, requests)) };
+    stream::unfold(requests, next).fuse().boxed()
+}
+
+fn malformed(why: &str) -> Error {
+    Error::without_reason(ErrorKind::Internal, format!("a forwarded call is malformed: {why}"))
+}

@@ -1,0 +1,78 @@
+//! This node's copy of the users and namespaces, and how far it can be trusted.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use skein_node_core::broker::{Access, Catalog};
+use skein_node_env::tasks::boxed;
+use skein_node_raft::RaftGroups;
+use skein_proto::node::Reason;
+use tokio::{sync::Mutex, time::Instant};
+
+use crate::{Error, ErrorKind, NodeHandles, resolver::Resolver};
+
+/// Reads this node's catalog, and lets it catch up.
+pub(super) struct AccessView {
+    groups: Arc<RaftGroups>,
+    resolver: Resolver,
+    /// `auth.required`.
+    is_required_here: bool,
+    /// Whether the catalog has caught up since the node started. Until then it may lack a revocation.
+    has_caught_up: AtomicBool,
+    /// When the last attempt to catch up began, and whether it succeeded.
+    last_attempt: Mutex<Option<(Instant, bool)>>,
+}
+
+impl AccessView {
+    pub(super) fn new(handles: &NodeHandles, is_required_here: bool) -> Self {
+        Self {
+            groups: Arc::clone(&handles.groups),
+            resolver: Resolver::new(handles),
+            is_required_here,
+            has_caught_up: AtomicBool::new(false),
+            last_attempt: Mutex::default(),
+        }
+    }
+
+    pub(super) fn current(&self) -> Arc<Access> {
+        self.with_catalog(|catalog| Arc::clone(catalog.access()))
+    }
+
+    pub(super) fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        self.groups.catalog().replica().with_catalog(read)
+    }
+
+    pub(super) const fn requires_authentication(&self, access: &Access) -> bool {
+        self.is_required_here || access.is_authentication_required()
+    }
+
+    /// Whether anybody has begun to secure the cluster.
+    pub(super) fn is_in_use(&self, access: &Access) -> bool {
+        self.requires_authentication(access) || access.users().next().is_some()
+    }
+
+    pub(super) fn has_caught_up(&self) -> bool {
+        self.has_caught_up.load(Ordering::Relaxed)
+    }
+
+    /// Returns the state with every change that was confirmed before the call. Concurrent callers share an attempt, so
+    /// that a flood of refused calls does not become one of Raft messages.
+    #[boxed]
+    pub(super) async fn catch_up(&self) -> Result<Arc<Access>, Error> {
+        let asked_at = Instant::now();
+        let mut last = self.last_attempt.lock().await;
+        let has_succeeded = match *last {
+            Some((began_at, has_succeeded)) if began_at > asked_at => has_succeeded,
+            _ => last.insert((Instant::now(), self.resolver.catch_up_catalog().await)).1,
+        };
+        if !has_succeeded {
+            let message = "this node's copy of the users and permissions may be out of date, and the catalog's leader \
+                           is unreachable; nothing was done, ask another node, or again in a moment";
+            return Err(Error::new(ErrorKind::Unavailable, Reason::NoLeader, message));
+        }
+        self.has_caught_up.store(true, Ordering::Relaxed);
+        Ok(self.current())
+    }
+}

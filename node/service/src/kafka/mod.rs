@@ -1,0 +1,65 @@
+//! The calls of Kafka clients. They find leaders themselves, so nothing on a message's path is forwarded.
+
+mod admin;
+mod cluster;
+mod epochs;
+mod groups;
+mod records;
+mod topics;
+
+use std::sync::Arc;
+
+pub(super) use self::groups::shard_of as coordinator_shard;
+use self::topics::{ClusterTag, Topics, is_topic_name};
+pub use self::{admin::*, cluster::*, epochs::Placement, groups::*, records::*, topics::TopicKey};
+use super::{
+    NodeHandles, RequestContext, Service,
+    guard::{Action, Need},
+    resolver::SharedCatchUp,
+};
+use crate::Error;
+
+/// The state that the Kafka calls of one node share.
+pub(super) struct Kafka {
+    tag: ClusterTag,
+    catch_up: SharedCatchUp,
+    leaders: LeaderProbes,
+    records: Records,
+    groups: Coordinators,
+}
+
+impl Kafka {
+    pub(super) fn new(handles: &Arc<NodeHandles>) -> Self {
+        Self {
+            tag: ClusterTag::of(&handles.cluster_id),
+            catch_up: SharedCatchUp::new(handles),
+            leaders: LeaderProbes::new(handles),
+            records: Records::new(handles),
+            groups: Coordinators::new(handles),
+        }
+    }
+}
+
+impl Service {
+    /// Reads the topics of the caller's namespace, under the catalog's lock. Checks no permission.
+    fn with_topics<T>(&self, context: &RequestContext, read: impl FnOnce(Topics<'_>) -> T) -> T {
+        let catalog = self.handles.groups.catalog().replica();
+        catalog.with_catalog(|catalog| read(Topics::new(catalog, &context.namespace, self.kafka.tag)))
+    }
+
+    /// Waits until the catalog has every topic that was created before. False if its leader does not answer.
+    async fn catch_up_topics(&self) -> bool {
+        Box::pin(self.kafka.catch_up.catch_up()).await
+    }
+
+    /// Allows an action on a topic or a consumer group, given by its name in the caller's namespace.
+    async fn allow(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        action: Action,
+        name: &str,
+    ) -> Result<(), Error> {
+        self.guard.require(context, call, Need::On(action, name.to_owned())).await
+    }
+}

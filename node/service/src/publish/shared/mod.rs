@@ -1,0 +1,133 @@
+//! Publishing for protocols that send single messages. A message is routed once, on the client's node. That node has
+//! one idempotent producer for each queue, which batches the messages of all its clients and hides leader changes.
+
+mod backlog;
+mod budget;
+mod outbox;
+mod pending_confirms;
+mod producer;
+mod publisher;
+mod routes;
+mod staging;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use skein_proto::{ids::QueueId, limits, names};
+use tokio::time;
+
+use self::producer::Producer;
+pub(super) use self::{
+    budget::{Budget, Charge},
+    pending_confirms::Run,
+};
+pub use self::{outbox::Finished, pending_confirms::Refusal, publisher::Publisher};
+use super::{PublishService, replies::ReplyAddress};
+use crate::{NodeHandles, RequestContext, Service, resolver::SharedCatchUp};
+
+/// How long messages wait for a leader before their publisher learns that their outcome is unknown.
+const OUTAGE_MAX: Duration = Duration::from_secs(60);
+
+/// How long a reader waits for other clients' messages. They may be held up by a full disk, which it is about to free.
+const READER_WAIT_MAX: Duration = Duration::from_millis(500);
+
+/// Below this many producers, the producers of deleted queues are not swept.
+const SWEEP_PRODUCERS_MIN: usize = 256;
+
+/// Where a message goes.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+enum Target {
+    /// A queue. The id of its first partition stands for a partitioned one.
+    Queue(QueueId),
+    /// A single partition, which the publisher has named.
+    Partition(QueueId),
+    Reply(ReplyAddress),
+}
+
+/// The producers of one node.
+pub(super) struct SharedProducers {
+    registry: Mutex<Registry>,
+    /// The messages that wait for their confirm.
+    unconfirmed: Arc<Budget>,
+    /// The messages of open transactions. They are counted apart, because only their clients can free them.
+    uncommitted: Arc<Budget>,
+    /// These count the producers whose leaders push back.
+    waiting_for_disk: Arc<Budget>,
+    waiting_for_memory: Arc<Budget>,
+    catch_up: SharedCatchUp,
+}
+
+#[derive(Default)]
+struct Registry {
+    producers: BTreeMap<(QueueId, bool), Arc<Producer>>,
+    /// How many the last sweep has left.
+    swept_count: usize,
+}
+
+impl Service {
+    /// Waits briefly for the messages that this node's publishers have under way to a queue, and returns whether there
+    /// were any. Applications that publish without confirms expect to find a message at once, by any channel.
+    pub async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
+        let flight = limits::is_valid_name(queue).then(|| {
+            let name = names::qualify(&context.namespace, queue);
+            let id = self.publishing.0.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
+            let registry = self.publishing.0.shared.registry.lock().unwrap_or_else(PoisonError::into_inner);
+            registry.producers.get(&(id, true))?.last_flight()
+        });
+        let Some(flight) = flight.flatten() else { return false };
+        let _ = time::timeout(READER_WAIT_MAX, flight.finished()).await;
+        true
+    }
+}
+
+impl SharedProducers {
+    pub(super) fn new(handles: &NodeHandles) -> Self {
+        let bytes_max = handles.admission.budget_bytes() as usize;
+        Self {
+            registry: Mutex::default(),
+            unconfirmed: Budget::new(bytes_max),
+            uncommitted: Budget::new(bytes_max),
+            waiting_for_disk: Budget::new(1),
+            waiting_for_memory: Budget::new(1),
+            catch_up: SharedCatchUp::new(handles),
+        }
+    }
+
+    /// Returns why messages have to wait now, if they do.
+    pub(super) fn pressure(&self) -> Option<&'static str> {
+        if self.waiting_for_disk.is_used_up() {
+            return Some("low on disk");
+        }
+        (self.waiting_for_memory.is_used_up() || self.unconfirmed.is_used_up()).then_some("low on memory")
+    }
+
+    /// Sends messages to a target, ordered after its earlier messages.
+    fn send(&self, publishing: &PublishService, target: Target, runs: &mut dyn Iterator<Item = Run>) {
+        let (queue, is_whole) = match target {
+            Target::Queue(queue) => (queue, true),
+            Target::Partition(queue) => (queue, false),
+            Target::Reply(address) => return publishing.0.replies.relay(&address, runs),
+        };
+        self.producer(&publishing.0.handles, queue, is_whole).push(publishing, runs);
+    }
+
+    fn producer(&self, handles: &NodeHandles, queue: QueueId, is_whole: bool) -> Arc<Producer> {
+        let mut registry = self.registry.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(producer) = registry.producers.get(&(queue, is_whole)) {
+            return Arc::clone(producer);
+        }
+        if registry.producers.len() >= SWEEP_PRODUCERS_MIN.max(2 * registry.swept_count) {
+            handles.groups.catalog().replica().with_catalog(|catalog| {
+                let is_in_use = |producer: &Arc<Producer>| Arc::strong_count(producer) > 1;
+                registry
+                    .producers
+                    .retain(|(id, _), producer| is_in_use(producer) || catalog.queue_name(*id).is_some());
+            });
+            registry.swept_count = registry.producers.len();
+        }
+        Arc::clone(registry.producers.entry((queue, is_whole)).or_insert(Producer::new(queue, is_whole)))
+    }
+}

@@ -1,0 +1,190 @@
+//! The messages of one publisher from their routing to their outcome, within its window.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    mem,
+    pin::pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use skein_proto::node::Reason;
+
+use super::{
+    Target,
+    budget::Charge,
+    pending_confirms::{PendingConfirms, Refusal},
+    staging::{Chunk, Staging},
+};
+use crate::{Error, ErrorKind, publish::PublishService};
+
+/// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
+const WINDOW_BYTES: usize = 8 << 20;
+
+/// The most that one transaction holds: three of the largest messages, or 50,000 of 1 KiB.
+const TRANSACTION_BYTES_MAX: usize = 64 << 20;
+
+/// The outcome of a publisher's oldest messages.
+#[derive(Debug, Default)]
+#[non_exhaustive]
+pub struct Finished {
+    /// All messages up to this number have their outcome.
+    pub last_number: u64,
+    /// One refusal per message and queue that did not store it, in no order. Each is reported once.
+    pub refusals: Vec<Refusal>,
+}
+
+pub(super) struct Outbox {
+    publishing: PublishService,
+    pub(super) staging: Staging,
+    /// Oldest first.
+    flights: VecDeque<InFlight>,
+    in_flight_cost: usize,
+    finished_number: u64,
+    transaction: Option<Transaction>,
+}
+
+struct InFlight {
+    flight: Arc<PendingConfirms>,
+    last_number: u64,
+    cost: usize,
+}
+
+#[derive(Default)]
+struct Transaction {
+    chunks: Vec<(Chunk, Charge)>,
+    cost: usize,
+}
+
+impl Outbox {
+    pub(super) fn new(publishing: PublishService) -> Self {
+        let (staging, flights) = Default::default();
+        Self { publishing, staging, flights, in_flight_cost: 0, finished_number: 0, transaction: None }
+    }
+
+    /// Takes the message that was appended to the staging buffer.
+    pub(super) fn accept(&mut self, targets: &[Target]) -> Result<(), Error> {
+        if let Some(transaction) = &self.transaction {
+            let bytes = transaction.cost + self.staging.cost() + self.staging.entry().len();
+            if bytes > TRANSACTION_BYTES_MAX {
+                return Err(too_large(&format!(
+                    "the transaction holds more than {TRANSACTION_BYTES_MAX} bytes"
+                )));
+            } else if self.publishing.0.shared.uncommitted.is_used_up() {
+                return Err(too_large("the open transactions on this node hold limits.in_flight_bytes_max"));
+            }
+        }
+        self.staging.accept(targets);
+        if self.staging.is_full() {
+            self.hand_over();
+        }
+        Ok(())
+    }
+
+    /// Passes the accepted messages to their producers, or to the transaction.
+    pub(super) fn hand_over(&mut self) {
+        let Some(chunk) = self.staging.take() else { return };
+        let Some(transaction) = &mut self.transaction else { return self.launch(chunk) };
+        let charge = self.publishing.0.shared.uncommitted.charge(chunk.cost);
+        transaction.cost += chunk.cost;
+        transaction.chunks.push((chunk, charge));
+    }
+
+    /// Waits for `work`. The messages so far do not wait with it.
+    pub(super) async fn waiting_for<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        poll_fn(|context| {
+            let polled = work.as_mut().poll(context);
+            if polled.is_pending() {
+                self.hand_over();
+            }
+            polled
+        })
+        .await
+    }
+
+    pub(super) fn begin(&mut self) {
+        if self.transaction.is_none() {
+            self.hand_over();
+            self.transaction = Some(Transaction::default());
+        }
+    }
+
+    pub(super) fn commit(&mut self) {
+        for (chunk, _charge) in self.end_transaction() {
+            self.launch(chunk);
+        }
+    }
+
+    pub(super) fn rollback(&mut self) {
+        self.end_transaction();
+    }
+
+    /// Publishers that have nothing in flight get the second half of the node's budget, so that publishers waiting for
+    /// one shard do not block all others.
+    pub(super) fn has_room(&self) -> bool {
+        let budget = &self.publishing.0.shared.unconfirmed;
+        if self.flights.is_empty() {
+            !budget.is_used_up()
+        } else {
+            self.in_flight_cost < WINDOW_BYTES && !budget.is_half_used()
+        }
+    }
+
+    pub(super) fn is_in_flight(&self) -> bool {
+        !self.flights.is_empty()
+    }
+
+    /// Waits for the next outcome; if nothing is in flight, for the node's budget.
+    pub(super) async fn wait(&mut self) -> Finished {
+        self.hand_over();
+        if self.flights.is_empty() {
+            self.publishing.0.shared.unconfirmed.available().await;
+            return Finished { last_number: self.finished_number, refusals: Vec::new() };
+        }
+        poll_fn(|context| self.poll_finished(context)).await
+    }
+
+    pub(super) fn poll_finished(&mut self, context: &Context<'_>) -> Poll<Finished> {
+        let Some(oldest) = self.flights.front() else { return Poll::Pending };
+        ready!(oldest.flight.poll_finished(context));
+        self.take_finished().map_or(Poll::Pending, Poll::Ready)
+    }
+
+    pub(super) fn take_finished(&mut self) -> Option<Finished> {
+        let mut finished: Option<Finished> = None;
+        while let Some(oldest) = self.flights.pop_front_if(|oldest| oldest.flight.is_finished()) {
+            self.in_flight_cost -= oldest.cost;
+            self.finished_number = oldest.last_number;
+            let finished = finished.get_or_insert_default();
+            finished.last_number = oldest.last_number;
+            finished.refusals.append(&mut oldest.flight.take_refusals());
+        }
+        finished
+    }
+
+    fn end_transaction(&mut self) -> Vec<(Chunk, Charge)> {
+        self.hand_over();
+        self.transaction.as_mut().map(mem::take).unwrap_or_default().chunks
+    }
+
+    fn launch(&mut self, chunk: Chunk) {
+        let (shared, last_number, cost) = (&self.publishing.0.shared, chunk.last_number, chunk.cost);
+        let charge = shared.unconfirmed.charge(cost);
+        let flight = chunk.launch(Some(charge), |target, runs| shared.send(&self.publishing, target, runs));
+        self.in_flight_cost += cost;
+        self.flights.push_back(InFlight { flight, last_number, cost });
+    }
+}
+
+/// A client that publishes and disconnects at once loses nothing.
+impl Drop for Outbox {
+    fn drop(&mut self) {
+        self.hand_over();
+    }
+}
+
+fn too_large(why: &str) -> Error {
+    Error::new(ErrorKind::FailedPrecondition, Reason::BatchTooLarge, format!("{why}; commit more often"))
+}

@@ -1,0 +1,116 @@
+//! Follows the messages that a publisher has handed over together, until every queue has answered for them.
+
+use std::{
+    mem,
+    ops::Range,
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures::task::AtomicWaker;
+use skein_node_core::batch;
+use tokio::sync::watch;
+
+use super::budget::Charge;
+use crate::Error;
+
+/// Messages of a publisher that a queue has not stored. If the error is of the kind `Unavailable`, it may have.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct Refusal {
+    /// Their numbers.
+    pub numbers: Range<u64>,
+    /// Why.
+    pub error: Arc<Error>,
+}
+
+/// Messages on their way. All of them share one allocation and one wake-up.
+pub(super) struct PendingConfirms {
+    /// Counts a message once for each queue that has not answered for it.
+    unanswered: AtomicUsize,
+    waker: AtomicWaker,
+    state: Mutex<State>,
+}
+
+struct State {
+    refusals: Vec<Refusal>,
+    /// Released by the last answer, whether or not the publisher looks.
+    charge: Option<Charge>,
+    /// For others than the publisher. The last answer drops it.
+    watched: Option<watch::Sender<()>>,
+}
+
+/// Consecutive messages of a flight, for one queue. It must be finished: dropping it is no answer.
+pub(in crate::publish) struct Run {
+    /// The messages, as a batch.
+    pub(in crate::publish) bytes: Bytes,
+    pub(super) first: u64,
+    pub(super) count: usize,
+    pub(super) flight: Arc<PendingConfirms>,
+}
+
+impl PendingConfirms {
+    pub(super) fn new(copies: usize, charge: Option<Charge>) -> Arc<Self> {
+        let state =
+            Mutex::new(State { refusals: Vec::new(), charge: charge.filter(|_| copies > 0), watched: None });
+        Arc::new(Self { unanswered: AtomicUsize::new(copies), waker: AtomicWaker::new(), state })
+    }
+
+    pub(super) fn is_finished(&self) -> bool {
+        self.unanswered.load(Ordering::Acquire) == 0
+    }
+
+    pub(super) fn poll_finished(&self, context: &Context<'_>) -> Poll<()> {
+        if !self.is_finished() {
+            self.waker.register(context.waker());
+        }
+        if self.is_finished() { Poll::Ready(()) } else { Poll::Pending }
+    }
+
+    /// Waits until the flight is finished, beside its publisher.
+    pub(super) async fn finished(&self) {
+        let mut watched = self.state().watched.get_or_insert_default().subscribe();
+        if !self.is_finished() {
+            let _ = watched.changed().await;
+        }
+    }
+
+    pub(super) fn take_refusals(&self) -> Vec<Refusal> {
+        mem::take(&mut self.state().refusals)
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Run {
+    /// Answers for the messages: without a refusal, they are stored.
+    pub(in crate::publish) fn finish(self, refusal: Option<&Arc<Error>>) {
+        let Self { first, count, flight, .. } = self;
+        if let Some(error) = refusal {
+            let numbers = first..first + count as u64;
+            flight.state().refusals.push(Refusal { numbers, error: Arc::clone(error) });
+        }
+        if flight.unanswered.fetch_sub(count, Ordering::AcqRel) == count {
+            let mut state = flight.state();
+            (state.charge, state.watched) = (None, None);
+            drop(state);
+            flight.waker.wake();
+        }
+    }
+
+    /// Takes off the first `count` messages, which are fewer than it has.
+    pub(super) fn split_to(&mut self, count: usize) -> Self {
+        let length = batch::encoded_messages(&self.bytes).take(count).map(|(entry, _)| entry.len()).sum();
+        let (bytes, flight) = (self.bytes.split_to(length), Arc::clone(&self.flight));
+        let taken = Self { bytes, first: self.first, count, flight };
+        self.first += count as u64;
+        self.count -= count;
+        taken
+    }
+}

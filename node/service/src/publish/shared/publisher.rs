@@ -1,0 +1,152 @@
+//! One client's messages, published one by one.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::BytesMut;
+use skein_node_core::batch::{self, Allowances, MessageLimits};
+use skein_proto::features::FeatureLevel;
+
+use super::{
+    Target,
+    outbox::{Finished, Outbox},
+    routes::{Keys, Routes},
+};
+use crate::{Error, RequestContext, Service, errors};
+
+/// Publishes single messages to topics, in order. Each queue stores them in that order, once, also if its leader
+/// changes. Messages are numbered from 1.
+///
+/// A message takes three steps: [`Self::select_topic`], appending it to [`Self::buffer`], and [`Self::publish`].
+/// Messages gather until [`Self::flush`].
+pub struct Publisher {
+    service: Arc<Service>,
+    context: Arc<RequestContext>,
+    routes: Routes,
+    outbox: Outbox,
+    /// The current message's targets.
+    targets: Vec<Target>,
+}
+
+impl Service {
+    /// Returns a publisher for a client. Its rights are checked for each topic, and again whenever they change.
+    #[must_use]
+    pub fn publisher(self: &Arc<Self>, context: &Arc<RequestContext>) -> Publisher {
+        Publisher {
+            service: Arc::clone(self),
+            context: Arc::clone(context),
+            routes: Routes::new(self, context),
+            outbox: Outbox::new(self.publishing.clone()),
+            targets: Vec::new(),
+        }
+    }
+}
+
+impl Publisher {
+    /// Chooses the topic of the next message; the empty name is the default topic, whose keys name queues. Returns
+    /// whether the topic was declared to delay messages.
+    ///
+    /// # Errors
+    /// When the topic does not exist, is internal, or the client may not publish to it.
+    pub async fn select_topic(&mut self, name: &str) -> Result<bool, Error> {
+        match self.routes.select_known(name) {
+            Some(is_delayed) => Ok(is_delayed),
+            None => Box::pin(self.outbox.waiting_for(self.routes.select(name))).await,
+        }
+    }
+
+    /// Returns the buffer to which the next message is appended, as a batch of one. Its contents must be preserved.
+    pub fn buffer(&mut self) -> &mut BytesMut {
+        self.outbox.staging.buffer()
+    }
+
+    /// Routes the message that was appended, which has these keys, and gives it the next number. Returns whether any
+    /// queue gets it. If none does, it counts as dropped unless it is mandatory.
+    ///
+    /// # Errors
+    /// When the message is refused. It then has no number, and is stored nowhere.
+    pub async fn publish(
+        &mut self,
+        key: &[u8],
+        extra_keys: &[&[u8]],
+        is_mandatory: bool,
+    ) -> Result<bool, Error> {
+        let entry = self.outbox.staging.entry();
+        // Here, so that the batch which it will share is not refused for it.
+        let limits = MessageLimits::up_to(self.service.handles.message_bytes_max);
+        batch::check_with(entry, &limits, Allowances::new(None, FeatureLevel::FOURTH))
+            .map_err(errors::from_batch)?;
+        if self.routes.is_paced() {
+            let pace = self.service.quotas.pace_message(&self.context, entry.len());
+            Box::pin(self.outbox.waiting_for(pace)).await;
+        }
+        let keys = Keys { key, extra: extra_keys };
+        while let Some(route_miss) =
+            self.routes.route(self.outbox.staging.entry(), keys, &mut self.targets)?
+        {
+            Box::pin(self.outbox.waiting_for(self.routes.resolve(route_miss))).await?;
+        }
+        self.outbox.accept(&self.targets)?;
+        if self.targets.is_empty() && !is_mandatory {
+            self.routes.count_unrouted();
+        }
+        Ok(!self.targets.is_empty())
+    }
+
+    /// Returns the number of the last message; 0 before the first.
+    #[must_use]
+    pub const fn last_number(&self) -> u64 {
+        self.outbox.staging.last_number()
+    }
+
+    /// Sends the messages that have gathered. Call it whenever the client's input is drained.
+    pub fn flush(&mut self) {
+        self.outbox.hand_over();
+        self.routes.end_burst();
+    }
+
+    /// Whether the next message may be published. Until it may, call [`Self::wait`].
+    #[must_use]
+    pub fn has_room(&self) -> bool {
+        self.outbox.has_room()
+    }
+
+    /// Whether messages have been sent whose outcome was not taken yet.
+    #[must_use]
+    pub fn is_in_flight(&self) -> bool {
+        self.outbox.is_in_flight()
+    }
+
+    /// Sends the staged messages, and waits for the next outcome. If nothing is in flight, waits only until the node
+    /// has memory for more. Can be cancelled.
+    pub async fn wait(&mut self) -> Finished {
+        self.outbox.wait().await
+    }
+
+    /// Takes the next outcome, if it is known.
+    pub fn take_finished(&mut self) -> Option<Finished> {
+        self.outbox.take_finished()
+    }
+
+    /// Takes the next outcome. While nothing is in flight this is pending, and must be polled again after a flush.
+    pub fn poll_finished(&mut self, context: &Context<'_>) -> Poll<Finished> {
+        self.outbox.poll_finished(context)
+    }
+
+    /// From now on, messages are routed at once, and sent only by [`Self::commit`].
+    pub fn begin(&mut self) {
+        self.outbox.begin();
+    }
+
+    /// Sends the messages since the last commit or rollback. Queues store them independently: this is not atomic.
+    pub fn commit(&mut self) {
+        self.outbox.commit();
+    }
+
+    /// Discards the messages since the last commit or rollback.
+    pub fn rollback(&mut self) {
+        self.outbox.rollback();
+    }
+}

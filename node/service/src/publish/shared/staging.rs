@@ -1,0 +1,211 @@
+//! Gathers the messages of one publisher in one buffer, and notes which of them go where.
+
+use std::{collections::BTreeMap, mem, ops::Range, sync::Arc};
+
+use bytes::{Bytes, BytesMut};
+
+use super::{
+    Target,
+    backlog::BATCH_BYTES,
+    budget::Charge,
+    pending_confirms::{PendingConfirms, Run},
+};
+
+/// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.
+const CHUNK_MESSAGES_MAX: u64 = 4_096;
+
+/// The cost at which a chunk is full, however few bytes it has: a quarter of a publisher's window.
+const CHUNK_COST_MAX: usize = 2 << 20;
+
+/// The overhead charged per run, in addition to its bytes.
+const RUN_COST: usize = 128;
+
+/// Queues share the bytes of a message until it is sent. Each costs this part of them, which bounds the work that a
+/// publisher has under way.
+const COPY_COST_DIVISOR: usize = 8;
+
+/// The messages since the last chunk.
+#[derive(Default)]
+pub(super) struct Staging {
+    /// The accepted messages, and behind them the one that is being routed. Empty without a buffer while idle.
+    buffer: BytesMut,
+    accepted_bytes: usize,
+    /// How large the last chunk was, and so the next one probably is.
+    expected_bytes: usize,
+    spans: BTreeMap<Target, Vec<Span>>,
+    count: u64,
+    cost: usize,
+    last_number: u64,
+}
+
+/// Messages that are handed over together.
+pub(super) struct Chunk {
+    bytes: Bytes,
+    spans: BTreeMap<Target, Vec<Span>>,
+    /// The number of its last message.
+    pub(super) last_number: u64,
+    /// About the bytes that it takes until it is confirmed.
+    pub(super) cost: usize,
+}
+
+/// Where a run lies in the buffer.
+struct Span {
+    bytes: Range<usize>,
+    first: u64,
+    count: usize,
+}
+
+impl Staging {
+    /// Returns the buffer to which the next message is appended. Discards one that was not accepted.
+    pub(super) fn buffer(&mut self) -> &mut BytesMut {
+        self.discard_entry();
+        if self.buffer.capacity() == 0 {
+            self.buffer = BytesMut::with_capacity(self.expected_bytes);
+        }
+        &mut self.buffer
+    }
+
+    /// Returns the message that was appended, as a batch of one.
+    pub(super) fn entry(&self) -> &[u8] {
+        &self.buffer[self.accepted_bytes..]
+    }
+
+    pub(super) fn discard_entry(&mut self) {
+        self.buffer.truncate(self.accepted_bytes);
+    }
+
+    /// Gives the appended message the next number, and notes its targets, which are all different.
+    pub(super) fn accept(&mut self, targets: &[Target]) {
+        self.last_number += 1;
+        self.count += 1;
+        if targets.is_empty() {
+            self.discard_entry();
+            return;
+        }
+        let (bytes, number) = (self.accepted_bytes..self.buffer.len(), self.last_number);
+        self.accepted_bytes = bytes.end;
+        self.cost += bytes.len() + targets.len() * (bytes.len() / COPY_COST_DIVISOR + 1);
+        for target in targets {
+            let spans = self.spans.entry(target.clone()).or_default();
+            match spans.last_mut() {
+                Some(last) if last.first + last.count as u64 == number && bytes.len() <= BATCH_BYTES => {
+                    last.bytes.end = bytes.end;
+                    last.count += 1;
+                }
+                _ => {
+                    self.cost += RUN_COST;
+                    spans.push(Span { bytes: bytes.clone(), first: number, count: 1 });
+                }
+            }
+        }
+    }
+
+    pub(super) const fn last_number(&self) -> u64 {
+        self.last_number
+    }
+
+    pub(super) const fn cost(&self) -> usize {
+        self.cost
+    }
+
+    pub(super) const fn is_full(&self) -> bool {
+        self.accepted_bytes >= BATCH_BYTES || self.count >= CHUNK_MESSAGES_MAX || self.cost >= CHUNK_COST_MAX
+    }
+
+    /// Takes the accepted messages, if there are any. One that is being routed stays.
+    pub(super) fn take(&mut self) -> Option<Chunk> {
+        if self.count == 0 {
+            return None;
+        }
+        let unaccepted = BytesMut::from(self.entry());
+        let mut buffer = mem::replace(&mut self.buffer, unaccepted);
+        buffer.truncate(mem::take(&mut self.accepted_bytes));
+        // Growing a large buffer by doubling would copy it for the message that fills it.
+        self.expected_bytes = (buffer.len() + buffer.len() / 8).min(2 * BATCH_BYTES);
+        // The runs keep the whole buffer alive, and only its messages are charged.
+        let is_wasteful = buffer.capacity() > 2 * buffer.len() + RUN_COST;
+        let bytes = if is_wasteful { Bytes::copy_from_slice(&buffer) } else { buffer.freeze() };
+        self.count = 0;
+        let cost = mem::take(&mut self.cost) + RUN_COST;
+        Some(Chunk { bytes, spans: mem::take(&mut self.spans), last_number: self.last_number, cost })
+    }
+}
+
+impl Chunk {
+    /// Gives each target its runs, in order, and returns the flight that they answer.
+    pub(super) fn launch(
+        self,
+        charge: Option<Charge>,
+        mut send: impl FnMut(Target, &mut dyn Iterator<Item = Run>),
+    ) -> Arc<PendingConfirms> {
+        let flight = PendingConfirms::new(self.spans.values().flatten().map(|span| span.count).sum(), charge);
+        for (target, spans) in self.spans {
+            let run = |Span { bytes, first, count }| Run {
+                bytes: self.bytes.slice(bytes),
+                first,
+                count,
+                flight: Arc::clone(&flight),
+            };
+            send(target, &mut spans.into_iter().map(run));
+        }
+        flight
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_node_core::batch;
+    use skein_proto::ids::QueueId;
+
+    use super::*;
+    use crate::publish::shared::budget::Budget;
+
+    fn stage(staging: &mut Staging, message: &[u8], queues: &[u64]) {
+        staging.buffer().extend_from_slice(&batch::single(message, &[]));
+        staging.accept(&queues.iter().map(|id| Target::Queue(QueueId::new(*id))).collect::<Vec<_>>());
+    }
+
+    fn launch(staging: &mut Staging, charge: Option<Charge>) -> (Arc<PendingConfirms>, Vec<Run>) {
+        let mut all = Vec::new();
+        let flight = staging.take().unwrap().launch(charge, |_, runs| all.extend(runs));
+        (flight, all)
+    }
+
+    #[test]
+    fn each_queue_gets_its_messages_in_runs_and_the_last_answer_ends_the_flight() {
+        let (mut staging, budget) = (Staging::default(), Budget::new(1));
+        for (message, queues) in [(b"a", &[1, 2][..]), (b"b", &[1]), (b"c", &[]), (b"d", &[1, 2])] {
+            stage(&mut staging, message, queues);
+        }
+        let (flight, runs) = launch(&mut staging, Some(budget.charge(1)));
+        let text = |run: &Run| batch::messages(&run.bytes).flatten().map(char::from).collect::<String>();
+        let described: Vec<_> = runs.iter().map(|run| format!("{}:{}", run.first, text(run))).collect();
+        assert_eq!(described, ["1:ab", "4:d", "1:a", "4:d"]);
+        for run in runs {
+            assert!(!flight.is_finished() && budget.is_used_up());
+            run.finish(None);
+        }
+        assert!(flight.is_finished() && !budget.is_used_up());
+        assert!(staging.take().is_none() && staging.buffer.capacity() == 0);
+    }
+
+    #[test]
+    fn a_message_that_is_being_routed_stays_and_a_large_one_has_its_own_run() {
+        let mut staging = Staging::default();
+        stage(&mut staging, b"a", &[1]);
+        staging.buffer().extend_from_slice(b"refused");
+        stage(&mut staging, &vec![0; BATCH_BYTES], &[1]);
+        assert!(staging.is_full());
+        staging.buffer().extend_from_slice(b"next");
+        let counts = |run: &Run| (run.count, batch::messages(&run.bytes).count());
+        assert_eq!(launch(&mut staging, None).1.iter().map(counts).collect::<Vec<_>>(), [(1, 1), (1, 1)]);
+        assert_eq!((staging.entry(), staging.last_number()), (&b"next"[..], 2));
+    }
+
+    #[test]
+    fn a_wide_fan_out_fills_a_chunk_with_few_bytes() {
+        let (mut staging, queues) = (Staging::default(), (0..10_000).collect::<Vec<_>>());
+        stage(&mut staging, &[0; 1_024], &queues);
+        assert!(staging.is_full());
+    }
+}

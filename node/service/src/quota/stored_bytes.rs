@@ -1,0 +1,135 @@
+//! Sums the stored bytes of each namespace and of each user's queues over all shards.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, PoisonError, RwLock},
+    time::Duration,
+};
+
+use futures::future;
+use skein_node_core::broker::Access;
+use skein_node_raft::RaftGroups;
+use skein_proto::{
+    ids::{ShardId, UserId},
+    names,
+    node::{ShardUsageRequest, ShardUsageResponse},
+};
+
+use crate::{Error, NodeHandles, RequestContext, errors, resolver::QueueRef, router::Router};
+
+/// How long to wait for the node that has a shard's replica.
+const ANSWER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Who stores more than its quota, as of the last measurement.
+pub(super) struct StoredBytes {
+    groups: Arc<RaftGroups>,
+    router: Router,
+    shard_count: u32,
+    /// Last reported usage per shard; reused while the shard is unreachable.
+    usages: Mutex<BTreeMap<ShardId, ShardUsageResponse>>,
+    full: RwLock<ExceededQuotas>,
+}
+
+#[derive(Default)]
+struct ExceededQuotas {
+    namespaces: BTreeMap<String, Excess>,
+    users: BTreeMap<UserId, Excess>,
+}
+
+/// A quota that is used up.
+struct Excess {
+    /// How many times the quota is stored.
+    times: u64,
+    refusal: String,
+}
+
+impl StoredBytes {
+    pub(super) fn new(handles: &NodeHandles, router: &Router) -> Self {
+        Self {
+            groups: Arc::clone(&handles.groups),
+            router: router.clone(),
+            shard_count: handles.shard_count,
+            usages: Mutex::default(),
+            full: RwLock::default(),
+        }
+    }
+
+    /// Returns a refusal if a queue's namespace or owner stores its quota so many `times`.
+    pub(super) fn why_full(&self, queue: &QueueRef, times: u64) -> Option<String> {
+        let ExceededQuotas { namespaces, users } = &*self.full.read().unwrap_or_else(PoisonError::into_inner);
+        let of_owner = || {
+            let catalog = (!users.is_empty()).then(|| self.groups.catalog().replica())?;
+            users.get(&catalog.with_catalog(|catalog| catalog.owner_of(queue.id))?)
+        };
+        let mut excesses = namespaces.get(names::split(&queue.name).0).into_iter().chain(of_owner());
+        excesses.find(|excess| excess.times >= times).map(|excess| excess.refusal.clone())
+    }
+
+    /// Measures again, if anybody has a quota.
+    pub(super) async fn measure(&self, access: &Access) {
+        let users: Vec<_> = access.users().filter(|user| user.quota.stored_bytes > 0).collect();
+        let namespaces: Vec<_> =
+            access.namespaces().filter(|namespace| namespace.quota.stored_bytes > 0).collect();
+        let shard_count = if users.is_empty() && namespaces.is_empty() { 0 } else { self.shard_count };
+        let answers = future::join_all((1..=shard_count).map(|shard| self.usage(ShardId::new(shard)))).await;
+        let mut usages = self.usages.lock().unwrap_or_else(PoisonError::into_inner);
+        usages.extend(answers.into_iter().flatten());
+        let mut full = ExceededQuotas::default();
+        for namespace in namespaces {
+            let bytes = usages.values().filter_map(|usage| usage.namespace_bytes.get(&namespace.name)).sum();
+            let excess = excess("namespace", &namespace.name, bytes, namespace.quota.stored_bytes);
+            full.namespaces.extend(excess.map(|excess| (namespace.name.clone(), excess)));
+        }
+        for user in users {
+            let bytes = usages.values().filter_map(|usage| usage.user_bytes.get(&user.id.get())).sum();
+            let excess = excess("user", &user.name, bytes, user.quota.stored_bytes);
+            full.users.extend(excess.map(|excess| (user.id, excess)));
+        }
+        *self.full.write().unwrap_or_else(PoisonError::into_inner) = full;
+    }
+
+    /// Returns the storage usage of this node's replica of a shard.
+    pub(super) fn local_usage(&self, request: ShardUsageRequest) -> Result<ShardUsageResponse, Error> {
+        let shard = ShardId::new(request.shard_id);
+        let group = self.groups.get(shard).filter(|group| shard != ShardId::CATALOG && group.is_here());
+        let queues: Vec<_> =
+            group.ok_or_else(|| errors::no_leader(shard))?.replica().with_messages(|shard| {
+                shard
+                    .queues()
+                    .map(|queue| (queue.id(), queue.kept_bytes()))
+                    .filter(|(_, bytes)| *bytes > 0)
+                    .collect()
+            });
+        let mut usage = ShardUsageResponse::default();
+        self.groups.catalog().replica().with_catalog(|catalog| {
+            for (queue, bytes) in queues {
+                let Some(name) = catalog.queue_name(queue) else { continue };
+                *usage.namespace_bytes.entry(names::split(name).0.to_owned()).or_default() += bytes;
+                if let Some(owner) = catalog.owner_of(queue) {
+                    *usage.user_bytes.entry(owner.get()).or_default() += bytes;
+                }
+            }
+        });
+        Ok(usage)
+    }
+
+    async fn usage(&self, shard: ShardId) -> Option<(ShardId, ShardUsageResponse)> {
+        let request = ShardUsageRequest { shard_id: shard.get() };
+        if let Ok(usage) = self.local_usage(request) {
+            return Some((shard, usage));
+        }
+        let replica = self.router.remote(self.router.any_replica(shard)?, shard);
+        let context = RequestContext::internal().with_timeout(Some(ANSWER_WAIT_MAX));
+        Some((shard, context.until_deadline(replica.call(&context, request)).await.ok()?))
+    }
+}
+
+fn excess(kind: &str, name: &str, bytes: u64, quota: u64) -> Option<Excess> {
+    (bytes >= quota).then(|| Excess {
+        times: bytes / quota,
+        refusal: format!(
+            "the queues of {kind} {name:?} store {bytes} bytes, and its quota is {quota}; consume, purge or delete \
+             what is kept, or raise the quota, and publish again"
+        )
+    })
+}

@@ -1,0 +1,51 @@
+//! Lowers the restored offsets of Kafka's groups to the ends of their partitions, which may lie in other shards.
+
+use std::collections::BTreeMap;
+
+use bytes::Bytes;
+use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
+use skein_node_raft::Proposed;
+use skein_proto::ids::{Offset, QueueId, ShardId};
+
+use super::piece;
+use crate::{Error, RequestContext, Service};
+
+impl Service {
+    /// Call it when all sections are whole. A consumer would skip the new messages below an offset that is too high.
+    pub(super) async fn clamp_kafka_offsets(
+        &self,
+        context: &RequestContext,
+        head: &RestoreHead,
+    ) -> Result<(), Error> {
+        // The queues of a lost shard are staged nowhere, and begin anew.
+        let ends: Option<BTreeMap<QueueId, Offset>> = self.with_restoring_catalog(|catalog| {
+            let is_current = catalog.restore_head() == Some(head);
+            is_current.then(|| catalog.restored_queue_ids().map(|queue| (queue, Offset::ZERO)).collect())
+        });
+        // The attempt has ended since it was looked up. Its last step will say how.
+        let Some(mut ends) = ends else { return Ok(()) };
+        let probe = Proposed::restore(head.attempt, &piece::probe(ShardId::CATALOG), &Bytes::new());
+        let mut committed = Vec::new();
+        for number in 1..=self.handles.shard_count {
+            let shard = ShardId::new(number);
+            let survey = self.submit_restore(context, shard, &probe).await?;
+            for (queue, end) in survey.queue_ends {
+                ends.entry(QueueId::new(queue)).and_modify(|known| *known = Offset::new(end));
+            }
+            committed.push((shard, survey.committed_queue_ids));
+        }
+        // Shards without offsets get their piece too: it fences a call that lags until groups commit again.
+        for (shard, queues) in committed {
+            let proposed = Proposed::restore(head.attempt, &piece_of(&ends, &queues), &Bytes::new());
+            self.submit_restore(context, shard, &proposed).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the piece with the ends of these queues, as far as they are restored ones.
+fn piece_of(ends: &BTreeMap<QueueId, Offset>, queues: &[u64]) -> BackupPiece {
+    let queues = queues.iter().copied().map(QueueId::new);
+    let ends = queues.filter_map(|queue| Some((queue, *ends.get(&queue)?))).collect();
+    BackupPiece { source: ShardId::CATALOG, number: 0, is_last: true, items: vec![BackupItem::Ends(ends)] }
+}

@@ -1,0 +1,98 @@
+//! Gets a step of a restore to the leader of its shard, and turns the outcome into an answer.
+
+use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
+use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
+use skein_node_raft::{CommandOutcome, Proposed};
+use skein_proto::{ids::ShardId, node::Reason};
+
+use crate::{
+    Error, ErrorKind, RequestContext, Service, admin::retry::across_leaders, admission::DiskWatermark,
+    errors, forwarding::Call, shards::LocalShards,
+};
+
+impl Call for ProposeRestoreRequest {
+    const METHOD: &'static str = "Backups/Propose";
+    type Response = ProposeRestoreResponse;
+}
+
+impl Service {
+    /// Proposes a step through any change of leader. Each step may be repeated.
+    pub(super) async fn submit_restore(
+        &self,
+        context: &RequestContext,
+        shard: ShardId,
+        step: &Proposed,
+    ) -> Result<ProposeRestoreResponse, Error> {
+        let request = ProposeRestoreRequest { shard_id: shard.get(), command: step.to_bytes() };
+        across_leaders(&self.handles, context, || self.propose_restore(context, request.clone())).await
+    }
+
+    /// Serves a call of this node or of another.
+    pub(crate) async fn propose_restore(
+        &self,
+        context: &RequestContext,
+        request: ProposeRestoreRequest,
+    ) -> Result<ProposeRestoreResponse, Error> {
+        let shard = ShardId::new(request.shard_id);
+        let local = |request: ProposeRestoreRequest| async move {
+            let shards = LocalShards::new(&self.handles);
+            let group = shards.group(shard)?;
+            let admitted = self.handles.admission.admit(request.command.len()).await;
+            let _permit = admitted.map_err(errors::from_over_budget)?;
+            // An entry that replicas cannot decode would stop them all.
+            let step = Proposed::restore_from_bytes(shard, &request.command);
+            let step = step.map_err(|error| invalid(&error.to_string()))?;
+            if shard != ShardId::CATALOG {
+                DiskWatermark::new(&self.handles).admit(group)?;
+                shards.delivery(shard).await?;
+                shards.server(shard)?.ensure_feature_level().await.map_err(errors::from_propose)?;
+            }
+            let outcome = match group.propose(step).await.map_err(errors::from_propose)? {
+                CommandOutcome::Shard(Outcome::Restore(outcome))
+                | CommandOutcome::Catalog(CatalogOutcome::Restore(outcome)) => outcome,
+                outcome => unreachable!("a step of a restore came out as {outcome:?}"),
+            };
+            if outcome == RestoreOutcome::Changed {
+                self.adopt_kafka_groups(shard);
+            }
+            answer(outcome)
+        };
+        self.publishing.router().on_shard(context, shard, request, local).await
+    }
+}
+
+fn answer(outcome: RestoreOutcome) -> Result<ProposeRestoreResponse, Error> {
+    let unchanged = ProposeRestoreResponse::default();
+    match outcome {
+        RestoreOutcome::Changed => Ok(ProposeRestoreResponse { changed: true, ..unchanged }),
+        RestoreOutcome::Unchanged => Ok(unchanged),
+        RestoreOutcome::Reached { next_piece, is_whole } => {
+            Ok(ProposeRestoreResponse { next_piece, is_whole, ..unchanged })
+        }
+        RestoreOutcome::Surveyed(survey) => Ok(ProposeRestoreResponse {
+            queue_ends: survey.ends.iter().map(|(queue, end)| (queue.get(), end.get())).collect(),
+            committed_queue_ids: survey.committed.iter().map(|queue| queue.get()).collect(),
+            ..unchanged
+        }),
+        RestoreOutcome::NotEmpty => Err(Error::new(
+            ErrorKind::FailedPrecondition,
+            Reason::ClusterNotEmpty,
+            "the cluster has queues, topics or policies, and nothing was changed; restore into a new cluster, or \
+             delete them in all namespaces",
+        )),
+        RestoreOutcome::InProgress | RestoreOutcome::OutOfOrder => {
+            Err(out_of_order("it has not begun, was discarded, or lacks pieces of the catalog"))
+        }
+        RestoreOutcome::Invalid(what) => Err(invalid(&what)),
+    }
+}
+
+pub(super) fn invalid(what: &str) -> Error {
+    let message = format!("the backup cannot be restored: {what}");
+    Error::new(ErrorKind::InvalidArgument, Reason::BackupInvalid, message)
+}
+
+pub(super) fn out_of_order(what: &str) -> Error {
+    let message = format!("the restore of this backup cannot go on: {what}; run skein restore again");
+    Error::new(ErrorKind::FailedPrecondition, Reason::RestoreOutOfOrder, message)
+}
