@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+pub use skein_node_grpc::{BrokerService, ClusterService, QueuesService, TopicsService};
 pub use skein_node_service::{
     Activities, Admission, GroupStats as GroupFigures, NodeHandles as Api, QueueStats as QueueFigures,
     RoutingTables, ServiceSlot as ApiSlot, UNROUTED, WriteBacklog as Unwritten,
@@ -10,8 +11,6 @@ pub use skein_node_service::{
 use skein_node_service::{Service, ServiceLimits};
 use skein_node_shard::{DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError};
 use skein_proto::ids::QueueId;
-
-pub use crate::listener::grpc::{BrokerService, ClusterService, QueuesService, TopicsService};
 
 /// Makes the calls of shards. [`Service`] does that by itself.
 pub struct ApiCourier(pub Arc<Api>);

@@ -1,6 +1,9 @@
 //! The protocols that clients speak.
 
-pub(crate) mod amqp;
-pub mod grpc;
 pub(crate) mod http;
-pub(crate) mod kafka;
+
+pub mod grpc {
+    pub use skein_node_grpc::{
+        BrokerService, ClusterService, QueuesService, TopicsService, http2_streams_max, routes,
+    };
+}

@@ -10,6 +10,7 @@ use std::{
 
 use bytes::Bytes;
 use skein_node_env::net::{ConnectionInfo, Socket};
+use skein_node_grpc::Listing;
 use skein_node_tls::Caller;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
@@ -19,7 +20,6 @@ use super::{
     connection_limit::Admission,
     opening::{Encryption, OpenedSocket},
 };
-use crate::listener::grpc::Listing;
 
 /// The most that is read from a pending connection: twice the largest headers, with which a call authenticates.
 pub(super) const PENDING_BYTES_MAX: usize = 64 << 10;

@@ -10,6 +10,7 @@ use axum::{
     serve::IncomingStream,
 };
 use skein_node_config::NodeConfig;
+use skein_node_grpc::InProcess;
 use skein_node_peer::Identity;
 use skein_node_service::ServiceSlot;
 use skein_node_tls::NodeTls;
@@ -17,10 +18,7 @@ use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
 use super::{acceptor::Acceptor, connection::ConnectionContext};
-use crate::listener::{
-    grpc::InProcess,
-    http::{Hosts, HttpApi, HttpConnection},
-};
+use crate::listener::http::{Hosts, HttpApi, HttpConnection};
 
 pub(super) fn build(
     config: &NodeConfig,

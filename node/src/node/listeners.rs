@@ -3,6 +3,7 @@
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
 use rustix::process::{Resource, getrlimit};
+use skein_node_amqp::AmqpListener;
 use skein_node_config::NodeConfig;
 use skein_node_env::{
     Env,
@@ -10,6 +11,7 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     telemetry::Metrics,
 };
+use skein_node_kafka::KafkaListener;
 use skein_node_peer::Identity;
 use skein_node_service::{ServiceSlot, listener::IncomingConnection};
 use skein_node_tls::{NodeTls, Protocol};
@@ -28,7 +30,7 @@ use super::{
 };
 use crate::{
     http::{self as monitoring, HttpState},
-    listener::{amqp::AmqpListener, http::HttpApi, kafka::KafkaListener},
+    listener::http::HttpApi,
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use skein_node_core::broker::{Catalog, MemberState};
 use skein_node_env::{net::ListenerRole, telemetry::LogLimit, watches::UpdateWatch as _};
+use skein_node_grpc as grpc;
 use skein_node_peer::{
     Identity, IdentityCheck, PeerService,
     forward::{FRAMES_BYTES_MAX, ForwardService},
@@ -27,7 +28,6 @@ use tonic_health::{ServingStatus, server::HealthReporter};
 
 use self::gate::Gate;
 use super::acceptor::Acceptor;
-use crate::listener::grpc;
 
 /// How often to check that a silent connection is still alive.
 const KEEPALIVE_EVERY: Duration = Duration::from_secs(10);

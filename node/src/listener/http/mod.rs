@@ -35,12 +35,12 @@ use axum::{
     routing::{any, get},
 };
 use bytes::Bytes;
+use skein_node_grpc::InProcess;
 use skein_node_service::ServiceSlot;
 use skein_proto::NAMESPACE_METADATA;
 
 use self::{budget::Budget, calls::Call, failure::Failure, request::RequestInput};
 pub use self::{connection::HttpConnection, origin::Hosts};
-use crate::listener::grpc::InProcess;
 
 const PREFIX: &str = "/api/v1";
 

@@ -19,7 +19,7 @@ use skein_kafka::{
 use skein_node_service::kafka::{FetchedOffset, GroupQuery, OffsetToCommit};
 
 use super::code_of;
-use crate::listener::kafka::call::Call;
+use crate::call::Call;
 
 /// The first version of OffsetFetch with an error for the whole group, and the first with several groups.
 const GROUP_ERROR_SINCE: i16 = 2;

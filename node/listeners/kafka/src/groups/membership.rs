@@ -11,7 +11,7 @@ use skein_kafka::{
     },
 };
 
-use crate::listener::kafka::call::Call;
+use crate::call::Call;
 
 /// The first version of FindCoordinator that asks for several keys.
 const BATCHED_SINCE: i16 = 4;

@@ -9,7 +9,7 @@ use skein_kafka::messages::{
 };
 
 use super::code_of;
-use crate::listener::kafka::call::Call;
+use crate::call::Call;
 
 pub(crate) async fn list_groups(call: &Call<'_>, request: ListGroupsRequest) -> ListGroupsResponse {
     let listed = call.service.list_coordinated(call.context, &request).await;
