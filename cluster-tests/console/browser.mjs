@@ -6,7 +6,7 @@ import { delimiter, join } from "node:path";
 
 import { WAIT_MS_MAX } from "./nodes.mjs";
 
-const { chromium } = createRequire(new URL("../../node/console/", import.meta.url))("playwright-core");
+const { chromium } = createRequire(new URL("../../node/listeners/http/console/", import.meta.url))("playwright-core");
 
 export function launch() {
   const candidates = ["chromium", "chromium-browser", "google-chrome"]

@@ -3,12 +3,12 @@
 import assert from "node:assert/strict";
 import { test } from "node:test";
 
-import { policyWarning, settingsWarning, skippingWarning } from "../../node/console/src/deletion.js";
-import * as format from "../../node/console/src/format.js";
-import { GAP_MS, counter } from "../../node/console/src/history.js";
-import { path } from "../../node/console/src/http.js";
-import { parsePosition } from "../../node/console/src/position.js";
-import { permits, session } from "../../node/console/src/session.js";
+import { policyWarning, settingsWarning, skippingWarning } from "../../node/listeners/http/console/src/deletion.js";
+import * as format from "../../node/listeners/http/console/src/format.js";
+import { GAP_MS, counter } from "../../node/listeners/http/console/src/history.js";
+import { path } from "../../node/listeners/http/console/src/http.js";
+import { parsePosition } from "../../node/listeners/http/console/src/position.js";
+import { permits, session } from "../../node/listeners/http/console/src/session.js";
 
 test("durations and sizes are read back as they were written", () => {
   for (const value of [1, 999, 1000, 1024, 1536, 90_061_001, 2 ** 30 + 1, 366 * 86_400_000]) {

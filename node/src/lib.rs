@@ -1,243 +1,29 @@
-//! A Skein broker node, in the order in which a published batch meets its parts.
+//! A Skein broker node.
 //!
-//! A [`listener`] decodes it. The [`service`] checks it ([`batch`]) and finds the leader of its queue's shard. There
-//! the shard's [`raft`] group gathers it with others into one entry, which goes to the [`log`] and through [`peer`] to
-//! the other nodes' logs. Once a quorum has it on disk, every node applies it to the [`broker`] core, and the leader
-//! confirms. On the leader, the [`shard`]'s delivery task is notified, the [`dispatch`]er picks a consumer, and the
-//! consumer's stream reads the body from the log. [`node`] wires the parts; [`controller`] brings the cluster to the
-//! state that it should have.
-#![allow(deprecated, reason = "deprecated names are released too")]
+//! To run one inside a program, read a [`config`], and start a [`node::Node`] in an [`env::Env`]. The program
+//! `skein-node` does the same.
+//!
+//! This crate wires the node's parts, which are the crates `skein-node-…`. ARCHITECTURE.md describes them.
 
 #[deprecated(since = "0.2.0", note = "use `service` and `listener::grpc`")]
+#[doc(hidden)]
 pub mod api;
 #[doc(hidden)]
-pub mod auth {
-    pub use skein_node_auth::{
-        AuthConfigError, Authenticator, Busy, Credentials, Login, LoginError, Passwords, hash_password,
-        new_token,
-    };
-
-    pub mod recovery {
-        pub use skein_node_auth::recovery::{
-            INITIAL_ADMIN, ResetFile, ResetRequest, password_in, read_password,
-        };
-    }
-
-    pub mod scram {
-        pub use skein_node_auth::scram::{Answer, Challenge, Mechanism};
-    }
-}
-#[doc(hidden)]
-pub mod batch {
-    pub use skein_node_core::batch::{
-        Allowances, BatchError, Checked, Fields, MessageLimits, check, check_converted, check_with, cut,
-        encoded_messages, messages, single, split, without_later_fields,
-    };
-}
 pub mod bootstrap;
 #[doc(hidden)]
-pub mod broker {
-    pub use skein_node_core::broker::{
-        Access, AccessCommand, AccessKey, AccessOutcome, AccessRecord, ApiToken, Backoff, BackupItem,
-        BackupPiece, BackupTotals, BatchRun, Binding, Block, BlockSlice, BlockSpan, COMMITTED_OFFSETS_MAX,
-        COORDINATED_BYTES_MAX, COORDINATED_GROUPS_MAX, Catalog, CatalogCommand, CatalogOutcome, CatalogQueue,
-        CatalogQueueRecord, CatalogRecord, CatalogTopicRecord, ClusterNode, Command, CommittedOffset,
-        Compaction, ConnectionId, ConsumerSummary, CoordinatedGroup, Coordination, DeadLetter,
-        DeadLetterInfo, DeadLetterReason, DeadLetterRoute, DeadLetterRun, DeclaredBinding, Destination,
-        DropCounts, DropReason, EachMessage, EntryMeta, Event, FittedPublish, GiveUpReason, GivenUp, Group,
-        GroupRecord, Growth, IMPLICIT_TOPICS, IdHash, IdsRecord, KafkaKey, KafkaProducerRecord,
-        KafkaQueueRecord, KafkaStateRecord, Live, LivePart, LogTime, Loss, Losses, MemberState, MessageMeta,
-        NamedBinding, Namespace, NodeAddresses, NodeCommand, NodeOutcome, Outcome, Overflow, PAGE_BLOCKS,
-        PARKED_RANGES_MAX, PRODUCER_IDLE_MAX_MS, PageRecord, PartitionLook, PartitionProgress,
-        PasswordVerifier, Permission, Placement, Policy, Position, ProducerRecord, Properties, PublishPart,
-        PublishedBatch, QUEUE_IDS_MAX, QUEUE_PRODUCERS_MAX, Queue, QueueChange, QueueDeclaration, QueuePart,
-        QueueRecord, Quota, ReadyRecord, Record, RecordKey, RecordProducer, RecordsPublish, RestoreError,
-        RestoreHead, RestoreKey, RestoreOutcome, RestoreRecord, RestoreStage, RestoreStep, RestoreSurvey,
-        Retention, Return, Returned, Role, Routed, RoutedBatch, Routing, SavedPages, ScramVerifier,
-        SecretBytes, Section, Settings, Shard, ShardRecord, Spill, StagedQueue, Standing, TimeSpan, Topic,
-        TopicBindings, TopicDeclaration, TopologyCommand, TopologyKey, TopologyLimit, TopologyOutcome,
-        TopologyRecord, Unpark, User, Waiting, place,
-    };
-}
-#[doc(hidden)]
-pub mod checkpoint {
-    pub use skein_node_storage::checkpoint::{
-        Changing, Checkpoint, CheckpointError, CheckpointReader, Checkpoints, Staged, StoredRecord,
-    };
-}
-/// The clock of a node.
-pub mod clock {
-    pub use skein_node_env::clock::{Clock, TimeSource, millis};
-}
-/// A node's configuration, and the file that it is read from.
-pub mod config {
-    pub use skein_node_config::{
-        AmqpConfig, AuthConfig, Config, ConfigError, Guest, HttpConfig, JwtConfig, KafkaConfig, Limits,
-        LogConfig, NodeConfig, PeerPortError, ServiceLimits, TlsConfig, TlsMode,
-    };
-}
 pub mod controller;
+#[doc(hidden)]
 pub mod datadir;
-/// The file system, behind a trait.
-pub mod disk {
-    pub use skein_node_env::disk::{
-        Access, DirLock, Disk, DiskFile, FreeSpace, RealDisk, WRITE_ALIGNMENT_BYTES, is_readable_by_others,
-        read_text, read_text_from, replace_secret, replace_text,
-    };
-
-    #[cfg(feature = "fuzzing")]
-    #[doc(hidden)]
-    pub mod faulty {
-        pub use skein_node_env::disk::faulty::{Fault, FaultyDisk};
-    }
-}
 #[doc(hidden)]
-pub mod dispatch {
-    pub use skein_node_core::dispatch::{
-        AddConsumerError, Claim, ConsumerId, ConsumerOptions, Credit, Delivery, Dispatcher, Expired,
-        GroupCounts, GroupKey, GroupRun, GroupStart, Now, Ready, Refusal, Resumption, Returned, Rules,
-        Settlements, Stored, Waiting,
-    };
-}
-/// The environment that a node is started in: its clock, randomness, disk and network.
-pub mod env {
-    pub use skein_node_env::Env;
-
-    /// The network, behind a trait.
-    pub mod net {
-        pub use skein_node_env::net::{ConnectionInfo, Listener, ListenerRole, Network, Socket, Tcp};
-    }
-}
 pub mod formation;
-#[doc(hidden)]
-pub mod free_space {
-    pub use skein_node_env::free_space::{DiskState, Watched, watch};
-}
 #[cfg(any(test, feature = "fuzzing"))]
 #[doc(hidden)]
 pub mod fuzz;
-pub mod http;
-pub mod joining;
-pub mod listener;
 #[doc(hidden)]
-pub mod log {
-    pub use skein_node_storage::log::{
-        Damage, DamagedRecord, Done, Entry, EntryId, Inspection, KeptEntry, Log, LogFailure, LogOptions,
-        LogStats, Lost, LostWrite, OpenError, Operation, Part, Parts, ReadError, RecordReport, RewriteError,
-        Rewritten, SEGMENT_BYTES_MAX, SEGMENT_BYTES_MIN, STATE_BYTES_MAX, SegmentFault, SegmentId,
-        SegmentReport, SegmentSurvey, ShardReport, ShardShare, ShardState, Stage, inspect,
-    };
-}
+pub mod joining;
 pub mod node;
 #[doc(hidden)]
-pub mod offsets {
-    pub use skein_node_core::offsets::{OffsetRange, OffsetRuns, OffsetSet};
-}
-#[doc(hidden)]
-pub mod peer {
-    pub use skein_node_peer::{
-        Connections, Dismissal, FailureDetector, Identity, IdentityCheck, Incoming, LevelSurvey, MemberList,
-        Members, NodeVersion, Peer, PeerHealth, PeerService, PeerTransport, Presence, Roster, Sightings,
-        is_host_and_port, says_removed, says_too_old,
-    };
-
-    pub mod forward {
-        pub use skein_node_peer::forward::{
-            AllocateProducerIdsRequest, AllocateProducerIdsResponse, CallHeader, CallReceiver, CallSender,
-            ChangeQueuesRequest, ChangeQueuesResponse, FRAMES_BYTES_MAX, Failure, ForwardError,
-            ForwardHandler, ForwardService, Forwarder, IncomingCall, NewQueue, NodeOverviewRequest,
-            ProposeAccessRequest, ProposeAccessResponse, ProposeRestoreRequest, ProposeRestoreResponse,
-            QueueToDelete, QueueUse, Received, Replies, UseQueueRequest, UseQueueResponse,
-        };
-    }
-}
-#[doc(hidden)]
-pub mod pki {
-    pub use skein_node_tls::pki::{
-        Authority, CA_DAYS, CLIENT_DAYS, Certificate, Fingerprint, Host, JoinToken, NODE_DAYS, NodeName,
-        PkiError, PrivateKey, PublicKey,
-    };
-
-    pub mod files {
-        pub use skein_node_tls::pki::files::{CA, CA_KEY, CLIENT_CA, NODE, NODE_KEY, read};
-    }
-}
-#[doc(hidden)]
-pub mod planted {
-    pub use skein_node_planted::{Bug, is_planted};
-}
 pub mod program;
-#[doc(hidden)]
-pub mod raft {
-    pub use skein_node_raft::{
-        AppendRequests, AppendResults, CommandOutcome, Comparisons, FastFailover, FollowerLag, GroupError,
-        GroupFailure, GroupsParts, LeaderAnnouncement, LeaderChanges, Leadership, Led, LoadError,
-        MaintenanceError, MayBeReplaced, MembershipError, NeedsSnapshot, OpenGroupsError, PageMemory,
-        ProposeError, Proposed, RaftGroup, RaftGroups, ReceiveError, RegistryDeps, RepairSource, Repairs,
-        Replica, ReplicaSet, SavedStates, SavedStatesError, Scrubbing, SnapshotAnswers, SnapshotPieces,
-        Succession, Timers, TransferError, Transport, TransportError, UpkeepFailure,
-    };
+mod released;
 
-    pub mod codec {
-        pub use skein_node_raft::codec::{
-            Commands, DecodeError, DecodedEntry, EntryHead, KEY_BYTES_MAX, PieceEncoder, Proposed,
-            decode_access_command, decode_entry, decode_record, encode_access_command, encode_entry,
-            encode_key, encode_record, queue_key_prefix,
-        };
-    }
-
-    pub mod wire {
-        pub use skein_node_raft::wire::{
-            AppendRequest, AppendResult, LeaderStatus, ReplicaStatus, SnapshotAnswer, SnapshotBegin,
-            SnapshotPiece, Standing, Standpoint, StateDigest, StoredRecord, TransferRequest, Vote,
-            VoteRequest, VoteResponse,
-        };
-    }
-}
-/// The source of random numbers.
-pub mod random {
-    pub use skein_node_env::random::{Random, random_name, random_u64};
-}
-#[doc(hidden)]
-pub mod service {
-    pub use skein_node_service::{
-        Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, FailoverBy,
-        Finished, GroupStats, NodeHandles, OpenConnection, Origin, OverBudget, Principal, Publisher,
-        QueueStats, Refusal, ReplyMailbox, RequestContext, Requests, Responses, RoutingTables, Service,
-        ServiceLimits, ServiceSlot, StreamLimit, UNROUTED, WriteBacklog,
-    };
-}
-#[doc(hidden)]
-pub mod shard {
-    pub use skein_node_shard::{
-        Bodies, BodyError, BodyReader, ConsumerOptions, DeadLetterBatch, DeliveryHandle, FilterPredicate,
-        GroupConsumer, GroupCounts, GroupUpdate, GroupUpdates, InternalClient, InternalClientError,
-        JoinError, JoinMode, LeaseToken, MalformedToken, NewsReader, Outbox, OutboxItem, ReadyCounts,
-        ReadyError, Resumed, RetireIf, SettleError, SettleItem, SettleKind, ShardServer, ShardServers,
-        SubscribeError, Subscription, Unsettled, raise_of,
-    };
-
-    pub mod dead_letters {
-        pub use skein_node_shard::dead_letters::{
-            Courier, CourierError, DEAD_LETTER_BYTES_MAX, Fate, Letters, RoutedLetters, Wants,
-        };
-    }
-}
-#[doc(hidden)]
-pub mod tasks {
-    pub use skein_node_env::tasks::{TaskGroup, spawn, spawn_blocking, spawn_thread};
-}
-#[doc(hidden)]
-pub mod telemetry {
-    pub use skein_node_env::telemetry::{
-        Counted, Histogram, Metrics, TRACES, TelemetryError, TraceId, Traces, start,
-    };
-}
-#[doc(hidden)]
-pub mod tls {
-    pub use skein_node_tls::{Caller, Expiry, NodeTls, TlsConfig, TlsError, TlsMode, client_config_builder};
-
-    pub mod pem {
-        pub use skein_node_tls::pem::{PemError, certificates, private_key};
-    }
-}
+pub use self::released::*;

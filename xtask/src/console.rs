@@ -1,4 +1,4 @@
-//! Lints the web console, and tests it in Chromium, with the tools of `node/console/package.json`.
+//! Lints the web console, and tests it in Chromium, with the tools of `node/listeners/http/console/package.json`.
 
 use std::{
     env,
@@ -15,7 +15,7 @@ use crate::{
     upgrade::{exit_code, succeed, target_dir},
 };
 
-const DIR: &str = "node/console";
+const DIR: &str = "node/listeners/http/console";
 
 const NODE: Prerequisite<'_> = (
     "Node.js 20.19 with npm",

@@ -11,6 +11,7 @@ use axum::{
 };
 use skein_node_config::NodeConfig;
 use skein_node_grpc::InProcess;
+use skein_node_http::{Hosts, HttpApi, HttpConnection};
 use skein_node_peer::Identity;
 use skein_node_service::ServiceSlot;
 use skein_node_tls::NodeTls;
@@ -18,7 +19,6 @@ use tokio::sync::watch;
 use tonic::transport::server::Connected as _;
 
 use super::{acceptor::Acceptor, connection::ConnectionContext};
-use crate::listener::http::{Hosts, HttpApi, HttpConnection};
 
 pub(super) fn build(
     config: &NodeConfig,

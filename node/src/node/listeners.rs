@@ -11,6 +11,10 @@ use skein_node_env::{
     tasks::{self, TaskGroup},
     telemetry::Metrics,
 };
+use skein_node_http::{
+    HttpApi,
+    monitoring::{self, HttpState},
+};
 use skein_node_kafka::KafkaListener;
 use skein_node_peer::Identity;
 use skein_node_service::{ServiceSlot, listener::IncomingConnection};
@@ -27,10 +31,6 @@ use super::{
     http_api,
     opening::Encryption,
     services::Services,
-};
-use crate::{
-    http::{self as monitoring, HttpState},
-    listener::http::HttpApi,
 };
 
 /// How long to wait for connections to close at the end: their streams have been told by then.

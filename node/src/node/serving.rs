@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use skein_node_auth::Authenticator;
 use skein_node_config::{Guest, NodeConfig};
 use skein_node_env::{tasks::TaskGroup, telemetry::Metrics};
+use skein_node_http::monitoring::HttpState;
 use skein_node_service::{NodeHandles, Service, ServiceSlot};
 use skein_node_shard::InternalClient;
 use skein_node_storage::log::Log;
@@ -12,7 +13,7 @@ use skein_proto::ids::NodeId;
 use tonic_health::server::HealthReporter;
 
 use super::{level, services::open_to_clients};
-use crate::{datadir::NodeIdentity, http::HttpState};
+use crate::datadir::NodeIdentity;
 
 /// How long a new cluster waits for its first administrator before it answers clients all the same.
 const FIRST_ADMIN_WAIT_MAX: Duration = Duration::from_secs(5);

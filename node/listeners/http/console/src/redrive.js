@@ -37,7 +37,8 @@ export const redriveOne = (queue, offset) =>
 /** @type {(queue: string) => void} */
 export function redriveAll(queue) {
   const scope =
-    "This moves dead letters out of the queue, whatever the filter shows. Its groups other than default still get them.";
+    "This moves dead letters out of the queue, whatever the filter shows. " +
+    "Its groups other than default still get them.";
   const progress = h("p", { role: "status" }, `${scope} ${WHO_GETS_IT}`);
   const limit = { value: CALL_MESSAGES_MAX, required: true };
   const choice = fields(select("Reason", "reason", REASONS), input("At most", "max", limit));

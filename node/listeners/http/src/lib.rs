@@ -13,6 +13,7 @@ mod console;
 mod failure;
 mod from_json;
 mod messages;
+pub mod monitoring;
 mod openapi;
 mod origin;
 mod publish;

@@ -1,7 +1,7 @@
 //! The files of the web console, which are part of the binary.
 
 macro_rules! assets {
-    ($($name:literal,)*) => { &[$(($name, include_bytes!(concat!("../../../console/src/", $name))),)*] };
+    ($($name:literal,)*) => { &[$(($name, include_bytes!(concat!("../console/src/", $name))),)*] };
 }
 
 /// The name and the bytes of each file in `console/src`.

@@ -21,6 +21,6 @@ export default [
       "prefer-const": "error",
     },
   },
-  { files: ["node/console/src/*.js"], languageOptions: { globals: globals.browser } },
+  { files: ["node/listeners/http/console/src/*.js"], languageOptions: { globals: globals.browser } },
   { files: ["cluster-tests/console/*.mjs"], languageOptions: { globals: { ...globals.node, ...globals.browser } } },
 ];
