@@ -16,8 +16,30 @@ use crate::{
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The crates that are published.
-const CRATES: [&str; 6] =
-    ["skein-proto", "skein-amqp", "skein-kafka", "skein-coordinator", "skein-client", "skein-node"];
+const CRATES: [&str; 22] = [
+    "skein-proto",
+    "skein-amqp",
+    "skein-kafka",
+    "skein-coordinator",
+    "skein-client",
+    "skein-node-macros",
+    "skein-node-planted",
+    "skein-node-env",
+    "skein-node-core",
+    "skein-node-storage",
+    "skein-node-raft",
+    "skein-node-tls",
+    "skein-node-peer",
+    "skein-node-shard",
+    "skein-node-config",
+    "skein-node-auth",
+    "skein-node-service",
+    "skein-node-grpc",
+    "skein-node-amqp",
+    "skein-node-kafka",
+    "skein-node-http",
+    "skein-node",
+];
 
 /// Those with a program, and its name.
 const PROGRAMS: [(&str, &str); 2] = [("skein-node", "skein-node"), ("skein-client", "skein")];
@@ -116,17 +138,17 @@ fn unpack(root: &Path, into: &Path) -> Result<Vec<PathBuf>> {
         Ok(dir)
     };
     let dirs = CRATES.iter().map(unpack_one).collect::<Result<_>>()?;
-    let console = into.join(format!("skein-node-{VERSION}/console"));
-    ensure!(console.join("src/index.html").is_file(), "the package skein-node lacks the console");
-    ensure!(fs::read_dir(console)?.count() == 1, "the package skein-node has the console's tools");
+    let console = into.join(format!("skein-node-http-{VERSION}/console"));
+    ensure!(console.join("src/index.html").is_file(), "the package skein-node-http lacks the console");
+    ensure!(fs::read_dir(console)?.count() == 1, "the package skein-node-http has the console's tools");
     Ok(dirs)
 }
 
-/// Both installs share their dependencies, so debug information is set alike: a package has no profile. Nothing is kept
-/// for the next run, since Cargo would not notice that the sources have changed.
+/// Both installs share their dependencies, so the codegen units are set alike: a package has no profile. Nothing is
+/// kept for the next run, since Cargo would not notice that the sources have changed.
 fn cargo(outside: &Path, dir: &Path) -> Command {
     let mut cargo = suite::cargo();
-    cargo.env("CARGO_TARGET_DIR", outside.join("target")).env("CARGO_PROFILE_RELEASE_DEBUG", "false");
+    cargo.env("CARGO_TARGET_DIR", outside.join("target")).env("CARGO_PROFILE_RELEASE_CODEGEN_UNITS", "1");
     cargo.current_dir(dir);
     cargo
 }

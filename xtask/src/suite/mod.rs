@@ -33,11 +33,12 @@ pub(crate) const LIMIT_VARIABLE: &str = "SKEIN_TEST_LIMIT_S";
 const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// The jobs of `--quick`: the unit tests, and a few seconds of cluster tests through each layer of the node.
-const QUICK: [&str; 16] = [
+const QUICK: [&str; 17] = [
     "proto/",
     "kafka/skein_kafka",
     "coordinator/",
     "node/",
+    "/skein_node_",
     "client/",
     "xtask/",
     "cluster-tests/skein_cluster_tests",

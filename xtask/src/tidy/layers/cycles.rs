@@ -1,4 +1,4 @@
-//! Finds cycles among the modules of one directory.
+//! Finds cycles among the modules of a crate.
 //!
 //! A module depends on another if its production code names something in it: by `crate::` or `super::`, through a
 //! re-export of their parent, or through a glob of their parent. Tests may name anything. A call of a method that is
@@ -15,15 +15,20 @@ use crate::{
     },
 };
 
-/// A module whose children must not form a cycle.
+/// A crate whose top-level modules must not form a cycle.
 struct Scope {
     /// The crate's sources.
     src: &'static str,
-    module: &'static [&'static str],
 }
 
-const SCOPES: [Scope; 2] =
-    [Scope { src: "node/src/", module: &["raft"] }, Scope { src: "client/src/", module: &[] }];
+const SCOPES: [Scope; 6] = [
+    Scope { src: "client/src/" },
+    Scope { src: "node/src/" },
+    Scope { src: "node/core/src/" },
+    Scope { src: "node/env/src/" },
+    Scope { src: "node/raft/src/" },
+    Scope { src: "node/storage/src/" },
+];
 
 /// Stands for the items that the parent defines itself.
 const PARENT: &str = "(parent)";
@@ -49,7 +54,7 @@ struct Names {
 
 pub(in crate::tidy) fn check(repository: &Repository, findings: &mut Vec<Finding>) {
     for scope in &SCOPES {
-        let graph = scope.graph(&scope.production(repository));
+        let graph = Scope::graph(&scope.production(repository));
         for (from, edges) in &graph {
             for (to, &(path, line)) in edges {
                 if let Some(back) = shortest_way(&graph, to, from) {
@@ -70,8 +75,8 @@ impl Scope {
         let mut test_modules = Vec::new();
         for file in repository.files.iter().filter(|file| file.is_rust()) {
             let Some(module) = file.path.strip_prefix(self.src).map(paths::module_of) else { continue };
-            // The programs in `bin` are crates of their own.
-            if module.starts_with(self.module) && module.first() != Some(&"bin") {
+            // A program is a crate of its own.
+            if !file.path.ends_with("/main.rs") {
                 let (code, declared) = without_tests(Source::new(file).code);
                 test_modules.extend(declared.into_iter().map(|name| (module.clone(), name)));
                 files.push(Production { path: &file.path, module, code });
@@ -85,13 +90,13 @@ impl Scope {
         files
     }
 
-    fn graph<'a>(&self, files: &[Production<'a>]) -> Graph<'a> {
-        let names = self.names(files);
+    fn graph<'a>(files: &[Production<'a>]) -> Graph<'a> {
+        let names = Self::names(files);
         let mut graph = Graph::new();
         for file in files {
-            let (from, named) = match file.module.get(self.module.len()) {
-                Some(child) => (*child, self.named_in(&file.code, &file.module, &names, false)),
-                None => (PARENT, self.named_in(&without_imports(&file.code), &file.module, &names, true)),
+            let (from, named) = match file.module.first() {
+                Some(child) => (*child, Self::named_in(&file.code, &file.module, &names, false)),
+                None => (PARENT, Self::named_in(&without_imports(&file.code), &file.module, &names, true)),
             };
             for (line, to) in named.into_iter().filter(|(_, to)| to != from) {
                 graph.entry(from.to_owned()).or_default().entry(to).or_insert((file.path, line));
@@ -100,14 +105,13 @@ impl Scope {
         graph
     }
 
-    fn names(&self, files: &[Production<'_>]) -> Names {
-        let children: BTreeSet<_> =
-            files.iter().filter_map(|file| file.module.get(self.module.len()).copied()).collect();
+    fn names(files: &[Production<'_>]) -> Names {
+        let children: BTreeSet<_> = files.iter().filter_map(|file| file.module.first().copied()).collect();
         let mut names = Names::default();
-        if let Some(Production { code, .. }) = files.iter().find(|file| file.module == self.module) {
+        if let Some(Production { code, .. }) = files.iter().find(|file| file.module.is_empty()) {
             let imports = word_positions(code, "use").flat_map(|at| paths::tree_at(code, at + "use ".len()));
             for Named { path, alias, .. } in imports {
-                let inside = self.inside(&path).or(path.strip_prefix("self::")).unwrap_or(&path);
+                let inside = Self::inside(&path).or(path.strip_prefix("self::")).unwrap_or(&path);
                 let child = children.get(paths::first_word(inside)).map(|child| (*child).to_owned());
                 match alias.as_deref().or(path.rsplit("::").next()) {
                     Some("*") => names.globbed.extend(child),
@@ -122,16 +126,10 @@ impl Scope {
 
     /// Returns the children that some code names, each with a line. If the parent's names are in scope there, as they
     /// are after `use super::*`, every word counts.
-    fn named_in(
-        &self,
-        code: &str,
-        module: &[&str],
-        names: &Names,
-        mut are_in_scope: bool,
-    ) -> Vec<(usize, String)> {
+    fn named_in(code: &str, module: &[&str], names: &Names, mut are_in_scope: bool) -> Vec<(usize, String)> {
         let mut found = Vec::new();
         for Named { line, path, .. } in paths::named(code, module, |_| false) {
-            match self.inside(&path).map(paths::first_word) {
+            match Self::inside(&path).map(paths::first_word) {
                 Some("") => are_in_scope = true,
                 Some(name) => match names.origins.get(name) {
                     Some(child) => found.extend(child.iter().map(|child| (line, child.clone()))),
@@ -153,12 +151,9 @@ impl Scope {
         found
     }
 
-    /// Returns what follows the scope's module in an absolute path.
-    fn inside<'a>(&self, path: &'a str) -> Option<&'a str> {
-        ["crate"].iter().chain(self.module).try_fold(path, |rest, part| {
-            let rest = rest.strip_prefix(*part)?;
-            if rest.is_empty() { Some(rest) } else { rest.strip_prefix("::") }
-        })
+    /// Returns an absolute path without its leading `crate`.
+    fn inside(path: &str) -> Option<&str> {
+        if path == "crate" { Some("") } else { path.strip_prefix("crate::") }
     }
 }
 
@@ -231,26 +226,26 @@ mod tests {
     fn points_up(file: &str, code: &str) -> bool {
         let parent = "mod high;\nmod low;\npub use high::{High, High as Other};\npub use std::io::Error;\n\
                       pub type Alias = High;";
-        let path = format!("node/src/raft/{file}");
-        let high = ("node/src/raft/high.rs", "use super::low::Low;");
-        !cycles(&[("node/src/raft/mod.rs", parent), high, (&path, code)]).is_empty()
+        let path = format!("node/raft/src/{file}");
+        let high = ("node/raft/src/high.rs", "use super::low::Low;");
+        !cycles(&[("node/raft/src/lib.rs", parent), high, (&path, code)]).is_empty()
     }
 
     #[test]
     fn finds_a_cycle_however_it_is_spelled() {
         let cases = [
             ("low.rs", "use super::high::High;"),
-            ("low.rs", "use crate::{log::Log, raft::high::High};"),
+            ("low.rs", "use crate::{Error, high::High};"),
             ("low.rs", "use super::{high as other};"),
             ("low.rs", "fn f() { super::high::g(); }"),
             ("low/mod.rs", "use super::high::*;"),
             ("low/deep.rs", "use super::super::high::High;"),
             ("low.rs", "mod inner { use super::super::high::High; }"),
             ("low.rs", "use super::High;"),
-            ("low.rs", "use crate::raft::Other;"),
+            ("low.rs", "use crate::Other;"),
             ("low.rs", "use super::Alias;"),
             ("low.rs", "use super::*;\nfn f(_: High) {}"),
-            ("low.rs", "use crate::raft;\nfn f() { raft::high::g(); }"),
+            ("low.rs", "fn f() { crate::high::g(); }"),
             ("low.rs", "#[cfg(test)]\nuse std::{fmt, io};\nuse super::High;"),
             ("low.rs", "struct Low {\n#[cfg(test)]\na: u8,\nb: super::High,\n}"),
         ];
@@ -263,12 +258,12 @@ mod tests {
     fn prose_tests_and_namesakes_are_no_dependencies() {
         let cases = [
             ("low.rs", "/// See [`super::high`].\nconst A: &str = \"super::High\";"),
-            ("low.rs", "#[cfg(test)]\nmod tests {\n    use crate::raft::High;\n}"),
+            ("low.rs", "#[cfg(test)]\nmod tests {\n    use crate::High;\n}"),
             ("low/deep.rs", "use super::high::High;"),
-            ("low.rs", "use crate::{high::High, rafts::High};"),
+            ("low.rs", "use other::high::High;"),
             ("low.rs", "use super::Error;"),
             ("low.rs", "use super::*;\nfn f(high: u8) {}"),
-            ("low.rs", "pub(in crate::raft) struct High;"),
+            ("low.rs", "pub(crate) struct High;"),
         ];
         for (file, code) in cases {
             assert!(!points_up(file, code), "{file}: {code}");
