@@ -9,15 +9,11 @@ use skein_node_auth::{
     scram::{Challenge, Mechanism},
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_proto::{
-    features::FeatureLevel,
-    ids::ShardId,
-    node::{ClientProtocol, Reason},
-};
+use skein_proto::{ids::ShardId, node::ClientProtocol};
 
 use super::{
-    Error, ErrorKind, ListedConnection, NodeHandles, RequestContext, Service, guard::OpenNamespace,
-    resolver::Resolver, shards::LocalShards,
+    Error, ListedConnection, RequestContext, Service, feature_levels::require_fourth_level,
+    guard::OpenNamespace, shards::LocalShards,
 };
 
 /// A connection that has been admitted to its namespace.
@@ -125,29 +121,4 @@ impl Service {
             (1..=self.handles.shard_count).filter_map(|shard| shards.leader_of(ShardId::new(shard)));
         2 * low.len() >= reachable || leaders.any(|leader| low.contains(&leader))
     }
-}
-
-/// Refuses `what` unless the cluster has feature level 4.
-pub(super) async fn require_fourth_level(handles: &NodeHandles, what: &str) -> Result<(), Error> {
-    require_level(handles, FeatureLevel::FOURTH, what).await
-}
-
-/// Refuses an operation that needs a higher feature level than the cluster has.
-pub(super) async fn require_level(
-    handles: &NodeHandles,
-    needed: FeatureLevel,
-    what: &str,
-) -> Result<(), Error> {
-    let level = || handles.groups.catalog().replica().with_catalog(|catalog| catalog.feature_level());
-    if level() < needed {
-        Box::pin(Resolver::new(handles).catch_up_catalog()).await;
-    }
-    if level() >= needed {
-        return Ok(());
-    }
-    let message = format!(
-        "{what} needs feature level {needed}, and the cluster has {}; upgrade every node, and see skein cluster status",
-        level()
-    );
-    Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
 }

@@ -46,9 +46,14 @@ impl Failover {
         if error.kind() != ErrorKind::Unavailable || outage >= self.outage_max {
             return Err(error);
         }
-        time::sleep((outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        time::sleep(backoff(outage)).await;
         if *self.stopping.current() { Err(errors::shutting_down()) } else { Ok(()) }
     }
+}
+
+/// Returns the pause before the next attempt.
+pub(super) fn backoff(outage: Duration) -> Duration {
+    (outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)
 }
 
 #[cfg(test)]

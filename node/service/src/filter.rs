@@ -7,7 +7,7 @@ use skein_proto::{
     patterns,
 };
 
-use super::{Error, ErrorKind};
+use super::{Error, ErrorKind, wildcards};
 
 /// The deepest nesting of filters.
 const DEPTH_MAX: usize = 8;
@@ -26,18 +26,10 @@ pub(super) enum Filter {
     HeaderPrefix(String, Vec<u8>),
     KeyEquals(Vec<u8>),
     KeyPrefix(Vec<u8>),
-    KeyMatches(Vec<Word>),
+    KeyMatches(Vec<Vec<u8>>),
     All(Vec<Self>),
     Any(Vec<Self>),
     Not(Box<Self>),
-}
-
-/// A part of a pattern between two dots.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Word {
-    Exactly(Vec<u8>),
-    Any,
-    AnyNumber,
 }
 
 /// Checks a new filter, and encodes it as groups and bindings keep it; empty if there is none.
@@ -78,8 +70,8 @@ impl Filter {
             Self::KeyEquals(key) => message.key() == key,
             Self::KeyPrefix(prefix) => message.key().starts_with(prefix),
             Self::KeyMatches(pattern) => {
-                let words: Vec<_> = message.key().split(|&byte| byte == b'.').collect();
-                matches(pattern, &words)
+                wildcards::matching(pattern.as_slice(), wildcards::words(message.key()))
+                    .contains(&pattern.len())
             }
             Self::All(filters) => filters.iter().all(|filter| filter.matches(message)),
             Self::Any(filters) => filters.iter().any(|filter| filter.matches(message)),
@@ -146,49 +138,18 @@ fn check_text(what: &str, text: &[u8]) -> Result<Vec<u8>, Error> {
     Ok(text.to_vec())
 }
 
-fn check_pattern(pattern: &str) -> Result<Vec<Word>, Error> {
+fn check_pattern(pattern: &str) -> Result<Vec<Vec<u8>>, Error> {
     check_text("pattern", pattern.as_bytes())?;
     let word = |word: &str| match word {
-        "*" => Ok(Word::Any),
-        "#" => Ok(Word::AnyNumber),
         "" => Err(invalid(format!(
             "filter has the pattern {pattern:?} with an empty word; write words between dots"
         ))),
-        word if word.contains(['*', '#']) => Err(invalid(format!(
+        word if word.len() > 1 && word.contains(['*', '#']) => Err(invalid(format!(
             "filter has the pattern {pattern:?} with {word:?} in it; `*` and `#` stand for whole words"
         ))),
-        word => Ok(Word::Exactly(word.as_bytes().to_vec())),
+        word => Ok(word.as_bytes().to_vec()),
     };
     pattern.split('.').map(word).collect()
-}
-
-/// Whether words match a pattern. Keeps for each place in the pattern whether the words so far may lead there, so that
-/// many `#` cost no more than a few.
-fn matches(pattern: &[Word], words: &[&[u8]]) -> bool {
-    let mut reached = vec![false; pattern.len() + 1];
-    reached[0] = true;
-    skip_any_number(pattern, &mut reached);
-    for word in words {
-        let mut next = vec![false; pattern.len() + 1];
-        for (place, expected) in pattern.iter().enumerate().filter(|(place, _)| reached[*place]) {
-            match expected {
-                Word::Exactly(exactly) => next[place + 1] |= exactly == word,
-                Word::Any => next[place + 1] = true,
-                Word::AnyNumber => next[place] = true,
-            }
-        }
-        skip_any_number(pattern, &mut next);
-        reached = next;
-    }
-    reached[pattern.len()]
-}
-
-fn skip_any_number(pattern: &[Word], reached: &mut [bool]) {
-    for (place, expected) in pattern.iter().enumerate() {
-        if reached[place] && *expected == Word::AnyNumber {
-            reached[place + 1] = true;
-        }
-    }
 }
 
 fn invalid(message: String) -> Error {

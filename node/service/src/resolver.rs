@@ -10,10 +10,7 @@ use skein_proto::{
     limits, names,
     partitions::{self, KeyHash},
 };
-use tokio::{
-    sync::{Mutex, watch},
-    time::Instant,
-};
+use tokio::sync::watch;
 
 use super::{Error, NodeHandles, errors};
 
@@ -77,30 +74,6 @@ pub(super) struct Resolver {
     node: NodeId,
     groups: Arc<RaftGroups>,
     transport: Arc<dyn Transport>,
-}
-
-/// Lets many callers wait for the catalog with few questions to its leader.
-pub(super) struct SharedCatchUp {
-    resolver: Resolver,
-    /// When the last attempt began, and whether it succeeded.
-    last_attempt: Mutex<Option<(Instant, bool)>>,
-}
-
-impl SharedCatchUp {
-    pub(super) fn new(handles: &NodeHandles) -> Self {
-        Self { resolver: Resolver::new(handles), last_attempt: Mutex::default() }
-    }
-
-    /// Like [`Resolver::catch_up_catalog`]. Callers that arrive during one attempt share the next attempt.
-    #[boxed]
-    pub(super) async fn catch_up(&self) -> bool {
-        let asked_at = Instant::now();
-        let mut last = self.last_attempt.lock().await;
-        match *last {
-            Some((began_at, has_succeeded)) if began_at > asked_at => has_succeeded,
-            _ => last.insert((Instant::now(), self.resolver.catch_up_catalog().await)).1,
-        }
-    }
 }
 
 impl Resolver {

@@ -28,11 +28,11 @@ use tokio::time;
 use self::proposal::{invalid, out_of_order};
 use super::{
     Error, ErrorKind, RequestContext, Service,
-    admin::{catalog_writer::CatalogWriter, retry::across_leaders},
-    connections::require_level,
+    admin::catalog_writer::CatalogWriter,
     errors,
     resolver::{QueueRef, Resolver},
 };
+use crate::{feature_levels::require_level, retry::across_leaders};
 
 /// The most sections that a restore is told of: more than a cluster has shards.
 const SECTIONS_MAX: usize = 4_096;

@@ -10,14 +10,13 @@ use skein_amqp::{
     AMQPClass, Code, Exception, Payload, encode,
     protocol::{basic, channel},
 };
-use skein_node_service::listener::GaugeGuard;
+use skein_node_service::{listener::GaugeGuard, meter::Meter};
 
 use super::{
     channel::Channel,
     content::{Content, ContentMemory},
     context::ChannelContext,
     inbox::Inbox,
-    meter::Meter,
     shared::Shared,
 };
 

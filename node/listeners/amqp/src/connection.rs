@@ -14,7 +14,7 @@ use skein_amqp::{
     protocol::connection::{self, AMQPMethod as Method},
     types::ShortString,
 };
-use skein_node_service::{Error, listener::GaugeGuard};
+use skein_node_service::{Error, listener::GaugeGuard, meter::Charge};
 use tokio::time::{self, Instant, Sleep};
 
 use super::{
@@ -23,7 +23,6 @@ use super::{
     context::ChannelContext,
     handshake::NegotiatedConnection,
     liveness::Liveness,
-    meter::Charge,
     shared::Shared,
     wakeup::Wakeup,
     wire::Wire,

@@ -10,15 +10,13 @@ use std::{
 use bytes::{Bytes, BytesMut};
 use futures::{FutureExt as _, future::BoxFuture};
 use skein_amqp::{Code, ContentHeader, Exception, Payload, Publish, Published, protocol::basic};
+use skein_node_service::meter::{Charge, Meter};
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
     time::{self, Instant},
 };
 
-use super::{
-    inbox::Request,
-    meter::{Charge, Meter},
-};
+use super::inbox::Request;
 
 /// A node's budget for unfinished messages beyond their connections' own memory: 16 of the largest.
 pub(super) const NODE_BYTES_MAX: usize = 256 << 20;

@@ -12,9 +12,8 @@ use skein_amqp::{
     protocol::{basic, exchange, queue},
     types::{AMQPValue, FieldTable},
 };
+use skein_node_service::meter::{Charge, Meter};
 use tokio::sync::OwnedSemaphorePermit;
-
-use super::meter::{Charge, Meter};
 
 /// The cost of a request besides its bytes.
 const REQUEST_OVERHEAD_BYTES: usize = size_of::<Request>();

@@ -16,7 +16,6 @@ mod exceptions;
 mod handshake;
 mod inbox;
 mod liveness;
-mod meter;
 mod output;
 mod publishes;
 mod replies;

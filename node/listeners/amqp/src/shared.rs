@@ -9,11 +9,11 @@ use skein_node_env::{
     Env,
     telemetry::{LogLimit, Metrics},
 };
-use skein_node_service::{ServiceSlot, listener::CutOff};
+use skein_node_service::{ServiceSlot, listener::CutOff, meter::Meter};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 
-use super::{content, meter::Meter};
+use super::content;
 
 /// How long a node may reach no quorum before it sends its clients elsewhere: much longer than an election, and shorter
 /// than the others wait before they delete its exclusive queues.

@@ -33,7 +33,12 @@ use skein_proto::{
 pub(crate) use self::convert::describe_user;
 pub(super) use self::refusals::refused_name;
 use self::{reconciler::AccessReconciler, writer::AccessWriter};
-use crate::{Error, NodeHandles, RequestContext, connections::require_level, response_size, router::Router};
+use crate::{
+    Error, NodeHandles, RequestContext,
+    feature_levels::{require_fourth_level, require_level},
+    response_size,
+    router::Router,
+};
 
 /// The most users in one page of the list.
 const PAGE_USERS_MAX: usize = 1_000;
@@ -173,7 +178,7 @@ impl AccessAdmin {
         convert::check_user_name(&request.user)?;
         convert::check_password(&request.password)?;
         if request.imported_hash.is_some() {
-            self.require_fourth_level("an imported hash").await?;
+            require_fourth_level(&self.handles, "an imported hash").await?;
         }
         let local = |SetPasswordRequest { user, password, imported_hash }| async move {
             let password = match imported_hash {
@@ -196,7 +201,7 @@ impl AccessAdmin {
         convert::check_user_name(&request.user)?;
         let (namespace, permission) = convert::permission(request.permission.as_ref())?;
         if permission.regex {
-            self.require_fourth_level("a regular expression").await?;
+            require_fourth_level(&self.handles, "a regular expression").await?;
         }
         let local = |SetPermissionRequest { user, .. }| async move {
             self.writer.change(&AccessCommand::SetPermission { user, namespace, permission }).await?;
@@ -402,11 +407,6 @@ impl AccessAdmin {
 
     fn reconciler(&self) -> AccessReconciler {
         AccessReconciler::new(&self.handles, self.writer.clone(), &self.config, &self.passwords)
-    }
-
-    /// Checked before a call is forwarded: an older leader would skip the field.
-    async fn require_fourth_level(&self, what: &str) -> Result<(), Error> {
-        crate::connections::require_fourth_level(&self.handles, what).await
     }
 
     /// Hashes the next password of a user. An empty one stands for none.

@@ -42,10 +42,12 @@ pub(super) use self::{
     effective::with_policy,
     queue_arguments::{check_policy_value, type_of},
 };
-use super::{ScratchCatalog, arguments, policies, queues::known_parts, retry};
+use super::{ScratchCatalog, arguments, policies, queues::known_parts};
 use crate::{
     Error, NodeHandles, RequestContext, Service, errors,
+    feature_levels::require_declarations,
     resolver::{self, QueueRef, Resolver},
+    retry,
     router::Router,
 };
 
@@ -225,7 +227,7 @@ impl QueueDeclarations {
         declaration: &Declaration,
         arguments: &Bytes,
     ) -> Result<Option<ExistingQueue>, Error> {
-        retry::check_level(&self.handles).await?;
+        require_declarations(&self.handles).await?;
         resolver::check_queue_name(name)?;
         if let Some(first) = known_parts(&self.resolver, name).first() {
             let is_locked = self.exclusive.check_owner(context, name, &first.settings).is_err();
@@ -262,7 +264,7 @@ impl QueueDeclarations {
     ) -> Result<Option<ExistingQueue>, Error> {
         resolver::check_queue_name(name)?;
         let attempt = || async move {
-            retry::check_level(&self.handles).await?;
+            require_declarations(&self.handles).await?;
             let action = if self.check_owner(context, name).is_ok() { action } else { QueueUse::Count };
             if let Some(found) = self.count(context, name, action).await? {
                 return Ok(Some(found));

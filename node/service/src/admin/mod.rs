@@ -18,7 +18,6 @@ mod nodes;
 mod overview;
 pub(super) mod policies;
 pub(super) mod queues;
-pub(super) mod retry;
 mod scratch_catalog;
 mod security;
 pub(super) mod settings;

@@ -23,10 +23,11 @@ pub(super) use self::matcher::Matcher;
 pub(crate) use self::matcher::alternate_topic;
 use self::reconciler::PolicyReconciler;
 use super::{
-    ScratchCatalog, access, arguments, catalog_writer::CatalogWriter, declarations::check_policy_value, retry,
+    ScratchCatalog, access, arguments, catalog_writer::CatalogWriter, declarations::check_policy_value,
 };
 use crate::{
-    Error, ErrorKind, NodeHandles, RequestContext, errors, regex, resolver::Resolver, router::Router,
+    Error, ErrorKind, NodeHandles, RequestContext, errors, feature_levels::require_declarations, regex,
+    resolver::Resolver, retry, router::Router,
 };
 
 /// What a policy may apply to.
@@ -63,7 +64,7 @@ impl PolicyAdmin {
         let command = &command;
         let local = |_| async move { self.change(name, command).await.map(|_| SetPolicyResponse {}) };
         let attempt = || async {
-            retry::check_level(&self.handles).await?;
+            require_declarations(&self.handles).await?;
             self.router.on_catalog(context, request.clone(), local).await
         };
         retry::across_leaders(&self.handles, context, attempt).await
@@ -80,7 +81,7 @@ impl PolicyAdmin {
         let local =
             |_| async move { Ok(DeletePolicyResponse { removed: self.change(name, command).await? }) };
         let attempt = || async {
-            retry::check_level(&self.handles).await?;
+            require_declarations(&self.handles).await?;
             self.router.on_catalog(context, request.clone(), local).await
         };
         retry::across_leaders(&self.handles, context, attempt).await

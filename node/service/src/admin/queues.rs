@@ -19,9 +19,8 @@ use tokio::time::{self, Instant};
 
 use super::{catalog_writer::CatalogWriter, cluster_view::ClusterView, settings};
 use crate::{
-    Error, ErrorKind, NodeHandles, Origin, RequestContext,
-    connections::require_level,
-    errors,
+    Error, ErrorKind, NodeHandles, Origin, RequestContext, errors,
+    feature_levels::require_level,
     partition::{self, Expansion},
     resolver::{QueueRef, Resolver},
     response_size,

@@ -1,6 +1,5 @@
 //! Creates, changes and binds topics.
 
-mod catch_up;
 pub(crate) mod changes;
 pub(crate) mod declarations;
 mod listing;
@@ -17,10 +16,11 @@ use skein_proto::node::{
     UpdateTopicResponse,
 };
 
-use self::catch_up::SharedCatchUp;
 use super::catalog_writer::CatalogWriter;
 use crate::{
-    Error, NodeHandles, RequestContext, errors, filter,
+    Error, NodeHandles, RequestContext,
+    catch_up::SharedCatchUp,
+    errors, filter,
     guard::Rights,
     publish::entry_shard,
     resolver::{self, Resolver},
@@ -54,7 +54,7 @@ impl TopicAdmin {
             resolver,
             router: router.clone(),
             catalog,
-            catch_ups: SharedCatchUp::default(),
+            catch_ups: SharedCatchUp::new(handles),
             propagated: AtomicU64::new(0),
         }
     }

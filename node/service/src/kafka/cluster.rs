@@ -22,7 +22,7 @@ use tokio::{
 
 use super::Placement;
 use crate::{
-    Error, NodeHandles, OpenConnection, RequestContext, Service, connections::require_level,
+    Error, NodeHandles, OpenConnection, RequestContext, Service, feature_levels::require_level,
     router::LEADER_WAIT_MAX,
 };
 

@@ -15,9 +15,8 @@ pub use self::{admin::*, cluster::*, epochs::Placement, groups::*, records::*, t
 use super::{
     NodeHandles, RequestContext, Service,
     guard::{Action, Need},
-    resolver::SharedCatchUp,
 };
-use crate::Error;
+use crate::{Error, catch_up::SharedCatchUp};
 
 /// The state that the Kafka calls of one node share.
 pub(super) struct Kafka {

@@ -212,7 +212,7 @@ impl PublishService {
         let send = |request: SendRequest| async move {
             let queue = resolver.find_queue_with_id(&request.queue, request.queue_id).await?;
             match router.route(context, queue.shard).await? {
-                Route::Local => writer.send(&queue, request, Source::DeadLetters).await,
+                Route::Local => writer.send(&queue, request, Source::DeadLetters, None).await,
                 Route::Remote(leader) => leader.send_dead_letters(context, request).await,
             }
         };
@@ -238,7 +238,7 @@ impl PublishService {
         let send = |request: SendRequest| async move {
             let queue = resolver.find_queue_with_id(&request.queue, request.queue_id).await?;
             match router.route(context, queue.shard).await? {
-                Route::Local => writer.send_to_group(&queue, request, group).await,
+                Route::Local => writer.send(&queue, request, Source::Redrive, Some(group)).await,
                 Route::Remote(leader) => {
                     let (send, group) = (request.encode_to_vec().into(), group.to_owned());
                     leader.call(context, SendToGroupRequest { send, group }).await
@@ -258,7 +258,7 @@ impl PublishService {
         request: SendRequest,
     ) -> Result<SendResponse, Error> {
         let Parts { router, writer, .. } = &*self.0;
-        let local = |request| writer.send(&queue, request, Source::Publisher);
+        let local = |request| writer.send(&queue, request, Source::Publisher, None);
         router.on_shard(context, queue.shard, request, local).await
     }
 

@@ -102,41 +102,25 @@ impl QueueWriter {
         self.shards.group(queue.shard)
     }
 
-    /// Publishes one batch to a queue whose shard this node leads.
+    /// Publishes one batch to a queue whose shard this node leads. With a `recipient`, only that consumer group gets it.
     pub(crate) async fn send(
         &self,
         queue: &QueueRef,
         request: SendRequest,
         source: Source,
+        recipient: Option<&str>,
     ) -> Result<SendResponse, Error> {
         let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
-        let ignores_ids = request.ignore_message_ids;
+        let ignores_ids = request.ignore_message_ids || recipient.is_some();
         let group = self.prepare(queue, partitions).await?;
+        if let Some(recipient) = recipient {
+            require_filter_match(group, queue, recipient, &batch)?;
+        }
         let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
-        let pending = self.submit(group, queue, submission).await?;
+        let pending = self.submit(group, queue, submission, recipient).await?;
         let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
         let confirm = confirm(sequence, outcome, &queue.name)?;
         Ok(SendResponse { confirm: Some(confirm), also: Vec::new() })
-    }
-
-    /// Like [`Self::send`], for messages that only one consumer group gets.
-    pub(crate) async fn send_to_group(
-        &self,
-        queue: &QueueRef,
-        request: SendRequest,
-        recipient: &str,
-    ) -> Result<SendResponse, Error> {
-        let SendRequest { producer_id: producer, sequence, batch, partitions, routed, .. } = request;
-        let (group, source) = (self.prepare(queue, partitions).await?, Source::Redrive);
-        require_filter_match(group, queue, recipient, &batch)?;
-        let submission =
-            Submission { producer, sequence, batch, routed, partitions, ignores_ids: true, source };
-        self.admit_to_quota(queue, source)?;
-        let permit = self.admission.admit(submission.bytes()).await.map_err(errors::from_over_budget)?;
-        let (publish, trace) = self.command(&permit, group, queue, submission)?;
-        let pending = group.propose_followed(publish.only_for(recipient), permit, trace).await;
-        let outcome = pending.await.unwrap_or(Err(ProposeError::OutcomeUnknown));
-        Ok(SendResponse { confirm: Some(confirm(sequence, outcome, &queue.name)?), also: Vec::new() })
     }
 
     /// Returns the rules for the messages of a batch. They are checked one by one if their ids count. Takes the
@@ -174,10 +158,15 @@ impl QueueWriter {
         group: &RaftGroup,
         queue: &QueueRef,
         submission: Submission,
+        recipient: Option<&str>,
     ) -> Result<oneshot::Receiver<Result<CommandOutcome, ProposeError>>, Error> {
         self.admit_to_quota(queue, submission.source)?;
         let permit = self.admission.admit(submission.bytes()).await.map_err(errors::from_over_budget)?;
         let (publish, trace) = self.command(&permit, group, queue, submission)?;
+        let publish = match recipient {
+            Some(recipient) => publish.only_for(recipient),
+            None => publish,
+        };
         Ok(group.propose_followed(publish, permit, trace).await)
     }
 

@@ -18,12 +18,11 @@ use skein_proto::{
     node::{Confirm, PublishOpened, PublishRequest, PublishResponse, QueueBatch, SendRequest, SendResponse},
 };
 
-use super::{
-    entry_shard, session,
-    shared::{Budget, Charge, Run},
-};
+use super::{entry_shard, session, shared::Run};
 use crate::{
-    Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
+    Error, NodeHandles, RequestContext, Requests, Responses, errors,
+    meter::{Charge, Meter},
+    router::Router,
     stopping::unless_stopping,
 };
 
@@ -60,7 +59,7 @@ pub(super) struct Replies {
     /// Tells this run of the node from its others.
     boot: u64,
     mailboxes: Mutex<BTreeMap<Arc<str>, Arc<Mutex<UnreadReplies>>>>,
-    unread: Arc<Budget>,
+    unread: Meter,
     /// Replies queued behind the call in flight to each node. Bounded by their publishers' windows.
     outgoing: Mutex<BTreeMap<NodeId, VecDeque<AddressedReplies>>>,
 }
@@ -100,7 +99,7 @@ impl Replies {
             router: router.clone(),
             boot: handles.connections.env().random().u64(),
             mailboxes: Mutex::default(),
-            unread: Budget::new(2 * NODE_BYTES),
+            unread: Meter::new(2 * NODE_BYTES),
             outgoing: Mutex::default(),
         })
     }
@@ -242,7 +241,7 @@ impl Replies {
 }
 
 impl UnreadReplies {
-    fn push(&mut self, message: &[u8], budget: &Arc<Budget>) {
+    fn push(&mut self, message: &[u8], budget: &Meter) {
         let is_behind = !self.messages.is_empty() && budget.is_half_used();
         if self.bytes >= MAILBOX_BYTES_MAX || is_behind || budget.is_used_up() {
             if !std::mem::replace(&mut self.has_dropped, true) {
@@ -318,7 +317,7 @@ mod tests {
 
     #[test]
     fn a_requester_that_does_not_read_loses_replies_and_leaves_memory_to_others() {
-        let budget = Budget::new(1_000);
+        let budget = Meter::new(1_000);
         let (mut slow, mut quick) = (UnreadReplies::default(), UnreadReplies::default());
         (0..10).for_each(|number| slow.push(&[number; 200], &budget));
         quick.push(b"reply", &budget);
@@ -326,7 +325,7 @@ mod tests {
         assert_eq!(std::iter::from_fn(|| slow.pop()).map(|message| message[0]).collect::<Vec<_>>(), [0, 1]);
         assert!(slow.bytes == 0 && !budget.is_half_used());
 
-        let budget = Budget::new(usize::MAX);
+        let budget = Meter::new(usize::MAX);
         (0..3).for_each(|_| slow.push(&vec![0; MAILBOX_BYTES_MAX / 2], &budget));
         assert_eq!(slow.messages.len(), 2);
     }

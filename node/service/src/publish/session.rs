@@ -138,7 +138,7 @@ impl Session {
         let Self { producer, partitions, source, .. } = *self;
         let ignores_ids = false;
         let submission = Submission { producer, sequence, batch, routed, partitions, ignores_ids, source };
-        self.writer.submit(&self.group, &self.queue, submission).await
+        self.writer.submit(&self.group, &self.queue, submission, None).await
     }
 
     async fn must_end(&self) -> Error {

@@ -6,8 +6,8 @@ use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::{ids::ShardId, node::Reason};
 
 use crate::{
-    Error, ErrorKind, RequestContext, Service, admin::retry::across_leaders, admission::DiskWatermark,
-    errors, forwarding::Call, shards::LocalShards,
+    Error, ErrorKind, RequestContext, Service, admission::DiskWatermark, errors, forwarding::Call,
+    retry::across_leaders, shards::LocalShards,
 };
 
 impl Call for ProposeRestoreRequest {

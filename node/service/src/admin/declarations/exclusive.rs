@@ -28,7 +28,7 @@ use super::{
     refusals,
     shard_calls::{ShardCalls, request},
 };
-use crate::{Error, NodeHandles, RequestContext, admin::retry, resolver::QueueRef};
+use crate::{Error, NodeHandles, RequestContext, resolver::QueueRef, retry};
 
 /// How long a node may be silent before its queues are deleted. A node that is cut off closes its connections earlier.
 const SILENCE_MAX: Duration = Duration::from_secs(30);

@@ -20,10 +20,12 @@ use skein_proto::{
 use super::{TopicAdmin, listing, rules};
 use crate::{
     Error, RequestContext,
-    admin::{ScratchCatalog, access, arguments, retry},
+    admin::{ScratchCatalog, access, arguments},
     errors,
+    feature_levels::require_declarations,
     forwarding::Call,
     guard::Rights,
+    retry,
 };
 
 /// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
@@ -127,7 +129,7 @@ impl TopicAdmin {
         read: impl Fn(&Catalog) -> Result<T, Error>,
     ) -> Result<T, Error> {
         let attempt = || async {
-            retry::check_level(&self.handles).await?;
+            require_declarations(&self.handles).await?;
             self.catch_up().await
         };
         retry::across_leaders(&self.handles, context, attempt).await?;
@@ -159,7 +161,7 @@ impl TopicAdmin {
 
     /// Whether a command would change nothing. Fails if it would be refused.
     async fn is_needless(&self, command: &TopologyCommand) -> Result<bool, Error> {
-        retry::check_level(&self.handles).await?;
+        require_declarations(&self.handles).await?;
         if self.foresee(command).is_none() {
             return Ok(false);
         }
@@ -196,7 +198,7 @@ impl TopicAdmin {
     }
 
     async fn catch_up(&self) -> Result<(), Error> {
-        let is_current = self.catch_ups.run(self.resolver.catch_up_catalog()).await;
+        let is_current = self.catch_ups.catch_up().await;
         if is_current { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
     }
 }

@@ -17,10 +17,11 @@ use skein_proto::{
 use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey};
 use crate::{
     Effect, Error, RequestContext, Service,
-    admin::{retry::across_leaders, settings},
+    admin::settings,
     errors,
     guard::Action,
     kafka::{is_topic_name, topics::Topic},
+    retry::across_leaders,
 };
 
 /// A topic to create.

@@ -2,7 +2,6 @@
 //! one idempotent producer for each queue, which batches the messages of all its clients and hides leader changes.
 
 mod backlog;
-mod budget;
 mod outbox;
 mod pending_confirms;
 mod producer;
@@ -19,14 +18,11 @@ use std::{
 use skein_proto::{ids::QueueId, limits, names};
 use tokio::time;
 
+pub(super) use self::pending_confirms::Run;
 use self::producer::Producer;
-pub(super) use self::{
-    budget::{Budget, Charge},
-    pending_confirms::Run,
-};
 pub use self::{outbox::Finished, pending_confirms::Refusal, publisher::Publisher};
 use super::{PublishService, replies::ReplyAddress};
-use crate::{NodeHandles, RequestContext, Service, resolver::SharedCatchUp};
+use crate::{NodeHandles, RequestContext, Service, catch_up::SharedCatchUp, meter::Meter};
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -51,12 +47,12 @@ enum Target {
 pub(super) struct SharedProducers {
     registry: Mutex<Registry>,
     /// The messages that wait for their confirm.
-    unconfirmed: Arc<Budget>,
+    unconfirmed: Meter,
     /// The messages of open transactions. They are counted apart, because only their clients can free them.
-    uncommitted: Arc<Budget>,
+    uncommitted: Meter,
     /// These count the producers whose leaders push back.
-    waiting_for_disk: Arc<Budget>,
-    waiting_for_memory: Arc<Budget>,
+    waiting_for_disk: Meter,
+    waiting_for_memory: Meter,
     catch_up: SharedCatchUp,
 }
 
@@ -88,10 +84,10 @@ impl SharedProducers {
         let bytes_max = handles.admission.budget_bytes() as usize;
         Self {
             registry: Mutex::default(),
-            unconfirmed: Budget::new(bytes_max),
-            uncommitted: Budget::new(bytes_max),
-            waiting_for_disk: Budget::new(1),
-            waiting_for_memory: Budget::new(1),
+            unconfirmed: Meter::new(bytes_max),
+            uncommitted: Meter::new(bytes_max),
+            waiting_for_disk: Meter::new(1),
+            waiting_for_memory: Meter::new(1),
             catch_up: SharedCatchUp::new(handles),
         }
     }

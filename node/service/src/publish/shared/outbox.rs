@@ -13,11 +13,10 @@ use skein_proto::node::Reason;
 
 use super::{
     Target,
-    budget::Charge,
     pending_confirms::{PendingConfirms, Refusal},
     staging::{Chunk, Staging},
 };
-use crate::{Error, ErrorKind, publish::PublishService};
+use crate::{Error, ErrorKind, meter::Charge, publish::PublishService};
 
 /// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
 const WINDOW_BYTES: usize = 8 << 20;

@@ -15,8 +15,7 @@ use futures::task::AtomicWaker;
 use skein_node_core::batch;
 use tokio::sync::watch;
 
-use super::budget::Charge;
-use crate::Error;
+use crate::{Error, meter::Charge};
 
 /// Messages of a publisher that a queue has not stored. If the error is of the kind `Unavailable`, it may have.
 #[derive(Debug, Clone)]

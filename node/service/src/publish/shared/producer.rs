@@ -26,12 +26,11 @@ use tokio::{
 use super::{
     OUTAGE_MAX,
     backlog::Backlog,
-    budget::Charge,
     pending_confirms::{PendingConfirms, Run},
 };
 use crate::{
     Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-    publish::PublishService, resolver::QueueRef,
+    meter::Charge, publish::PublishService, resolver::QueueRef,
 };
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.

@@ -7,9 +7,9 @@ use bytes::{Bytes, BytesMut};
 use super::{
     Target,
     backlog::BATCH_BYTES,
-    budget::Charge,
     pending_confirms::{PendingConfirms, Run},
 };
+use crate::meter::Charge;
 
 /// The most messages of a chunk: a quarter of a batch's limit, so that several runs share a batch.
 const CHUNK_MESSAGES_MAX: u64 = 4_096;
@@ -158,7 +158,7 @@ mod tests {
     use skein_proto::ids::QueueId;
 
     use super::*;
-    use crate::publish::shared::budget::Budget;
+    use crate::meter::Meter;
 
     fn stage(staging: &mut Staging, message: &[u8], queues: &[u64]) {
         staging.buffer().extend_from_slice(&batch::single(message, &[]));
@@ -173,7 +173,7 @@ mod tests {
 
     #[test]
     fn each_queue_gets_its_messages_in_runs_and_the_last_answer_ends_the_flight() {
-        let (mut staging, budget) = (Staging::default(), Budget::new(1));
+        let (mut staging, budget) = (Staging::default(), Meter::new(1));
         for (message, queues) in [(b"a", &[1, 2][..]), (b"b", &[1]), (b"c", &[]), (b"d", &[1, 2])] {
             stage(&mut staging, message, queues);
         }

@@ -3,35 +3,16 @@
 
 use skein_node_core::broker::{Destination, TopicBindings};
 
+use crate::wildcards::{self, PatternTree};
+
 /// Adds to `matched` the patterns that a key matches, possibly more than once, and possibly such that no binding has.
 ///
 /// Keys and patterns are split at dots, and the empty one has no words. The word `*` stands for one word and `#` for
-/// any number; every other word, such as `a*` or an empty one, stands for itself. All patterns are followed side by
-/// side, so that the work for a word is bounded by their number, however many `#` they have.
+/// any number; every other word, such as `a*` or an empty one, stands for itself.
 pub(super) fn matching<'a>(bindings: &'a TopicBindings, key: &[u8], matched: &mut Vec<&'a [u8]>) {
-    let mut tree = Tree { bindings, buffer: Vec::with_capacity(64) };
-    let (mut reached, mut next) = (Vec::new(), Vec::new());
-    tree.reach(Some(PatternPrefix::Root), &mut reached);
-    for word in key.split(|&byte| byte == b'.').filter(|_| !key.is_empty()) {
-        for place in reached.drain(..) {
-            // The prefixes after further `#` came with this one and stay too. Looking for them again, also by a word
-            // that is `#` itself, would cost the square of their number.
-            if place.words().rsplit(|&byte| byte == b'.').next() == Some(b"#") {
-                next.push(place);
-            }
-            let literal = if word == b"#" { None } else { tree.step(place, word) };
-            for after in [literal, tree.step(place, b"*")] {
-                tree.reach(after, &mut next);
-            }
-        }
-        next.sort_unstable();
-        next.dedup();
-        std::mem::swap(&mut reached, &mut next);
-        if reached.is_empty() {
-            return;
-        }
-    }
-    matched.extend(reached.into_iter().map(PatternPrefix::words));
+    let tree = Tree { bindings, buffer: Vec::with_capacity(64) };
+    let words = wildcards::words(key).filter(|_| !key.is_empty());
+    matched.extend(wildcards::matching(tree, words).into_iter().map(PatternPrefix::words));
 }
 
 /// The first words of some patterns.
@@ -56,9 +37,11 @@ struct Tree<'a> {
     buffer: Vec<u8>,
 }
 
-impl<'a> Tree<'a> {
-    /// Returns the place after one more word; `None` if no pattern begins so.
-    fn step(&mut self, from: PatternPrefix<'_>, word: &[u8]) -> Option<PatternPrefix<'a>> {
+impl<'a> PatternTree for Tree<'a> {
+    type Node = PatternPrefix<'a>;
+    const ROOT: Self::Node = PatternPrefix::Root;
+
+    fn child(&mut self, from: PatternPrefix<'a>, word: &[u8]) -> Option<PatternPrefix<'a>> {
         self.buffer.clear();
         if let PatternPrefix::After(words) = from {
             self.buffer.extend_from_slice(words);
@@ -69,11 +52,7 @@ impl<'a> Tree<'a> {
         first.key.get(..self.buffer.len()).filter(|words| **words == *self.buffer).map(PatternPrefix::After)
     }
 
-    /// Adds a prefix, and the prefixes after each `#` that may stand for no word.
-    fn reach(&mut self, mut place: Option<PatternPrefix<'a>>, reached: &mut Vec<PatternPrefix<'a>>) {
-        while let Some(here) = place {
-            reached.push(here);
-            place = self.step(here, b"#");
-        }
+    fn ends_with_hash(&self, prefix: Self::Node) -> bool {
+        wildcards::words(prefix.words()).next_back() == Some(b"#")
     }
 }

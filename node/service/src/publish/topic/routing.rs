@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use skein_node_core::{batch::Fields, broker::Topic};
 use skein_proto::ids::{QueueId, ShardId};
 
-use crate::filter::{self, Filter, Word};
+use crate::{
+    filter::{self, Filter},
+    wildcards::{self, PatternTree},
+};
 
 /// Returns the shard whose leader takes publishes to a topic. Any node could take them; this spreads them over the
 /// nodes, and moves them when leaders move.
@@ -23,7 +26,7 @@ pub(super) struct RoutingTable {
     /// Bindings that want one key, by that key.
     by_key: BTreeMap<Vec<u8>, Vec<BoundQueue>>,
     /// Bindings that want a pattern of words, by its words.
-    by_words: Words,
+    by_words: PatternIndex,
     /// All other bindings.
     others: Vec<(Filter, QueueId)>,
     /// The queue that gets the messages that no other queue gets.
@@ -37,15 +40,18 @@ struct BoundQueue {
     more: Option<Filter>,
 }
 
-/// A node in the tree of bindings by the words of their patterns.
+/// Bindings in a tree by the words of their patterns. The first node is the root.
+#[derive(Debug)]
+struct PatternIndex(Vec<PatternNode>);
+
 #[derive(Debug, Default)]
-struct Words {
-    here: Vec<BoundQueue>,
-    exactly: BTreeMap<Vec<u8>, Self>,
-    any: Option<Box<Self>>,
-    any_number: Option<Box<Self>>,
-    /// Whether this node comes after a `#`, and so stays reached whatever words come.
-    stays: bool,
+struct PatternNode {
+    /// The bindings whose patterns end here.
+    bindings: Vec<BoundQueue>,
+    literals: BTreeMap<Vec<u8>, usize>,
+    star: Option<usize>,
+    hash: Option<usize>,
+    ends_with_hash: bool,
 }
 
 impl RoutingTable {
@@ -53,7 +59,7 @@ impl RoutingTable {
         let mut table = Self {
             all: Vec::new(),
             by_key: BTreeMap::new(),
-            by_words: Words::default(),
+            by_words: PatternIndex::new(),
             others: Vec::new(),
             alternate: topic.alternate,
             queues: topic.bindings.iter().map(|binding| binding.queue).collect(),
@@ -115,61 +121,55 @@ impl RoutingTable {
             }
         };
         self.by_key.get(message.key()).into_iter().flatten().for_each(&mut add);
-        if !self.by_words.is_empty() {
-            self.by_words.visit(message.key().split(|&byte| byte == b'.'), &mut add);
-        }
+        self.by_words.matching(message.key()).for_each(&mut add);
         let others = self.others.iter().filter(|(filter, _)| filter.matches(message));
         queues.extend(others.map(|(_, queue)| *queue));
     }
 }
 
-impl Words {
-    fn is_empty(&self) -> bool {
-        self.here.is_empty() && self.exactly.is_empty() && self.any.is_none() && self.any_number.is_none()
+impl PatternIndex {
+    fn new() -> Self {
+        Self(vec![PatternNode::default()])
     }
 
-    fn add(&mut self, pattern: &[Word], bound: BoundQueue) {
-        match pattern.split_first() {
-            None => self.here.push(bound),
-            Some((Word::Exactly(word), rest)) => {
-                self.exactly.entry(word.clone()).or_default().add(rest, bound);
+    fn add(&mut self, pattern: &[Vec<u8>], bound: BoundQueue) {
+        let mut node = 0;
+        for word in pattern {
+            let new = self.0.len();
+            node = *match word.as_slice() {
+                b"*" => self.0[node].star.get_or_insert(new),
+                b"#" => self.0[node].hash.get_or_insert(new),
+                _ => self.0[node].literals.entry(word.clone()).or_insert(new),
+            };
+            if node == new {
+                self.0.push(PatternNode { ends_with_hash: word == b"#", ..PatternNode::default() });
             }
-            Some((Word::Any, rest)) => self.any.get_or_insert_default().add(rest, bound),
-            Some((Word::AnyNumber, rest)) => {
-                let after = self.any_number.get_or_insert_default();
-                after.stays = true;
-                after.add(rest, bound);
-            }
+        }
+        self.0[node].bindings.push(bound);
+    }
+
+    /// Returns the bindings whose patterns a key matches, each once.
+    fn matching(&self, key: &[u8]) -> impl Iterator<Item = &BoundQueue> {
+        let nodes =
+            if self.0.len() > 1 { wildcards::matching(self, wildcards::words(key)) } else { Vec::new() };
+        nodes.into_iter().flat_map(|node| &self.0[node].bindings)
+    }
+}
+
+impl PatternTree for &PatternIndex {
+    type Node = usize;
+    const ROOT: usize = 0;
+
+    fn child(&mut self, node: usize, word: &[u8]) -> Option<usize> {
+        match word {
+            b"*" => self.0[node].star,
+            b"#" => self.0[node].hash,
+            _ => self.0[node].literals.get(word).copied(),
         }
     }
 
-    /// Visits the bindings whose patterns these words match, each once. Follows all patterns side by side, so that the
-    /// work for a word is bounded by the number of patterns, however many `#` they have.
-    fn visit<'a>(&self, words: impl IntoIterator<Item = &'a [u8]>, visit: &mut impl FnMut(&BoundQueue)) {
-        let (mut reached, mut next) = (Vec::new(), Vec::new());
-        self.reach(&mut reached);
-        for word in words {
-            for place in reached.drain(..) {
-                if place.stays {
-                    place.reach(&mut next);
-                }
-                place.exactly.get(word).into_iter().for_each(|after| after.reach(&mut next));
-                place.any.iter().for_each(|after| after.reach(&mut next));
-            }
-            // A place after a `#` may be reached again from one before it.
-            next.sort_unstable_by_key(|place| std::ptr::from_ref(*place));
-            next.dedup_by_key(|place| std::ptr::from_ref(*place));
-            std::mem::swap(&mut reached, &mut next);
-        }
-        reached.into_iter().flat_map(|place| &place.here).for_each(visit);
-    }
-
-    /// Adds this node, and the nodes after a `#` that stands for no word.
-    fn reach<'a>(&'a self, reached: &mut Vec<&'a Self>) {
-        reached.push(self);
-        if let Some(after) = &self.any_number {
-            after.reach(reached);
-        }
+    fn ends_with_hash(&self, node: usize) -> bool {
+        self.0[node].ends_with_hash
     }
 }
 
@@ -210,12 +210,12 @@ mod tests {
 
     #[test]
     fn many_wildcards_take_no_longer_than_few() {
-        let mut words = Words::default();
-        let part = [Word::AnyNumber, Word::Exactly(b"a".to_vec())];
+        let mut words = PatternIndex::new();
+        let part = [b"#".to_vec(), b"a".to_vec()];
         let pattern: Vec<_> = part.iter().cycle().take(24).cloned().collect();
         words.add(&pattern, BoundQueue { queue: QueueId::new(7), more: None });
-        let mut found = Vec::new();
-        words.visit([&b"a"[..]; 400], &mut |bound| found.push(bound.queue));
+        let found: Vec<_> =
+            words.matching(["a"; 400].join(".").as_bytes()).map(|bound| bound.queue).collect();
         assert_eq!(found, [QueueId::new(7)]);
     }
 

@@ -143,7 +143,7 @@ impl Target {
                     ignores_ids: false,
                     source: queue_writer::Source::Publisher,
                 };
-                let outcome = writer.submit(group, queue, submission).await?;
+                let outcome = writer.submit(group, queue, submission, None).await?;
                 let name = queue.name.clone();
                 let confirm = async move {
                     let outcome = outcome.await.unwrap_or(Err(ProposeError::OutcomeUnknown));

@@ -2,20 +2,41 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use skein_node_env::tasks::boxed;
 use tokio::sync::Mutex;
+
+use crate::{NodeHandles, resolver::Resolver};
+
+/// Waits for this node's catalog to be current, with few requests to its leader.
+pub(super) struct SharedCatchUp {
+    resolver: Resolver,
+    attempts: SingleFlight,
+}
+
+impl SharedCatchUp {
+    pub(super) fn new(handles: &NodeHandles) -> Self {
+        Self { resolver: Resolver::new(handles), attempts: SingleFlight::default() }
+    }
+
+    /// Like [`Resolver::catch_up_catalog`]. Callers that arrive during one attempt share the next attempt.
+    #[boxed]
+    pub(super) async fn catch_up(&self) -> bool {
+        self.attempts.run(self.resolver.catch_up_catalog()).await
+    }
+}
 
 /// Runs one catch-up at a time. Each serves all callers that came before it began.
 #[derive(Debug, Default)]
-pub(super) struct SharedCatchUp {
+struct SingleFlight {
     /// How many have begun.
     begun: AtomicU64,
     /// The number of the last one that has ended, and whether it succeeded.
     ended: Mutex<(u64, bool)>,
 }
 
-impl SharedCatchUp {
+impl SingleFlight {
     /// Returns the result of a catch-up that began after this call did: `own`, unless another caller's serves.
-    pub(super) async fn run(&self, own: impl Future<Output = bool>) -> bool {
+    async fn run(&self, own: impl Future<Output = bool>) -> bool {
         let too_early = self.begun.load(Ordering::SeqCst);
         let mut ended = self.ended.lock().await;
         if ended.0 <= too_early {
@@ -31,8 +52,8 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn those_who_come_during_a_catch_up_share_the_next() {
-        let (shared, runs) = (SharedCatchUp::default(), AtomicU64::new(0));
+    async fn callers_that_arrive_during_a_catch_up_share_the_next() {
+        let (shared, runs) = (SingleFlight::default(), AtomicU64::new(0));
         let catch_up = || async {
             tokio::task::yield_now().await;
             runs.fetch_add(1, Ordering::SeqCst) > 0

@@ -3,23 +3,19 @@
 use std::time::Duration;
 
 use skein_node_env::watches::ReadWatch as _;
-use skein_proto::{features::FeatureLevel, node::Reason};
+use skein_proto::node::Reason;
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
-use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, errors, resolver::Resolver};
+use crate::{Error, ErrorKind, NodeHandles, Origin, RequestContext, failover::backoff};
 
 /// How long a call goes without a leader before its client gets the error.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
 
 /// How long one attempt may take. A leader that freezes never answers, and another one has long been elected by then.
 const ATTEMPT_MAX: Duration = Duration::from_secs(10);
-
-/// The pause is a tenth of the outage so far, within these bounds.
-const PAUSE_MIN: Duration = Duration::from_millis(5);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Repeats `attempt` while it fails as unavailable, also after an unknown outcome. A call that another node has
 /// forwarded is attempted once: that node retries.
@@ -30,27 +26,6 @@ pub(crate) async fn across_leaders<T, F: Future<Output = Result<T, Error>>>(
 ) -> Result<T, Error> {
     let attempt = move || Box::pin(attempt());
     context.until_deadline(repeat(&handles.stopping, context.origin, attempt)).await
-}
-
-/// Refuses a call below feature level 4, whose leader may not know it.
-pub(super) async fn check_level(handles: &NodeHandles) -> Result<(), Error> {
-    let level = || handles.groups.catalog().feature_level();
-    if level() >= FeatureLevel::FOURTH {
-        return Ok(());
-    }
-    let knows_all = Resolver::new(handles).catch_up_catalog().await;
-    match level() {
-        level if level >= FeatureLevel::FOURTH => Ok(()),
-        level if knows_all => {
-            let message = format!(
-                "declarations and policies need feature level {}, and the cluster has level {level}; upgrade every \
-                 node, and see skein cluster status",
-                FeatureLevel::FOURTH
-            );
-            Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
-        }
-        _ => Err(errors::no_leader(handles.groups.catalog().shard())),
-    }
 }
 
 async fn repeat<T, F: Future<Output = Result<T, Error>>>(
@@ -69,7 +44,7 @@ async fn repeat<T, F: Future<Output = Result<T, Error>>>(
         if origin == Origin::Peer || outage >= OUTAGE_MAX || *stopping.current() {
             return Err(error);
         }
-        time::sleep((outage / 10).clamp(PAUSE_MIN, PAUSE_MAX)).await;
+        time::sleep(backoff(outage)).await;
     }
 }
 
@@ -105,6 +80,6 @@ mod tests {
         assert_eq!(repeat(&stopping, Origin::Peer, gone).await, Err(errors::leader_gone()));
         assert_eq!(began.elapsed(), Duration::ZERO, "the node that has forwarded the call retries");
         assert_eq!(repeat(&stopping, Origin::Client, gone).await, Err(errors::leader_gone()));
-        assert!((OUTAGE_MAX..=OUTAGE_MAX + 2 * PAUSE_MAX).contains(&began.elapsed()));
+        assert!((OUTAGE_MAX..=OUTAGE_MAX + 2 * backoff(OUTAGE_MAX)).contains(&began.elapsed()));
     }
 }
