@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
-use skein_node_env::{tasks, tasks::boxed};
+use skein_node_env::tasks;
 use skein_node_raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
 use skein_proto::{
     ids::ShardId,
@@ -18,7 +18,7 @@ use skein_proto::{
 use tokio::{runtime::Handle, sync::Semaphore, time};
 
 use super::{
-    Error, ErrorKind, NodeHandles, RequestContext, Responses, Service, StreamLimit, errors,
+    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, errors,
     forwarding::READ_SHARD,
     router::{Route, Router},
     shards::LocalShards,
@@ -52,31 +52,6 @@ struct ShardBackupSender {
     repairs: Repairs,
     reads: Arc<Semaphore>,
     responder: Responder<ReadShardResponse>,
-}
-
-impl Service {
-    /// Serves a [`PrepareBackupRequest`].
-    #[boxed]
-    pub async fn prepare_backup(
-        &self,
-        context: &RequestContext,
-        request: PrepareBackupRequest,
-    ) -> Result<PrepareBackupResponse, Error> {
-        self.guard
-            .unary(context, "PrepareBackup", request, |request| self.backups.prepare(context, request))
-            .await
-    }
-
-    /// Freezes a shard that was prepared, and streams its pieces.
-    #[boxed]
-    pub async fn read_shard(
-        &self,
-        context: &RequestContext,
-        mut request: ReadShardRequest,
-    ) -> Result<Responses<ReadShardResponse>, Error> {
-        let call = self.guard.open(context, "ReadShard", &mut request).await?;
-        call.responses(Box::pin(self.backups.read(context, request)).await)
-    }
 }
 
 impl BackupReads {

@@ -493,6 +493,17 @@ pub(super) fn malformed_token(error: MalformedToken) -> (Reason, String) {
     (Reason::LeaseTokenMalformed, error.to_string())
 }
 
+/// The refusal of a new queue, topic or policy.
+pub(super) fn restore_in_progress() -> Error {
+    let message = "a backup is being restored, and no queue, topic or policy can be changed until that ends; let \
+                   skein restore finish, or discard the restore with skein restore --abort";
+    Error::new(ErrorKind::FailedPrecondition, Reason::RestoreInProgress, message)
+}
+
+pub(super) fn reserved(message: String) -> Error {
+    Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -76,4 +76,11 @@ impl NodeHandles {
     pub fn shard_replicas(&self) -> u32 {
         self.groups.catalog().replica().with_catalog(|catalog| catalog.shard_replicas())
     }
+
+    /// Whether this node reaches no quorum of the cluster's nodes.
+    pub(crate) fn is_cut_off(&self) -> bool {
+        let voters = self.groups.catalog().voters();
+        let health = self.sightings.current();
+        voters.iter().filter(|voter| health.reachable.contains(voter)).count() <= voters.len() / 2
+    }
 }

@@ -11,11 +11,8 @@ mod admission;
 mod backup;
 mod calls;
 mod catch_up;
-mod connections;
 mod consume;
 mod context;
-mod declarations;
-mod dry_run;
 mod error;
 mod errors;
 mod failover;
@@ -59,8 +56,7 @@ use skein_node_env::{tasks::boxed, telemetry::Metrics};
 pub use self::{
     admin::ListedConnection,
     admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
-    calls::FailoverBy,
-    connections::OpenConnection,
+    calls::{FailoverBy, OpenConnection},
     context::{Origin, Principal, RequestContext},
     error::{Effect, Error, ErrorKind},
     handles::{Activities, NodeHandles},
@@ -71,28 +67,30 @@ pub use self::{
 };
 use self::{
     admin::{
-        AccessAdmin, ClusterAdmin, ConnectionAdmin, EnrollmentAdmin, GroupAdmin, InvitationAdmin, NodeAdmin,
-        OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
+        AccessAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin, InvitationAdmin,
+        NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
     },
     backup::BackupReads,
     consume::ConsumeService,
     guard::Guard,
+    kafka::{KafkaService, NativeCalls},
     partition::Expansion,
     publish::PublishService,
     quota::Quotas,
-    redrive::Rounds,
+    redrive::{Redriver, Rounds},
+    restore::Restorer,
     router::Router,
 };
 
 /// All calls of one node. Its parts are private, so that no listener gets around the guard.
 pub struct Service {
-    guard: Guard,
+    guard: Arc<Guard>,
     quotas: Arc<Quotas>,
     publishing: PublishService,
     consuming: ConsumeService,
-    rounds: Rounds,
+    redriver: Redriver,
     queues: QueueAdmin,
-    declarations: QueueDeclarations,
+    declarations: Arc<QueueDeclarations>,
     policies: PolicyAdmin,
     groups: GroupAdmin,
     topics: TopicAdmin,
@@ -105,8 +103,9 @@ pub struct Service {
     access: AccessAdmin,
     security: SecurityAdmin,
     backups: BackupReads,
-    dry_runs: dry_run::RunLimit,
-    kafka: kafka::Kafka,
+    restorer: Restorer,
+    dry_runs: DryRuns,
+    kafka: NativeCalls,
     streams: StreamLimit,
     deliveries: DeliveryBudget,
     handles: Arc<NodeHandles>,
@@ -135,12 +134,29 @@ impl Service {
         let quotas = Arc::new(Quotas::new(&handles, &router));
         let groups = GroupAdmin::new(&handles, &router, &expansion);
         let publishing = PublishService::new(&handles, &router, &expansion, &streams, &quotas);
+        let queues = QueueAdmin::new(&handles, &router, &expansion);
+        let declarations = Arc::new(QueueDeclarations::new(&handles, &router));
+        let access = AccessAdmin::new(&handles, &router, auth, authenticator.passwords());
+        let security = SecurityAdmin::new(&handles, &router, auth, &authenticator);
+        let guard = Arc::new(Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)));
+        let kafka = NativeCalls(Arc::new(KafkaService::new(
+            &handles,
+            &router,
+            &guard,
+            &quotas,
+            &deliveries,
+            &queues,
+        )));
         Self {
-            rounds: Rounds::new(&handles, &publishing),
+            redriver: Redriver {
+                handles: Arc::clone(&handles),
+                guard: Arc::clone(&guard),
+                quotas: Arc::clone(&quotas),
+                declarations: Arc::clone(&declarations),
+                rounds: Rounds::new(&handles, &router, &publishing),
+            },
             publishing,
             consuming: ConsumeService::new(&handles, &router, &expansion, &groups, &streams, &deliveries),
-            queues: QueueAdmin::new(&handles, &router, &expansion),
-            declarations: QueueDeclarations::new(&handles, &router),
             policies: PolicyAdmin::new(&handles, &router),
             groups,
             topics: TopicAdmin::new(&handles, &router),
@@ -150,12 +166,15 @@ impl Service {
             nodes: NodeAdmin::new(&handles, &router),
             invitations: InvitationAdmin::new(&handles, &router),
             enrollment: EnrollmentAdmin::new(&handles, &router, auth),
-            access: AccessAdmin::new(&handles, &router, auth, authenticator.passwords()),
-            security: SecurityAdmin::new(&handles, &router, auth, &authenticator),
             backups: BackupReads::new(&handles, &router, &streams),
-            dry_runs: dry_run::RunLimit::new(),
-            kafka: kafka::Kafka::new(&handles),
-            guard: Guard::new(&handles, auth, authenticator, Arc::clone(&quotas)),
+            restorer: Restorer { handles: Arc::clone(&handles), router, kafka: kafka.clone() },
+            dry_runs: DryRuns::new(&handles, &guard, &declarations),
+            queues,
+            declarations,
+            access,
+            security,
+            kafka,
+            guard,
             quotas,
             streams,
             deliveries,
@@ -171,8 +190,7 @@ impl Service {
             self.quotas.follow(&self.handles),
             Box::pin(self.declarations.run()),
             Box::pin(self.policies.run()),
-            self.watch_leaders(),
-            Box::pin(self.coordinate_continually()),
+            self.kafka.run(),
             Box::pin(self.access.reconcile(data_dir)),
         );
     }
@@ -204,5 +222,11 @@ impl Service {
     #[must_use]
     pub const fn deliveries(&self) -> &DeliveryBudget {
         &self.deliveries
+    }
+
+    /// Returns the calls of Kafka's clients.
+    #[doc(hidden)]
+    pub fn kafka(&self) -> &KafkaService {
+        &self.kafka.0
     }
 }

@@ -7,7 +7,7 @@ mod cursor;
 mod letter;
 mod round;
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
@@ -21,12 +21,13 @@ use tokio::time::{self, Instant};
 use self::cursor::{Cursor, Span};
 pub(super) use self::round::Rounds;
 use super::{
-    Error, ErrorKind, RequestContext, Service, errors,
+    Error, ErrorKind, RequestContext, errors,
     failover::Failover,
     guard::{Action, Rights, localize_error},
     quota::Quotas,
     resolver::Resolver,
 };
+use crate::{NodeHandles, admin::QueueDeclarations, guard::Guard};
 
 /// The most messages that one call moves.
 const MESSAGES_MAX: u32 = 1_000;
@@ -39,9 +40,18 @@ const CALL_TIME_MAX: Duration = Duration::from_secs(10);
 /// How long a leader has for a round. One that freezes never answers, and another has long been elected by then.
 const ROUND_WAIT_MAX: Duration = Duration::from_secs(10);
 
+/// Serves redrives.
+pub(crate) struct Redriver {
+    pub handles: Arc<NodeHandles>,
+    pub guard: Arc<Guard>,
+    pub quotas: Arc<Quotas>,
+    pub declarations: Arc<QueueDeclarations>,
+    pub rounds: Rounds,
+}
+
 /// One call.
 struct Redrive<'a> {
-    service: &'a Service,
+    redriver: &'a Redriver,
     context: &'a RequestContext,
     request: RedriveCall,
     /// The qualified names of the queue's partitions, or its own.
@@ -52,70 +62,54 @@ struct Redrive<'a> {
     progress: RedriveProgress,
 }
 
-impl Service {
-    /// Serves a [`RedriveCall`].
-    ///
-    /// # Errors
-    /// See [`Error`]. A message that its target refuses is no error: the result names it.
+impl Redriver {
     #[boxed]
-    pub async fn redrive(
+    pub(crate) async fn run(
         &self,
         context: &RequestContext,
         request: RedriveCall,
     ) -> Result<RedriveResult, Error> {
-        let serve = |request| context.until_deadline(Box::pin(run(self, context, request)));
-        self.guard.unary(context, "Redrive", request, serve).await
+        let began = Instant::now();
+        let call_time = context.deadline.map(|deadline| deadline.saturating_duration_since(began) / 3);
+        let until = began + call_time.unwrap_or(CALL_TIME_DEFAULT).min(CALL_TIME_MAX);
+        let sources = self.check(context, &request).await?;
+        let failover = Failover::new(self.handles.stopping.clone());
+        let (targets, progress) = Default::default();
+        let mut redrive = Redrive { redriver: self, context, request, sources, targets, failover, progress };
+        let mut cursor = redrive.cursor().await?;
+        let refusal =
+            if redrive.request.prepare { None } else { redrive.move_some(&mut cursor, until).await? };
+        cursor.drop_finished();
+        let progress = RedriveProgress {
+            more: !cursor.spans.is_empty(),
+            remaining: cursor.spans.iter().fold(0, |sum, span| span.remaining.saturating_add(sum)),
+            cursor: cursor.to_string(),
+            ..redrive.progress
+        };
+        Ok(RedriveResult { progress: Some(progress), refusal })
     }
-}
 
-async fn run(
-    service: &Service,
-    context: &RequestContext,
-    request: RedriveCall,
-) -> Result<RedriveResult, Error> {
-    let began = Instant::now();
-    let call_time = context.deadline.map(|deadline| deadline.saturating_duration_since(began) / 3);
-    let until = began + call_time.unwrap_or(CALL_TIME_DEFAULT).min(CALL_TIME_MAX);
-    let sources = check(service, context, &request).await?;
-    let failover = Failover::new(service.handles.stopping.clone());
-    let (targets, progress) = Default::default();
-    let mut redrive = Redrive { service, context, request, sources, targets, failover, progress };
-    let mut cursor = redrive.cursor().await?;
-    let refusal = if redrive.request.prepare { None } else { redrive.move_some(&mut cursor, until).await? };
-    cursor.drop_finished();
-    let progress = RedriveProgress {
-        more: !cursor.spans.is_empty(),
-        remaining: cursor.spans.iter().fold(0, |sum, span| span.remaining.saturating_add(sum)),
-        cursor: cursor.to_string(),
-        ..redrive.progress
-    };
-    Ok(RedriveResult { progress: Some(progress), refusal })
-}
-
-/// Checks a request, and returns the names of the queues to take messages from.
-async fn check(
-    service: &Service,
-    context: &RequestContext,
-    request: &RedriveCall,
-) -> Result<Vec<String>, Error> {
-    let RedriveCall { queue, to, reason, .. } = request;
-    if to == queue {
-        return Err(errors::invalid_setting("\"to\" must be another queue than the dead-letter queue"));
+    /// Checks a request, and returns the names of the queues to take messages from.
+    async fn check(&self, context: &RequestContext, request: &RedriveCall) -> Result<Vec<String>, Error> {
+        let RedriveCall { queue, to, reason, .. } = request;
+        if to == queue {
+            return Err(errors::invalid_setting("\"to\" must be another queue than the dead-letter queue"));
+        }
+        if !reason.is_empty() && !REASONS.contains(&reason.as_str()) {
+            return Err(errors::invalid_setting(format!("\"reason\" must be one of {}", REASONS.join(", "))));
+        }
+        self.declarations.refuse_locked(context, queue).await?;
+        let resolver = Resolver::new(&self.handles);
+        let sources = resolver.partition_names(queue).await.unwrap_or_else(|| vec![queue.clone()]);
+        if request.offset.is_some() && sources.len() > 1 {
+            let message = format!("the partitions of {queue:?} have offsets of their own; name one of them");
+            return Err(Error::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message));
+        }
+        if !to.is_empty() && resolver.partition_names(to).await.is_none() {
+            resolver.find_queue(to).await?;
+        }
+        Ok(sources)
     }
-    if !reason.is_empty() && !REASONS.contains(&reason.as_str()) {
-        return Err(errors::invalid_setting(format!("\"reason\" must be one of {}", REASONS.join(", "))));
-    }
-    service.check_owner(context, queue).await?;
-    let resolver = Resolver::new(&service.handles);
-    let sources = resolver.partition_names(queue).await.unwrap_or_else(|| vec![queue.clone()]);
-    if request.offset.is_some() && sources.len() > 1 {
-        let message = format!("the partitions of {queue:?} have offsets of their own; name one of them");
-        return Err(Error::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message));
-    }
-    if !to.is_empty() && resolver.partition_names(to).await.is_none() {
-        resolver.find_queue(to).await?;
-    }
-    Ok(sources)
 }
 
 impl Redrive<'_> {
@@ -137,7 +131,7 @@ impl Redrive<'_> {
             self.request.offset.map_or((0, u64::MAX), |offset| (offset, offset.saturating_add(1)));
         let mut spans = Vec::with_capacity(self.sources.len());
         for source in 0..self.sources.len() {
-            let queue = Resolver::new(&self.service.handles).find_queue(&self.sources[source]).await?;
+            let queue = Resolver::new(&self.redriver.handles).find_queue(&self.sources[source]).await?;
             let span = Span { source, queue_id: queue.id.get(), from, end, remaining: 0 };
             let counted = self.count(&span).await?;
             spans.push(Span { end: counted.next_offset, remaining: counted.left, ..span });
@@ -151,12 +145,12 @@ impl Redrive<'_> {
         cursor: &mut Cursor,
         until: Instant,
     ) -> Result<Option<RedriveRefusal>, Error> {
-        let (service, context) = (self.service, self.context);
+        let (redriver, context) = (self.redriver, self.context);
         let messages_max = Some(self.request.messages_max).filter(|max| (1..MESSAGES_MAX).contains(max));
         let messages_max = messages_max.unwrap_or(MESSAGES_MAX);
         // A round is charged afterwards, so it must not far exceed the quota's allowance for one call.
         let mut round_max =
-            if Quotas::limits_rate(context, &service.guard.access()) { 1 } else { MESSAGES_MAX };
+            if Quotas::limits_rate(context, &redriver.guard.access()) { 1 } else { MESSAGES_MAX };
         while let Some(span) = cursor.spans.iter_mut().find(|span| !span.is_finished()) {
             let messages_left =
                 messages_max.saturating_sub(self.progress.moved.saturating_add(self.progress.duplicates));
@@ -175,7 +169,7 @@ impl Redrive<'_> {
             self.advance(span, &round);
             if round.moved > 0 {
                 let bytes = usize::try_from(round.sent_bytes).unwrap_or(usize::MAX);
-                service.quotas.pace_messages(context, round.moved as usize, bytes).await;
+                redriver.quotas.pace_messages(context, round.moved as usize, bytes).await;
                 round_max = round_max.saturating_mul(2);
             }
             if let Some(refusal) = self.unblock(round).await? {
@@ -204,7 +198,7 @@ impl Redrive<'_> {
 
     /// Authorises the target at which a round has ended, if any. Returns the refusal, its own or the guard's.
     async fn unblock(&mut self, round: RedriveRoundResponse) -> Result<Option<RedriveRefusal>, Error> {
-        let (guard, context, to) = (&self.service.guard, self.context, round.blocked_by);
+        let (guard, context, to) = (&self.redriver.guard, self.context, round.blocked_by);
         if to.is_empty() {
             return Ok(None);
         }
@@ -269,7 +263,7 @@ impl Redrive<'_> {
             headers: self.request.headers.clone(),
             targets: self.targets.clone(),
         };
-        let round = time::timeout(ROUND_WAIT_MAX, Box::pin(self.service.rounds.run(self.context, request)));
+        let round = time::timeout(ROUND_WAIT_MAX, Box::pin(self.redriver.rounds.run(self.context, request)));
         match round.await {
             Ok(Err(error)) if error.kind() == ErrorKind::Unimplemented => {
                 let message = format!(

@@ -4,7 +4,7 @@ mod offsets;
 mod piece;
 mod proposal;
 
-use std::{collections::BTreeSet, time::Duration};
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::{StreamExt as _, stream};
@@ -27,12 +27,14 @@ use tokio::time;
 
 use self::proposal::{invalid, out_of_order};
 use super::{
-    Error, ErrorKind, RequestContext, Service,
+    Error, ErrorKind, RequestContext,
     admin::catalog_writer::CatalogWriter,
     errors,
     resolver::{QueueRef, Resolver},
 };
-use crate::{feature_levels::require_level, retry::across_leaders};
+use crate::{
+    NodeHandles, feature_levels::require_level, kafka::NativeCalls, retry::across_leaders, router::Router,
+};
 
 /// The most sections that a restore is told of: more than a cluster has shards.
 const SECTIONS_MAX: usize = 4_096;
@@ -46,75 +48,36 @@ const OPEN_WAITS_MAX: usize = 64;
 /// The most users that a note names.
 const USERS_NAMED_MAX: usize = 100;
 
-impl Service {
-    /// Serves a [`BeginRestoreRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn begin_restore(
+/// The calls that restore a backup.
+pub(crate) struct Restorer {
+    pub handles: Arc<NodeHandles>,
+    pub router: Router,
+    pub kafka: NativeCalls,
+}
+
+impl Restorer {
+    pub(crate) async fn begin(
         &self,
         context: &RequestContext,
-        request: BeginRestoreRequest,
+        BeginRestoreRequest { backup_id: backup }: BeginRestoreRequest,
     ) -> Result<BeginRestoreResponse, Error> {
-        let serve = async |request: BeginRestoreRequest| {
-            let backup = request.backup_id;
-            Box::pin(self.check_restore(&backup)).await?;
-            let begun = Box::pin(self.take_step(context, &backup, RestoreStep::Begin)).await?;
-            let head = Box::pin(self.current_restore(context, &backup)).await?;
-            let finished = head.stage == RestoreStage::Finished;
-            Ok(BeginRestoreResponse { finished, resumed: !finished && !begun.changed })
-        };
-        self.guard.unary(context, "BeginRestore", request, serve).await
+        self.check_restore(&backup).await?;
+        let begun = self.take_step(context, &backup, RestoreStep::Begin).await?;
+        let finished = self.current_restore(context, &backup).await?.stage == RestoreStage::Finished;
+        Ok(BeginRestoreResponse { finished, resumed: !finished && !begun.changed })
     }
 
-    /// Serves a [`RestorePieceRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn restore_piece(
+    pub(crate) async fn abort(
         &self,
         context: &RequestContext,
-        request: RestorePieceRequest,
-    ) -> Result<RestorePieceResponse, Error> {
-        let serve = |request| Box::pin(self.store_piece(context, request));
-        self.guard.unary(context, "RestorePiece", request, serve).await
-    }
-
-    /// Serves a [`FinishRestoreRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn finish_restore(
-        &self,
-        context: &RequestContext,
-        request: FinishRestoreRequest,
-    ) -> Result<FinishRestoreResponse, Error> {
-        let serve = |request| Box::pin(self.put_in_force(context, request));
-        self.guard.unary(context, "FinishRestore", request, serve).await
-    }
-
-    /// Serves an [`AbortRestoreRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn abort_restore(
-        &self,
-        context: &RequestContext,
-        request: AbortRestoreRequest,
+        _: AbortRestoreRequest,
     ) -> Result<AbortRestoreResponse, Error> {
-        let serve = async |_: AbortRestoreRequest| {
-            Box::pin(self.require_restore_level()).await?;
-            let aborted = Box::pin(self.take_step(context, "", RestoreStep::Abort)).await?.changed;
-            Ok(AbortRestoreResponse { aborted })
-        };
-        self.guard.unary(context, "AbortRestore", request, serve).await
+        self.require_restore_level().await?;
+        let aborted = self.take_step(context, "", RestoreStep::Abort).await?.changed;
+        Ok(AbortRestoreResponse { aborted })
     }
 
-    async fn store_piece(
+    pub(crate) async fn store_piece(
         &self,
         context: &RequestContext,
         RestorePieceRequest { backup_id: backup, piece: payload }: RestorePieceRequest,
@@ -161,7 +124,7 @@ impl Service {
         self.submit_restore(context, restored_shard(piece.source, shard_count), &proposed).await
     }
 
-    async fn put_in_force(
+    pub(crate) async fn finish(
         &self,
         context: &RequestContext,
         FinishRestoreRequest { backup_id: backup, shard_ids }: FinishRestoreRequest,
@@ -228,6 +191,7 @@ impl Service {
     }
 
     /// Returns the restore of this backup, with all steps that were confirmed before the call.
+    #[boxed]
     async fn current_restore(&self, context: &RequestContext, backup: &str) -> Result<RestoreHead, Error> {
         let resolver = &Resolver::new(&self.handles);
         let catch_up = move || async move {
@@ -252,13 +216,6 @@ impl Service {
     fn with_restoring_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
         self.handles.groups.catalog().replica().with_catalog(read)
     }
-}
-
-/// The refusal of a new queue, topic or policy.
-pub(super) fn in_progress() -> Error {
-    let message = "a backup is being restored, and no queue, topic or policy can be changed until that ends; let \
-                   skein restore finish, or discard the restore with skein restore --abort";
-    Error::new(ErrorKind::FailedPrecondition, Reason::RestoreInProgress, message)
 }
 
 fn notes(head: &RestoreHead) -> Vec<String> {

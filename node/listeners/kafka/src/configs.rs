@@ -133,7 +133,7 @@ async fn describe(
 ) -> DescribeConfigsResult {
     let name = resource.resource_name.as_str();
     let described: Result<Vec<_>, _> = if resource.resource_type == TOPIC {
-        let overrides = call.service.kafka_topic_config(context, name).await;
+        let overrides = call.service.kafka().topic_config(context, name).await;
         overrides.map(|set| set.described().map(|definition| topic_entry(definition, &set)).collect())
     } else {
         let fixed = fixed_config(call, context, (resource.resource_type, name), false).await;
@@ -201,14 +201,14 @@ async fn fixed_config(
     changes: bool,
 ) -> Result<Vec<FixedConfig>, TopicError> {
     match (resource_type, name) {
-        (BROKER, _) if changes && !call.service.is_kafka_cluster_admin(context) => {
+        (BROKER, _) if changes && !call.service.kafka().is_cluster_admin(context) => {
             Err(TopicError::refused(ResponseError::ClusterAuthorizationFailed, "this needs the role admin"))
         }
         // The dynamic configuration shared by all brokers.
         (BROKER, "") => Ok(Vec::new()),
         (BROKER, _) => broker_config(call, name),
         (GROUP, "") => Err(invalid_request("name a group")),
-        (GROUP, _) => match call.service.allow_kafka_group_config(context, name, changes).await {
+        (GROUP, _) => match call.service.kafka().allow_group_config(context, name, changes).await {
             Ok(()) => {
                 let fixed = |(name, ms): (&'static str, u64)| FixedConfig {
                     name,
@@ -230,14 +230,18 @@ async fn fixed_config(
 }
 
 fn broker_config(call: &Call<'_>, name: &str) -> Result<Vec<FixedConfig>, TopicError> {
-    let this = call.service.kafka_cluster().this.to_string();
+    let this = call.service.kafka().cluster().this.to_string();
     if name != this {
         return Err(invalid_request(format!("this is broker {this}; ask broker {name:?} itself")));
     }
     let own = [
         ("auto.create.topics.enable", call.config.auto_create_topics.to_string(), ConfigType::Boolean),
         ("broker.id", this.clone(), ConfigType::Int),
-        ("default.replication.factor", call.service.kafka_replication_factor().to_string(), ConfigType::Int),
+        (
+            "default.replication.factor",
+            call.service.kafka().replication_factor().to_string(),
+            ConfigType::Int,
+        ),
         ("delete.topic.enable", true.to_string(), ConfigType::Boolean),
         ("node.id", this, ConfigType::Int),
         ("num.partitions", call.config.default_partitions.to_string(), ConfigType::Int),
@@ -283,7 +287,11 @@ async fn alter(
     let alteration = alteration.once()?;
     let (name, changes) = (alteration.name.as_str(), alteration.checked()?);
     if alteration.resource_type == TOPIC {
-        return call.service.configure_kafka_topic(context, name, (&changes, replaces), validate_only).await;
+        return call
+            .service
+            .kafka()
+            .configure_topic(context, name, (&changes, replaces), validate_only)
+            .await;
     }
     let fixed = fixed_config(call, context, (alteration.resource_type, name), true).await?;
     // Tools that apply a desired state also set values that are already in effect.

@@ -57,7 +57,7 @@ pub(super) async fn fetch(call: &Call<'_>, request: FetchRequest) -> (FetchRespo
         is_old_client: call.version <= OLD_CLIENTS_UNTIL,
     };
     let fetching =
-        call.service.kafka_fetch(call.context, (keys.as_slice(), froms.as_slice()), limits, call.hurried());
+        call.service.kafka().fetch(call.context, (keys.as_slice(), froms.as_slice()), limits, call.hurried());
     let (results, charge) = fetching.await;
     let hints = Hints::new(call.service, call.version >= HINTS_FROM, &results).await;
     (response(&request, results, hints), vec![charge])

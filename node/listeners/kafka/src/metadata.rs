@@ -42,20 +42,20 @@ pub(super) async fn metadata(call: &Call<'_>, request: MetadataRequest) -> Metad
     let asked = request.topics.as_deref().filter(|topics| call.version > 0 || !topics.is_empty());
     let keys = asked.map(distinct_keys);
     let refreshing =
-        async { keys.as_ref().is_some_and(Vec::is_empty) || service.refresh_kafka_topics().await };
-    let (is_current, mut cluster) = tokio::join!(refreshing, service.settled_kafka_cluster());
+        async { keys.as_ref().is_some_and(Vec::is_empty) || service.kafka().refresh_topics().await };
+    let (is_current, mut cluster) = tokio::join!(refreshing, service.kafka().settled_cluster());
     let viewed_at = Instant::now();
     let found = match &keys {
         Some(keys) => {
             let creates = request.allow_auto_topic_creation && config.auto_create_topics;
             let partitions = creates.then_some(config.default_partitions);
-            service.find_kafka_topics(context, keys, is_current, partitions).await
+            service.kafka().find_topics(context, keys, is_current, partitions).await
         }
         // A caller that may not enter its namespace sees no topics.
-        None => service.list_kafka_topics(context).await.into_iter().flatten().map(Ok).collect(),
+        None => service.kafka().list_topics(context).await.into_iter().flatten().map(Ok).collect(),
     };
     if viewed_at.elapsed() > VIEW_AGE_MAX {
-        cluster = service.settled_kafka_cluster().await;
+        cluster = service.kafka().settled_cluster().await;
     }
 
     let mut response = MetadataResponse::default();
@@ -102,7 +102,7 @@ pub(super) async fn describe_cluster(
             .with_error_code(error.code())
             .with_error_message(Some(StrBytes::from_static_str(message)));
     }
-    let cluster = call.service.settled_kafka_cluster().await;
+    let cluster = call.service.kafka().settled_cluster().await;
     let brokers = cluster.brokers.iter().map(|broker| {
         DescribeClusterBroker::default()
             .with_broker_id(BrokerId(broker.id))
@@ -180,7 +180,7 @@ fn controller(cluster: &ClusterView) -> BrokerId {
 }
 
 fn topic_operations(call: &Call<'_>, topic: &TopicView) -> i32 {
-    let rights = call.service.kafka_topic_rights(call.context, &topic.name);
+    let rights = call.service.kafka().topic_rights(call.context, &topic.name);
     let granted = [
         (rights.may_consume, READ),
         (rights.may_publish, WRITE),
@@ -191,7 +191,7 @@ fn topic_operations(call: &Call<'_>, topic: &TopicView) -> i32 {
 
 fn cluster_operations(call: &Call<'_>) -> i32 {
     let anybody = DESCRIBE | DESCRIBE_CONFIGS | IDEMPOTENT_WRITE;
-    match call.service.is_kafka_cluster_admin(call.context) {
+    match call.service.kafka().is_cluster_admin(call.context) {
         true => anybody | CREATE | ALTER | ALTER_CONFIGS | CLUSTER_ACTION,
         false => anybody,
     }

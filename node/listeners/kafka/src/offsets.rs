@@ -24,7 +24,7 @@ pub(super) async fn list_offsets(call: &Call<'_>, request: ListOffsetsRequest) -
             queries.push(query_of(partition.timestamp));
         }
     }
-    let mut results = call.service.kafka_list_offsets(call.context, &keys, queries).await.into_iter();
+    let mut results = call.service.kafka().list_offsets(call.context, &keys, queries).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer =
@@ -55,7 +55,7 @@ pub(super) async fn offset_for_leader_epoch(
             keys.push(PartitionKey { topic: TopicKey::Name(wanted.topic.as_str()), index, leader_epoch });
         }
     }
-    let mut results = call.service.kafka_epoch_ends(call.context, &keys).await.into_iter();
+    let mut results = call.service.kafka().epoch_ends(call.context, &keys).await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {
             let answer = EpochEndOffset::default().with_partition(partition.partition);
@@ -85,7 +85,7 @@ pub(super) async fn delete_records(call: &Call<'_>, request: DeleteRecordsReques
         }
     }
     let deleting =
-        call.service.kafka_delete_records(call.context, &keys, offsets, timeout_of(request.timeout_ms));
+        call.service.kafka().delete_records(call.context, &keys, offsets, timeout_of(request.timeout_ms));
     let mut results = deleting.await.into_iter();
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut results).map(|(partition, result)| {

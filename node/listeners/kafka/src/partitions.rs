@@ -32,7 +32,8 @@ impl Hints {
     ) -> Self {
         let has_moved =
             results.iter().any(|result| result.as_ref().is_err_and(|error| error.moved().is_some()));
-        let cluster = if has_room && has_moved { Some(service.settled_kafka_cluster().await) } else { None };
+        let cluster =
+            if has_room && has_moved { Some(service.kafka().settled_cluster().await) } else { None };
         Self { cluster, named: Vec::new() }
     }
 

@@ -52,7 +52,7 @@ pub(super) async fn produce(
     let batches = partitions.map(|partition| partition.records.take().unwrap_or_default()).collect();
     let keys = keys_of(&request, call.version);
     let proposed =
-        call.service.kafka_produce(call.context, &keys, batches, timeout_of(request.timeout_ms)).await;
+        call.service.kafka().produce(call.context, &keys, batches, timeout_of(request.timeout_ms)).await;
     response.throttle_time_ms = i32::try_from(proposed.throttle.as_millis()).unwrap_or(i32::MAX);
     let (service, has_hints) = (Arc::clone(call.service), call.version >= HINTS_FROM && request.acks != 0);
     async move {
@@ -75,7 +75,7 @@ pub(super) async fn init_producer_id(
     if is_transactional(request.transactional_id.as_ref()) {
         return refused(NO_TRANSACTIONS);
     }
-    match call.service.kafka_producer_id(call.context).await {
+    match call.service.kafka().producer_id(call.context).await {
         Ok(id) => InitProducerIdResponse::default().with_producer_id(id.cast_signed().into()),
         Err(error) => refused(match error.kind() {
             ErrorKind::PermissionDenied | ErrorKind::Unauthenticated | ErrorKind::NotFound => {

@@ -142,7 +142,7 @@ async fn create_topic(
             return Err(TopicError::refused(ResponseError::PolicyViolation, message));
         }
         let new = new_topic(topic.once()?, call.config.default_partitions)?;
-        let (id, overrides) = call.service.create_kafka_topic(context, &new, request.validate_only).await?;
+        let (id, overrides) = call.service.kafka().create_topic(context, &new, request.validate_only).await?;
         Ok((id, overrides, new.partitions))
     };
     let created = creating.await;
@@ -150,7 +150,7 @@ async fn create_topic(
     (result.error_code, result.error_message) = outcome_of(&created);
     if let Ok((id, overrides, partitions)) = created {
         (result.topic_id, result.num_partitions) = (id, partitions);
-        result.replication_factor = call.service.kafka_replication_factor();
+        result.replication_factor = call.service.kafka().replication_factor();
         result.configs = Some(configs(&overrides));
     }
     result
@@ -219,7 +219,7 @@ async fn delete_topic(
         _ => Err(invalid_request("give either the name of a topic or its id")),
     });
     let deleted = match key {
-        Ok(key) => call.service.delete_kafka_topic(context, key).await,
+        Ok(key) => call.service.kafka().delete_topic(context, key).await,
         Err(error) => Err(error),
     };
     let mut result = DeletableTopicResult::default();
@@ -242,7 +242,10 @@ async fn grow(
     let assignments: Vec<_> = assignments.iter().flatten().map(|of| node_ids(&of.broker_ids)).collect();
     let grown = match topic.once() {
         Ok(_) => {
-            call.service.grow_kafka_topic(context, (name.as_str(), *count), &assignments, validate_only).await
+            call.service
+                .kafka()
+                .grow_topic(context, (name.as_str(), *count), &assignments, validate_only)
+                .await
         }
         Err(error) => Err(error),
     };

@@ -9,7 +9,7 @@ use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::ids::{NodeId, ShardId};
 use tokio::time;
 
-use crate::{Error, NodeHandles, errors, resolver::QueueRef, restore, shards::LocalShards};
+use crate::{Error, NodeHandles, errors, resolver::QueueRef, shards::LocalShards};
 
 /// How long a change waits for the other nodes to apply it.
 const PROPAGATION_WAIT_MAX: Duration = Duration::from_secs(2);
@@ -33,7 +33,7 @@ impl CatalogWriter {
     pub(super) async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
         let outcome = self.handles.groups.catalog().propose(Proposed::catalog(command)).await;
         match outcome.map_err(errors::from_propose)? {
-            CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(restore::in_progress()),
+            CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(errors::restore_in_progress()),
             CommandOutcome::Catalog(outcome) => Ok(outcome),
             CommandOutcome::Shard(outcome) => unreachable!("the catalog answered {outcome:?}"),
         }

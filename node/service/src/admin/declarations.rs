@@ -27,6 +27,7 @@ use skein_node_peer::forward::{
 };
 use skein_proto::{
     names,
+    names::RESERVED_PREFIX,
     node::{
         DeclareQueueRequest, DeclareQueueResponse, DiscardReadyRequest, DiscardReadyResponse, Policy,
         QueueDeclaration as Declaration, Reason, RemoveQueueRequest, RemoveQueueResponse,
@@ -44,7 +45,7 @@ pub(super) use self::{
 };
 use super::{ScratchCatalog, arguments, policies, queues::known_parts};
 use crate::{
-    Error, NodeHandles, RequestContext, Service, errors,
+    Error, NodeHandles, RequestContext, errors,
     feature_levels::require_declarations,
     resolver::{self, QueueRef, Resolver},
     retry,
@@ -330,6 +331,49 @@ impl QueueDeclarations {
     fn is_needed(&self, name: &str) -> bool {
         self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.is_needed(name))
     }
+
+    /// Refuses a queue, given by its qualified name, that is exclusive to another connection.
+    pub(crate) async fn refuse_locked(&self, context: &RequestContext, queue: &str) -> Result<(), Error> {
+        let is_known = self
+            .resolver
+            .with_catalog(|catalog| catalog.queue(queue).is_some() || catalog.partitions(queue).is_some());
+        if is_known && self.check_owner(context, queue).is_ok() {
+            return Ok(());
+        }
+        // It may have been declared, or deleted, through another node a moment ago.
+        Box::pin(self.resolver.catch_up_catalog()).await;
+        self.check_owner(context, queue)
+    }
+
+    /// Refuses a reserved name only by a catalog that has caught up.
+    pub(crate) async fn refuse_reserved(&self, qualified: &str) -> Result<(), Error> {
+        let check = |catalog: &Catalog| check_not_reserved(catalog, qualified);
+        if !names::local(qualified).starts_with(RESERVED_PREFIX) || self.resolver.with_catalog(check).is_ok()
+        {
+            return Ok(());
+        }
+        Box::pin(self.resolver.catch_up_catalog()).await;
+        self.resolver.with_catalog(check)
+    }
+
+    pub(crate) fn consumer_timeout(&self, queue: &str) -> Option<Duration> {
+        effective::consumer_timeout(&self.declaration_of(queue)?)
+    }
+
+    /// Returns the policy that applies to the declared queue of this qualified name.
+    pub(crate) fn policy_of(&self, queue: &str) -> Option<Policy> {
+        let queue_type = self.type_of(queue)?;
+        policies::Matcher::beside(&self.handles, queue).of_queue(queue, queue_type).map(policies::to_wire)
+    }
+
+    pub(crate) fn type_of(&self, queue: &str) -> Option<QueueType> {
+        Some(type_of(&arguments::decode(&self.declaration_of(queue)?.arguments)))
+    }
+
+    fn declaration_of(&self, queue: &str) -> Option<QueueDeclaration> {
+        let catalog = self.handles.groups.catalog().replica();
+        catalog.with_catalog(|catalog| catalog.queue(queue)?.settings.declaration.clone())
+    }
 }
 
 /// Refuses a declaration of a queue that exists with other settings, or is locked by another connection. `typed` is
@@ -371,38 +415,13 @@ impl ExistingQueue {
     }
 }
 
-/// Declaration lookups for listeners, in this node's catalog. The caller has passed the guard for the queue.
-impl Service {
-    /// Returns how long a consumer may hold a message of a queue, if an argument or a policy says so.
-    #[must_use]
-    pub fn consumer_timeout(&self, context: &RequestContext, queue: &str) -> Option<Duration> {
-        effective::consumer_timeout(&self.declaration_of(&names::qualify(&context.namespace, queue))?)
+/// Refuses to create a queue with a reserved name. One that exists may be declared again.
+pub(super) fn check_not_reserved(catalog: &Catalog, qualified: &str) -> Result<(), Error> {
+    let name = names::local(qualified);
+    if name.starts_with(RESERVED_PREFIX) && catalog.queue(qualified).is_none() {
+        return Err(errors::reserved(format!(
+            "queue name '{name}' contains reserved prefix '{RESERVED_PREFIX}*'"
+        )));
     }
-
-    /// Whether a queue was declared with the type `quorum`.
-    #[must_use]
-    pub fn is_quorum_queue(&self, context: &RequestContext, queue: &str) -> bool {
-        self.type_of(&names::qualify(&context.namespace, queue)) == Some(QueueType::Quorum)
-    }
-
-    /// Whether the default queue type of the caller's namespace is `quorum`.
-    pub fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
-        self.guard.access().default_queue_type(&context.namespace) == QueueType::Quorum
-    }
-
-    /// Returns the policy that applies to the declared queue of this qualified name.
-    #[must_use]
-    pub fn policy_of(&self, queue: &str) -> Option<Policy> {
-        let queue_type = self.type_of(queue)?;
-        policies::Matcher::beside(&self.handles, queue).of_queue(queue, queue_type).map(policies::to_wire)
-    }
-
-    fn type_of(&self, queue: &str) -> Option<QueueType> {
-        Some(type_of(&arguments::decode(&self.declaration_of(queue)?.arguments)))
-    }
-
-    fn declaration_of(&self, queue: &str) -> Option<QueueDeclaration> {
-        let catalog = self.handles.groups.catalog().replica();
-        catalog.with_catalog(|catalog| catalog.queue(queue)?.settings.declaration.clone())
-    }
+    Ok(())
 }

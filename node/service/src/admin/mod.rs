@@ -7,6 +7,7 @@ mod client_connections;
 mod cluster;
 mod cluster_view;
 mod declarations;
+mod dry_run;
 mod enrollment;
 mod every_node;
 mod group_waits;
@@ -30,6 +31,7 @@ pub(super) use self::{
     client_connections::ConnectionAdmin,
     cluster::ClusterAdmin,
     declarations::QueueDeclarations,
+    dry_run::DryRuns,
     enrollment::EnrollmentAdmin,
     groups::GroupAdmin,
     invitations::InvitationAdmin,

@@ -5,7 +5,7 @@ use skein_node_env::tasks;
 use skein_node_raft::{ProposeError, Proposed};
 use skein_proto::ids::ShardId;
 
-use crate::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver, restore};
+use crate::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver};
 
 /// Stands in for the catalog's Raft group: it applies commands at once, and for nobody else to see.
 pub(crate) struct ScratchCatalog {
@@ -37,7 +37,7 @@ impl ScratchCatalog {
             return Err(errors::from_propose(ProposeError::FeatureLevelTooLow { needed, cluster }));
         }
         match self.catalog.apply(self.entry, &[command]).remove(0) {
-            CatalogOutcome::Restore(_) => Err(restore::in_progress()),
+            CatalogOutcome::Restore(_) => Err(errors::restore_in_progress()),
             outcome => Ok(outcome),
         }
     }

@@ -28,7 +28,7 @@ pub(super) use self::wire::{DURATION_MS_MAX, check_duration};
 use self::{partitioned::AllPartitions, session::Session, subscriptions::Subscriptions};
 use super::{
     Charged, DeliveryBudget, Error, GroupAdmin, NodeHandles, Origin, RequestContext, Requests, Responses,
-    Service, StreamLimit,
+    StreamLimit,
     forwarding::{BROWSE, CONSUME},
     partition::Expansion,
     resolver::{self, Resolver},
@@ -215,13 +215,9 @@ impl ConsumeService {
     fn all_partitions<'a>(&'a self, context: &'a RequestContext) -> AllPartitions<'a> {
         AllPartitions { consuming: self, node: &self.0.local, context }
     }
-}
 
-impl Service {
-    /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose
-    /// consumer was refused with `PARTITIONED`.
-    pub fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
-        self.consuming.0.local.resolver.known_partitions(&names::qualify(&context.namespace, queue))
+    pub(crate) fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
+        self.0.local.resolver.known_partitions(&names::qualify(&context.namespace, queue))
     }
 }
 

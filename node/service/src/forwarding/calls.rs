@@ -1,11 +1,8 @@
 //! The calls that can be forwarded, under the names that they have on the wire.
 
 use prost::Message;
-use skein_node_peer::forward::{
-    CheckCaKeyRequest, CheckCaKeyResponse, NodeOverviewRequest, ProposeAccessRequest, ProposeAccessResponse,
-    RecordEnrollmentRequest, RecordEnrollmentResponse, SendToGroupRequest,
-};
-use skein_proto::node;
+use skein_node_peer::forward::*;
+use skein_proto::node::*;
 
 pub(crate) const PUBLISH: &str = "Broker/Publish";
 pub(crate) const PUBLISH_SHARES: &str = "Topics/PublishShares";
@@ -29,12 +26,12 @@ pub(crate) trait QueueCall: Call {
 
 macro_rules! calls {
     ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
-        impl Call for node::$request {
+        impl Call for $request {
             const METHOD: &'static str = $method;
-            type Response = node::$response;
+            type Response = $response;
         }
 
-        $(impl QueueCall for node::$request {
+        $(impl QueueCall for $request {
             fn queue(&self) -> &str {
                 &self.$queue
             }
@@ -107,34 +104,16 @@ calls! {
     "Namespaces/SetDefaultQueueType": SetDefaultQueueTypeRequest => SetDefaultQueueTypeResponse;
     "Access/ShardUsage": ShardUsageRequest => ShardUsageResponse;
     "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
-}
 
-/// Only nodes make this call.
-impl Call for ProposeAccessRequest {
-    const METHOD: &'static str = "Access/Propose";
-    type Response = ProposeAccessResponse;
-}
-
-/// Only nodes make this call.
-impl Call for SendToGroupRequest {
-    const METHOD: &'static str = "DeadLetters/SendToGroup";
-    type Response = node::SendResponse;
-}
-
-/// Only nodes make this call.
-impl Call for RecordEnrollmentRequest {
-    const METHOD: &'static str = "Enrollment/Record";
-    type Response = RecordEnrollmentResponse;
-}
-
-/// Only nodes make this call.
-impl Call for CheckCaKeyRequest {
-    const METHOD: &'static str = "Enrollment/CheckCaKey";
-    type Response = CheckCaKeyResponse;
-}
-
-/// Only nodes make this call.
-impl Call for NodeOverviewRequest {
-    const METHOD: &'static str = "Cluster/NodeOverview";
-    type Response = node::GetOverviewResponse;
+    // Only nodes make these calls.
+    "Access/Propose": ProposeAccessRequest => ProposeAccessResponse;
+    "DeadLetters/SendToGroup": SendToGroupRequest => SendResponse;
+    "Enrollment/Record": RecordEnrollmentRequest => RecordEnrollmentResponse;
+    "Enrollment/CheckCaKey": CheckCaKeyRequest => CheckCaKeyResponse;
+    "Cluster/NodeOverview": NodeOverviewRequest => GetOverviewResponse;
+    "Declarations/UseQueue": UseQueueRequest => UseQueueResponse;
+    "Declarations/ChangeQueues": ChangeQueuesRequest => ChangeQueuesResponse;
+    "DeadLetters/Round": RedriveRoundRequest => RedriveRoundResponse;
+    "Kafka/AllocateProducerIds": AllocateProducerIdsRequest => AllocateProducerIdsResponse;
+    "Backups/Propose": ProposeRestoreRequest => ProposeRestoreResponse;
 }

@@ -1,7 +1,6 @@
-//! Calls that another node serves: made through [`Remote`], and taken by the handler there.
+//! Calls that another node serves, made through [`Remote`].
 
 mod calls;
-mod handler;
 mod remote;
 
 pub(super) use self::{

@@ -11,20 +11,14 @@ use std::{
 
 use futures::future;
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_proto::{
-    features::FeatureLevel,
-    ids::{NodeId, ShardId},
-};
+use skein_proto::ids::{NodeId, ShardId};
 use tokio::{
     sync::{Mutex, watch},
     time::{self, Instant},
 };
 
 use super::Placement;
-use crate::{
-    Error, NodeHandles, OpenConnection, RequestContext, Service, feature_levels::require_level,
-    router::LEADER_WAIT_MAX,
-};
+use crate::{NodeHandles, kafka::KafkaService, router::LEADER_WAIT_MAX};
 
 /// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
 const PROBE_WAIT_MAX: Duration = Duration::from_millis(50);
@@ -80,29 +74,22 @@ pub(crate) struct LeaderProbes {
     changes: watch::Sender<u64>,
 }
 
-impl Service {
-    /// Admits a Kafka connection to the namespace of its context.
-    #[boxed]
-    pub async fn open_kafka_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
-        require_level(&self.handles, FeatureLevel::FIFTH, "Kafka's protocol").await?;
-        self.open_connection(context).await
-    }
-
+impl KafkaService {
     /// Returns the cluster as this node knows it now.
-    pub fn kafka_cluster(&self) -> ClusterView {
+    pub fn cluster(&self) -> ClusterView {
         ClusterView::of(&self.handles, &BTreeSet::new())
     }
 
     /// Returns the cluster once every message shard has a leader that is alive, or after a second.
     #[boxed]
-    pub async fn settled_kafka_cluster(&self) -> ClusterView {
-        let dead = Box::pin(self.kafka.leaders.settle()).await;
+    pub async fn settled_cluster(&self) -> ClusterView {
+        let dead = Box::pin(self.leaders.settle()).await;
         ClusterView::of(&self.handles, &dead)
     }
 
     /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
     pub fn leader_changes(&self) -> watch::Receiver<u64> {
-        self.kafka.leaders.changes.subscribe()
+        self.leaders.changes.subscribe()
     }
 
     /// Feeds [`Self::leader_changes`] for as long as the node runs.
@@ -110,13 +97,13 @@ impl Service {
         let (mut leaders, mut health) =
             (self.handles.groups.leader_changes(), self.handles.sightings.clone());
         loop {
-            self.kafka.records.note_terms(&self.handles);
+            self.records.note_terms(&self.handles);
             tokio::select! {
                 Ok(()) = leaders.changed() => {}
                 Ok(()) = health.changed() => {}
                 else => return,
             }
-            self.kafka.leaders.changes.send_modify(|count| *count += 1);
+            self.leaders.changes.send_modify(|count| *count += 1);
         }
     }
 }

@@ -23,21 +23,22 @@ pub use self::offsets::{FetchedOffset, GroupQuery, OffsetToCommit};
 use self::term::Term;
 use super::Broker;
 use crate::{
-    Error, ErrorKind, RequestContext, Service,
+    Error, ErrorKind, RequestContext,
     guard::{Action, Rule},
+    kafka::KafkaService,
 };
 
-impl Service {
+impl KafkaService {
     /// Coordinates the groups of each shard while this node leads it. Never returns.
     pub(crate) async fn coordinate_continually(&self) {
         let tasks = TaskGroup::default();
-        self.kafka.groups.start(&tasks);
+        self.groups.start(&tasks);
         std::future::pending::<()>().await;
     }
 
     /// Tells a shard's coordinator, if it is running, of the groups that a restore has stored behind its back.
-    pub(crate) fn adopt_kafka_groups(&self, shard: ShardId) {
-        for term in self.kafka.groups.running().iter().filter(|term| term.raft.shard() == shard) {
+    pub(crate) fn adopt_groups(&self, shard: ShardId) {
+        for term in self.groups.running().iter().filter(|term| term.raft.shard() == shard) {
             term.adopt_stored();
         }
     }
@@ -50,7 +51,7 @@ impl Service {
         context: &RequestContext,
         groups: &[&str],
     ) -> Vec<Result<Broker, ResponseError>> {
-        let cluster = self.settled_kafka_cluster().await;
+        let cluster = self.settled_cluster().await;
         let mut found = Vec::with_capacity(groups.len());
         for group in groups {
             let allowed = Box::pin(self.allow(context, "FindCoordinator", Action::Describe, group)).await;
@@ -77,7 +78,7 @@ impl Service {
         }
         Box::pin(self.allow(context, call, action, group)).await.map_err(|error| group_refusal(&error))?;
         let qualified = names::qualify(&context.namespace, group);
-        let term = self.kafka.groups.serving(self.shard_of_group(&qualified)).await?;
+        let term = self.groups.serving(self.shard_of_group(&qualified)).await?;
         Ok((qualified, term))
     }
 

@@ -4,22 +4,33 @@ mod admin;
 mod cluster;
 mod epochs;
 mod groups;
+mod native;
 mod records;
 mod topics;
 
 use std::sync::Arc;
 
 pub(super) use self::groups::shard_of as coordinator_shard;
+pub(crate) use self::native::NativeCalls;
 use self::topics::{ClusterTag, Topics, is_topic_name};
 pub use self::{admin::*, cluster::*, epochs::Placement, groups::*, records::*, topics::TopicKey};
 use super::{
-    NodeHandles, RequestContext, Service,
+    NodeHandles, RequestContext,
     guard::{Action, Need},
 };
-use crate::{Error, catch_up::SharedCatchUp};
+use crate::{
+    DeliveryBudget, Error, admin::QueueAdmin, catch_up::SharedCatchUp, guard::Guard, quota::Quotas,
+    router::Router,
+};
 
-/// The state that the Kafka calls of one node share.
-pub(super) struct Kafka {
+/// The calls of Kafka's clients on one node. Each checks the caller's rights.
+pub struct KafkaService {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    guard: Arc<Guard>,
+    quotas: Arc<Quotas>,
+    deliveries: DeliveryBudget,
+    queues: QueueAdmin,
     tag: ClusterTag,
     catch_up: SharedCatchUp,
     leaders: LeaderProbes,
@@ -27,9 +38,22 @@ pub(super) struct Kafka {
     groups: Coordinators,
 }
 
-impl Kafka {
-    pub(super) fn new(handles: &Arc<NodeHandles>) -> Self {
+impl KafkaService {
+    pub(super) fn new(
+        handles: &Arc<NodeHandles>,
+        router: &Router,
+        guard: &Arc<Guard>,
+        quotas: &Arc<Quotas>,
+        deliveries: &DeliveryBudget,
+        queues: &QueueAdmin,
+    ) -> Self {
         Self {
+            handles: Arc::clone(handles),
+            router: router.clone(),
+            guard: Arc::clone(guard),
+            quotas: Arc::clone(quotas),
+            deliveries: deliveries.clone(),
+            queues: queues.clone(),
             tag: ClusterTag::of(&handles.cluster_id),
             catch_up: SharedCatchUp::new(handles),
             leaders: LeaderProbes::new(handles),
@@ -37,18 +61,16 @@ impl Kafka {
             groups: Coordinators::new(handles),
         }
     }
-}
 
-impl Service {
     /// Reads the topics of the caller's namespace, under the catalog's lock. Checks no permission.
     fn with_topics<T>(&self, context: &RequestContext, read: impl FnOnce(Topics<'_>) -> T) -> T {
         let catalog = self.handles.groups.catalog().replica();
-        catalog.with_catalog(|catalog| read(Topics::new(catalog, &context.namespace, self.kafka.tag)))
+        catalog.with_catalog(|catalog| read(Topics::new(catalog, &context.namespace, self.tag)))
     }
 
     /// Waits until the catalog has every topic that was created before. False if its leader does not answer.
     async fn catch_up_topics(&self) -> bool {
-        Box::pin(self.kafka.catch_up.catch_up()).await
+        Box::pin(self.catch_up.catch_up()).await
     }
 
     /// Allows an action on a topic or a consumer group, given by its name in the caller's namespace.

@@ -42,8 +42,8 @@ pub use self::{
 };
 pub(super) use self::{topic::entry_shard, trace_parents::trace_parents};
 use super::{
-    Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, Service, StreamLimit,
-    WriteBacklog, errors,
+    Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit, WriteBacklog,
+    errors,
     forwarding::PUBLISH,
     partition::Expansion,
     quota::Quotas,
@@ -94,11 +94,6 @@ impl PublishService {
             shared: SharedProducers::new(handles),
             replies: Replies::new(handles, router),
         }))
-    }
-
-    /// Returns the node's router, whose links to other nodes all calls share.
-    pub(super) fn router(&self) -> &Router {
-        &self.0.router
     }
 
     /// Returns why the shared producers make their publishers wait, if they do.
@@ -305,21 +300,15 @@ impl PublishService {
         let Parts { handles, resolver, expansion, .. } = &*self.0;
         PartitionSender { resolver, expansion, random: handles.connections.env().random() }
     }
-}
 
-impl Service {
-    /// Returns a new address for direct replies to a client, in its namespace.
-    #[must_use]
-    pub fn open_reply_mailbox(&self, context: &RequestContext) -> ReplyMailbox {
-        self.publishing.0.replies.open(&context.namespace)
+    pub(crate) fn open_reply_mailbox(&self, context: &RequestContext) -> ReplyMailbox {
+        self.0.replies.open(&context.namespace)
     }
 
-    /// Whether a requester receives the replies to this address, as far as its node can be asked.
-    #[boxed]
-    pub async fn is_reply_address_alive(&self, context: &RequestContext, name: &str) -> bool {
+    pub(crate) async fn is_reply_address_alive(&self, context: &RequestContext, name: &str) -> bool {
         let name = limits::is_valid_name(name).then(|| names::qualify(&context.namespace, name));
         match name.as_deref().and_then(ReplyAddress::parse) {
-            Some(address) => self.publishing.0.replies.send(&address, Bytes::new()).await,
+            Some(address) => self.0.replies.send(&address, Bytes::new()).await,
             None => false,
         }
     }

@@ -31,8 +31,8 @@ use tokio::{
 use super::{interrupted, letter, saturated};
 use crate::{
     Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,
-    forwarding::Call,
     resolver::{QueueRef, Resolver},
+    router::Router,
     shards::LocalShards,
 };
 
@@ -59,14 +59,10 @@ const SEND_AGAIN_AFTER: Duration = Duration::from_millis(50);
 /// The most rounds at once on a node. Each holds the block that it reads, and the messages that it moves.
 const ROUNDS_AT_ONCE: usize = 16;
 
-impl Call for RedriveRoundRequest {
-    const METHOD: &'static str = "DeadLetters/Round";
-    type Response = RedriveRoundResponse;
-}
-
 /// Runs the rounds of all redrives. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Rounds {
+    router: Router,
     resolver: Resolver,
     shards: LocalShards,
     publishing: PublishService,
@@ -104,10 +100,11 @@ struct Letter {
 }
 
 impl Rounds {
-    pub(crate) fn new(handles: &NodeHandles, publishing: &PublishService) -> Self {
+    pub(crate) fn new(handles: &NodeHandles, router: &Router, publishing: &PublishService) -> Self {
         Self {
             resolver: Resolver::new(handles),
             shards: LocalShards::new(handles),
+            router: router.clone(),
             publishing: publishing.clone(),
             slots: Arc::new(Semaphore::new(ROUNDS_AT_ONCE)),
         }
@@ -126,7 +123,7 @@ impl Rounds {
             let (rounds, context) = (self.clone(), context.delegated());
             Box::pin(Round { rounds, context, source, request, targets, gone, done }.run())
         };
-        self.publishing.router().on_shard(context, shard, request, local).await
+        self.router.on_shard(context, shard, request, local).await
     }
 }
 

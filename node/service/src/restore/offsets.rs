@@ -7,10 +7,10 @@ use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
 use skein_node_raft::Proposed;
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
-use super::piece;
-use crate::{Error, RequestContext, Service};
+use super::{Restorer, piece};
+use crate::{Error, RequestContext};
 
-impl Service {
+impl Restorer {
     /// Call it when all sections are whole. A consumer would skip the new messages below an offset that is too high.
     pub(super) async fn clamp_kafka_offsets(
         &self,

@@ -1,22 +1,20 @@
 //! Gets a step of a restore to the leader of its shard, and turns the outcome into an answer.
 
 use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
+use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
 use skein_node_raft::{CommandOutcome, Proposed};
 use skein_proto::{ids::ShardId, node::Reason};
 
+use super::Restorer;
 use crate::{
-    Error, ErrorKind, RequestContext, Service, admission::DiskWatermark, errors, forwarding::Call,
-    retry::across_leaders, shards::LocalShards,
+    Error, ErrorKind, RequestContext, admission::DiskWatermark, errors, retry::across_leaders,
+    shards::LocalShards,
 };
 
-impl Call for ProposeRestoreRequest {
-    const METHOD: &'static str = "Backups/Propose";
-    type Response = ProposeRestoreResponse;
-}
-
-impl Service {
+impl Restorer {
     /// Proposes a step through any change of leader. Each step may be repeated.
+    #[boxed]
     pub(super) async fn submit_restore(
         &self,
         context: &RequestContext,
@@ -53,11 +51,11 @@ impl Service {
                 outcome => unreachable!("a step of a restore came out as {outcome:?}"),
             };
             if outcome == RestoreOutcome::Changed {
-                self.adopt_kafka_groups(shard);
+                self.kafka.adopt_groups(shard);
             }
             answer(outcome)
         };
-        self.publishing.router().on_shard(context, shard, request, local).await
+        self.router.on_shard(context, shard, request, local).await
     }
 }
 

@@ -30,7 +30,7 @@ pub(crate) async fn find_coordinator(
     let mut coordinators = Vec::with_capacity(keys.len());
     if request.key_type == GROUP {
         let groups: Vec<&str> = keys.iter().map(StrBytes::as_str).collect();
-        for found in call.service.find_coordinators(call.context, &groups).await {
+        for found in call.service.kafka().find_coordinators(call.context, &groups).await {
             coordinators.push(match found {
                 Ok(broker) => Coordinator::default()
                     .with_node_id(BrokerId(broker.id))
@@ -62,7 +62,7 @@ macro_rules! coordinated {
     ($($name:ident: $kind:ident($request:ty) -> $response:ty;)*) => {$(
         pub(crate) async fn $name(call: &Call<'_>, request: $request) -> $response {
             let client = (call.version, call.client_id.as_str());
-            match Box::pin(call.service.coordinate(call.context, client, Request::$kind(request))).await {
+            match Box::pin(call.service.kafka().coordinate(call.context, client, Request::$kind(request))).await {
                 Response::$kind(response) => response,
                 _ => unreachable!("a response is of its request's kind"),
             }

@@ -41,7 +41,8 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
             metadata: partition.committed_metadata.as_deref().unwrap_or_default(),
         }));
     }
-    let committed = call.service.commit_offsets(call.context, &request.group_id, &committer, &offsets).await;
+    let committed =
+        call.service.kafka().commit_offsets(call.context, &request.group_id, &committer, &offsets).await;
     let of_group = code_of(&committed);
     let mut verdicts = committed.unwrap_or_default().into_iter();
     let topics = request.topics.iter().map(|topic| {
@@ -59,7 +60,7 @@ pub(crate) async fn offset_commit(call: &Call<'_>, request: OffsetCommitRequest)
 
 pub(crate) async fn offset_fetch(call: &Call<'_>, request: OffsetFetchRequest) -> OffsetFetchResponse {
     let queries = queries_of(&request, call.version);
-    let answers = call.service.fetch_offsets(call.context, &queries).await;
+    let answers = call.service.kafka().fetch_offsets(call.context, &queries).await;
     let mut groups: Vec<_> = queries
         .iter()
         .zip(answers)
@@ -78,10 +79,11 @@ pub(crate) async fn offset_delete(call: &Call<'_>, request: OffsetDeleteRequest)
             topic.partitions.iter().map(|partition| (topic.name.as_str(), partition.partition_index)),
         );
     }
-    let mut verdicts = match call.service.delete_offsets(call.context, &request.group_id, &partitions).await {
-        Ok(verdicts) => verdicts.into_iter(),
-        Err(error) => return OffsetDeleteResponse::default().with_error_code(error.code()),
-    };
+    let mut verdicts =
+        match call.service.kafka().delete_offsets(call.context, &request.group_id, &partitions).await {
+            Ok(verdicts) => verdicts.into_iter(),
+            Err(error) => return OffsetDeleteResponse::default().with_error_code(error.code()),
+        };
     let topics = request.topics.iter().map(|topic| {
         let partitions = topic.partitions.iter().zip(&mut verdicts).map(|(partition, verdict)| {
             OffsetDeleteResponsePartition::default()

@@ -16,7 +16,6 @@ use crate::{
     Error, ErrorKind, NodeHandles, Principal, RequestContext,
     admin::{access, arguments, catalog_writer::CatalogWriter, policies::Matcher, queues::known_parts},
     errors,
-    forwarding::Call,
     resolver::{QueueRef, Resolver},
     router::Router,
 };
@@ -26,11 +25,6 @@ const DELETIONS_MAX: usize = 1_000;
 
 /// How long deleting waits for the shards to close the queues. One without a leader takes no messages meanwhile.
 const CLOSE_WAIT_MAX: Duration = Duration::from_secs(1);
-
-impl Call for ChangeQueuesRequest {
-    const METHOD: &'static str = "Declarations/ChangeQueues";
-    type Response = ChangeQueuesResponse;
-}
 
 /// Makes one attempt at each change. Cheap to clone.
 #[derive(Clone)]

@@ -16,7 +16,6 @@ use tokio::time;
 use super::refusals;
 use crate::{
     Error, ErrorKind, NodeHandles, RequestContext, errors,
-    forwarding::Call,
     resolver::{QueueRef, Resolver},
     router::Router,
     shards::LocalShards,
@@ -24,11 +23,6 @@ use crate::{
 
 /// How long the dead letters of a retired queue have to be moved. A client is waiting.
 const DEAD_LETTERS_WAIT_MAX: Duration = Duration::from_secs(1);
-
-impl Call for UseQueueRequest {
-    const METHOD: &'static str = "Declarations/UseQueue";
-    type Response = UseQueueResponse;
-}
 
 /// Makes one attempt at each call. `QUEUE_NOT_FOUND` proves that the queue is retired or deleted: callers delete it
 /// from the catalog then.

@@ -16,11 +16,11 @@ use skein_proto::{
 
 use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey};
 use crate::{
-    Effect, Error, RequestContext, Service,
+    Effect, Error, RequestContext,
     admin::settings,
     errors,
     guard::Action,
-    kafka::{is_topic_name, topics::Topic},
+    kafka::{KafkaService, is_topic_name, topics::Topic},
     retry::across_leaders,
 };
 
@@ -39,10 +39,10 @@ pub struct NewTopic<'a> {
     pub config: Vec<ConfigChange<'a>>,
 }
 
-impl Service {
+impl KafkaService {
     /// Creates a topic, and returns its id and its configuration. Without a topic to show, the id is nil.
     #[boxed]
-    pub async fn create_kafka_topic(
+    pub async fn create_topic(
         &self,
         context: &RequestContext,
         new: &NewTopic<'_>,
@@ -75,7 +75,7 @@ impl Service {
 
     /// Deletes a topic, and returns its name and its id.
     #[boxed]
-    pub async fn delete_kafka_topic(
+    pub async fn delete_topic(
         &self,
         context: &RequestContext,
         key: TopicKey<'_>,
@@ -86,7 +86,8 @@ impl Service {
         let may_be_done = AtomicBool::new(false);
         let deleting = across_leaders(&self.handles, context, || async {
             let is_repeated = may_be_done.swap(true, Ordering::Relaxed);
-            let deleted = self.delete_queue(context, request.clone()).await;
+            let serve = |request| self.queues.delete(context, request);
+            let deleted = self.guard.unary(context, "DeleteQueue", request.clone(), serve).await;
             may_be_done.store(is_repeated || has_unknown_effect(&deleted), Ordering::Relaxed);
             deleted
         });
@@ -99,12 +100,12 @@ impl Service {
             }
             Err(error) => return Err(error.into()),
         }
-        self.refresh_kafka_topics().await;
+        self.refresh_topics().await;
         Ok((topic.name, topic.id))
     }
 
     /// Raises the number of a topic's partitions. `assignments` are for those that are added.
-    pub async fn grow_kafka_topic(
+    pub async fn grow_topic(
         &self,
         context: &RequestContext,
         (name, partitions): (&str, i32),
@@ -137,7 +138,7 @@ impl Service {
     }
 
     /// Changes a topic's configuration. With `replaces`, each key that the changes do not set reverts to its default.
-    pub async fn configure_kafka_topic(
+    pub async fn configure_topic(
         &self,
         context: &RequestContext,
         name: &str,
@@ -173,7 +174,8 @@ impl Service {
         let creating = across_leaders(&self.handles, context, || async {
             // An attempt that is abandoned may have taken effect too.
             let is_repeated = may_be_done.swap(true, Ordering::Relaxed);
-            let created = self.create_queue(context, request.clone()).await;
+            let serve = |request| self.queues.create(context, request);
+            let created = self.guard.unary(context, "CreateQueue", request.clone(), serve).await;
             may_be_done.store(is_repeated || has_unknown_effect(&created), Ordering::Relaxed);
             created.map(|response| response.created || is_repeated)
         });
@@ -201,10 +203,11 @@ impl Service {
         }
         let request = UpdateQueueRequest { name: topic.name.clone(), settings: Some(given), update_fields };
         let updating = across_leaders(&self.handles, context, || async {
-            self.update_queue(context, request.clone()).await.map(drop)
+            let serve = |request| self.queues.update(context, request);
+            self.guard.unary(context, "UpdateQueue", request.clone(), serve).await.map(drop)
         });
         Box::pin(updating).await?;
-        self.refresh_kafka_topics().await;
+        self.refresh_topics().await;
         Ok(())
     }
 

@@ -11,10 +11,10 @@ use tokio::time;
 
 use super::{ConfigOverrides, TOPICS_AT_ONCE, TopicError, TopicKey};
 use crate::{
-    Error, ErrorKind, RequestContext, Service,
+    Error, ErrorKind, RequestContext,
     guard::{Action, Need, Rights},
     kafka::{
-        Placement, is_topic_name,
+        KafkaService, Placement, is_topic_name,
         topics::{Topic, Topics},
     },
 };
@@ -57,16 +57,16 @@ pub fn kafka_group_config() -> [(&'static str, u64); 2] {
     ]
 }
 
-impl Service {
+impl KafkaService {
     /// Lets the catalog catch up, but not for long. Returns whether it has.
     #[boxed]
-    pub async fn refresh_kafka_topics(&self) -> bool {
+    pub async fn refresh_topics(&self) -> bool {
         time::timeout(REFRESH_MAX, self.catch_up_topics()).await.unwrap_or(false)
     }
 
     /// Returns the topics that the caller may know of.
     #[boxed]
-    pub async fn list_kafka_topics(&self, context: &RequestContext) -> Result<Vec<TopicView>, Error> {
+    pub async fn list_topics(&self, context: &RequestContext) -> Result<Vec<TopicView>, Error> {
         self.guard.require(context, "Metadata", Need::Namespace).await?;
         let views = |topics: Topics<'_>| topics.all().into_iter().map(|topic| view(topics, topic)).collect();
         let mut views: Vec<TopicView> = self.with_topics(context, views);
@@ -76,10 +76,10 @@ impl Service {
         Ok(views)
     }
 
-    /// Returns the topic of each key. `is_current` is the answer of [`Self::refresh_kafka_topics`]. With
+    /// Returns the topic of each key. `is_current` is the answer of [`Self::refresh_topics`]. With
     /// `new_partitions`, missing topics are created.
     #[boxed]
-    pub async fn find_kafka_topics(
+    pub async fn find_topics(
         &self,
         context: &RequestContext,
         keys: &[TopicKey<'_>],
@@ -113,7 +113,7 @@ impl Service {
 
     /// Returns the configuration of a topic.
     #[boxed]
-    pub async fn kafka_topic_config(
+    pub async fn topic_config(
         &self,
         context: &RequestContext,
         name: &str,
@@ -122,7 +122,7 @@ impl Service {
         // As it is now, if the catalog has a leader; else as it is known.
         let known = self.known_topic(context, TopicKey::Name(name)).is_some();
         if known {
-            self.refresh_kafka_topics().await;
+            self.refresh_topics().await;
         } else {
             self.wait_for_catalog(context).await?;
         }
@@ -133,7 +133,7 @@ impl Service {
 
     /// Allows a caller to see the configuration of a consumer group, or to change it.
     #[boxed]
-    pub async fn allow_kafka_group_config(
+    pub async fn allow_group_config(
         &self,
         context: &RequestContext,
         group: &str,
@@ -147,7 +147,7 @@ impl Service {
     }
 
     /// Returns the caller's permissions on a topic in its namespace.
-    pub fn kafka_topic_rights(&self, context: &RequestContext, topic: &str) -> TopicRights {
+    pub fn topic_rights(&self, context: &RequestContext, topic: &str) -> TopicRights {
         let access = self.guard.access();
         let may = |action| Rights::of(&context.principal, &access).may(action, &context.namespace, topic);
         TopicRights {
@@ -158,12 +158,12 @@ impl Service {
     }
 
     /// Whether the caller has the admin role.
-    pub fn is_kafka_cluster_admin(&self, context: &RequestContext) -> bool {
+    pub fn is_cluster_admin(&self, context: &RequestContext) -> bool {
         Rights::of(&context.principal, &self.guard.access()).has(Role::Admin)
     }
 
     /// Returns how many replicas each partition has.
-    pub fn kafka_replication_factor(&self) -> i16 {
+    pub fn replication_factor(&self) -> i16 {
         let catalog = self.handles.groups.catalog().replica();
         let replicas =
             catalog.with_catalog(|catalog| catalog.nodes().count().min(catalog.shard_replicas() as usize));

@@ -12,14 +12,15 @@ use skein_proto::{names, node::DeleteKafkaGroupRequest};
 
 use super::term::Term;
 use crate::{
-    RequestContext, Service,
+    RequestContext,
     guard::{Action, Rights},
+    kafka::KafkaService,
 };
 
 /// The numbers of Kafka's operations on a group, with the actions that allow them: READ, DELETE and DESCRIBE.
 const OPERATIONS: [(u8, Action); 3] = [(3, Action::Consume), (6, Action::Configure), (8, Action::Describe)];
 
-impl Service {
+impl KafkaService {
     /// Lists the groups that this node coordinates and the caller may see. Clients ask every node.
     #[boxed]
     pub async fn list_coordinated(
@@ -28,10 +29,10 @@ impl Service {
         request: &ListGroupsRequest,
     ) -> Result<Vec<ListedGroup>, ResponseError> {
         let (prefix, mut listed) = (names::qualify(&context.namespace, ""), Vec::new());
-        for shard in self.kafka.groups.led() {
+        for shard in self.groups.led() {
             // A shard that has just moved may be missing from its new leader's answer, so the client must ask again.
             let again = |_| ResponseError::CoordinatorLoadInProgress;
-            let Some(term) = self.kafka.groups.unless_idle(shard).await.map_err(again)? else { continue };
+            let Some(term) = self.groups.unless_idle(shard).await.map_err(again)? else { continue };
             let found = term.with(|groups| {
                 for (name, group) in groups.coordinator.list(&prefix, request) {
                     let (namespace, name) = names::split(name);
@@ -99,7 +100,7 @@ impl Service {
         group: &str,
     ) -> Result<(), ResponseError> {
         let serve = |request: DeleteKafkaGroupRequest| async move {
-            let term = self.kafka.groups.serving(self.shard_of_group(&request.name)).await?;
+            let term = self.groups.serving(self.shard_of_group(&request.name)).await?;
             delete(&term, &request.name).await
         };
         let request = DeleteKafkaGroupRequest { name: group.to_owned() };

@@ -15,7 +15,7 @@ use skein_proto::{
 };
 
 use super::term::Term;
-use crate::{Error, Principal, RequestContext, Service, guard::Rights, shards::LocalShards};
+use crate::{Error, Principal, RequestContext, guard::Rights, kafka::KafkaService, shards::LocalShards};
 
 /// How long to wait for the leader of a queue's shard. A replica here answers in its place.
 const ENDS_WAIT_MAX: Duration = Duration::from_millis(500);
@@ -40,12 +40,12 @@ pub(super) enum EndOffsetSource {
     Replica,
 }
 
-impl Service {
+impl KafkaService {
     /// Returns up to `count_max` of the groups that this node coordinates, by qualified name and greatest lag first.
     #[boxed]
-    pub async fn kafka_groups_by_lag(&self, count_max: usize) -> Vec<KafkaGroup> {
+    pub async fn groups_by_lag(&self, count_max: usize) -> Vec<KafkaGroup> {
         let mut groups = Vec::new();
-        for term in self.kafka.groups.running() {
+        for term in self.groups.running() {
             groups.extend(
                 term.names("").unwrap_or_default().iter().filter_map(|name| Progress::of(&term, name)),
             );
@@ -57,8 +57,8 @@ impl Service {
     }
 
     /// Returns how many generations and epochs this node's coordinators have begun.
-    pub fn kafka_rebalances_total(&self) -> u64 {
-        self.kafka.groups.rebalances_total()
+    pub fn rebalances_total(&self) -> u64 {
+        self.groups.rebalances_total()
     }
 
     /// Tells where queues end, by this node's replica of their shard.
@@ -126,7 +126,7 @@ impl Service {
         }
         let context = RequestContext::internal().with_timeout(Some(ENDS_WAIT_MAX));
         let local = |request| self.queue_ends(&context, request);
-        let router = self.kafka.groups.router();
+        let router = self.groups.router();
         router.on_shard(&context, ShardId::new(request.shard_id), request, local).await.ok().or(here)
     }
 

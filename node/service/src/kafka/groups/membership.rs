@@ -5,13 +5,14 @@ use skein_kafka::{ResponseError, StrBytes};
 
 use super::matcher::MatchResult;
 use crate::{
-    RequestContext, Service,
+    RequestContext,
     guard::{Action, Rights},
+    kafka::KafkaService,
 };
 
 /// The topics of a caller's namespace.
 struct CallerTopics<'a> {
-    service: &'a Service,
+    service: &'a KafkaService,
     context: &'a RequestContext,
     /// The catalog's revision when the request came. Later lookups are at least as new.
     version: u64,
@@ -19,7 +20,7 @@ struct CallerTopics<'a> {
     matched: Option<(String, MatchResult)>,
 }
 
-impl Service {
+impl KafkaService {
     /// Serves a request about membership. Its answer tells of nothing that the next coordinator would not know.
     pub async fn coordinate(
         &self,
@@ -70,7 +71,7 @@ impl Service {
             match handled {
                 Ok(replied) => break replied,
                 Err(_) if group_lock.is_none() => {
-                    group_lock = Some(self.kafka.groups.matcher.lock_group(&group).await);
+                    group_lock = Some(self.groups.matcher.lock_group(&group).await);
                 }
                 Err(regex_query) => topics.find_matches(regex_query).await?,
             }
@@ -93,7 +94,7 @@ impl CallerTopics<'_> {
         let (service, context, regex) = (self.service, self.context, regex_query.regex.clone());
         let all = service.with_topics(context, |topics| topics.all());
         let names = all.into_iter().map(|topic| topic.name).collect();
-        let mut matched = service.kafka.groups.matcher.matching(regex_query, names).await?;
+        let mut matched = service.groups.matcher.matching(regex_query, names).await?;
         if let Ok(names) = &mut matched {
             let access = service.guard.access();
             let rights = Rights::of(&context.principal, &access);

@@ -13,8 +13,9 @@ use skein_proto::ids::{QueueId, ShardId};
 
 use super::{pending::size_of_offset, term::Term};
 use crate::{
-    RequestContext, Service,
+    RequestContext,
     guard::{Action, DeleteOffsets, Rights},
+    kafka::KafkaService,
     resolver::QueueRef,
     shards::LocalShards,
 };
@@ -70,7 +71,7 @@ pub struct FetchedOffset {
     pub error: Option<ResponseError>,
 }
 
-impl Service {
+impl KafkaService {
     /// Commits offsets, and returns how each has fared.
     #[boxed]
     pub async fn commit_offsets(
@@ -140,7 +141,7 @@ impl Service {
         group: &str,
         partitions: &[Partition<'_>],
     ) -> Result<Vec<Verdict>, ResponseError> {
-        let term = self.kafka.groups.serving(self.shard_of_group(group)).await?;
+        let term = self.groups.serving(self.shard_of_group(group)).await?;
         let mut queues = self.queues_to_consume(context, "OffsetDelete", partitions).await?;
         let receipt = term.with(|groups| {
             groups.pending.admit()?;

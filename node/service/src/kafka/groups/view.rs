@@ -5,7 +5,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use futures::future::try_join_all;
 use skein_coordinator::MemberSummary;
 use skein_kafka::ResponseError;
-use skein_node_env::tasks::boxed;
 use skein_proto::{
     features::FeatureLevel,
     ids::{QueueId, ShardId},
@@ -23,9 +22,9 @@ use super::{
     term::Term,
 };
 use crate::{
-    Error, ErrorKind, RequestContext, Service, errors,
+    Error, ErrorKind, RequestContext, errors,
     guard::{Action, Localize as _, Rights},
-    kafka::topics::Topics,
+    kafka::{KafkaService, topics::Topics},
     resolver::Resolver,
     response_size::{ITEMS_BYTES_MAX, item_bytes},
 };
@@ -33,50 +32,8 @@ use crate::{
 /// The most groups in one page of a list. With the longest names, they take less than 2 MiB.
 const PAGE_MAX: u32 = 1_000;
 
-impl Service {
-    /// Serves a [`ListKafkaGroupsRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn list_kafka_groups(
-        &self,
-        context: &RequestContext,
-        request: ListKafkaGroupsRequest,
-    ) -> Result<ListKafkaGroupsResponse, Error> {
-        let serve = |request| Box::pin(self.merge_kafka_groups(context, request));
-        self.guard.unary(context, "ListKafkaGroups", request, serve).await
-    }
-
-    /// Serves a [`GetKafkaGroupRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn get_kafka_group(
-        &self,
-        context: &RequestContext,
-        request: GetKafkaGroupRequest,
-    ) -> Result<GetKafkaGroupResponse, Error> {
-        let serve = |request| Box::pin(self.view_kafka_group(context, request));
-        self.guard.unary(context, "GetKafkaGroup", request, serve).await
-    }
-
-    /// Serves a [`DeleteKafkaGroupRequest`].
-    ///
-    /// # Errors
-    /// See [`Error`].
-    #[boxed]
-    pub async fn delete_kafka_group(
-        &self,
-        context: &RequestContext,
-        request: DeleteKafkaGroupRequest,
-    ) -> Result<DeleteKafkaGroupResponse, Error> {
-        let serve = |request| Box::pin(self.remove_kafka_group(context, request));
-        self.guard.unary(context, "DeleteKafkaGroup", request, serve).await
-    }
-
-    pub(crate) async fn view_kafka_group(
+impl KafkaService {
+    pub(crate) async fn view_group(
         &self,
         context: &RequestContext,
         request: GetKafkaGroupRequest,
@@ -86,14 +43,14 @@ impl Service {
         }
         let shard = self.shard_of_group(&request.name);
         let local = |request: GetKafkaGroupRequest| async move {
-            let term = self.kafka.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
+            let term = self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
             let term = term.ok_or_else(|| not_found(&request.name))?;
             self.view_here(context, &term, &request.name).await
         };
-        self.kafka.groups.router().on_shard(context, shard, request, local).await
+        self.groups.router().on_shard(context, shard, request, local).await
     }
 
-    pub(crate) async fn remove_kafka_group(
+    pub(crate) async fn remove_group(
         &self,
         context: &RequestContext,
         request: DeleteKafkaGroupRequest,
@@ -103,7 +60,7 @@ impl Service {
         }
         let shard = self.shard_of_group(&request.name);
         let local = |DeleteKafkaGroupRequest { name }: DeleteKafkaGroupRequest| async move {
-            let term = self.kafka.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
+            let term = self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))?;
             let Some(term) = term else { return Ok(DeleteKafkaGroupResponse::default()) };
             match administration::delete(&term, &name).await {
                 Ok(()) => Ok(DeleteKafkaGroupResponse { deleted: true }),
@@ -111,26 +68,26 @@ impl Service {
                 Err(error) => Err(not_deleted(&name, shard, error)),
             }
         };
-        self.kafka.groups.router().on_shard(context, shard, request, local).await
+        self.groups.router().on_shard(context, shard, request, local).await
     }
 
     /// Lists a page of the groups that one shard's leader coordinates.
-    pub(crate) async fn kafka_groups_of_shard(
+    pub(crate) async fn groups_of_shard(
         &self,
         context: &RequestContext,
         request: ShardKafkaGroupsRequest,
     ) -> Result<ListKafkaGroupsResponse, Error> {
         let shard = ShardId::new(request.shard_id);
         let local = |request: ShardKafkaGroupsRequest| async move {
-            match self.kafka.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))? {
+            match self.groups.unless_idle(shard).await.map_err(|_| errors::no_leader(shard))? {
                 Some(term) => self.list_here(context, &term, request).await,
                 None => Ok(ListKafkaGroupsResponse::default()),
             }
         };
-        self.kafka.groups.router().on_shard(context, shard, request, local).await
+        self.groups.router().on_shard(context, shard, request, local).await
     }
 
-    async fn merge_kafka_groups(
+    pub(crate) async fn merge_groups(
         &self,
         context: &RequestContext,
         list: ListKafkaGroupsRequest,
@@ -140,7 +97,7 @@ impl Service {
         for shard_id in (1..=self.handles.shard_count).filter(|_| self.may_have_kafka_groups()) {
             let namespace = context.namespace.to_string();
             let request = ShardKafkaGroupsRequest { shard_id, namespace, list: Some(list.clone()) };
-            asking.push(self.kafka_groups_of_shard(context, request));
+            asking.push(self.groups_of_shard(context, request));
         }
         Ok(merged(try_join_all(asking).await?, page_size(&list)))
     }
@@ -251,7 +208,7 @@ impl Service {
     /// A forwarded call has its namespace only in the group's qualified name.
     fn with_topics_of_group<T>(&self, group: &str, read: impl FnOnce(Topics<'_>) -> T) -> T {
         let catalog = self.handles.groups.catalog().replica();
-        catalog.with_catalog(|catalog| read(Topics::new(catalog, names::split(group).0, self.kafka.tag)))
+        catalog.with_catalog(|catalog| read(Topics::new(catalog, names::split(group).0, self.tag)))
     }
 
     /// Below that level, other nodes may not know the calls.

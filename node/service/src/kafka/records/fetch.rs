@@ -26,7 +26,7 @@ use super::{
     plan::{Plan, Share},
     writer::RecordWriter,
 };
-use crate::{Charge, RequestContext, Service, errors, guard::Action};
+use crate::{Charge, RequestContext, errors, guard::Action, kafka::KafkaService};
 
 /// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
 const RESPONSE_BYTES_MAX: usize = 8 << 20;
@@ -92,9 +92,9 @@ struct Cursor<'a> {
     failure: Option<PartitionError>,
 }
 
-impl Service {
+impl KafkaService {
     /// Reads from each key's partition, and waits for records until `hurried` resolves at the latest.
-    pub async fn kafka_fetch(
+    pub async fn fetch(
         &self,
         context: &RequestContext,
         (keys, froms): (&[PartitionKey<'_>], &[FetchFrom]),
@@ -102,7 +102,7 @@ impl Service {
         hurried: impl Future<Output = ()> + Send,
     ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
         let (state, access, mut changes) =
-            (&self.kafka.records.fetches, self.guard.access(), self.leader_changes());
+            (&self.records.fetches, self.guard.access(), self.leader_changes());
         let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
         let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
         let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));

@@ -14,7 +14,12 @@ use super::{
     partitions::{PartitionLookup, confirm_partitions, refuse_repeated},
     search::Hit,
 };
-use crate::{RequestContext, Service, errors, guard::Action, kafka::TopicConfig, shards::LocalShards};
+use crate::{
+    RequestContext, errors,
+    guard::Action,
+    kafka::{KafkaService, TopicConfig},
+    shards::LocalShards,
+};
 
 /// How long all searches of one request may take: less than clients wait for an answer.
 const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
@@ -43,10 +48,10 @@ pub struct ListedOffset {
     pub timestamp_ms: Option<i64>,
 }
 
-impl Service {
+impl KafkaService {
     /// Answers a query for each key; `None` where no record matches.
     #[boxed]
-    pub async fn kafka_list_offsets(
+    pub async fn list_offsets(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -66,7 +71,7 @@ impl Service {
     /// Returns the leader epoch and the end of each key's partition. Applied records are never truncated, so that is
     /// where every epoch may be taken to end.
     #[boxed]
-    pub async fn kafka_epoch_ends(
+    pub async fn epoch_ends(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -81,7 +86,7 @@ impl Service {
 
     /// Deletes the records before an offset of each key's partition; all of them for -1. Returns the new starts.
     #[boxed]
-    pub async fn kafka_delete_records(
+    pub async fn delete_records(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -105,7 +110,7 @@ impl Service {
         query: OffsetQuery,
     ) -> Result<Option<ListedOffset>, PartitionError> {
         let led = found?;
-        let (records, bounds) = (&self.kafka.records, led.bounds()?);
+        let (records, bounds) = (&self.records, led.bounds()?);
         let hit = match query {
             OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
             OffsetQuery::End => return Ok(Some(ListedOffset { offset: bounds.end, timestamp_ms: None })),

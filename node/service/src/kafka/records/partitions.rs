@@ -12,10 +12,10 @@ use tokio::time::{self, Instant};
 
 use super::PartitionError;
 use crate::{
-    RequestContext, Service, errors,
+    RequestContext, errors,
     guard::Action,
     kafka::{
-        Placement,
+        KafkaService, Placement,
         topics::{TopicKey, Topics, is_topic_name},
     },
     resolver::QueueRef,
@@ -80,7 +80,7 @@ impl LeaderPartition<'_> {
     }
 }
 
-impl Service {
+impl KafkaService {
     /// Returns the partitions in the order of their keys.
     pub(super) async fn find_partitions(
         &self,

@@ -20,7 +20,11 @@ use super::{
     resumption::SequencedBatch,
 };
 use crate::{
-    RequestContext, Service, errors, guard::Action, kafka::Placement, quota::Quotas, router::LEADER_WAIT_MAX,
+    RequestContext, errors,
+    guard::Action,
+    kafka::{KafkaService, Placement},
+    quota::Quotas,
+    router::LEADER_WAIT_MAX,
     shards::LocalShards,
 };
 
@@ -73,10 +77,10 @@ struct ProduceContext {
     ahead: Option<SequencedBatch>,
 }
 
-impl Service {
+impl KafkaService {
     /// Proposes a batch for each key. Batches that are proposed after this returns are stored after these.
     #[boxed]
-    pub async fn kafka_produce(
+    pub async fn produce(
         &self,
         context: &RequestContext,
         keys: &[PartitionKey<'_>],
@@ -103,7 +107,7 @@ impl Service {
                 Err(error) => Err(error),
             };
             if let Some(refused) = sequenced.filter(|_| in_flight.is_err()) {
-                self.kafka.records.resumptions.note_refusal(key, refused);
+                self.records.resumptions.note_refusal(key, refused);
             }
             proposed.push(in_flight);
         }
@@ -123,7 +127,7 @@ impl Service {
         key: &PartitionKey<'_>,
         batch: Bytes,
     ) -> Result<InFlight, PartitionError> {
-        let (records, group) = (&self.kafka.records, led.server.group());
+        let (records, group) = (&self.records, led.server.group());
         self.quotas.admit_bytes(&led.queue)?;
         let ProduceContext { intake, start, ahead } = match self.prepare_batch(&led, &batch, false)? {
             Some(prepared) => prepared,
@@ -160,7 +164,7 @@ impl Service {
         key: &PartitionKey<'_>,
         batch: SequencedBatch,
     ) -> Result<(), PartitionError> {
-        let (resumptions, queue) = (&self.kafka.records.resumptions, &led.queue);
+        let (resumptions, queue) = (&self.records.resumptions, &led.queue);
         if !resumptions.is_oldest(key, batch, (queue.shard, led.term), queue.id) {
             resumptions.note_refusal(key, batch);
             return Ok(());
@@ -199,7 +203,7 @@ impl Service {
         batch: &[u8],
     ) -> Result<ProduceContext, PartitionError> {
         let deadline = Instant::now() + LEADER_WAIT_MAX;
-        while let Err(error) = self.kafka.records.expansion.ensure_open(&led.queue).await {
+        while let Err(error) = self.records.expansion.ensure_open(&led.queue).await {
             if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {
                 return Err(PartitionError::in_shard(led.placement, error));
             }

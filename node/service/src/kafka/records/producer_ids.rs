@@ -12,7 +12,7 @@ use tokio::{
     time::{self, Instant},
 };
 
-use crate::{Error, RequestContext, Service, errors, failover::Failover, forwarding::Call, guard::Need};
+use crate::{Error, RequestContext, errors, failover::Failover, guard::Need, kafka::KafkaService};
 
 /// How many ids a node takes at once, for one entry of the catalog.
 const BLOCK_IDS: u32 = 1_000;
@@ -23,19 +23,14 @@ const BLOCK_AGE_MAX: Duration = Duration::from_secs(600);
 /// How long a client waits for its id: longer than a failover of the catalog takes.
 const ID_WAIT_MAX: Duration = Duration::from_secs(3);
 
-impl Call for AllocateProducerIdsRequest {
-    const METHOD: &'static str = "Kafka/AllocateProducerIds";
-    type Response = AllocateProducerIdsResponse;
-}
-
 /// The ids that this node has left, and when it got them.
 #[derive(Default)]
 pub(super) struct ProducerIds(Mutex<Option<(Range<u64>, Instant)>>);
 
-impl Service {
+impl KafkaService {
     /// Returns an id that no producer of the cluster has had, nor one of the cluster that it replaces.
     #[boxed]
-    pub async fn kafka_producer_id(&self, context: &RequestContext) -> Result<u64, Error> {
+    pub async fn producer_id(&self, context: &RequestContext) -> Result<u64, Error> {
         self.guard.require(context, "InitProducerId", Need::Namespace).await?;
         let next = time::timeout(ID_WAIT_MAX, Box::pin(self.next_producer_id())).await;
         next.unwrap_or_else(|_| Err(errors::deadline_passed()))
@@ -56,11 +51,11 @@ impl Service {
                 outcome => unreachable!("the catalog answered {outcome:?}"),
             }
         };
-        self.publishing.router().on_catalog(context, request, local).await
+        self.router.on_catalog(context, request, local).await
     }
 
     async fn next_producer_id(&self) -> Result<u64, Error> {
-        let mut block = self.kafka.records.producer_ids.0.lock().await;
+        let mut block = self.records.producer_ids.0.lock().await;
         let (context, mut failover) =
             (RequestContext::internal(), Failover::new(self.handles.stopping.clone()));
         loop {
@@ -70,7 +65,7 @@ impl Service {
             {
                 // Older nodes hand out the bare number, and the ids of all nodes must rise together.
                 let is_tagged = self.handles.groups.catalog().feature_level() >= FeatureLevel::SEVENTH;
-                return Ok(if is_tagged { self.kafka.tag.producer_id(id) } else { id });
+                return Ok(if is_tagged { self.tag.producer_id(id) } else { id });
             }
             // A block whose answer is lost is never used.
             match self.allocate_producer_ids(&context, AllocateProducerIdsRequest { count: BLOCK_IDS }).await

@@ -22,7 +22,7 @@ pub(super) use self::pending_confirms::Run;
 use self::producer::Producer;
 pub use self::{outbox::Finished, pending_confirms::Refusal, publisher::Publisher};
 use super::{PublishService, replies::ReplyAddress};
-use crate::{NodeHandles, RequestContext, Service, catch_up::SharedCatchUp, meter::Meter};
+use crate::{NodeHandles, RequestContext, catch_up::SharedCatchUp, meter::Meter};
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);
@@ -61,22 +61,6 @@ struct Registry {
     producers: BTreeMap<(QueueId, bool), Arc<Producer>>,
     /// How many the last sweep has left.
     swept_count: usize,
-}
-
-impl Service {
-    /// Waits briefly for the messages that this node's publishers have under way to a queue, and returns whether there
-    /// were any. Applications that publish without confirms expect to find a message at once, by any channel.
-    pub async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
-        let flight = limits::is_valid_name(queue).then(|| {
-            let name = names::qualify(&context.namespace, queue);
-            let id = self.publishing.0.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
-            let registry = self.publishing.0.shared.registry.lock().unwrap_or_else(PoisonError::into_inner);
-            registry.producers.get(&(id, true))?.last_flight()
-        });
-        let Some(flight) = flight.flatten() else { return false };
-        let _ = time::timeout(READER_WAIT_MAX, flight.finished()).await;
-        true
-    }
 }
 
 impl SharedProducers {
@@ -125,5 +109,19 @@ impl SharedProducers {
             registry.swept_count = registry.producers.len();
         }
         Arc::clone(registry.producers.entry((queue, is_whole)).or_insert(Producer::new(queue, is_whole)))
+    }
+}
+
+impl PublishService {
+    pub(crate) async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
+        let flight = limits::is_valid_name(queue).then(|| {
+            let name = names::qualify(&context.namespace, queue);
+            let id = self.0.resolver.with_catalog(|catalog| Some(catalog.queue(&name)?.queue))?;
+            let registry = self.0.shared.registry.lock().unwrap_or_else(PoisonError::into_inner);
+            registry.producers.get(&(id, true))?.last_flight()
+        });
+        let Some(flight) = flight.flatten() else { return false };
+        let _ = time::timeout(READER_WAIT_MAX, flight.finished()).await;
+        true
     }
 }

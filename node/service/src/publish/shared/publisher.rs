@@ -14,7 +14,7 @@ use super::{
     outbox::{Finished, Outbox},
     routes::{Keys, Routes},
 };
-use crate::{Error, RequestContext, Service, errors};
+use crate::{Error, RequestContext, errors, guard::Guard, publish::PublishService};
 
 /// Publishes single messages to topics, in order. Each queue stores them in that order, once, also if its leader
 /// changes. Messages are numbered from 1.
@@ -22,7 +22,7 @@ use crate::{Error, RequestContext, Service, errors};
 /// A message takes three steps: [`Self::select_topic`], appending it to [`Self::buffer`], and [`Self::publish`].
 /// Messages gather until [`Self::flush`].
 pub struct Publisher {
-    service: Arc<Service>,
+    publishing: PublishService,
     context: Arc<RequestContext>,
     routes: Routes,
     outbox: Outbox,
@@ -30,21 +30,21 @@ pub struct Publisher {
     targets: Vec<Target>,
 }
 
-impl Service {
-    /// Returns a publisher for a client. Its rights are checked for each topic, and again whenever they change.
-    #[must_use]
-    pub fn publisher(self: &Arc<Self>, context: &Arc<RequestContext>) -> Publisher {
-        Publisher {
-            service: Arc::clone(self),
+impl Publisher {
+    pub(crate) fn new(
+        publishing: &PublishService,
+        guard: &Arc<Guard>,
+        context: &Arc<RequestContext>,
+    ) -> Self {
+        Self {
+            publishing: publishing.clone(),
             context: Arc::clone(context),
-            routes: Routes::new(self, context),
-            outbox: Outbox::new(self.publishing.clone()),
+            routes: Routes::new(publishing, guard, context),
+            outbox: Outbox::new(publishing.clone()),
             targets: Vec::new(),
         }
     }
-}
 
-impl Publisher {
     /// Chooses the topic of the next message; the empty name is the default topic, whose keys name queues. Returns
     /// whether the topic was declared to delay messages.
     ///
@@ -75,11 +75,11 @@ impl Publisher {
     ) -> Result<bool, Error> {
         let entry = self.outbox.staging.entry();
         // Here, so that the batch which it will share is not refused for it.
-        let limits = MessageLimits::up_to(self.service.handles.message_bytes_max);
+        let limits = MessageLimits::up_to(self.publishing.0.handles.message_bytes_max);
         batch::check_with(entry, &limits, Allowances::new(None, FeatureLevel::FOURTH))
             .map_err(errors::from_batch)?;
         if self.routes.is_paced() {
-            let pace = self.service.quotas.pace_message(&self.context, entry.len());
+            let pace = self.publishing.0.writer.quotas.pace_message(&self.context, entry.len());
             Box::pin(self.outbox.waiting_for(pace)).await;
         }
         let keys = Keys { key, extra: extra_keys };

@@ -11,9 +11,10 @@ use tokio::sync::watch;
 
 use super::{OUTAGE_MAX, Target};
 use crate::{
-    Error, RequestContext, Service, errors,
+    Error, RequestContext, errors,
     failover::Failover,
-    publish::{UNROUTED, internal_topic, queue_writer, replies::ReplyAddress},
+    guard::Guard,
+    publish::{PublishService, UNROUTED, internal_topic, queue_writer, replies::ReplyAddress},
     quota::Quotas,
 };
 
@@ -39,7 +40,8 @@ pub(super) enum RouteMiss {
 }
 
 pub(super) struct Routes {
-    service: Arc<Service>,
+    publishing: PublishService,
+    guard: Arc<Guard>,
     context: Arc<RequestContext>,
     catalog_changes: watch::Receiver<u64>,
     /// The topics that the client may publish to.
@@ -62,11 +64,16 @@ struct Topic {
 }
 
 impl Routes {
-    pub(super) fn new(service: &Arc<Service>, context: &Arc<RequestContext>) -> Self {
+    pub(super) fn new(
+        publishing: &PublishService,
+        guard: &Arc<Guard>,
+        context: &Arc<RequestContext>,
+    ) -> Self {
         Self {
-            service: Arc::clone(service),
+            publishing: publishing.clone(),
+            guard: Arc::clone(guard),
             context: Arc::clone(context),
-            catalog_changes: service.publishing.0.resolver.catalog_changes(),
+            catalog_changes: publishing.0.resolver.catalog_changes(),
             topics: Vec::new(),
             selected: 0,
             remembered: 0,
@@ -94,7 +101,7 @@ impl Routes {
     pub(super) async fn select(&mut self, name: &str) -> Result<bool, Error> {
         let qualified = names::qualify(&self.context.namespace, name);
         let is_delayed = !name.is_empty() && self.look_up_topic(name, &qualified).await?;
-        self.is_paced = Quotas::limits_rate(&self.context, &self.service.guard.access());
+        self.is_paced = Quotas::limits_rate(&self.context, &self.guard.access());
         if self.topics.len() == TOPICS_MAX {
             self.topics.clear();
         }
@@ -127,7 +134,7 @@ impl Routes {
             None => self.route_by_bindings(entry, keys, targets)?,
         }
         if targets.is_empty() && !self.has_caught_up && !self.quorum_checked {
-            if self.service.is_cut_off() {
+            if self.publishing.0.handles.is_cut_off() {
                 return Ok(Some(RouteMiss::CutOff));
             }
             self.quorum_checked = true;
@@ -151,7 +158,7 @@ impl Routes {
     /// Counts a message of the selected topic that is dropped.
     pub(super) fn count_unrouted(&self) {
         if let Some(topic) = self.topics.get(self.selected) {
-            UNROUTED.add(&topic.name, 1, self.service.handles.clock.monotonic());
+            UNROUTED.add(&topic.name, 1, self.publishing.0.handles.clock.monotonic());
         }
     }
 
@@ -204,7 +211,7 @@ impl Routes {
         keys: Keys<'_>,
         targets: &mut Vec<Target>,
     ) -> Result<(), Error> {
-        let (topic, tables) = (&self.topics[self.selected], &self.service.handles.routing_tables);
+        let (topic, tables) = (&self.topics[self.selected], &self.publishing.0.handles.routing_tables);
         let mut queues: Vec<QueueId> = Vec::new();
         let (exists, is_by_key) = self.with_catalog(|catalog| {
             if keys.extra.is_empty()
@@ -246,7 +253,7 @@ impl Routes {
     /// The guard may need the catalog's leader.
     async fn authorize(&self, topic: &str, key: &[u8]) -> Result<(), Error> {
         let mut failover = None;
-        while let Err(error) = self.service.guard.authorize_route(&self.context, topic, key).await {
+        while let Err(error) = self.guard.authorize_route(&self.context, topic, key).await {
             failover.get_or_insert_with(|| self.failover()).pause_after(error).await?;
         }
         Ok(())
@@ -254,7 +261,7 @@ impl Routes {
 
     async fn catch_up(&mut self) -> Result<(), Error> {
         let mut failover = self.failover();
-        while !self.service.publishing.0.shared.catch_up.catch_up().await {
+        while !self.publishing.0.shared.catch_up.catch_up().await {
             failover.pause_after(errors::no_leader(ShardId::CATALOG)).await?;
         }
         self.has_caught_up = true;
@@ -262,7 +269,7 @@ impl Routes {
     }
 
     fn failover(&self) -> Failover {
-        Failover::lasting(self.service.handles.stopping.clone(), OUTAGE_MAX)
+        Failover::lasting(self.publishing.0.handles.stopping.clone(), OUTAGE_MAX)
     }
 
     fn remember(&mut self, key: Box<[u8]>, targets: Box<[Target]>) {
@@ -276,7 +283,7 @@ impl Routes {
     }
 
     fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        self.service.handles.groups.catalog().replica().with_catalog(read)
+        self.publishing.0.handles.groups.catalog().replica().with_catalog(read)
     }
 }
 

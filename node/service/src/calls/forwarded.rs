@@ -14,10 +14,10 @@ use skein_proto::node::{
 };
 use tokio_util::sync::CancellationToken;
 
-use super::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD};
 use crate::{
     Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service, ServiceSlot,
     errors,
+    forwarding::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD},
 };
 
 impl ForwardHandler for ServiceSlot {
@@ -61,14 +61,14 @@ fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
 
 /// One forwarded call.
 #[derive(Clone, Copy)]
-struct ForwardedCall<'a> {
-    service: &'a Service,
-    context: &'a RequestContext,
+pub(super) struct ForwardedCall<'a> {
+    pub(super) service: &'a Service,
+    pub(super) context: &'a RequestContext,
     replies: &'a CallSender,
 }
 
 /// Boxed for each method, so that a waiting call is not as large as the largest one.
-type CallFuture<'a> = BoxFuture<'a, Result<(), Error>>;
+pub(super) type CallFuture<'a> = BoxFuture<'a, Result<(), Error>>;
 
 impl<'a> ForwardedCall<'a> {
     fn start(self, header: &CallHeader, first: Bytes, rest: CallReceiver) -> Result<CallFuture<'a>, Error> {
@@ -100,7 +100,7 @@ impl<'a> ForwardedCall<'a> {
             node::SendRequest::METHOD if header.dead_letter => {
                 self.unary(service.publishing.send_dead_letters(context, decode(first)?))
             }
-            RedriveRoundRequest::METHOD => self.unary(service.rounds.run(context, decode(first)?)),
+            RedriveRoundRequest::METHOD => self.unary(service.redriver.rounds.run(context, decode(first)?)),
             SendToGroupRequest::METHOD => {
                 let SendToGroupRequest { send, group } = decode(first)?;
                 let send = decode(send)?;
@@ -108,7 +108,9 @@ impl<'a> ForwardedCall<'a> {
             }
             ProposeAccessRequest::METHOD => self.unary(service.access.propose(context, decode(first)?)),
             NodeOverviewRequest::METHOD => self.unary(service.overview.of_node(context, decode(first)?)),
-            ProposeRestoreRequest::METHOD => self.unary(service.propose_restore(context, decode(first)?)),
+            ProposeRestoreRequest::METHOD => {
+                self.unary(service.restorer.propose_restore(context, decode(first)?))
+            }
             RecordEnrollmentRequest::METHOD => {
                 self.unary(service.invitations.record(context, decode(first)?))
             }
@@ -117,18 +119,8 @@ impl<'a> ForwardedCall<'a> {
                 self.unary(service.declarations.change_queues(context, decode(first)?))
             }
             UseQueueRequest::METHOD => self.unary(service.declarations.use_queue(context, decode(first)?)),
-            node::GetKafkaGroupRequest::METHOD => {
-                self.unary(service.view_kafka_group(context, decode(first)?))
-            }
-            node::DeleteKafkaGroupRequest::METHOD => {
-                self.unary(service.remove_kafka_group(context, decode(first)?))
-            }
-            node::ShardKafkaGroupsRequest::METHOD => {
-                self.unary(service.kafka_groups_of_shard(context, decode(first)?))
-            }
-            node::QueueEndsRequest::METHOD => self.unary(service.queue_ends(context, decode(first)?)),
             AllocateProducerIdsRequest::METHOD => {
-                self.unary(service.allocate_producer_ids(context, decode(first)?))
+                self.unary(service.kafka.allocate_producer_ids(context, decode(first)?))
             }
             method => return self.start_unary(method, first),
         })
@@ -141,68 +133,24 @@ impl<'a> ForwardedCall<'a> {
                     $(node::$request::METHOD => {
                         Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
                     })*
-                    _ => Err(errors::unknown_method(method)),
+                    _ => self.start_from_table(method, request),
                 }
             };
         }
         dispatch! {
+            QueueEndsRequest => kafka.queue_ends,
+            ShardKafkaGroupsRequest => kafka.groups_of_shard,
             SendRequest => publishing.send,
-            SettleRequest => consuming.settle,
-            CreateQueueRequest => queues.create,
-            UpdateQueueRequest => queues.update,
-            DeleteQueueRequest => queues.delete,
             ListQueuesRequest => queues.list,
-            GetQueueRequest => queues.get,
-            PurgeQueueRequest => queues.purge,
-            CreateGroupRequest => groups.create,
-            UpdateGroupRequest => groups.update,
-            SeekGroupRequest => groups.seek,
-            DeleteGroupRequest => groups.delete,
-            GetGroupRequest => groups.get,
-            UnparkRequest => groups.unpark,
-            CreateTopicRequest => topics.create,
-            UpdateTopicRequest => topics.update,
-            DeleteTopicRequest => topics.delete,
-            BindRequest => topics.bind,
-            UnbindRequest => topics.unbind,
             DeclareTopicRequest => topics.declare,
             RemoveTopicRequest => topics.remove,
             DeclareBindingRequest => topics.declare_binding,
             RemoveBindingRequest => topics.remove_binding,
-            SetPolicyRequest => policies.set,
-            DeletePolicyRequest => policies.delete,
-            GetClusterRequest => cluster.get,
-            ListConnectionsRequest => clients.list,
-            TransferLeaderRequest => cluster.transfer_leader,
-            AddNodeRequest => invitations.add,
-            InviteNodeRequest => invitations.invite,
-            RenewInvitationRequest => invitations.renew,
-            EnrollNodeRequest => enrollment.enroll,
-            JoinNodeRequest => nodes.join,
-            RemoveNodeRequest => nodes.remove,
-            DrainNodeRequest => nodes.drain,
-            SetReplicasRequest => nodes.set_replicas,
-            PrepareBackupRequest => backups.prepare,
-            GetSecurityRequest => security.get,
             ShardUsageRequest => quotas.shard_usage,
-            RaiseFeatureLevelRequest => nodes.raise_feature_level,
-            RequireAuthenticationRequest => access.require_authentication,
-            CreateUserRequest => access.create_user,
-            UpdateUserRequest => access.update_user,
-            DeleteUserRequest => access.delete_user,
-            SetPasswordRequest => access.set_password,
-            SetPermissionRequest => access.set_permission,
-            CreateTokenRequest => access.create_token,
-            RevokeTokenRequest => access.revoke_token,
-            SetJwtSubjectsRequest => access.set_jwt_subjects,
-            CreateNamespaceRequest => access.create_namespace,
-            UpdateNamespaceRequest => access.update_namespace,
-            SetDefaultQueueTypeRequest => access.set_default_queue_type,
-            DeleteNamespaceRequest => access.delete_namespace,
         }
     }
 
-    fn unary<A: Message + 'static>(
+    pub(super) fn unary<A: Message + 'static>(
         self,
         call: impl Future<Output = Result<A, Error>> + Send + 'a,
     ) -> CallFuture<'a> {
@@ -251,7 +199,7 @@ impl<'a> ForwardedCall<'a> {
     }
 }
 
-fn decode<Q: Message + Default>(request: Bytes) -> Result<Q, Error> {
+pub(super) fn decode<Q: Message + Default>(request: Bytes) -> Result<Q, Error> {
     Q::decode(request).map_err(|error| malformed(&error.to_string()))
 }
 

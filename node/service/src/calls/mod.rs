@@ -1,18 +1,23 @@
 //! The calls that listeners make. Each passes the guard, and then goes to the part that serves it.
 
+mod connections;
+mod declarations;
+mod forwarded;
+mod unary;
+
 use futures::{StreamExt as _, stream};
 use skein_node_auth::{Credentials, LoginError};
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     ids::NodeId,
-    names,
     node::{self, publish_request::Request::Batch},
 };
 
+pub use self::connections::OpenConnection;
 use super::{
     Charged, Error, RequestContext, Requests, Responses, Service,
     admin::describe_user,
-    guard::{Localize, Rights, Scrape},
+    guard::{Rights, Scrape},
 };
 
 /// Who carries a stream across a change of leader.
@@ -22,133 +27,6 @@ pub enum FailoverBy {
     Client,
     /// This node resends unconfirmed batches and unanswered settlements, and resumes leases: the client sees a pause.
     Node,
-}
-
-/// Defines unary calls. `localizing` names the field of the response that has qualified names.
-macro_rules! unary_calls {
-    ($($name:ident($request:ident) -> $response:ident = $part:ident.$call:ident $(localizing $field:ident)?;)*) => {
-        impl Service {$(
-            #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
-            ///
-            /// # Errors
-            /// See [`Error`].
-            #[boxed]
-            pub async fn $name(
-                &self,
-                context: &RequestContext,
-                request: node::$request,
-            ) -> Result<node::$response, Error> {
-                let call = stringify!($request).trim_end_matches("Request");
-                let serve = |request| self.$part.$call(context, request);
-                let answer = self.guard.unary(context, call, request, serve).await;
-                $(let answer = answer.map(|mut response| {
-                    response.$field.iter_mut().for_each(Localize::localize);
-                    response
-                });)?
-                answer
-            }
-        )*}
-    };
-}
-
-unary_calls! {
-    send(SendRequest) -> SendResponse = publishing.send_paced;
-    settle(SettleRequest) -> SettleResponse = consuming.settle;
-
-    create_queue(CreateQueueRequest) -> CreateQueueResponse = queues.create localizing queue;
-    update_queue(UpdateQueueRequest) -> UpdateQueueResponse = queues.update localizing queue;
-    delete_queue(DeleteQueueRequest) -> DeleteQueueResponse = queues.delete;
-    get_queue(GetQueueRequest) -> GetQueueResponse = queues.get localizing queue;
-    purge_queue(PurgeQueueRequest) -> PurgeQueueResponse = queues.purge;
-
-    create_group(CreateGroupRequest) -> CreateGroupResponse = groups.create;
-    update_group(UpdateGroupRequest) -> UpdateGroupResponse = groups.update;
-    seek_group(SeekGroupRequest) -> SeekGroupResponse = groups.seek;
-    delete_group(DeleteGroupRequest) -> DeleteGroupResponse = groups.delete;
-    get_group(GetGroupRequest) -> GetGroupResponse = groups.get;
-    unpark(UnparkRequest) -> UnparkResponse = groups.unpark;
-
-    create_topic(CreateTopicRequest) -> CreateTopicResponse = topics.create localizing topic;
-    update_topic(UpdateTopicRequest) -> UpdateTopicResponse = topics.update localizing topic;
-    delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = topics.delete;
-    get_topic(GetTopicRequest) -> GetTopicResponse = topics.get localizing topic;
-    bind(BindRequest) -> BindResponse = topics.bind;
-    unbind(UnbindRequest) -> UnbindResponse = topics.unbind;
-
-    remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
-    discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
-    set_policy(SetPolicyRequest) -> SetPolicyResponse = policies.set;
-    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = policies.delete;
-    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
-
-    get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
-    get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
-    list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
-    transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
-    add_node(AddNodeRequest) -> AddNodeResponse = invitations.add;
-    invite_node(InviteNodeRequest) -> AddNodeResponse = invitations.invite;
-    renew_invitation(RenewInvitationRequest) -> AddNodeResponse = invitations.renew;
-    list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
-    join_node(JoinNodeRequest) -> JoinNodeResponse = nodes.join;
-    remove_node(RemoveNodeRequest) -> RemoveNodeResponse = nodes.remove;
-    drain_node(DrainNodeRequest) -> DrainNodeResponse = nodes.drain;
-    set_replicas(SetReplicasRequest) -> SetReplicasResponse = nodes.set_replicas;
-    raise_feature_level(RaiseFeatureLevelRequest) -> RaiseFeatureLevelResponse = nodes.raise_feature_level;
-    enroll_node(EnrollNodeRequest) -> EnrollNodeResponse = enrollment.enroll;
-
-    get_security(GetSecurityRequest) -> GetSecurityResponse = security.get;
-    require_authentication(RequireAuthenticationRequest) -> RequireAuthenticationResponse
-        = access.require_authentication;
-    create_user(CreateUserRequest) -> CreateUserResponse = access.create_user;
-    update_user(UpdateUserRequest) -> UpdateUserResponse = access.update_user;
-    delete_user(DeleteUserRequest) -> DeleteUserResponse = access.delete_user;
-    get_user(GetUserRequest) -> GetUserResponse = access.get_user;
-    list_users(ListUsersRequest) -> ListUsersResponse = access.list_users;
-    set_password(SetPasswordRequest) -> SetPasswordResponse = access.set_password;
-    set_permission(SetPermissionRequest) -> SetPermissionResponse = access.set_permission;
-    create_token(CreateTokenRequest) -> CreateTokenResponse = access.create_token;
-    revoke_token(RevokeTokenRequest) -> RevokeTokenResponse = access.revoke_token;
-    get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse = access.get_jwt_subjects;
-    set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse = access.set_jwt_subjects;
-    create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse = access.create_namespace;
-    update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse = access.update_namespace;
-    set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse
-        = access.set_default_queue_type;
-    delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse = access.delete_namespace;
-}
-
-/// Defines the listings of a namespace. Each listing's handler omits the items that the caller may not see.
-macro_rules! listings {
-    ($($name:ident($request:ident) -> $response:ident = $part:ident;)*) => {
-        impl Service {$(
-            #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
-            ///
-            /// # Errors
-            /// See [`Error`].
-            #[boxed]
-            pub async fn $name(
-                &self,
-                context: &RequestContext,
-                request: node::$request,
-            ) -> Result<node::$response, Error> {
-                let serve = |request: node::$request| {
-                    let namespace = &*context.namespace;
-                    let after = names::qualify(namespace, &request.after).max(names::before_namespace(namespace));
-                    let prefix = names::qualify(namespace, &request.prefix);
-                    self.$part.list(context, node::$request { prefix, after, ..request })
-                };
-                let call = stringify!($request).trim_end_matches("Request");
-                let mut page = self.guard.unary(context, call, request, serve).await?;
-                page.$part.iter_mut().for_each(Localize::localize);
-                Ok(page)
-            }
-        )*}
-    };
-}
-
-listings! {
-    list_queues(ListQueuesRequest) -> ListQueuesResponse = queues;
-    list_topics(ListTopicsRequest) -> ListTopicsResponse = topics;
 }
 
 impl Service {
@@ -215,7 +93,7 @@ impl Service {
         failover: FailoverBy,
     ) -> Result<Responses<Charged<node::ConsumeResponse>>, Error> {
         let mut call = self.guard.open(context, "Consume", &mut subscribe).await?;
-        if let Err(locked) = self.check_owner(context, &subscribe.queue).await {
+        if let Err(locked) = self.declarations.refuse_locked(context, &subscribe.queue).await {
             return call.responses(Err(locked));
         }
         let requests = call.requests(requests);
@@ -237,7 +115,7 @@ impl Service {
     ) -> Result<Responses<Charged<node::BrowseResponse>>, Error> {
         let call = self.guard.open(context, "Browse", &mut request).await?;
         let opening = async {
-            self.check_owner(context, &request.queue).await?;
+            self.declarations.refuse_locked(context, &request.queue).await?;
             self.consuming.browse(context, request).await
         };
         call.responses(Box::pin(opening).await)
@@ -255,7 +133,7 @@ impl Service {
     ) -> Result<Charged<node::ReceiveResponse>, Error> {
         let call = self.guard.open(context, "Receive", &mut request).await?;
         let receiving = async {
-            self.check_owner(context, &request.queue).await?;
+            self.declarations.refuse_locked(context, &request.queue).await?;
             self.consuming.receive(context, request).await
         };
         call.answer(receiving).await
@@ -342,5 +220,39 @@ impl Service {
             .namespaces
             .retain(|namespace| Rights::of(&context.principal, &access).may_enter(&namespace.name));
         Ok(listed)
+    }
+
+    /// Freezes a shard that was prepared, and streams its pieces.
+    #[boxed]
+    pub async fn read_shard(
+        &self,
+        context: &RequestContext,
+        mut request: node::ReadShardRequest,
+    ) -> Result<Responses<node::ReadShardResponse>, Error> {
+        let call = self.guard.open(context, "ReadShard", &mut request).await?;
+        call.responses(Box::pin(self.backups.read(context, request)).await)
+    }
+
+    /// Serves `Definitions.CheckChanges`.
+    pub async fn check_changes(
+        &self,
+        context: &RequestContext,
+        changes: Requests<Result<node::CheckChangesRequest, Error>>,
+    ) -> Result<node::CheckChangesResponse, Error> {
+        self.dry_runs.run(context, changes).await
+    }
+
+    /// Serves a [`node::RedriveCall`].
+    ///
+    /// # Errors
+    /// See [`Error`]. A message that its target refuses is no error: the result names it.
+    #[boxed]
+    pub async fn redrive(
+        &self,
+        context: &RequestContext,
+        request: node::RedriveCall,
+    ) -> Result<node::RedriveResult, Error> {
+        let serve = |request| context.until_deadline(self.redriver.run(context, request));
+        self.guard.unary(context, "Redrive", request, serve).await
     }
 }

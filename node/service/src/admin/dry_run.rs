@@ -1,6 +1,6 @@
 //! Tells which of a series of changes would be refused, by making them on a copy of the catalog.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use futures::StreamExt as _;
 use prost::Message as _;
@@ -16,12 +16,12 @@ use tokio::{
     time::{self, Instant},
 };
 
-use super::{
-    Error, ErrorKind, RequestContext, Requests, Service,
+use super::{QueueDeclarations, declarations::check_not_reserved};
+use crate::{
+    Error, ErrorKind, NodeHandles, RequestContext, Requests,
     admin::{ScratchCatalog, access::dry_run as access, groups, policies, queues, topics},
-    declarations::check_not_reserved,
     errors,
-    guard::{Need, localize_error},
+    guard::{Guard, Need, localize_error},
     response_size,
 };
 
@@ -38,13 +38,13 @@ const WAIT_PER_CHANGE: Duration = Duration::from_millis(1);
 
 /// Limits the dry runs of a node. Other users cannot take all permits from administrators.
 #[derive(Debug)]
-pub(super) struct RunLimit {
+struct RunLimit {
     all: Semaphore,
     without_admin: Semaphore,
 }
 
 impl RunLimit {
-    pub(super) fn new() -> Self {
+    fn new() -> Self {
         Self { all: Semaphore::new(RUNS_MAX), without_admin: Semaphore::new(RUNS_MAX - 1) }
     }
 
@@ -58,16 +58,37 @@ impl RunLimit {
     }
 }
 
-impl Service {
-    /// Serves `Definitions.CheckChanges`.
+/// Checks changes without making them.
+pub(crate) struct DryRuns {
+    handles: Arc<NodeHandles>,
+    guard: Arc<Guard>,
+    declarations: Arc<QueueDeclarations>,
+    limit: RunLimit,
+}
+
+impl DryRuns {
+    pub(crate) fn new(
+        handles: &Arc<NodeHandles>,
+        guard: &Arc<Guard>,
+        declarations: &Arc<QueueDeclarations>,
+    ) -> Self {
+        Self {
+            handles: Arc::clone(handles),
+            guard: Arc::clone(guard),
+            declarations: Arc::clone(declarations),
+            limit: RunLimit::new(),
+        }
+    }
+
+    /// Passes each change through the guard, and returns those that would be refused.
     #[boxed]
-    pub async fn check_changes(
+    pub(crate) async fn run(
         &self,
         context: &RequestContext,
         mut changes: Requests<Result<CheckChangesRequest, Error>>,
     ) -> Result<CheckChangesResponse, Error> {
         self.guard.require(context, "CheckChanges", Need::Role(Role::None)).await?;
-        let _permits = context.until_deadline(self.dry_runs.acquire(self.guard.is_admin(context))).await?;
+        let _permits = context.until_deadline(self.limit.acquire(self.guard.is_admin(context))).await?;
         let mut scratch = Box::new(ScratchCatalog::copy(&self.handles).await?);
         let queue_id_max = scratch.catalog.next_queue().get() + u64::from(CHANGES_MAX);
         let (mut context, mut deadline) = (context.clone(), Instant::now() + WAIT_MAX);

@@ -1,5 +1,7 @@
 //! The calls of listeners whose clients log in once for a connection, and stay in one namespace.
 
+use std::sync::Arc;
+
 use futures::{
     FutureExt as _,
     future::{self, BoxFuture},
@@ -9,11 +11,13 @@ use skein_node_auth::{
     scram::{Challenge, Mechanism},
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_proto::{ids::ShardId, node::ClientProtocol};
+use skein_proto::{features::FeatureLevel, ids::ShardId, node::ClientProtocol};
 
-use super::{
-    Error, ListedConnection, RequestContext, Service, feature_levels::require_fourth_level,
-    guard::OpenNamespace, shards::LocalShards,
+use crate::{
+    Error, ListedConnection, Publisher, ReplyMailbox, RequestContext, Service,
+    feature_levels::{require_fourth_level, require_level},
+    guard::OpenNamespace,
+    shards::LocalShards,
 };
 
 /// A connection that has been admitted to its namespace.
@@ -98,14 +102,6 @@ impl Service {
         }
     }
 
-    /// Whether this node reaches no quorum of the cluster's nodes.
-    #[must_use]
-    pub fn is_cut_off(&self) -> bool {
-        let voters = self.handles.groups.catalog().voters();
-        let health = self.handles.sightings.current();
-        voters.iter().filter(|voter| health.reachable.contains(voter)).count() <= voters.len() / 2
-    }
-
     /// Whether a shard's leader, or half of the reachable nodes, is below the disk watermark.
     fn is_short_of_disk(&self) -> bool {
         let (mut low, reachable) = {
@@ -120,5 +116,48 @@ impl Service {
         let mut leaders =
             (1..=self.handles.shard_count).filter_map(|shard| shards.leader_of(ShardId::new(shard)));
         2 * low.len() >= reachable || leaders.any(|leader| low.contains(&leader))
+    }
+
+    /// Returns how many partitions a queue has, as far as this node knows; `None` if it has none. For a listener whose
+    /// consumer was refused with `PARTITIONED`.
+    pub fn partition_count(&self, context: &RequestContext, queue: &str) -> Option<u32> {
+        self.consuming.partition_count(context, queue)
+    }
+
+    /// Returns a new address for direct replies to a client, in its namespace.
+    #[must_use]
+    pub fn open_reply_mailbox(&self, context: &RequestContext) -> ReplyMailbox {
+        self.publishing.open_reply_mailbox(context)
+    }
+
+    /// Whether a requester receives the replies to this address, as far as its node can be asked.
+    #[boxed]
+    pub async fn is_reply_address_alive(&self, context: &RequestContext, name: &str) -> bool {
+        self.publishing.is_reply_address_alive(context, name).await
+    }
+
+    /// Waits briefly for the messages that this node's publishers have under way to a queue, and returns whether there
+    /// were any. Applications that publish without confirms expect to find a message at once, by any channel.
+    pub async fn wait_for_publishes(&self, context: &RequestContext, queue: &str) -> bool {
+        self.publishing.wait_for_publishes(context, queue).await
+    }
+
+    /// Returns a publisher for a client. Its rights are checked for each topic, and again whenever they change.
+    #[must_use]
+    pub fn publisher(self: &Arc<Self>, context: &Arc<RequestContext>) -> Publisher {
+        Publisher::new(&self.publishing, &self.guard, context)
+    }
+
+    /// Whether this node reaches no quorum of the cluster's nodes.
+    #[must_use]
+    pub fn is_cut_off(&self) -> bool {
+        self.handles.is_cut_off()
+    }
+
+    /// Admits a Kafka connection to the namespace of its context.
+    #[boxed]
+    pub async fn open_kafka_connection(&self, context: &RequestContext) -> Result<OpenConnection, Error> {
+        require_level(&self.handles, FeatureLevel::FIFTH, "Kafka's protocol").await?;
+        self.open_connection(context).await
     }
 }

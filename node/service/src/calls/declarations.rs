@@ -1,14 +1,16 @@
 //! The calls of `Declarations` that need more than a rule of the guard: reserved names, and exclusive queues.
 
+use std::time::Duration;
+
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
-use skein_node_core::broker::Catalog;
+use skein_node_core::broker::QueueType;
 use skein_node_env::tasks::boxed;
 use skein_proto::{
     names::{self, RESERVED_PREFIX},
-    node::{self, Reason},
+    node,
 };
 
-use super::{Error, ErrorKind, RequestContext, Service, guard::Localize as _, resolver::Resolver};
+use crate::{Error, RequestContext, Service, errors, guard::Localize as _};
 
 impl Service {
     /// Serves a [`node::DeclareQueueRequest`].
@@ -29,7 +31,7 @@ impl Service {
         }
         let serve = async |request: node::DeclareQueueRequest| {
             if request.declaration.is_some() && !is_named_here {
-                self.refuse_reserved(&request.name).await?;
+                self.declarations.refuse_reserved(&request.name).await?;
             }
             Box::pin(self.declarations.declare(context, request)).await
         };
@@ -132,51 +134,39 @@ impl Service {
         Ok(page)
     }
 
-    /// Refuses a queue, given by its qualified name, that is exclusive to another connection.
-    pub(super) async fn check_owner(&self, context: &RequestContext, queue: &str) -> Result<(), Error> {
-        let is_known = self
-            .with_catalog(|catalog| catalog.queue(queue).is_some() || catalog.partitions(queue).is_some());
-        if is_known && self.declarations.check_owner(context, queue).is_ok() {
-            return Ok(());
-        }
-        // It may have been declared, or deleted, through another node a moment ago.
-        Box::pin(Resolver::new(&self.handles).catch_up_catalog()).await;
-        self.declarations.check_owner(context, queue)
-    }
-
     async fn check_destination(
         &self,
         context: &RequestContext,
         binding: Option<&node::DeclaredBinding>,
     ) -> Result<(), Error> {
         match binding.filter(|binding| !binding.to_topic) {
-            Some(binding) => self.check_owner(context, &binding.destination).await,
+            Some(binding) => self.declarations.refuse_locked(context, &binding.destination).await,
             None => Ok(()),
         }
     }
 
-    /// Refuses a reserved name only by a catalog that has caught up.
-    async fn refuse_reserved(&self, qualified: &str) -> Result<(), Error> {
-        let check = |catalog: &Catalog| check_not_reserved(catalog, qualified);
-        if !names::local(qualified).starts_with(RESERVED_PREFIX) || self.with_catalog(check).is_ok() {
-            return Ok(());
-        }
-        Box::pin(Resolver::new(&self.handles).catch_up_catalog()).await;
-        self.with_catalog(check)
+    /// Whether the default queue type of the caller's namespace is `quorum`.
+    pub fn defaults_to_quorum(&self, context: &RequestContext) -> bool {
+        self.guard.access().default_queue_type(&context.namespace) == QueueType::Quorum
     }
 
-    fn with_catalog<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
-        self.handles.groups.catalog().replica().with_catalog(read)
+    /// Returns how long a consumer may hold a message of a queue, if an argument or a policy says so.
+    #[must_use]
+    pub fn consumer_timeout(&self, context: &RequestContext, queue: &str) -> Option<Duration> {
+        self.declarations.consumer_timeout(&names::qualify(&context.namespace, queue))
     }
-}
 
-/// Refuses to create a queue with a reserved name. One that exists may be declared again.
-pub(super) fn check_not_reserved(catalog: &Catalog, qualified: &str) -> Result<(), Error> {
-    let name = names::local(qualified);
-    if name.starts_with(RESERVED_PREFIX) && catalog.queue(qualified).is_none() {
-        return Err(reserved(format!("queue name '{name}' contains reserved prefix '{RESERVED_PREFIX}*'")));
+    /// Whether a queue was declared with the type `quorum`.
+    #[must_use]
+    pub fn is_quorum_queue(&self, context: &RequestContext, queue: &str) -> bool {
+        self.declarations.type_of(&names::qualify(&context.namespace, queue)) == Some(QueueType::Quorum)
     }
-    Ok(())
+
+    /// Returns the policy that applies to the declared queue of this qualified name.
+    #[must_use]
+    pub fn policy_of(&self, queue: &str) -> Option<node::Policy> {
+        self.declarations.policy_of(queue)
+    }
 }
 
 fn check_ends(binding: Option<&node::DeclaredBinding>) -> Result<(), Error> {
@@ -187,11 +177,7 @@ fn check_ends(binding: Option<&node::DeclaredBinding>) -> Result<(), Error> {
 
 fn refuse_default(topic: &str) -> Result<(), Error> {
     if topic.is_empty() {
-        return Err(reserved("operation not permitted on the default exchange".to_owned()));
+        return Err(errors::reserved("operation not permitted on the default exchange".to_owned()));
     }
     Ok(())
-}
-
-fn reserved(message: String) -> Error {
-    Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
 }

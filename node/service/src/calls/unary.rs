@@ -1,0 +1,166 @@
+//! The table of unary calls: each passes the guard, and then goes to the part that serves it.
+
+use bytes::Bytes;
+use skein_node_env::tasks::boxed;
+use skein_proto::{names, node};
+
+use super::forwarded::{CallFuture, ForwardedCall, decode};
+use crate::{Error, RequestContext, Service, errors, forwarding::Call as _, guard::Localize};
+
+/// Defines unary calls. `localizing` names the field of the response that has qualified names.
+macro_rules! unary_calls {
+    ($($name:ident($request:ident) -> $response:ident = $part:ident.$call:ident $(localizing $field:ident)?;)*) => {
+        impl Service {$(
+            #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
+            ///
+            /// # Errors
+            /// See [`Error`].
+            #[boxed]
+            pub async fn $name(
+                &self,
+                context: &RequestContext,
+                request: node::$request,
+            ) -> Result<node::$response, Error> {
+                let call = stringify!($request).trim_end_matches("Request");
+                let serve = |request| self.$part.$call(context, request);
+                let answer = self.guard.unary(context, call, request, serve).await;
+                $(let answer = answer.map(|mut response| {
+                    response.$field.iter_mut().for_each(Localize::localize);
+                    response
+                });)?
+                answer
+            }
+        )*}
+    };
+}
+
+/// Like `unary_calls`, for calls that are served in the same way when another node forwards them.
+macro_rules! forwarded_calls {
+    ($($name:ident($request:ident) -> $response:ident = $part:ident.$call:ident $(localizing $field:ident)?;)*) => {
+        unary_calls! { $($name($request) -> $response = $part.$call $(localizing $field)?;)* }
+
+        impl<'a> ForwardedCall<'a> {
+            pub(super) fn start_from_table(self, method: &str, request: Bytes) -> Result<CallFuture<'a>, Error> {
+                match method {
+                    $(node::$request::METHOD => {
+                        Ok(self.unary(self.service.$part.$call(self.context, decode(request)?)))
+                    })*
+                    _ => Err(errors::unknown_method(method)),
+                }
+            }
+        }
+    };
+}
+
+unary_calls! {
+    send(SendRequest) -> SendResponse = publishing.send_paced;
+    get_topic(GetTopicRequest) -> GetTopicResponse = topics.get localizing topic;
+    remove_queue(RemoveQueueRequest) -> RemoveQueueResponse = declarations.remove;
+    discard_ready(DiscardReadyRequest) -> DiscardReadyResponse = declarations.discard_ready;
+    list_policies(ListPoliciesRequest) -> ListPoliciesResponse = policies.list;
+    get_overview(GetOverviewRequest) -> GetOverviewResponse = overview.get;
+    list_invitations(ListInvitationsRequest) -> ListInvitationsResponse = invitations.list;
+    get_user(GetUserRequest) -> GetUserResponse = access.get_user;
+    list_users(ListUsersRequest) -> ListUsersResponse = access.list_users;
+    get_jwt_subjects(GetJwtSubjectsRequest) -> GetJwtSubjectsResponse = access.get_jwt_subjects;
+    begin_restore(BeginRestoreRequest) -> BeginRestoreResponse = restorer.begin;
+    restore_piece(RestorePieceRequest) -> RestorePieceResponse = restorer.store_piece;
+    finish_restore(FinishRestoreRequest) -> FinishRestoreResponse = restorer.finish;
+    abort_restore(AbortRestoreRequest) -> AbortRestoreResponse = restorer.abort;
+    list_kafka_groups(ListKafkaGroupsRequest) -> ListKafkaGroupsResponse = kafka.list_groups;
+}
+
+forwarded_calls! {
+    settle(SettleRequest) -> SettleResponse = consuming.settle;
+
+    create_queue(CreateQueueRequest) -> CreateQueueResponse = queues.create localizing queue;
+    update_queue(UpdateQueueRequest) -> UpdateQueueResponse = queues.update localizing queue;
+    delete_queue(DeleteQueueRequest) -> DeleteQueueResponse = queues.delete;
+    get_queue(GetQueueRequest) -> GetQueueResponse = queues.get localizing queue;
+    purge_queue(PurgeQueueRequest) -> PurgeQueueResponse = queues.purge;
+
+    create_group(CreateGroupRequest) -> CreateGroupResponse = groups.create;
+    update_group(UpdateGroupRequest) -> UpdateGroupResponse = groups.update;
+    seek_group(SeekGroupRequest) -> SeekGroupResponse = groups.seek;
+    delete_group(DeleteGroupRequest) -> DeleteGroupResponse = groups.delete;
+    get_group(GetGroupRequest) -> GetGroupResponse = groups.get;
+    unpark(UnparkRequest) -> UnparkResponse = groups.unpark;
+
+    create_topic(CreateTopicRequest) -> CreateTopicResponse = topics.create localizing topic;
+    update_topic(UpdateTopicRequest) -> UpdateTopicResponse = topics.update localizing topic;
+    delete_topic(DeleteTopicRequest) -> DeleteTopicResponse = topics.delete;
+    bind(BindRequest) -> BindResponse = topics.bind;
+    unbind(UnbindRequest) -> UnbindResponse = topics.unbind;
+
+    set_policy(SetPolicyRequest) -> SetPolicyResponse = policies.set;
+    delete_policy(DeletePolicyRequest) -> DeletePolicyResponse = policies.delete;
+
+    get_cluster(GetClusterRequest) -> GetClusterResponse = cluster.get;
+    list_connections(ListConnectionsRequest) -> ListConnectionsResponse = clients.list;
+    transfer_leader(TransferLeaderRequest) -> TransferLeaderResponse = cluster.transfer_leader;
+    add_node(AddNodeRequest) -> AddNodeResponse = invitations.add;
+    invite_node(InviteNodeRequest) -> AddNodeResponse = invitations.invite;
+    renew_invitation(RenewInvitationRequest) -> AddNodeResponse = invitations.renew;
+    join_node(JoinNodeRequest) -> JoinNodeResponse = nodes.join;
+    remove_node(RemoveNodeRequest) -> RemoveNodeResponse = nodes.remove;
+    drain_node(DrainNodeRequest) -> DrainNodeResponse = nodes.drain;
+    set_replicas(SetReplicasRequest) -> SetReplicasResponse = nodes.set_replicas;
+    raise_feature_level(RaiseFeatureLevelRequest) -> RaiseFeatureLevelResponse = nodes.raise_feature_level;
+    enroll_node(EnrollNodeRequest) -> EnrollNodeResponse = enrollment.enroll;
+
+    get_security(GetSecurityRequest) -> GetSecurityResponse = security.get;
+    require_authentication(RequireAuthenticationRequest) -> RequireAuthenticationResponse
+        = access.require_authentication;
+    create_user(CreateUserRequest) -> CreateUserResponse = access.create_user;
+    update_user(UpdateUserRequest) -> UpdateUserResponse = access.update_user;
+    delete_user(DeleteUserRequest) -> DeleteUserResponse = access.delete_user;
+    set_password(SetPasswordRequest) -> SetPasswordResponse = access.set_password;
+    set_permission(SetPermissionRequest) -> SetPermissionResponse = access.set_permission;
+    create_token(CreateTokenRequest) -> CreateTokenResponse = access.create_token;
+    revoke_token(RevokeTokenRequest) -> RevokeTokenResponse = access.revoke_token;
+    set_jwt_subjects(SetJwtSubjectsRequest) -> SetJwtSubjectsResponse = access.set_jwt_subjects;
+    create_namespace(CreateNamespaceRequest) -> CreateNamespaceResponse = access.create_namespace;
+    update_namespace(UpdateNamespaceRequest) -> UpdateNamespaceResponse = access.update_namespace;
+    set_default_queue_type(SetDefaultQueueTypeRequest) -> SetDefaultQueueTypeResponse
+        = access.set_default_queue_type;
+    delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceResponse = access.delete_namespace;
+
+    prepare_backup(PrepareBackupRequest) -> PrepareBackupResponse = backups.prepare;
+
+    get_kafka_group(GetKafkaGroupRequest) -> GetKafkaGroupResponse = kafka.get_group;
+    delete_kafka_group(DeleteKafkaGroupRequest) -> DeleteKafkaGroupResponse = kafka.delete_group;
+}
+
+/// Defines the listings of a namespace. Each listing's handler omits the items that the caller may not see.
+macro_rules! listings {
+    ($($name:ident($request:ident) -> $response:ident = $part:ident;)*) => {
+        impl Service {$(
+            #[doc = concat!("Serves a [`node::", stringify!($request), "`].")]
+            ///
+            /// # Errors
+            /// See [`Error`].
+            #[boxed]
+            pub async fn $name(
+                &self,
+                context: &RequestContext,
+                request: node::$request,
+            ) -> Result<node::$response, Error> {
+                let serve = |request: node::$request| {
+                    let namespace = &*context.namespace;
+                    let after = names::qualify(namespace, &request.after).max(names::before_namespace(namespace));
+                    let prefix = names::qualify(namespace, &request.prefix);
+                    self.$part.list(context, node::$request { prefix, after, ..request })
+                };
+                let call = stringify!($request).trim_end_matches("Request");
+                let mut page = self.guard.unary(context, call, request, serve).await?;
+                page.$part.iter_mut().for_each(Localize::localize);
+                Ok(page)
+            }
+        )*}
+    };
+}
+
+listings! {
+    list_queues(ListQueuesRequest) -> ListQueuesResponse = queues;
+    list_topics(ListTopicsRequest) -> ListTopicsResponse = topics;
+}
