@@ -9,6 +9,7 @@
 mod admin;
 mod admission;
 mod backup;
+pub mod browse_page;
 mod calls;
 mod catch_up;
 mod consume;
@@ -43,6 +44,7 @@ mod stats;
 mod status;
 mod stopping;
 mod stream;
+pub mod subscription;
 mod wildcards;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};

@@ -9,10 +9,11 @@ use skein_amqp::{
     AMQPClass, Ack, Code, Exception, encode,
     protocol::{access, basic, channel, confirm, tx},
 };
+use skein_node_service::subscription::Settle;
 use tokio::task::consume_budget;
 
 use super::{
-    consumers::{Consumers, Settle},
+    consumers::Consumers,
     context::ChannelContext,
     declarations::{Answer, Declarations, unimplemented_method},
     inbox::{Burst, Inbox, Request},

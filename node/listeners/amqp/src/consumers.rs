@@ -4,12 +4,9 @@
 //! sends a window ahead of the socket; a message gets its tag when it is written. No call waits for the socket.
 
 mod arguments;
-mod backlog;
 mod consumer;
 mod delivery_writer;
-mod mailbox;
 mod streams;
-mod subscription;
 mod tags;
 
 use std::{
@@ -27,7 +24,10 @@ use skein_amqp::{
     protocol::basic::{self, AMQPMethod},
     types::ShortString,
 };
-use skein_node_service::{Error, ErrorKind};
+use skein_node_service::{
+    Error, ErrorKind,
+    subscription::{Settle, Subscription},
+};
 use skein_proto::{
     limits::CREDIT_MESSAGES_MAX,
     names::{DEFAULT_GROUP, DIRECT_REPLY_TO},
@@ -35,13 +35,11 @@ use skein_proto::{
 };
 use tokio::time::Instant;
 
-pub(super) use self::tags::Settle;
 use self::{
     arguments::Arguments,
     consumer::{Consumer, ConsumerSettings, State},
     delivery_writer::DeliveryWriter,
     streams::{Event, Failure, Streams},
-    subscription::Subscription,
     tags::{Tags, UnknownTag},
 };
 use super::{

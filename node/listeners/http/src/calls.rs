@@ -6,7 +6,7 @@ use axum::http::HeaderMap;
 use bytes::Bytes;
 use prost::Message as _;
 use prost_reflect::DynamicMessage;
-use skein_node_service::{Charge, Charged, ErrorKind, RequestContext};
+use skein_node_service::{Charge, Charged, ErrorKind, RequestContext, browse_page};
 use skein_proto::{
     limits::RESPONSE_BYTES_MAX,
     node::{BrowsePageRequest, Reason, ReceiveRequest, RedriveCall, RedriveProgress, RedriveResult},
@@ -14,13 +14,14 @@ use skein_proto::{
 use tokio::time;
 
 use super::{
-    HttpApi, browse,
+    HttpApi,
     budget::Share,
     failure::Failure,
     request::RequestInput,
     routes::{Action, Route},
     to_json,
 };
+use crate::messages;
 
 /// The longest that a call takes, beside the wait of a long poll: time for several elections.
 const CALL_WITHIN: Duration = Duration::from_secs(30);
@@ -63,11 +64,10 @@ impl Call<'_> {
         let (response, charge): (Bytes, _) = match route.action {
             Action::Browse => {
                 share.grow(RESPONSE_BYTES_MAX)?;
-                let page =
-                    Box::pin(browse::page(&service, &context, BrowsePageRequest::decode(request)?)).await?;
+                let page = browse_page::read(&service, &context, BrowsePageRequest::decode(request)?).await?;
                 return api
                     .budget
-                    .convert(page.bytes(), move || Ok(to_json::text(&page.into_json()).into()))
+                    .convert(page.bytes(), move || Ok(to_json::text(&messages::write_page(page)).into()))
                     .await;
             }
             Action::Redrive => {

@@ -5,7 +5,6 @@
 mod arguments;
 mod assets;
 mod body;
-mod browse;
 mod budget;
 mod calls;
 mod connection;

@@ -5,6 +5,7 @@ use std::str::FromStr;
 use prost_reflect::{DynamicMessage, MessageDescriptor};
 use serde_json::{Map, Value as Json};
 use skein_client::{Provenance, gateway};
+use skein_node_service::browse_page::Page;
 use skein_proto::broker::{Death, Message, ReceivedMessage};
 
 use super::{
@@ -146,4 +147,10 @@ fn is_set(value: &Json) -> bool {
         Json::Array(items) => !items.is_empty(),
         Json::Object(fields) => !fields.is_empty(),
     }
+}
+
+pub(super) fn write_page(page: Page) -> Json {
+    let (more, cursor) = (page.has_more(), page.cursor());
+    let messages = page.into_messages().map(|(message, parked_at_ms)| write(message, parked_at_ms));
+    object([("messages", messages.collect()), ("more", more.into()), ("cursor", cursor.into())])
 }

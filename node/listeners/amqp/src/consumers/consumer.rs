@@ -4,14 +4,14 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use skein_amqp::{Framing, Outgoing, types::ShortString};
+use skein_node_service::subscription::{Allowance, Feed, Settle, Source, Subscription};
 use skein_proto::{limits::CREDIT_MESSAGES_MAX, node::Subscribe, partitions};
 use tokio::time::Instant;
 
 use super::{
     super::context::ChannelContext,
     delivery_writer::DeliveryWriter,
-    subscription::{Allowance, Feed, Subscription},
-    tags::{Deadline, Run, Settle, Source, Tags},
+    tags::{Deadline, Run, Tags},
 };
 
 /// A consumer's turn ends after this many bytes.
@@ -80,7 +80,8 @@ impl Consumer {
         }
         let (source, allowance) =
             (Source { consumer: self.id, partition }, self.allowance(channel_allowance));
-        let (subscription, feed) = Subscription::open(context, source, subscribe, allowance);
+        let (subscription, feed) =
+            Subscription::open(&context.service, &context.request, source, subscribe, allowance);
         self.subscriptions.push(subscription);
         feed
     }

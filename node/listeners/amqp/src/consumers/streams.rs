@@ -12,16 +12,17 @@ use futures::{
     StreamExt as _,
     stream::{FuturesUnordered, StreamFuture},
 };
-use skein_node_service::{Charged, Error, ErrorKind};
+use skein_node_service::{
+    Charged, Error, ErrorKind,
+    subscription::{Allowance, Feed, History, Settle, Source, Subscription, offsets_of},
+};
 use skein_proto::node::{ConsumeResponse, Reason};
 use tokio::time::{self, Instant, Sleep};
 
 use super::{
     super::context::ChannelContext,
-    backlog::{History, offsets_of},
     consumer::{Consumer, ConsumerSettings, State},
-    subscription::{Allowance, Feed, Subscription},
-    tags::{Run, Settle, Source, Tags},
+    tags::{Run, Tags},
 };
 
 /// How long the stream that serves `basic.get` stays open without messages, in case there is another.

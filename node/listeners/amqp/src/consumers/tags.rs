@@ -3,29 +3,11 @@
 use std::{collections::BTreeMap, mem, time::Duration};
 
 use skein_node_core::offsets::OffsetRange;
+use skein_node_service::subscription::{Settle, Source};
 use tokio::time::Instant;
 
 /// Deliveries whose deadlines are this close share a run, and the later deadline.
 const DEADLINE_SLACK: Duration = Duration::from_millis(500);
-
-/// Which stream a message came on.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Source {
-    /// Counts the consumers of the channel.
-    pub(super) consumer: u64,
-    /// 0 for a queue without partitions.
-    pub(super) partition: usize,
-}
-
-/// How a client settles delivered messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Settle {
-    Ack,
-    /// They are delivered again at once.
-    Requeue,
-    /// They are dead-lettered, or dropped.
-    Reject,
-}
 
 /// When a consumer timeout ends.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

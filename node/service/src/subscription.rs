@@ -1,4 +1,7 @@
-//! One consume stream of a channel: its credit, its leases, and its settlements.
+//! Manages the credit, leases and settlements of a consume stream, for clients that know only a prefetch and acks.
+
+mod backlog;
+mod mailbox;
 
 use std::{
     mem,
@@ -10,7 +13,6 @@ use std::{
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
-use skein_node_service::{Charged, Error, FailoverBy, Responses};
 use skein_proto::{
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
     node::{
@@ -20,12 +22,9 @@ use skein_proto::{
 };
 use tokio::time::Instant;
 
-use super::{
-    super::context::ChannelContext,
-    backlog::Backlog,
-    mailbox::Mailbox,
-    tags::{Settle, Source},
-};
+pub use self::backlog::{Backlog, History, offsets_of};
+use self::mailbox::Mailbox;
+use crate::{Charged, Error, FailoverBy, RequestContext, Responses, Service};
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
 /// trip at full speed, and is all that a slow reader keeps from others.
@@ -49,15 +48,37 @@ const RENEWED_LEASE_MS_MIN: u32 = 30_000;
 
 /// How many more messages a prefetch lets a client have.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Allowance {
-    pub(super) total: u64,
+pub struct Allowance {
+    /// The prefetch less the unacked messages.
+    pub total: u64,
     /// Those that are left once the backlogs of all streams under that prefetch are sent.
-    pub(super) beyond_backlogs: u64,
+    pub beyond_backlogs: u64,
+}
+
+/// Which stream a message came on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Source {
+    /// The listener's number for the consumer.
+    pub consumer: u64,
+    /// 0 for a queue without partitions.
+    pub partition: usize,
+}
+
+/// How a client settles delivered messages.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Settle {
+    /// They are done.
+    Ack,
+    /// They are delivered again at once.
+    Requeue,
+    /// They are dead-lettered, or dropped.
+    Reject,
 }
 
 /// The responses of one stream.
-pub(super) struct Feed {
-    pub(super) source: Source,
+pub struct Feed {
+    /// The stream that they belong to.
+    pub source: Source,
     responses: Responses<Charged<ConsumeResponse>>,
 }
 
@@ -70,14 +91,15 @@ impl Stream for Feed {
 }
 
 /// A stream to one queue or partition. The service carries it across leader changes.
-pub(super) struct Subscription {
+pub struct Subscription {
     /// `None` once this side has ended.
     requests: Option<Mailbox>,
     /// The responses, while they are not read because of the backlog.
-    pub(super) paused: Option<Feed>,
-    pub(super) backlog: Backlog,
+    pub paused: Option<Feed>,
+    /// The messages that wait for the client.
+    pub backlog: Backlog,
     /// The offsets delivered to the client whose settlement has not been sent yet.
-    held: OffsetSet,
+    delivered: OffsetSet,
     /// How many of those the client has not settled.
     unacked_count: u64,
     unsent: Vec<(OffsetRange, Settle)>,
@@ -90,23 +112,25 @@ pub(super) struct Subscription {
     lease_ms: u32,
     renew_at: Option<Instant>,
     /// Whose offsets these are.
-    pub(super) run: Option<GroupRun>,
+    pub run: Option<GroupRun>,
     /// How many messages have come, also those that the client had already.
-    pub(super) received_count: u64,
+    pub received_count: u64,
     /// How many messages were ready after the last poll.
-    pub(super) ready_count: u64,
+    pub ready_count: u64,
     is_open: bool,
     /// Whether a poll or a cancel has no answer yet.
     is_asking: bool,
     /// Whether the leader has taken back all messages not sent to the client. Later deliveries are void.
-    pub(super) has_left: bool,
-    pub(super) has_ended: bool,
+    pub has_left: bool,
+    /// Whether the responses have ended.
+    pub has_ended: bool,
 }
 
 impl Subscription {
     /// Begins to subscribe, for at most `allowance` messages. The first response tells whether that has worked.
-    pub(super) fn open(
-        context: &ChannelContext,
+    pub fn open(
+        service: &Arc<Service>,
+        context: &Arc<RequestContext>,
         source: Source,
         mut subscribe: Subscribe,
         allowance: u64,
@@ -114,13 +138,13 @@ impl Subscription {
         let (mailbox, requests) = Mailbox::new();
         let credit = credit_for(allowance.min(WINDOW_BYTES / MESSAGE_BYTES_GUESS));
         subscribe.credit = Some(credit);
-        let (service, request) = (Arc::clone(&context.service), Arc::clone(&context.request));
+        let (service, request) = (Arc::clone(service), Arc::clone(context));
         let opening = async move { service.consume(&request, subscribe, requests, FailoverBy::Node).await };
         let subscription = Self {
             requests: Some(mailbox),
             paused: None,
             backlog: Backlog::default(),
-            held: OffsetSet::new(),
+            delivered: OffsetSet::new(),
             unacked_count: 0,
             unsent: Vec::new(),
             sent_settlements: 0,
@@ -141,32 +165,34 @@ impl Subscription {
         (subscription, Feed { source, responses: stream::once(opening).try_flatten().boxed() })
     }
 
-    pub(super) const fn unacked_count(&self) -> u64 {
+    /// Returns how many messages the client has not settled.
+    pub const fn unacked_count(&self) -> u64 {
         self.unacked_count
     }
 
     /// Whether the stream is open, and all that was sent on it has its answer.
-    pub(super) const fn is_answered(&self) -> bool {
+    pub const fn is_answered(&self) -> bool {
         self.has_ended || (!self.is_asking() && self.answered_settlements >= self.sent_settlements)
     }
 
     /// Whether the stream is being opened, or a poll or a cancel has no answer yet.
-    pub(super) const fn is_asking(&self) -> bool {
+    pub const fn is_asking(&self) -> bool {
         !self.has_ended && (!self.is_open || self.is_asking)
     }
 
     /// Whether all requeues and rejects have their answer.
-    pub(super) const fn has_returned_all(&self) -> bool {
+    pub const fn has_returned_all(&self) -> bool {
         self.has_ended || self.answered_settlements >= self.last_return
     }
 
-    pub(super) const fn is_full(&self) -> bool {
+    /// Whether responses must wait until the client reads more.
+    pub const fn is_full(&self) -> bool {
         self.backlog.bytes() >= BACKLOG_BYTES_MAX
     }
 
     /// Takes in a response, and returns when leases are to be renewed. A settlement that fails needs no answer to the
     /// client: the message is delivered again.
-    pub(super) fn on_response(&mut self, response: Charged<ConsumeResponse>) -> Option<Instant> {
+    pub fn on_response(&mut self, response: Charged<ConsumeResponse>) -> Option<Instant> {
         let Charged { response, charge } = response;
         let ConsumeResponse { subscribed, deliveries, settled, mut lease_ms, cancelled, polled, .. } =
             response;
@@ -185,9 +211,9 @@ impl Subscription {
             let bytes = self.message_bytes * AVERAGE_WEIGHT + delivery.batch.len() as u64;
             self.message_bytes = bytes / (AVERAGE_WEIGHT + u64::from(delivery.count));
             self.received_count += u64::from(delivery.count);
-            self.backlog.push(delivery, &charge, &self.held);
+            self.backlog.push(delivery, &charge, &self.delivered);
         }
-        if has_new_leases && !self.holds_nothing() {
+        if has_new_leases && !self.has_no_leases() {
             let due = Instant::now() + self.renewal_interval();
             self.renew_at = Some(self.renew_at.map_or(due, |at| at.min(due)));
         }
@@ -195,25 +221,25 @@ impl Subscription {
     }
 
     /// Notes that the client has these messages.
-    pub(super) fn hold(&mut self, offsets: OffsetRange) {
-        self.held.insert(offsets);
+    pub fn hold(&mut self, offsets: OffsetRange) {
+        self.delivered.insert(offsets);
         self.unacked_count += offsets.count;
     }
 
     /// Gives up those of these messages that the client has, because another stream has their leases.
-    pub(super) fn disown(&mut self, offsets: OffsetRange) -> Vec<OffsetRange> {
-        if !self.held.intersects(offsets) {
+    pub fn disown(&mut self, offsets: OffsetRange) -> Vec<OffsetRange> {
+        if !self.delivered.intersects(offsets) {
             return Vec::new();
         }
         self.send_settlements();
-        let lost: Vec<_> = self.held.overlapping(offsets).collect();
-        self.held.remove(offsets);
+        let lost: Vec<_> = self.delivered.overlapping(offsets).collect();
+        self.delivered.remove(offsets);
         self.unacked_count = self.unacked_count.saturating_sub(lost.iter().map(|part| part.count).sum());
         lost
     }
 
     /// Notes a settlement, which is sent with the next.
-    pub(super) fn settle(&mut self, offsets: OffsetRange, how: Settle) {
+    pub fn settle(&mut self, offsets: OffsetRange, how: Settle) {
         self.unacked_count = self.unacked_count.saturating_sub(offsets.count);
         match self.unsent.last_mut() {
             Some((last, last_how)) if *last_how == how && last.end() == offsets.first => {
@@ -224,7 +250,7 @@ impl Subscription {
     }
 
     /// Lets the leader send as many messages as the client may be sent, as far as the window reaches.
-    pub(super) fn grant(&mut self, allowance: Allowance) {
+    pub fn grant(&mut self, allowance: Allowance) {
         let window =
             (WINDOW_BYTES / self.message_bytes.max(1)).clamp(WINDOW_MESSAGES_MIN, WINDOW_MESSAGES_MAX);
         let ahead = self.backlog.count().saturating_add(allowance.beyond_backlogs).min(allowance.total);
@@ -239,8 +265,8 @@ impl Subscription {
 
     /// Sends the client's settlements. A few acks wait for the answer to the last settlement instead, if the consumer
     /// has credit to spare: a client that acks one by one would cost a command each.
-    pub(super) fn flush(&mut self) {
-        let unsent_count = self.held.len().saturating_sub(self.unacked_count);
+    pub fn flush(&mut self) {
+        let unsent_count = self.delivered.len().saturating_sub(self.unacked_count);
         let can_wait = !self.is_answered()
             && self.paused.is_none()
             && unsent_count < u64::from(self.credit / 4)
@@ -250,11 +276,12 @@ impl Subscription {
         }
     }
 
-    pub(super) fn send_settlements(&mut self) {
+    /// Sends the client's settlements at once.
+    pub fn send_settlements(&mut self) {
         for chunk in mem::take(&mut self.unsent).chunks(SETTLE_RANGES_MAX) {
             let mut settle = StreamSettle::default();
             for &(range, how) in chunk {
-                self.held.remove(range);
+                self.delivered.remove(range);
                 let offsets = on_wire(range);
                 let nack = |delay_ms, reject| StreamNack { offsets: Some(offsets), delay_ms, reject };
                 match how {
@@ -267,16 +294,16 @@ impl Subscription {
         }
     }
 
-    /// Renews the leases if that is due, or nearly: the streams of a channel then share a tick. Returns when it is due
+    /// Renews the leases if that is due, or nearly: the streams of a client then share a tick. Returns when it is due
     /// next.
-    pub(super) fn renew(&mut self, now: Instant) -> Option<Instant> {
+    pub fn renew(&mut self, now: Instant) -> Option<Instant> {
         let interval = self.renewal_interval();
         if self.renew_at? > now + interval / 2 {
             return self.renew_at;
         }
         let lease_ms = self.lease_ms.max(RENEWED_LEASE_MS_MIN);
         let extend = |range| StreamExtend { offsets: Some(on_wire(range)), lease_ms };
-        let extends: Vec<_> = self.held.iter().chain(self.backlog.offsets()).map(extend).collect();
+        let extends: Vec<_> = self.delivered.iter().chain(self.backlog.offsets()).map(extend).collect();
         for chunk in extends.chunks(SETTLE_RANGES_MAX) {
             self.send_settlement(StreamSettle { extends: chunk.to_vec(), ..StreamSettle::default() });
         }
@@ -284,38 +311,40 @@ impl Subscription {
         self.renew_at
     }
 
-    pub(super) fn poll(&mut self) {
+    /// Asks the leader for one message.
+    pub fn poll(&mut self) {
         self.is_asking = true;
         self.send(Request::Poll(node::Poll {}));
     }
 
-    pub(super) fn cancel(&mut self) {
+    /// Stops deliveries. Unacked messages keep their leases.
+    pub fn cancel(&mut self) {
         self.send_settlements();
         self.is_asking = true;
         self.send(Request::Cancel(Cancel {}));
     }
 
     /// Gives back the messages not yet sent to the client, as if they had never been delivered. Deliveries stop.
-    pub(super) fn leave(&mut self) {
+    pub fn leave(&mut self) {
         (self.backlog, self.has_left) = (Backlog::default(), true);
-        let seen = self.held.iter().map(on_wire).take(RESUME_RANGES_MAX).collect();
+        let seen = self.delivered.iter().map(on_wire).take(RESUME_RANGES_MAX).collect();
         self.send(Request::Leave(Leave { seen }));
         // Its answer shows that the leave is done too.
         self.send_settlement(StreamSettle::default());
     }
 
     /// Requeues all that the client has not settled, and ends the stream. It must get no more deliveries by itself.
-    pub(super) fn release(&mut self) {
+    pub fn release(&mut self) {
         self.send_settlements();
-        self.unsent.extend(self.held.iter().map(|range| (range, Settle::Requeue)));
+        self.unsent.extend(self.delivered.iter().map(|range| (range, Settle::Requeue)));
         self.send_settlements();
         (self.backlog, self.has_left, self.unacked_count) = (Backlog::default(), true, 0);
         self.send(Request::Leave(Leave::default()));
         self.requests = None;
     }
 
-    fn holds_nothing(&self) -> bool {
-        self.held.is_empty() && self.backlog.count() == 0
+    fn has_no_leases(&self) -> bool {
+        self.delivered.is_empty() && self.backlog.count() == 0
     }
 
     fn renewal_interval(&self) -> Duration {
@@ -337,7 +366,7 @@ impl Subscription {
     }
 }
 
-/// AMQP has no byte limit. The window bounds the bytes not yet sent to the client.
+/// A prefetch has no byte limit. The window bounds the bytes not yet sent to the client.
 fn credit_for(messages: u64) -> Credit {
     Credit { messages: u32::try_from(messages).unwrap_or(u32::MAX).min(CREDIT_MESSAGES_MAX), bytes: u64::MAX }
 }

@@ -5,12 +5,13 @@ use std::collections::VecDeque;
 use bytes::{Buf as _, Bytes};
 use prost::encoding::decode_varint;
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
-use skein_node_service::Charge;
 use skein_proto::{ids::Offset, node::DeliveryBatch};
+
+use crate::Charge;
 
 /// One stream's messages, in the order of their delivery.
 #[derive(Default)]
-pub(super) struct Backlog {
+pub struct Backlog {
     batches: VecDeque<Batch>,
     count: u64,
     bytes: usize,
@@ -25,24 +26,29 @@ struct Batch {
 
 /// A message's delivery history.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct History {
-    pub(super) delivery_count: u32,
-    pub(super) is_redelivered: bool,
+pub struct History {
+    /// The number of earlier attempts.
+    pub delivery_count: u32,
+    /// Whether a consumer may have had it before.
+    pub is_redelivered: bool,
 }
 
 impl History {
-    pub(super) const fn of(delivery: &DeliveryBatch) -> Self {
+    /// Returns the history that the messages of a delivery share.
+    pub const fn of(delivery: &DeliveryBatch) -> Self {
         let delivery_count = delivery.attempt.saturating_sub(1);
         Self { delivery_count, is_redelivered: delivery_count > 0 || delivery.maybe_redelivered }
     }
 }
 
 impl Backlog {
-    pub(super) const fn count(&self) -> u64 {
+    /// Returns the number of messages.
+    pub const fn count(&self) -> u64 {
         self.count
     }
 
-    pub(super) const fn bytes(&self) -> usize {
+    /// Returns the encoded size of the messages.
+    pub const fn bytes(&self) -> usize {
         self.bytes
     }
 
@@ -72,7 +78,7 @@ impl Backlog {
 
     /// Passes messages of the first batch to `write`: up to `count_max`, and no more once they have `bytes_max`.
     /// Returns which ones and their size, and the charge to keep until they are on the wire.
-    pub(super) fn take(
+    pub fn take(
         &mut self,
         count_max: u64,
         bytes_max: usize,
@@ -95,7 +101,8 @@ impl Backlog {
     }
 }
 
-pub(super) fn offsets_of(delivery: &DeliveryBatch) -> OffsetRange {
+/// Returns the offsets of a delivery's messages.
+pub fn offsets_of(delivery: &DeliveryBatch) -> OffsetRange {
     OffsetRange::new(Offset::new(delivery.first_offset), delivery.count.into())
 }
 

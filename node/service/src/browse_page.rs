@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 
 use futures::TryStreamExt as _;
 use prost::Message as _;
-use serde_json::Value as Json;
-use skein_node_service::{Error, ErrorKind, RequestContext, Service};
+use skein_node_env::tasks::boxed;
 use skein_proto::{
     broker::{MessageBatch, ReceivedMessage},
     limits::RESPONSE_BYTES_MAX,
@@ -13,7 +12,7 @@ use skein_proto::{
     partitions,
 };
 
-use super::{failure::Failure, messages, to_json};
+use crate::{Error, ErrorKind, RequestContext, Service};
 
 const MESSAGES_DEFAULT: u32 = 100;
 const MESSAGES_MAX: u32 = 1_000;
@@ -22,7 +21,7 @@ const MESSAGES_MAX: u32 = 1_000;
 const SEPARATOR: &str = "-";
 
 /// The oldest of the messages that were offered.
-pub(super) struct Page {
+pub struct Page {
     messages_max: usize,
     entries: BTreeMap<SortKey, Entry>,
     bytes: usize,
@@ -41,11 +40,13 @@ struct Entry {
     bytes: usize,
 }
 
-pub(super) async fn page(
+/// Reads a page with the rights of the caller.
+#[boxed]
+pub async fn read(
     service: &Service,
     context: &RequestContext,
     request: BrowsePageRequest,
-) -> Result<Page, Failure> {
+) -> Result<Page, Error> {
     let messages_max = match request.messages_max {
         0 => MESSAGES_DEFAULT,
         asked => asked.min(MESSAGES_MAX),
@@ -103,17 +104,17 @@ fn parts_of(queue: &Queue) -> Vec<(Option<u32>, String)> {
 }
 
 /// Returns the offset that the next message of a queue without partitions gets.
-fn end_of(queue: &Queue) -> Result<u64, Failure> {
+fn end_of(queue: &Queue) -> Result<u64, Error> {
     queue.counts.as_ref().map(|counts| counts.next_offset).ok_or_else(|| {
         let message = format!("no node that stores {:?} can be reached; try again", queue.name);
-        Failure::new(ErrorKind::Unavailable, Reason::NoLeader, message)
+        Error::new(ErrorKind::Unavailable, Reason::NoLeader, message)
     })
 }
 
-fn needs_partition(queue: &str) -> Failure {
+fn needs_partition(queue: &str) -> Error {
     let message =
         format!("the partitions of {queue:?} have offsets of their own; add one to its name, such as %2F0");
-    Failure::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message)
+    Error::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message)
 }
 
 async fn read_into(
@@ -122,14 +123,14 @@ async fn read_into(
     context: &RequestContext,
     request: BrowseRequest,
     partition: Option<u32>,
-) -> Result<(), Failure> {
+) -> Result<(), Error> {
     let mut responses = service.browse(context, request).await?;
     while let Some(read) = responses.try_next().await? {
         for batch in read.response.batches {
             let published_at_ms = batch.published_at_ms;
             // Decoding a slice copies, so that a message does not keep its whole response in memory.
-            for (offset, message) in
-                (batch.first_offset..).zip(MessageBatch::decode(&batch.batch[..])?.messages)
+            for (offset, message) in (batch.first_offset..)
+                .zip(MessageBatch::decode(&batch.batch[..]).map_err(|error| undecodable(&error))?.messages)
             {
                 let message = Some(message);
                 let message =
@@ -143,7 +144,11 @@ async fn read_into(
     Ok(())
 }
 
-fn parse_cursor(text: &str, count_max: usize) -> Result<Option<Vec<u64>>, Failure> {
+fn undecodable(error: &prost::DecodeError) -> Error {
+    Error::without_reason(ErrorKind::Internal, format!("a stored batch cannot be decoded: {error}"))
+}
+
+fn parse_cursor(text: &str, count_max: usize) -> Result<Option<Vec<u64>>, Error> {
     if text.is_empty() {
         return Ok(None);
     }
@@ -151,9 +156,7 @@ fn parse_cursor(text: &str, count_max: usize) -> Result<Option<Vec<u64>>, Failur
         text.splitn(count_max + 1, SEPARATOR).map(|offset| offset.parse().ok()).collect();
     let message = "the cursor is not one that a page of this queue has returned";
     let offsets = offsets.filter(|offsets| offsets.len() <= count_max);
-    offsets
-        .map(Some)
-        .ok_or_else(|| Failure::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message))
+    offsets.map(Some).ok_or_else(|| Error::new(ErrorKind::InvalidArgument, Reason::InvalidPosition, message))
 }
 
 impl Page {
@@ -161,33 +164,38 @@ impl Page {
         Self { messages_max, entries: BTreeMap::new(), bytes: 0, cut: None, next_offsets: Vec::new() }
     }
 
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
+    /// Whether messages follow the page.
+    pub const fn has_more(&self) -> bool {
+        self.cut.is_some()
     }
 
-    pub(super) fn into_json(self) -> Json {
-        let cursor: Vec<_> = self.next_offsets.iter().map(u64::to_string).collect();
-        let messages =
-            self.entries.into_values().map(|entry| messages::write(entry.message, entry.parked_at_ms));
-        to_json::object([
-            ("messages", messages.collect()),
-            ("more", self.cut.is_some().into()),
-            ("cursor", cursor.join(SEPARATOR).into()),
-        ])
+    /// Returns the cursor of the next page.
+    pub fn cursor(&self) -> String {
+        self.next_offsets.iter().map(u64::to_string).collect::<Vec<_>>().join(SEPARATOR)
+    }
+
+    /// Returns the messages, oldest first, each with the time at which it was parked, or 0.
+    pub fn into_messages(self) -> impl Iterator<Item = (ReceivedMessage, u64)> {
+        self.entries.into_values().map(|entry| (entry.message, entry.parked_at_ms))
+    }
+
+    /// Returns the encoded size of the messages.
+    pub const fn bytes(&self) -> usize {
+        self.bytes
     }
 
     /// Offers the next message of the latest partition. Returns whether later ones of it may still fit.
     fn offer(&mut self, message: ReceivedMessage, parked_at_ms: u64) -> bool {
         let index = self.next_offsets.len() - 1;
-        let place = (message.published_at_ms, index, message.offset);
-        if self.cut.is_some_and(|cut| place > cut) {
+        let key = (message.published_at_ms, index, message.offset);
+        if self.cut.is_some_and(|cut| key > cut) {
             self.next_offsets[index] = message.offset;
             return false;
         }
         self.next_offsets[index] = self.next_offsets[index].max(message.offset + 1);
         let bytes = message.encoded_len();
         self.bytes += bytes;
-        self.entries.insert(place, Entry { message, parked_at_ms, bytes });
+        self.entries.insert(key, Entry { message, parked_at_ms, bytes });
         while (self.entries.len() > self.messages_max
             || (self.bytes > RESPONSE_BYTES_MAX && self.entries.len() > 1))
             && let Some((cut @ (_, partition, offset), entry)) = self.entries.pop_last()
@@ -196,7 +204,7 @@ impl Page {
             self.next_offsets[partition] = offset;
             self.cut = Some(cut);
         }
-        self.cut.is_none_or(|cut| place < cut)
+        self.cut.is_none_or(|cut| key < cut)
     }
 }
 
@@ -223,7 +231,7 @@ mod tests {
                     }
                 }
             }
-            pages.push(page.entries.keys().map(|place| place.0).collect());
+            pages.push(page.entries.keys().map(|key| key.0).collect());
             if page.cut.is_none() {
                 return pages;
             }
