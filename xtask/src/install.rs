@@ -16,7 +16,7 @@ use crate::{
 const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// The crates that are published.
-const CRATES: [&str; 22] = [
+const CRATES: [&str; 25] = [
     "skein-proto",
     "skein-amqp",
     "skein-kafka",
@@ -33,6 +33,9 @@ const CRATES: [&str; 22] = [
     "skein-node-shard",
     "skein-node-config",
     "skein-node-auth",
+    "skein-node-service-base",
+    "skein-node-service-admin",
+    "skein-node-service-kafka",
     "skein-node-service",
     "skein-node-grpc",
     "skein-node-amqp",

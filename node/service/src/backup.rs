@@ -8,6 +8,13 @@ use bytes::Bytes;
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use skein_node_env::tasks;
 use skein_node_raft::{FreezeError, FrozenError, Remedy, Repairs, Section};
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, errors,
+    forwarding::READ_SHARD,
+    router::{Route, Router},
+    shards::LocalShards,
+    stream::Responder,
+};
 use skein_proto::{
     ids::ShardId,
     node::{
@@ -17,14 +24,7 @@ use skein_proto::{
 };
 use tokio::{runtime::Handle, sync::Semaphore, time};
 
-use super::{
-    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, errors,
-    forwarding::READ_SHARD,
-    router::{Route, Router},
-    shards::LocalShards,
-    stopping::unless_stopping,
-    stream::Responder,
-};
+use super::stopping::unless_stopping;
 
 /// How long a client may ask for no piece. Each shard of the cluster adds a second, since they take turns: so a client
 /// that reads 1 MiB a second is always fast enough.

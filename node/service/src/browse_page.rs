@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use futures::TryStreamExt as _;
 use prost::Message as _;
 use skein_node_env::tasks::boxed;
+use skein_node_service_base::{Error, ErrorKind, RequestContext};
 use skein_proto::{
     broker::{MessageBatch, ReceivedMessage},
     limits::RESPONSE_BYTES_MAX,
@@ -12,7 +13,7 @@ use skein_proto::{
     partitions,
 };
 
-use crate::{Error, ErrorKind, RequestContext, Service};
+use crate::Service;
 
 const MESSAGES_DEFAULT: u32 = 100;
 const MESSAGES_MAX: u32 = 1_000;

@@ -7,6 +7,11 @@ use std::{collections::BTreeMap, sync::Arc};
 use bytes::Bytes;
 use futures::{FutureExt as _, TryStreamExt as _, future::BoxFuture, stream};
 use skein_node_core::batch::{self, Fields};
+use skein_node_service_base::{
+    Error, RequestContext,
+    filter::{self, Filter},
+    resolver::Resolver,
+};
 use skein_node_shard::{
     DeadLetterBatch, FilterPredicate, InternalClient, InternalClientError,
     dead_letters::{Fate, RoutedLetters},
@@ -17,11 +22,7 @@ use skein_proto::{
 };
 
 use self::dead_letter_route::RouteFollower;
-use super::{
-    Error, PublishService, RequestContext, Service,
-    filter::{self, Filter},
-    resolver::Resolver,
-};
+use super::{PublishService, Service};
 
 /// The most messages on their way to partitions at once.
 const SENDS_MAX: usize = 32;

@@ -6,46 +6,20 @@
 //!
 //! Requests and responses are the schema's messages as plain data; batches stay encoded.
 
-mod admin;
-mod admission;
 mod backup;
 pub mod browse_page;
 mod calls;
-mod catch_up;
 mod consume;
-mod context;
-mod error;
-mod errors;
-mod failover;
-mod feature_levels;
-mod filter;
-mod forwarding;
-mod guard;
-mod handles;
 mod in_flight;
 mod internal_client;
-pub mod kafka;
 pub mod listener;
 pub mod meter;
-mod partition;
-mod position;
 mod publish;
-mod quota;
 mod redrive;
-pub mod regex;
-mod resolver;
-mod response_size;
 mod restore;
-mod retry;
-mod router;
-mod shards;
 mod slot;
-mod stats;
-mod status;
 mod stopping;
-mod stream;
 pub mod subscription;
-mod wildcards;
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc};
 
@@ -54,34 +28,31 @@ use skein_node_config::AuthConfig;
 pub use skein_node_config::ServiceLimits;
 pub use skein_node_core::broker::Traffic;
 use skein_node_env::{tasks::boxed, telemetry::Metrics};
-
-pub use self::{
-    admin::ListedConnection,
-    admission::{Admission, Charge, Charged, DeliveryBudget, OverBudget, StreamLimit, WriteBacklog},
-    calls::{FailoverBy, OpenConnection},
-    context::{Origin, Principal, RequestContext},
-    error::{Effect, Error, ErrorKind},
-    handles::{Activities, NodeHandles},
-    publish::{Finished, Publisher, Refusal, ReplyMailbox, RoutingTables, UNROUTED},
-    slot::ServiceSlot,
-    stats::{GroupStats, QueueStats, QueueTraffic},
-    stream::{Requests, Responses},
+pub use skein_node_service_admin::ListedConnection;
+use skein_node_service_admin::{
+    AccessAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin, InvitationAdmin,
+    NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
 };
+pub use skein_node_service_base::{
+    Activities, Admission, Charge, Charged, DeliveryBudget, Effect, Error, ErrorKind, GroupStats,
+    NodeHandles, Origin, OverBudget, Principal, QueueStats, QueueTraffic, RequestContext, Requests,
+    Responses, RoutingTables, StreamLimit, WriteBacklog, regex,
+};
+use skein_node_service_base::{guard::Guard, partition::Expansion, quota::Quotas, router::Router};
+pub use skein_node_service_kafka::api as kafka;
+use skein_node_service_kafka::{KafkaService, NativeCalls};
+
 use self::{
-    admin::{
-        AccessAdmin, ClusterAdmin, ConnectionAdmin, DryRuns, EnrollmentAdmin, GroupAdmin, InvitationAdmin,
-        NodeAdmin, OverviewAdmin, PolicyAdmin, QueueAdmin, QueueDeclarations, SecurityAdmin, TopicAdmin,
-    },
     backup::BackupReads,
     consume::ConsumeService,
-    guard::Guard,
-    kafka::{KafkaService, NativeCalls},
-    partition::Expansion,
     publish::PublishService,
-    quota::Quotas,
     redrive::{Redriver, Rounds},
     restore::Restorer,
-    router::Router,
+};
+pub use self::{
+    calls::{FailoverBy, OpenConnection},
+    publish::{Finished, Publisher, Refusal, ReplyMailbox, UNROUTED},
+    slot::ServiceSlot,
 };
 
 /// All calls of one node. Its parts are private, so that no listener gets around the guard.

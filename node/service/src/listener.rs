@@ -4,12 +4,13 @@ use std::time::Duration;
 
 use prometheus_client::metrics::gauge::Gauge;
 use skein_node_env::net::{ConnectionInfo, Socket};
+use skein_node_service_base::{Error, ErrorKind};
 use tokio::{
     sync::watch,
     time::{self, Instant},
 };
 
-use crate::{Error, ErrorKind, ServiceSlot};
+use crate::ServiceSlot;
 
 /// How long a step waits for a node that starts, or for an election, and how often it is tried.
 const PATIENCE: Duration = Duration::from_secs(5);

@@ -11,6 +11,14 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
+use skein_node_service_admin::QueueDeclarations;
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, RequestContext, errors,
+    failover::Failover,
+    guard::{Action, Guard, Rights, localize_error},
+    quota::Quotas,
+    resolver::Resolver,
+};
 use skein_proto::{
     dead_letter::REASONS,
     names,
@@ -20,14 +28,6 @@ use tokio::time::{self, Instant};
 
 use self::cursor::{Cursor, Span};
 pub(super) use self::round::Rounds;
-use super::{
-    Error, ErrorKind, RequestContext, errors,
-    failover::Failover,
-    guard::{Action, Rights, localize_error},
-    quota::Quotas,
-    resolver::Resolver,
-};
-use crate::{NodeHandles, admin::QueueDeclarations, guard::Guard};
 
 /// The most messages that one call moves.
 const MESSAGES_MAX: u32 = 1_000;

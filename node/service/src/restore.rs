@@ -14,6 +14,15 @@ use skein_node_core::broker::{
 use skein_node_env::{tasks, tasks::boxed};
 use skein_node_peer::forward::ProposeRestoreResponse;
 use skein_node_raft::Proposed;
+use skein_node_service_admin::catalog_writer::CatalogWriter;
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, RequestContext, errors,
+    feature_levels::require_level,
+    resolver::{QueueRef, Resolver},
+    retry::across_leaders,
+    router::Router,
+};
+use skein_node_service_kafka::NativeCalls;
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
@@ -26,15 +35,6 @@ use skein_proto::{
 use tokio::time;
 
 use self::proposal::{invalid, out_of_order};
-use super::{
-    Error, ErrorKind, RequestContext,
-    admin::catalog_writer::CatalogWriter,
-    errors,
-    resolver::{QueueRef, Resolver},
-};
-use crate::{
-    NodeHandles, feature_levels::require_level, kafka::NativeCalls, retry::across_leaders, router::Router,
-};
 
 /// The most sections that a restore is told of: more than a cluster has shards.
 const SECTIONS_MAX: usize = 4_096;

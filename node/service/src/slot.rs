@@ -3,8 +3,9 @@
 use std::sync::{Arc, OnceLock};
 
 use skein_node_config::AuthConfig;
+use skein_node_service_base::{Error, NodeHandles, errors};
 
-use super::{Error, NodeHandles, Service, ServiceLimits, errors};
+use super::{Service, ServiceLimits};
 
 /// The service, once the node has started. Until then, calls are told to retry.
 #[derive(Clone, Default)]

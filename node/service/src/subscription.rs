@@ -13,6 +13,7 @@ use std::{
 
 use futures::{Stream, StreamExt as _, TryStreamExt as _, stream};
 use skein_node_core::offsets::{OffsetRange, OffsetSet};
+use skein_node_service_base::{Charged, Error, RequestContext, Responses};
 use skein_proto::{
     limits::{CREDIT_MESSAGES_MAX, RESUME_RANGES_MAX, SETTLE_RANGES_MAX},
     node::{
@@ -24,7 +25,7 @@ use tokio::time::Instant;
 
 pub use self::backlog::{Backlog, History, offsets_of};
 use self::mailbox::Mailbox;
-use crate::{Charged, Error, FailoverBy, RequestContext, Responses, Service};
+use crate::{FailoverBy, Service};
 
 /// The leader may run ahead of the socket by about this many bytes, within the bounds on messages. That covers a round
 /// trip at full speed, and is all that a slow reader keeps from others.

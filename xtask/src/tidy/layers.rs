@@ -38,7 +38,7 @@ const RESTRICTIONS: [Restriction; 9] = [
         path: "tonic",
         allowed_in: &[
             "listeners/grpc/",
-            "service/src/status.rs",
+            "service/base/src/status.rs",
             "peer/",
             "env/src/net/tcp.rs",
             "src/node",

@@ -1,7 +1,7 @@
 //! Translates the targets of `SKEIN_LOG` from the modules of `skein_node` to the crates that define them.
 
 /// Each module below `skein_node`, and its target below `skein_node_`.
-const TARGETS: [(&str, &str); 20] = [
+const TARGETS: [(&str, &str); 23] = [
     ("auth", "auth"),
     ("checkpoint", "storage::checkpoint"),
     ("config", "config"),
@@ -19,6 +19,9 @@ const TARGETS: [(&str, &str); 20] = [
     ("planted", "planted"),
     ("raft", "raft"),
     ("service", "service"),
+    ("service", "service_base"),
+    ("service::admin", "service_admin"),
+    ("service::kafka", "service_kafka"),
     ("shard", "shard"),
     ("telemetry", "env::telemetry"),
     ("tls", "tls"),
@@ -27,8 +30,14 @@ const TARGETS: [(&str, &str); 20] = [
 /// Returns the filter with an added directive for each inner crate that one of its targets covers.
 pub(super) fn with_inner_crates(filter: &str) -> String {
     let mut directives = vec![filter.to_owned()];
-    for directive in filter.split(',').filter_map(|directive| directive.trim().strip_prefix("skein_node::")) {
-        let (given, rest) = directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len()));
+    let mut released: Vec<_> = filter
+        .split(',')
+        .filter_map(|directive| directive.trim().strip_prefix("skein_node::"))
+        .map(|directive| directive.split_at(directive.find(['[', '=']).unwrap_or(directive.len())))
+        .collect();
+    // Of two directives for one crate the later wins, so the more specific one comes last.
+    released.sort_by_key(|(given, _)| given.len());
+    for (given, rest) in released {
         for (module, target) in TARGETS {
             // Targets match by prefix, so `listener` covers `listener::amqp`.
             if let Some(below) = given.strip_prefix(module).or(module.starts_with(given).then_some("")) {
@@ -49,6 +58,11 @@ mod tests {
             ("warn,skein_node=info,skein_node::controller=debug", ""),
             ("skein_node::raft::election=debug,warn", ",skein_node_raft::election=debug"),
             ("skein_node::log[append]=off", ",skein_node_storage::log[append]=off"),
+            ("skein_node::service::guard", ",skein_node_service::guard,skein_node_service_base::guard"),
+            (
+                "skein_node::log=off,skein_node::lo=info",
+                ",skein_node_storage::log=info,skein_node_storage::log=off",
+            ),
             ("skein_node::listener", ",skein_node_amqp,skein_node_grpc,skein_node_http,skein_node_kafka"),
         ] {
             assert_eq!(with_inner_crates(filter), format!("{filter}{added}"));

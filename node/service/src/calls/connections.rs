@@ -11,14 +11,16 @@ use skein_node_auth::{
     scram::{Challenge, Mechanism},
 };
 use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
-use skein_proto::{features::FeatureLevel, ids::ShardId, node::ClientProtocol};
-
-use crate::{
-    Error, ListedConnection, Publisher, ReplyMailbox, RequestContext, Service,
+use skein_node_service_admin::ListedConnection;
+use skein_node_service_base::{
+    Error, RequestContext,
     feature_levels::{require_fourth_level, require_level},
     guard::OpenNamespace,
     shards::LocalShards,
 };
+use skein_proto::{features::FeatureLevel, ids::ShardId, node::ClientProtocol};
+
+use crate::{Publisher, ReplyMailbox, Service};
 
 /// A connection that has been admitted to its namespace.
 pub struct OpenConnection(BoxFuture<'static, Error>);

@@ -5,12 +5,13 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use skein_node_core::broker::QueueType;
 use skein_node_env::tasks::boxed;
+use skein_node_service_base::{Error, RequestContext, errors, guard::Localize as _};
 use skein_proto::{
     names::{self, RESERVED_PREFIX},
     node,
 };
 
-use crate::{Error, RequestContext, Service, errors, guard::Localize as _};
+use crate::Service;
 
 impl Service {
     /// Serves a [`node::DeclareQueueRequest`].

@@ -9,16 +9,16 @@ use skein_node_peer::forward::{
     ForwardHandler, IncomingCall, NodeOverviewRequest, ProposeAccessRequest, ProposeRestoreRequest,
     RecordEnrollmentRequest, RedriveRoundRequest, SendToGroupRequest, UseQueueRequest,
 };
+use skein_node_service_base::{
+    Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, errors,
+    forwarding::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD},
+};
 use skein_proto::node::{
     self, ConsumeRequest, PublishRequest, consume_request::Request::Subscribe, publish_request::Request::Open,
 };
 use tokio_util::sync::CancellationToken;
 
-use crate::{
-    Charged, Error, ErrorKind, Origin, Principal, RequestContext, Requests, Responses, Service, ServiceSlot,
-    errors,
-    forwarding::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD},
-};
+use crate::{Service, ServiceSlot};
 
 impl ForwardHandler for ServiceSlot {
     fn serve(&self, call: IncomingCall) {
@@ -55,8 +55,9 @@ async fn serve(slot: ServiceSlot, IncomingCall { header, mut requests, mut repli
 fn context_of(header: &CallHeader, evict: CancellationToken) -> RequestContext {
     let principal =
         header.principal.as_deref().map_or(Principal::Anonymous, |name| Principal::User(name.into()));
-    let client = RequestContext::client(principal, header.remote_addr).with_timeout(header.timeout);
-    RequestContext { origin: Origin::Peer, evict: Some(evict), ..client }
+    let mut context = RequestContext::client(principal, header.remote_addr).with_timeout(header.timeout);
+    (context.origin, context.evict) = (Origin::Peer, Some(evict));
+    context
 }
 
 /// One forwarded call.

@@ -8,17 +8,18 @@ mod unary;
 use futures::{StreamExt as _, stream};
 use skein_node_auth::{Credentials, LoginError};
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::describe_user;
+use skein_node_service_base::{
+    Charged, Error, RequestContext, Requests, Responses,
+    guard::{Rights, Scrape},
+};
 use skein_proto::{
     ids::NodeId,
     node::{self, publish_request::Request::Batch},
 };
 
 pub use self::connections::OpenConnection;
-use super::{
-    Charged, Error, RequestContext, Requests, Responses, Service,
-    admin::describe_user,
-    guard::{Rights, Scrape},
-};
+use super::Service;
 
 /// Who carries a stream across a change of leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -2,10 +2,11 @@
 
 use bytes::Bytes;
 use skein_node_env::tasks::boxed;
+use skein_node_service_base::{Error, RequestContext, errors, forwarding::Call as _, guard::Localize};
 use skein_proto::{names, node};
 
 use super::forwarded::{CallFuture, ForwardedCall, decode};
-use crate::{Error, RequestContext, Service, errors, forwarding::Call as _, guard::Localize};
+use crate::Service;
 
 /// Defines unary calls. `localizing` names the field of the response that has qualified names.
 macro_rules! unary_calls {

@@ -10,6 +10,14 @@ use skein_node_core::{
 };
 use skein_node_env::tasks;
 use skein_node_raft::Replica;
+use skein_node_service_base::{
+    Charged, Error, ErrorKind, RequestContext, Responses, errors,
+    filter::{self, Filter},
+    position,
+    resolver::QueueRef,
+    response_size::{self, MatchedMessages, Packer, STREAMED_BYTES},
+    stream::Responder,
+};
 use skein_node_shard::BodyError;
 use skein_proto::{
     ids::{GroupId, Offset},
@@ -19,14 +27,6 @@ use skein_proto::{
 use super::{
     budgeted_reader::{self, BudgetedReader},
     subscriptions::Subscriptions,
-};
-use crate::{
-    Charged, Error, ErrorKind, RequestContext, Responses, errors,
-    filter::{self, Filter},
-    position,
-    resolver::QueueRef,
-    response_size::{self, MatchedMessages, Packer, STREAMED_BYTES},
-    stream::Responder,
 };
 
 /// The most blocks that are located at a time, with the shard's state locked.

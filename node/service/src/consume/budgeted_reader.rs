@@ -4,10 +4,9 @@
 //! capacity, and a reader that encounters such a batch reserves capacity for its next response.
 
 use skein_node_core::broker::BlockSlice;
+use skein_node_service_base::{DeliveryBudget, Error, admission::Reservation};
 use skein_node_shard::{BodyError, BodyReader, Piece};
 use skein_proto::ids::QueueId;
-
-use crate::{DeliveryBudget, Error, admission::Reservation};
 
 /// Reads the bodies of one stream.
 pub(super) struct BudgetedReader {

@@ -10,16 +10,16 @@ use skein_node_core::{
 };
 use skein_node_planted::{Bug, is_planted};
 use skein_node_raft::Replica;
-use skein_node_shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind};
-
-use super::budgeted_reader::BudgetedReader;
-use crate::{
+use skein_node_service_base::{
     Error,
     admission::Reservation,
     errors,
     filter::{self, Filter},
     response_size::MatchedMessages,
 };
+use skein_node_shard::{BodyError, DeliveryHandle, OutboxItem, SettleItem, SettleKind};
+
+use super::budgeted_reader::BudgetedReader;
 
 /// The redelivery delay for unreadable messages. It equals the interval at which other replicas are asked again for
 /// data that no replica has. Meanwhile these messages block no others.

@@ -16,6 +16,15 @@ mod wire;
 use std::sync::Arc;
 
 use skein_node_env::tasks::boxed;
+use skein_node_service_admin::GroupAdmin;
+use skein_node_service_base::{
+    Charged, DeliveryBudget, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit,
+    forwarding::{BROWSE, CONSUME},
+    partition::Expansion,
+    resolver::{self, Resolver},
+    router::{Route, Router},
+    shards::LocalShards,
+};
 use skein_proto::{
     limits, names,
     node::{
@@ -24,17 +33,7 @@ use skein_proto::{
     },
 };
 
-pub(super) use self::wire::{DURATION_MS_MAX, check_duration};
 use self::{partitioned::AllPartitions, session::Session, subscriptions::Subscriptions};
-use super::{
-    Charged, DeliveryBudget, Error, GroupAdmin, NodeHandles, Origin, RequestContext, Requests, Responses,
-    StreamLimit,
-    forwarding::{BROWSE, CONSUME},
-    partition::Expansion,
-    resolver::{self, Resolver},
-    router::{Route, Router},
-    shards::LocalShards,
-};
 
 /// The calls of consumers. Cheap to clone.
 #[derive(Clone)]

@@ -3,6 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures::future;
+use skein_node_service_base::{Charged, Error, RequestContext, partition::pause_after, response_size};
 use skein_proto::{
     node::{
         CreateGroupRequest, Reason, ReceiveRequest, ReceiveResponse, SettleRequest, SettleResponse,
@@ -13,7 +14,6 @@ use skein_proto::{
 use tokio::time::Instant;
 
 use super::{ConsumeService, receive::WAIT_MAX, subscriptions::Subscriptions};
-use crate::{Charged, Error, RequestContext, partition::pause_after, response_size};
 
 /// The shortest pause before a call that waits for a message looks again.
 const POLL_PAUSE_MIN: Duration = Duration::from_millis(50);

@@ -8,6 +8,13 @@ use skein_node_core::{
     offsets::OffsetRange,
 };
 use skein_node_env::tasks;
+use skein_node_service_base::{
+    Charged, Error, RequestContext,
+    durations::check_duration,
+    errors,
+    resolver::QueueRef,
+    response_size::{self, MatchedMessages},
+};
 use skein_node_shard::{
     ConsumerOptions, JoinMode, LeaseToken, OutboxItem, SettleItem, SettleKind, Unsettled,
 };
@@ -21,11 +28,6 @@ use skein_proto::{
 use tokio::time::Instant;
 
 use super::{budgeted_reader, filtered_reader::FilteredReader, subscriptions::Subscriptions, wire};
-use crate::{
-    Charged, Error, RequestContext, errors,
-    resolver::QueueRef,
-    response_size::{self, MatchedMessages},
-};
 
 /// The longest that a call waits for a message.
 pub(super) const WAIT_MAX: Duration = Duration::from_secs(60);
@@ -165,7 +167,7 @@ impl Subscriptions {
         let mut settlement = TokenSettlement::new(delivery.term());
         // Extensions come first: a message may be extended and acked by one call.
         for extend in request.extends {
-            let lease_ms = wire::check_duration("lease_ms", extend.lease_ms)?;
+            let lease_ms = check_duration("lease_ms", extend.lease_ms)?;
             settlement.add(extend.lease_token, SettleKind::Extend { lease_ms });
         }
         for token in request.acks {

@@ -8,6 +8,10 @@ use futures::{
     future::{self, BoxFuture, OptionFuture},
 };
 use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_service_base::{
+    Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
+    stream::Responder,
+};
 use skein_proto::node::{
     Cancel, ConsumeRequest, ConsumeResponse, Credit, Leave, Poll, SettleFailure, Subscribe,
     consume_request::Request,
@@ -16,10 +20,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{ConsumeService, ledger::Ledger};
-use crate::{
-    Charged, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-    stream::Responder,
-};
 
 /// The most requests queued for the leader.
 const REQUESTS_MAX: usize = 16;

@@ -8,6 +8,10 @@ use std::sync::Arc;
 use futures::StreamExt as _;
 use skein_node_core::dispatch::{ConsumerId, GroupKey};
 use skein_node_env::tasks;
+use skein_node_service_base::{
+    Charged, Error, RequestContext, Requests, Responses, errors, partition::PartitionCount,
+    resolver::QueueRef, stream::Responder,
+};
 use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode};
 use skein_proto::{
     node::{
@@ -25,10 +29,7 @@ use super::{
     subscriptions::Subscriptions,
     wire::{CREDIT_DEFAULT, check_credit, claim, range_requests, ranges, run_request, settle_items},
 };
-use crate::{
-    Charged, Error, RequestContext, Requests, Responses, errors, in_flight::InFlight,
-    partition::PartitionCount, resolver::QueueRef, stream::Responder,
-};
+use crate::in_flight::InFlight;
 
 /// The most polls and cancels that wait for the sender. Beyond them, the client's requests wait.
 const QUESTIONS_MAX: usize = 16;

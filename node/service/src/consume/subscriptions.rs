@@ -6,16 +6,16 @@ use skein_node_core::{
     broker::{Outcome, Position},
     dispatch::{Credit, GroupKey},
 };
-use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription};
-use skein_proto::{features::FeatureLevel, node::Reason};
-
-use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
-use crate::{
+use skein_node_service_base::{
     DeliveryBudget, Error, ErrorKind, NodeHandles, errors,
     partition::Expansion,
     resolver::{self, QueueRef, Resolver},
     shards::LocalShards,
 };
+use skein_node_shard::{ConsumerOptions, DeliveryHandle, JoinMode, Subscription};
+use skein_proto::{features::FeatureLevel, node::Reason};
+
+use super::{budgeted_reader::BudgetedReader, filtered_reader::FilteredReader};
 
 /// The leader's part of consuming.
 pub(super) struct Subscriptions {

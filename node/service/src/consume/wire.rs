@@ -4,6 +4,7 @@ use skein_node_core::{
     dispatch::{Claim, ConsumerId, Credit, GroupKey, GroupRun},
     offsets::{OffsetRange, OffsetSet},
 };
+use skein_node_service_base::{Error, durations::check_duration, errors, response_size};
 use skein_node_shard::{SettleError, SettleItem, SettleKind, Unsettled};
 use skein_proto::{
     ids::{GroupId, Offset, QueueId},
@@ -14,13 +15,8 @@ use skein_proto::{
     },
 };
 
-use crate::{Error, errors, response_size};
-
 /// The credit of a consumer that names none.
 pub(super) const CREDIT_DEFAULT: Credit = Credit { messages: 1_000, bytes: 8 << 20 };
-
-/// The longest lease and the longest delay of a returned message: a day.
-pub(crate) const DURATION_MS_MAX: u32 = limits::SETTLE_DURATION_MS_MAX;
 
 pub(super) fn settle_items(consumer: ConsumerId, settle: StreamSettle) -> Result<Vec<SettleItem>, Error> {
     let ranges = settle.acks.len() + settle.nacks.len() + settle.extends.len();
@@ -162,14 +158,6 @@ pub(super) fn returned(delay_ms: Option<u32>, reject: bool) -> Result<SettleKind
 
 fn check_delay(delay_ms: Option<u32>) -> Result<Option<u32>, Error> {
     delay_ms.map(|delay_ms| check_duration("delay_ms", delay_ms)).transpose()
-}
-
-pub(crate) fn check_duration(field: &str, duration_ms: u32) -> Result<u32, Error> {
-    if duration_ms > DURATION_MS_MAX {
-        let message = format!("{field} is {duration_ms}; a day, {DURATION_MS_MAX}, is the most");
-        return Err(errors::invalid_setting(message));
-    }
-    Ok(duration_ms)
 }
 
 #[cfg(test)]

@@ -7,6 +7,7 @@ use futures::{StreamExt as _, stream};
 use prost::Message as _;
 use skein_amqp::dead_letter::{delay_by_header, is_cycle};
 use skein_node_core::{batch, broker::Catalog};
+use skein_node_service_base::{Error, NodeHandles, RequestContext, resolver::Resolver};
 use skein_node_shard::{
     DeadLetterBatch, InternalClientError,
     dead_letters::{Fate, RoutedLetters, send_wait_max},
@@ -20,7 +21,7 @@ use skein_proto::{
 };
 
 use super::{as_one, send_to_partitions};
-use crate::{Error, NodeHandles, PublishService, RequestContext, resolver::Resolver};
+use crate::PublishService;
 
 /// The most queues that are sent to at once, and the most bytes on their way unless it is a single message.
 const TARGETS_AT_ONCE: usize = 32;

@@ -8,6 +8,10 @@ use skein_node_core::{
     broker::{BatchRun, Outcome, PublishedBatch},
 };
 use skein_node_raft::{CommandOutcome, ProposeError, Proposed};
+use skein_node_service_base::{
+    Error, ErrorKind, errors,
+    resolver::{QueueRef, Resolver},
+};
 use skein_proto::{
     ids::{ProducerId, QueueId, Sequence},
     limits::{self, ATOMIC_QUEUES_MAX},
@@ -16,10 +20,6 @@ use skein_proto::{
 };
 
 use super::queue_writer::{QueueWriter, Rules, require_keys};
-use crate::{
-    Error, ErrorKind, errors,
-    resolver::{QueueRef, Resolver},
-};
 
 /// Publishes a batch to each of several queues, of which `first` is one. This node leads their shard.
 pub(super) async fn send(

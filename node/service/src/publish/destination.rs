@@ -1,6 +1,10 @@
 //! Resolves the name in a publish to a queue, a partitioned queue, a topic or a reply address.
 
 use skein_node_core::broker::{Catalog, CatalogQueue};
+use skein_node_service_base::{
+    Error, ErrorKind, Origin, RequestContext, errors,
+    resolver::{self, QueueRef, Resolver},
+};
 use skein_proto::{
     features::FeatureLevel,
     node::{PublishOpen, Reason, SendRequest},
@@ -8,10 +12,6 @@ use skein_proto::{
 };
 
 use super::replies::ReplyAddress;
-use crate::{
-    Error, ErrorKind, Origin, RequestContext, errors,
-    resolver::{self, QueueRef, Resolver},
-};
 
 /// A request's constraints on its destination, besides the name.
 #[derive(Debug, Clone, Copy)]

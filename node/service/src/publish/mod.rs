@@ -9,7 +9,6 @@ mod resuming;
 mod session;
 mod shared;
 mod topic;
-mod trace_parents;
 
 use std::sync::Arc;
 
@@ -17,6 +16,15 @@ use bytes::Bytes;
 use prost::Message as _;
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{PublishSharesRequest, SendToGroupRequest};
+use skein_node_service_base::{
+    Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit, WriteBacklog,
+    errors,
+    forwarding::PUBLISH,
+    partition::Expansion,
+    quota::Quotas,
+    resolver::{QueueRef, Resolver},
+    router::{Route, Router},
+};
 use skein_proto::{
     features::FeatureLevel,
     limits, names,
@@ -38,17 +46,7 @@ use self::{
 pub use self::{
     replies::ReplyMailbox,
     shared::{Finished, Publisher, Refusal},
-    topic::{RoutingTables, UNROUTED},
-};
-pub(super) use self::{topic::entry_shard, trace_parents::trace_parents};
-use super::{
-    Admission, Error, NodeHandles, Origin, RequestContext, Requests, Responses, StreamLimit, WriteBacklog,
-    errors,
-    forwarding::PUBLISH,
-    partition::Expansion,
-    quota::Quotas,
-    resolver::{QueueRef, Resolver},
-    router::{Route, Router},
+    topic::UNROUTED,
 };
 
 /// The calls of publishers. Cheap to clone.

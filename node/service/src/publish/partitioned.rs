@@ -2,15 +2,14 @@
 
 use skein_node_core::batch::{self, Fields};
 use skein_node_env::random::Random;
-use skein_proto::{
-    node::{Reason, SendRequest, SendResponse},
-    partitions::{self, KeyHash},
-};
-
-use crate::{
+use skein_node_service_base::{
     Error, ErrorKind, errors,
     partition::{EXPANSIONS_MAX, Expansion, retry_while_count_pending},
     resolver::Resolver,
+};
+use skein_proto::{
+    node::{Reason, SendRequest, SendResponse},
+    partitions::{self, KeyHash},
 };
 
 /// Chooses partitions.

@@ -14,16 +14,7 @@ use skein_node_env::{
     telemetry::{TRACES, TraceId},
 };
 use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
-use skein_node_shard::dead_letters::DEAD_LETTER_BYTES_MAX;
-use skein_proto::{
-    ids::{ProducerId, Sequence},
-    limits,
-    node::{Confirm, Reason, Routed, RoutedBatch, SendRequest, SendResponse},
-};
-use tokio::sync::{OwnedSemaphorePermit, oneshot};
-
-use super::trace_parents;
-use crate::{
+use skein_node_service_base::{
     Admission, Error, ErrorKind, NodeHandles,
     admission::DiskWatermark,
     errors,
@@ -32,7 +23,15 @@ use crate::{
     quota::Quotas,
     resolver::QueueRef,
     shards::LocalShards,
+    trace_parents::trace_parents,
 };
+use skein_node_shard::dead_letters::DEAD_LETTER_BYTES_MAX;
+use skein_proto::{
+    ids::{ProducerId, Sequence},
+    limits,
+    node::{Confirm, Reason, Routed, RoutedBatch, SendRequest, SendResponse},
+};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 
 /// A batch to store.
 pub(crate) struct Submission {
@@ -102,7 +101,8 @@ impl QueueWriter {
         self.shards.group(queue.shard)
     }
 
-    /// Publishes one batch to a queue whose shard this node leads. With a `recipient`, only that consumer group gets it.
+    /// Publishes one batch to a queue whose shard this node leads.
+    /// With a `recipient`, only that consumer group gets it.
     pub(crate) async fn send(
         &self,
         queue: &QueueRef,

@@ -12,17 +12,19 @@ use bytes::Bytes;
 use futures::{StreamExt as _, stream};
 use skein_node_core::batch::{self, Allowances, Checked, MessageLimits};
 use skein_node_env::{tasks, watches::ReadWatch as _};
+use skein_node_service_base::{
+    Error, NodeHandles, RequestContext, Requests, Responses, errors, router::Router,
+    topic_routing::entry_shard,
+};
 use skein_proto::{
     ids::{NodeId, ShardId},
     names::{self, DIRECT_REPLY_TO},
     node::{Confirm, PublishOpened, PublishRequest, PublishResponse, QueueBatch, SendRequest, SendResponse},
 };
 
-use super::{entry_shard, session, shared::Run};
+use super::{session, shared::Run};
 use crate::{
-    Error, NodeHandles, RequestContext, Requests, Responses, errors,
     meter::{Charge, Meter},
-    router::Router,
     stopping::unless_stopping,
 };
 

@@ -8,6 +8,9 @@ use futures::{
     stream::{self, BoxStream},
 };
 use skein_node_env::tasks;
+use skein_node_service_base::{
+    Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
+};
 use skein_proto::{
     limits::PRODUCER_BATCHES_IN_FLIGHT_MAX,
     node::{
@@ -22,7 +25,6 @@ use super::{
     PublishService,
     session::{self, Confirms},
 };
-use crate::{Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover};
 
 /// The client's batches, each with its share of the node's budget.
 type AdmittedBatches = BoxStream<'static, Result<(PublishBatch, OwnedSemaphorePermit), Error>>;

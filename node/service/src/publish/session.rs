@@ -11,6 +11,7 @@ use futures::{FutureExt as _, StreamExt as _, stream};
 use skein_node_core::batch::Allowances;
 use skein_node_env::tasks;
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
+use skein_node_service_base::{Error, NodeHandles, Requests, Responses, errors, resolver::QueueRef};
 use skein_proto::{
     ids::{NodeId, ShardId},
     limits,
@@ -24,11 +25,7 @@ use tokio::sync::{mpsc, oneshot, watch};
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::queue_writer::{QueueWriter, Source, Submission, confirm, routed_by};
-use crate::{
-    Error, NodeHandles, Requests, Responses, errors,
-    in_flight::{self, InFlight, Outcomes},
-    resolver::QueueRef,
-};
+use crate::in_flight::{self, InFlight, Outcomes};
 
 /// The most responses queued for a client that has not read them yet. Further confirms gather in the next response.
 const RESPONSES_MAX: usize = 16;

@@ -15,6 +15,12 @@ use skein_node_core::{
 };
 use skein_node_env::tasks;
 use skein_node_peer::forward::{RedriveRoundRequest, RedriveRoundResponse};
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, RequestContext, errors,
+    resolver::{QueueRef, Resolver},
+    router::Router,
+    shards::LocalShards,
+};
 use skein_node_shard::{BodyError, Suspension};
 use skein_proto::{
     broker::Message,
@@ -29,12 +35,7 @@ use tokio::{
 };
 
 use super::{interrupted, letter, saturated};
-use crate::{
-    Error, ErrorKind, NodeHandles, PublishService, RequestContext, errors,
-    resolver::{QueueRef, Resolver},
-    router::Router,
-    shards::LocalShards,
-};
+use crate::PublishService;
 
 /// This many messages with consecutive offsets share a producer: a queue remembers 10,000 producers. It is also the
 /// most that a round moves. This and the two salts match older clients, whose moves are thus recognised.

@@ -5,10 +5,10 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use skein_node_core::broker::{BackupItem, BackupPiece, RestoreHead};
 use skein_node_raft::Proposed;
+use skein_node_service_base::{Error, RequestContext};
 use skein_proto::ids::{Offset, QueueId, ShardId};
 
 use super::{Restorer, piece};
-use crate::{Error, RequestContext};
 
 impl Restorer {
     /// Call it when all sections are whole. A consumer would skip the new messages below an offset that is too high.

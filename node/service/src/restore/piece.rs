@@ -11,14 +11,13 @@ use skein_node_core::{
     },
 };
 use skein_node_raft::codec;
+use skein_node_service_kafka::coordinator_shard;
 use skein_proto::{
     features::FeatureLevel,
     ids::ShardId,
     limits::{self, LARGE_BATCH_BYTES_MAX},
     names,
 };
-
-use crate::kafka::coordinator_shard;
 
 /// The largest piece: the largest batch plus its metadata.
 const PIECE_BYTES_MAX: usize = LARGE_BATCH_BYTES_MAX + 1_024;

@@ -4,13 +4,13 @@ use skein_node_core::broker::{CatalogOutcome, Outcome, RestoreOutcome};
 use skein_node_env::tasks::boxed;
 use skein_node_peer::forward::{ProposeRestoreRequest, ProposeRestoreResponse};
 use skein_node_raft::{CommandOutcome, Proposed};
-use skein_proto::{ids::ShardId, node::Reason};
-
-use super::Restorer;
-use crate::{
+use skein_node_service_base::{
     Error, ErrorKind, RequestContext, admission::DiskWatermark, errors, retry::across_leaders,
     shards::LocalShards,
 };
+use skein_proto::{ids::ShardId, node::Reason};
+
+use super::Restorer;
 
 impl Restorer {
     /// Proposes a step through any change of leader. Each step may be repeated.

@@ -7,9 +7,8 @@ use std::{
 };
 
 use futures::{StreamExt as _, stream};
+use skein_node_service_base::Requests;
 use skein_proto::node::{ConsumeRequest, consume_request::Request};
-
-use crate::Requests;
 
 /// The sending end. Sending never waits: each settlement ends a delivery, so the limit on unacked messages bounds them,
 /// and a credit replaces the pending one. Dropping it ends the requests.

@@ -4,6 +4,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 use bytes::Bytes;
 use skein_node_core::batch::{self, Fields};
+use skein_node_service_base::Error;
 use skein_proto::{
     limits::{BATCH_MESSAGES_MAX, PRODUCER_BATCHES_IN_FLIGHT_MAX},
     node::PublishBatch,
@@ -11,7 +12,6 @@ use skein_proto::{
 use tokio::sync::OwnedSemaphorePermit;
 
 use super::pending_confirms::{PendingConfirms, Run};
-use crate::Error;
 
 /// So many bytes are sent without waiting for a confirm, as a shard's proposer does it.
 pub(super) const BATCH_BYTES: usize = 256 << 10;
@@ -252,9 +252,9 @@ fn take(runs: &mut VecDeque<Run>, count_max: usize) -> Option<Run> {
 #[cfg(test)]
 mod tests {
     use futures::FutureExt as _;
+    use skein_node_service_base::errors;
 
     use super::*;
-    use crate::errors;
 
     /// Adds one run of messages of these sizes, numbered from 1.
     fn push(backlog: &mut Backlog, sizes: &[usize]) -> Arc<PendingConfirms> {

@@ -15,6 +15,7 @@ use std::{
     time::Duration,
 };
 
+use skein_node_service_base::{NodeHandles, RequestContext, catch_up::SharedCatchUp};
 use skein_proto::{ids::QueueId, limits, names};
 use tokio::time;
 
@@ -22,7 +23,7 @@ pub(super) use self::pending_confirms::Run;
 use self::producer::Producer;
 pub use self::{outbox::Finished, pending_confirms::Refusal, publisher::Publisher};
 use super::{PublishService, replies::ReplyAddress};
-use crate::{NodeHandles, RequestContext, catch_up::SharedCatchUp, meter::Meter};
+use crate::meter::Meter;
 
 /// How long messages wait for a leader before their publisher learns that their outcome is unknown.
 const OUTAGE_MAX: Duration = Duration::from_secs(60);

@@ -9,6 +9,7 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use skein_node_service_base::{Error, ErrorKind};
 use skein_proto::node::Reason;
 
 use super::{
@@ -16,7 +17,7 @@ use super::{
     pending_confirms::{PendingConfirms, Refusal},
     staging::{Chunk, Staging},
 };
-use crate::{Error, ErrorKind, meter::Charge, publish::PublishService};
+use crate::{meter::Charge, publish::PublishService};
 
 /// The most unconfirmed bytes per publisher: enough for 100 MB/s while a slow fsync takes 80 ms.
 const WINDOW_BYTES: usize = 8 << 20;

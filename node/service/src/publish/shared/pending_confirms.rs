@@ -13,9 +13,10 @@ use std::{
 use bytes::Bytes;
 use futures::task::AtomicWaker;
 use skein_node_core::batch;
+use skein_node_service_base::Error;
 use tokio::sync::watch;
 
-use crate::{Error, meter::Charge};
+use crate::meter::Charge;
 
 /// Messages of a publisher that a queue has not stored. If the error is of the kind `Unavailable`, it may have.
 #[derive(Debug, Clone)]

@@ -13,6 +13,10 @@ use futures::{StreamExt as _, TryStreamExt as _, future, stream};
 use skein_node_core::broker::{Outcome, Overflow};
 use skein_node_env::{tasks, watches::ReadWatch as _};
 use skein_node_raft::Leadership;
+use skein_node_service_base::{
+    Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
+    resolver::QueueRef,
+};
 use skein_proto::{
     ids::{NodeId, QueueId},
     names,
@@ -28,10 +32,7 @@ use super::{
     backlog::Backlog,
     pending_confirms::{PendingConfirms, Run},
 };
-use crate::{
-    Admission, Error, ErrorKind, RequestContext, Requests, Responses, errors, failover::Failover,
-    meter::Charge, publish::PublishService, resolver::QueueRef,
-};
+use crate::{meter::Charge, publish::PublishService};
 
 /// A stream ends after a whole period without a message. Opening another one costs a round trip.
 const IDLE_PERIOD: Duration = Duration::from_secs(5);

@@ -7,6 +7,7 @@ use std::{
 
 use bytes::BytesMut;
 use skein_node_core::batch::{self, Allowances, MessageLimits};
+use skein_node_service_base::{Error, RequestContext, errors, guard::Guard};
 use skein_proto::features::FeatureLevel;
 
 use super::{
@@ -14,7 +15,7 @@ use super::{
     outbox::{Finished, Outbox},
     routes::{Keys, Routes},
 };
-use crate::{Error, RequestContext, errors, guard::Guard, publish::PublishService};
+use crate::publish::PublishService;
 
 /// Publishes single messages to topics, in order. Each queue stores them in that order, once, also if its leader
 /// changes. Messages are numbered from 1.

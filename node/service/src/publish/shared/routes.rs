@@ -3,6 +3,9 @@
 use std::{collections::BTreeMap, mem, sync::Arc};
 
 use skein_node_core::{batch, broker::Catalog};
+use skein_node_service_base::{
+    Error, RequestContext, errors, failover::Failover, guard::Guard, quota::Quotas,
+};
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits, names, partitions,
@@ -10,13 +13,7 @@ use skein_proto::{
 use tokio::sync::watch;
 
 use super::{OUTAGE_MAX, Target};
-use crate::{
-    Error, RequestContext, errors,
-    failover::Failover,
-    guard::Guard,
-    publish::{PublishService, UNROUTED, internal_topic, queue_writer, replies::ReplyAddress},
-    quota::Quotas,
-};
+use crate::publish::{PublishService, UNROUTED, internal_topic, queue_writer, replies::ReplyAddress};
 
 /// The most topics that are remembered. Another one costs a check of the client's rights.
 const TOPICS_MAX: usize = 32;

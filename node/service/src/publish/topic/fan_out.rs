@@ -59,6 +59,7 @@ impl FanOut {
 mod tests {
     use prost::Message as _;
     use skein_node_core::broker::{Binding, Topic};
+    use skein_node_service_base::topic_routing::RoutingTable;
     use skein_proto::{
         broker::{Message, MessageBatch},
         ids::TopicId,
@@ -66,7 +67,6 @@ mod tests {
     };
 
     use super::*;
-    use crate::publish::topic::routing::RoutingTable;
 
     #[test]
     fn each_queue_gets_what_its_bindings_want() {

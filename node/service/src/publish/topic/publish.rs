@@ -8,6 +8,13 @@ use sha2::{Digest as _, Sha256};
 use skein_node_core::batch::{self, Checked, Fields, MessageLimits};
 use skein_node_env::tasks;
 use skein_node_peer::forward::PublishSharesRequest;
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
+    partition::EXPANSIONS_MAX,
+    resolver::Resolver,
+    router::{Route, Router},
+    topic_routing::entry_shard,
+};
 use skein_proto::{
     ids::{ProducerId, QueueId, ShardId},
     limits,
@@ -20,7 +27,6 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::{
-    entry_shard,
     fan_out::FanOut,
     queue_sink::QueueSink,
     shard_sinks::{QueueShares, ShardSinks},
@@ -28,15 +34,9 @@ use super::{
     target::{ConfirmFuture, Connector},
     unconfirmed::ConfirmedCount,
 };
-use crate::{
-    Error, ErrorKind, NodeHandles, RequestContext, Requests, Responses, errors,
-    partition::EXPANSIONS_MAX,
-    publish::{
-        queue_writer::{self, QueueWriter},
-        session::{self, Confirms},
-    },
-    resolver::Resolver,
-    router::{Route, Router},
+use crate::publish::{
+    queue_writer::{self, QueueWriter},
+    session::{self, Confirms},
 };
 
 /// Publishes to topics. Any node can do so.

@@ -11,6 +11,7 @@ use std::{
 use bytes::Bytes;
 use futures::{FutureExt as _, future};
 use skein_node_raft::RaftGroups;
+use skein_node_service_base::{Error, partition::retry_while_count_pending, resolver::QueueRef};
 use skein_proto::{
     ids::QueueId,
     node::{Confirm, Routed, RoutedBatch},
@@ -22,7 +23,6 @@ use super::{
     partitioner::{Partitioner, Shares},
     target::{ConfirmFuture, Connector, Target, is_not_found},
 };
-use crate::{Error, partition::retry_while_count_pending, resolver::QueueRef};
 
 /// One queue of a topic.
 pub(super) struct QueueSink {

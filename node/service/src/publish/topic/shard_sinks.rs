@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures::future;
 use skein_node_peer::forward::{PublishSharesRequest, QueueShare};
+use skein_node_service_base::{Error, ErrorKind, NodeHandles, forwarding::PUBLISH_SHARES, router::Route};
 use skein_proto::ids::{QueueId, ShardId};
 
 use super::{
@@ -12,9 +13,7 @@ use super::{
     target::{ConfirmFuture, Connector, Upstream},
     unconfirmed::{ConfirmedCount, UnconfirmedBatches},
 };
-use crate::{
-    Error, ErrorKind, NodeHandles, forwarding::PUBLISH_SHARES, publish::queue_writer, router::Route,
-};
+use crate::publish::queue_writer;
 
 /// The most bytes of shares per request, unless a single share is larger: the target size of a log entry. Fan-out to
 /// many queues multiplies a batch's size.

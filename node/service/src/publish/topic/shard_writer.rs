@@ -6,6 +6,11 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future, stream}
 use skein_node_env::tasks;
 use skein_node_peer::forward::{PublishSharesRequest, QueueShare};
 use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, Requests, Responses, errors,
+    partition::retry_while_count_pending,
+    resolver::{QueueRef, Resolver},
+};
 use skein_proto::{
     ids::{QueueId, ShardId},
     limits,
@@ -15,12 +20,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use super::target::{ConfirmFuture, is_not_found};
-use crate::{
-    Error, ErrorKind, NodeHandles, Requests, Responses, errors,
-    partition::retry_while_count_pending,
-    publish::queue_writer::{self, QueueWriter, Source, Submission},
-    resolver::{QueueRef, Resolver},
-};
+use crate::publish::queue_writer::{self, QueueWriter, Source, Submission};
 
 /// The most queues that a writer remembers as open. Beyond that some were unbound, and it forgets them all.
 const OPEN_QUEUES_MAX: usize = limits::TOPIC_BINDINGS_MAX + 1;

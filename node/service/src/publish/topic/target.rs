@@ -7,6 +7,12 @@ use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _, future::BoxFutu
 use prost::Message;
 use skein_node_env::tasks;
 use skein_node_raft::{ProposeError, RaftGroup};
+use skein_node_service_base::{
+    Admission, Error, RequestContext, Responses, errors,
+    forwarding::{PUBLISH, Remote},
+    resolver::QueueRef,
+    router::{Route, Router},
+};
 use skein_proto::{
     limits,
     node::{
@@ -17,13 +23,7 @@ use skein_proto::{
 use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::{
-    Admission, Error, RequestContext, Responses, errors,
-    forwarding::{PUBLISH, Remote},
-    publish::queue_writer::{self, QueueWriter, Submission},
-    resolver::QueueRef,
-    router::{Route, Router},
-};
+use crate::publish::queue_writer::{self, QueueWriter, Submission};
 
 /// The most batches queued for the stream.
 const REQUESTS_MAX: usize = 16;

@@ -1,0 +1,92 @@
+//! Changes the catalog, which this node leads, and waits for a change to reach the nodes and shards that it concerns.
+
+use std::{sync::Arc, time::Duration};
+
+use futures::future;
+use skein_node_core::broker::{CatalogCommand, CatalogOutcome};
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_raft::{CommandOutcome, Proposed};
+use skein_node_service_base::{Error, NodeHandles, errors, resolver::QueueRef, shards::LocalShards};
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::time;
+
+/// How long a change waits for the other nodes to apply it.
+const PROPAGATION_WAIT_MAX: Duration = Duration::from_secs(2);
+
+/// The pause before a node that did not answer is asked again.
+const RETRY_AFTER: Duration = Duration::from_millis(20);
+
+/// Proposes to the catalog. Cheap to clone.
+#[derive(Clone)]
+pub struct CatalogWriter {
+    handles: Arc<NodeHandles>,
+    shards: LocalShards,
+}
+
+impl CatalogWriter {
+    pub fn new(handles: &Arc<NodeHandles>) -> Self {
+        Self { handles: Arc::clone(handles), shards: LocalShards::new(handles) }
+    }
+
+    #[boxed]
+    pub(crate) async fn propose(&self, command: &CatalogCommand) -> Result<CatalogOutcome, Error> {
+        let outcome = self.handles.groups.catalog().propose(Proposed::catalog(command)).await;
+        match outcome.map_err(errors::from_propose)? {
+            CommandOutcome::Catalog(CatalogOutcome::Restore(_)) => Err(errors::restore_in_progress()),
+            CommandOutcome::Catalog(outcome) => Ok(outcome),
+            CommandOutcome::Shard(outcome) => unreachable!("the catalog answered {outcome:?}"),
+        }
+    }
+
+    /// Waits, with a timeout, until every reachable node has reached this node's applied index of the catalog.
+    #[boxed]
+    pub async fn propagate(&self) {
+        let NodeHandles { node: this, groups, sightings, transport, .. } = &*self.handles;
+        let index = *groups.catalog().replica().applied_index().current();
+        let reachable: Vec<NodeId> = sightings.current().reachable.iter().copied().collect();
+        let others = reachable.into_iter().filter(|node| node != this);
+        let applied = others.map(|node| transport.wait_applied(node, ShardId::CATALOG, index));
+        // A node that does not answer cannot be asked to route messages either, or applies the change once it can.
+        let _ = time::timeout(PROPAGATION_WAIT_MAX, future::join_all(applied)).await;
+    }
+
+    /// Waits until a queue is open with its settings where its shard is. The shard's leader opens it as soon as its own
+    /// catalog tells it to.
+    #[boxed]
+    pub async fn wait_open(&self, queue: &QueueRef) {
+        loop {
+            if let Some(group) = self.shards.replica_of(queue.shard) {
+                return group.replica().wait_open(queue.id, queue.settings_revision).await;
+            }
+            if let Some(leader) = self.shards.leader_of(queue.shard)
+                && self
+                    .handles
+                    .connections
+                    .wait_open(leader, queue.shard, queue.id, queue.settings_revision)
+                    .await
+            {
+                return;
+            }
+            time::sleep(RETRY_AFTER).await;
+        }
+    }
+
+    /// Waits until the leader of a deleted queue's shard has closed it.
+    #[boxed]
+    pub(crate) async fn wait_closed(&self, queue: &QueueRef) {
+        loop {
+            match (self.shards.leader_of(queue.shard), self.handles.groups.get(queue.shard)) {
+                (Some(leader), Some(group)) if leader == self.handles.node => {
+                    return group.replica().wait_closed(queue.id).await;
+                }
+                (Some(leader), _) => {
+                    if self.handles.connections.wait_closed(leader, queue.shard, queue.id).await {
+                        return;
+                    }
+                }
+                (None, _) => {}
+            }
+            time::sleep(RETRY_AFTER).await;
+        }
+    }
+}

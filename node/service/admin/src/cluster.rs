@@ -1,0 +1,233 @@
+//! Describes the cluster as this node sees it, and moves the leadership of shards.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures::{StreamExt as _, stream};
+use skein_node_core::broker::{MemberState, Placement};
+use skein_node_env::{tasks, tasks::boxed, watches::ReadWatch as _};
+use skein_node_raft::{RaftGroup, ReplicaSet};
+use skein_node_service_base::{
+    Error, ErrorKind, NodeHandles, RequestContext, Responses, StreamLimit, admission::DiskWatermark, errors,
+    router::Router, shards::LocalShards,
+};
+use skein_proto::{
+    ids::{NodeId, ShardId},
+    node::{
+        GetClusterRequest, GetClusterResponse, Node, NodeStanding, Reason, Shard, Topology,
+        TransferLeaderRequest, TransferLeaderResponse, WatchClusterResponse,
+    },
+};
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::{ReceiverStream, WatchStream};
+
+/// The most topologies queued for a client that has not read them yet.
+const RESPONSES_MAX: usize = 2;
+
+/// The calls about the cluster as a whole. Cheap to clone.
+#[derive(Clone)]
+pub struct ClusterAdmin {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    shards: LocalShards,
+    streams: StreamLimit,
+}
+
+impl ClusterAdmin {
+    pub fn new(handles: &Arc<NodeHandles>, router: &Router, streams: &StreamLimit) -> Self {
+        let shards = LocalShards::new(handles);
+        Self { handles: Arc::clone(handles), router: router.clone(), shards, streams: streams.clone() }
+    }
+
+    /// Describes the cluster as this node sees it.
+    #[boxed]
+    pub async fn get(
+        &self,
+        context: &RequestContext,
+        request: GetClusterRequest,
+    ) -> Result<GetClusterResponse, Error> {
+        let GetClusterRequest {} = request;
+        context.until_deadline(async { Ok(GetClusterResponse { topology: Some(self.topology()) }) }).await
+    }
+
+    /// Describes the cluster as another node sees it. Only a shard's leader knows how far its replicas are, and a
+    /// client behind a port-forward reaches one node alone.
+    ///
+    /// # Errors
+    /// When there is no such node, or it does not answer.
+    #[boxed]
+    pub async fn get_from(
+        &self,
+        context: &RequestContext,
+        node: NodeId,
+    ) -> Result<GetClusterResponse, Error> {
+        if node == self.handles.node {
+            return self.get(context, GetClusterRequest {}).await;
+        }
+        if !self.handles.connections.members().current().contains_key(&node) {
+            return Err(Error::new(
+                ErrorKind::NotFound,
+                Reason::NodeNotFound,
+                format!("the cluster has no node {node}"),
+            ));
+        }
+        let answer = context
+            .until_deadline(self.router.remote(node, ShardId::CATALOG).call(context, GetClusterRequest {}))
+            .await;
+        answer.map_err(|_| {
+            Error::without_reason(ErrorKind::Unavailable, format!("node {node} does not answer"))
+        })
+    }
+
+    /// Streams the topology: now, and again whenever a leader or something about a node changes.
+    ///
+    /// # Errors
+    /// When there are too many streams.
+    pub fn watch(&self, context: &RequestContext) -> Result<Responses<WatchClusterResponse>, Error> {
+        Ok(self.streams.admit(context)?.hold_for(self.clone().watch_topology()))
+    }
+
+    /// Moves a shard's leadership to another replica.
+    #[boxed]
+    pub async fn transfer_leader(
+        &self,
+        context: &RequestContext,
+        request: TransferLeaderRequest,
+    ) -> Result<TransferLeaderResponse, Error> {
+        let shard = ShardId::new(request.shard_id);
+        if self.handles.groups.get(shard).is_none() {
+            return Err(errors::shard_not_found(request.shard_id, self.handles.shard_count));
+        }
+        self.router.on_shard(context, shard, request, |request| self.transfer_leadership(request)).await
+    }
+
+    /// Returns the cluster as this node sees it.
+    fn topology(&self) -> Topology {
+        let placement = self.handles.groups.placement();
+        let survey = self.handles.level_survey();
+        Topology {
+            cluster_id: self.handles.cluster_id.clone(),
+            answering_node_id: self.handles.node.get(),
+            nodes: self.nodes(),
+            shards: self.handles.groups.iter().map(|group| self.shard(group, &placement)).collect(),
+            shard_replicas: self.handles.shard_replicas(),
+            feature_level: survey.current.get(),
+            feature_level_waits_for: survey.waits_for().unwrap_or_default(),
+        }
+    }
+
+    fn nodes(&self) -> Vec<Node> {
+        let health = self.handles.sightings.current().clone();
+        let (reports, watermark) = (&health.versions, DiskWatermark::new(&self.handles));
+        let members = self.handles.connections.members().current().clone();
+        let mut nodes: BTreeMap<NodeId, Node> = members
+            .iter()
+            .map(|(id, member)| {
+                let node = Node {
+                    node_id: id.get(),
+                    grpc_address: member.clients.clone(),
+                    http_address: member.http.clone(),
+                    peer_address: member.grpc.clone(),
+                    reachable: health.reachable.contains(id),
+                    low_on_disk: watermark.is_low(*id),
+                    standing: NodeStanding::Member.into(),
+                    version: reports.get(id).map(|report| report.version.clone()).unwrap_or_default(),
+                    feature_level: reports.get(id).map_or(0, |report| report.supports.get()),
+                    ..Node::default()
+                };
+                (*id, node)
+            })
+            .collect();
+        self.handles.groups.catalog().replica().with_catalog(|catalog| {
+            for (id, known) in catalog.nodes() {
+                let node = nodes.entry(id).or_insert_with(|| Node { node_id: id.get(), ..Node::default() });
+                let standing = match known.standing {
+                    MemberState::Invited => NodeStanding::Invited,
+                    MemberState::Member => NodeStanding::Member,
+                    MemberState::Leaving => NodeStanding::Leaving,
+                };
+                node.standing = standing.into();
+                node.replaces_node_id = known.replaces.map_or(0, NodeId::get);
+                node.drained = known.is_drained;
+            }
+        });
+        nodes.into_values().collect()
+    }
+
+    fn shard(&self, group: &RaftGroup, placement: &Placement) -> Shard {
+        let leadership = *group.leadership().current();
+        let ReplicaSet { voters, learners, old_voters, is_changing } = group.known_replicas();
+        // Until a membership change has ended, the old voters still count, and the new ones do not count on their own.
+        let (counting, others) = match is_changing {
+            true => (
+                old_voters.clone(),
+                learners.into_iter().chain(voters.difference(&old_voters).copied()).collect(),
+            ),
+            false => (voters, learners),
+        };
+        let ids = |nodes: BTreeSet<NodeId>| nodes.into_iter().map(NodeId::get).collect();
+        let behind = match leadership.leader == Some(self.handles.node) {
+            true => {
+                let caught_up = group.caught_up();
+                counting
+                    .iter()
+                    .copied()
+                    .filter(|node| *node != self.handles.node && !caught_up.contains(node))
+                    .collect()
+            }
+            false => BTreeSet::new(),
+        };
+        Shard {
+            shard_id: group.shard().get(),
+            leader_node_id: leadership.leader.map_or(0, NodeId::get),
+            term: leadership.term,
+            replica_node_ids: ids(counting),
+            applied_index: if group.is_here() { *group.replica().applied_index().current() } else { 0 },
+            learner_node_ids: ids(others),
+            behind_node_ids: ids(behind),
+            wanted_node_ids: ids(placement.get(&group.shard()).cloned().unwrap_or_default()),
+            activity: self.handles.activities.current().get(&group.shard()).cloned().unwrap_or_default(),
+        }
+    }
+
+    /// Moves the leadership of a shard that this node leads to another replica.
+    async fn transfer_leadership(
+        &self,
+        request: TransferLeaderRequest,
+    ) -> Result<TransferLeaderResponse, Error> {
+        let TransferLeaderRequest { shard_id, node_id } = request;
+        let transferred = self
+            .shards
+            .group(ShardId::new(shard_id))?
+            .transfer_to(NodeId::new(node_id), self.handles.transport.as_ref())
+            .await;
+        let term = transferred.map_err(|error| errors::from_transfer(error, shard_id, node_id))?;
+        Ok(TransferLeaderResponse { term })
+    }
+
+    fn watch_topology(self) -> Responses<WatchClusterResponse> {
+        let (responses, stream) = mpsc::channel(RESPONSES_MAX);
+        let leaders = WatchStream::from_changes(self.handles.groups.leader_changes()).map(drop).boxed();
+        let nodes = WatchStream::from_changes(self.handles.sightings.clone()).map(drop).boxed();
+        let disk = WatchStream::from_changes(self.handles.disk.clone()).map(drop).boxed();
+        let members = WatchStream::from_changes(self.handles.connections.members()).map(drop).boxed();
+        let mut changes = stream::select_all([leaders, nodes, disk, members]);
+        let mut stopping = self.handles.stopping.clone();
+        tasks::spawn(async move {
+            loop {
+                let response = WatchClusterResponse { topology: Some(self.topology()) };
+                if responses.send(Ok(response)).await.is_err() {
+                    return;
+                }
+                tokio::select! {
+                    _ = changes.next() => {}
+                    _ = stopping.wait_for(|stopping| *stopping) => return,
+                    () = responses.closed() => return,
+                }
+            }
+        });
+        ReceiverStream::new(stream).boxed()
+    }
+}

@@ -1,0 +1,46 @@
+//! Manages queues, consumer groups, topics and the cluster.
+
+#![allow(
+    missing_docs,
+    reason = "only the service uses this crate, so its items are documented like private ones"
+)]
+
+pub(crate) mod access;
+pub mod catalog_writer;
+mod client_connections;
+mod cluster;
+mod cluster_view;
+mod declarations;
+mod dry_run;
+mod enrollment;
+mod every_node;
+mod group_waits;
+pub(crate) mod groups;
+mod invitations;
+mod member_hosts;
+mod nodes;
+mod overview;
+pub(crate) mod policies;
+pub(crate) mod queues;
+mod scratch_catalog;
+mod security;
+mod tls_files;
+pub(crate) mod topics;
+
+pub(crate) use self::scratch_catalog::ScratchCatalog;
+pub use self::{
+    access::{AccessAdmin, describe_user},
+    client_connections::{ConnectionAdmin, ListedConnection},
+    cluster::ClusterAdmin,
+    declarations::QueueDeclarations,
+    dry_run::DryRuns,
+    enrollment::EnrollmentAdmin,
+    groups::GroupAdmin,
+    invitations::InvitationAdmin,
+    nodes::NodeAdmin,
+    overview::OverviewAdmin,
+    policies::PolicyAdmin,
+    queues::QueueAdmin,
+    security::SecurityAdmin,
+    topics::TopicAdmin,
+};

@@ -1,0 +1,322 @@
+//! Admits, removes and drains nodes, and raises their feature level. The controller carries out, shard by shard, what
+//! is decided here.
+
+use std::{sync::Arc, time::Duration};
+
+use skein_node_core::broker::{
+    AccessOutcome, CatalogCommand, CatalogOutcome, MemberState, NodeAddresses, NodeCommand, NodeOutcome,
+};
+use skein_node_env::tasks::boxed;
+use skein_node_peer::is_host_and_port;
+use skein_node_service_base::{Error, ErrorKind, NodeHandles, RequestContext, errors, router::Router};
+use skein_proto::{
+    features::FeatureLevel,
+    ids::NodeId,
+    limits::{CLUSTER_NODES_MAX, NODE_TEXT_BYTES_MAX},
+    node::{
+        DrainNodeRequest, DrainNodeResponse, JoinNodeRequest, JoinNodeResponse, RaiseFeatureLevelRequest,
+        RaiseFeatureLevelResponse, Reason, RemoveNodeRequest, RemoveNodeResponse, SetReplicasRequest,
+        SetReplicasResponse,
+    },
+};
+
+use super::{catalog_writer::CatalogWriter, invitations};
+
+/// How long a node that joins may take to accept a connection. It is up already, since it sent the call.
+const REACHED_WITHIN: Duration = Duration::from_secs(2);
+
+/// The calls that change the cluster's membership.
+pub struct NodeAdmin {
+    handles: Arc<NodeHandles>,
+    router: Router,
+    catalog: CatalogWriter,
+}
+
+impl NodeAdmin {
+    pub fn new(handles: &Arc<NodeHandles>, router: &Router) -> Self {
+        Self { handles: Arc::clone(handles), router: router.clone(), catalog: CatalogWriter::new(handles) }
+    }
+
+    /// Admits an invited node.
+    #[boxed]
+    pub async fn join(
+        &self,
+        context: &RequestContext,
+        request: JoinNodeRequest,
+    ) -> Result<JoinNodeResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.join_node(request)).await
+    }
+
+    /// Removes a node, or cancels its removal.
+    #[boxed]
+    pub async fn remove(
+        &self,
+        context: &RequestContext,
+        request: RemoveNodeRequest,
+    ) -> Result<RemoveNodeResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.remove_node(request)).await
+    }
+
+    /// Sets whether a node may lead shards.
+    #[boxed]
+    pub async fn drain(
+        &self,
+        context: &RequestContext,
+        request: DrainNodeRequest,
+    ) -> Result<DrainNodeResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.drain_node(request)).await
+    }
+
+    /// Sets the replication factor.
+    #[boxed]
+    pub async fn set_replicas(
+        &self,
+        context: &RequestContext,
+        request: SetReplicasRequest,
+    ) -> Result<SetReplicasResponse, Error> {
+        self.router.on_catalog(context, request, |request| self.set_replica_count(request)).await
+    }
+
+    /// Raises the cluster's feature level.
+    #[boxed]
+    pub async fn raise_feature_level(
+        &self,
+        context: &RequestContext,
+        request: RaiseFeatureLevelRequest,
+    ) -> Result<RaiseFeatureLevelResponse, Error> {
+        self.check_none_too_old()?;
+        self.router.on_catalog(context, request, |request| self.raise_level(request)).await
+    }
+
+    /// Admits an invited node. This node leads the catalog, as for all calls below.
+    async fn join_node(&self, request: JoinNodeRequest) -> Result<JoinNodeResponse, Error> {
+        let JoinNodeRequest {
+            join_token,
+            directory,
+            grpc_address,
+            http_address,
+            client_address,
+            feature_level,
+        } = request;
+        // Anybody may call this, and only an invited node may make this one connect somewhere.
+        let token = invitations::secret_of(&join_token)?;
+        let (id, invited, invitation) = invitations::find(&self.handles, &token).await?;
+        if invited.standing != MemberState::Invited && invited.directory != directory {
+            return Err(refused(NodeOutcome::TokenUsed { by: id }, 0));
+        }
+        if invited.standing == MemberState::Invited
+            && let Some(invitation) = invitation
+            && let Some(refusal) = invitation.refuse_join(id, &directory, self.handles.clock.wall_ms())
+        {
+            return Err(invitations::refused(refusal, 0));
+        }
+        let (supports, cluster) =
+            (FeatureLevel::new(feature_level), self.handles.groups.catalog().feature_level());
+        if supports < cluster {
+            let message = format!(
+                "the node is too old: it supports feature levels up to {supports}, and the cluster has level \
+                 {cluster}; upgrade it, and start it with the same token"
+            );
+            return Err(Error::new(ErrorKind::FailedPrecondition, Reason::NodeTooOld, message));
+        }
+        for address in [&grpc_address, &http_address, &client_address] {
+            if !is_address(address) {
+                let message = format!("{address:?} is not where a node can be reached; say host:port");
+                return Err(errors::invalid_setting(message));
+            }
+        }
+        if directory.is_empty() || directory.len() > NODE_TEXT_BYTES_MAX {
+            let message = format!("the directory's name must have 1 to {NODE_TEXT_BYTES_MAX} bytes");
+            return Err(errors::invalid_setting(message));
+        }
+        if !self.handles.connections.is_listening(&grpc_address, REACHED_WITHIN).await {
+            return Err(not_reached(self.handles.node, &grpc_address));
+        }
+        let addresses = NodeAddresses { grpc: grpc_address, http: http_address, clients: client_address };
+        match self.change_nodes(NodeCommand::Join { token, directory, addresses }).await? {
+            NodeOutcome::Joined(node) => Ok(JoinNodeResponse {
+                node_id: node.get(),
+                cluster_id: self.handles.cluster_id.clone(),
+                shard_count: self.handles.shard_count,
+            }),
+            outcome => Err(refused(outcome, 0)),
+        }
+    }
+
+    /// Takes back an invitation, removes a node, or keeps a node that was leaving.
+    async fn remove_node(&self, request: RemoveNodeRequest) -> Result<RemoveNodeResponse, Error> {
+        let node = NodeId::new(request.node_id);
+        let command = if request.undo { NodeCommand::Keep { node } } else { NodeCommand::Remove { node } };
+        match self.change_nodes(command).await? {
+            NodeOutcome::Changed | NodeOutcome::Unchanged => Ok(RemoveNodeResponse {}),
+            outcome => Err(refused(outcome, request.node_id)),
+        }
+    }
+
+    /// Sets whether a node may lead shards.
+    async fn drain_node(&self, request: DrainNodeRequest) -> Result<DrainNodeResponse, Error> {
+        let command = NodeCommand::Drain { node: NodeId::new(request.node_id), is_drained: request.drained };
+        match self.change_nodes(command).await? {
+            NodeOutcome::Changed | NodeOutcome::Unchanged => Ok(DrainNodeResponse {}),
+            outcome => Err(refused(outcome, request.node_id)),
+        }
+    }
+
+    /// Sets how many replicas each shard should have.
+    async fn set_replica_count(&self, request: SetReplicasRequest) -> Result<SetReplicasResponse, Error> {
+        let SetReplicasRequest { replicas } = request;
+        if replicas % 2 == 0 || replicas as usize > CLUSTER_NODES_MAX {
+            let is_even = replicas != 0 && replicas as usize <= CLUSTER_NODES_MAX;
+            let why =
+                if is_even { ": an even one survives no more losses than the odd one below it" } else { "" };
+            let message = format!(
+                "a shard cannot have {replicas} replicas; say an odd number from 1 to {CLUSTER_NODES_MAX}{why}"
+            );
+            return Err(errors::invalid_setting(message));
+        }
+        match self.change_nodes(NodeCommand::SetReplicas { replicas }).await? {
+            NodeOutcome::Changed | NodeOutcome::Unchanged => {
+                // So that a caller that asks any other node next sees the new number.
+                self.catalog.propagate().await;
+                Ok(SetReplicasResponse {})
+            }
+            outcome => Err(refused(outcome, 0)),
+        }
+    }
+
+    /// Raises the cluster's feature level to this node's newest.
+    async fn raise_level(
+        &self,
+        RaiseFeatureLevelRequest {}: RaiseFeatureLevelRequest,
+    ) -> Result<RaiseFeatureLevelResponse, Error> {
+        let (survey, level) = (self.handles.level_survey(), FeatureLevel::NEWEST);
+        if survey.current < level {
+            if let Some(obstacles) = survey.obstacles(level) {
+                return Err(not_raised(&obstacles));
+            }
+            match self.change_nodes(NodeCommand::RaiseFeatureLevel { level, nodes: survey.nodes() }).await? {
+                NodeOutcome::Changed | NodeOutcome::Unchanged => {}
+                outcome => return Err(refused(outcome, 0)),
+            }
+        }
+        let reached = self.handles.groups.catalog().feature_level();
+        if reached < level {
+            return Err(Error::new(
+                ErrorKind::Unavailable,
+                Reason::Busy,
+                "a node has just joined; try again",
+            ));
+        }
+        // So that a caller can use the level through any node at once.
+        self.catalog.propagate().await;
+        Ok(RaiseFeatureLevelResponse { feature_level: reached.get() })
+    }
+
+    /// Refuses a raise if this node, leader or not, knows of a node that is too old: should that one lead the catalog,
+    /// it would not know the call.
+    fn check_none_too_old(&self) -> Result<(), Error> {
+        let (survey, level) = (self.handles.level_survey(), FeatureLevel::NEWEST);
+        let obstacles =
+            survey.obstacles(level).filter(|_| survey.current < level && survey.has_too_old(level));
+        obstacles.map_or(Ok(()), |obstacles| Err(not_raised(&obstacles)))
+    }
+
+    async fn change_nodes(&self, command: NodeCommand) -> Result<NodeOutcome, Error> {
+        match self.catalog.propose(&CatalogCommand::Node(command)).await? {
+            CatalogOutcome::Node(outcome) => Ok(outcome),
+            CatalogOutcome::Access(AccessOutcome::Invitation(refusal)) => {
+                Err(invitations::refused(refusal, 0))
+            }
+            outcome => unreachable!("a change of nodes came out as {outcome:?}"),
+        }
+    }
+}
+
+fn not_raised(obstacles: &str) -> Error {
+    let message = format!(
+        "the feature level cannot be raised to {}: {obstacles}; upgrade and start every node, or remove those that are \
+         gone for good",
+        FeatureLevel::NEWEST
+    );
+    Error::new(ErrorKind::FailedPrecondition, Reason::NodeTooOld, message)
+}
+
+/// A name may not be known everywhere yet, so the call can be tried again.
+fn not_reached(node: NodeId, address: &str) -> Error {
+    let message = format!(
+        "node {node} cannot connect to {address:?}, where this node says that it is reached; correct [advertise] if \
+         that is wrong"
+    );
+    Error::new(ErrorKind::Unavailable, Reason::Busy, message)
+}
+
+fn is_address(text: &str) -> bool {
+    let is_plain = text.bytes().all(|byte| byte.is_ascii_graphic() && byte != b'/');
+    text.len() <= NODE_TEXT_BYTES_MAX && is_plain && is_host_and_port(text)
+}
+
+pub(crate) fn refused(outcome: NodeOutcome, node_id: u64) -> Error {
+    let (kind, reason, message) = match outcome {
+        NodeOutcome::NotFound => (
+            ErrorKind::NotFound,
+            Reason::NodeNotFound,
+            format!("the cluster has no node {node_id}; skein cluster status lists those that it has"),
+        ),
+        NodeOutcome::NotFounded => (
+            ErrorKind::Unavailable,
+            Reason::Busy,
+            "the cluster was formed a moment ago and does not know its own nodes yet; try again".to_owned(),
+        ),
+        NodeOutcome::BeingReplaced { by, has_joined } => {
+            let advice = match has_joined {
+                true => format!("if that one is lost too, replace it (skein cluster replace {by})"),
+                false => format!("start that one, or get a new token for it (skein cluster reinvite {by})"),
+            };
+            let message = format!("node {by} takes the place of node {node_id} already; {advice}");
+            (ErrorKind::FailedPrecondition, Reason::NodeConflict, message)
+        }
+        NodeOutcome::TooMany => (
+            ErrorKind::ResourceExhausted,
+            Reason::TooMany,
+            format!(
+                "the cluster has {CLUSTER_NODES_MAX} nodes, as many as it may: every write waits for a quorum; \
+                 replace one, or remove one first"
+            ),
+        ),
+        NodeOutcome::LastNode => (
+            ErrorKind::FailedPrecondition,
+            Reason::NodeConflict,
+            format!("node {node_id} is the only one; replace it (skein cluster replace {node_id}), or add others"),
+        ),
+        NodeOutcome::TokenUnknown => (
+            ErrorKind::PermissionDenied,
+            Reason::TokenInvalid,
+            "nobody was invited with this token, or it was withdrawn or renewed; get one with skein cluster add, \
+             replace or reinvite"
+                .to_owned(),
+        ),
+        NodeOutcome::TokenUsed { by } => (
+            ErrorKind::PermissionDenied,
+            Reason::TokenInvalid,
+            format!(
+                "node {by} has joined with this token from another data directory; if that one is lost, let a new \
+                 node take its place (skein cluster replace {by})"
+            ),
+        ),
+        NodeOutcome::AddressTaken { by } => (
+            ErrorKind::AlreadyExists,
+            Reason::NodeConflict,
+            format!(
+                "node {by} is reached at this address; give each its own, or let this node take that one's place \
+                 (skein cluster replace {by})"
+            ),
+        ),
+        NodeOutcome::Changed
+        | NodeOutcome::Unchanged
+        | NodeOutcome::Invited(_)
+        | NodeOutcome::Joined(_) => {
+            unreachable!("{outcome:?} is no refusal")
+        }
+    };
+    Error::new(kind, reason, message)
+}

@@ -1,0 +1,287 @@
+//! Declares and removes topics and bindings. The calls are idempotent, and are retried across changes of leader.
+
+use std::{sync::atomic::Ordering, time::Duration};
+
+use skein_node_core::broker::{
+    AccessOutcome, Catalog, CatalogCommand, CatalogOutcome, Routing, TopicDeclaration, TopologyCommand,
+    TopologyOutcome,
+};
+use skein_node_env::tasks::boxed;
+use skein_node_service_base::{
+    Error, RequestContext, arguments, errors, feature_levels::require_declarations, forwarding::Call,
+    guard::Rights, retry,
+};
+use skein_proto::{
+    ids::ShardId,
+    names,
+    node::{
+        DeclareBindingRequest, DeclareBindingResponse, DeclareTopicRequest, DeclareTopicResponse,
+        ListBindingsRequest, ListBindingsResponse, RemoveBindingRequest, RemoveBindingResponse,
+        RemoveTopicRequest, RemoveTopicResponse,
+    },
+};
+
+use super::{TopicAdmin, listing, rules};
+use crate::{ScratchCatalog, access};
+
+/// How long a listing waits for a leader of the catalog: longer than a failover takes, and less than the
+/// command line waits for one node.
+const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+impl TopicAdmin {
+    /// Declares a topic, or checks that it exists.
+    #[boxed]
+    pub async fn declare(
+        &self,
+        context: &RequestContext,
+        request: DeclareTopicRequest,
+    ) -> Result<DeclareTopicResponse, Error> {
+        let name = &request.name;
+        rules::check_name(name)?;
+        let declared = request.declaration.as_ref();
+        match declared.map(|declared| rules::declaration(name, declared)).transpose()? {
+            Some(declaration) if !rules::is_reserved(name) => {
+                let command = TopologyCommand::DeclareTopic { name: name.clone(), declaration };
+                self.change(context, &request, &command, |created| DeclareTopicResponse { created }).await
+            }
+            received => {
+                let check = |catalog: &Catalog| check_existing(catalog, name, received.as_ref());
+                self.read_current(context, check).await.map(|()| DeclareTopicResponse { created: false })
+            }
+        }
+    }
+
+    /// Deletes a topic, if there is one.
+    #[boxed]
+    pub async fn remove(
+        &self,
+        context: &RequestContext,
+        request: RemoveTopicRequest,
+    ) -> Result<RemoveTopicResponse, Error> {
+        let RemoveTopicRequest { name, if_unused } = request.clone();
+        rules::check_name(&name)?;
+        if rules::is_reserved(&name) {
+            let exchange = arguments::resource("exchange", &name);
+            return Err(rules::reserved(format!("deletion of system {exchange} not allowed")));
+        }
+        let command = TopologyCommand::RemoveTopic { name, if_unused };
+        self.change(context, &request, &command, |removed| RemoveTopicResponse { removed }).await
+    }
+
+    /// Binds a queue or a topic to a topic, unless it is bound so.
+    #[boxed]
+    pub async fn declare_binding(
+        &self,
+        context: &RequestContext,
+        request: DeclareBindingRequest,
+    ) -> Result<DeclareBindingResponse, Error> {
+        let command = TopologyCommand::DeclareBinding(rules::binding(request.binding.as_ref())?);
+        self.change(context, &request, &command, |changed| DeclareBindingResponse { changed }).await
+    }
+
+    /// Removes a declared binding, if there is one.
+    #[boxed]
+    pub async fn remove_binding(
+        &self,
+        context: &RequestContext,
+        request: RemoveBindingRequest,
+    ) -> Result<RemoveBindingResponse, Error> {
+        let command = TopologyCommand::RemoveBinding(rules::binding(request.binding.as_ref())?);
+        self.change(context, &request, &command, |changed| RemoveBindingResponse { changed }).await
+    }
+
+    /// Lists one page of declared bindings.
+    #[boxed]
+    pub async fn list_bindings(
+        &self,
+        context: &RequestContext,
+        request: ListBindingsRequest,
+    ) -> Result<ListBindingsResponse, Error> {
+        let is_one_source = !names::local(&request.source).is_empty();
+        if is_one_source {
+            rules::check_name(&request.source)?;
+        }
+        let after = request.after.as_ref().map(|after| rules::binding(Some(after))).transpose()?;
+        let list = |catalog: &Catalog| {
+            if is_one_source {
+                check_existing(catalog, &request.source, None)?;
+            }
+            let rights = Rights::of(&context.principal, catalog.access());
+            Ok(listing::page(catalog, &request.source, after.as_ref(), &|name| {
+                rights.may_list(catalog, name)
+            }))
+        };
+        match tokio::time::timeout(LEADER_WAIT_MAX, Box::pin(self.read_current(context, &list))).await {
+            Ok(current) => current,
+            // Without a quorum, operators still need to see the last known state.
+            Err(_) => self.handles.groups.catalog().replica().with_catalog(list),
+        }
+    }
+
+    /// Reads the catalog once it has everything that was confirmed before the call.
+    async fn read_current<T>(
+        &self,
+        context: &RequestContext,
+        read: impl Fn(&Catalog) -> Result<T, Error>,
+    ) -> Result<T, Error> {
+        let attempt = || async {
+            require_declarations(&self.handles).await?;
+            self.catch_up().await
+        };
+        retry::across_leaders(&self.handles, context, attempt).await?;
+        self.handles.groups.catalog().replica().with_catalog(read)
+    }
+
+    /// Makes a change, unless it is made already. `respond` is told whether anything has changed.
+    async fn change<R: Call + Clone>(
+        &self,
+        context: &RequestContext,
+        request: &R,
+        command: &TopologyCommand,
+        respond: fn(bool) -> R::Response,
+    ) -> Result<R::Response, Error> {
+        let attempt = || async {
+            if self.is_needless(command).await? {
+                return Ok(respond(false));
+            }
+            let propose = |_| async { self.propose(command).await.map(respond) };
+            let response = self.router.on_catalog(context, request.clone(), propose).await?;
+            // The leader waits for this node only for a while, and the client may publish here next.
+            if self.foresee(command) != Some(Ok(false)) {
+                self.catch_up().await?;
+            }
+            Ok(response)
+        };
+        retry::across_leaders(&self.handles, context, attempt).await
+    }
+
+    /// Whether a command would change nothing. Fails if it would be refused.
+    async fn is_needless(&self, command: &TopologyCommand) -> Result<bool, Error> {
+        require_declarations(&self.handles).await?;
+        if self.foresee(command).is_none() {
+            return Ok(false);
+        }
+        self.catch_up().await?;
+        if self.foresee(command).transpose()?.is_none() {
+            return Ok(false);
+        }
+        // The change may be that of a concurrent call, or of an attempt whose leader has died.
+        self.propagate().await;
+        Ok(true)
+    }
+
+    /// Returns the answer to a command that would change nothing in the catalog as this node has it.
+    fn foresee(&self, command: &TopologyCommand) -> Option<Result<bool, Error>> {
+        self.resolver.with_catalog(|catalog| answer_without_change(catalog, command))
+    }
+
+    /// Returns whether the command has changed anything. This node leads the catalog.
+    #[boxed]
+    pub(super) async fn propose(&self, command: &TopologyCommand) -> Result<bool, Error> {
+        let changed =
+            applied(command, self.catalog.propose(&CatalogCommand::Topology(command.clone())).await?)?;
+        self.propagate().await;
+        Ok(changed)
+    }
+
+    /// Waits for a while until every reachable node has this node's catalog, unless that was done for this revision.
+    async fn propagate(&self) {
+        let revision = self.handles.groups.catalog().replica().with_catalog(Catalog::revision);
+        if self.propagated.load(Ordering::Relaxed) < revision {
+            self.catalog.propagate().await;
+            self.propagated.fetch_max(revision, Ordering::Relaxed);
+        }
+    }
+
+    async fn catch_up(&self) -> Result<(), Error> {
+        let is_current = self.catch_ups.catch_up().await;
+        if is_current { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
+    }
+}
+
+pub(crate) fn try_declare(
+    scratch: &mut ScratchCatalog,
+    DeclareTopicRequest { name, declaration }: DeclareTopicRequest,
+) -> Result<(), Error> {
+    rules::check_name(&name)?;
+    match declaration.map(|declared| rules::declaration(&name, &declared)).transpose()? {
+        Some(declaration) if !rules::is_reserved(&name) => {
+            try_command(scratch, &TopologyCommand::DeclareTopic { name, declaration })
+        }
+        received => check_existing(&scratch.catalog, &name, received.as_ref()),
+    }
+}
+
+pub(crate) fn try_bind(scratch: &mut ScratchCatalog, request: &DeclareBindingRequest) -> Result<(), Error> {
+    try_command(scratch, &TopologyCommand::DeclareBinding(rules::binding(request.binding.as_ref())?))
+}
+
+pub(crate) fn try_unbind(scratch: &mut ScratchCatalog, request: &RemoveBindingRequest) -> Result<(), Error> {
+    try_command(scratch, &TopologyCommand::RemoveBinding(rules::binding(request.binding.as_ref())?))
+}
+
+pub(super) fn try_command(scratch: &mut ScratchCatalog, command: &TopologyCommand) -> Result<(), Error> {
+    match answer_without_change(&scratch.catalog, command) {
+        Some(answer) => answer.map(drop),
+        None => applied(command, scratch.apply(CatalogCommand::Topology(command.clone()))?).map(drop),
+    }
+}
+
+/// Returns the answer to a command that need not be proposed, since it is refused or changes nothing.
+fn answer_without_change(catalog: &Catalog, command: &TopologyCommand) -> Option<Result<bool, Error>> {
+    if let Some(outcome) = catalog.outcome_without_change(command) {
+        return Some(answer(command, outcome));
+    }
+    let TopologyCommand::DeclareBinding(binding) = command else { return None };
+    catalog.topic_declaration(&binding.source).filter(|source| source.routing == Routing::Headers)?;
+    rules::check_match_mode(&arguments::decode(&binding.arguments)).err().map(Err)
+}
+
+fn applied(command: &TopologyCommand, outcome: CatalogOutcome) -> Result<bool, Error> {
+    match outcome {
+        CatalogOutcome::Topology(outcome) => answer(command, outcome),
+        outcome => unreachable!("a declaration came out as {outcome:?}"),
+    }
+}
+
+/// Checks that a topic exists, and is equivalent to the declaration, which only a reserved name comes with.
+fn check_existing(catalog: &Catalog, name: &str, received: Option<&TopicDeclaration>) -> Result<(), Error> {
+    match (catalog.topic_declaration(name), received) {
+        (Some(current), Some(received)) => rules::check_equivalent(name, received, current),
+        (Some(_), None) => Ok(()),
+        (None, None) => Err(rules::no_exchange(name)),
+        (None, Some(_)) => {
+            let name = names::local(name);
+            Err(rules::reserved(format!("exchange name '{name}' contains reserved prefix 'amq.*'")))
+        }
+    }
+}
+
+/// Returns whether a command has changed anything, or why it was refused.
+fn answer(command: &TopologyCommand, outcome: TopologyOutcome) -> Result<bool, Error> {
+    use TopologyCommand::{DeclareBinding, DeclareTopic, RemoveTopic};
+    Err(match (outcome, command) {
+        (TopologyOutcome::Changed, _) => return Ok(true),
+        (TopologyOutcome::Unchanged, _) => return Ok(false),
+        (TopologyOutcome::TopicExists(current), DeclareTopic { name, declaration }) => {
+            return rules::check_equivalent(name, declaration, &current).map(|()| false);
+        }
+        (TopologyOutcome::TopicInUse, RemoveTopic { name, .. }) => rules::in_use(name),
+        (TopologyOutcome::SourceNotFound, DeclareBinding(binding)) => rules::no_exchange(&binding.source),
+        (TopologyOutcome::DestinationNotFound, DeclareBinding(binding)) if binding.to_topic => {
+            rules::no_exchange(&binding.destination)
+        }
+        (TopologyOutcome::DestinationNotFound, DeclareBinding(binding)) => {
+            rules::no_queue(&binding.destination)
+        }
+        (TopologyOutcome::IsPartition { of }, DeclareTopic { name, .. }) => errors::is_a_partition(name, &of),
+        (TopologyOutcome::IsPartition { of }, DeclareBinding(binding)) => {
+            errors::is_a_partition(&binding.destination, &of)
+        }
+        (TopologyOutcome::NamespaceNotFound, DeclareTopic { name, .. }) => {
+            access::refused_name(&AccessOutcome::NamespaceNotFound, name)
+        }
+        (TopologyOutcome::TooMany(limit), _) => rules::too_many(limit),
+        (outcome, _) => unreachable!("a declaration came out as {outcome:?}"),
+    })
+}

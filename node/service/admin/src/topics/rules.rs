@@ -1,0 +1,171 @@
+//! Checks declarations of topics and bindings by RabbitMQ's rules. Refusals have its texts, which clients match.
+
+use skein_node_core::broker::{NamedBinding, Routing, TopicDeclaration, TopologyLimit};
+use skein_node_service_base::{
+    Error, ErrorKind,
+    arguments::{self, resource},
+    errors, resolver,
+};
+use skein_proto::{
+    names,
+    node::{self as wire, Arguments, Reason, Value, value::Kind},
+};
+
+const ALTERNATE: &str = "alternate-exchange";
+
+/// The longest key of a binding: AMQP's short string.
+const KEY_BYTES_MAX: usize = 255;
+
+/// Checks the qualified name of a topic. The empty one is the default exchange.
+pub(super) fn check_name(name: &str) -> Result<(), Error> {
+    if names::local(name).is_empty() {
+        return Err(reserved("operation not permitted on the default exchange".to_owned()));
+    }
+    resolver::check_topic_name(name)
+}
+
+pub(super) fn is_reserved(name: &str) -> bool {
+    names::local(name).starts_with(names::RESERVED_PREFIX)
+}
+
+pub(super) fn reserved(message: String) -> Error {
+    Error::new(ErrorKind::PermissionDenied, Reason::Reserved, message)
+}
+
+/// Checks a declaration. Of its arguments only the alternate exchange has an effect, here as in RabbitMQ.
+pub(super) fn declaration(name: &str, declared: &wire::TopicDeclaration) -> Result<TopicDeclaration, Error> {
+    let &wire::TopicDeclaration { routing, durable, auto_delete, internal, delayed, ref arguments } =
+        declared;
+    let routing = match wire::Routing::try_from(routing) {
+        Ok(wire::Routing::Topic) => Routing::Topic,
+        Ok(wire::Routing::Direct) => Routing::Direct,
+        Ok(wire::Routing::Fanout) => Routing::Fanout,
+        Ok(wire::Routing::Headers) => Routing::Headers,
+        Err(_) => return Err(errors::invalid_setting(format!("unknown exchange type {routing}"))),
+    };
+    let refuse = |what: String| {
+        errors::invalid_setting(format!("{what} for arg '{ALTERNATE}' in {}", resource("exchange", name)))
+    };
+    let alternate = match arguments.as_ref().and_then(|arguments| arguments.values.get(ALTERNATE)) {
+        None => None,
+        Some(Value { kind: Some(Kind::Text(text)) }) => {
+            // The check also keeps the name from leading into another namespace.
+            let is_name = |text: &&str| text.is_empty() || skein_proto::limits::is_valid_name(text);
+            let invalid = || refuse(format!("invalid name '{}'", arguments::shown_text(text)));
+            Some(str::from_utf8(text).ok().filter(is_name).ok_or_else(invalid)?.to_owned())
+        }
+        Some(other) => return Err(refuse(format!("invalid type '{}'", arguments::type_name(other)))),
+    };
+    let arguments = arguments::encode(arguments.as_ref())?;
+    Ok(TopicDeclaration { routing, durable, auto_delete, internal, delayed, alternate, arguments })
+}
+
+/// Describes a stored declaration.
+pub(super) fn describe(declaration: &TopicDeclaration) -> wire::TopicDeclaration {
+    let &TopicDeclaration { routing, durable, auto_delete, internal, delayed, ref arguments, .. } =
+        declaration;
+    let routing = i32::from(match routing {
+        Routing::Topic => wire::Routing::Topic,
+        Routing::Direct => wire::Routing::Direct,
+        Routing::Fanout => wire::Routing::Fanout,
+        Routing::Headers => wire::Routing::Headers,
+    });
+    let arguments = (!arguments.is_empty()).then(|| arguments::decode(arguments));
+    wire::TopicDeclaration { routing, durable, auto_delete, internal, delayed, arguments }
+}
+
+/// Refuses a declaration that differs from the current one in its type, a flag, or its alternate exchange.
+pub(super) fn check_equivalent(
+    name: &str,
+    received: &TopicDeclaration,
+    current: &TopicDeclaration,
+) -> Result<(), Error> {
+    let exchange = resource("exchange", name);
+    let check = |key: &str, received: &str, current: &str| match received == current {
+        true => Ok(()),
+        false => {
+            Err(arguments::inequivalent(&exchange, key, &format!("'{received}'"), &format!("'{current}'")))
+        }
+    };
+    let type_of = |declaration: &TopicDeclaration| match declaration.delayed {
+        true => "x-delayed-message",
+        false => routing_name(declaration.routing),
+    };
+    check("type", type_of(received), type_of(current))?;
+    arguments::check_flag(&exchange, "durable", received.durable, current.durable)?;
+    arguments::check_flag(&exchange, "auto_delete", received.auto_delete, current.auto_delete)?;
+    arguments::check_flag(&exchange, "internal", received.internal, current.internal)?;
+    check("x-delayed-type", routing_name(received.routing), routing_name(current.routing))?;
+    let (received, current) = (arguments::decode(&received.arguments), arguments::decode(&current.arguments));
+    arguments::check_equivalent(&exchange, &[ALTERNATE], &received, &current)
+}
+
+const fn routing_name(routing: Routing) -> &'static str {
+    match routing {
+        Routing::Topic => "topic",
+        Routing::Direct => "direct",
+        Routing::Fanout => "fanout",
+        Routing::Headers => "headers",
+    }
+}
+
+/// Validates a binding as far as is possible without the catalog.
+pub(super) fn binding(binding: Option<&wire::DeclaredBinding>) -> Result<NamedBinding, Error> {
+    let binding = binding.ok_or_else(|| errors::invalid_setting("the request has no binding"))?;
+    let wire::DeclaredBinding { source, destination, to_topic, key, arguments } = binding.clone();
+    check_name(&source)?;
+    if to_topic {
+        check_name(&destination)?;
+    } else {
+        resolver::check_queue_name(&destination)?;
+    }
+    if key.len() > KEY_BYTES_MAX {
+        let message = format!("the binding's key has {} bytes; {KEY_BYTES_MAX} is the most", key.len());
+        return Err(errors::invalid_setting(message));
+    }
+    Ok(NamedBinding { source, destination, to_topic, key, arguments: arguments::encode(arguments.as_ref())? })
+}
+
+/// Checks the arguments of a binding whose source matches headers.
+pub(super) fn check_match_mode(arguments: &Arguments) -> Result<(), Error> {
+    let Some(mode) = arguments.values.get("x-match") else { return Ok(()) };
+    let shown = arguments::shown(mode);
+    Err(errors::invalid_setting(match &mode.kind {
+        Some(Kind::Text(text)) if matches!(&**text, b"all" | b"any" | b"all-with-x" | b"any-with-x") => {
+            return Ok(());
+        }
+        Some(Kind::Text(_)) => {
+            format!(
+                "Invalid x-match field value <<\"{shown}\">>; expected all, any, all-with-x, or any-with-x"
+            )
+        }
+        _ => {
+            let kind = arguments::type_name(mode);
+            format!("Invalid x-match field type {kind} (value {shown}); expected longstr")
+        }
+    }))
+}
+
+pub(super) fn no_exchange(name: &str) -> Error {
+    Error::new(ErrorKind::NotFound, Reason::TopicNotFound, format!("no {}", resource("exchange", name)))
+}
+
+pub(super) fn no_queue(name: &str) -> Error {
+    Error::new(ErrorKind::NotFound, Reason::QueueNotFound, format!("no {}", resource("queue", name)))
+}
+
+pub(super) fn in_use(name: &str) -> Error {
+    let message = format!("{} in use", resource("exchange", name));
+    Error::new(ErrorKind::FailedPrecondition, Reason::TopicInUse, message)
+}
+
+pub(super) fn too_many(limit: TopologyLimit) -> Error {
+    let what = match limit {
+        TopologyLimit::Topics => "declared exchanges in a cluster",
+        TopologyLimit::Bindings => "declared bindings in a cluster",
+        TopologyLimit::Policies => "policies in a namespace",
+        TopologyLimit::Bytes => "bytes of binding keys, arguments and policies in a cluster",
+    };
+    let message = format!("the limit of {} {what} is reached; delete some first", limit.max());
+    Error::new(ErrorKind::ResourceExhausted, Reason::TooMany, message)
+}

@@ -1,0 +1,291 @@
+//! Bounds the memory of messages on their way to consumers, from before they are read until they are written to the
+//! socket.
+//!
+//! Bytes that a transport has taken cannot be taken back. So when the budget is used up, the clients that have left a
+//! response unread for longest are evicted: otherwise they could starve all others.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use bytes::Bytes;
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
+use tokio_util::sync::CancellationToken;
+
+use crate::{Error, RequestContext, errors};
+
+/// A response up to this size does not queue behind larger ones, and has an eighth of the budget kept for it.
+const SMALL_BYTES: usize = 16 << 10;
+
+/// How long a response may stay unread before its client can be evicted.
+const GRACE: Duration = Duration::from_secs(1);
+
+/// How often the first waiter looks for clients to evict.
+const EVICT_EVERY: Duration = Duration::from_millis(20);
+
+/// How long a response waits for memory before its call is refused.
+const WAIT_MAX: Duration = Duration::from_secs(5);
+
+/// The node's budget for deliveries. Cheap to clone.
+#[derive(Clone)]
+pub struct DeliveryBudget(Arc<Budget>);
+
+struct Budget {
+    bytes_max: usize,
+    usage: Mutex<Usage>,
+    /// Held by the first waiter; the others queue for it in order.
+    turn: tokio::sync::Mutex<()>,
+    freed: Notify,
+}
+
+#[derive(Default)]
+struct Usage {
+    bytes: usize,
+    /// The responses that transports hold, oldest first.
+    unread: BTreeMap<u64, UnreadResponse>,
+    last_id: u64,
+    evicted_total: u64,
+}
+
+struct UnreadResponse {
+    since: Instant,
+    bytes: usize,
+    evict: CancellationToken,
+}
+
+/// Bytes taken from the budget until this is dropped.
+pub struct Reservation {
+    budget: DeliveryBudget,
+    bytes: usize,
+    unread_id: Option<u64>,
+}
+
+/// Keeps a response's bytes counted. A listener drops it once it has written them.
+#[derive(Clone, Default)]
+pub struct Charge(Option<Arc<Reservation>>);
+
+/// A response with messages, and its charge against the delivery budget.
+pub struct Charged<T> {
+    /// The response.
+    pub response: T,
+    /// Its share of the budget.
+    pub charge: Charge,
+}
+
+impl DeliveryBudget {
+    #[doc(hidden)]
+    pub fn new(bytes_max: usize) -> Self {
+        let (usage, turn, freed) = Default::default();
+        Self(Arc::new(Budget { bytes_max, usage, turn, freed }))
+    }
+
+    /// Returns the budget, in bytes.
+    #[must_use]
+    pub fn bytes_max(&self) -> usize {
+        self.0.bytes_max
+    }
+
+    /// Returns the bytes in use.
+    #[must_use]
+    pub fn used_bytes(&self) -> usize {
+        self.usage().bytes
+    }
+
+    /// Returns how many clients were evicted.
+    #[must_use]
+    pub fn evicted_total(&self) -> u64 {
+        self.usage().evicted_total
+    }
+
+    /// Takes bytes for a response, and waits for them if necessary.
+    #[doc(hidden)]
+    pub async fn reserve(&self, bytes: usize) -> Result<Reservation, Error> {
+        let (bytes, is_small) = (bytes.min(self.0.bytes_max / 2), bytes <= SMALL_BYTES);
+        let limit = if is_small { self.0.bytes_max } else { self.0.bytes_max - self.0.bytes_max / 8 };
+        let is_first = is_small || self.0.turn.try_lock().is_ok();
+        if let Some(reservation) = is_first.then(|| self.take(bytes, limit)).flatten() {
+            return Ok(reservation);
+        }
+        let reserved = time::timeout(WAIT_MAX, Box::pin(self.wait_for(bytes, limit))).await;
+        reserved.map_err(|_| errors::deliveries_over_budget(self.0.bytes_max, WAIT_MAX))
+    }
+
+    /// Takes bytes that a reader can do without, such as read-ahead. These get a quarter of the budget at most.
+    #[doc(hidden)]
+    pub fn reserve_spare(&self, bytes: usize) -> Option<Reservation> {
+        self.take(bytes, self.0.bytes_max / 4)
+    }
+
+    async fn wait_for(&self, bytes: usize, limit: usize) -> Reservation {
+        let _turn = self.0.turn.lock().await;
+        let mut evictions = time::interval(EVICT_EVERY);
+        evictions.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        loop {
+            let freed = self.0.freed.notified();
+            if let Some(reservation) = self.take(bytes, limit) {
+                return reservation;
+            }
+            tokio::select! {
+                biased;
+                _ = evictions.tick() => self.evict_down_to(limit - bytes),
+                () = freed => {}
+            }
+        }
+    }
+
+    fn take(&self, bytes: usize, limit: usize) -> Option<Reservation> {
+        let mut usage = Some(self.usage()).filter(|usage| usage.bytes + bytes <= limit)?;
+        usage.bytes += bytes;
+        Some(Reservation { budget: self.clone(), bytes, unread_id: None })
+    }
+
+    fn evict_down_to(&self, target_bytes: usize) {
+        let mut usage = self.usage();
+        let mut excess = usage.bytes.saturating_sub(target_bytes);
+        while excess > 0
+            && let Some(oldest) =
+                usage.unread.first_entry().filter(|oldest| oldest.get().since.elapsed() >= GRACE)
+        {
+            let UnreadResponse { bytes, evict, .. } = oldest.remove();
+            excess = excess.saturating_sub(bytes);
+            if evict.is_cancelled() {
+                continue;
+            }
+            evict.cancel();
+            usage.evicted_total += 1;
+            if usage.evicted_total.is_power_of_two() {
+                tracing::warn!(
+                    total = usage.evicted_total,
+                    "evicted a client that does not read its messages, because limits.delivery_bytes_max is used up"
+                );
+            }
+        }
+    }
+
+    fn usage(&self) -> MutexGuard<'_, Usage> {
+        self.0.usage.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Reservation {
+    pub const fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Corrects the estimate to the real size of a response that goes to its client now. From here on, the client
+    /// answers for the bytes.
+    pub fn hand_over(mut self, bytes: usize, context: &RequestContext) -> Charge {
+        let mut usage = self.budget.usage();
+        usage.bytes = usage.bytes - self.bytes + bytes;
+        self.bytes = bytes;
+        if let Some(evict) = context.evict.clone() {
+            usage.last_id += 1;
+            let id = usage.last_id;
+            usage.unread.insert(id, UnreadResponse { since: Instant::now(), bytes, evict });
+            self.unread_id = Some(id);
+        }
+        drop(usage);
+        Charge(Some(Arc::new(self)))
+    }
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        let mut usage = self.budget.usage();
+        usage.bytes -= self.bytes;
+        if let Some(id) = self.unread_id {
+            usage.unread.remove(&id);
+        }
+        drop(usage);
+        self.budget.0.freed.notify_one();
+    }
+}
+
+impl Charge {
+    /// Returns the encoded response as bytes that stay counted until their last slice is dropped.
+    #[must_use]
+    pub fn attach(self, encoded: Vec<u8>) -> Bytes {
+        struct ChargedBuffer {
+            encoded: Vec<u8>,
+            _reservation: Arc<Reservation>,
+        }
+        impl AsRef<[u8]> for ChargedBuffer {
+            fn as_ref(&self) -> &[u8] {
+                &self.encoded
+            }
+        }
+        match self.0 {
+            Some(reservation) => Bytes::from_owner(ChargedBuffer { encoded, _reservation: reservation }),
+            None => encoded.into(),
+        }
+    }
+}
+
+impl<T> Charged<T> {
+    /// Wraps a response without messages.
+    #[doc(hidden)]
+    pub fn free(response: T) -> Self {
+        Self { response, charge: Charge::default() }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use skein_proto::node::Reason;
+
+    use super::*;
+
+    const MIB: usize = 1 << 20;
+
+    /// Returns a client that holds a response, and the token that evicts it.
+    async fn unread(budget: &DeliveryBudget, bytes: usize) -> (Bytes, CancellationToken) {
+        let evict = CancellationToken::new();
+        let context = RequestContext { evict: Some(evict.clone()), ..RequestContext::internal() };
+        (budget.reserve(bytes).await.unwrap().hand_over(bytes, &context).attach(vec![0; 8]), evict)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn bytes_count_until_the_transport_drops_the_last_of_them() {
+        let budget = DeliveryBudget::new(8 * MIB);
+        let (response, _) = unread(&budget, MIB).await;
+        let unwritten = response.slice(4..);
+        drop(response);
+        assert_eq!(budget.used_bytes(), MIB);
+        drop(unwritten);
+        assert_eq!((budget.used_bytes(), budget.usage().unread.len()), (0, 0));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiter_evicts_only_the_oldest_client_and_only_after_its_grace() {
+        let budget = DeliveryBudget::new(8 * MIB);
+        let began = Instant::now();
+        let (oldest, evict_oldest) = unread(&budget, 4 * MIB).await;
+        let (_newer, evict_newer) = unread(&budget, 3 * MIB).await;
+        let transport = async {
+            evict_oldest.cancelled().await;
+            drop(oldest);
+        };
+        let (reserved, ()) = tokio::join!(budget.reserve(MIB), transport);
+        assert_eq!(reserved.map(|reserved| reserved.bytes()), Ok(MIB));
+        assert!(began.elapsed() >= GRACE && !evict_newer.is_cancelled());
+        assert_eq!(budget.evicted_total(), 1);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn small_responses_pass_large_ones_that_wait_and_these_are_refused_in_the_end() {
+        let budget = DeliveryBudget::new(8 * MIB);
+        let _being_read = (budget.reserve(4 * MIB).await.unwrap(), budget.reserve(3 * MIB).await.unwrap());
+        let mut large = Box::pin(budget.reserve(MIB));
+        assert!((&mut large).now_or_never().is_none());
+        let small: Vec<_> = std::iter::from_fn(|| budget.reserve(SMALL_BYTES).now_or_never()).collect();
+        assert_eq!((small.len(), budget.used_bytes()), (MIB / SMALL_BYTES, 8 * MIB));
+        assert!(budget.reserve_spare(1).is_none());
+        assert_eq!(large.await.err().unwrap().reason(), Some(Reason::OverBudget));
+    }
+}

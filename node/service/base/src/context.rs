@@ -1,0 +1,124 @@
+//! Who makes a call, from where, and until when. Listeners fill this in; nothing in a request can change it.
+
+use std::{borrow::Cow, net::SocketAddr, sync::Arc, time::Duration};
+
+use skein_node_auth::Login;
+use skein_proto::names::DEFAULT_NAMESPACE;
+use tokio::time::{self, Instant};
+use tokio_util::sync::CancellationToken;
+
+use super::{Error, errors};
+
+/// The circumstances of one call. They follow it to partitions, to the queues of a topic, and to other nodes.
+#[derive(Debug, Clone)]
+#[non_exhaustive]
+pub struct RequestContext {
+    /// On whose behalf the call is made.
+    pub principal: Principal,
+    /// How the principal has proved who it is. Only the node that the client is connected to knows.
+    pub login: Option<Login>,
+    /// Whether the client has presented any, even if they were not looked at.
+    pub(crate) has_credentials: bool,
+    /// The namespace of the names in a client's request. Behind the guard, names are qualified.
+    pub namespace: Cow<'static, str>,
+    /// How it reached this node.
+    pub origin: Origin,
+    /// Where the client connects from. Identifies its connection for limits.
+    pub remote_addr: Option<SocketAddr>,
+    /// When a unary call is abandoned. Streams have no deadline.
+    pub deadline: Option<Instant>,
+    /// Cancelled to evict the client. The listener must then drop all that it holds for the client.
+    pub evict: Option<CancellationToken>,
+}
+
+/// Who a client is.
+#[derive(Debug, Clone, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Principal {
+    /// It has not authenticated.
+    Anonymous,
+    /// It has authenticated under this name.
+    User(Arc<str>),
+}
+
+/// How a call reached this node.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Origin {
+    /// Through a listener.
+    Client,
+    /// Another node forwarded it. It is not forwarded again, so two nodes cannot pass it back and forth.
+    Peer,
+    /// This node makes it: for a topic, or to move dead letters.
+    Internal,
+}
+
+impl Principal {
+    #[doc(hidden)]
+    pub const fn user(&self) -> Option<&Arc<str>> {
+        match self {
+            Self::Anonymous => None,
+            Self::User(name) => Some(name),
+        }
+    }
+}
+
+impl RequestContext {
+    /// Returns the context of a client's call, without a deadline.
+    #[must_use]
+    pub const fn client(principal: Principal, remote_addr: Option<SocketAddr>) -> Self {
+        let (origin, namespace) = (Origin::Client, Cow::Borrowed(DEFAULT_NAMESPACE));
+        Self {
+            principal,
+            login: None,
+            has_credentials: false,
+            namespace,
+            origin,
+            remote_addr,
+            deadline: None,
+            evict: None,
+        }
+    }
+
+    #[doc(hidden)]
+    pub fn internal() -> Self {
+        Self { origin: Origin::Internal, ..Self::client(Principal::Anonymous, None) }
+    }
+
+    /// Returns the context of the calls that this node makes in order to serve this one.
+    #[doc(hidden)]
+    pub fn delegated(&self) -> Self {
+        Self { origin: Origin::Internal, ..self.clone() }
+    }
+
+    /// Sets the deadline to `timeout` from now.
+    #[must_use]
+    pub fn with_timeout(self, timeout: Option<Duration>) -> Self {
+        Self { deadline: timeout.and_then(|timeout| Instant::now().checked_add(timeout)), ..self }
+    }
+
+    /// Runs a unary call until its deadline.
+    #[doc(hidden)]
+    pub async fn until_deadline<T>(&self, call: impl Future<Output = Result<T, Error>>) -> Result<T, Error> {
+        let Some(deadline) = self.deadline else { return call.await };
+        time::timeout_at(deadline, call).await.unwrap_or_else(|_| Err(errors::deadline_passed()))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Effect, ErrorKind};
+
+    #[tokio::test(start_paused = true)]
+    async fn a_call_that_passes_its_deadline_has_an_unknown_outcome() {
+        let context = RequestContext::internal().with_timeout(Some(Duration::from_secs(3)));
+        let taking = async |seconds| {
+            time::sleep(Duration::from_secs(seconds)).await;
+            Ok(())
+        };
+        assert_eq!(context.until_deadline(taking(2)).await, Ok(()));
+        let error = context.until_deadline(taking(2)).await.unwrap_err();
+        assert_eq!((error.kind(), error.effect()), (ErrorKind::DeadlineExceeded, Effect::Unknown));
+    }
+}

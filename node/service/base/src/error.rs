@@ -1,0 +1,144 @@
+//! The error of every call. Each listener maps it to its protocol in one place.
+
+use std::fmt;
+
+use skein_proto::node::Reason;
+
+/// Why a call failed: a kind and a reason for programs, and a sentence that says what to do.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Error(Box<Details>);
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Details {
+    kind: ErrorKind,
+    reason: Option<Reason>,
+    effect: Effect,
+    message: String,
+}
+
+/// The class of an error. The values are those of the canonical status codes.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ErrorKind {
+    /// The request is wrong, whatever the state.
+    InvalidArgument = 3,
+    /// The caller took too long, or its deadline has passed.
+    DeadlineExceeded = 4,
+    /// Something that the request names does not exist.
+    NotFound = 5,
+    /// The name is taken.
+    AlreadyExists = 6,
+    /// The caller may not do this.
+    PermissionDenied = 7,
+    /// A limit is reached.
+    ResourceExhausted = 8,
+    /// The state does not allow it.
+    FailedPrecondition = 9,
+    /// A concurrent change ended the call.
+    Aborted = 10,
+    /// A position lies beyond the end.
+    OutOfRange = 11,
+    /// The node does not know the call.
+    Unimplemented = 12,
+    /// Nodes do not understand each other.
+    Internal = 13,
+    /// The call may succeed if it is retried.
+    Unavailable = 14,
+    /// Stored data cannot be read.
+    DataLoss = 15,
+    /// The caller has not proved who it is.
+    Unauthenticated = 16,
+}
+
+/// The effect of a failed call.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Effect {
+    /// Nothing.
+    NotApplied,
+    /// It may have taken effect, in whole or in part.
+    Unknown,
+}
+
+impl Error {
+    /// Creates an error. Its effect follows from the reason.
+    #[must_use]
+    pub fn new(kind: ErrorKind, reason: Reason, message: impl Into<String>) -> Self {
+        let is_unknown = matches!(reason, Reason::OutcomeUnknown | Reason::StillOpen);
+        let effect = if is_unknown { Effect::Unknown } else { Effect::NotApplied };
+        Self(Box::new(Details { kind, reason: Some(reason), effect, message: message.into() }))
+    }
+
+    #[doc(hidden)]
+    pub fn without_reason(kind: ErrorKind, message: impl Into<String>) -> Self {
+        Self(Box::new(Details { kind, reason: None, effect: Effect::NotApplied, message: message.into() }))
+    }
+
+    /// Marks a refusal of one part of a call, whose other parts may have taken effect.
+    #[doc(hidden)]
+    pub fn with_unknown_effect(mut self) -> Self {
+        self.0.effect = Effect::Unknown;
+        self
+    }
+
+    #[doc(hidden)]
+    pub fn with_message(mut self, message: String) -> Self {
+        self.0.message = message;
+        self
+    }
+
+    /// Returns the class of the error.
+    #[must_use]
+    pub fn kind(&self) -> ErrorKind {
+        self.0.kind
+    }
+
+    /// Returns the machine-readable reason.
+    #[must_use]
+    pub fn reason(&self) -> Option<Reason> {
+        self.0.reason
+    }
+
+    /// Returns what the call has done.
+    #[must_use]
+    pub fn effect(&self) -> Effect {
+        self.0.effect
+    }
+
+    /// Returns the sentence for people.
+    #[must_use]
+    pub fn message(&self) -> &str {
+        &self.0.message
+    }
+}
+
+impl ErrorKind {
+    /// Returns the kind of a canonical status code.
+    #[must_use]
+    pub fn from_code(code: i32) -> Option<Self> {
+        let all = [
+            Self::InvalidArgument,
+            Self::DeadlineExceeded,
+            Self::NotFound,
+            Self::AlreadyExists,
+            Self::PermissionDenied,
+            Self::ResourceExhausted,
+            Self::FailedPrecondition,
+            Self::Aborted,
+            Self::OutOfRange,
+            Self::Unimplemented,
+            Self::Internal,
+            Self::Unavailable,
+            Self::DataLoss,
+            Self::Unauthenticated,
+        ];
+        all.into_iter().find(|kind| *kind as i32 == code)
+    }
+}
+
+impl fmt::Display for Error {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(self.message())
+    }
+}
+
+impl std::error::Error for Error {}

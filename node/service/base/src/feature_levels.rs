@@ -1,0 +1,47 @@
+//! Refuses calls that need a higher feature level than the cluster has.
+
+use skein_proto::{features::FeatureLevel, node::Reason};
+
+use crate::{Error, ErrorKind, NodeHandles, errors, resolver::Resolver};
+
+/// Refuses `what` unless the cluster has feature level 4.
+pub async fn require_fourth_level(handles: &NodeHandles, what: &str) -> Result<(), Error> {
+    require_level(handles, FeatureLevel::FOURTH, what).await
+}
+
+/// Refuses an operation that needs a higher feature level than the cluster has.
+pub async fn require_level(handles: &NodeHandles, needed: FeatureLevel, what: &str) -> Result<(), Error> {
+    let level = || handles.groups.catalog().replica().with_catalog(|catalog| catalog.feature_level());
+    if level() < needed {
+        Box::pin(Resolver::new(handles).catch_up_catalog()).await;
+    }
+    if level() >= needed {
+        return Ok(());
+    }
+    let message = format!(
+        "{what} needs feature level {needed}, and the cluster has {}; upgrade every node, and see skein cluster status",
+        level()
+    );
+    Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
+}
+
+/// Refuses a call below feature level 4, whose leader may not know it.
+pub async fn require_declarations(handles: &NodeHandles) -> Result<(), Error> {
+    let level = || handles.groups.catalog().feature_level();
+    if level() >= FeatureLevel::FOURTH {
+        return Ok(());
+    }
+    let knows_all = Resolver::new(handles).catch_up_catalog().await;
+    match level() {
+        level if level >= FeatureLevel::FOURTH => Ok(()),
+        level if knows_all => {
+            let message = format!(
+                "declarations and policies need feature level {}, and the cluster has level {level}; upgrade every \
+                 node, and see skein cluster status",
+                FeatureLevel::FOURTH
+            );
+            Err(Error::new(ErrorKind::FailedPrecondition, Reason::FeatureLevelTooLow, message))
+        }
+        _ => Err(errors::no_leader(handles.groups.catalog().shard())),
+    }
+}

@@ -1,0 +1,119 @@
+//! The calls that can be forwarded, under the names that they have on the wire.
+
+use prost::Message;
+use skein_node_peer::forward::*;
+use skein_proto::node::*;
+
+pub const PUBLISH: &str = "Broker/Publish";
+pub const PUBLISH_SHARES: &str = "Topics/PublishShares";
+pub const CONSUME: &str = "Broker/Consume";
+pub const BROWSE: &str = "Broker/Browse";
+pub const READ_SHARD: &str = "Backups/ReadShard";
+
+/// The request of a unary call.
+pub trait Call: Message + Default {
+    const METHOD: &'static str;
+    type Response: Message + Default;
+}
+
+/// A call that the leader of one queue serves.
+pub trait QueueCall: Call {
+    fn queue(&self) -> &str;
+
+    /// Returns the same call for another queue, such as a partition.
+    fn for_queue(&self, queue: String) -> Self;
+}
+
+macro_rules! calls {
+    ($($method:literal: $request:ident => $response:ident $(by $queue:ident)?;)*) => {$(
+        impl Call for $request {
+            const METHOD: &'static str = $method;
+            type Response = $response;
+        }
+
+        $(impl QueueCall for $request {
+            fn queue(&self) -> &str {
+                &self.$queue
+            }
+
+            fn for_queue(&self, queue: String) -> Self {
+                let mut call = self.clone();
+                call.$queue = queue;
+                call
+            }
+        })?
+    )*};
+}
+
+calls! {
+    "Broker/Send": SendRequest => SendResponse by queue;
+    "Broker/Receive": ReceiveRequest => ReceiveResponse by queue;
+    "Broker/Settle": SettleRequest => SettleResponse by queue;
+    "Queues/CreateQueue": CreateQueueRequest => CreateQueueResponse;
+    "Queues/UpdateQueue": UpdateQueueRequest => UpdateQueueResponse;
+    "Queues/DeleteQueue": DeleteQueueRequest => DeleteQueueResponse;
+    "Queues/ListQueues": ListQueuesRequest => ListQueuesResponse;
+    "Queues/GetQueue": GetQueueRequest => GetQueueResponse by name;
+    "Queues/PurgeQueue": PurgeQueueRequest => PurgeQueueResponse by name;
+    "Queues/CreateGroup": CreateGroupRequest => CreateGroupResponse by queue;
+    "Queues/UpdateGroup": UpdateGroupRequest => UpdateGroupResponse by queue;
+    "Queues/SeekGroup": SeekGroupRequest => SeekGroupResponse by queue;
+    "Queues/DeleteGroup": DeleteGroupRequest => DeleteGroupResponse by queue;
+    "Queues/GetGroup": GetGroupRequest => GetGroupResponse by queue;
+    "Queues/Unpark": UnparkRequest => UnparkResponse by queue;
+    "Topics/CreateTopic": CreateTopicRequest => CreateTopicResponse;
+    "Topics/UpdateTopic": UpdateTopicRequest => UpdateTopicResponse;
+    "Topics/DeleteTopic": DeleteTopicRequest => DeleteTopicResponse;
+    "Topics/Bind": BindRequest => BindResponse;
+    "Topics/Unbind": UnbindRequest => UnbindResponse;
+    "Declarations/DeclareTopic": DeclareTopicRequest => DeclareTopicResponse;
+    "Declarations/RemoveTopic": RemoveTopicRequest => RemoveTopicResponse;
+    "Declarations/DeclareBinding": DeclareBindingRequest => DeclareBindingResponse;
+    "Declarations/RemoveBinding": RemoveBindingRequest => RemoveBindingResponse;
+    "Declarations/SetPolicy": SetPolicyRequest => SetPolicyResponse;
+    "Declarations/DeletePolicy": DeletePolicyRequest => DeletePolicyResponse;
+    "KafkaGroups/GetKafkaGroup": GetKafkaGroupRequest => GetKafkaGroupResponse;
+    "KafkaGroups/DeleteKafkaGroup": DeleteKafkaGroupRequest => DeleteKafkaGroupResponse;
+    "KafkaGroups/ShardKafkaGroups": ShardKafkaGroupsRequest => ListKafkaGroupsResponse;
+    "KafkaGroups/QueueEnds": QueueEndsRequest => QueueEndsResponse;
+    "Backups/PrepareBackup": PrepareBackupRequest => PrepareBackupResponse;
+    "Access/GetSecurity": GetSecurityRequest => GetSecurityResponse;
+    "Cluster/GetCluster": GetClusterRequest => GetClusterResponse;
+    "Cluster/ListConnections": ListConnectionsRequest => ListConnectionsResponse;
+    "Cluster/AddNode": AddNodeRequest => AddNodeResponse;
+    "Invitations/InviteNode": InviteNodeRequest => AddNodeResponse;
+    "Invitations/RenewInvitation": RenewInvitationRequest => AddNodeResponse;
+    "Enrollment/EnrollNode": EnrollNodeRequest => EnrollNodeResponse;
+    "Cluster/JoinNode": JoinNodeRequest => JoinNodeResponse;
+    "Cluster/RemoveNode": RemoveNodeRequest => RemoveNodeResponse;
+    "Cluster/DrainNode": DrainNodeRequest => DrainNodeResponse;
+    "Cluster/SetReplicas": SetReplicasRequest => SetReplicasResponse;
+    "Cluster/RaiseFeatureLevel": RaiseFeatureLevelRequest => RaiseFeatureLevelResponse;
+    "Cluster/TransferLeader": TransferLeaderRequest => TransferLeaderResponse;
+    "Access/RequireAuthentication": RequireAuthenticationRequest => RequireAuthenticationResponse;
+    "Access/CreateUser": CreateUserRequest => CreateUserResponse;
+    "Access/UpdateUser": UpdateUserRequest => UpdateUserResponse;
+    "Access/DeleteUser": DeleteUserRequest => DeleteUserResponse;
+    "Access/SetPassword": SetPasswordRequest => SetPasswordResponse;
+    "Access/SetPermission": SetPermissionRequest => SetPermissionResponse;
+    "Access/CreateToken": CreateTokenRequest => CreateTokenResponse;
+    "Access/RevokeToken": RevokeTokenRequest => RevokeTokenResponse;
+    "JwtSubjects/SetJwtSubjects": SetJwtSubjectsRequest => SetJwtSubjectsResponse;
+    "Access/CreateNamespace": CreateNamespaceRequest => CreateNamespaceResponse;
+    "Access/UpdateNamespace": UpdateNamespaceRequest => UpdateNamespaceResponse;
+    "Namespaces/SetDefaultQueueType": SetDefaultQueueTypeRequest => SetDefaultQueueTypeResponse;
+    "Access/ShardUsage": ShardUsageRequest => ShardUsageResponse;
+    "Access/DeleteNamespace": DeleteNamespaceRequest => DeleteNamespaceResponse;
+
+    // Only nodes make these calls.
+    "Access/Propose": ProposeAccessRequest => ProposeAccessResponse;
+    "DeadLetters/SendToGroup": SendToGroupRequest => SendResponse;
+    "Enrollment/Record": RecordEnrollmentRequest => RecordEnrollmentResponse;
+    "Enrollment/CheckCaKey": CheckCaKeyRequest => CheckCaKeyResponse;
+    "Cluster/NodeOverview": NodeOverviewRequest => GetOverviewResponse;
+    "Declarations/UseQueue": UseQueueRequest => UseQueueResponse;
+    "Declarations/ChangeQueues": ChangeQueuesRequest => ChangeQueuesResponse;
+    "DeadLetters/Round": RedriveRoundRequest => RedriveRoundResponse;
+    "Kafka/AllocateProducerIds": AllocateProducerIdsRequest => AllocateProducerIdsResponse;
+    "Backups/Propose": ProposeRestoreRequest => ProposeRestoreResponse;
+}

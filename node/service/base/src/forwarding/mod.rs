@@ -1,0 +1,10 @@
+//! Calls that another node serves, made through [`Remote`].
+
+mod calls;
+mod remote;
+
+pub(crate) use self::calls::QueueCall;
+pub use self::{
+    calls::{BROWSE, CONSUME, Call, PUBLISH, PUBLISH_SHARES, READ_SHARD},
+    remote::Remote,
+};

@@ -1,0 +1,132 @@
+//! The permissions that `Declarations` requests need. These are RabbitMQ's rules, so that its permissions can be
+//! imported.
+
+use skein_proto::node::{self, Arguments, DeclaredBinding, value::Kind};
+
+use super::{
+    permissions::{
+        Action::{Configure, Consume, Describe, Publish},
+        Need,
+    },
+    rules::{ADMIN, Rule, Use},
+};
+
+/// The request of a connection to work in its namespace.
+pub struct OpenNamespace;
+
+/// The request to publish through a topic, or to the queue that the key names.
+pub(super) struct Route<'a> {
+    pub topic: &'a str,
+    pub key: &'a [u8],
+}
+
+/// A request with one need, whose name is not qualified.
+pub(super) struct UnscopedRequest(pub Need);
+
+/// Defines rules with a description for the audit log, which leaves out arguments: they may be large.
+macro_rules! rules {
+    ($($request:ty: |$this:pat_param| $uses:expr $(, |$changed:ident| $change:expr)?;)*) => {$(
+        impl Rule for $request {
+            fn uses(&mut self) -> Vec<Use<'_>> {
+                let $this = self;
+                $uses
+            }
+
+            $(fn change(&self) -> Option<String> {
+                let $changed = self;
+                $change
+            })?
+        }
+    )*};
+}
+
+rules! {
+    OpenNamespace: |_| vec![Use::Other(Need::Namespace)];
+    UnscopedRequest: |only| vec![Use::Other(only.0.clone())];
+    Route<'_>: |to| vec![Use::Other(route(to.topic, Some(to.key)))];
+
+    node::DeclareQueueRequest: |declare| declared_queue(declare), |declare| {
+        // Reply queues come and go by the thousand.
+        let lasting = declare.declaration.as_ref().filter(|how| !how.exclusive && !how.auto_delete);
+        lasting.map(|_| format!("name: {:?}", declare.name))
+    };
+    node::RemoveQueueRequest: |remove| vec![Use::Queue(&[Configure], &mut remove.name)],
+        |remove| Some(format!("{remove:?}"));
+    node::DiscardReadyRequest: |discard| vec![Use::Queue(&[Consume], &mut discard.queue)],
+        |discard| Some(format!("{discard:?}"));
+
+    node::DeclareTopicRequest: |declare| declared_topic(declare),
+        |declare| declare.declaration.as_ref().map(|_| format!("name: {:?}", declare.name));
+    node::RemoveTopicRequest: |remove| vec![Use::Topic(&[Configure], &mut remove.name)],
+        |remove| Some(format!("{remove:?}"));
+    node::DeclareBindingRequest: |bind| ends(&mut bind.binding), |bind| bind.binding.as_ref().map(describe);
+    node::RemoveBindingRequest: |bind| ends(&mut bind.binding), |bind| bind.binding.as_ref().map(describe);
+    node::ListBindingsRequest: |list| listed(list);
+
+    node::SetPolicyRequest: |set| policy(set.policy.as_mut().map(|policy| &mut policy.name)),
+        |set| set.policy.as_ref().map(|policy| format!("name: {:?}, pattern: {:?}", policy.name, policy.pattern));
+    node::DeletePolicyRequest: |delete| policy(Some(&mut delete.name)), |delete| Some(format!("{delete:?}"));
+    node::ListPoliciesRequest: |_| vec![Use::Other(Need::Namespace)];
+}
+
+/// Returns the permission needed to send messages along a route. Without a key, any queue may be named.
+pub(super) fn route(topic: &str, key: Option<&[u8]>) -> Need {
+    match topic {
+        "" => Need::ByName(key.map(|key| String::from_utf8_lossy(key).into_owned())),
+        _ => Need::On(Publish, topic.to_owned()),
+    }
+}
+
+fn declared_queue(declare: &mut node::DeclareQueueRequest) -> Vec<Use<'_>> {
+    let Some(declaration) = &declare.declaration else {
+        return vec![Use::Queue(&[Describe], &mut declare.name)];
+    };
+    let argument = |name| text(declaration.arguments.as_ref(), name);
+    let Some(topic) = argument("x-dead-letter-exchange") else {
+        return vec![Use::Queue(&[Configure], &mut declare.name)];
+    };
+    let onward = route(&String::from_utf8_lossy(topic), argument("x-dead-letter-routing-key"));
+    vec![Use::Queue(&[Configure, Consume], &mut declare.name), Use::Other(onward)]
+}
+
+fn declared_topic(declare: &mut node::DeclareTopicRequest) -> Vec<Use<'_>> {
+    let Some(declaration) = &declare.declaration else {
+        return vec![Use::Topic(&[Describe], &mut declare.name)];
+    };
+    let Some(alternate) = text(declaration.arguments.as_ref(), "alternate-exchange") else {
+        return vec![Use::Topic(&[Configure], &mut declare.name)];
+    };
+    let onward = route(&String::from_utf8_lossy(alternate), None);
+    vec![Use::Topic(&[Configure, Consume], &mut declare.name), Use::Other(onward)]
+}
+
+fn ends(binding: &mut Option<DeclaredBinding>) -> Vec<Use<'_>> {
+    let Some(DeclaredBinding { source, destination, to_topic, .. }) = binding else {
+        return vec![Use::Other(Need::Namespace)];
+    };
+    let to =
+        if *to_topic { Use::Topic(&[Publish], destination) } else { Use::Queue(&[Publish], destination) };
+    vec![to, Use::Topic(&[Consume], source)]
+}
+
+fn listed(list: &mut node::ListBindingsRequest) -> Vec<Use<'_>> {
+    let after = list.after.iter_mut().flat_map(|after| [&mut after.source, &mut after.destination]);
+    let source = (!list.source.is_empty()).then_some(&mut list.source);
+    after.chain(source).map(|name| Use::Topic(&[], name)).chain([Use::Other(Need::Namespace)]).collect()
+}
+
+fn policy(name: Option<&mut String>) -> Vec<Use<'_>> {
+    [ADMIN, Use::Other(Need::Namespace)].into_iter().chain(name.map(Use::Policy)).collect()
+}
+
+fn describe(binding: &DeclaredBinding) -> String {
+    let DeclaredBinding { source, destination, to_topic, key, .. } = binding;
+    format!("source: {source:?}, destination: {destination:?}, to_topic: {to_topic}, key: {key:?}")
+}
+
+fn text<'a>(arguments: Option<&'a Arguments>, name: &str) -> Option<&'a [u8]> {
+    match &arguments?.values.get(name)?.kind {
+        Some(Kind::Text(text)) => Some(text),
+        _ => None,
+    }
+}

@@ -1,0 +1,281 @@
+//! The permissions that each request needs, and the fields that name queues and topics. `docs/security.md` has the same
+//! as a table.
+
+use std::fmt::Debug;
+
+use skein_node_core::broker::Role;
+use skein_proto::node::{self, QueueSettings};
+
+use super::{
+    declarations::route,
+    permissions::{
+        Action::{self, Configure, Consume, Describe, Publish},
+        Need,
+    },
+};
+
+/// One thing that a request uses. Every name of a queue or topic in it must be one: the guard checks and qualifies no
+/// other.
+pub enum Use<'a> {
+    Queue(&'static [Action], &'a mut String),
+    Topic(&'static [Action], &'a mut String),
+    Policy(&'a mut String),
+    KafkaGroup(&'static [Action], &'a mut String),
+    Other(Need),
+}
+
+/// A request of a client.
+pub trait Rule {
+    /// Whether it proves its right by itself, with a join token.
+    const NEEDS_NO_LOGIN: bool = false;
+
+    /// Whether it is served before the node's catalog has caught up: operators need it when there is no quorum.
+    const IS_DIAGNOSTIC: bool = false;
+
+    fn uses(&mut self) -> Vec<Use<'_>>;
+
+    /// Describes an administrative change for the audit log, without secrets. `None` for other calls.
+    fn change(&self) -> Option<String> {
+        None
+    }
+}
+
+/// The parameters of a request that has no secret.
+fn parameters(request: &impl Debug) -> String {
+    format!("{request:?}")
+}
+
+macro_rules! rules {
+    ($($request:ident $($changes:ident)? |$this:ident| $uses:expr;)*) => {$(
+        impl Rule for node::$request {
+            fn uses(&mut self) -> Vec<Use<'_>> {
+                let $this = self;
+                $uses.into_iter().collect()
+            }
+
+            $(fn change(&self) -> Option<String> {
+                Some(rules!(@ $changes self))
+            })?
+        }
+    )*};
+    (@ changes $request:ident) => { parameters($request) };
+}
+
+pub(super) const ADMIN: Use<'static> = Use::Other(Need::Role(Role::Admin));
+
+rules! {
+    PublishOpen |open| [Use::Queue(&[Publish], &mut open.queue)];
+    SendRequest |send| {
+        let also = send.also.iter_mut().map(|also| &mut also.queue);
+        [&mut send.queue].into_iter().chain(also).map(|queue| Use::Queue(&[Publish], queue))
+    };
+    Subscribe |subscribe| [Use::Queue(&[Consume], &mut subscribe.queue)];
+    ReceiveRequest |receive| [Use::Queue(&[Consume], &mut receive.queue)];
+    SettleRequest |settle| [Use::Queue(&[Consume], &mut settle.queue)];
+    BrowseRequest |browse| [Use::Queue(&[Consume], &mut browse.queue)];
+
+    CreateQueueRequest changes |create| {
+        let neighbour = optional(&[Describe], &mut create.colocated_with);
+        configured(&mut create.name, &mut create.settings, |_| true).chain(neighbour)
+    };
+    UpdateQueueRequest changes |update| {
+        let is_set = |name: &str| update.update_fields.iter().any(|field| field == name);
+        configured(&mut update.name, &mut update.settings, is_set)
+    };
+    DeleteQueueRequest changes |delete| [Use::Queue(&[Configure], &mut delete.name)];
+    PurgeQueueRequest changes |purge| [Use::Queue(&[Configure], &mut purge.name)];
+    GetQueueRequest |get| [Use::Queue(&[Describe], &mut get.name)];
+    ListQueuesRequest |_list| [Use::Other(Need::Namespace)];
+
+    CreateGroupRequest changes |create| [Use::Queue(&[Consume], &mut create.queue)];
+    UpdateGroupRequest changes |update| [Use::Queue(&[Consume], &mut update.queue)];
+    SeekGroupRequest changes |seek| [Use::Queue(&[Consume], &mut seek.queue)];
+    DeleteGroupRequest changes |delete| [Use::Queue(&[Consume], &mut delete.queue)];
+    GetGroupRequest |get| [Use::Queue(&[Describe], &mut get.queue)];
+    UnparkRequest changes |unpark| {
+        [Use::Queue(if unpark.discard { &[Consume] } else { &[Consume, Publish] }, &mut unpark.queue)]
+    };
+
+    ListKafkaGroupsRequest |list| optional(&[Describe], &mut list.queue).or(Some(Use::Other(Need::Namespace)));
+    GetKafkaGroupRequest |get| [Use::KafkaGroup(&[Describe], &mut get.name)];
+    DeleteKafkaGroupRequest changes |delete| [Use::KafkaGroup(&[Configure], &mut delete.name)];
+
+    CreateTopicRequest changes |create| with_alternate(&mut create.name, &mut create.alternate_queue);
+    UpdateTopicRequest changes |update| with_alternate(&mut update.name, &mut update.alternate_queue);
+    DeleteTopicRequest changes |delete| [Use::Topic(&[Configure], &mut delete.name)];
+    GetTopicRequest |get| [Use::Topic(&[Describe], &mut get.name)];
+    ListTopicsRequest |_list| [Use::Other(Need::Namespace)];
+    BindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
+    UnbindRequest changes |bind| [Use::Topic(&[Consume], &mut bind.topic), Use::Queue(&[Publish], &mut bind.queue)];
+
+    GetOverviewRequest |_get| [Use::Other(Need::Namespace)];
+    TransferLeaderRequest changes |_transfer| [ADMIN];
+    AddNodeRequest changes |_add| [ADMIN];
+    InviteNodeRequest changes |_invite| [ADMIN];
+    RenewInvitationRequest changes |_renew| [ADMIN];
+    RemoveNodeRequest changes |_remove| [ADMIN];
+    DrainNodeRequest changes |_drain| [ADMIN];
+    SetReplicasRequest changes |_set| [ADMIN];
+    RaiseFeatureLevelRequest changes |_raise| [ADMIN];
+
+    PrepareBackupRequest changes |_prepare| [ADMIN];
+    ReadShardRequest |_read| [ADMIN];
+    BeginRestoreRequest changes |_begin| [ADMIN];
+    RestorePieceRequest |_piece| [ADMIN];
+    FinishRestoreRequest changes |_finish| [ADMIN];
+    AbortRestoreRequest changes |_abort| [ADMIN];
+
+    WhoAmIRequest |_who| [];
+    RequireAuthenticationRequest changes |_require| [ADMIN];
+    UpdateUserRequest changes |_update| [ADMIN];
+    DeleteUserRequest changes |_delete| [ADMIN];
+    GetUserRequest |get| [Use::Other(Need::Account(get.name.clone()))];
+    ListUsersRequest |_list| [ADMIN];
+    SetPermissionRequest changes |_set| [ADMIN];
+    CreateTokenRequest changes |create| [Use::Other(Need::Secrets(create.user.clone()))];
+    RevokeTokenRequest changes |revoke| [Use::Other(Need::Account(revoke.user.clone()))];
+    GetJwtSubjectsRequest |get| [Use::Other(Need::Account(get.user.clone()))];
+    SetJwtSubjectsRequest changes |_set| [ADMIN];
+    CreateNamespaceRequest changes |_create| [ADMIN];
+    UpdateNamespaceRequest changes |_update| [ADMIN];
+    SetDefaultQueueTypeRequest changes |_set| [ADMIN];
+    DeleteNamespaceRequest changes |_delete| [ADMIN];
+    ListNamespacesRequest |_list| [];
+    ListDefaultQueueTypesRequest |_list| [];
+}
+
+/// Kafka's request to delete offsets of a group. Each topic is allowed or refused by itself.
+pub struct DeleteOffsets {
+    pub group: String,
+    /// Their names, quoted.
+    pub topics: String,
+}
+
+impl Rule for DeleteOffsets {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![Use::KafkaGroup(&[Configure], &mut self.group)]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("group: {:?}, topics: {}", self.group, self.topics))
+    }
+}
+
+/// The request for a node's metrics, which name queues of all namespaces.
+pub struct Scrape;
+
+macro_rules! diagnostics {
+    ($($request:ty => $role:ident;)*) => {$(
+        impl Rule for $request {
+            const IS_DIAGNOSTIC: bool = true;
+
+            fn uses(&mut self) -> Vec<Use<'_>> {
+                vec![Use::Other(Need::Role(Role::$role))]
+            }
+        }
+    )*};
+}
+
+diagnostics! {
+    // Every client needs the topology to find leaders.
+    node::GetClusterRequest => None;
+    node::WatchClusterRequest => None;
+    node::GetSecurityRequest => Monitor;
+    node::ListConnectionsRequest => Monitor;
+    node::ListInvitationsRequest => Monitor;
+    Scrape => Monitor;
+}
+
+/// The queues that messages came from are authorised one by one, as a redrive meets them.
+impl Rule for node::RedriveCall {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        [Use::Queue(&[Consume], &mut self.queue)]
+            .into_iter()
+            .chain(optional(&[Publish], &mut self.to))
+            .collect()
+    }
+
+    fn change(&self) -> Option<String> {
+        // The values of headers are parts of messages.
+        let (Self { queue, to, reason, offset, .. }, headers) = (self, self.headers.keys());
+        Some(format!(
+            "queue: {queue:?}, to: {to:?}, reason: {reason:?}, offset: {offset:?}, headers: {headers:?}"
+        ))
+    }
+}
+
+impl Rule for node::CreateUserRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![ADMIN]
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("name: {:?}, role: {:?}, quota: {:?}", self.name, self.role(), self.quota))
+    }
+}
+
+impl Rule for node::SetPasswordRequest {
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        vec![if self.imported_hash.is_some() { ADMIN } else { Use::Other(Need::Secrets(self.user.clone())) }]
+    }
+
+    fn change(&self) -> Option<String> {
+        let removes = self.password.is_empty() && self.imported_hash.is_none();
+        Some(format!("user: {:?}, removes: {removes}", self.user))
+    }
+}
+
+impl Rule for node::JoinNodeRequest {
+    const NEEDS_NO_LOGIN: bool = true;
+
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        Vec::new()
+    }
+
+    fn change(&self) -> Option<String> {
+        Some(format!("grpc_address: {:?}, directory: {:?}", self.grpc_address, self.directory))
+    }
+}
+
+impl Rule for node::EnrollNodeRequest {
+    const NEEDS_NO_LOGIN: bool = true;
+
+    fn uses(&mut self) -> Vec<Use<'_>> {
+        Vec::new()
+    }
+
+    fn change(&self) -> Option<String> {
+        // Without a token, it only asks for the CA's certificate.
+        (!self.join_token.is_empty()).then(|| format!("hosts: {:?}", self.hosts))
+    }
+}
+
+/// A dead-letter queue or route takes messages out of one queue and puts them into others.
+fn configured<'a>(
+    queue: &'a mut String,
+    settings: &'a mut Option<QueueSettings>,
+    is_set: impl Fn(&str) -> bool,
+) -> std::vec::IntoIter<Use<'a>> {
+    let mut uses = Vec::new();
+    if let Some(QueueSettings { dead_letter_queue, dead_letter_route, .. }) = settings {
+        uses.extend(optional(&[Publish], dead_letter_queue).filter(|_| is_set("dead_letter_queue")));
+        let onward = dead_letter_route.as_ref().filter(|_| is_set("dead_letter_route"));
+        uses.extend(onward.map(|to| Use::Other(route(&to.topic, to.key.as_deref()))));
+    }
+    uses.insert(0, Use::Queue(source_actions(!uses.is_empty()), queue));
+    uses.into_iter()
+}
+
+/// An alternate queue is a binding.
+fn with_alternate<'a>(topic: &'a mut String, alternate: &'a mut String) -> impl Iterator<Item = Use<'a>> {
+    let target = optional(&[Publish], alternate);
+    [Use::Topic(source_actions(target.is_some()), topic)].into_iter().chain(target)
+}
+
+const fn source_actions(has_target: bool) -> &'static [Action] {
+    if has_target { &[Configure, Consume] } else { &[Configure] }
+}
+
+fn optional<'a>(actions: &'static [Action], queue: &'a mut String) -> Option<Use<'a>> {
+    (!queue.is_empty()).then_some(Use::Queue(actions, queue))
+}

@@ -1,0 +1,89 @@
+//! The parts of a running node that the service is made of.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use skein_node_env::{clock::Clock, free_space::DiskState, watches::ReadWatch as _};
+use skein_node_peer::{Connections, LevelSurvey, PeerHealth};
+use skein_node_raft::{RaftGroups, Transport};
+use skein_node_shard::ShardServers;
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::sync::watch;
+
+use super::{Admission, RoutingTables};
+
+/// Descriptions of the replica changes in progress, per shard.
+pub type Activities = BTreeMap<ShardId, String>;
+
+/// The parts of a running node, for the service and for metrics.
+pub struct NodeHandles {
+    /// This node.
+    pub node: NodeId,
+    /// The id of its cluster.
+    pub cluster_id: String,
+    /// The number of message shards in the cluster.
+    pub shard_count: u32,
+    /// The raft groups on this node.
+    pub groups: Arc<RaftGroups>,
+    /// The message shards on this node.
+    pub shards: Arc<ShardServers>,
+    /// The other nodes.
+    pub connections: Arc<Connections>,
+    /// Raft calls to the other nodes.
+    pub transport: Arc<dyn Transport>,
+    /// The health of the other nodes.
+    pub sightings: watch::Receiver<PeerHealth>,
+    /// The replica changes in progress for the shards that this node leads.
+    pub activities: watch::Receiver<Activities>,
+    /// The state of this node's disk.
+    pub disk: watch::Receiver<DiskState>,
+    /// The budget of bytes in flight.
+    pub admission: Admission,
+    /// The budget of bytes that topics forward to other nodes. Apart from the other budget: nodes that forward
+    /// messages to each other would otherwise wait for each other.
+    pub passing_on: Admission,
+    /// The node's clock.
+    pub clock: Clock,
+    /// Which queues get which messages of topics.
+    pub routing_tables: RoutingTables,
+    /// Held while a partition that was added later is given the groups of the older ones.
+    pub creating_groups_of_older: tokio::sync::Mutex<()>,
+    /// The largest message that is accepted, encoded, in bytes.
+    pub message_bytes_max: usize,
+    /// Turns true when the node stops: streams then end.
+    pub stopping: watch::Receiver<bool>,
+}
+
+impl NodeHandles {
+    /// Whether this node has a replica of a shard, or should have one, as far as it knows. Before it knows the
+    /// cluster's nodes, that is every shard.
+    #[must_use]
+    pub fn is_wanted_here(&self, shard: ShardId) -> bool {
+        let is_wanted = |nodes: &BTreeSet<NodeId>| nodes.is_empty() || nodes.contains(&self.node);
+        let is_here = self.groups.get(shard).is_some_and(|group| group.is_here());
+        is_here || self.groups.placement().get(&shard).is_none_or(is_wanted)
+    }
+
+    /// Returns the cluster's feature level, and the versions that its nodes report to this one.
+    #[doc(hidden)]
+    pub fn level_survey(&self) -> LevelSurvey {
+        let reports = self.sightings.current().versions.clone();
+        self.groups.catalog().replica().with_catalog(|catalog| LevelSurvey::of(catalog, &reports))
+    }
+
+    /// Returns how many replicas each shard should have, if there are that many nodes.
+    #[doc(hidden)]
+    pub fn shard_replicas(&self) -> u32 {
+        self.groups.catalog().replica().with_catalog(|catalog| catalog.shard_replicas())
+    }
+
+    /// Whether this node reaches no quorum of the cluster's nodes.
+    #[doc(hidden)]
+    pub fn is_cut_off(&self) -> bool {
+        let voters = self.groups.catalog().voters();
+        let health = self.sightings.current();
+        voters.iter().filter(|voter| health.reachable.contains(voter)).count() <= voters.len() / 2
+    }
+}

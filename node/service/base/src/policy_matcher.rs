@@ -1,0 +1,146 @@
+//! Finds the one policy that applies to a queue or a topic.
+
+use std::{cmp::Reverse, sync::Arc};
+
+use bytes::Bytes;
+use prost::Message as _;
+use skein_node_core::broker::{Catalog, Policy, QueueType};
+use skein_proto::{
+    arguments::{ALTERNATE_EXCHANGE, QUEUE_POLICY_KEYS},
+    names,
+    node::{Arguments, value::Kind},
+};
+
+use crate::{
+    NodeHandles,
+    regex::{self, Regex},
+};
+
+/// RabbitMQ passes over a policy that has a key which a type of queue does not know, and takes the next one.
+const NOT_FOR_CLASSIC: [&str; 5] = [
+    "delivery-limit",
+    "dead-letter-strategy",
+    "max-in-memory-length",
+    "max-in-memory-bytes",
+    "target-group-size",
+];
+const NOT_FOR_QUORUM: [&str; 7] = [
+    "queue-mode",
+    "queue-master-locator",
+    "ha-mode",
+    "ha-params",
+    "ha-sync-mode",
+    "ha-promote-on-shutdown",
+    "ha-promote-on-failure",
+];
+
+/// The policies of one namespace, in the order in which they are tried.
+pub struct Matcher(Vec<Candidate>);
+
+struct Candidate {
+    policy: Policy,
+    pattern: Arc<Regex>,
+    definition: Arguments,
+}
+
+impl Matcher {
+    /// Of policies with the same priority, the last by name wins.
+    pub(crate) fn new(policies: Vec<Policy>) -> Self {
+        let candidate = |policy: Policy| {
+            let (pattern, definition) = (
+                regex::compile(&policy.pattern).ok()?,
+                Arguments::decode(policy.definition.clone()).unwrap_or_default(),
+            );
+            Some(Candidate { policy, pattern, definition })
+        };
+        let mut candidates: Vec<_> = policies.into_iter().rev().filter_map(candidate).collect();
+        candidates.sort_by_key(|candidate| Reverse(candidate.policy.priority));
+        Self(candidates)
+    }
+
+    /// Reads the policies of the namespace of a qualified name. Matching does not hold the catalog's lock.
+    pub fn beside(handles: &NodeHandles, name: &str) -> Self {
+        Self::new(handles.groups.catalog().replica().with_catalog(|catalog| policies_beside(catalog, name)))
+    }
+
+    pub fn of_queue(&self, name: &str, queue_type: QueueType) -> Option<&Policy> {
+        self.find_for_queue(name, queue_type).map(|candidate| &candidate.policy)
+    }
+
+    /// Returns the part of its policy that a queue stores: the keys that decide its settings, encoded.
+    pub fn queue_definition(&self, name: &str, queue_type: QueueType) -> Bytes {
+        let Some(candidate) = self.find_for_queue(name, queue_type) else { return Bytes::new() };
+        let mut definition = candidate.definition.clone();
+        definition.values.retain(|key, _| QUEUE_POLICY_KEYS.contains(&key.as_str()));
+        definition.encode_to_vec().into()
+    }
+
+    fn find_for_queue(&self, name: &str, queue_type: QueueType) -> Option<&Candidate> {
+        let (own_kind, unknown_keys) = match queue_type {
+            QueueType::Classic => ("classic_queues", NOT_FOR_CLASSIC.as_slice()),
+            QueueType::Quorum => ("quorum_queues", NOT_FOR_QUORUM.as_slice()),
+        };
+        let is_known = |key: &String| !unknown_keys.contains(&key.as_str());
+        self.matching(name, ["queues", own_kind])
+            .find(|candidate| candidate.definition.values.keys().all(is_known))
+    }
+
+    fn matching<'a>(&'a self, name: &str, kinds: [&'static str; 2]) -> impl Iterator<Item = &'a Candidate> {
+        self.0.iter().filter(move |Candidate { policy, pattern, .. }| {
+            (policy.apply_to == "all" || kinds.contains(&policy.apply_to.as_str()))
+                && pattern.is_match(names::local(name))
+        })
+    }
+
+    fn alternate_topic(&self, topic: &str) -> Option<String> {
+        match &self.matching(topic, ["exchanges"; 2]).next()?.definition.values.get(ALTERNATE_EXCHANGE)?.kind
+        {
+            Some(Kind::Text(name)) => String::from_utf8(name.to_vec()).ok(),
+            _ => None,
+        }
+    }
+}
+
+/// Returns the local name of the alternate topic that a policy gives the topic of this qualified name. The topic's own
+/// argument has precedence. The answer holds for as long as [`Catalog::policy_revision`] stays.
+pub(crate) fn alternate_topic(catalog: &Catalog, topic: &str) -> Option<String> {
+    Matcher::new(policies_beside(catalog, topic)).alternate_topic(topic)
+}
+
+fn policies_beside(catalog: &Catalog, name: &str) -> Vec<Policy> {
+    catalog.policies(names::split(name).0).cloned().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_proto::node::Value;
+
+    use super::*;
+
+    fn policy(name: &str, pattern: &str, apply_to: &str, priority: i32, key: &str) -> Policy {
+        let values = [(key.to_owned(), Value { kind: Some(Kind::Text(name.to_owned().into())) })].into();
+        let definition = Arguments { values }.encode_to_vec().into();
+        Policy { name: name.into(), pattern: pattern.into(), apply_to: apply_to.into(), priority, definition }
+    }
+
+    #[test]
+    fn the_matching_policy_with_the_highest_priority_applies_alone() {
+        let matcher = Matcher::new(vec![
+            policy("a", "", "all", 0, ALTERNATE_EXCHANGE),
+            policy("b", "rder", "queues", 0, "dead-letter-exchange"),
+            policy("c", "^orders$", "all", 5, "delivery-limit"),
+            policy("d", "^logs", "quorum_queues", 9, "expires"),
+            policy("e", "^logs", "exchanges", -1, ALTERNATE_EXCHANGE),
+        ]);
+        let of = |name, queue_type| {
+            matcher.of_queue(&names::qualify("shop", name), queue_type).unwrap().name.clone()
+        };
+        assert_eq!(["orders", "logs"].map(|name| of(name, QueueType::Classic)), ["b", "a"]);
+        assert_eq!(["orders", "logs"].map(|name| of(name, QueueType::Quorum)), ["c", "d"]);
+        assert_eq!(
+            ["orders", "logs"].map(|name| matcher.alternate_topic(name)),
+            [None, Some("a".to_owned())]
+        );
+        assert_eq!(matcher.queue_definition("logs", QueueType::Classic), "", "it has nothing for queues");
+    }
+}

@@ -1,0 +1,157 @@
+//! Decides where a call is served: on this node if it leads the shard, otherwise on the node that does.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_peer::{PeerHealth, forward::Forwarder};
+use skein_node_raft::RaftGroups;
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::{sync::watch, time};
+
+use super::{
+    Error, NodeHandles, Origin, RequestContext, errors,
+    forwarding::{Call, QueueCall, Remote},
+    partition::Merge,
+    resolver::{QueueRef, Resolver},
+    shards::LocalShards,
+};
+
+/// How long a call waits for a shard to have a leader: longer than a failover takes. An election that relies on timers
+/// may take longer, but a refusal is better than silence, and clients retry.
+pub const LEADER_WAIT_MAX: Duration = Duration::from_secs(1);
+
+/// Where to serve a call.
+pub enum Route {
+    Local,
+    Remote(Remote),
+}
+
+/// Finds the leaders of shards. Cheap to clone.
+#[derive(Clone)]
+pub struct Router {
+    node: NodeId,
+    groups: Arc<RaftGroups>,
+    health: watch::Receiver<PeerHealth>,
+    resolver: Resolver,
+    shards: LocalShards,
+    forwarder: Arc<Forwarder>,
+}
+
+impl Router {
+    pub fn new(handles: &NodeHandles) -> Self {
+        Self {
+            node: handles.node,
+            groups: Arc::clone(&handles.groups),
+            health: handles.sightings.clone(),
+            resolver: Resolver::new(handles),
+            shards: LocalShards::new(handles),
+            forwarder: Arc::new(Forwarder::new(Arc::clone(&handles.connections))),
+        }
+    }
+
+    /// Finds the shard's leader, waiting a while for one.
+    pub async fn route(&self, context: &RequestContext, shard: ShardId) -> Result<Route, Error> {
+        let leader = match self.shards.leader_of(shard) {
+            Some(leader) => leader,
+            None => self.wait_for_leader(shard).await?,
+        };
+        if leader == self.node {
+            return Ok(Route::Local);
+        }
+        if context.origin == Origin::Peer {
+            return Err(errors::not_leader(self.node));
+        }
+        // A caller that waits for a silent leader could have asked another node. A leader that died is not silent: its
+        // death is detected at once, and another node may lead by now.
+        if self.health.current().silent.contains(&leader) {
+            return Err(errors::leader_unresponsive(self.node, leader));
+        }
+        Ok(Route::Remote(self.remote(leader, shard)))
+    }
+
+    #[boxed]
+    async fn wait_for_leader(&self, shard: ShardId) -> Result<NodeId, Error> {
+        let mut leadership = self.groups.get(shard).ok_or_else(|| errors::no_leader(shard))?.leadership();
+        match time::timeout(LEADER_WAIT_MAX, leadership.wait_for(|now| now.leader.is_some())).await {
+            Ok(Ok(now)) => now.leader.ok_or_else(|| errors::no_leader(shard)),
+            Ok(Err(_)) => Err(errors::shutting_down()),
+            Err(_) => Err(errors::no_leader(shard)),
+        }
+    }
+
+    pub fn remote(&self, node: NodeId, shard: ShardId) -> Remote {
+        Remote { forwarder: Arc::clone(&self.forwarder), target: (node, shard) }
+    }
+
+    /// Returns the node to ask about a shard without a replica here: its leader, or, if that is unknown or
+    /// unreachable, another reachable node that should have a replica.
+    pub fn any_replica(&self, shard: ShardId) -> Option<NodeId> {
+        let leader = self.shards.leader_of(shard);
+        let reachable = self.health.current().reachable.clone();
+        let is_there = |node: &NodeId| *node != self.node && reachable.contains(node);
+        let placed = |nodes: &BTreeSet<NodeId>| nodes.iter().copied().find(is_there);
+        leader.filter(is_there).or_else(|| placed(self.groups.placement().get(&shard)?))
+    }
+
+    /// Serves a unary call with `local` if this node leads the shard, and forwards it otherwise.
+    pub async fn on_shard<R: Call, F: Future<Output = Result<R::Response, Error>>>(
+        &self,
+        context: &RequestContext,
+        shard: ShardId,
+        request: R,
+        local: impl FnOnce(R) -> F,
+    ) -> Result<R::Response, Error> {
+        let serving = async {
+            match self.route(context, shard).await? {
+                Route::Local => local(request).await,
+                Route::Remote(leader) => leader.call(context, request).await,
+            }
+        };
+        context.until_deadline(Box::pin(serving)).await
+    }
+
+    /// Serves a unary call on the leader of the catalog.
+    pub async fn on_catalog<R: Call, F: Future<Output = Result<R::Response, Error>>>(
+        &self,
+        context: &RequestContext,
+        request: R,
+        local: impl FnOnce(R) -> F,
+    ) -> Result<R::Response, Error> {
+        self.on_shard(context, ShardId::CATALOG, request, local).await
+    }
+
+    /// Serves a unary call on the leader of its queue.
+    pub async fn on_queue<R: QueueCall, F: Future<Output = Result<R::Response, Error>>>(
+        &self,
+        context: &RequestContext,
+        request: R,
+        local: impl FnOnce(QueueRef, R) -> F,
+    ) -> Result<R::Response, Error> {
+        let queue = self.resolver.find_queue(request.queue()).await?;
+        self.on_shard(context, queue.shard, request, |request| local(queue, request)).await
+    }
+
+    /// Calls `serve` for a queue, or for each of its partitions in order, and merges the answers.
+    pub async fn on_partitions<
+        R: QueueCall<Response: Merge>,
+        F: Future<Output = Result<R::Response, Error>>,
+    >(
+        &self,
+        request: R,
+        serve: impl Fn(R) -> F,
+    ) -> Result<R::Response, Error> {
+        let Some(mut partitions) = self.resolver.partition_names(request.queue()).await else {
+            return serve(request).await;
+        };
+        let mut answers = Vec::with_capacity(partitions.len());
+        while let Some(partition) = partitions.get(answers.len()) {
+            let answer = serve(request.for_queue(partition.clone())).await;
+            answers.push(answer.map_err(|refused| Merge::refused(partition, refused, &answers))?);
+            if answers.len() == partitions.len() {
+                // Partitions may have been added meanwhile. They started with the others' state at that time.
+                partitions = self.resolver.current_partition_names(request.queue()).await;
+            }
+        }
+        Ok(Merge::merge(request.queue(), answers))
+    }
+}

@@ -1,0 +1,57 @@
+//! Describes, creates, changes and deletes topics. Changes take the native calls, with their guard, audit and quotas.
+
+mod changes;
+mod lookup;
+mod overrides;
+
+use skein_kafka::ResponseError;
+use skein_node_service_base::Error;
+pub use skein_node_service_base::kafka_config::{ConfigDefinition, ConfigType, TOPIC_CONFIGS};
+
+pub(crate) use self::overrides::TopicConfig;
+pub use self::{
+    changes::NewTopic,
+    lookup::{TopicView, kafka_group_config},
+    overrides::{ConfigChange, ConfigOperation, ConfigOverrides},
+};
+use super::TopicKey;
+
+/// How many topics of one request are served at once. They share entries of the catalog, and questions to its leader.
+pub const TOPICS_AT_ONCE: usize = 32;
+
+/// Why a topic was not described or changed.
+#[derive(Debug, Clone, PartialEq)]
+pub enum TopicError {
+    /// By a rule of Kafka, which has an error for it.
+    Refused(ResponseError, String),
+    /// A native call has failed.
+    Failed(Error),
+}
+
+impl TopicError {
+    /// Creates a refusal with a Kafka error code and a message for the client.
+    pub fn refused(code: ResponseError, message: impl Into<String>) -> Self {
+        Self::Refused(code, message.into())
+    }
+
+    fn unknown(key: TopicKey<'_>) -> Self {
+        match key {
+            TopicKey::Name(name) => {
+                Self::refused(ResponseError::UnknownTopicOrPartition, format!("there is no topic {name:?}"))
+            }
+            TopicKey::Id(_) => Self::refused(ResponseError::UnknownTopicId, "no topic has this id"),
+        }
+    }
+
+    fn invalid_name() -> Self {
+        let message =
+            "a topic's name has 1 to 249 of a-z, A-Z, 0-9, '.', '_' and '-', and is not '.' or '..'";
+        Self::refused(ResponseError::InvalidTopicException, message)
+    }
+}
+
+impl From<Error> for TopicError {
+    fn from(error: Error) -> Self {
+        Self::Failed(error)
+    }
+}

@@ -1,0 +1,311 @@
+//! Creates, grows, configures and deletes topics, across changes of the catalog's leader.
+
+use std::{
+    collections::BTreeSet,
+    sync::atomic::{AtomicBool, Ordering},
+};
+
+use skein_kafka::{ResponseError, Uuid};
+use skein_node_env::tasks::boxed;
+use skein_node_service_base::{
+    Effect, Error, RequestContext, errors, guard::Action, retry::across_leaders, settings,
+};
+use skein_proto::{
+    ids::ShardId,
+    limits::{PARTITIONS_MAX, SHARD_REPLICAS_DEFAULT},
+    names,
+    node::{CreateQueueRequest, DeleteQueueRequest, QueueSettings, Reason, UpdateQueueRequest},
+};
+
+use super::{ConfigChange, ConfigOverrides, TopicError, TopicKey};
+use crate::{KafkaService, is_topic_name, topics::Topic};
+
+/// A topic to create.
+#[derive(Debug)]
+pub struct NewTopic<'a> {
+    /// The name of the topic.
+    pub name: &'a str,
+    /// The number of partitions.
+    pub partitions: i32,
+    /// -1 for the default.
+    pub replication_factor: i16,
+    /// The nodes that the client wants for each partition, if it has a wish. They are checked, and not used.
+    pub assignments: Vec<Vec<i32>>,
+    /// The topic's initial configuration, as changes to the defaults.
+    pub config: Vec<ConfigChange<'a>>,
+}
+
+impl KafkaService {
+    /// Creates a topic, and returns its id and its configuration. Without a topic to show, the id is nil.
+    #[boxed]
+    pub async fn create_topic(
+        &self,
+        context: &RequestContext,
+        new: &NewTopic<'_>,
+        validate_only: bool,
+    ) -> Result<(Uuid, ConfigOverrides), TopicError> {
+        let (name, key) = (new.name, TopicKey::Name(new.name));
+        let exists = || {
+            // Tools and their users search for Kafka's words.
+            TopicError::refused(ResponseError::TopicAlreadyExists, format!("Topic '{name}' already exists."))
+        };
+        self.allow_topic(context, "CreateTopics", Action::Configure, name).await?;
+        self.wait_for_catalog(context).await?;
+        if self.known_topic(context, key).is_some() {
+            return Err(exists());
+        }
+        let overrides = ConfigOverrides::default().changed(&new.config)?;
+        let partitions = check_partitions(new.partitions, 0)?;
+        check_replicas(new.replication_factor, &new.assignments, &self.node_ids())?;
+        if validate_only {
+            return Ok((Uuid::nil(), overrides));
+        }
+        match self.create_topic_queue(context, name, overrides.clone().into_settings(partitions)).await {
+            Ok(true) => {}
+            Ok(false) => return Err(exists()),
+            Err(error) => return Err(error.into()),
+        }
+        self.wait_for_catalog(context).await?;
+        Ok((self.known_topic(context, key).map_or(Uuid::nil(), |topic| topic.id), overrides))
+    }
+
+    /// Deletes a topic, and returns its name and its id.
+    #[boxed]
+    pub async fn delete_topic(
+        &self,
+        context: &RequestContext,
+        key: TopicKey<'_>,
+    ) -> Result<(String, Uuid), TopicError> {
+        let topic = self.topic_to_change(context, "DeleteTopics", key).await?;
+        // By id, so that a repetition cannot hit a later topic of the name.
+        let request = DeleteQueueRequest { name: topic.name.clone(), queue_id: topic.first.id.get() };
+        let may_be_done = AtomicBool::new(false);
+        let deleting = across_leaders(&self.handles, context, || async {
+            let is_repeated = may_be_done.swap(true, Ordering::Relaxed);
+            let serve = |request| self.queues.delete(context, request);
+            let deleted = self.guard.unary(context, "DeleteQueue", request.clone(), serve).await;
+            may_be_done.store(is_repeated || has_unknown_effect(&deleted), Ordering::Relaxed);
+            deleted
+        });
+        match Box::pin(deleting).await {
+            Ok(_) => {}
+            Err(error) if error.reason() == Some(Reason::QueueNotFound) => {
+                if !may_be_done.load(Ordering::Relaxed) {
+                    return Err(TopicError::unknown(key));
+                }
+            }
+            Err(error) => return Err(error.into()),
+        }
+        self.refresh_topics().await;
+        Ok((topic.name, topic.id))
+    }
+
+    /// Raises the number of a topic's partitions. `assignments` are for those that are added.
+    pub async fn grow_topic(
+        &self,
+        context: &RequestContext,
+        (name, partitions): (&str, i32),
+        assignments: &[Vec<i32>],
+        validate_only: bool,
+    ) -> Result<(), TopicError> {
+        let topic = self.topic_to_change(context, "CreatePartitions", TopicKey::Name(name)).await?;
+        if topic.first.settings.partitions == 0 {
+            let message = format!("queue {name:?} was created without partitions, and cannot get any");
+            return Err(TopicError::refused(ResponseError::InvalidPartitions, message));
+        }
+        let partitions = check_partitions(partitions, topic.partitions)?;
+        let added = partitions - topic.partitions;
+        if !assignments.is_empty() && assignments.len() != added as usize {
+            let message = format!("{added} partitions are added; give an assignment for each, or none");
+            return Err(TopicError::refused(ResponseError::InvalidReplicaAssignment, message));
+        }
+        check_replicas(-1, assignments, &self.node_ids())?;
+        let update =
+            (QueueSettings { partitions, ..QueueSettings::default() }, vec!["partitions".to_owned()]);
+        self.update_topic_queue(context, &topic, update, validate_only).await.map_err(|error| {
+            match error.reason() {
+                // Another caller has added more.
+                Some(Reason::InvalidSetting) => {
+                    TopicError::refused(ResponseError::InvalidPartitions, error.message())
+                }
+                _ => error.into(),
+            }
+        })
+    }
+
+    /// Changes a topic's configuration. With `replaces`, each key that the changes do not set reverts to its default.
+    pub async fn configure_topic(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        (changes, replaces): (&[ConfigChange<'_>], bool),
+        validate_only: bool,
+    ) -> Result<(), TopicError> {
+        if !is_topic_name(name) {
+            return Err(TopicError::invalid_name());
+        }
+        let topic = self.topic_to_change(context, "AlterConfigs", TopicKey::Name(name)).await?;
+        let current = &topic.first.settings;
+        let before = if replaces { ConfigOverrides::default() } else { ConfigOverrides::of(current) };
+        let update = before.changed(changes)?.into_update(current);
+        if update.1.is_empty() {
+            return Ok(());
+        }
+        Ok(self.update_topic_queue(context, &topic, update, validate_only).await?)
+    }
+
+    /// Creates a queue. Returns false if it was there before, with the same settings.
+    pub(super) async fn create_topic_queue(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        settings: QueueSettings,
+    ) -> Result<bool, Error> {
+        let request = CreateQueueRequest {
+            name: name.to_owned(),
+            settings: Some(settings),
+            colocated_with: String::new(),
+        };
+        let may_be_done = AtomicBool::new(false);
+        let creating = across_leaders(&self.handles, context, || async {
+            // An attempt that is abandoned may have taken effect too.
+            let is_repeated = may_be_done.swap(true, Ordering::Relaxed);
+            let serve = |request| self.queues.create(context, request);
+            let created = self.guard.unary(context, "CreateQueue", request.clone(), serve).await;
+            may_be_done.store(is_repeated || has_unknown_effect(&created), Ordering::Relaxed);
+            created.map(|response| response.created || is_repeated)
+        });
+        Box::pin(creating).await
+    }
+
+    /// Waits until this node's catalog is up to date, also through a failover.
+    pub(super) async fn wait_for_catalog(&self, context: &RequestContext) -> Result<(), Error> {
+        let catching_up = across_leaders(&self.handles, context, || async {
+            if self.catch_up_topics().await { Ok(()) } else { Err(errors::no_leader(ShardId::CATALOG)) }
+        });
+        Box::pin(catching_up).await
+    }
+
+    async fn update_topic_queue(
+        &self,
+        context: &RequestContext,
+        topic: &Topic,
+        (given, update_fields): (QueueSettings, Vec<String>),
+        validate_only: bool,
+    ) -> Result<(), Error> {
+        if validate_only {
+            let qualified = names::qualify(&context.namespace, &topic.name);
+            return settings::update(&qualified, &topic.first.settings, &given, &update_fields).map(drop);
+        }
+        let request = UpdateQueueRequest { name: topic.name.clone(), settings: Some(given), update_fields };
+        let updating = across_leaders(&self.handles, context, || async {
+            let serve = |request| self.queues.update(context, request);
+            self.guard.unary(context, "UpdateQueue", request.clone(), serve).await.map(drop)
+        });
+        Box::pin(updating).await?;
+        self.refresh_topics().await;
+        Ok(())
+    }
+
+    /// Returns a topic as it is now, if the caller may configure it.
+    async fn topic_to_change(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        key: TopicKey<'_>,
+    ) -> Result<Topic, TopicError> {
+        match key {
+            TopicKey::Name(name) if !is_topic_name(name) => return Err(TopicError::unknown(key)),
+            TopicKey::Name(name) => self.allow_topic(context, call, Action::Configure, name).await?,
+            TopicKey::Id(_) => {}
+        }
+        self.wait_for_catalog(context).await?;
+        let topic = self.known_topic(context, key).ok_or_else(|| TopicError::unknown(key))?;
+        if let TopicKey::Id(_) = key {
+            self.allow_topic_by_key(context, (call, Action::Configure), key, &topic.name).await?;
+        }
+        Ok(topic)
+    }
+
+    fn node_ids(&self) -> BTreeSet<i32> {
+        let catalog = self.handles.groups.catalog().replica();
+        catalog.with_catalog(|catalog| {
+            catalog.nodes().filter_map(|(id, _)| i32::try_from(id.get()).ok()).collect()
+        })
+    }
+}
+
+fn has_unknown_effect<T>(answer: &Result<T, Error>) -> bool {
+    answer.as_ref().is_err_and(|error| error.effect() == Effect::Unknown)
+}
+
+fn check_partitions(requested: i32, existing: u32) -> Result<u32, TopicError> {
+    let allowed =
+        u32::try_from(requested).ok().filter(|requested| (existing + 1..=PARTITIONS_MAX).contains(requested));
+    allowed.ok_or_else(|| {
+        let has =
+            if existing == 0 { String::new() } else { format!("the topic has {existing} partitions, and ") };
+        let asked =
+            if requested == 1 { "1 partition is".to_owned() } else { format!("{requested} partitions are") };
+        let message =
+            format!("{has}{asked} asked for; give more than {existing}, and at most {PARTITIONS_MAX}");
+        TopicError::refused(ResponseError::InvalidPartitions, message)
+    })
+}
+
+/// Refuses the wishes for replicas that Kafka refuses. The usual factor is taken on any cluster, so that applications
+/// run unchanged against one node.
+fn check_replicas(factor: i16, assignments: &[Vec<i32>], nodes: &BTreeSet<i32>) -> Result<(), TopicError> {
+    let factor_max = nodes.len().max(SHARD_REPLICAS_DEFAULT as usize);
+    if factor != -1 && !usize::try_from(factor).is_ok_and(|factor| (1..=factor_max).contains(&factor)) {
+        let message =
+            format!("the replication factor is {factor}; give 1 to {factor_max}, or -1 for the default");
+        return Err(TopicError::refused(ResponseError::InvalidReplicationFactor, message));
+    }
+    let is_valid = |replicas: &Vec<i32>| {
+        let distinct: BTreeSet<_> = replicas.iter().copied().filter(|node| nodes.contains(node)).collect();
+        !replicas.is_empty() && distinct.len() == replicas.len() && replicas.len() == assignments[0].len()
+    };
+    if !assignments.iter().all(is_valid) {
+        let message = format!("assign each partition the same number of different brokers, out of {nodes:?}");
+        return Err(TopicError::refused(ResponseError::InvalidReplicaAssignment, message));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn code<T>(checked: Result<T, TopicError>) -> Option<ResponseError> {
+        match checked.err()? {
+            TopicError::Refused(code, _) => Some(code),
+            TopicError::Failed(error) => panic!("{error}"),
+        }
+    }
+
+    #[test]
+    fn partitions_only_rise_and_not_without_end() {
+        assert_eq!((check_partitions(1, 0), check_partitions(256, 255)), (Ok(1), Ok(256)));
+        for (requested, existing) in [(0, 0), (-2, 0), (257, 0), (4, 4), (3, 4)] {
+            assert_eq!(code(check_partitions(requested, existing)), Some(ResponseError::InvalidPartitions));
+        }
+    }
+
+    #[test]
+    fn one_node_takes_the_usual_replication_factor_but_no_impossible_assignment() {
+        let (one, four) = (BTreeSet::from([1]), BTreeSet::from([1, 2, 3, 4]));
+        let takes = |factor, nodes| check_replicas(factor, &[], nodes).is_ok();
+        assert_eq!(
+            [-2, -1, 0, 1, 3, 4].map(|factor| takes(factor, &one)),
+            [false, true, false, true, true, false]
+        );
+        assert!(takes(4, &four) && check_replicas(-1, &[vec![1, 2], vec![4, 3]], &four).is_ok());
+        for wrong in [vec![vec![]], vec![vec![5]], vec![vec![1, 1]], vec![vec![1], vec![1, 2]]] {
+            assert_eq!(
+                code(check_replicas(-1, &wrong, &four)),
+                Some(ResponseError::InvalidReplicaAssignment)
+            );
+        }
+    }
+}

@@ -1,0 +1,378 @@
+//! Maps between a topic's configuration and its queue's settings. Where both say the same, the settings count.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use skein_kafka::ResponseError;
+use skein_node_core::broker::{self, Settings};
+use skein_node_service_base::kafka_config::{
+    CLEANUP_POLICY, ConfigDefinition, ConfigType, DELETE_RETENTION_MS, MAX_COMPACTION_LAG_MS,
+    MAX_MESSAGE_BYTES, MIN_COMPACTION_LAG_MS, RETENTION_BYTES, RETENTION_MS, TIMESTAMP_AFTER_MAX_MS,
+    TIMESTAMP_BEFORE_MAX_MS, TIMESTAMP_TYPE, TOPIC_CONFIGS, items,
+};
+use skein_proto::node::{Compaction, Overflow, Partitioner, QueueSettings, Retention};
+
+use super::TopicError;
+
+/// The part of a topic's configuration needed to produce and delete records.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct TopicConfig {
+    /// The largest batch, as it is sent.
+    pub max_message_bytes: usize,
+    pub is_log_append_time: bool,
+    pub timestamp_before_max_ms: i64,
+    pub timestamp_after_max_ms: i64,
+    /// False for a topic that is only compacted.
+    pub may_delete: bool,
+}
+
+/// The configurations that a topic sets itself. All values are checked.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct ConfigOverrides(BTreeMap<String, String>);
+
+/// A change of one configuration.
+#[derive(Debug, Clone, Copy)]
+pub struct ConfigChange<'a> {
+    /// The name of the configuration.
+    pub name: &'a str,
+    /// The operation to apply.
+    pub operation: ConfigOperation,
+    /// The value to set, or the comma-separated items to append or subtract. `Delete` ignores it.
+    pub value: &'a str,
+}
+
+/// An operation on one configuration of a topic.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ConfigOperation {
+    /// Sets the value.
+    Set,
+    /// Removes the override, so that the default applies.
+    Delete,
+    /// Adds items to a list.
+    Append,
+    /// Takes items out of a list.
+    Subtract,
+}
+
+/// The parsed value of `cleanup.policy`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct Policy {
+    compacts: bool,
+    deletes: bool,
+}
+
+impl TopicConfig {
+    pub(crate) fn of(settings: &Settings) -> Self {
+        let (config, policy) = (&settings.kafka_config, Policy::in_effect(settings));
+        Self {
+            max_message_bytes: usize::try_from(number(config, MAX_MESSAGE_BYTES)).unwrap_or_default(),
+            is_log_append_time: text(config, TIMESTAMP_TYPE) == "LogAppendTime",
+            timestamp_before_max_ms: number(config, TIMESTAMP_BEFORE_MAX_MS),
+            timestamp_after_max_ms: number(config, TIMESTAMP_AFTER_MAX_MS),
+            may_delete: policy.deletes || !policy.compacts,
+        }
+    }
+}
+
+impl ConfigOverrides {
+    /// Returns the recorded overrides, corrected where the settings have been changed natively.
+    pub(super) fn of(settings: &Settings) -> Self {
+        let mut overrides = Self(settings.kafka_config.clone());
+        let policy = Policy::in_effect(settings);
+        if policy != Policy::recorded(&overrides.0) {
+            overrides.0.insert(CLEANUP_POLICY.to_owned(), policy.text().to_owned());
+        }
+        let (recorded, actual) = (overrides.mapped(), MappedSettings::of(settings));
+        let times = |mapped: &MappedSettings| mapped.compaction.unwrap_or_default();
+        for (name, recorded, actual) in [
+            (RETENTION_MS, recorded.max_age_ms, actual.max_age_ms),
+            (RETENTION_BYTES, recorded.max_bytes, actual.max_bytes),
+            (DELETE_RETENTION_MS, Some(times(&recorded).0), Some(times(&actual).0)),
+            (MIN_COMPACTION_LAG_MS, Some(times(&recorded).1), Some(times(&actual).1)),
+        ] {
+            if recorded != actual {
+                let value = actual.map_or(-1, |actual| i64::try_from(actual).unwrap_or(i64::MAX));
+                overrides.0.insert(name.to_owned(), value.to_string());
+            }
+        }
+        overrides
+    }
+
+    /// Returns the topic's own value; `None` if the default applies.
+    pub fn get(&self, name: &str) -> Option<&str> {
+        self.0.get(name).map(String::as_str)
+    }
+
+    /// Returns the configurations that the topic's description has.
+    pub fn described(&self) -> impl Iterator<Item = &'static ConfigDefinition> {
+        TOPIC_CONFIGS
+            .iter()
+            .filter(|definition| definition.is_listed() || self.0.contains_key(definition.name))
+    }
+
+    pub(super) fn changed(mut self, changes: &[ConfigChange<'_>]) -> Result<Self, TopicError> {
+        let invalid = |message: String| TopicError::Refused(ResponseError::InvalidConfig, message);
+        for change in changes {
+            self.change(*change).map_err(invalid)?;
+        }
+        // Compare the lags only if this request names one: a native change may have caused the conflict.
+        let is_named = |name: &str| changes.iter().any(|change| change.name == name);
+        if (is_named(MIN_COMPACTION_LAG_MS) || is_named(MAX_COMPACTION_LAG_MS))
+            && number(&self.0, MIN_COMPACTION_LAG_MS) > number(&self.0, MAX_COMPACTION_LAG_MS)
+        {
+            let message = format!("{MIN_COMPACTION_LAG_MS} is more than {MAX_COMPACTION_LAG_MS}; lower it");
+            return Err(invalid(message));
+        }
+        Ok(self)
+    }
+
+    /// Returns the settings of a new topic.
+    pub(super) fn into_settings(self, partitions: u32) -> QueueSettings {
+        let mapped = self.mapped();
+        QueueSettings {
+            partitions,
+            retention: Retention::Limits.into(),
+            overflow: Overflow::DropOldest.into(),
+            partitioner: Partitioner::Murmur2.into(),
+            ..mapped.into_wire(self.0)
+        }
+    }
+
+    /// Returns the settings and the fields of the update that gives a queue this configuration. It names only the
+    /// fields that differ, so that concurrent changes of other configurations are preserved.
+    pub(super) fn into_update(self, current: &Settings) -> (QueueSettings, Vec<String>) {
+        let (mut desired, actual) = (self.mapped(), MappedSettings::of(current));
+        if current.retention == broker::Retention::UntilAcked && self.get(RETENTION_MS).is_none() {
+            // A work queue has no age limit, so Kafka's default is none of its own.
+            desired.max_age_ms = None;
+        }
+        let settings = [
+            ("max_age_ms", desired.max_age_ms != actual.max_age_ms),
+            ("max_bytes", desired.max_bytes != actual.max_bytes),
+            ("compaction", desired.compaction != actual.compaction),
+        ];
+        let settings = settings.into_iter().filter(|(_, differs)| *differs).map(|(name, _)| name.to_owned());
+        let names: BTreeSet<_> = self.0.keys().chain(current.kafka_config.keys()).collect();
+        let entries = names.into_iter().filter(|name| self.0.get(*name) != current.kafka_config.get(*name));
+        let fields = settings.chain(entries.map(|name| format!("kafka_config.{name}"))).collect();
+        (desired.into_wire(self.0), fields)
+    }
+
+    fn change(&mut self, ConfigChange { name, operation, value }: ConfigChange<'_>) -> Result<(), String> {
+        let definition = || ConfigDefinition::of(name);
+        let value = match operation {
+            ConfigOperation::Set => definition()?.check(value)?,
+            // Any name is accepted, as in Kafka: MirrorMaker deletes every key that has its default in the source.
+            ConfigOperation::Delete => {
+                self.0.remove(name);
+                return Ok(());
+            }
+            _ if definition()?.config_type() != ConfigType::List => {
+                return Err(format!("{name} is not a list; set it instead"));
+            }
+            ConfigOperation::Append => definition()?.check(&format!("{},{value}", text(&self.0, name)))?,
+            ConfigOperation::Subtract => {
+                let remaining =
+                    items(text(&self.0, name)).filter(|item| items(value).all(|gone| gone != *item));
+                remaining.collect::<Vec<_>>().join(",")
+            }
+        };
+        self.0.insert(name.to_owned(), value);
+        Ok(())
+    }
+
+    fn mapped(&self) -> MappedSettings {
+        let policy = Policy::recorded(&self.0);
+        let count = |name: &str| u64::try_from(number(&self.0, name)).ok();
+        // In a queue's settings, 0 is no limit.
+        let limit = |name: &str| count(name).filter(|_| policy.deletes).map(|limit| limit.max(1));
+        let times = count(DELETE_RETENTION_MS).zip(count(MIN_COMPACTION_LAG_MS));
+        MappedSettings {
+            max_age_ms: limit(RETENTION_MS),
+            max_bytes: limit(RETENTION_BYTES),
+            compaction: times.filter(|_| policy.compacts),
+        }
+    }
+}
+
+/// The settings that a configuration decides.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+struct MappedSettings {
+    max_age_ms: Option<u64>,
+    max_bytes: Option<u64>,
+    /// How long tombstones stay, and how long every message does.
+    compaction: Option<(u64, u64)>,
+}
+
+impl MappedSettings {
+    fn of(settings: &Settings) -> Self {
+        Self {
+            max_age_ms: settings.max_age_ms,
+            max_bytes: settings.max_bytes.map(|bytes| bytes.clamp(1, i64::MAX.unsigned_abs())),
+            compaction: settings.compaction.as_ref().map(|times| (times.tombstone_ms, times.min_lag_ms)),
+        }
+    }
+
+    fn into_wire(self, kafka_config: BTreeMap<String, String>) -> QueueSettings {
+        let compaction = self
+            .compaction
+            .map(|(tombstone_ms, min_lag_ms)| Compaction { tombstone_ms: Some(tombstone_ms), min_lag_ms });
+        QueueSettings {
+            max_age_ms: self.max_age_ms.unwrap_or_default(),
+            max_bytes: self.max_bytes.unwrap_or_default(),
+            compaction,
+            kafka_config,
+            ..QueueSettings::default()
+        }
+    }
+}
+
+impl Policy {
+    fn recorded(config: &BTreeMap<String, String>) -> Self {
+        let has = |policy: &str| items(text(config, CLEANUP_POLICY)).any(|item| item == policy);
+        Self { compacts: has("compact"), deletes: has("delete") }
+    }
+
+    fn in_effect(settings: &Settings) -> Self {
+        let (recorded, compacts) = (Self::recorded(&settings.kafka_config), settings.compaction.is_some());
+        // Without limits, only the record tells `compact` from `compact,delete`.
+        let deletes = if recorded.compacts == compacts { recorded.deletes } else { !compacts };
+        Self { compacts, deletes: deletes || settings.max_age_ms.or(settings.max_bytes).is_some() }
+    }
+
+    const fn text(self) -> &'static str {
+        match (self.compacts, self.deletes) {
+            (true, true) => "compact,delete",
+            (true, false) => "compact",
+            (false, true) => "delete",
+            (false, false) => "",
+        }
+    }
+}
+
+/// Returns a value, or its default.
+fn text<'a>(config: &'a BTreeMap<String, String>, name: &str) -> &'a str {
+    match config.get(name) {
+        Some(value) => value,
+        None => ConfigDefinition::of(name).map_or("", |definition| definition.default),
+    }
+}
+
+fn number(config: &BTreeMap<String, String>, name: &str) -> i64 {
+    text(config, name).parse().unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_node_core::broker::ActiveSegment;
+    use skein_node_service_base::settings;
+
+    use super::{ConfigOperation::*, *};
+
+    const WEEK_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+
+    fn set<'a>(name: &'a str, value: &'a str) -> ConfigChange<'a> {
+        ConfigChange { name, operation: Set, value }
+    }
+
+    fn created(changes: &[ConfigChange<'_>]) -> Settings {
+        settings::check("t", ConfigOverrides::default().changed(changes).unwrap().into_settings(2)).unwrap()
+    }
+
+    fn altered(current: &Settings, change: ConfigChange<'_>) -> Settings {
+        let (given, fields) = ConfigOverrides::of(current).changed(&[change]).unwrap().into_update(current);
+        settings::update("t", current, &given, &fields).unwrap()
+    }
+
+    #[test]
+    fn a_topic_without_configuration_has_the_defaults_of_kafka() {
+        let topic = created(&[]);
+        assert_eq!((topic.max_age_ms, topic.max_bytes, topic.murmur2), (Some(WEEK_MS), None, true));
+        assert_eq!(ConfigOverrides::of(&topic), ConfigOverrides::default());
+        let expected = TopicConfig {
+            max_message_bytes: 1_048_588,
+            is_log_append_time: false,
+            timestamp_before_max_ms: i64::MAX,
+            timestamp_after_max_ms: 3_600_000,
+            may_delete: true,
+        };
+        assert_eq!(TopicConfig::of(&topic), expected);
+    }
+
+    #[test]
+    fn limits_apply_only_while_the_policy_deletes() {
+        let forever = i64::MAX.to_string();
+        let topic = created(&[
+            set(CLEANUP_POLICY, "compact"),
+            set(RETENTION_MS, &forever),
+            set(RETENTION_BYTES, "0"),
+        ]);
+        assert_eq!((topic.max_age_ms, topic.max_bytes), (None, None));
+        assert!(topic.compaction.is_some() && !TopicConfig::of(&topic).may_delete);
+
+        let both = altered(&topic, ConfigChange { operation: Append, ..set(CLEANUP_POLICY, "delete") });
+        assert_eq!((both.max_age_ms, both.max_bytes), (Some(i64::MAX.unsigned_abs()), Some(1)));
+        assert_eq!(ConfigOverrides::of(&both).0, both.kafka_config);
+        assert_eq!(both.kafka_config[CLEANUP_POLICY], "compact,delete");
+
+        let plain = altered(&both, ConfigChange { operation: Subtract, ..set(CLEANUP_POLICY, "compact") });
+        let plain = altered(&plain, ConfigChange { operation: Delete, ..set(RETENTION_MS, "") });
+        assert_eq!((plain.compaction.is_some(), plain.max_age_ms), (false, Some(WEEK_MS)));
+    }
+
+    #[test]
+    fn native_changes_show_and_outlast_changes_of_other_configurations() {
+        // Dropping compaction must not bring Kafka's week back.
+        let topic = Settings { compaction: None, ..created(&[set(CLEANUP_POLICY, "compact")]) };
+        let shown = ConfigOverrides::of(&topic);
+        assert_eq!((shown.get(CLEANUP_POLICY), shown.get(RETENTION_MS)), (Some("delete"), Some("-1")));
+        assert_eq!(altered(&topic, set("flush.ms", "1")).max_age_ms, None);
+
+        let topic = Settings { max_age_ms: Some(5), ..created(&[set(CLEANUP_POLICY, "compact")]) };
+        let shown = ConfigOverrides::of(&topic);
+        assert_eq!((shown.get(CLEANUP_POLICY), shown.get(RETENTION_MS)), (Some("compact,delete"), Some("5")));
+
+        let (_, fields) = ConfigOverrides::default().into_update(&Settings::default());
+        assert_eq!(fields, Vec::<String>::new(), "a work queue stays one");
+    }
+
+    #[test]
+    fn the_active_segment_has_the_described_defaults_and_follows_the_configuration() {
+        let compact = set(CLEANUP_POLICY, "compact");
+        let segment = |changes: &[ConfigChange<'_>]| {
+            ActiveSegment::for_compaction(&created(changes)).map(|segment| (segment.bytes, segment.age_ms))
+        };
+        let default = |name: &str| number(&BTreeMap::new(), name).unsigned_abs();
+        assert_eq!(segment(&[compact]), Some((default("segment.bytes"), default("segment.ms"))));
+        assert_eq!(segment(&[compact, set("segment.bytes", "99"), set("segment.ms", "7")]), Some((99, 7)));
+        let others = [compact, set("internal.segment.bytes", "98"), set(MAX_COMPACTION_LAG_MS, "6")];
+        assert_eq!(segment(&others), Some((98, 6)));
+        assert_eq!(segment(&[]), None);
+    }
+
+    #[test]
+    fn any_name_can_be_deleted_and_those_of_kafka_3_show_only_where_they_are_set() {
+        let delete = |name| ConfigChange { operation: Delete, ..set(name, "") };
+        let changes = [
+            delete("confluent.tier.enable"),
+            set(RETENTION_MS, "-1"),
+            set("message.format.version", "2.8-IV1"),
+        ];
+        let topic = ConfigOverrides::of(&created(&changes));
+        assert_eq!((topic.get(RETENTION_MS), topic.0.len()), (Some("-1"), 2));
+        let is_described = |name: &str| topic.described().any(|definition| definition.name == name);
+        assert!(is_described("message.format.version") && !is_described("message.downconversion.enable"));
+    }
+
+    #[test]
+    fn wrong_changes_are_invalid_configurations() {
+        let lags = [set(MIN_COMPACTION_LAG_MS, "2"), set(MAX_COMPACTION_LAG_MS, "1")];
+        let no_list = [ConfigChange { operation: Append, ..set(RETENTION_MS, "1") }];
+        for changes in [&lags[..], &no_list[..], &[set("colour", "red")][..]] {
+            let refused = ConfigOverrides::default().changed(changes);
+            assert!(
+                matches!(refused, Err(TopicError::Refused(ResponseError::InvalidConfig, _))),
+                "{refused:?}"
+            );
+        }
+    }
+}

@@ -1,0 +1,215 @@
+//! Tells Kafka clients which nodes are alive and lead the shards.
+//!
+//! A client notices a death as early as the peers do. If it were told of the dead leader once more, it would back off
+//! for longer than the failover takes. So the answer waits for the election.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use futures::future;
+use skein_node_env::{tasks::boxed, watches::ReadWatch as _};
+use skein_node_service_base::{NodeHandles, router::LEADER_WAIT_MAX};
+use skein_proto::ids::{NodeId, ShardId};
+use tokio::{
+    sync::{Mutex, watch},
+    time::{self, Instant},
+};
+
+use super::Placement;
+use crate::KafkaService;
+
+/// How long a probe waits for a leader. A dead process refuses at once; one that is only slow keeps its shards.
+const PROBE_WAIT_MAX: Duration = Duration::from_millis(50);
+
+/// How soon to probe again a leader that has not answered, if no other is elected.
+const PROBE_AGAIN_AFTER: Duration = Duration::from_millis(100);
+
+/// A node that Kafka clients can connect to.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Broker {
+    /// The Kafka broker id.
+    pub id: i32,
+    /// The advertised host name or IP address, without brackets.
+    pub host: String,
+    /// The advertised Kafka port.
+    pub port: u16,
+}
+
+/// The leader of a partition.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Leader {
+    /// The leader's broker id.
+    pub broker: i32,
+    /// The leader epoch.
+    pub epoch: i32,
+}
+
+/// The cluster at one moment, as this node sees it.
+#[derive(Debug, Clone)]
+pub struct ClusterView {
+    /// The cluster id that is reported to Kafka clients.
+    pub cluster_id: String,
+    /// This node.
+    pub this: i32,
+    /// The live nodes that have a Kafka address, by id.
+    pub brokers: Vec<Broker>,
+    shards: BTreeMap<ShardId, ShardView>,
+}
+
+#[derive(Debug, Clone)]
+struct ShardView {
+    /// `None` unless it is among the brokers.
+    leader: Option<i32>,
+    term: u64,
+    replicas: Vec<i32>,
+}
+
+/// Finds out which leaders are dead, with few probes for many callers.
+pub(crate) struct LeaderProbes {
+    handles: Arc<NodeHandles>,
+    /// When the last round of probes began, and who refused it.
+    last_round: Mutex<Option<(Instant, BTreeSet<NodeId>)>>,
+    changes: watch::Sender<u64>,
+}
+
+impl KafkaService {
+    /// Returns the cluster as this node knows it now.
+    pub fn cluster(&self) -> ClusterView {
+        ClusterView::of(&self.handles, &BTreeSet::new())
+    }
+
+    /// Returns the cluster once every message shard has a leader that is alive, or after a second.
+    #[boxed]
+    pub async fn settled_cluster(&self) -> ClusterView {
+        let dead = Box::pin(self.leaders.settle()).await;
+        ClusterView::of(&self.handles, &dead)
+    }
+
+    /// Returns a watch that changes when a shard's leader does, and when a node dies or comes back.
+    pub fn leader_changes(&self) -> watch::Receiver<u64> {
+        self.leaders.changes.subscribe()
+    }
+
+    /// Feeds [`Self::leader_changes`] for as long as the node runs.
+    pub(crate) async fn watch_leaders(&self) {
+        let (mut leaders, mut health) =
+            (self.handles.groups.leader_changes(), self.handles.sightings.clone());
+        loop {
+            self.records.note_terms(&self.handles);
+            tokio::select! {
+                Ok(()) = leaders.changed() => {}
+                Ok(()) = health.changed() => {}
+                else => return,
+            }
+            self.leaders.changes.send_modify(|count| *count += 1);
+        }
+    }
+}
+
+impl ClusterView {
+    fn of(handles: &NodeHandles, dead: &BTreeSet<NodeId>) -> Self {
+        let brokers: Vec<_> = {
+            let health = handles.sightings.current();
+            let live = health
+                .versions
+                .iter()
+                .filter(|(node, _)| health.reachable.contains(node) && !dead.contains(node));
+            live.filter_map(|(node, report)| Broker::at(*node, report.kafka_address.as_deref()?)).collect()
+        };
+        let shards = handles.groups.iter().map(|group| {
+            let leadership = *group.leadership().current();
+            let broker =
+                leadership.leader.map(broker_id).filter(|id| brokers.iter().any(|live| live.id == *id));
+            let replicas = group.known_replicas().voters.into_iter().map(broker_id).chain(broker);
+            let replicas = replicas.collect::<BTreeSet<_>>().into_iter().collect();
+            (group.shard(), ShardView { leader: broker, term: leadership.term, replicas })
+        });
+        let shards = shards.collect();
+        Self { cluster_id: handles.cluster_id.clone(), this: broker_id(handles.node), brokers, shards }
+    }
+
+    /// Returns the leader of a shard, if it is among the brokers.
+    pub fn leader(&self, shard: ShardId) -> Option<i32> {
+        self.shards.get(&shard)?.leader
+    }
+
+    /// Returns the leader of a partition, if it is among the brokers.
+    pub fn partition_leader(&self, placement: Placement) -> Option<Leader> {
+        let shard = self.shards.get(&placement.shard)?;
+        Some(Leader { broker: shard.leader?, epoch: placement.epoch(shard.term) })
+    }
+
+    /// Returns the broker ids of a shard's replicas; empty if the shard is unknown.
+    pub fn replicas(&self, shard: ShardId) -> &[i32] {
+        self.shards.get(&shard).map_or(&[], |shard| &shard.replicas)
+    }
+
+    /// Returns the replicas that are alive.
+    pub fn in_sync(&self, shard: ShardId) -> Vec<i32> {
+        self.replicas(shard).iter().copied().filter(|id| self.broker(*id).is_some()).collect()
+    }
+
+    /// Returns the broker with this id; `None` if it is unknown, is not alive or has no Kafka address.
+    pub fn broker(&self, id: i32) -> Option<&Broker> {
+        self.brokers.iter().find(|broker| broker.id == id)
+    }
+}
+
+impl Broker {
+    fn at(node: NodeId, address: &str) -> Option<Self> {
+        let (host, port) = address.rsplit_once(':')?;
+        Some(Self {
+            id: broker_id(node),
+            host: host.trim_matches(['[', ']']).to_owned(),
+            port: port.parse().ok()?,
+        })
+    }
+}
+
+fn broker_id(node: NodeId) -> i32 {
+    i32::try_from(node.get()).unwrap_or(i32::MAX)
+}
+
+impl LeaderProbes {
+    pub(crate) fn new(handles: &Arc<NodeHandles>) -> Self {
+        Self { handles: Arc::clone(handles), last_round: Mutex::default(), changes: watch::Sender::new(0) }
+    }
+
+    /// Waits a while for every message shard to have a live leader. Returns the leaders that were found dead.
+    async fn settle(&self) -> BTreeSet<NodeId> {
+        let (deadline, mut changes) = (Instant::now() + LEADER_WAIT_MAX, self.changes.subscribe());
+        loop {
+            let dead = self.probe().await;
+            changes.mark_unchanged();
+            let is_alive =
+                |node| !dead.contains(&node) && self.handles.sightings.current().reachable.contains(&node);
+            if self.leaders().all(|leader| leader.is_some_and(is_alive)) || Instant::now() >= deadline {
+                return dead;
+            }
+            // Either way, it is time to look again.
+            let _ = time::timeout(PROBE_AGAIN_AFTER, changes.changed()).await;
+        }
+    }
+
+    /// Returns the leaders that refuse a call. Callers that arrive during one round share the next round.
+    async fn probe(&self) -> BTreeSet<NodeId> {
+        let asked_at = Instant::now();
+        let mut last = self.last_round.lock().await;
+        if let Some((_, dead)) = last.as_ref().filter(|(began_at, _)| *began_at > asked_at) {
+            return dead.clone();
+        }
+        let (began_at, NodeHandles { node: this, connections, .. }) = (Instant::now(), &*self.handles);
+        let others: BTreeSet<_> = self.leaders().flatten().filter(|node| node != this).collect();
+        let probe = async |node| connections.refuses_calls(node, PROBE_WAIT_MAX).await.then_some(node);
+        let dead = future::join_all(others.into_iter().map(probe)).await.into_iter().flatten().collect();
+        last.insert((began_at, dead)).1.clone()
+    }
+
+    fn leaders(&self) -> impl Iterator<Item = Option<NodeId>> {
+        let shards = self.handles.groups.iter().filter(|group| group.shard() != ShardId::CATALOG);
+        shards.map(|group| group.leadership().current().leader)
+    }
+}

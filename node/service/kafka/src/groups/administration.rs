@@ -1,0 +1,118 @@
+//! Lists, describes and deletes groups for Kafka's admin clients.
+
+use skein_kafka::{
+    ResponseError, StrBytes,
+    messages::{
+        GroupId, ListGroupsRequest, consumer_group_describe_response, describe_groups_response,
+        list_groups_response::ListedGroup,
+    },
+};
+use skein_node_env::tasks::boxed;
+use skein_node_service_base::{
+    RequestContext,
+    guard::{Action, Rights},
+};
+use skein_proto::{names, node::DeleteKafkaGroupRequest};
+
+use super::term::Term;
+use crate::KafkaService;
+
+/// The numbers of Kafka's operations on a group, with the actions that allow them: READ, DELETE and DESCRIBE.
+const OPERATIONS: [(u8, Action); 3] = [(3, Action::Consume), (6, Action::Configure), (8, Action::Describe)];
+
+impl KafkaService {
+    /// Lists the groups that this node coordinates and the caller may see. Clients ask every node.
+    #[boxed]
+    pub async fn list_coordinated(
+        &self,
+        context: &RequestContext,
+        request: &ListGroupsRequest,
+    ) -> Result<Vec<ListedGroup>, ResponseError> {
+        let (prefix, mut listed) = (names::qualify(&context.namespace, ""), Vec::new());
+        for shard in self.groups.led() {
+            // A shard that has just moved may be missing from its new leader's answer, so the client must ask again.
+            let again = |_| ResponseError::CoordinatorLoadInProgress;
+            let Some(term) = self.groups.unless_idle(shard).await.map_err(again)? else { continue };
+            let found = term.with(|groups| {
+                for (name, group) in groups.coordinator.list(&prefix, request) {
+                    let (namespace, name) = names::split(name);
+                    if namespace == context.namespace {
+                        listed.push(group.with_group_id(GroupId(StrBytes::from_string(name.to_owned()))));
+                    }
+                }
+                Ok(())
+            });
+            found.map_err(again)?;
+        }
+        let access = self.guard.access();
+        let rights = Rights::of(&context.principal, &access);
+        listed.retain(|group| rights.may(Action::Describe, &context.namespace, &group.group_id));
+        Ok(listed)
+    }
+
+    /// Describes a classic group.
+    #[boxed]
+    pub async fn describe_classic_group(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        version: i16,
+    ) -> Result<describe_groups_response::DescribedGroup, ResponseError> {
+        let (group, term) = self.enter_group(context, "DescribeGroups", Action::Describe, group).await?;
+        term.with(|groups| Ok(groups.coordinator.describe(&group, version)))
+    }
+
+    /// Describes a group of KIP-848, unless its members have a topic that the caller may not see.
+    #[boxed]
+    pub async fn describe_consumer_group(
+        &self,
+        context: &RequestContext,
+        group: &str,
+    ) -> Result<consumer_group_describe_response::DescribedGroup, ResponseError> {
+        let (group, term) =
+            self.enter_group(context, "ConsumerGroupDescribe", Action::Describe, group).await?;
+        let described = term.with(|groups| Ok(groups.coordinator.describe_consumer(&group)))?;
+        let access = self.guard.access();
+        let rights = Rights::of(&context.principal, &access);
+        let is_visible = described
+            .members
+            .iter()
+            .flat_map(|member| [&member.assignment, &member.target_assignment])
+            .flat_map(|assignment| &assignment.topic_partitions)
+            .all(|topic| rights.may(Action::Describe, &context.namespace, &topic.topic_name));
+        if is_visible { Ok(described) } else { Err(ResponseError::TopicAuthorizationFailed) }
+    }
+
+    /// Returns the caller's authorised operations on a group, as Kafka's bit set.
+    pub fn operations_on_group(&self, context: &RequestContext, group: &str) -> i32 {
+        let access = self.guard.access();
+        let rights = Rights::of(&context.principal, &access);
+        let allowed =
+            OPERATIONS.into_iter().filter(|(_, action)| rights.may(*action, &context.namespace, group));
+        allowed.fold(0, |bits, (operation, _)| bits | 1 << operation)
+    }
+
+    /// Deletes a group that has no members.
+    #[boxed]
+    pub async fn delete_coordinated(
+        &self,
+        context: &RequestContext,
+        group: &str,
+    ) -> Result<(), ResponseError> {
+        let serve = |request: DeleteKafkaGroupRequest| async move {
+            let term = self.groups.serving(self.shard_of_group(&request.name)).await?;
+            delete(&term, &request.name).await
+        };
+        let request = DeleteKafkaGroupRequest { name: group.to_owned() };
+        Box::pin(self.change_group(context, "DeleteGroups", request, serve)).await
+    }
+}
+
+pub(super) async fn delete(term: &Term, group: &str) -> Result<(), ResponseError> {
+    let receipt = term.with(|groups| {
+        groups.pending.admit()?;
+        groups.coordinator.check_delete(group)?;
+        Ok(groups.delete(group))
+    })?;
+    receipt.replicated().await
+}

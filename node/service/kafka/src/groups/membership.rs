@@ -1,0 +1,163 @@
+//! Takes the requests of members to their coordinator, with the topics as each member may see them.
+
+use skein_coordinator::{Caller, RegexToMatch, Request, Response, Topic, Topics};
+use skein_kafka::{ResponseError, StrBytes};
+use skein_node_service_base::{
+    RequestContext,
+    guard::{Action, Rights},
+};
+
+use super::matcher::MatchResult;
+use crate::KafkaService;
+
+/// The topics of a caller's namespace.
+struct CallerTopics<'a> {
+    service: &'a KafkaService,
+    context: &'a RequestContext,
+    /// The catalog's revision when the request came. Later lookups are at least as new.
+    version: u64,
+    /// The caller's regular expression with its topics, if the coordinator has asked for them.
+    matched: Option<(String, MatchResult)>,
+}
+
+impl KafkaService {
+    /// Serves a request about membership. Its answer tells of nothing that the next coordinator would not know.
+    pub async fn coordinate(
+        &self,
+        context: &RequestContext,
+        (version, client_id): (i16, &str),
+        request: Request,
+    ) -> Response {
+        let answer = Box::pin(self.try_coordinate(context, (version, client_id), &request)).await;
+        answer.unwrap_or_else(|error| request.refusal(understood(&request, error)))
+    }
+
+    async fn try_coordinate(
+        &self,
+        context: &RequestContext,
+        (version, client_id): (i16, &str),
+        request: &Request,
+    ) -> Result<Response, ResponseError> {
+        let (call, group) = call_and_group(request);
+        let (group, term) = self.enter_group(context, call, Action::Consume, group).await?;
+        if let Request::ConsumerGroupHeartbeat(heartbeat) = request {
+            for topic in heartbeat.subscribed_topic_names.as_deref().unwrap_or_default() {
+                self.allow_for_group(context, call, Action::Consume, topic).await?;
+            }
+        }
+        let host =
+            context.remote_addr.map(|from| format!("/{}", from.ip().to_canonical())).unwrap_or_default();
+        let revision = self.handles.groups.catalog().replica().with_catalog(|catalog| catalog.revision());
+        let mut topics = CallerTopics { service: self, context, version: revision, matched: None };
+        let mut group_lock = None;
+        let replied = loop {
+            let handled = term.with(|groups| {
+                let regex_query = groups.coordinator.regex_to_match(&group, request, topics.version);
+                if let Some(regex_query) =
+                    regex_query.filter(|regex_query| topics.matches_of(&regex_query.regex).is_none())
+                {
+                    return Ok(Err(regex_query));
+                }
+                // Other requests add no state, and must not time out behind the changes of other groups.
+                if matches!(request, Request::JoinGroup(_)) {
+                    groups.pending.admit()?;
+                }
+                let ((ticket, replied), now_ms) = (groups.ticket(), term.now_ms());
+                let caller =
+                    Caller { ticket, version, client_id, client_host: &host, topics: &topics, now_ms };
+                groups.coordinator.handle(&group, &caller, request.clone());
+                Ok(Ok(replied))
+            })?;
+            match handled {
+                Ok(replied) => break replied,
+                Err(_) if group_lock.is_none() => {
+                    group_lock = Some(self.groups.matcher.lock_group(&group).await);
+                }
+                Err(regex_query) => topics.find_matches(regex_query).await?,
+            }
+        };
+        drop(group_lock);
+        let (response, store) = replied.await.map_err(|_| ResponseError::NotCoordinator)?;
+        if let Some(store) = store {
+            // Clients take GROUP_MAX_SIZE_REACHED as fatal, and the shard may have room again soon.
+            store.replicated().await.map_err(|error| match error {
+                ResponseError::GroupMaxSizeReached => ResponseError::CoordinatorNotAvailable,
+                other => other,
+            })?;
+        }
+        Ok(response)
+    }
+}
+
+impl CallerTopics<'_> {
+    async fn find_matches(&mut self, regex_query: RegexToMatch) -> Result<(), ResponseError> {
+        let (service, context, regex) = (self.service, self.context, regex_query.regex.clone());
+        let all = service.with_topics(context, |topics| topics.all());
+        let names = all.into_iter().map(|topic| topic.name).collect();
+        let mut matched = service.groups.matcher.matching(regex_query, names).await?;
+        if let Ok(names) = &mut matched {
+            let access = service.guard.access();
+            let rights = Rights::of(&context.principal, &access);
+            names.retain(|name| rights.may(Action::Consume, &context.namespace, name));
+        }
+        self.matched = Some((regex, matched));
+        Ok(())
+    }
+
+    fn matches_of(&self, regex: &str) -> Option<&MatchResult> {
+        self.matched.as_ref().filter(|(known, _)| known == regex).map(|(_, matched)| matched)
+    }
+}
+
+impl Topics for CallerTopics<'_> {
+    fn version(&self) -> u64 {
+        self.version
+    }
+
+    fn find(&self, name: &str) -> Option<Topic> {
+        let topic = self.service.with_topics(self.context, |topics| topics.by_name(name))?;
+        Some(Topic { id: topic.id, partitions: topic.partitions })
+    }
+
+    fn matching(&self, regex: &str) -> MatchResult {
+        let matched = self.matches_of(regex).cloned();
+        matched.unwrap_or_else(|| Err("the regular expression has not been matched yet".to_owned()))
+    }
+}
+
+/// Clients expect COORDINATOR_LOAD_IN_PROGRESS only where a member joins. In SyncGroup they take it as fatal.
+fn understood(request: &Request, error: ResponseError) -> ResponseError {
+    let may_join = matches!(request, Request::JoinGroup(_) | Request::ConsumerGroupHeartbeat(_));
+    match error {
+        ResponseError::CoordinatorLoadInProgress if !may_join => ResponseError::NotCoordinator,
+        other => other,
+    }
+}
+
+fn call_and_group(request: &Request) -> (&'static str, &StrBytes) {
+    match request {
+        Request::JoinGroup(join) => ("JoinGroup", &join.group_id.0),
+        Request::SyncGroup(sync) => ("SyncGroup", &sync.group_id.0),
+        Request::Heartbeat(heartbeat) => ("Heartbeat", &heartbeat.group_id.0),
+        Request::LeaveGroup(leave) => ("LeaveGroup", &leave.group_id.0),
+        Request::ConsumerGroupHeartbeat(heartbeat) => ("ConsumerGroupHeartbeat", &heartbeat.group_id.0),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use skein_kafka::messages::{JoinGroupRequest, SyncGroupRequest};
+
+    use super::*;
+
+    #[test]
+    fn only_a_member_that_may_join_hears_that_its_coordinator_is_loading() {
+        let join = Request::JoinGroup(JoinGroupRequest::default());
+        let sync = Request::SyncGroup(SyncGroupRequest::default());
+        let (loading, denied) =
+            (ResponseError::CoordinatorLoadInProgress, ResponseError::GroupAuthorizationFailed);
+        assert_eq!(understood(&join, loading), loading);
+        assert_eq!(understood(&sync, loading), ResponseError::NotCoordinator);
+        assert_eq!(understood(&sync, denied), denied);
+    }
+}

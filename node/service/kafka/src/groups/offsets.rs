@@ -1,0 +1,322 @@
+//! Commits, reads and deletes the offsets of groups. They are kept by queue id, so a new topic never inherits any.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use skein_coordinator::Committer;
+use skein_kafka::ResponseError;
+use skein_node_core::broker::{CommittedOffset, Coordination};
+use skein_node_env::tasks::boxed;
+use skein_node_service_base::{
+    RequestContext,
+    guard::{Action, DeleteOffsets, Rights},
+    resolver::QueueRef,
+    shards::LocalShards,
+};
+use skein_proto::ids::{QueueId, ShardId};
+
+use super::{pending::size_of_offset, term::Term};
+use crate::KafkaService;
+
+/// Kafka's default of `offset.metadata.max.bytes`.
+const METADATA_BYTES_MAX: usize = 4_096;
+
+/// The most bytes of one commit, which is one command: 16,384 offsets without metadata.
+const COMMIT_BYTES_MAX: usize = 1 << 20;
+
+/// A topic's name, and the number of a partition.
+type Partition<'a> = (&'a str, i32);
+
+type Verdict = Result<(), ResponseError>;
+
+/// One offset of a commit.
+pub struct OffsetToCommit<'a> {
+    /// The topic name and partition index.
+    pub partition: Partition<'a>,
+    /// The offset at which the group will resume.
+    pub offset: i64,
+    /// The leader epoch of the last consumed record; -1 if unknown.
+    pub leader_epoch: i32,
+    /// The client's metadata, stored with the offset.
+    pub metadata: &'a str,
+}
+
+/// Asks for the offsets of one group.
+pub struct GroupQuery<'a> {
+    /// The group id.
+    pub group: &'a str,
+    /// The caller's member id; `None` if it gave none.
+    pub member_id: Option<&'a str>,
+    /// The caller's member epoch; -1 if it gave none.
+    pub member_epoch: i32,
+    /// `None`: all for which the group has an offset.
+    pub partitions: Option<Vec<Partition<'a>>>,
+}
+
+/// A partition's committed offset. Without one, the numbers are -1.
+pub struct FetchedOffset {
+    /// The name of the topic.
+    pub topic: Arc<str>,
+    /// The partition index.
+    pub partition: i32,
+    /// The committed offset; -1 if there is none.
+    pub offset: i64,
+    /// The leader epoch committed with the offset; -1 if there is none.
+    pub leader_epoch: i32,
+    /// The metadata committed with the offset; empty if there is none.
+    pub metadata: String,
+    /// The error for this partition; `None` on success.
+    pub error: Option<ResponseError>,
+}
+
+impl KafkaService {
+    /// Commits offsets, and returns how each has fared.
+    #[boxed]
+    pub async fn commit_offsets(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        committer: &Committer<'_>,
+        offsets: &[OffsetToCommit<'_>],
+    ) -> Result<Vec<Verdict>, ResponseError> {
+        let (group, term) = self.enter_group(context, "OffsetCommit", Action::Consume, group).await?;
+        let partitions: Vec<_> = offsets.iter().map(|offset| offset.partition).collect();
+        let mut queues = self.queues_to_consume(context, "OffsetCommit", &partitions).await?;
+        let mut accepted = Vec::new();
+        for (queue, &OffsetToCommit { offset, leader_epoch, metadata, .. }) in queues.iter_mut().zip(offsets)
+        {
+            match *queue {
+                Ok(_) if metadata.len() > METADATA_BYTES_MAX => {
+                    *queue = Err(ResponseError::OffsetMetadataTooLarge);
+                }
+                Ok(queue) => {
+                    let metadata = (!metadata.is_empty()).then(|| metadata.to_owned());
+                    accepted.push((queue, CommittedOffset { offset, leader_epoch, metadata, at_ms: 0 }));
+                }
+                Err(_) => {}
+            }
+        }
+        let verdict =
+            if accepted.is_empty() { Ok(()) } else { commit(&term, &group, committer, accepted).await };
+        Ok(queues.into_iter().map(|queue| queue.and(verdict)).collect())
+    }
+
+    /// Returns offsets with every commit that was answered before the call, by any coordinator.
+    #[boxed]
+    pub async fn fetch_offsets(
+        &self,
+        context: &RequestContext,
+        queries: &[GroupQuery<'_>],
+    ) -> Vec<Result<Vec<FetchedOffset>, ResponseError>> {
+        // A topic may have been replaced. If the catalog stays behind, `read_offsets` sees whether that matters.
+        self.catch_up_topics().await;
+        let (mut confirmed, mut answers) = (BTreeMap::new(), Vec::new());
+        for query in queries {
+            answers.push(Box::pin(self.fetch_of_group(context, query, &mut confirmed)).await);
+        }
+        answers
+    }
+
+    /// Deletes offsets of topics that no member subscribes to, and returns how each has fared.
+    #[boxed]
+    pub async fn delete_offsets(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        partitions: &[Partition<'_>],
+    ) -> Result<Vec<Verdict>, ResponseError> {
+        let topics: BTreeSet<_> = partitions.iter().map(|(topic, _)| *topic).collect();
+        let request = DeleteOffsets { group: group.to_owned(), topics: format!("{topics:?}") };
+        let serve = |request: DeleteOffsets| async move {
+            Box::pin(self.remove_offsets(context, &request.group, partitions)).await
+        };
+        Box::pin(self.change_group(context, "OffsetDelete", request, serve)).await
+    }
+
+    async fn remove_offsets(
+        &self,
+        context: &RequestContext,
+        group: &str,
+        partitions: &[Partition<'_>],
+    ) -> Result<Vec<Verdict>, ResponseError> {
+        let term = self.groups.serving(self.shard_of_group(group)).await?;
+        let mut queues = self.queues_to_consume(context, "OffsetDelete", partitions).await?;
+        let receipt = term.with(|groups| {
+            groups.pending.admit()?;
+            let subscribed = groups.coordinator.subscribed_topics(group)?;
+            for (queue, (topic, _)) in queues.iter_mut().zip(partitions) {
+                if queue.is_ok() && subscribed.contains(topic) {
+                    *queue = Err(ResponseError::GroupSubscribedToTopic);
+                }
+            }
+            let queues = queues.iter().flatten().copied().collect::<BTreeSet<_>>().into_iter().collect();
+            Ok(groups.pending.push(group, Coordination::DeleteOffsets { group: group.to_owned(), queues }))
+        })?;
+        receipt.replicated().await?;
+        Ok(queues.into_iter().map(|queue| queue.map(drop)).collect())
+    }
+
+    /// `confirmed` says for each shard whether a quorum has confirmed its leader since the request arrived.
+    async fn fetch_of_group(
+        &self,
+        context: &RequestContext,
+        query: &GroupQuery<'_>,
+        confirmed: &mut BTreeMap<ShardId, bool>,
+    ) -> Result<Vec<FetchedOffset>, ResponseError> {
+        let (group, term) = self.enter_group(context, "OffsetFetch", Action::Describe, query.group).await?;
+        let leads = match confirmed.get(&term.raft.shard()).copied() {
+            Some(leads) => leads,
+            None => term.raft.confirm_leadership().await,
+        };
+        confirmed.insert(term.raft.shard(), leads);
+        if !leads {
+            return Err(ResponseError::NotCoordinator);
+        }
+        term.with(|groups| groups.coordinator.check_fetch(&group, query.member_id, query.member_epoch))?;
+        let Some(partitions) = &query.partitions else {
+            return Ok(self.all_offsets(context, &self.read_offsets(&term, &group)?));
+        };
+        let allowed = self.allow_each(context, "OffsetFetch", Action::Describe, partitions).await;
+        let offsets = self.read_offsets(&term, &group)?;
+        let mut topic: Arc<str> = Arc::default();
+        let fetched =
+            partitions.iter().zip(self.queues_of(context, partitions)).map(|((name, partition), queue)| {
+                if *topic != **name {
+                    topic = Arc::from(*name);
+                }
+                let error = allowed.get(name).and_then(|verdict| verdict.err());
+                let offset = queue.filter(|_| error.is_none()).and_then(|queue| offsets.get(&queue));
+                FetchedOffset { error, ..FetchedOffset::new(Arc::clone(&topic), *partition, offset) }
+            });
+        Ok(fetched.collect())
+    }
+
+    /// Refuses during a restore, and while this node's catalog lacks a queue: "none" would reset a consumer.
+    fn read_offsets(
+        &self,
+        term: &Term,
+        group: &str,
+    ) -> Result<BTreeMap<QueueId, CommittedOffset>, ResponseError> {
+        let catalog = self.handles.groups.catalog().replica();
+        if catalog.with_catalog(|catalog| catalog.is_restoring()) {
+            return Err(ResponseError::CoordinatorLoadInProgress);
+        }
+        let offsets = term.stored(group, |stored| stored.offsets().clone()).unwrap_or_default();
+        let next_queue = catalog.with_catalog(|catalog| catalog.next_queue());
+        match offsets.last_key_value() {
+            Some((newest, _)) if *newest >= next_queue => Err(ResponseError::CoordinatorLoadInProgress),
+            _ => Ok(offsets),
+        }
+    }
+
+    /// Returns the offsets in the topics that the caller may see, by topic and partition.
+    fn all_offsets(
+        &self,
+        context: &RequestContext,
+        offsets: &BTreeMap<QueueId, CommittedOffset>,
+    ) -> Vec<FetchedOffset> {
+        let mut fetched: Vec<_> = self.with_topics(context, |topics| {
+            let fetched = offsets.iter().filter_map(|(queue, offset)| {
+                let (topic, partition) = topics.place_of(*queue)?;
+                Some(FetchedOffset::new(topic.into(), i32::try_from(partition).ok()?, Some(offset)))
+            });
+            fetched.collect()
+        });
+        let access = self.guard.access();
+        let rights = Rights::of(&context.principal, &access);
+        fetched.retain(|offset| rights.may(Action::Describe, &context.namespace, &offset.topic));
+        fetched.sort_by(|left, right| (&left.topic, left.partition).cmp(&(&right.topic, right.partition)));
+        fetched
+    }
+
+    /// Returns the queue of each partition, if it exists and the caller may consume it.
+    async fn queues_to_consume(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        partitions: &[Partition<'_>],
+    ) -> Result<Vec<Result<QueueId, ResponseError>>, ResponseError> {
+        let allowed = self.allow_each(context, call, Action::Consume, partitions).await;
+        let look_up = || -> Vec<_> {
+            let found =
+                partitions.iter().zip(self.queues_of(context, partitions)).map(|((topic, _), queue)| {
+                    allowed.get(topic).copied().unwrap_or(Err(ResponseError::TopicAuthorizationFailed))?;
+                    queue.ok_or(ResponseError::UnknownTopicOrPartition)
+                });
+            found.collect()
+        };
+        let queues = look_up();
+        if !queues.contains(&Err(ResponseError::UnknownTopicOrPartition)) {
+            return Ok(queues);
+        }
+        if self.catch_up_topics().await {
+            Ok(look_up())
+        } else {
+            Err(ResponseError::CoordinatorLoadInProgress)
+        }
+    }
+
+    /// Decides once for each topic.
+    async fn allow_each<'a>(
+        &self,
+        context: &RequestContext,
+        call: &'static str,
+        action: Action,
+        partitions: &[Partition<'a>],
+    ) -> BTreeMap<&'a str, Verdict> {
+        let topics: BTreeSet<&str> = partitions.iter().map(|(topic, _)| *topic).collect();
+        let mut verdicts = BTreeMap::new();
+        for topic in topics {
+            verdicts.insert(topic, self.allow_for_group(context, call, action, topic).await);
+        }
+        verdicts
+    }
+
+    /// Omits queues that their shards have closed, which only a lagging catalog still lists.
+    fn queues_of(&self, context: &RequestContext, partitions: &[Partition<'_>]) -> Vec<Option<QueueId>> {
+        let queues: Vec<Option<QueueRef>> = self.with_topics(context, |topics| {
+            let find =
+                |(topic, partition): &Partition<'_>| topics.partition(topic, u32::try_from(*partition).ok()?);
+            partitions.iter().map(find).collect()
+        });
+        let shards = LocalShards::new(&self.handles);
+        queues.into_iter().map(|queue| Some(queue.filter(|queue| !shards.has_closed(queue))?.id)).collect()
+    }
+}
+
+impl FetchedOffset {
+    fn new(topic: Arc<str>, partition: i32, committed: Option<&CommittedOffset>) -> Self {
+        Self {
+            topic,
+            partition,
+            offset: committed.map_or(-1, |committed| committed.offset),
+            leader_epoch: committed.map_or(-1, |committed| committed.leader_epoch),
+            metadata: committed.and_then(|committed| committed.metadata.clone()).unwrap_or_default(),
+            error: None,
+        }
+    }
+}
+
+/// Checks the member and queues the commit in one step, so that it is in the log before any later generation.
+async fn commit(
+    term: &Term,
+    group: &str,
+    committer: &Committer<'_>,
+    offsets: Vec<(QueueId, CommittedOffset)>,
+) -> Verdict {
+    if offsets.iter().map(|(_, offset)| size_of_offset(offset)).sum::<usize>() > COMMIT_BYTES_MAX {
+        return Err(ResponseError::InvalidCommitOffsetSize);
+    }
+    let receipt = term.with(|groups| {
+        groups.pending.admit()?;
+        groups.coordinator.check_commit(group, committer, term.now_ms())?;
+        groups.coordinator.keep(group)?;
+        Ok(groups.pending.push(group, Coordination::Commit { group: group.to_owned(), offsets }))
+    })?;
+    receipt.replicated().await.map_err(|error| match error {
+        ResponseError::GroupMaxSizeReached => ResponseError::InvalidCommitOffsetSize,
+        other => other,
+    })
+}

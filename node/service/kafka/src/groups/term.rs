@@ -1,0 +1,258 @@
+//! One shard's coordinator for one term: the groups in memory, and the task that replicates their changes.
+//!
+//! Requests run on their own tasks under a lock, so a heartbeat that changes nothing needs no task switch.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use futures::{StreamExt as _, stream::FuturesOrdered};
+use prometheus_client::metrics::counter::Counter;
+use skein_coordinator::{Coordinator, Effect, Response, Settings, Ticket};
+use skein_kafka::{ResponseError, messages::ListGroupsRequest};
+use skein_node_core::broker::{Command, CoordinatedGroup, Coordination, Outcome};
+use skein_node_env::clock::millis;
+use skein_node_raft::{CommandOutcome, ProposeError, Proposed, RaftGroup};
+use skein_node_service_base::NodeHandles;
+use tokio::{
+    sync::{Notify, oneshot},
+    time::{self, Instant},
+};
+
+use super::{
+    expiry,
+    pending::{PendingChanges, Receipt},
+};
+
+/// A reply, and the store that must be replicated before it is sent.
+pub(super) type DeferredReply = (Response, Option<Receipt>);
+
+/// The coordinator of a shard that this node leads.
+pub(super) struct Term {
+    pub raft: Arc<RaftGroup>,
+    handles: Arc<NodeHandles>,
+    number: u64,
+    /// `None` once the term has ended.
+    groups: Mutex<Option<Groups>>,
+    /// Wakes the task, for a change to propose or an earlier deadline.
+    wake: Notify,
+}
+
+/// The groups of a shard, ahead of its log by the pending changes.
+pub(super) struct Groups {
+    pub coordinator: Coordinator,
+    pub pending: PendingChanges,
+    /// The requests waiting for a reply. The coordinator keeps at most a few tickets for each member.
+    tickets: BTreeMap<Ticket, oneshot::Sender<DeferredReply>>,
+    next_ticket: u64,
+    /// The generation or epoch of each group, as last stored.
+    epochs: BTreeMap<String, i32>,
+    rebalances: Counter,
+    /// When the task wakes up by itself.
+    wake_at_ms: u64,
+}
+
+impl Term {
+    /// Fences earlier coordinators and restores the groups. `None` if this node cannot replicate in that term.
+    pub(super) async fn begin(
+        handles: &Arc<NodeHandles>,
+        raft: &Arc<RaftGroup>,
+        number: u64,
+        rebalances: &Counter,
+    ) -> Option<Self> {
+        let fence = Command::Coordinate { term: number, change: Coordination::Fence };
+        verdict_of(&raft.propose(Proposed::shard(&fence)).await)?.ok()?;
+        let stored: Vec<_> = raft.replica().with_messages(|shard| {
+            shard.coordinated_groups().map(|group| (group.name().to_owned(), group.state().clone())).collect()
+        });
+        let mut groups = Groups {
+            coordinator: Coordinator::new(Settings::default(), handles.connections.env().random().u64()),
+            pending: PendingChanges::default(),
+            tickets: BTreeMap::new(),
+            next_ticket: 0,
+            epochs: BTreeMap::new(),
+            rebalances: rebalances.clone(),
+            wake_at_ms: 0,
+        };
+        for (name, state) in &stored {
+            groups.restore(name, state, millis(handles.clock.monotonic()));
+        }
+        tracing::info!(shard = %raft.shard(), term = number, groups = stored.len(), "coordinating Kafka groups");
+        let (raft, handles) = (Arc::clone(raft), Arc::clone(handles));
+        Some(Self { raft, handles, number, groups: Mutex::new(Some(groups)), wake: Notify::new() })
+    }
+
+    /// Reads or changes the groups, and carries out the decisions that the coordinator made meanwhile.
+    pub(super) fn with<T>(
+        &self,
+        act: impl FnOnce(&mut Groups) -> Result<T, ResponseError>,
+    ) -> Result<T, ResponseError> {
+        let mut locked = self.groups.lock().unwrap_or_else(PoisonError::into_inner);
+        let groups = locked.as_mut().ok_or(ResponseError::NotCoordinator)?;
+        let result = act(groups);
+        groups.carry_out_effects();
+        let is_earlier = groups.coordinator.next_deadline().is_some_and(|at_ms| at_ms < groups.wake_at_ms);
+        if is_earlier || groups.pending.has_due() {
+            self.wake.notify_one();
+        }
+        result
+    }
+
+    /// Returns the names of the groups that begin with a prefix, sorted.
+    pub(super) fn names(&self, prefix: &str) -> Result<BTreeSet<String>, ResponseError> {
+        let all = ListGroupsRequest::default();
+        self.with(|groups| {
+            Ok(groups.coordinator.list(prefix, &all).map(|(name, _)| name.to_owned()).collect())
+        })
+    }
+
+    /// Takes on the stored groups that it does not know. They have offsets and no members.
+    pub(super) fn adopt_stored(&self) {
+        // Fails only if the term has ended. The next one reads all groups.
+        let _ = self.with(|groups| {
+            let stored: Vec<_> = self.raft.replica().with_messages(|shard| {
+                shard.coordinated_groups().map(|group| group.name().to_owned()).collect()
+            });
+            for name in stored {
+                if groups.coordinator.summary(&name).is_none() && !groups.pending.has(&name) {
+                    groups.restore(&name, &[], self.now_ms());
+                }
+            }
+            Ok(())
+        });
+    }
+
+    /// Reads a group's replicated state from the shard.
+    pub(super) fn stored<T>(&self, group: &str, read: impl FnOnce(&CoordinatedGroup) -> T) -> Option<T> {
+        self.raft.replica().with_messages(|shard| shard.coordinated_group(group).map(read))
+    }
+
+    /// The time for the coordinator's timers.
+    pub(super) fn now_ms(&self) -> u64 {
+        millis(self.handles.clock.monotonic())
+    }
+
+    /// Answers all pending and future requests with NOT_COORDINATOR.
+    pub(super) fn end(&self) {
+        *self.groups.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    /// Proposes changes, and runs timers and expiry. Returns once memory and the log may have come apart.
+    pub(super) async fn run(&self) -> Option<()> {
+        let mut outcomes = FuturesOrdered::new();
+        let mut sweeps = time::interval_at(Instant::now() + expiry::FIRST_SWEEP_AFTER, expiry::SWEEP_EVERY);
+        sweeps.set_missed_tick_behavior(time::MissedTickBehavior::Delay);
+        loop {
+            let (due, wake_at_ms) = self.with(|groups| Ok(groups.advance(self.now_ms()))).ok()?;
+            for change in due {
+                // Consumers commit often, and do not mind sharing an entry.
+                let is_patient = matches!(change, Coordination::Commit { .. });
+                let proposed = Proposed::shard(&Command::Coordinate { term: self.number, change });
+                outcomes.push_back(match is_patient {
+                    true => self.raft.propose_patiently(proposed).await,
+                    false => self.raft.propose_later(proposed, None).await,
+                });
+            }
+            let rest = Duration::from_millis(wake_at_ms.saturating_sub(self.now_ms()));
+            tokio::select! {
+                Some(outcome) = outcomes.next() => self.settle(verdict_of(&outcome.ok()?)?),
+                () = self.wake.notified() => {}
+                () = time::sleep(rest.min(expiry::SWEEP_EVERY)) => {}
+                _ = sweeps.tick() => expiry::sweep(self, &self.handles),
+            }
+        }
+    }
+
+    fn settle(&self, verdict: Result<(), ResponseError>) {
+        // Fails only if the term has ended.
+        let _ = self.with(|groups| {
+            let refused = groups.pending.settle(verdict).filter(|_| verdict.is_err());
+            // The shard had no room. Members must not go on with a state that the next coordinator would lack.
+            if let Some(refused) = refused.filter(|refused| refused.is_last_state) {
+                match self.stored(&refused.group, |stored| stored.state().clone()) {
+                    Some(state) => groups.restore(&refused.group, &state, self.now_ms()),
+                    // A commit is about to create it.
+                    None if groups.pending.has(&refused.group) => {
+                        groups.restore(&refused.group, &[], self.now_ms());
+                    }
+                    None => groups.forget(&refused.group),
+                }
+            }
+            Ok(())
+        });
+    }
+}
+
+impl Groups {
+    /// Returns a ticket for a request, and where its reply arrives.
+    pub(super) fn ticket(&mut self) -> (Ticket, oneshot::Receiver<DeferredReply>) {
+        let (ticket, (reply, replied)) = (Ticket(self.next_ticket), oneshot::channel());
+        self.next_ticket += 1;
+        self.tickets.insert(ticket, reply);
+        (ticket, replied)
+    }
+
+    /// Deletes a group with its offsets.
+    pub(super) fn delete(&mut self, group: &str) -> Receipt {
+        self.forget(group);
+        self.pending.push(group, Coordination::DeleteGroup { group: group.to_owned() })
+    }
+
+    pub(super) fn forget(&mut self, group: &str) {
+        self.coordinator.forget(group);
+        self.epochs.remove(group);
+    }
+
+    fn restore(&mut self, group: &str, state: &[u8], now_ms: u64) {
+        if let Err(error) = self.coordinator.restore(group, state, now_ms) {
+            tracing::error!(?group, %error, "a Kafka group keeps its offsets, but its members must join again");
+            // An empty state is valid.
+            let _ = self.coordinator.restore(group, &[], now_ms);
+        }
+        self.epochs.insert(group.to_owned(), self.coordinator.summary(group).map_or(0, |group| group.epoch));
+    }
+
+    /// Runs the timers. Returns the changes to propose, and when to come again.
+    fn advance(&mut self, now_ms: u64) -> (Vec<Coordination>, u64) {
+        self.coordinator.tick(now_ms);
+        self.carry_out_effects();
+        self.wake_at_ms = self.coordinator.next_deadline().unwrap_or(u64::MAX);
+        (self.pending.take_due(), self.wake_at_ms)
+    }
+
+    fn carry_out_effects(&mut self) {
+        for effect in self.coordinator.take_effects() {
+            match effect {
+                Effect::Store { group, state } => {
+                    self.count_rebalance(&group);
+                    self.pending.push(&group, Coordination::Store { group: group.clone(), state });
+                }
+                Effect::Reply { ticket, group, response } => {
+                    if let Some(reply) = self.tickets.remove(&ticket) {
+                        // The client may have left.
+                        let _ = reply.send((response, self.pending.state_receipt(&group)));
+                    }
+                }
+            }
+        }
+    }
+
+    fn count_rebalance(&mut self, group: &str) {
+        let Some(summary) = self.coordinator.summary(group) else { return };
+        let before = self.epochs.insert(group.to_owned(), summary.epoch).unwrap_or_default();
+        if summary.epoch > before && summary.members > 0 {
+            self.rebalances.inc();
+        }
+    }
+}
+
+/// Returns whether the shard has accepted a change; `None` if that is unknown, or the term is over.
+fn verdict_of(outcome: &Result<CommandOutcome, ProposeError>) -> Option<Result<(), ResponseError>> {
+    match outcome {
+        Ok(CommandOutcome::Shard(Outcome::Coordinated)) => Some(Ok(())),
+        Ok(CommandOutcome::Shard(Outcome::TooManyGroups)) => Some(Err(ResponseError::GroupMaxSizeReached)),
+        _ => None,
+    }
+}

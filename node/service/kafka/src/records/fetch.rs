@@ -1,0 +1,345 @@
+//! Serves a Fetch: one wait over many partitions, and then one read of their available records.
+
+use std::{
+    pin::{Pin, pin},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use bytes::{Bytes, BytesMut};
+use futures::FutureExt as _;
+use skein_node_core::broker::{BlockSlice, Queue};
+use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_service_base::{Charge, RequestContext, errors, guard::Action};
+use skein_node_shard::BodyError;
+use skein_proto::ids::Offset;
+use tokio::{
+    sync::Notify,
+    time::{self, Instant},
+};
+
+use super::{
+    FetchFrom, PartitionError, PartitionKey,
+    partitions::{Bounds, LeaderPartition, deposed_among},
+    plan::{Plan, Share},
+    writer::RecordWriter,
+};
+use crate::KafkaService;
+
+/// The most bytes of a response, besides a first batch that is larger. More would cost memory and gain no throughput.
+const RESPONSE_BYTES_MAX: usize = 8 << 20;
+
+/// A response takes at most one part in so many of the delivery budget.
+const BUDGET_PARTS: usize = 8;
+
+/// The longest wait. A client that asks for a longer one just asks again.
+const WAIT_MAX: Duration = Duration::from_secs(30);
+
+/// For this long after a leader has changed, waits are brief: the client's next Fetch may want more partitions.
+const UNSETTLED_FOR: Duration = Duration::from_secs(1);
+const UNSETTLED_WAIT_MAX: Duration = Duration::from_millis(10);
+
+/// The limits of a whole Fetch.
+#[derive(Debug, Clone, Copy)]
+pub struct FetchLimits {
+    /// How long to wait for `bytes_min`.
+    pub wait: Duration,
+    /// The amount of record data to wait for, in bytes.
+    pub bytes_min: usize,
+    /// The limit on record data in the response, in bytes. The first batch may exceed it.
+    pub bytes_max: usize,
+    /// Whether the client may be one that does not get past a batch without records.
+    pub is_old_client: bool,
+}
+
+/// The records that a Fetch has read from one partition.
+#[derive(Debug, Clone, Default)]
+pub struct FetchedRecords {
+    /// The first offset of the partition, and the one after its last.
+    pub start: u64,
+    /// The offset after the partition's last record.
+    pub end: u64,
+    /// Whole batches.
+    pub batches: Bytes,
+}
+
+/// State shared by all Fetches on one node.
+#[derive(Default)]
+pub(super) struct FetchState {
+    served: AtomicU64,
+    moves: Mutex<Moves>,
+}
+
+/// When Fetches have seen leaders change.
+#[derive(Default)]
+struct Moves {
+    /// The count of changes at the last look, and when that was.
+    seen: Option<(u64, Instant)>,
+    changed_at: Option<Instant>,
+}
+
+/// One partition of a Fetch.
+struct Cursor<'a> {
+    /// Its place in the request.
+    place: usize,
+    led: LeaderPartition<'a>,
+    from: FetchFrom,
+    /// As of the last round; `None` if its shard has closed the queue.
+    bounds: Option<Bounds>,
+    share: Share,
+    failure: Option<PartitionError>,
+}
+
+impl KafkaService {
+    /// Reads from each key's partition, and waits for records until `hurried` resolves at the latest.
+    pub async fn fetch(
+        &self,
+        context: &RequestContext,
+        (keys, froms): (&[PartitionKey<'_>], &[FetchFrom]),
+        limits: FetchLimits,
+        hurried: impl Future<Output = ()> + Send,
+    ) -> (Vec<Result<FetchedRecords, PartitionError>>, Charge) {
+        let (state, access, mut changes) =
+            (&self.records.fetches, self.guard.access(), self.leader_changes());
+        let mut wait = limits.wait.min(state.wait_max(*changes.current_and_update(), false));
+        let found = self.open_partitions(context, ("Fetch", Action::Consume), keys).await;
+        let (mut results, mut cursors) = (Vec::with_capacity(keys.len()), Vec::with_capacity(keys.len()));
+        for (place, (found, &from)) in found.into_iter().zip(froms).enumerate() {
+            results.push(found.map(|led| {
+                wait = wait.min(renew(&led));
+                cursors.push(Cursor { place, led, from, bounds: None, share: Share::Nothing, failure: None });
+                FetchedRecords::default()
+            }));
+        }
+        cursors.sort_by_key(|cursor| cursor.led.queue.shard);
+        // Each partition is sometimes the first, so none starves behind others that fill the response.
+        let first = state.first_of(cursors.len());
+        cursors.rotate_left(first);
+
+        let is_urgent = wait.is_zero() || cursors.is_empty() || cursors.len() < results.len();
+        let ended = pin!(async {
+            tokio::select! {
+                () = time::sleep(wait) => {}
+                () = hurried => {}
+                Ok(()) = changes.changed() => {
+                    state.wait_max(*changes.current(), true);
+                }
+            }
+        });
+        let bytes_max =
+            limits.bytes_max.min(RESPONSE_BYTES_MAX).min(self.deliveries.bytes_max() / BUDGET_PARTS);
+        let mut plan = Plan::new(bytes_max);
+        Self::await_records(&mut cursors, &mut plan, if is_urgent { 0 } else { limits.bytes_min }, ended)
+            .await;
+        // The caller may have lost its rights meanwhile. It asks again at once.
+        let may_read = plan.bytes > 0 && Arc::ptr_eq(&access, &self.guard.access());
+        let reservation = if may_read { self.deliveries.reserve(plan.bytes).await.ok() } else { None };
+
+        let mut out = BytesMut::with_capacity(reservation.as_ref().map_or(0, |_| plan.bytes));
+        let mut bytes = 0;
+        for cursor in &mut cursors {
+            if reservation.is_some() && cursor.failure.is_none() && cursor.share != Share::Nothing {
+                let bytes_left = bytes_max.saturating_sub(bytes).min(cursor.from.bytes_max);
+                let writer = RecordWriter::new(&mut out, bytes_left, bytes == 0);
+                cursor.failure = cursor.write(&plan.blocks, writer, limits.is_old_client).await.err();
+            }
+            let (Bounds { start, end }, batches) = (cursor.bounds.unwrap_or_default(), out.split().freeze());
+            bytes += batches.len();
+            // Return the batches read before a damaged block. The next Fetch begins with that block.
+            let failure = cursor.failure.take().filter(|_| batches.is_empty());
+            results[cursor.place] = failure.map_or(Ok(FetchedRecords { start, end, batches }), Err);
+        }
+        (results, reservation.map(|reserved| reserved.hand_over(bytes, context)).unwrap_or_default())
+    }
+
+    /// Plans again whenever a partition has grown, until the plan is large enough, one fails, or the wait has `ended`.
+    async fn await_records(
+        cursors: &mut [Cursor<'_>],
+        plan: &mut Plan,
+        bytes_min: usize,
+        mut ended: Pin<&mut (dyn Future<Output = ()> + Send + '_)>,
+    ) {
+        let (mut waiter, mut watches) = (None, Vec::new());
+        let (mut is_confirmed, mut has_ended) = (false, false);
+        loop {
+            Self::plan_round(cursors, plan);
+            if cursors.iter().any(Cursor::is_out_of_range) {
+                if !is_confirmed {
+                    // A client takes this error for lost records, so a leader that is behind must not give it.
+                    Box::pin(confirm_out_of_range(cursors)).await;
+                    is_confirmed = true;
+                    continue;
+                }
+                for cursor in cursors.iter_mut().filter(|cursor| cursor.is_out_of_range()) {
+                    cursor.failure = Some(PartitionError::OutOfRange);
+                }
+            }
+            let has_failed = cursors.iter().any(|cursor| cursor.failure.is_some());
+            if has_ended || has_failed || plan.reaches(bytes_min) {
+                return;
+            }
+            let Some(appended) = &waiter else {
+                // Another round follows, for records appended since the last one.
+                let appended = Arc::new(Notify::new());
+                for of_shard in cursors.chunk_by(Cursor::shares_shard) {
+                    let queues = of_shard.iter().map(|cursor| cursor.led.queue.id);
+                    watches.push(of_shard[0].led.server.group().replica().watch_appends(queues, &appended));
+                }
+                waiter = Some(appended);
+                continue;
+            };
+            tokio::select! {
+                biased;
+                () = &mut ended => has_ended = true,
+                () = Notify::notified(appended) => {}
+            }
+        }
+    }
+
+    /// Looks at all partitions, with one lock of each shard's state.
+    fn plan_round(cursors: &mut [Cursor<'_>], plan: &mut Plan) {
+        plan.clear();
+        for of_shard in cursors.chunk_by_mut(Cursor::shares_shard) {
+            let group = of_shard[0].led.server.group();
+            group.replica().with_messages(|shard| {
+                for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
+                    cursor.locate(shard.queue(cursor.led.queue.id), plan);
+                }
+            });
+            let is_deposed = !group.is_leader() || group.replica().is_hollow();
+            for cursor in of_shard.iter_mut().filter(|cursor| cursor.failure.is_none()) {
+                if is_deposed {
+                    cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
+                } else if cursor.bounds.is_none() {
+                    cursor.failure = Some(PartitionError::UnknownPartition);
+                }
+            }
+        }
+    }
+}
+
+impl Cursor<'_> {
+    fn shares_shard(&self, other: &Self) -> bool {
+        self.led.queue.shard == other.led.queue.shard
+    }
+
+    /// Returns the offset to read from, if the partition has it.
+    fn offset(&self) -> Option<u64> {
+        let Bounds { start, end } = self.bounds.unwrap_or_default();
+        u64::try_from(self.from.offset).ok().filter(|offset| (start..=end).contains(offset))
+    }
+
+    fn is_out_of_range(&self) -> bool {
+        self.failure.is_none() && self.offset().is_none()
+    }
+
+    fn locate(&mut self, queue: Option<&Queue>, plan: &mut Plan) {
+        (self.bounds, self.share) = (queue.map(Bounds::of), Share::Nothing);
+        if let (Some(queue), Some(offset)) = (queue, self.offset())
+            && offset < queue.next_offset().get()
+        {
+            let requested = offset..queue.next_offset().get();
+            self.share = plan.add(queue.blocks_from(Offset::new(offset)), requested, self.from.bytes_max);
+        }
+    }
+
+    async fn write(
+        &self,
+        blocks: &[BlockSlice],
+        mut writer: RecordWriter<'_>,
+        is_old_client: bool,
+    ) -> Result<(), PartitionError> {
+        let mut result = Ok(());
+        match &self.share {
+            Share::Nothing => {}
+            Share::Hole(hole) => writer.cover(hole, is_old_client, &self.led.queue.settings),
+            Share::Blocks(places) => {
+                let (mut reader, settings) = (self.led.server.bodies().reader(), &*self.led.queue.settings);
+                for slice in &blocks[places.clone()] {
+                    match reader.read_stored(self.led.queue.id, slice).await {
+                        Ok(block) if writer.push(slice, &block, settings) => {
+                            tokio::task::consume_budget().await;
+                        }
+                        // The next Fetch tells whether retention or compaction has taken a block that is gone.
+                        Ok(_) | Err(BodyError::Gone { .. }) => break,
+                        Err(error) => {
+                            result = Err(errors::from_body(&error).into());
+                            break;
+                        }
+                    }
+                }
+            }
+        }
+        writer.finish();
+        result
+    }
+}
+
+impl FetchState {
+    /// Notes the count of leader changes, and returns how long a Fetch may wait. `is_new`: it has changed just now.
+    fn wait_max(&self, changes: u64, is_new: bool) -> Duration {
+        let (mut moves, now) = (self.moves.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let is_recent = |at: Instant| now < at + UNSETTLED_FOR;
+        let before = moves.seen.replace((changes, now));
+        if is_new || before.is_some_and(|(seen, at)| seen != changes && is_recent(at)) {
+            moves.changed_at = Some(now);
+        }
+        if moves.changed_at.is_some_and(is_recent) { UNSETTLED_WAIT_MAX } else { WAIT_MAX }
+    }
+
+    /// Chooses the first of so many partitions. Hashed, since clients that take turns would each always get the same.
+    fn first_of(&self, count: usize) -> usize {
+        let turn = self.served.fetch_add(1, Ordering::Relaxed).wrapping_mul(0x9e37_79b9_7f4a_7c15);
+        (turn >> 40) as usize % count.max(1)
+    }
+}
+
+async fn confirm_out_of_range(cursors: &mut [Cursor<'_>]) {
+    let servers =
+        cursors.iter().filter(|cursor| cursor.is_out_of_range()).map(|cursor| cursor.led.server).collect();
+    let deposed = deposed_among(servers).await;
+    for cursor in cursors.iter_mut().filter(|cursor| deposed.contains(&cursor.led.queue.shard)) {
+        cursor.failure = Some(PartitionError::NotLeader(cursor.led.placement));
+    }
+}
+
+/// Counts a Fetch as a use of a queue that expires. Returns how long it may wait before the queue needs the next.
+fn renew(led: &LeaderPartition<'_>) -> Duration {
+    let Some(expires_ms) = led.queue.settings.expires_ms else { return Duration::MAX };
+    let delivery = led.server.delivery().current().clone();
+    if let Some(delivery) = delivery {
+        // The first poll sends the question, whose answer does not matter.
+        let _ = tokio::task::unconstrained(delivery.ready_counts(led.queue.id, true)).now_or_never();
+    }
+    Duration::from_millis(expires_ms / 2)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn waits_are_brief_only_just_after_a_leader_change() {
+        let state = FetchState::default();
+        assert_eq!(state.wait_max(7, false), WAIT_MAX, "those changes were before the first Fetch");
+        assert_eq!(state.wait_max(8, false), UNSETTLED_WAIT_MAX);
+        time::advance(UNSETTLED_FOR / 2).await;
+        assert_eq!(state.wait_max(8, false), UNSETTLED_WAIT_MAX);
+        time::advance(UNSETTLED_FOR).await;
+        assert_eq!(state.wait_max(9, false), WAIT_MAX, "that change may be old");
+        assert_eq!(state.wait_max(10, true), UNSETTLED_WAIT_MAX);
+    }
+
+    #[test]
+    fn clients_that_take_turns_begin_with_each_of_their_partitions() {
+        let state = FetchState::default();
+        let firsts: Vec<_> = (0..256).map(|_| state.first_of(4)).collect();
+        assert_eq!(firsts.into_iter().step_by(4).collect::<BTreeSet<_>>().len(), 4);
+        assert_eq!(state.first_of(0), 0);
+    }
+}

@@ -1,0 +1,149 @@
+//! Tells the offsets of partitions, and deletes their oldest records. Each call asks a quorum first: a consumer that
+//! is told an old end reads records again.
+
+use std::time::Duration;
+
+use futures::future;
+use skein_node_core::broker::{Command, Outcome, QueueChange};
+use skein_node_env::tasks::boxed;
+use skein_node_service_base::{RequestContext, errors, guard::Action, shards::LocalShards};
+use skein_proto::{ids::Offset, names};
+use tokio::time::{self, Instant};
+
+use super::{
+    PartitionError, PartitionKey,
+    partitions::{PartitionLookup, confirm_partitions, refuse_repeated},
+    search::Hit,
+};
+use crate::{KafkaService, TopicConfig};
+
+/// How long all searches of one request may take: less than clients wait for an answer.
+const SEARCH_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// Which offset of a partition is wanted.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum OffsetQuery {
+    /// The first offset of the partition.
+    Start,
+    /// The offset after the partition's last record.
+    End,
+    /// That of the first record with this timestamp or a later one.
+    Time(i64),
+    /// The offset of the record with the greatest timestamp.
+    GreatestTime,
+    /// A kind of query that this node does not support.
+    Unknown,
+}
+
+/// An offset that was asked for.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ListedOffset {
+    /// The offset that the query found.
+    pub offset: u64,
+    /// The timestamp of its record, if it was found by that.
+    pub timestamp_ms: Option<i64>,
+}
+
+impl KafkaService {
+    /// Answers a query for each key; `None` where no record matches.
+    #[boxed]
+    pub async fn list_offsets(
+        &self,
+        context: &RequestContext,
+        keys: &[PartitionKey<'_>],
+        queries: Vec<OffsetQuery>,
+    ) -> Vec<Result<Option<ListedOffset>, PartitionError>> {
+        let mut found = self.open_partitions(context, ("ListOffsets", Action::Describe), keys).await;
+        refuse_repeated(&mut found);
+        confirm_partitions(&mut found).await;
+        let (mut listed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + SEARCH_TIME_MAX);
+        for (found, query) in found.into_iter().zip(queries) {
+            let answer = time::timeout_at(deadline, Box::pin(self.list_offset(found, query))).await;
+            listed.push(answer.unwrap_or_else(|_| Err(errors::deadline_passed().into())));
+        }
+        listed
+    }
+
+    /// Returns the leader epoch and the end of each key's partition. Applied records are never truncated, so that is
+    /// where every epoch may be taken to end.
+    #[boxed]
+    pub async fn epoch_ends(
+        &self,
+        context: &RequestContext,
+        keys: &[PartitionKey<'_>],
+    ) -> Vec<Result<(i32, u64), PartitionError>> {
+        let mut found = self.open_partitions(context, ("OffsetForLeaderEpoch", Action::Describe), keys).await;
+        confirm_partitions(&mut found).await;
+        found
+            .into_iter()
+            .map(|found| found.and_then(|led| Ok((led.placement.epoch(led.term), led.bounds()?.end))))
+            .collect()
+    }
+
+    /// Deletes the records before an offset of each key's partition; all of them for -1. Returns the new starts.
+    #[boxed]
+    pub async fn delete_records(
+        &self,
+        context: &RequestContext,
+        keys: &[PartitionKey<'_>],
+        offsets: Vec<i64>,
+        timeout: Duration,
+    ) -> Vec<Result<u64, PartitionError>> {
+        let deadline = Instant::now() + timeout;
+        let mut found = self.open_partitions(context, ("DeleteRecords", Action::Configure), keys).await;
+        refuse_repeated(&mut found);
+        confirm_partitions(&mut found).await;
+        let mut trims = Vec::with_capacity(found.len());
+        for (found, offset) in found.into_iter().zip(offsets) {
+            trims.push(self.trim_before(context, found, offset, deadline));
+        }
+        future::join_all(trims).await
+    }
+
+    async fn list_offset(
+        &self,
+        found: PartitionLookup<'_>,
+        query: OffsetQuery,
+    ) -> Result<Option<ListedOffset>, PartitionError> {
+        let led = found?;
+        let (records, bounds) = (&self.records, led.bounds()?);
+        let hit = match query {
+            OffsetQuery::Start => return Ok(Some(ListedOffset { offset: bounds.start, timestamp_ms: None })),
+            OffsetQuery::End => return Ok(Some(ListedOffset { offset: bounds.end, timestamp_ms: None })),
+            OffsetQuery::Time(timestamp_ms) => records.first_from(&led, timestamp_ms).await?,
+            OffsetQuery::GreatestTime => records.greatest(&led).await?,
+            OffsetQuery::Unknown => return Err(PartitionError::UnknownQuery),
+        };
+        Ok(hit.map(|Hit { offset, timestamp_ms }| ListedOffset { offset, timestamp_ms: Some(timestamp_ms) }))
+    }
+
+    async fn trim_before(
+        &self,
+        context: &RequestContext,
+        found: PartitionLookup<'_>,
+        offset: i64,
+        deadline: Instant,
+    ) -> Result<u64, PartitionError> {
+        let led = found?;
+        if !TopicConfig::of(&led.queue.settings).may_delete {
+            return Err(PartitionError::KeepsRecords);
+        }
+        let bounds = led.bounds()?;
+        let offset = if offset == -1 { Some(bounds.end) } else { u64::try_from(offset).ok() };
+        let offset = offset.filter(|offset| *offset <= bounds.end).ok_or(PartitionError::OutOfRange)?;
+        if offset <= bounds.start {
+            return Ok(bounds.start);
+        }
+        let (shards, change) =
+            (LocalShards::new(&self.handles), QueueChange::TrimBefore { offset: Offset::new(offset) });
+        let trimming = Box::pin(shards.propose(&led.queue, Command::Change { queue: led.queue.id, change }));
+        let trimming =
+            async { time::timeout_at(deadline, trimming).await.map_err(|_| errors::deadline_passed())? };
+        let change = format!("queue: {:?}, before_offset: {offset}", names::local(&led.queue.name));
+        let outcome = self.guard.audited(context, "DeleteRecords", change, trimming).await;
+        match outcome.map_err(|error| PartitionError::in_shard(led.placement, error))? {
+            Outcome::Trimmed => Ok(led.bounds()?.start),
+            refused => Err(errors::from_outcome(&refused, &led.queue.name).into()),
+        }
+    }
+}

@@ -1,0 +1,299 @@
+//! Finds the partitions that a request names, and makes sure that the caller may use them and this node leads them.
+
+use std::{borrow::Cow, collections::BTreeMap};
+
+use futures::future;
+use skein_node_core::broker::Queue;
+use skein_node_env::watches::{ReadWatch as _, UpdateWatch as _};
+use skein_node_raft::Leadership;
+use skein_node_service_base::{
+    RequestContext, errors, guard::Action, resolver::QueueRef, router::LEADER_WAIT_MAX, shards::LocalShards,
+};
+use skein_node_shard::{DeliveryHandle, ShardServer};
+use skein_proto::{ids::ShardId, node::Reason};
+use tokio::time::{self, Instant};
+
+use super::PartitionError;
+use crate::{
+    KafkaService, Placement,
+    topics::{TopicKey, Topics, is_topic_name},
+};
+
+/// How a request names a partition.
+#[derive(Debug, Clone, Copy)]
+pub struct PartitionKey<'a> {
+    /// The topic's name or id.
+    pub topic: TopicKey<'a>,
+    /// The partition index.
+    pub index: i32,
+    /// The leader epoch that the client knows; negative if it knows none.
+    pub leader_epoch: i32,
+}
+
+/// A partition that this node leads.
+pub(super) struct LeaderPartition<'a> {
+    pub(super) queue: QueueRef,
+    pub(super) placement: Placement,
+    pub(super) server: &'a ShardServer,
+    pub(super) term: u64,
+}
+
+pub(super) type PartitionLookup<'a> = Result<LeaderPartition<'a>, PartitionError>;
+
+/// The offsets that a partition has.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub(super) struct Bounds {
+    pub(super) start: u64,
+    pub(super) end: u64,
+}
+
+/// The waits that all partitions of one request share.
+#[derive(Default)]
+struct Waits {
+    /// Whether the catalog has caught up; `None` before the attempt.
+    has_caught_up: Option<bool>,
+    leader_deadline: Option<Instant>,
+}
+
+impl Bounds {
+    pub(super) fn of(queue: &Queue) -> Self {
+        Self { start: queue.log_start_offset().get(), end: queue.next_offset().get() }
+    }
+}
+
+impl LeaderPartition<'_> {
+    /// Reads the queue; `None` if its shard has not opened it yet, or has closed it.
+    pub(super) fn read<T>(&self, read: impl FnOnce(&Queue) -> T) -> Result<Option<T>, PartitionError> {
+        let replica = self.server.group().replica();
+        let found = replica.with_messages(|shard| shard.queue(self.queue.id).map(read));
+        // A state that was discarded has no queues.
+        if replica.is_hollow() { Err(PartitionError::NotLeader(self.placement)) } else { Ok(found) }
+    }
+
+    /// Returns the offsets of a partition that was opened, as far as this node has applied the log.
+    pub(super) fn bounds(&self) -> Result<Bounds, PartitionError> {
+        self.read(Bounds::of)?.ok_or(PartitionError::UnknownPartition)
+    }
+}
+
+impl KafkaService {
+    /// Returns the partitions in the order of their keys.
+    pub(super) async fn find_partitions(
+        &self,
+        context: &RequestContext,
+        need: (&'static str, Action),
+        keys: &[PartitionKey<'_>],
+    ) -> Vec<PartitionLookup<'_>> {
+        let (mut found, mut waits, mut rest) = (Vec::with_capacity(keys.len()), Waits::default(), keys);
+        while let Some(first) = rest.first() {
+            let count = rest.iter().take_while(|key| key.topic == first.topic).count();
+            let (of_topic, others) = rest.split_at(count);
+            rest = others;
+            match self.allowed_topic(context, need, first.topic, &mut waits).await {
+                Ok(topic) => {
+                    for key in of_topic {
+                        found.push(self.find_partition(context, &topic, key, &mut waits).await);
+                    }
+                    // The name may have passed to a new topic meanwhile.
+                    if let TopicKey::Id(id) = first.topic
+                        && self.with_topics(context, |topics| topics.by_id(id)).is_none()
+                    {
+                        found
+                            .iter_mut()
+                            .rev()
+                            .take(count)
+                            .for_each(|found| *found = Err(PartitionError::UnknownTopicId));
+                    }
+                }
+                Err(error) => found.resize_with(found.len() + count, || Err(error.clone())),
+            }
+        }
+        found
+    }
+
+    /// Like [`Self::find_partitions`], and opens the queues that only the catalog has so far. Those need not be empty:
+    /// they may be restored ones.
+    pub(super) async fn open_partitions(
+        &self,
+        context: &RequestContext,
+        need: (&'static str, Action),
+        keys: &[PartitionKey<'_>],
+    ) -> Vec<PartitionLookup<'_>> {
+        let mut found = self.find_partitions(context, need, keys).await;
+        let mut opening = Vec::new();
+        for partition in &mut found {
+            if partition.as_ref().is_ok_and(|led| led.read(|_| ()) == Ok(None)) {
+                opening.push(Box::pin(self.open_partition(partition)));
+            }
+        }
+        future::join_all(opening).await;
+        found
+    }
+
+    async fn open_partition(&self, found: &mut PartitionLookup<'_>) {
+        let Ok(led) = found else { return };
+        let shards = LocalShards::new(&self.handles);
+        let error = match time::timeout(LEADER_WAIT_MAX, shards.open_if_absent(&led.queue)).await {
+            Ok(Ok(())) => return,
+            Ok(Err(error)) if error.reason() == Some(Reason::QueueNotFound) => {
+                PartitionError::UnknownPartition
+            }
+            _ => PartitionError::NotLeader(led.placement),
+        };
+        *found = Err(error);
+    }
+
+    /// Returns the name of a topic on which the caller may act. One that it may not know of is refused first.
+    async fn allowed_topic<'k>(
+        &self,
+        context: &RequestContext,
+        (call, action): (&'static str, Action),
+        topic: TopicKey<'k>,
+        waits: &mut Waits,
+    ) -> Result<Cow<'k, str>, PartitionError> {
+        let name = match topic {
+            TopicKey::Name(name) => Cow::Borrowed(name),
+            TopicKey::Id(id) => {
+                let topic = self.look_up_patiently(context, waits, move |topics| topics.by_id(id)).await?;
+                Cow::Owned(topic.ok_or(PartitionError::UnknownTopicId)?.name)
+            }
+        };
+        if !is_topic_name(&name) {
+            return Err(PartitionError::UnknownPartition);
+        }
+        self.allow(context, call, action, &name).await?;
+        Ok(name)
+    }
+
+    async fn find_partition(
+        &self,
+        context: &RequestContext,
+        topic: &str,
+        key: &PartitionKey<'_>,
+        waits: &mut Waits,
+    ) -> PartitionLookup<'_> {
+        let index = u32::try_from(key.index).map_err(|_| PartitionError::UnknownPartition)?;
+        let found = self
+            .look_up_patiently(context, waits, |topics| {
+                topics.partition(topic, index).map(|queue| (topics.placement(&queue), queue))
+            })
+            .await?;
+        let (placement, queue) = found.ok_or(PartitionError::UnknownPartition)?;
+        let server = self.handles.shards.get(queue.shard).ok_or(PartitionError::NotLeader(placement))?;
+        let epoch = key.leader_epoch;
+        let term = match serving_term(server) {
+            Some(term) if epoch <= placement.epoch(term) => term,
+            _ => {
+                let deadline = *waits.leader_deadline.get_or_insert_with(|| Instant::now() + LEADER_WAIT_MAX);
+                Box::pin(self.hold_for_leader(server, placement, epoch, deadline)).await?
+            }
+        };
+        check_epoch(placement, epoch, term)?;
+        Ok(LeaderPartition { queue, placement, server, term })
+    }
+
+    /// Looks something up, and again after a catch-up if the catalog lacks it: another node may just have created it.
+    async fn look_up_patiently<T>(
+        &self,
+        context: &RequestContext,
+        waits: &mut Waits,
+        look_up: impl Fn(Topics<'_>) -> Option<T>,
+    ) -> Result<Option<T>, PartitionError> {
+        loop {
+            match (self.with_topics(context, &look_up), waits.has_caught_up) {
+                (Some(found), _) => return Ok(Some(found)),
+                (None, Some(true)) => return Ok(None),
+                (None, Some(false)) => return Err(errors::no_leader(ShardId::CATALOG).into()),
+                (None, None) => {}
+            }
+            waits.has_caught_up = Some(self.catch_up_topics().await);
+        }
+    }
+
+    /// Waits while this node may be about to serve a shard, since a refusal costs the client its backoff. Returns the
+    /// term in which it does.
+    async fn hold_for_leader(
+        &self,
+        server: &ShardServer,
+        placement: Placement,
+        epoch: i32,
+        deadline: Instant,
+    ) -> Result<u64, PartitionError> {
+        let (mut leadership, mut delivery) = (server.group().leadership(), server.delivery());
+        loop {
+            let Leadership { term, leader } = *leadership.current_and_update();
+            delivery.mark_unchanged();
+            if let Some(serving) = serving_term(server).filter(|serving| epoch <= placement.epoch(*serving)) {
+                return Ok(serving);
+            }
+            let is_led_elsewhere = leader.is_some_and(|leader| {
+                leader != self.handles.node && self.handles.sightings.current().reachable.contains(&leader)
+            });
+            let is_settled = is_led_elsewhere && epoch <= placement.epoch(term);
+            let has_changed = !is_settled
+                && tokio::select! {
+                    changed = leadership.changed() => changed.is_ok(),
+                    changed = delivery.changed() => changed.is_ok(),
+                    () = time::sleep_until(deadline) => false,
+                };
+            if !has_changed {
+                check_epoch(placement, epoch, term)?;
+                return Err(PartitionError::NotLeader(placement));
+            }
+        }
+    }
+}
+
+/// Refuses each partition for whose shard no quorum confirms this node as leader. The remaining partitions then have
+/// every previously confirmed record.
+pub(super) async fn confirm_partitions(found: &mut [PartitionLookup<'_>]) {
+    let servers = found.iter().flatten().map(|led| led.server).collect();
+    let deposed = deposed_among(servers).await;
+    for partition in found {
+        let placement = partition.as_ref().ok().map(|led| led.placement);
+        if let Some(placement) = placement.filter(|placement| deposed.contains(&placement.shard)) {
+            *partition = Err(PartitionError::NotLeader(placement));
+        }
+    }
+}
+
+/// Gets one read index for each of these shards, and returns those that this node turns out not to lead.
+pub(super) async fn deposed_among(servers: Vec<&ShardServer>) -> Vec<ShardId> {
+    let shards: BTreeMap<_, _> = servers.into_iter().map(|server| (server.group().shard(), server)).collect();
+    let confirming: Vec<_> = shards.into_values().map(|server| Box::pin(deposed(server))).collect();
+    future::join_all(confirming).await.into_iter().flatten().collect()
+}
+
+async fn deposed(server: &ShardServer) -> Option<ShardId> {
+    let confirmed = time::timeout(LEADER_WAIT_MAX, server.group().confirm_leadership()).await;
+    (confirmed != Ok(true)).then(|| server.group().shard())
+}
+
+/// Refuses all mentions of a partition that has several.
+pub(super) fn refuse_repeated(found: &mut [PartitionLookup<'_>]) {
+    if found.len() < 2 {
+        return;
+    }
+    let place_of =
+        |(place, found): (usize, &PartitionLookup<'_>)| Some((found.as_ref().ok()?.queue.id, place));
+    let mut places: Vec<_> = found.iter().enumerate().filter_map(place_of).collect();
+    places.sort_unstable();
+    for same in places.chunk_by(|left, right| left.0 == right.0).filter(|same| same.len() > 1) {
+        same.iter().for_each(|&(_, place)| found[place] = Err(PartitionError::Repeated));
+    }
+}
+
+/// Returns the term in which this node leads a shard, once it has applied all entries of earlier leaders.
+fn serving_term(server: &ShardServer) -> Option<u64> {
+    let delivery = server.delivery();
+    let term = delivery.current().as_ref().map(DeliveryHandle::term);
+    term.filter(|_| server.group().is_leader())
+}
+
+pub(super) fn check_epoch(placement: Placement, epoch: i32, term: u64) -> Result<(), PartitionError> {
+    match placement.epoch(term) {
+        current if (0..current).contains(&epoch) => Err(PartitionError::FencedEpoch(placement)),
+        current if epoch > current => Err(PartitionError::UnknownEpoch),
+        _ => Ok(()),
+    }
+}

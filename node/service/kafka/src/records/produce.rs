@@ -1,0 +1,267 @@
+//! Admits and proposes the batches of a Produce request, in their order, and waits for their outcomes.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use skein_kafka::records::RECORDS_MAX;
+use skein_node_core::broker::{Command, Outcome, Queue, QueueChange};
+use skein_node_env::{tasks::boxed, telemetry::TRACES};
+use skein_node_raft::{CommandOutcome, ProposeError, RaftGroup};
+use skein_node_service_base::{
+    RequestContext, errors, guard::Action, quota::Quotas, router::LEADER_WAIT_MAX, shards::LocalShards,
+};
+use skein_proto::features::FeatureLevel;
+use tokio::{
+    sync::oneshot,
+    time::{self, Instant},
+};
+
+use super::{
+    PartitionError, PartitionKey,
+    intake::Intake,
+    partitions::{LeaderPartition, refuse_repeated},
+    resumption::SequencedBatch,
+};
+use crate::{KafkaService, Placement};
+
+/// The longest throttle time that is reported. Clients pause for it once more, and a quota saves up only this much.
+const THROTTLE_REPORTED_MAX: Duration = Duration::from_secs(1);
+
+/// The pause of a new partition that waits for the older ones to learn of it.
+const OPEN_AGAIN_AFTER: Duration = Duration::from_millis(10);
+
+/// Where the head of a batch has its number of records.
+const COUNT_POSITION: usize = 57;
+
+/// The batches of one request, on their way to a quorum.
+pub struct ProposedBatches {
+    /// How long a quota has delayed them.
+    pub throttle: Duration,
+    batches: Vec<Result<InFlight, PartitionError>>,
+    deadline: Instant,
+}
+
+/// Where a batch is in its partition.
+#[derive(Debug, Clone, Copy)]
+pub struct StoredBatch {
+    /// The offset of the batch's first record.
+    pub offset: u64,
+    /// The first offset of the partition.
+    pub start: u64,
+    /// Set if its records got the broker's time.
+    pub append_time_ms: Option<i64>,
+}
+
+struct InFlight {
+    outcome: oneshot::Receiver<Result<CommandOutcome, ProposeError>>,
+    group: Arc<RaftGroup>,
+    placement: Placement,
+    term: u64,
+    queue: String,
+    start: u64,
+    append_time_ms: Option<i64>,
+    /// Whether a gap before it is no fault of its producer.
+    may_resume: bool,
+}
+
+/// The partition state needed to accept a batch.
+struct ProduceContext {
+    intake: Intake,
+    /// The first offset of the partition.
+    start: u64,
+    /// The batch, if the partition has missed earlier ones of its producer.
+    ahead: Option<SequencedBatch>,
+}
+
+impl KafkaService {
+    /// Proposes a batch for each key. Batches that are proposed after this returns are stored after these.
+    #[boxed]
+    pub async fn produce(
+        &self,
+        context: &RequestContext,
+        keys: &[PartitionKey<'_>],
+        batches: Vec<Bytes>,
+        timeout: Duration,
+    ) -> ProposedBatches {
+        let mut found = self.find_partitions(context, ("Produce", Action::Publish), keys).await;
+        refuse_repeated(&mut found);
+        let mut throttle = Duration::ZERO;
+        if Quotas::limits_rate(context, &self.guard.access()) {
+            let (mut count, mut bytes) = (0, 0);
+            for (_, batch) in found.iter().zip(&batches).filter(|(found, _)| found.is_ok()) {
+                (count, bytes) = (count + claimed_count(batch), bytes + batch.len());
+            }
+            throttle = Box::pin(self.pace_records(context, count, bytes)).await;
+        }
+        let (mut proposed, deadline) = (Vec::with_capacity(found.len()), Instant::now() + timeout);
+        for ((found, batch), key) in found.into_iter().zip(batches).zip(keys) {
+            let sequenced = SequencedBatch::of(&batch);
+            let in_flight = match found {
+                Ok(led) => time::timeout_at(deadline, self.propose_records(led, key, batch))
+                    .await
+                    .unwrap_or_else(|_| Err(errors::deadline_passed().into())),
+                Err(error) => Err(error),
+            };
+            if let Some(refused) = sequenced.filter(|_| in_flight.is_err()) {
+                self.records.resumptions.note_refusal(key, refused);
+            }
+            proposed.push(in_flight);
+        }
+        ProposedBatches { throttle, batches: proposed, deadline }
+    }
+
+    /// Waits until the caller's quotas allow the records, and returns the throttle time to report.
+    async fn pace_records(&self, context: &RequestContext, count: usize, bytes: usize) -> Duration {
+        let began = Instant::now();
+        self.quotas.pace_messages(context, count, bytes).await;
+        began.elapsed().min(THROTTLE_REPORTED_MAX)
+    }
+
+    async fn propose_records(
+        &self,
+        led: LeaderPartition<'_>,
+        key: &PartitionKey<'_>,
+        batch: Bytes,
+    ) -> Result<InFlight, PartitionError> {
+        let (records, group) = (&self.records, led.server.group());
+        self.quotas.admit_bytes(&led.queue)?;
+        let ProduceContext { intake, start, ahead } = match self.prepare_batch(&led, &batch, false)? {
+            Some(prepared) => prepared,
+            None => Box::pin(self.open_for_records(&led, &batch)).await?,
+        };
+        let append_time_ms = intake.append_time_ms;
+        let (mut accepted, slot) = if intake.is_heavy(&batch) {
+            let (accepted, slot) = records.inflating(move || intake.accept(batch)).await;
+            (accepted?, Some(slot))
+        } else {
+            (intake.accept(batch)?, None)
+        };
+        let permit =
+            self.handles.admission.admit(accepted.cost_bytes).await.map_err(errors::from_over_budget)?;
+        drop(slot);
+        records.watermark.admit(group)?;
+        let ahead = ahead.filter(|_| group.feature_level() >= FeatureLevel::SEVENTH);
+        if let Some(ahead) = ahead {
+            Box::pin(self.resume_producer(&led, key, ahead)).await?;
+        }
+        let LeaderPartition { queue, placement, term, .. } = led;
+        let (bytes, parents) = (accepted.batch.len(), std::mem::take(&mut accepted.parents));
+        let trace = TRACES.take_with_parents(queue.shard, (queue.id, &queue.name), bytes, parents);
+        let outcome = group.propose_followed(accepted.into_command(queue.id), permit, trace).await;
+        let (group, may_resume) = (Arc::clone(group), ahead.is_some());
+        Ok(InFlight { outcome, group, placement, term, queue: queue.name, start, append_time_ms, may_resume })
+    }
+
+    /// Lets a producer go on with this batch, unless that may have overtaken an earlier one. It is proposed in either
+    /// case: the earlier one may be just ahead of it in the log.
+    async fn resume_producer(
+        &self,
+        led: &LeaderPartition<'_>,
+        key: &PartitionKey<'_>,
+        batch: SequencedBatch,
+    ) -> Result<(), PartitionError> {
+        let (resumptions, queue) = (&self.records.resumptions, &led.queue);
+        if !resumptions.is_oldest(key, batch, (queue.shard, led.term), queue.id) {
+            resumptions.note_refusal(key, batch);
+            return Ok(());
+        }
+        let resume = Command::Change { queue: queue.id, change: QueueChange::ResumeProducer(batch.producer) };
+        let outcome = LocalShards::new(&self.handles).propose(queue, resume).await;
+        outcome.map(drop).map_err(|error| PartitionError::in_shard(led.placement, error))
+    }
+
+    /// `None` if the queue has to be opened first.
+    fn prepare_batch(
+        &self,
+        led: &LeaderPartition<'_>,
+        batch: &[u8],
+        is_opened: bool,
+    ) -> Result<Option<ProduceContext>, PartitionError> {
+        let (known, now_ms) = (&led.queue, self.handles.clock.wall_ms());
+        let prepare = |queue: &Queue| {
+            // A partition that was added later passes the expansion barrier before its first message.
+            let has_passed = known.partitions_before == 0 || queue.next_offset().get() > 0;
+            let is_catalog_behind = queue.settings_revision() > known.settings_revision;
+            let settings = if is_catalog_behind { queue.settings() } else { &*known.settings };
+            let is_ready = is_opened || (has_passed && !queue.is_retired());
+            is_ready.then(|| ProduceContext {
+                intake: Intake::new(settings, now_ms),
+                start: queue.log_start_offset().get(),
+                ahead: SequencedBatch::of(batch).filter(|batch| queue.has_missed_batches(batch.producer)),
+            })
+        };
+        Ok(led.read(prepare)?.flatten())
+    }
+
+    async fn open_for_records(
+        &self,
+        led: &LeaderPartition<'_>,
+        batch: &[u8],
+    ) -> Result<ProduceContext, PartitionError> {
+        let deadline = Instant::now() + LEADER_WAIT_MAX;
+        while let Err(error) = self.records.expansion.ensure_open(&led.queue).await {
+            if !errors::is_partition_count_pending(&error) || Instant::now() >= deadline {
+                return Err(PartitionError::in_shard(led.placement, error));
+            }
+            time::sleep(OPEN_AGAIN_AFTER).await;
+        }
+        self.prepare_batch(led, batch, true)?.ok_or(PartitionError::UnknownPartition)
+    }
+}
+
+impl ProposedBatches {
+    /// Waits until each batch is on a quorum's disks or refused, or the request's time is over.
+    pub async fn outcomes(self) -> Vec<Result<StoredBatch, PartitionError>> {
+        let mut outcomes = Vec::with_capacity(self.batches.len());
+        for batch in self.batches {
+            outcomes.push(match batch {
+                Ok(in_flight) => in_flight.stored(self.deadline).await,
+                Err(error) => Err(error),
+            });
+        }
+        outcomes
+    }
+}
+
+impl InFlight {
+    async fn stored(self, deadline: Instant) -> Result<StoredBatch, PartitionError> {
+        let Self { outcome, group, placement, term, queue, start, append_time_ms, may_resume } = self;
+        let outcome = time::timeout_at(deadline, outcome).await.map_err(|_| errors::deadline_passed())?;
+        let outcome = match outcome.unwrap_or(Err(ProposeError::OutcomeUnknown)) {
+            Ok(CommandOutcome::Shard(outcome)) => outcome,
+            Ok(CommandOutcome::Catalog(outcome)) => unreachable!("a message shard answered {outcome:?}"),
+            Err(error) => {
+                if let ProposeError::NotLeader { .. } = error {
+                    Box::pin(await_successor(&group, term, deadline)).await;
+                }
+                return Err(PartitionError::in_shard(placement, errors::from_propose(error)));
+            }
+        };
+        match outcome {
+            Outcome::Published { first_offset, .. } => {
+                Ok(StoredBatch { offset: first_offset.get(), start, append_time_ms })
+            }
+            Outcome::SequenceGap { .. } | Outcome::ProducerForgotten if may_resume => {
+                Err(PartitionError::Overtaking)
+            }
+            Outcome::SequenceGap { .. } => Err(PartitionError::SequenceGap),
+            Outcome::SequenceTooOld => Err(PartitionError::SequenceTooOld),
+            Outcome::ProducerForgotten => Err(PartitionError::ProducerUnknown { start }),
+            Outcome::ProducerFenced => Err(PartitionError::ProducerFenced),
+            refused => Err(errors::from_outcome(&refused, &queue).into()),
+        }
+    }
+}
+
+/// Waits a while for the leader of a later term. A client that is told of it retries without its backoff.
+async fn await_successor(group: &RaftGroup, term: u64, deadline: Instant) {
+    let (mut leadership, deadline) = (group.leadership(), deadline.min(Instant::now() + LEADER_WAIT_MAX));
+    let _ =
+        time::timeout_at(deadline, leadership.wait_for(|now| now.term > term && now.leader.is_some())).await;
+}
+
+/// Returns how many records a batch says that it has. It is refused later if that is wrong.
+fn claimed_count(batch: &[u8]) -> usize {
+    let count = batch.get(COUNT_POSITION..).and_then(<[u8]>::first_chunk).copied().map(u32::from_be_bytes);
+    count.filter(|count| *count <= RECORDS_MAX).unwrap_or_default() as usize
+}

@@ -1,0 +1,144 @@
+//! Finds records by their timestamps. The queue's index says where to begin, and the blocks from there on are read.
+
+use bytes::Bytes;
+use skein_kafka::records::{self, BatchError};
+use skein_node_core::{
+    batch,
+    broker::{BlockSlice, Queue},
+};
+use skein_node_service_base::{Error, ErrorKind, errors};
+use skein_node_shard::BodyError;
+use skein_proto::{ids::Offset, node::Reason};
+
+use super::{PartitionError, Records, partitions::LeaderPartition, plan::slice_from};
+
+/// The most blocks that are located at a time, with the shard's state locked.
+const BLOCKS_PER_TURN: usize = 256;
+
+/// A record that was found.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Hit {
+    pub(super) offset: u64,
+    pub(super) timestamp_ms: i64,
+}
+
+/// Which record to select among those at or after the timestamp.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum SearchMode {
+    First,
+    /// The first with the greatest timestamp. Its offset is only a lower bound, which spares inflating batches.
+    Greatest,
+}
+
+impl Records {
+    /// Returns the first record with this timestamp or a later one.
+    pub(super) async fn first_from(
+        &self,
+        led: &LeaderPartition<'_>,
+        timestamp_ms: i64,
+    ) -> Result<Option<Hit>, PartitionError> {
+        self.search(led, Offset::ZERO, timestamp_ms, SearchMode::First).await
+    }
+
+    /// Returns the first record with the greatest timestamp.
+    pub(super) async fn greatest(&self, led: &LeaderPartition<'_>) -> Result<Option<Hit>, PartitionError> {
+        let floor = led.read(Queue::max_timestamp_floor)?.unwrap_or(Offset::ZERO);
+        let Some(near) = self.search(led, floor, 0, SearchMode::Greatest).await? else { return Ok(None) };
+        self.search(led, Offset::new(near.offset), near.timestamp_ms, SearchMode::First).await
+    }
+
+    async fn search(
+        &self,
+        led: &LeaderPartition<'_>,
+        mut from: Offset,
+        mut least_ms: i64,
+        goal: SearchMode,
+    ) -> Result<Option<Hit>, PartitionError> {
+        let _turn = self.searches.acquire().await;
+        // Producers may be faster than the search.
+        let end = led.read(Queue::next_offset)?.unwrap_or(Offset::ZERO);
+        let (mut reader, mut best) = (led.server.bodies().reader(), None);
+        loop {
+            let slices = led.read(|queue| next_slices(queue, from, end, least_ms))?.unwrap_or_default();
+            let Some(last) = slices.last() else { return Ok(best) };
+            from = last.block_first.plus(last.block_count.into());
+            for slice in slices {
+                let block = match reader.read_stored(led.queue.id, &slice).await {
+                    Ok(block) => block,
+                    Err(BodyError::Gone { .. }) => continue,
+                    Err(error) => return Err(errors::from_body(&error).into()),
+                };
+                if let Some(hit) = self.search_block(slice, block, least_ms, goal).await? {
+                    best = Some(hit);
+                    match hit.timestamp_ms.checked_add(1).filter(|_| goal == SearchMode::Greatest) {
+                        Some(greater_ms) => least_ms = greater_ms,
+                        None => return Ok(best),
+                    }
+                }
+                tokio::task::consume_budget().await;
+            }
+        }
+    }
+
+    async fn search_block(
+        &self,
+        slice: BlockSlice,
+        block: Bytes,
+        least_ms: i64,
+        goal: SearchMode,
+    ) -> Result<Option<Hit>, Error> {
+        let mut is_compressed = false;
+        if records::is_record_batch(&block) {
+            let timestamp_ms = records::max_timestamp_ms(&block);
+            if timestamp_ms < least_ms {
+                return Ok(None);
+            }
+            if goal == SearchMode::Greatest && slice.skip == 0 {
+                return Ok(Some(Hit { offset: slice.block_first.get(), timestamp_ms }));
+            }
+            is_compressed = records::is_compressed(&block);
+        }
+        let work = move || find_in(&slice, &block, least_ms, goal);
+        let found = if is_compressed { self.inflating(work).await.0 } else { work() };
+        found.map_err(|error| {
+            Error::new(
+                ErrorKind::DataLoss,
+                Reason::MessageDamaged,
+                format!("a stored batch cannot be read: {error}"),
+            )
+        })
+    }
+}
+
+fn next_slices(queue: &Queue, from: Offset, end: Offset, least_ms: i64) -> Vec<BlockSlice> {
+    let from = from.max(queue.time_floor(least_ms)).max(queue.first_offset());
+    let blocks = queue.blocks_from(from).take_while(|block| block.first < end);
+    blocks.take(BLOCKS_PER_TURN).map(|block| slice_from(&block, from)).collect()
+}
+
+/// Looks at each record of a slice, given its whole block.
+pub(super) fn find_in(
+    slice: &BlockSlice,
+    block: &[u8],
+    least_ms: i64,
+    goal: SearchMode,
+) -> Result<Option<Hit>, BatchError> {
+    let mut best: Option<Hit> = None;
+    let mut goes_on = |place: u32, timestamp_ms: i64| {
+        let is_better = timestamp_ms >= least_ms && best.is_none_or(|best| timestamp_ms > best.timestamp_ms);
+        if place >= slice.skip && is_better {
+            best = Some(Hit { offset: slice.block_first.get() + u64::from(place), timestamp_ms });
+        }
+        best.is_none() || goal == SearchMode::Greatest
+    };
+    if records::is_record_batch(block) {
+        records::visit(block, &mut |record| goes_on(record.offset_delta, record.timestamp_ms))?;
+    } else {
+        for (place, (_, message)) in (0..).zip(batch::encoded_messages(block)) {
+            if !goes_on(place, records::view_message(message, slice.published_at_ms).timestamp_ms) {
+                break;
+            }
+        }
+    }
+    Ok(best)
+}
