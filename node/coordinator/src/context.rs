@@ -1,4 +1,4 @@
-//! What a group may read and cause during one step.
+//! A group's inputs and effects during one step.
 
 use skein_kafka::{StrBytes, Uuid};
 

@@ -24,7 +24,7 @@ use crate::{
     timers::Timers,
 };
 
-/// What a group's weight leaves out: its protocol type, protocol and leader, and a few numbers.
+/// The bytes that a group's weight leaves out: its protocol type, protocol and leader, and a few numbers.
 const UNWEIGHED_BYTES_MAX: usize = 4 * NAME_BYTES_MAX;
 
 /// The versions from which OffsetCommit and DescribeGroups know GROUP_ID_NOT_FOUND.
@@ -52,7 +52,7 @@ struct Slot {
     group: Group,
     weight: usize,
     /// The shard knows the group. Any other is dropped as soon as it is unused.
-    is_kept: bool,
+    is_retained: bool,
 }
 
 impl Coordinator {
@@ -75,7 +75,7 @@ impl Coordinator {
         self.step(group, now_ms, |slot, context| {
             let restored = Group::restore(state, context)?;
             mem::replace(&mut slot.group, restored).abandon(context);
-            slot.is_kept = true;
+            slot.is_retained = true;
             context.is_resized = true;
             Ok(())
         })?;
@@ -108,7 +108,7 @@ impl Coordinator {
         };
         let (error, message) = if id.is_empty() || group.len() > NAME_BYTES_MAX {
             (ResponseError::InvalidGroupId, "the group id is empty or too long")
-        } else if may_create && !self.has_room_for(group) {
+        } else if may_create && !self.has_capacity_for(group) {
             (ResponseError::GroupMaxSizeReached, "the coordinator has too many groups; delete some")
         } else {
             return self
@@ -136,7 +136,7 @@ impl Coordinator {
         self.timers.next()
     }
 
-    /// Returns what is to be done, in order: at most one store for each group, then the replies.
+    /// Returns the pending effects, in order: at most one store for each group, then the replies.
     pub fn take_effects(&mut self) -> Vec<Effect> {
         let stores = mem::take(&mut self.unstored).into_iter().filter_map(|group| {
             let state = self.groups.get(&group)?.group.state();
@@ -171,10 +171,10 @@ impl Coordinator {
         if group.len() > NAME_BYTES_MAX {
             return Err(ResponseError::InvalidGroupId);
         }
-        if !self.has_room_for(group) {
+        if !self.has_capacity_for(group) {
             return Err(ResponseError::GroupMaxSizeReached);
         }
-        self.groups.entry(group.to_owned()).or_default().is_kept = true;
+        self.groups.entry(group.to_owned()).or_default().is_retained = true;
         Ok(())
     }
 
@@ -209,7 +209,7 @@ impl Coordinator {
     pub fn forget(&mut self, group: &str) {
         self.step(group, 0, |slot, context| {
             mem::take(&mut slot.group).abandon(context);
-            slot.is_kept = false;
+            slot.is_retained = false;
         });
         self.unstored.remove(group);
     }
@@ -283,11 +283,11 @@ impl Coordinator {
         self.groups.get(name).map(|slot| &slot.group)
     }
 
-    fn has_room_for(&self, group: &str) -> bool {
+    fn has_capacity_for(&self, group: &str) -> bool {
         self.groups.len() < self.settings.groups_max || self.groups.contains_key(group)
     }
 
-    /// Runs `act` on a group, or on an empty one if it is unknown, and takes note of what happened.
+    /// Runs `act` on a group, or on an empty one if it is unknown, and records the effects.
     fn step<T>(&mut self, name: &str, now_ms: u64, act: impl FnOnce(&mut Slot, &mut Context<'_>) -> T) -> T {
         let name = name.to_owned();
         let slot = self.groups.entry(name.clone()).or_default();
@@ -304,10 +304,10 @@ impl Coordinator {
         let result = act(slot, &mut context);
 
         if context.must_store {
-            slot.is_kept = true;
+            slot.is_retained = true;
             self.unstored.insert(name.clone());
         }
-        let is_dropped = !slot.is_kept && slot.group.is_unused();
+        let is_dropped = !slot.is_retained && slot.group.is_unused();
         if context.must_store || context.is_resized || is_dropped {
             let weight = slot.group.weight();
             self.weight = self.weight - mem::replace(&mut slot.weight, weight) + weight;

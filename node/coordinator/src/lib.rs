@@ -30,7 +30,7 @@ pub use self::{
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Ticket(pub u64);
 
-/// Who sent a request, and when.
+/// The sender and the time of a request.
 #[derive(Clone, Copy)]
 pub struct Caller<'a> {
     /// Gets exactly one [`Effect::Reply`], at once or later.
@@ -53,7 +53,7 @@ pub trait Topics {
     /// catalog's log. A group looks its topics up again only when it rises, and ignores a view that is behind.
     fn version(&self) -> u64;
 
-    /// Finds a topic, whoever asks. Whether a member may subscribe to it by name is for the caller to check.
+    /// Finds a topic, regardless of permissions. The caller checks whether a member may subscribe to it by name.
     fn find(&self, name: &str) -> Option<Topic>;
 
     /// Returns the names of the topics that match `regex` as a whole and that the caller may describe, or why `regex`
@@ -71,7 +71,7 @@ pub struct RegexToMatch {
     pub is_in_use: bool,
 }
 
-/// What assignors need to know of a topic.
+/// The topic metadata that assignors need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Topic {
     /// Differs from that of any earlier topic of the same name.
@@ -102,7 +102,7 @@ pub enum Response {
     ConsumerGroupHeartbeat(messages::ConsumerGroupHeartbeatResponse),
 }
 
-/// What the caller has to do.
+/// An action that the caller must perform.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Effect {
     /// Replicate a group's state. It replaces all earlier ones, so of several that wait only the last is needed.
@@ -123,7 +123,7 @@ pub enum Effect {
     },
 }
 
-/// Who commits offsets, as OffsetCommit says.
+/// The sender of an OffsetCommit, as the request identifies it.
 #[derive(Debug, Clone, Copy)]
 pub struct Committer<'a> {
     /// The version of the request.

@@ -7,7 +7,7 @@ pub const GROUP_BYTES_MAX: usize = 2 << 20;
 /// group ids from topic names, and applications list topics in expressions, so this is well above a topic's 249.
 pub const NAME_BYTES_MAX: usize = 1024;
 
-/// What a [`Coordinator`](crate::Coordinator) is set to. The defaults are Kafka's unless they say otherwise.
+/// The settings of a [`Coordinator`](crate::Coordinator). The defaults are Kafka's unless they say otherwise.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settings {
     /// How long an empty classic group waits for more members after each that joins. Kafka waits 3 s. Consumers

@@ -129,7 +129,7 @@ pub(crate) struct ConsumerMember {
     pub revoking: Vec<u32>,
 }
 
-/// What a KIP-848 member has said about itself.
+/// The metadata that a KIP-848 member has reported.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Profile {
     #[prost(string, optional, tag = "1")]

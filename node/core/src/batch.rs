@@ -273,12 +273,12 @@ pub fn single(message: &[u8], more_fields: &[u8]) -> Bytes {
 /// Returns a checked message without the fields of feature level 4 and later. Older versions did not check them.
 #[must_use]
 pub fn without_later_fields(mut rest: &[u8]) -> Vec<u8> {
-    let mut kept = Vec::with_capacity(rest.len());
+    let mut retained = Vec::with_capacity(rest.len());
     loop {
         let before = rest;
-        let Some((field, wire_type)) = take_tag(&mut rest) else { return kept };
+        let Some((field, wire_type)) = take_tag(&mut rest) else { return retained };
         if skip(&mut rest, wire_type).is_some() && field <= FIELD_PRIORITY {
-            kept.extend_from_slice(&before[..before.len() - rest.len()]);
+            retained.extend_from_slice(&before[..before.len() - rest.len()]);
         }
     }
 }
@@ -433,7 +433,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_a_client_encodes_is_accepted_and_cut_as_it_was(
+        fn a_client_encoded_batch_is_accepted_and_sliced_unchanged(
             messages in collection::vec(any_message(), 1..20),
             at in any::<(prop::sample::Index, prop::sample::Index)>(),
         ) {
@@ -472,7 +472,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_accepted_decodes(
+        fn an_accepted_batch_decodes(
             messages in collection::vec(any_message(), 1..4),
             flips in collection::vec(any::<(prop::sample::Index, u8)>(), 0..6),
         ) {
@@ -509,7 +509,7 @@ mod tests {
     }
 
     #[test]
-    fn what_kafka_adds_is_checked_and_counts_towards_the_size() {
+    fn kafka_fields_are_checked_and_count_towards_the_size() {
         let one = |message: Message| single(&message.encode_to_vec(), &[]);
         let tombstone = Message { key: "k".into(), tombstone: true, ..Message::default() };
         assert_eq!(refused(&one(tombstone.clone()), 10), None);

@@ -65,8 +65,8 @@ impl Member {
         Ok(Self { stored, is_new: true, joining: Some(caller.ticket), syncing: None })
     }
 
-    /// Takes over what a join does not change.
-    pub(super) fn succeed(&mut self, earlier: &Self) {
+    /// Copies the fields that a join does not change.
+    pub(super) fn inherit_from(&mut self, earlier: &Self) {
         self.is_new = earlier.is_new;
         self.stored.instance_id.clone_from(&earlier.stored.instance_id);
         self.stored.assignment = earlier.stored.assignment.clone();

@@ -150,7 +150,7 @@ impl ClassicGroup {
         }
         let earlier = known.as_ref().and_then(|known| self.members.get(known));
         if let Some(earlier) = earlier {
-            joiner.succeed(earlier);
+            joiner.inherit_from(earlier);
         }
         let freed = earlier.map_or(if is_pending { PENDING_BYTES } else { 0 }, Member::weight);
         let is_full = known.is_none() && self.members.len() >= context.settings.members_max;
@@ -557,8 +557,8 @@ impl ClassicGroup {
         self.pending.remove(id)
     }
 
-    fn ids_where(&self, is_wanted: impl Fn(&Member) -> bool) -> Vec<String> {
-        self.members.iter().filter(|(_, member)| is_wanted(member)).map(|(id, _)| id.clone()).collect()
+    fn ids_where(&self, predicate: impl Fn(&Member) -> bool) -> Vec<String> {
+        self.members.iter().filter(|(_, member)| predicate(member)).map(|(id, _)| id.clone()).collect()
     }
 
     fn renew_session(&mut self, context: &Context<'_>, id: &str) {

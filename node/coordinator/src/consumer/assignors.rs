@@ -25,22 +25,22 @@ pub(super) struct Candidate<'a> {
     pub previous: &'a Partitions,
 }
 
-/// Who subscribes to what. Members with equal subscriptions form a class, and most groups have only one, so the work
+/// Subscribers per topic. Members with equal subscriptions form a class, and most groups have only one, so the work
 /// does not grow with members times topics. Members are indexes into the candidates.
-struct Interest {
+struct SubscriberIndex {
     class_of: Vec<usize>,
     classes: Vec<Vec<usize>>,
-    topics: BTreeMap<Uuid, Wanted>,
+    topics: BTreeMap<Uuid, SubscribedTopic>,
 }
 
-struct Wanted {
+struct SubscribedTopic {
     partitions: u32,
     classes: BTreeSet<usize>,
 }
 
 /// The uniform assignor's work in progress.
 struct Loads<'a> {
-    interest: &'a Interest,
+    subscribers: &'a SubscriberIndex,
     owned: Vec<VecDeque<Partition>>,
     /// For each class, its members by their numbers of partitions.
     ranks: Vec<BTreeSet<(usize, usize)>>,
@@ -59,8 +59,8 @@ impl Assignor {
     }
 
     /// Returns the assignor that most members ask for.
-    pub(super) fn elect<'a>(wishes: impl Iterator<Item = &'a str>) -> Self {
-        let lead: i64 = wishes.map(|wish| if wish == Self::Range.name() { 1 } else { -1 }).sum();
+    pub(super) fn elect<'a>(votes: impl Iterator<Item = &'a str>) -> Self {
+        let lead: i64 = votes.map(|vote| if vote == Self::Range.name() { 1 } else { -1 }).sum();
         if lead > 0 { Self::Range } else { Self::Uniform }
     }
 
@@ -70,90 +70,92 @@ impl Assignor {
         candidates: &[Candidate<'_>],
         subscriptions: &Subscriptions,
     ) -> Vec<Partitions> {
-        let interest = Interest::new(candidates, subscriptions);
+        let subscribers = SubscriberIndex::new(candidates, subscriptions);
         match self {
-            Self::Uniform => uniform(candidates, &interest),
-            Self::Range => range(candidates, &interest),
+            Self::Uniform => uniform(candidates, &subscribers),
+            Self::Range => range(candidates, &subscribers),
         }
     }
 }
 
-impl Interest {
+impl SubscriberIndex {
     fn new(candidates: &[Candidate<'_>], subscriptions: &Subscriptions) -> Self {
-        let mut interest = Self { class_of: Vec::new(), classes: Vec::new(), topics: BTreeMap::new() };
+        let mut subscribers = Self { class_of: Vec::new(), classes: Vec::new(), topics: BTreeMap::new() };
         let mut known = BTreeMap::new();
         for (member, Candidate { profile, .. }) in candidates.iter().enumerate() {
-            let class = *known.entry((&profile.topics, &profile.regex)).or_insert(interest.classes.len());
-            if class == interest.classes.len() {
-                interest.classes.push(Vec::new());
+            let class = *known.entry((&profile.topics, &profile.regex)).or_insert(subscribers.classes.len());
+            if class == subscribers.classes.len() {
+                subscribers.classes.push(Vec::new());
                 for topic in subscriptions.names_of(profile).filter_map(|name| subscriptions.topics.get(name))
                 {
-                    let wanted = || Wanted { partitions: topic.partitions, classes: BTreeSet::new() };
-                    interest.topics.entry(topic.id).or_insert_with(wanted).classes.insert(class);
+                    let subscribed =
+                        || SubscribedTopic { partitions: topic.partitions, classes: BTreeSet::new() };
+                    subscribers.topics.entry(topic.id).or_insert_with(subscribed).classes.insert(class);
                 }
             }
-            interest.classes[class].push(member);
-            interest.class_of.push(class);
+            subscribers.classes[class].push(member);
+            subscribers.class_of.push(class);
         }
-        interest
+        subscribers
     }
 
     fn allows(&self, member: usize, (topic, index): Partition) -> bool {
-        let wanted = self.topics.get(&topic);
-        wanted.is_some_and(|wanted| {
-            index < wanted.partitions && wanted.classes.contains(&self.class_of[member])
+        let subscribed = self.topics.get(&topic);
+        subscribed.is_some_and(|subscribed| {
+            index < subscribed.partitions && subscribed.classes.contains(&self.class_of[member])
         })
     }
 
-    fn subscribers(&self, wanted: &Wanted) -> usize {
-        wanted.classes.iter().map(|class| self.classes[*class].len()).sum()
+    fn subscriber_count(&self, subscribed: &SubscribedTopic) -> usize {
+        subscribed.classes.iter().map(|class| self.classes[*class].len()).sum()
     }
 }
 
-fn range(candidates: &[Candidate<'_>], interest: &Interest) -> Vec<Partitions> {
+fn range(candidates: &[Candidate<'_>], subscribers: &SubscriberIndex) -> Vec<Partitions> {
     // By instance id where there is one, so that a static member keeps its range under a new member id.
     let order = |member: &usize| {
         let candidate = &candidates[*member];
         (candidate.profile.instance_id.as_deref().unwrap_or(candidate.id), *member)
     };
-    let mut classes = interest.classes.clone();
+    let mut classes = subscribers.classes.clone();
     for class in &mut classes {
         class.sort_by_key(order);
     }
     let mut targets = vec![Partitions::new(); candidates.len()];
-    for (topic, wanted) in &interest.topics {
-        let count = wanted.partitions as usize;
-        let firsts = wanted.classes.iter().flat_map(|class| classes[*class].iter().take(count));
+    for (topic, subscribed) in &subscribers.topics {
+        let count = subscribed.partitions as usize;
+        let firsts = subscribed.classes.iter().flat_map(|class| classes[*class].iter().take(count));
         let mut members: Vec<usize> = firsts.copied().collect();
         members.sort_by_key(order);
         members.truncate(count);
-        let mut indexes = 0..wanted.partitions;
-        for (place, member) in members.iter().enumerate() {
-            let share = count / members.len() + usize::from(place < count % members.len());
+        let mut indexes = 0..subscribed.partitions;
+        for (position, member) in members.iter().enumerate() {
+            let share = count / members.len() + usize::from(position < count % members.len());
             targets[*member].extend(indexes.by_ref().take(share).map(|index| (*topic, index)));
         }
     }
     targets
 }
 
-fn uniform(candidates: &[Candidate<'_>], interest: &Interest) -> Vec<Partitions> {
+fn uniform(candidates: &[Candidate<'_>], subscribers: &SubscriberIndex) -> Vec<Partitions> {
     let mut loads =
-        Loads { interest, owned: Vec::new(), ranks: vec![BTreeSet::new(); interest.classes.len()] };
+        Loads { subscribers, owned: Vec::new(), ranks: vec![BTreeSet::new(); subscribers.classes.len()] };
     for (member, candidate) in candidates.iter().enumerate() {
-        let kept = candidate.previous.iter().copied().filter(|partition| interest.allows(member, *partition));
-        let mut kept: Vec<Partition> = kept.collect();
+        let retained =
+            candidate.previous.iter().copied().filter(|partition| subscribers.allows(member, *partition));
+        let mut retained: Vec<Partition> = retained.collect();
         // Topics alternate, so that a member gives up some of each rather than all of one.
-        kept.sort_by_key(|(topic, index)| (Reverse(*index), *topic));
-        loads.ranks[interest.class_of[member]].insert((kept.len(), member));
-        loads.owned.push(kept.into());
+        retained.sort_by_key(|(topic, index)| (Reverse(*index), *topic));
+        loads.ranks[subscribers.class_of[member]].insert((retained.len(), member));
+        loads.owned.push(retained.into());
     }
-    let kept: Partitions = loads.owned.iter().flatten().copied().collect();
+    let retained: Partitions = loads.owned.iter().flatten().copied().collect();
     // Topics with few subscribers go first, since the others can fill the gaps.
-    let mut topics: Vec<_> = interest.topics.iter().collect();
-    topics.sort_by_cached_key(|(_, wanted)| interest.subscribers(wanted));
-    for (topic, wanted) in topics {
+    let mut topics: Vec<_> = subscribers.topics.iter().collect();
+    topics.sort_by_cached_key(|(_, subscribed)| subscribers.subscriber_count(subscribed));
+    for (topic, subscribed) in topics {
         for partition in
-            (0..wanted.partitions).map(|index| (*topic, index)).filter(|each| !kept.contains(each))
+            (0..subscribed.partitions).map(|index| (*topic, index)).filter(|each| !retained.contains(each))
         {
             if let Some((_, member)) = loads.lightest(*topic) {
                 loads.give(member, partition);
@@ -171,12 +173,12 @@ impl Loads<'_> {
         let mut donors: BTreeSet<(usize, usize)> = self.ranks.iter().flatten().copied().collect();
         let mut has_moved = false;
         while let Some((load, donor)) = donors.pop_last() {
-            let found = self.owned[donor].iter().enumerate().find_map(|(place, (topic, _))| {
-                self.lightest(*topic).filter(|(least, _)| least + 1 < load).map(|taker| (place, taker))
+            let found = self.owned[donor].iter().enumerate().find_map(|(position, (topic, _))| {
+                self.lightest(*topic).filter(|(least, _)| least + 1 < load).map(|taker| (position, taker))
             });
-            let Some((place, (least, taker))) = found else { continue };
-            // What could not move is looked at last next time.
-            self.owned[donor].rotate_left(place);
+            let Some((position, (least, taker))) = found else { continue };
+            // Partitions that could not move are checked last next time.
+            self.owned[donor].rotate_left(position);
             let Some(partition) = self.owned[donor].pop_front() else { continue };
             self.rank_again(donor, load);
             self.give(taker, partition);
@@ -189,7 +191,7 @@ impl Loads<'_> {
 
     /// Returns the load and the index of the subscriber with the fewest partitions.
     fn lightest(&self, topic: Uuid) -> Option<(usize, usize)> {
-        self.interest
+        self.subscribers
             .topics
             .get(&topic)?
             .classes
@@ -206,7 +208,7 @@ impl Loads<'_> {
     }
 
     fn rank_again(&mut self, member: usize, earlier_load: usize) {
-        let ranks = &mut self.ranks[self.interest.class_of[member]];
+        let ranks = &mut self.ranks[self.subscribers.class_of[member]];
         ranks.remove(&(earlier_load, member));
         ranks.insert((self.owned[member].len(), member));
     }

@@ -1,4 +1,4 @@
-//! A member of a KIP-848 group, and what its heartbeats say about it.
+//! A member of a KIP-848 group, and the state that its heartbeats report.
 
 use std::{collections::BTreeSet, mem};
 
@@ -28,9 +28,9 @@ pub(super) struct Member {
     /// The epoch that it knew when it got `epoch`. It goes on sending that one for as long as replies are lost.
     pub previous_epoch: i32,
     pub target: Partitions,
-    /// What it was last told to own.
+    /// The partitions last assigned to it.
     pub assigned: Partitions,
-    /// What it was told to give up, and may still own.
+    /// The partitions that it was told to revoke, and may still own.
     pub revoking: Partitions,
 }
 
@@ -50,23 +50,23 @@ impl Member {
         Err((ResponseError::FencedMemberEpoch, message))
     }
 
-    /// Begins to revoke what is not in its target, and returns whether there is any.
+    /// Begins to revoke the partitions outside its target, and returns whether there are any.
     pub(super) fn revoke_surplus(&mut self) -> bool {
         let before = self.revoking.len();
         self.revoking.extend(self.assigned.extract_if(.., |partition| !self.target.contains(partition)));
         self.revoking.len() > before
     }
 
-    pub(super) fn release_revoked(&mut self, held: &mut Partitions) {
+    pub(super) fn release_revoked(&mut self, claimed: &mut Partitions) {
         for partition in mem::take(&mut self.revoking) {
-            held.remove(&partition);
+            claimed.remove(&partition);
         }
     }
 
     /// For a member that is away: it consumes nothing, so others need not wait for it.
-    pub(super) fn release_surplus(&mut self, held: &mut Partitions) {
+    pub(super) fn release_surplus(&mut self, claimed: &mut Partitions) {
         self.revoke_surplus();
-        self.release_revoked(held);
+        self.release_revoked(claimed);
     }
 }
 

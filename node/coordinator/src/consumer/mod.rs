@@ -1,6 +1,6 @@
 //! A group of the KIP-848 protocol: the coordinator assigns, and each member moves to its target by itself.
 //!
-//! Whatever changes a member's epoch or partitions is stored before the member hears of it. A partition is assigned
+//! Whatever changes a member's epoch or partitions is stored before the member is notified. A partition is assigned
 //! only when nobody holds it, so it has one owner at most under every coordinator.
 
 mod assignors;
@@ -58,7 +58,7 @@ pub(crate) struct ConsumerGroup {
     instances: BTreeMap<String, String>,
     subscriptions: Subscriptions,
     /// The partitions that a member has been assigned and has not revoked.
-    held: Partitions,
+    claimed: Partitions,
     timers: Timers<Timer>,
 }
 
@@ -83,7 +83,7 @@ impl ConsumerGroup {
 
     fn weight_with(&self, subscriptions: &Subscriptions) -> usize {
         let ids: BTreeSet<Uuid> = subscriptions.topics.values().map(|topic| topic.id).collect();
-        let leftovers = self.held.iter().filter(|(topic, _)| !ids.contains(topic)).count();
+        let leftovers = self.claimed.iter().filter(|(topic, _)| !ids.contains(topic)).count();
         let members = self.members.iter().map(|(id, member)| member::weight(id, &member.profile));
         members.sum::<usize>() + subscriptions.weight() + leftovers * LEFTOVER_BYTES
     }
@@ -99,9 +99,9 @@ impl ConsumerGroup {
             0 => request.subscribed_topic_regex.as_deref(),
             1.. => request.subscribed_topic_regex.as_deref().or_else(earlier),
         }?;
-        let is_wanted =
+        let needs_match =
             (1..=NAME_BYTES_MAX).contains(&regex.len()) && self.subscriptions.must_match(regex, version);
-        is_wanted.then(|| RegexToMatch {
+        needs_match.then(|| RegexToMatch {
             regex: regex.to_owned(),
             is_in_use: self.subscriptions.regexes.contains_key(regex),
         })
@@ -199,7 +199,7 @@ impl ConsumerGroup {
         }
     }
 
-    /// Takes in what is new about the member and about the topics, or refuses and changes nothing.
+    /// Applies changes to the member and to the topics, or refuses and changes nothing.
     fn update(
         &mut self,
         context: &mut Context<'_>,
@@ -229,7 +229,7 @@ impl ConsumerGroup {
         let profile = profile.clone();
         self.subscriptions = subscriptions;
         if !is_same {
-            self.seat(id, place, profile);
+            self.upsert_member(id, place, profile);
             context.must_store = true;
         }
         if needs_targets {
@@ -238,7 +238,7 @@ impl ConsumerGroup {
         Ok(())
     }
 
-    fn seat(&mut self, id: &str, place: Option<&str>, profile: Profile) {
+    fn upsert_member(&mut self, id: &str, place: Option<&str>, profile: Profile) {
         let mut member = place.and_then(|place| self.members.remove(place)).unwrap_or_default();
         if let Some(place) = place.filter(|place| *place != id) {
             self.timers.cancel(&Timer::Session(place.to_owned()));
@@ -250,7 +250,7 @@ impl ConsumerGroup {
         self.members.insert(id.to_owned(), member);
     }
 
-    /// Moves a member towards its target: it revokes first, and then gets what others have let go. Returns whether its
+    /// Moves a member towards its target: it revokes first, and then gets released partitions. Returns whether its
     /// assignment has changed.
     fn reconcile(
         &mut self,
@@ -261,27 +261,27 @@ impl ConsumerGroup {
     ) -> bool {
         let must_follow = self.members.len() <= FOLLOWING_MEMBERS_MAX;
         let Some(member) = self.members.get_mut(id) else { return false };
-        let has_let_go = |partitions: &Partitions| owned.is_some_and(|owned| owned.is_disjoint(partitions));
+        let has_released = |partitions: &Partitions| owned.is_some_and(|owned| owned.is_disjoint(partitions));
         let mut has_revoked = false;
         if !member.revoking.is_empty() {
-            if !has_let_go(&member.revoking) {
+            if !has_released(&member.revoking) {
                 return false;
             }
-            member.release_revoked(&mut self.held);
+            member.release_revoked(&mut self.claimed);
             self.timers.cancel(&Timer::Revocation(id.to_owned()));
             has_revoked = true;
         }
         let has_shrunk = member.revoke_surplus();
-        if has_shrunk && !has_let_go(&member.revoking) {
+        if has_shrunk && !has_released(&member.revoking) {
             self.timers
                 .set(Timer::Revocation(id.to_owned()), context.after(member.profile.rebalance_timeout_ms));
             context.must_store = true;
             return true;
         }
-        member.release_revoked(&mut self.held);
+        member.release_revoked(&mut self.claimed);
         let free: Vec<Partition> =
-            member.target.iter().filter(|wanted| !self.held.contains(wanted)).copied().collect();
-        self.held.extend(&free);
+            member.target.iter().filter(|desired| !self.claimed.contains(desired)).copied().collect();
+        self.claimed.extend(&free);
         member.assigned.extend(&free);
         let has_changed = has_shrunk || !free.is_empty();
         if member.epoch != self.epoch && (must_follow || has_changed || has_revoked || member.epoch <= 0) {
@@ -302,7 +302,7 @@ impl ConsumerGroup {
         match self.members.get_mut(id).filter(|_| request.member_epoch == AWAY_EPOCH) {
             Some(member) => {
                 member.epoch = AWAY_EPOCH;
-                member.release_surplus(&mut self.held);
+                member.release_surplus(&mut self.claimed);
                 self.timers.cancel(&Timer::Revocation(id.to_owned()));
                 self.renew_session(context, id);
                 context.must_store = true;
@@ -381,7 +381,7 @@ impl ConsumerGroup {
         for (member, target) in self.members.values_mut().zip(targets) {
             member.target = target;
             if member.epoch == AWAY_EPOCH {
-                member.release_surplus(&mut self.held);
+                member.release_surplus(&mut self.claimed);
             }
         }
     }
@@ -413,7 +413,7 @@ impl ConsumerGroup {
     fn remove(&mut self, id: &str) {
         let Some(member) = self.members.remove(id) else { return };
         for partition in member.assigned.iter().chain(&member.revoking) {
-            self.held.remove(partition);
+            self.claimed.remove(partition);
         }
         if let Some(instance) = &member.profile.instance_id {
             self.instances.remove(instance);

@@ -43,7 +43,11 @@ impl ConsumerGroup {
                 assigned: read_partitions(&stored.assigned, &ids)?,
                 revoking: read_partitions(&stored.revoking, &ids)?,
             };
-            if !member.assigned.iter().chain(&member.revoking).all(|partition| group.held.insert(*partition))
+            if !member
+                .assigned
+                .iter()
+                .chain(&member.revoking)
+                .all(|partition| group.claimed.insert(*partition))
             {
                 return Err(RestoreError::Damaged);
             }

@@ -86,7 +86,7 @@ impl Subscriptions {
         Ok(next)
     }
 
-    /// Drops what only members that have left subscribed to.
+    /// Drops the topics and regexes that only members that have left subscribed to.
     pub(super) fn retain_used<'a>(&mut self, profiles: impl Iterator<Item = &'a Profile>) {
         let (mut names, mut regexes) = (BTreeSet::new(), BTreeSet::new());
         for profile in profiles {

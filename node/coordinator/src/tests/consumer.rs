@@ -57,18 +57,18 @@ fn a_partition_is_revoked_before_it_is_assigned_even_across_failovers() {
     assert_eq!(assignment(&second), Some(Owned::new()));
 
     let told = rig.beat(beat("a", 1));
-    let kept = assignment(&told).unwrap();
-    assert_eq!((told.member_epoch, kept.len(), rig.commit("a", 1)), (1, 1, None));
+    let retained = assignment(&told).unwrap();
+    assert_eq!((told.member_epoch, retained.len(), rig.commit("a", 1)), (1, 1, None));
     rig.fail_over();
-    assert_eq!(assignment(&rig.beat(ack("a", 1, &all))), Some(kept.clone()));
+    assert_eq!(assignment(&rig.beat(ack("a", 1, &all))), Some(retained.clone()));
     assert_eq!((assignment(&rig.beat(beat("b", 2))), rig.brief()), (None, ("Reconciling", 2, 2)));
 
-    assert_eq!(rig.beat(ack("a", 1, &kept)).member_epoch, 2);
+    assert_eq!(rig.beat(ack("a", 1, &retained)).member_epoch, 2);
     rig.fail_over();
-    assert_eq!(rig.beat(ack("a", 1, &kept)).member_epoch, 2, "the reply was lost");
+    assert_eq!(rig.beat(ack("a", 1, &retained)).member_epoch, 2, "the reply was lost");
     assert_eq!(rig.beat(ack("a", 1, &all)).error_code, FencedMemberEpoch.code());
     let last = rig.beat(beat("b", 2));
-    assert_eq!((assignment(&last), last.heartbeat_interval_ms), (Some(&all - &kept), 1_500));
+    assert_eq!((assignment(&last), last.heartbeat_interval_ms), (Some(&all - &retained), 1_500));
 
     let stores = rig.stores;
     rig.catalog.set("unrelated", 1);
@@ -158,8 +158,8 @@ fn topics_appear_grow_and_go_but_a_catalog_that_is_behind_changes_nothing() {
 fn an_expression_is_to_be_matched_only_when_it_is_new_or_topics_have_changed() {
     let to_match = |rig: &Rig, heartbeat: ConsumerGroupHeartbeatRequest| {
         let request = Request::ConsumerGroupHeartbeat(heartbeat);
-        let wanted = rig.coordinator.regex_to_match(GROUP, &request, rig.catalog.version());
-        wanted.map(|wanted| (wanted.regex, wanted.is_in_use))
+        let pending = rig.coordinator.regex_to_match(GROUP, &request, rig.catalog.version());
+        pending.map(|pending| (pending.regex, pending.is_in_use))
     };
     let joining = |id| subscribe(id, &[]).with_subscribed_topic_regex(Some("log.*".into()));
     let mut rig = Rig::new();

@@ -21,7 +21,7 @@ const FAULTY_STEPS: u64 = 1_200;
 const CALM_STEPS: u64 = 700;
 const CLASSIC_PARTITIONS: u8 = 7;
 
-struct World {
+struct Simulation {
     is_classic: bool,
     random: Random,
     now_ms: u64,
@@ -45,7 +45,7 @@ struct Client {
     owned: Owned,
     waiting: Option<Ticket>,
     is_stopped: bool,
-    /// Classic: what it does next.
+    /// Classic: its next step.
     stage: Stage,
     /// KIP-848: the assignment that it has yet to move to, and whether its next heartbeat says what it owns.
     told: Option<Owned>,
@@ -72,32 +72,36 @@ fn consumer_groups_keep_single_owners_and_converge() {
 }
 
 fn run(seed: u64, is_classic: bool) {
-    let mut world = World::new(seed, is_classic);
+    let mut simulation = Simulation::new(seed, is_classic);
     for step in 0..FAULTY_STEPS + CALM_STEPS {
         if step < FAULTY_STEPS {
-            world.disturb();
+            simulation.disturb();
         } else if step == FAULTY_STEPS {
-            world.clients.iter_mut().for_each(|client| client.is_stopped = false);
+            simulation.clients.iter_mut().for_each(|client| client.is_stopped = false);
         }
-        world.step(step < FAULTY_STEPS);
-        let owned = world.clients.iter().map(|client| client.owned.len()).sum::<usize>();
-        assert_eq!(world.owned().len(), owned, "two owners with seed {seed} at step {step}");
+        simulation.step(step < FAULTY_STEPS);
+        let owned = simulation.clients.iter().map(|client| client.owned.len()).sum::<usize>();
+        assert_eq!(simulation.owned().len(), owned, "two owners with seed {seed} at step {step}");
     }
-    let settled = world.coordinator.summary(GROUP).unwrap();
-    assert_eq!((settled.state, settled.members), ("Stable", world.clients.len()), "seed {seed}");
-    let topics = world.catalog.topics.values().map(|topic| topic.partitions as usize);
+    let settled = simulation.coordinator.summary(GROUP).unwrap();
+    assert_eq!((settled.state, settled.members), ("Stable", simulation.clients.len()), "seed {seed}");
+    let topics = simulation.catalog.topics.values().map(|topic| topic.partitions as usize);
     let expected = if is_classic { CLASSIC_PARTITIONS.into() } else { topics.sum() };
-    assert_eq!(world.owned().len(), expected, "seed {seed}");
+    assert_eq!(simulation.owned().len(), expected, "seed {seed}");
 
-    let state = world.replicated.clone();
+    let state = simulation.replicated.clone();
     for _ in 0..3 {
-        world.fail_over();
-        (0..60).for_each(|_| world.step(false));
+        simulation.fail_over();
+        (0..60).for_each(|_| simulation.step(false));
     }
-    assert_eq!((&world.replicated, world.owned().len()), (&state, expected), "a rebalance with seed {seed}");
+    assert_eq!(
+        (&simulation.replicated, simulation.owned().len()),
+        (&state, expected),
+        "a rebalance with seed {seed}"
+    );
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64, is_classic: bool) -> Self {
         let mut catalog = Catalog::default();
         catalog.set("t", 5);

@@ -5,7 +5,7 @@ use skein_proto::{features::FeatureLevel, limits};
 /// The tag and the length that a large message has in its batch, in bytes.
 const ENTRY_HEAD_BYTES: usize = 5;
 
-/// What decides whether the wider ranges of feature level 4 apply to a batch. The default allows none of them.
+/// Decides whether the wider ranges of feature level 4 apply to a batch. The default allows none of them.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Allowances {
     /// The queue's [`Settings::priority_max`](crate::broker::Settings::priority_max).

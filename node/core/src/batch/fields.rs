@@ -70,7 +70,7 @@ impl<'a> Fields<'a> {
     pub fn header(&self, name: &str) -> Option<&'a [u8]> {
         let headers = delimited(self.0).filter(|(field, _)| *field == FIELD_HEADERS);
         let named = headers.filter_map(|(_, header)| {
-            let part = |wanted| delimited(header).filter(|(field, _)| *field == wanted).last();
+            let part = |target| delimited(header).filter(|(field, _)| *field == target).last();
             let header_name = part(1).map_or(&[][..], |(_, name)| name);
             (header_name == name.as_bytes()).then(|| part(2).map_or(&[][..], |(_, value)| value))
         });
@@ -80,10 +80,10 @@ impl<'a> Fields<'a> {
 }
 
 /// Returns the last value of a boolean field.
-fn flag(mut rest: &[u8], wanted: u64) -> Option<bool> {
+fn flag(mut rest: &[u8], target: u64) -> Option<bool> {
     let mut found = None;
     while let Some((field, wire_type)) = take_tag(&mut rest) {
-        if (field, wire_type) == (wanted, 0) {
+        if (field, wire_type) == (target, 0) {
             found = Some(take_varint(&mut rest)? != 0);
         } else {
             skip(&mut rest, wire_type)?;

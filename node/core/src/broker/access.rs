@@ -1,4 +1,4 @@
-//! Who may do what: the users and namespaces of the catalog. Secrets are kept only as verifiers.
+//! Access control: the users and namespaces of the catalog. Secrets are kept only as verifiers.
 
 mod command;
 mod logins;
@@ -56,7 +56,7 @@ pub struct User {
     pub quota: Quota,
 }
 
-/// What a user may do in all namespaces. Each role includes those before it.
+/// A user's rights in all namespaces. Each role includes those before it.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Role {
     /// Only what its permissions allow.

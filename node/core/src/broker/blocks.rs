@@ -50,9 +50,9 @@ pub struct BlockSlice {
     pub block_count: u32,
     /// When the block was published.
     pub published_at_ms: u64,
-    /// How many messages of the block come before the wanted ones.
+    /// How many messages of the block come before the requested ones.
     pub skip: u32,
-    /// How many messages of the block are wanted.
+    /// How many messages of the block are requested.
     pub take: u32,
 }
 

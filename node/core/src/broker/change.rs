@@ -122,7 +122,7 @@ pub struct ConsumerSummary {
     pub is_exclusive: bool,
     /// Whether the group has ever had a consumer. Noted only for a queue that is deleted with its last one.
     pub had_consumer: bool,
-    /// Consumers that count what they have prefetched got nothing beyond this many of the oldest open messages.
+    /// Consumers that count their prefetched messages got nothing beyond this many of the oldest open messages.
     pub window: u64,
     /// A consumer that was lost together with a leader may have got the messages below this offset.
     pub delivered_below: Offset,

@@ -183,7 +183,7 @@ pub enum Command {
         /// The change to apply.
         change: QueueChange,
     },
-    /// Changes what is stored of the Kafka groups that this shard's leader coordinates. Needs the fifth feature level.
+    /// Changes the stored state of Kafka groups that this shard's leader coordinates. Needs the fifth feature level.
     Coordinate {
         /// The coordinator's raft term. Nothing happens if an earlier command had a higher one.
         term: u64,

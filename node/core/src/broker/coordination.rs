@@ -80,7 +80,7 @@ impl CoordinatedGroup {
         &self.name
     }
 
-    /// Returns what was stored last; empty if nothing was.
+    /// Returns the last stored state; empty if there is none.
     #[must_use]
     pub const fn state(&self) -> &Bytes {
         &self.state

@@ -185,7 +185,7 @@ impl Group {
         self.dropped_total
     }
 
-    /// Returns how often the group was moved: what was delivered before the last time is void.
+    /// Returns how often the group was moved: deliveries from before the last move are void.
     #[must_use]
     pub const fn seek_count(&self) -> u32 {
         self.seek_count

@@ -30,7 +30,7 @@ pub struct Invitation {
     pub is_revoked: bool,
 }
 
-/// Who uses a join token in a cluster with TLS.
+/// The identity of the node that uses a join token in a cluster with TLS.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Enrollment {
     /// The SHA-256 of the public key that gets a certificate. Empty if the node brings its own certificate.
@@ -50,7 +50,7 @@ pub struct InvitationCommand {
     pub change: InvitationChange,
 }
 
-/// What an [`InvitationCommand`] does.
+/// The operation of an [`InvitationCommand`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum InvitationChange {
     /// Like [`NodeCommand::Invite`], for a node that gets the CA's key.

@@ -216,7 +216,7 @@ impl Page {
         self.saved != CheckpointState::Nothing
     }
 
-    /// Returns what a checkpoint needs to write, if anything, and assumes that it is written.
+    /// Returns the record that a checkpoint needs to write, if any, and assumes that it is written.
     pub(super) fn take_change(&mut self) -> Option<PageRecord> {
         let is_changed = self.saved != CheckpointState::Current;
         self.saved = CheckpointState::Current;

@@ -114,7 +114,7 @@ mod tests {
     }
 
     #[test]
-    fn who_takes_the_place_of_another_gets_just_what_that_had() {
+    fn a_replacement_gets_exactly_the_shards_of_the_replaced_node() {
         let before = place(&seats(1..=5), 64, 3);
         let mut seats = seats(1..=5);
         seats.insert(NodeId::new(3), NodeId::new(6));

@@ -426,7 +426,7 @@ impl Queue {
     pub(super) fn update_group(&mut self, id: GroupId, filter: &[u8]) -> Outcome {
         // Dead letters are moved only if they match the group's filter. The waiting ones matched the current filter.
         let would_lose = |group: &Group| {
-            group.dead_letter_count() > 0 && group.filter().map_or(&[][..], |kept| kept) != filter
+            group.dead_letter_count() > 0 && group.filter().map_or(&[][..], |current| current) != filter
         };
         if self.group(id).is_some_and(would_lose) {
             return Outcome::DeadLettersPending;
@@ -521,7 +521,7 @@ impl Queue {
         Outcome::GroupDeleted
     }
 
-    /// Ends deliveries, and returns what became of the messages; `None` if there is no such group.
+    /// Ends deliveries, and returns the outcome for the messages; `None` if there is no such group.
     pub(super) fn settle(
         &mut self,
         id: GroupId,

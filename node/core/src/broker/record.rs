@@ -292,7 +292,7 @@ pub enum RestoreError {
     Contradiction {
         /// The record that does not fit.
         key: RecordKey,
-        /// What is wrong with it.
+        /// Why it is invalid.
         what: &'static str,
     },
 }

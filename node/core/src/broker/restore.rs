@@ -1,6 +1,6 @@
 //! The commands, outcomes and records with which a backup is restored. All of them need the sixth feature level.
 //!
-//! Pieces come from a file. What they say is checked as it is applied, and a refusal leaves a state that can be saved.
+//! Pieces come from a file. Their content is checked as it is applied, and a refusal leaves a state that can be saved.
 
 use std::collections::BTreeSet;
 
@@ -23,7 +23,7 @@ pub struct BackupPiece {
     pub number: u64,
     /// Whether it ends the section.
     pub is_last: bool,
-    /// What it holds.
+    /// Its contents.
     pub items: Vec<BackupItem>,
 }
 

@@ -16,7 +16,7 @@ pub struct Settings {
     pub lease_ms: u32,
     /// How long a message that came back waits.
     pub redelivery: Backoff,
-    /// What becomes of messages that every group has acked.
+    /// The policy for messages that every group has acked.
     pub retention: Retention,
     /// How long messages are kept. Applies only if acked messages are kept.
     pub max_age_ms: Option<u64>,
@@ -24,7 +24,7 @@ pub struct Settings {
     pub max_messages: Option<u64>,
     /// The most bytes of messages that are kept.
     pub max_bytes: Option<u64>,
-    /// What happens when the queue is full.
+    /// The policy for a full queue.
     pub overflow: Overflow,
     /// How long a message may wait before it expires.
     pub message_ttl_ms: Option<u64>,
@@ -92,7 +92,7 @@ impl Settings {
     }
 }
 
-/// How a queue is compacted by key. Its leader decides what goes.
+/// How a queue is compacted by key. Its leader decides which messages to drop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Compaction {
     /// How long a tombstone stays after compaction has first seen it.
@@ -165,7 +165,7 @@ pub struct Backoff {
     pub multiplier: u32,
 }
 
-/// What becomes of messages that every group has acked.
+/// The policy for messages that every group has acked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Retention {
     /// They are deleted. Without groups, everything is kept for the first one that is created.
@@ -174,7 +174,7 @@ pub enum Retention {
     Limits,
 }
 
-/// What happens when a queue is full.
+/// The policy for a full queue.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Overflow {
     /// A batch that does not fit is refused.

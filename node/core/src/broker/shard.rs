@@ -64,7 +64,7 @@ pub struct Shard {
     head_changed: bool,
 }
 
-/// What happened since the dispatcher last asked. It asks after every entry, whose commands bound the size.
+/// The events since the dispatcher last asked. It asks after every entry, whose commands bound the size.
 #[derive(Debug, Default)]
 struct PendingEvents {
     events: Vec<Event>,
@@ -409,7 +409,7 @@ impl Shard {
         let outcome = take(queue);
         let next_offset = queue.next_offset();
         let stored = retained_before
-            .map_or(next_offset.since(before), |kept| queue.message_count().saturating_sub(kept));
+            .map_or(next_offset.since(before), |retained| queue.message_count().saturating_sub(retained));
         if next_offset != before || matches!(outcome, Outcome::Published { duplicate: false, .. }) {
             let taken = queue.enforce_limits(batch.time.highest_ms);
             self.traffic.count_published(id, stored);
@@ -496,7 +496,7 @@ impl Shard {
         }
     }
 
-    /// Notes events for what a queue dropped because of its limits.
+    /// Records events for messages that a queue dropped because of its limits.
     fn note_dropped(&mut self, id: QueueId, taken: ReturnOutcome) {
         self.note_loss(id, None, taken.loss);
         if let Some(below) = taken.dropped_below {

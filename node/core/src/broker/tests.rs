@@ -391,10 +391,10 @@ proptest! {
                 _ => {}
             }
             let queue = restarted.shard.queue(queue).unwrap();
-            let kept = OffsetRange::between(queue.first_offset(), queue.next_offset());
-            for offset in [kept.first, Offset::new(kept.first.get() + kept.count / 2), kept.end()] {
+            let retained = OffsetRange::between(queue.first_offset(), queue.next_offset());
+            for offset in [retained.first, Offset::new(retained.first.get() + retained.count / 2), retained.end()] {
                 let found = queue.locate(offset, 9);
-                prop_assert_eq!(found.is_some(), kept.contains(offset));
+                prop_assert_eq!(found.is_some(), retained.contains(offset));
                 if let Some(slice) = found {
                     prop_assert_eq!(slice.block_first.plus(slice.skip.into()), offset);
                     prop_assert_eq!((slice.skip + slice.take, slice.block_count), (2, 2));

@@ -46,8 +46,8 @@ pub(super) struct Consumer {
     /// How many isolated messages it holds, by suspicion.
     isolated: BTreeMap<Suspicion, u64>,
     leases: BTreeMap<Offset, Lease>,
-    held_messages: u64,
-    held_bytes: u64,
+    unacked_messages: u64,
+    unacked_bytes: u64,
 }
 
 /// Consecutive messages that a consumer holds until the same time.
@@ -84,8 +84,8 @@ impl Consumer {
             is_exempt: false,
             isolated: BTreeMap::new(),
             leases: BTreeMap::new(),
-            held_messages: 0,
-            held_bytes: 0,
+            unacked_messages: 0,
+            unacked_bytes: 0,
         }
     }
 
@@ -100,8 +100,8 @@ impl Consumer {
     }
 
     pub(super) fn messages_left(&self) -> u32 {
-        let held = u32::try_from(self.held_messages).unwrap_or(u32::MAX);
-        self.credit.messages.saturating_sub(held)
+        let unacked = u32::try_from(self.unacked_messages).unwrap_or(u32::MAX);
+        self.credit.messages.saturating_sub(unacked)
     }
 
     /// Returns how many messages with this suspicion isolation lets it take. If none: the suspicion that blocks it.
@@ -110,14 +110,14 @@ impl Consumer {
         let Some(strictest) = strictest.filter(|_| !self.is_exempt || self.holds_nothing()) else {
             return Ok(u32::MAX);
         };
-        match strictest.unacked_max.saturating_sub(u32::try_from(self.held_messages).unwrap_or(u32::MAX)) {
+        match strictest.unacked_max.saturating_sub(u32::try_from(self.unacked_messages).unwrap_or(u32::MAX)) {
             0 => Err(strictest),
             capacity => Ok(capacity),
         }
     }
 
     pub(super) const fn bytes_left(&self) -> u64 {
-        self.credit.bytes.saturating_sub(self.held_bytes)
+        self.credit.bytes.saturating_sub(self.unacked_bytes)
     }
 
     pub(super) fn holds_nothing(&self) -> bool {
@@ -125,8 +125,8 @@ impl Consumer {
     }
 
     /// Returns the messages and bytes that count against its credit.
-    pub(super) const fn held(&self) -> (u64, u64) {
-        (self.held_messages, self.held_bytes)
+    pub(super) const fn unacked(&self) -> (u64, u64) {
+        (self.unacked_messages, self.unacked_bytes)
     }
 
     /// Returns the ranges that it holds, lowest first.
@@ -156,8 +156,8 @@ impl Consumer {
     }
 
     pub(super) fn grant(&mut self, lease: Lease) {
-        self.held_messages += lease.range.count;
-        self.held_bytes += lease.bytes;
+        self.unacked_messages += lease.range.count;
+        self.unacked_bytes += lease.bytes;
         if let Some(suspicion) = lease.suspicion {
             *self.isolated.entry(suspicion).or_default() += lease.range.count;
         }
@@ -178,8 +178,8 @@ impl Consumer {
         if joins {
             before.range.count += lease.range.count;
             before.bytes += lease.bytes;
-            self.held_messages += lease.range.count;
-            self.held_bytes += lease.bytes;
+            self.unacked_messages += lease.range.count;
+            self.unacked_bytes += lease.bytes;
         }
         joins
     }
@@ -187,8 +187,8 @@ impl Consumer {
     /// Ends the lease that begins at `first`.
     pub(super) fn end(&mut self, first: Offset) -> Option<Lease> {
         let lease = self.leases.remove(&first)?;
-        self.held_messages -= lease.range.count;
-        self.held_bytes -= lease.bytes;
+        self.unacked_messages -= lease.range.count;
+        self.unacked_bytes -= lease.bytes;
         if let Some(Entry::Occupied(mut count)) = lease.suspicion.map(|known| self.isolated.entry(known)) {
             *count.get_mut() -= lease.range.count;
             if *count.get() == 0 {
@@ -222,14 +222,14 @@ impl Consumer {
 
     /// Ends all leases.
     pub(super) fn end_all(&mut self) -> impl Iterator<Item = Lease> {
-        self.held_messages = 0;
-        self.held_bytes = 0;
+        self.unacked_messages = 0;
+        self.unacked_bytes = 0;
         self.isolated.clear();
         mem::take(&mut self.leases).into_values()
     }
 }
 
-/// What [`Consumer::end_in`] did to a lease.
+/// The result of [`Consumer::end_in`] for a lease.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct EndedLease {
     /// The lease as it was.
@@ -283,13 +283,13 @@ mod tests {
             lease(5, JOINED_BYTES_MAX - 9),
         ] {
             assert!(!consumer.grant_behind(other), "{other:?}");
-            assert_eq!(consumer.held(), (1, 10), "what is refused is not granted");
+            assert_eq!(consumer.unacked(), (1, 10), "what is refused is not granted");
         }
         assert!(consumer.grant_behind(lease(5, JOINED_BYTES_MAX - 10)));
-        assert_eq!(consumer.held(), (2, JOINED_BYTES_MAX));
+        assert_eq!(consumer.unacked(), (2, JOINED_BYTES_MAX));
         // Each of the two messages counts for half of their bytes then.
         let ended = consumer.end_in(OffsetRange::new(Offset::new(5), 1)).unwrap();
         assert_eq!((ended.ended.range.first, ended.ended.bytes), (Offset::new(5), JOINED_BYTES_MAX / 2));
-        assert_eq!(consumer.held(), (1, JOINED_BYTES_MAX / 2));
+        assert_eq!(consumer.unacked(), (1, JOINED_BYTES_MAX / 2));
     }
 }

@@ -419,10 +419,10 @@ impl Dispatcher {
                     consumers: &mut self.consumers,
                     timers: &mut self.timers,
                     deadlines: &mut self.deadlines,
-                    look_budget: LOOKAHEAD_MESSAGES_MAX,
+                    scan_budget: LOOKAHEAD_MESSAGES_MAX,
                 };
                 round.hand_out(deliveries);
-                if round.look_budget == 0 {
+                if round.scan_budget == 0 {
                     self.unfinished.insert(key);
                 }
                 group.delivered_total +=
@@ -463,7 +463,7 @@ impl Dispatcher {
             return group.round_robin.remove(id, consumer);
         }
         group.round_robin.push_back(id, consumer);
-        if group.next_work().is_some() || group.could_look_further() {
+        if group.next_work().is_some() || group.can_scan_ahead() {
             self.work.insert(consumer.key);
         }
     }

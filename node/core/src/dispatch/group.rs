@@ -1,4 +1,4 @@
-//! A consumer group as its dispatcher sees it: what can be delivered, and whose turn it is.
+//! A consumer group as its dispatcher sees it: its deliverable messages, and its round robin.
 
 use std::{
     cmp::Reverse,
@@ -76,7 +76,7 @@ pub(super) struct Group {
     pub(super) preferred: Option<ConsumerId>,
     /// The consumer that must stay the only one.
     pub(super) exclusive: Option<ConsumerId>,
-    /// How many consumers count what they have prefetched.
+    /// How many consumers count their prefetched messages.
     pub(super) counting: u32,
     /// The most messages that all consumers hold, until one of them gets more credit.
     pub(super) unacked_max: u64,
@@ -150,7 +150,7 @@ impl Group {
             || is_planted(Bug::AllActive)
             || (self.active == Some(id)
                 && (consumer.options.counts_prefetched
-                    || (self.leased.len() == consumer.held().0 && self.returning.is_empty())))
+                    || (self.leased.len() == consumer.unacked().0 && self.returning.is_empty())))
     }
 
     /// Whether it waits for its former consumers, or for the caller.
@@ -160,9 +160,9 @@ impl Group {
 
     /// Notes how many messages a consumer may hold from now on; a polling one, with its next message.
     pub(super) fn update_unacked_max(&mut self, consumer: &mut Consumer) {
-        let (held, _) = consumer.held();
+        let (unacked, _) = consumer.unacked();
         let unacked_max =
-            if consumer.options.polls { held + 1 } else { held.max(consumer.credit.messages.into()) };
+            if consumer.options.polls { unacked + 1 } else { unacked.max(consumer.credit.messages.into()) };
         self.unacked_max =
             self.unacked_max - std::mem::replace(&mut consumer.unacked_max, unacked_max) + unacked_max;
     }
@@ -189,7 +189,7 @@ impl Group {
         }
     }
 
-    /// Returns what to deliver next: messages that are sorted or came back go before fresh ones.
+    /// Returns the next messages to deliver: sorted or returned ones go before fresh ones.
     pub(super) fn next_work(&self) -> Option<Work> {
         let ready = self.ready.first();
         if let Some((first, attempts)) = self.keys.first()
@@ -204,7 +204,7 @@ impl Group {
         (!range.is_empty() && !self.rules.by_key).then_some(Work { range, attempt: 1 })
     }
 
-    /// Returns everything that can be delivered, if priorities alone decide what comes first.
+    /// Returns everything that can be delivered, if priorities alone decide the order.
     pub(super) fn by_priority(&self) -> Option<&PriorityQueues> {
         let decides = self.ready.are_several() && !self.ready.are_shared() && !self.rules.by_key;
         (decides && self.suspects.is_empty() && self.fresh_from >= self.next_offset).then_some(&self.ready)
@@ -221,18 +221,13 @@ impl Group {
     }
 
     /// Whether there are messages that could be sorted, but have not been.
-    pub(super) fn could_look_further(&self) -> bool {
+    pub(super) fn can_scan_ahead(&self) -> bool {
         self.rules.by_key && self.fresh_from < self.next_offset
     }
 
     /// Sorts some more messages, however many wait already: none of those can be delivered. Subtracts them from
     /// `budget`.
-    pub(super) fn look_further(
-        &mut self,
-        queue: QueueId,
-        stored: &dyn Stored,
-        budget: &mut u64,
-    ) -> NewTimers {
+    pub(super) fn scan_ahead(&mut self, queue: QueueId, stored: &dyn Stored, budget: &mut u64) -> NewTimers {
         // There may be a long stretch without messages, such as those that were published twice.
         let retained = stored.next_kept(queue, self.fresh_from).unwrap_or(self.next_offset);
         self.advance_fresh(retained.clamp(self.fresh_from, self.next_offset));
@@ -410,7 +405,7 @@ impl Group {
     ) -> NewTimers {
         self.returning.remove(range);
         let delivered = OffsetRange::between(Offset::ZERO, self.fresh_from);
-        // Leave out what a consumer holds: no message has two holders.
+        // Leave out leased messages: no message has two holders.
         let free: Vec<_> = self.leased.gaps(range.intersect(delivered)).collect();
         let mut timers = NewTimers::default();
         for part in free {

@@ -84,10 +84,10 @@ pub struct ConsumerOptions {
     pub counts_prefetched: bool,
 }
 
-/// Who takes the messages of a group, and how many they may hold.
+/// The consumers of a group, and how many messages they may hold.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Occupancy {
-    /// How many consumers count what they have prefetched.
+    /// How many consumers count their prefetched messages.
     pub counting: u32,
     /// The most messages that all consumers hold, until one of them gets more credit.
     pub unacked_max: u64,

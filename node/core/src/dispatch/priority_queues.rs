@@ -36,7 +36,7 @@ impl PriorityQueues {
         self.by_priority.values().map(OffsetRuns::len).sum()
     }
 
-    /// Whether there are messages of several priorities, so that it matters what is delivered first.
+    /// Whether there are messages of several priorities, so that the delivery order matters.
     pub(super) fn are_several(&self) -> bool {
         self.by_priority.len() > 1
     }
@@ -78,7 +78,7 @@ impl PriorityQueues {
         Some((OffsetRange::new(range.first, range.count.min(count_max)), attempts))
     }
 
-    /// Returns the priority of what comes next.
+    /// Returns the priority of the next messages.
     fn next_priority(&self) -> Option<u8> {
         let (&highest, _) = self.by_priority.last_key_value()?;
         if self.lower_percent == 0 || self.owed_percent < 100 - self.lower_percent {

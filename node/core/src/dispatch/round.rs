@@ -24,7 +24,7 @@ pub(super) struct Round<'a> {
     pub(super) timers: &'a mut Timers,
     pub(super) deadlines: &'a mut Deadlines,
     /// How many more messages may be looked at in search of keys that can go on. The shard is locked meanwhile.
-    pub(super) look_budget: u64,
+    pub(super) scan_budget: u64,
 }
 
 impl Round<'_> {
@@ -70,10 +70,10 @@ impl Round<'_> {
         let queue = self.key.queue;
         loop {
             let Some(work) = self.next_work() else {
-                if self.look_budget == 0 || !self.group.could_look_further() {
+                if self.scan_budget == 0 || !self.group.can_scan_ahead() {
                     return None;
                 }
-                let timers = self.group.look_further(queue, self.stored, &mut self.look_budget);
+                let timers = self.group.scan_ahead(queue, self.stored, &mut self.scan_budget);
                 self.timers.set(self.key, timers, self.stored);
                 continue;
             };
@@ -109,13 +109,13 @@ impl Round<'_> {
         }
     }
 
-    /// Returns what to deliver next. Looks further ahead if necessary.
+    /// Returns the next messages to deliver. Scans further ahead if necessary.
     fn next_work(&mut self) -> Option<Work> {
         let queue = self.key.queue;
-        self.group.refill_keys(queue, self.stored, &mut self.look_budget);
+        self.group.refill_keys(queue, self.stored, &mut self.scan_budget);
         let mut work = self.group.next_work();
-        while work.is_none() && self.look_budget > 0 && self.group.could_look_further() && self.has_taker() {
-            let timers = self.group.look_further(queue, self.stored, &mut self.look_budget);
+        while work.is_none() && self.scan_budget > 0 && self.group.can_scan_ahead() && self.has_taker() {
+            let timers = self.group.scan_ahead(queue, self.stored, &mut self.scan_budget);
             self.timers.set(self.key, timers, self.stored);
             work = self.group.next_work();
         }
@@ -136,11 +136,13 @@ impl Round<'_> {
         let capacity = match consumer.capacity_beside(suspicion) {
             Ok(capacity) => capacity,
             Err(strictest) => {
-                let until_ms = consumer.idle_until_ms.get_or_insert(self.steady_ms + strictest.patience_ms());
+                let until_ms =
+                    consumer.idle_until_ms.get_or_insert(self.steady_ms + strictest.idle_timeout_ms());
                 self.deadlines.idling.insert((*until_ms, id));
-                let held =
-                    u32::try_from(consumer.held().0).ok().filter(|_| consumer.capacity_beside(None).is_ok());
-                return Attempt::Blocked(Blocked::Isolation { held: held.unwrap_or(u32::MAX) });
+                let unacked = u32::try_from(consumer.unacked().0)
+                    .ok()
+                    .filter(|_| consumer.capacity_beside(None).is_ok());
+                return Attempt::Blocked(Blocked::Isolation { unacked: unacked.unwrap_or(u32::MAX) });
             }
         };
         let count_max = u32::try_from(alike.count).unwrap_or(u32::MAX).min(count_max).min(capacity);

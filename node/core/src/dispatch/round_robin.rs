@@ -42,10 +42,10 @@ pub(super) enum Blocked {
     /// It holds other messages, and has only this many bytes of credit left.
     Bytes { left: u64 },
     /// It holds too many messages for a suspect; `u32::MAX` if it holds that suspect itself, and can take nothing.
-    Isolation { held: u32 },
+    Isolation { unacked: u32 },
 }
 
-/// What the next message requires of its consumer.
+/// The capacity that a consumer needs for the next message.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Requirement {
     pub(super) bytes: u64,
@@ -110,7 +110,7 @@ impl RoundRobin {
         match slot {
             Slot::Ready { ticket } => _ = level.ready.remove(&ticket),
             Slot::Blocked(Blocked::Bytes { left }) => _ = level.short_of_bytes.remove(&(left, id)),
-            Slot::Blocked(Blocked::Isolation { held }) => _ = level.isolated.remove(&(held, id)),
+            Slot::Blocked(Blocked::Isolation { unacked }) => _ = level.isolated.remove(&(unacked, id)),
         }
         self.blocked_count -= usize::from(matches!(slot, Slot::Blocked(_)));
         if level.len() == 0 {
@@ -125,7 +125,7 @@ impl RoundRobin {
         match slot {
             Slot::Ready { ticket } => _ = level.ready.insert(ticket, id),
             Slot::Blocked(Blocked::Bytes { left }) => _ = level.short_of_bytes.insert((left, id)),
-            Slot::Blocked(Blocked::Isolation { held }) => _ = level.isolated.insert((held, id)),
+            Slot::Blocked(Blocked::Isolation { unacked }) => _ = level.isolated.insert((unacked, id)),
         }
         self.blocked_count += usize::from(matches!(slot, Slot::Blocked(_)));
         consumer.slot = Some(slot);
@@ -139,7 +139,7 @@ impl Level {
 
     fn unblocked_by(&self, requirement: Requirement) -> Option<ConsumerId> {
         let roomiest = self.short_of_bytes.last().filter(|(left, _)| *left >= requirement.bytes);
-        let emptiest = self.isolated.first().filter(|(held, _)| *held < requirement.unacked_max);
+        let emptiest = self.isolated.first().filter(|(unacked, _)| *unacked < requirement.unacked_max);
         roomiest.map(|&(_, id)| id).or(emptiest.map(|&(_, id)| id))
     }
 }

@@ -9,8 +9,8 @@ const ISOLATION_DIVISOR: u64 = 8;
 
 /// How long isolation may keep a consumer idle that settles nothing: it may hold a message for good. This doubles with
 /// each further death, so that a message that takes long to kill is alone in the end as well.
-const PATIENCE_MS: u64 = 1_000;
-const PATIENCE_DOUBLINGS_MAX: u32 = 12;
+const IDLE_TIMEOUT_MS: u64 = 1_000;
+const IDLE_DOUBLINGS_MAX: u32 = 12;
 
 /// The isolation imposed on a suspect message. The strictest sorts first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -33,8 +33,8 @@ impl Suspicion {
     /// Most deaths have nothing to do with messages, so the first one slows nothing down.
     const FIRST: Self = Self { unacked_max: u32::MAX, deaths: 1 };
 
-    pub(super) fn patience_ms(self) -> u64 {
-        PATIENCE_MS << self.deaths.saturating_sub(2).min(PATIENCE_DOUBLINGS_MAX)
+    pub(super) fn idle_timeout_ms(self) -> u64 {
+        IDLE_TIMEOUT_MS << self.deaths.saturating_sub(2).min(IDLE_DOUBLINGS_MAX)
     }
 }
 

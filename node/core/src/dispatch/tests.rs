@@ -35,7 +35,7 @@ const BLOCK: u64 = 5;
 struct TestStored {
     first: u64,
     /// The messages that wait to be moved to another queue.
-    given_up: OffsetRange,
+    dead: OffsetRange,
     /// Whether some messages are delayed, expire, or have a priority.
     special: bool,
 }
@@ -86,7 +86,7 @@ impl Stored for TestStored {
     fn open_in(&self, _key: GroupKey, range: OffsetRange) -> OffsetSet {
         let mut open = OffsetSet::from_iter([range]);
         open.remove(range_of(0, self.first));
-        open.remove(self.given_up);
+        open.remove(self.dead);
         open
     }
 
@@ -130,7 +130,7 @@ enum Step {
     SetClock(u64),
     /// The core takes back the messages of the range that are on their way to it; the delay counts from now.
     TakeBack(OffsetRange, Option<u64>),
-    /// The core gives up the messages of the range that are on their way to it.
+    /// The core dead-letters the messages of the range that are on their way to it.
     GiveUp(OffsetRange),
     /// The group of this number wants nothing of the range.
     Scan(usize, OffsetRange),

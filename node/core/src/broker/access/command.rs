@@ -1,4 +1,4 @@
-//! The replicated commands that change users and namespaces, and what becomes of them.
+//! The replicated commands that change users and namespaces, and their outcomes.
 
 use std::collections::BTreeSet;
 
@@ -56,7 +56,7 @@ pub enum AccessCommand {
         /// `None` removes it.
         password: Option<PasswordVerifier>,
     },
-    /// Replaces what a user may do in a namespace.
+    /// Replaces a user's permissions in a namespace.
     SetPermission {
         /// The name of the user.
         user: String,

@@ -33,7 +33,7 @@ pub(super) const fn is_definition(key: RecordKey) -> bool {
     )
 }
 
-/// Returns the catalog that the records describe, without its exclusive queues, or else what is wrong with them.
+/// Returns the catalog that the records describe, without its exclusive queues, or else why they are invalid.
 pub(super) fn read<'a>(
     records: impl Iterator<Item = &'a (RecordKey, Record)> + Clone,
 ) -> Result<Catalog, String> {

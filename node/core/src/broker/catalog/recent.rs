@@ -49,7 +49,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_forgotten_is_not_passed_over() {
+    fn evicted_changes_are_not_silently_skipped() {
         let mut recent = RecentChanges::starting_at(5);
         assert_eq!((since(&recent, 4), since(&recent, 5)), (None, Some(vec![])));
         for (revision, queue) in [(6, 1), (7, 2), (7, 3), (9, 1)] {

@@ -46,7 +46,7 @@ impl Usage {
         owner: Option<UserId>,
         added: u32,
     ) -> Option<AccessOutcome> {
-        // A quota may have been lowered below what is used. That refuses only further queues.
+        // A quota may have been lowered below the current usage. That refuses only further queues.
         let is_exceeded = |used: u64, quota: u64| added > 0 && quota > 0 && used + u64::from(added) > quota;
         let (namespace, _) = names::split(name);
         let (used, quota) = (self.in_namespace(namespace), access.namespace(namespace)?.quota.queues);

@@ -28,7 +28,7 @@ fn standings(nodes: &Nodes) -> Vec<(u64, MemberState)> {
 }
 
 #[test]
-fn who_is_invited_joins_once_and_may_ask_again() {
+fn an_invited_node_joins_once_and_may_retry() {
     let mut nodes = Nodes::new();
     assert_eq!(invite(&mut nodes, "early", None), NodeOutcome::NotFounded);
     let mut nodes = founded(3);
@@ -71,7 +71,7 @@ fn a_replaced_node_leaves_and_its_id_is_not_given_again() {
 }
 
 #[test]
-fn who_takes_the_place_of_a_replacement_takes_that_of_the_one_before_it() {
+fn replacing_a_replacement_also_replaces_the_original_node() {
     let mut nodes = founded(3);
     let (three, four, five) = (NodeId::new(3), NodeId::new(4), NodeId::new(5));
     invite(&mut nodes, "a", Some(3));
@@ -140,7 +140,7 @@ fn a_cluster_grows_to_its_limit_and_shrinks_to_one_node() {
 }
 
 #[test]
-fn who_leaves_may_stay_after_all_unless_its_place_is_taken() {
+fn a_leaving_node_may_stay_unless_it_was_replaced() {
     let mut nodes = founded(3);
     let three = NodeId::new(3);
     let keep = NodeCommand::Keep { node: three };
@@ -176,7 +176,7 @@ fn who_leaves_may_stay_after_all_unless_its_place_is_taken() {
 }
 
 #[test]
-fn only_who_leaves_is_forgotten_and_whoever_formed_the_cluster_is_noted_once() {
+fn only_leaving_nodes_are_forgotten_and_bootstrap_nodes_are_recorded_once() {
     let mut nodes = founded(3);
     assert_eq!(nodes.apply(&NodeCommand::Forget { node: NodeId::new(1) }), NodeOutcome::Unchanged);
     let others = vec![(NodeId::new(7), addresses("other"))];

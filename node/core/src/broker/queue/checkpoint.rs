@@ -156,7 +156,7 @@ impl Queue {
         taken_bytes + self.blocks.spill_last(self.id, &spill.pages)
     }
 
-    /// Checks what can only be checked when all parts are there.
+    /// Runs the checks that need all parts to be loaded.
     pub(in crate::broker) fn finish_restore(&mut self, message_count: u64) -> Result<(), RestoreError> {
         self.blocks.drop_below(self.first_offset);
         self.check_blocks(message_count)

@@ -1,4 +1,4 @@
-//! What a queue needs for limits that count only ready messages, and for consumers that outlive a leader.
+//! Queue state for limits that count only ready messages, and for consumers that outlive a leader.
 //!
 //! Only the leader knows which messages are ready. So it drops the oldest ones itself, and tells a queue that rejects
 //! publishes how many of the open messages are exempt.

@@ -68,7 +68,7 @@ impl Queue {
             || self.settings.dedup_window_ms.is_some_and(are_ids_due)
     }
 
-    /// Drops what is too old or exceeds the limits.
+    /// Drops messages that are too old or exceed the limits.
     pub(in crate::broker) fn enforce_limits(&mut self, now_ms: u64) -> ReturnOutcome {
         let too_old = self.too_old(now_ms);
         let floor = too_old.max(self.too_much()).max(self.too_large(now_ms));
@@ -346,7 +346,7 @@ impl Queue {
         self.blocks.drop_below(self.first_offset);
     }
 
-    /// Frees what lies below all groups' floors. Without groups, everything is kept for the first one that is created.
+    /// Frees messages below all groups' floors. Without groups, all are retained for the first one that is created.
     pub(super) fn free_acked(&mut self) {
         if self.settings.retention == Retention::UntilAcked
             && let Some(floor) = self.groups().map(Group::acked_floor).min()

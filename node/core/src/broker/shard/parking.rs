@@ -1,4 +1,4 @@
-//! What a shard does from the second feature level on: it parks messages, and counts those that it drops.
+//! From the second feature level on, a shard parks messages, and counts those that it drops.
 //!
 //! Below that level, drops are counted in memory only: records must stay what a node of the first release writes.
 

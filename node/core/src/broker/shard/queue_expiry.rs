@@ -1,4 +1,4 @@
-//! Retires queues that are no longer used. Their shard does so first, since only it knows the order of what happens;
+//! Retires queues that are no longer used. Their shard does so first, since only it knows the order of events;
 //! then the catalog deletes them, and the shard closes them like any other.
 
 use skein_proto::ids::QueueId;

@@ -304,7 +304,7 @@ fn users_namespaces_tokens_and_permissions_are_bounded() {
 }
 
 #[test]
-fn two_users_of_one_name_are_no_catalog() {
+fn a_catalog_with_duplicate_user_names_is_refused() {
     let record = |id| {
         let user = Arc::new(User::new(UserId::new(id), "a".into()));
         (RecordKey::Access(AccessKey::User(user.id)), Record::Access(AccessRecord::User(user)))

@@ -73,7 +73,7 @@ struct CheckedBlocks {
     saved: Arc<InMemoryPages>,
 }
 
-/// What a checkpoint has, and how often it was asked for a page.
+/// A checkpoint's pages, and the number of page reads.
 #[derive(Debug, Default)]
 struct InMemoryPages {
     pages: Mutex<BTreeMap<u64, PageRecord>>,

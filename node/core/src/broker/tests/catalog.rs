@@ -40,7 +40,7 @@ const fn deleted(queue: u64, shard: u32) -> CatalogOutcome {
 }
 
 #[test]
-fn queues_go_where_the_fewest_are() {
+fn a_new_queue_goes_to_the_shard_with_the_fewest_queues() {
     let mut catalog = Catalog::new();
     assert_eq!(catalog.next_queue(), QueueId::new(1));
     let steps = [
@@ -207,7 +207,7 @@ proptest! {
 }
 
 #[test]
-fn two_queues_of_one_name_are_no_catalog() {
+fn a_catalog_with_duplicate_queue_names_is_refused() {
     let record = |queue| {
         let record = CatalogQueueRecord {
             name: "a".into(),
@@ -232,7 +232,7 @@ fn grow(name: &str, from: u32, to: u32) -> CatalogCommand {
 }
 
 #[test]
-fn a_queue_stays_its_own_whose_name_partitions_might_have_had() {
+fn a_queue_named_like_a_partition_stays_independent() {
     let mut catalog = Catalog::new();
     let steps = [
         (create("b/2", None), created(1, 1)),
@@ -291,7 +291,7 @@ fn partitions_come_and_go_together_and_only_become_more() {
 }
 
 #[test]
-fn no_partition_gives_messages_up_to_itself() {
+fn no_partition_dead_letters_to_itself() {
     let mut catalog = Catalog::new();
     let creation = CatalogCommand::CreateQueue {
         name: "a".into(),

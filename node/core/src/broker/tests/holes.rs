@@ -92,7 +92,7 @@ fn an_old_message_keeps_only_itself() {
 }
 
 #[test]
-fn all_that_is_kept_of_an_entry_is_found_by_its_index() {
+fn all_retained_parts_of_an_entry_are_found_by_its_index() {
     let mut shard = shard(2, None);
     shard.apply(meta(20, 0), &[publish(), publish(), publish()]);
     apply_one(&mut shard, 21, 0, publish());
@@ -121,7 +121,7 @@ fn a_block_is_kept_for_the_last_group_that_needs_it() {
 }
 
 #[test]
-fn a_new_group_does_not_wait_for_what_is_gone() {
+fn a_new_group_does_not_wait_for_freed_messages() {
     let mut shard = shard(5, None);
     ack(&mut shard, FIRST, 2, 2);
     ack(&mut shard, FIRST, 6, 4);
@@ -173,7 +173,7 @@ fn a_dead_letter_keeps_its_block_until_it_is_moved() {
 }
 
 #[test]
-fn a_message_given_up_without_a_dead_letter_queue_is_not_kept() {
+fn a_dead_message_without_a_dead_letter_queue_is_not_retained() {
     let mut shard = shard(3, None);
     settle(&mut shard, FIRST, &[], &[range_of(2, 2)]);
     assert_eq!(live_indexes(&shard), [10, 12]);
@@ -251,7 +251,7 @@ fn a_hole_that_a_group_needs_is_refused() {
 }
 
 #[test]
-fn what_is_left_of_a_range_is_found_block_by_block() {
+fn retained_parts_of_a_range_are_located_block_by_block() {
     let mut shard = shard(4, None);
     let left = |shard: &Shard, first, count| -> Vec<_> {
         let slices = queue(shard).locate_kept(range_of(first, count)).into_iter();

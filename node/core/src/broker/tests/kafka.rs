@@ -114,7 +114,7 @@ impl Core {
     }
 }
 
-fn kept(queue: &Queue) -> Vec<u64> {
+fn retained(queue: &Queue) -> Vec<u64> {
     queue.blocks().flat_map(|block| block.first.max(queue.first_offset()).get()..block.end().get()).collect()
 }
 
@@ -259,7 +259,7 @@ fn compaction_drops_only_whole_blocks_and_groups_never_wait_for_them() {
     core.compact(&[(7, 1), (1, 3), (4, 2), (9, u64::MAX)], 99);
     let ranges = vec![range_of(3, 3), range_of(7, 1), range_of(9, 1)];
     assert_eq!(core.saved.shard.take_events(), [Event::Compacted { queue: QUEUE, ranges }]);
-    assert_eq!((kept(core.queue()), core.queue().message_count()), (vec![0, 1, 2, 6, 8], 5));
+    assert_eq!((retained(core.queue()), core.queue().message_count()), (vec![0, 1, 2, 6, 8], 5));
     assert_eq!(core.open_for("early"), [0, 1, 2, 6, 8]);
     core.create_group("late", Position::Offset(Offset::new(4)));
     core.apply(Command::SeekGroup { queue: QUEUE, group: GROUP, to: Position::Offset(Offset::new(7)) });
@@ -267,7 +267,7 @@ fn compaction_drops_only_whole_blocks_and_groups_never_wait_for_them() {
 
     core.trim_before(2);
     core.compact(&[(2, 1)], 3);
-    assert_eq!((kept(core.queue()), core.starts()), (vec![6, 8], (2, 6)));
+    assert_eq!((retained(core.queue()), core.starts()), (vec![6, 8], (2, 6)));
     assert_eq!((core.queue().cleaned_below().get(), core.queue().drops().0), (10, [0; 7]));
 }
 
@@ -318,7 +318,10 @@ fn compaction_thins_out_spilled_pages() {
     core.compact(&[(300, 1_000)], count);
     core.create_group("b", Position::First);
     let left: Vec<_> = (1..300).chain(1_300..count).filter(|offset| offset % 2 == 1).collect();
-    assert_eq!([kept(core.queue()), core.open_for("a"), core.open_for("b")], [(); 3].map(|()| left.clone()));
+    assert_eq!(
+        [retained(core.queue()), core.open_for("a"), core.open_for("b")],
+        [(); 3].map(|()| left.clone())
+    );
     assert_eq!(core.queue().kept_bytes(), 10 * left.len() as u64);
 }
 
@@ -389,18 +392,18 @@ fn at_fifth_level(command: Command, choice: u8) -> Command {
 
 /// Checks a queue's searches against the timestamp of each of its offsets.
 fn check_searches(queue: &Queue, timestamps_ms: &[i64]) {
-    let kept = kept(queue);
-    assert_eq!(queue.message_count(), kept.len() as u64);
-    let first_from = |at_ms| kept.iter().copied().find(|offset| timestamps_ms[*offset as usize] >= at_ms);
+    let retained = retained(queue);
+    assert_eq!(queue.message_count(), retained.len() as u64);
+    let first_from = |at_ms| retained.iter().copied().find(|offset| timestamps_ms[*offset as usize] >= at_ms);
     let is_floor = |floor: Offset, at_ms| {
         (queue.first_offset().get()..=first_from(at_ms).unwrap_or(queue.next_offset().get()))
             .contains(&floor.get())
     };
-    let kept_ms = || kept.iter().map(|offset| timestamps_ms[*offset as usize]);
-    for at_ms in kept_ms().chain([i64::MIN, i64::MAX]) {
+    let retained_ms = || retained.iter().map(|offset| timestamps_ms[*offset as usize]);
+    for at_ms in retained_ms().chain([i64::MIN, i64::MAX]) {
         assert!(is_floor(queue.time_floor(at_ms), at_ms), "at {at_ms}");
     }
-    assert!(is_floor(queue.max_timestamp_floor(), kept_ms().max().unwrap_or(0)));
+    assert!(is_floor(queue.max_timestamp_floor(), retained_ms().max().unwrap_or(0)));
 }
 
 proptest! {

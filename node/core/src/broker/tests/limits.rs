@@ -39,7 +39,7 @@ fn dropped_and_left(shard: &Shard) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn what_is_acked_in_a_block_makes_room_for_others() {
+fn acked_messages_in_a_block_free_capacity() {
     for group_count in [1, 2] {
         for overflow in [Overflow::DropOldest, Overflow::RejectPublish] {
             let mut shard = shard(1_000, overflow, group_count);
@@ -59,7 +59,7 @@ fn what_is_acked_in_a_block_makes_room_for_others() {
 }
 
 #[test]
-fn what_waits_for_the_dead_letter_queue_takes_up_room() {
+fn pending_dead_letters_count_towards_the_limits() {
     for group_count in [1, 2] {
         for (max_messages, max_bytes) in [(Some(3), None), (None, Some(3))] {
             let limited = Settings { max_messages, max_bytes, ..settings(1, Some("dead")) };
@@ -84,7 +84,7 @@ fn what_waits_for_the_dead_letter_queue_takes_up_room() {
 }
 
 #[test]
-fn what_was_rejected_pushes_nothing_out_while_it_waits() {
+fn rejected_messages_evict_nothing_while_they_await_dead_lettering() {
     for group_count in [1, 2] {
         let overflow = Overflow::DropOldest;
         let limited = Settings { max_messages: Some(3), overflow, ..settings(1, Some("dead")) };
@@ -97,17 +97,17 @@ fn what_was_rejected_pushes_nothing_out_while_it_waits() {
             apply_one(&mut shard, 3, 0, settle);
         }
         (0..2).for_each(|_| drop(publish(&mut shard, 1)));
-        let given_up =
+        let dead_count =
             |shard: &Shard| shard.queue(QUEUE).unwrap().groups().next().unwrap().dead_letter_count();
-        assert_eq!(given_up(&shard), 2, "the first message and the two new ones are within the limit");
+        assert_eq!(dead_count(&shard), 2, "the first message and the two new ones are within the limit");
         publish(&mut shard, 1);
-        assert_eq!(given_up(&shard), 3);
+        assert_eq!(dead_count(&shard), 3);
     }
 }
 
 /// The dead-letter queue is full as well, say.
 #[test]
-fn what_was_dropped_to_make_room_takes_up_none() {
+fn messages_dropped_on_overflow_do_not_count_towards_the_limits() {
     for (max_messages, max_bytes) in [(Some(3), None), (None, Some(3))] {
         let overflow = Overflow::DropOldest;
         let limited = Settings { max_messages, max_bytes, overflow, ..settings(1, Some("dead")) };

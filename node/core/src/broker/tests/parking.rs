@@ -74,7 +74,7 @@ fn group(shard: &Shard) -> &Group {
     shard.queue(QUEUE).unwrap().group(GROUP).unwrap()
 }
 
-fn kept(shard: &Shard) -> u64 {
+fn retained(shard: &Shard) -> u64 {
     shard.queue(QUEUE).unwrap().message_count()
 }
 
@@ -88,14 +88,14 @@ fn the_first_level_drops_and_saves_nothing_new_and_the_same_queue_parks_after_th
     let mut shard = open(parks(), 1);
     publish_singly(&mut shard, 2);
     exhaust(&mut shard, 0, range_of(0, 1));
-    assert_eq!((group(&shard).dropped_total(), group(&shard).parked_count(), kept(&shard)), (1, 0, 1));
+    assert_eq!((group(&shard).dropped_total(), group(&shard).parked_count(), retained(&shard)), (1, 0, 1));
     assert_eq!(drops(&shard), [(DropReason::MaxDeliveries, 1)]);
     let mut restored = Shard::restore(shard.records()).unwrap();
     assert_eq!(drops(&restored), [], "a node of the first release would not have saved them");
     for shard in [&mut shard, &mut restored] {
         apply_one(shard, 3, 0, RAISE);
         exhaust(shard, 0, range_of(1, 1));
-        assert_eq!((group(shard).dropped_total(), group(shard).parked_count(), kept(shard)), (1, 1, 1));
+        assert_eq!((group(shard).dropped_total(), group(shard).parked_count(), retained(shard)), (1, 1, 1));
     }
     assert_eq!(dump(&shard), dump(&restored));
 }
@@ -108,7 +108,7 @@ fn a_parked_message_is_kept_alone_and_comes_back_with_all_its_attempts() {
     apply_one(&mut shard, 3, 0, acks_of(QUEUE, GROUP, vec![range_of(2, 3)]));
     let mut shard = Shard::restore(shard.records()).unwrap();
     let queue = shard.queue(QUEUE).unwrap();
-    assert_eq!((kept(&shard), group(&shard).backlog_count(queue.next_offset())), (2, 0));
+    assert_eq!((retained(&shard), group(&shard).backlog_count(queue.next_offset())), (2, 0));
     assert_eq!((group(&shard).deliverable().len(), queue.oldest_unacked_at_ms(group(&shard))), (0, None));
 
     shard.observe(true);
@@ -117,7 +117,7 @@ fn a_parked_message_is_kept_alone_and_comes_back_with_all_its_attempts() {
         Event::Returned { queue: QUEUE, group: GROUP, range: range_of(0, 1), attempts: 0, not_before_ms: 0 };
     assert_eq!(shard.take_events(), [returned]);
     assert_eq!(apply_one(&mut shard, 4, 0, unpark(9, true)), Outcome::Unparked { messages: 1 });
-    assert_eq!((shard.take_events(), kept(&shard), group(&shard).deliverable().len()), (vec![], 1, 1));
+    assert_eq!((shard.take_events(), retained(&shard), group(&shard).deliverable().len()), (vec![], 1, 1));
     assert_eq!(drops(&shard), []);
 }
 
@@ -132,7 +132,7 @@ fn neighbours_share_a_range_and_none_is_dropped_before_its_time() {
     let mut shard = Shard::restore(shard.records()).unwrap();
     assert_eq!((shard.parking_due(PARK_MS + 998), shard.parking_due(PARK_MS + 999)), (vec![], vec![QUEUE]));
     apply_one(&mut shard, 4, PARK_MS + 999, Command::Trim { queue: QUEUE });
-    assert_eq!((drops(&shard), kept(&shard)), (vec![(DropReason::ParkingExpired, 3)], 1));
+    assert_eq!((drops(&shard), retained(&shard)), (vec![(DropReason::ParkingExpired, 3)], 1));
     assert_eq!(shard.take_losses().by_source[&(QUEUE, Some(GROUP))].dropped, shard.drops());
 }
 
@@ -156,7 +156,7 @@ fn parked_messages_count_towards_the_limits() {
         publish_singly(&mut shard, 2);
         exhaust(&mut shard, 0, range_of(0, 2));
         let is_refused = publish_singly(&mut shard, 1) == [Outcome::QueueFull];
-        assert_eq!((is_refused, kept(&shard)), (overflow == Overflow::RejectPublish, 2));
+        assert_eq!((is_refused, retained(&shard)), (overflow == Overflow::RejectPublish, 2));
         let dropped = if is_refused { vec![] } else { vec![(DropReason::Overflow, group_count.into())] };
         assert_eq!((drops(&shard), group(&shard).parked_count()), (dropped, 1 + u64::from(is_refused)));
     }
@@ -171,7 +171,7 @@ fn a_purge_and_a_seek_end_the_parking() {
         exhaust(&mut shard, 0, range_of(0, 3));
         apply_one(&mut shard, 4, 0, command);
         let backlog = group(&shard).backlog_count(Offset::new(3));
-        assert_eq!((group(&shard).parked_count(), backlog, kept(&shard)), (0, left, left));
+        assert_eq!((group(&shard).parked_count(), backlog, retained(&shard)), (0, left, left));
     }
 }
 

@@ -46,7 +46,7 @@ fn reached(piece: &BackupPiece) -> RestoreOutcome {
     RestoreOutcome::Reached { next_piece: piece.number + 1, is_whole: piece.is_last }
 }
 
-/// Returns what the controller proposes once the catalog has the queues of this shard.
+/// Returns the commands that the controller proposes once the catalog has the queues of this shard.
 fn openings(shard: &Shard) -> Vec<Command> {
     let open = |queue: &Queue| Command::OpenQueue {
         queue: queue.id(),
@@ -119,7 +119,7 @@ fn adapted(shard: &Shard, mut command: Command) -> Option<Command> {
     Some(command)
 }
 
-/// Returns what the feature levels from the fourth on have added.
+/// Generates the commands that the feature levels from the fourth on have added.
 fn later_command() -> impl Strategy<Value = Command> {
     (0..8_u8, queue_id(), range(), 1..4_u32, 0..6_u32).prop_map(|(kind, queue, range, count, number)| {
         let block = BlockSpan { position: 3, length: 10 * count };

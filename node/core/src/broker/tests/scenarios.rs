@@ -246,7 +246,7 @@ fn ranges_beyond_all_offsets_do_no_harm() {
 }
 
 #[test]
-fn the_observer_hears_what_can_be_delivered() {
+fn the_observer_is_notified_of_deliverable_messages() {
     let mut shard = shard_with_queue(Some("dead"));
     apply_one(&mut shard, 3, 0, publish_many(4));
     assert_eq!(shard.take_events(), [], "nobody observes");
@@ -327,7 +327,7 @@ fn records_that_contradict_each_other_are_refused() {
 }
 
 #[test]
-fn what_is_remembered_of_routed_batches_is_bounded() {
+fn the_history_of_routed_batches_is_bounded() {
     let mut shard = shard_with_queue(None);
     // Every second message, in as many batches as a producer may have on their way: half a million ranges.
     let each = |producer: u64, sequence: u64| Command::PublishEach {
@@ -360,7 +360,7 @@ fn what_is_remembered_of_routed_batches_is_bounded() {
 }
 
 #[test]
-fn a_partition_that_is_one_of_more_takes_nothing_from_those_who_know_of_fewer() {
+fn a_partition_refuses_publishes_with_a_stale_partition_count() {
     let mut shard = Shard::new();
     let open = |partitions, revision| {
         let settings = Settings { partitions, ..settings(2, None) };

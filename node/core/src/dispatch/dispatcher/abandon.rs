@@ -114,7 +114,7 @@ fn after_death(
         return after_timeout(group, consumer, leases, returned);
     }
     // Leases that expire one after the other were held together all the same.
-    let unacked_count = consumer.held().0 + leases.iter().map(|lease| lease.range.count).sum::<u64>();
+    let unacked_count = consumer.unacked().0 + leases.iter().map(|lease| lease.range.count).sum::<u64>();
     consumer.abandoned_count = consumer.abandoned_count.max(unacked_count);
     let (unacked_count, max_deliveries) = (consumer.abandoned_count, group.rules().max_deliveries);
     let oldest = leases.iter().map(|lease| lease.place).min();

@@ -81,7 +81,7 @@ impl Dispatcher {
             consumers: &mut self.consumers,
             timers: &mut self.timers,
             deadlines: &mut self.deadlines,
-            look_budget: LOOKAHEAD_MESSAGES_MAX,
+            scan_budget: LOOKAHEAD_MESSAGES_MAX,
         };
         let delivery = round.hand_one(id)?;
         group.delivered_total += 1;

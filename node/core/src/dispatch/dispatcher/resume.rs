@@ -1,4 +1,4 @@
-//! Resumes what an earlier leader delivered: consumers come back, and the group waits for them.
+//! Resumes an earlier leader's deliveries: consumers reconnect, and the group waits for them.
 
 use skein_proto::{ids::Offset, limits::GROUP_CONSUMERS_MAX};
 
@@ -65,7 +65,7 @@ impl Dispatcher {
         let done: OffsetSet =
             returned.flat_map(|(range, &attempt)| group.back_since(range, attempt)).collect();
         for range in claim.held.iter().flat_map(|range| done.gaps(*range)) {
-            let left = most.saturating_sub(u32::try_from(consumer.held().0).unwrap_or(u32::MAX));
+            let left = most.saturating_sub(u32::try_from(consumer.unacked().0).unwrap_or(u32::MAX));
             for Work { range, attempt } in group.resume(range, left) {
                 for (part, bytes) in retained_parts(group, key.queue, range, stored) {
                     let lease = consumer.next_lease(part, attempt, bytes, until_ms);

@@ -1,4 +1,4 @@
-//! Ends leases: their consumer settles them or leaves. What it settles shows its progress.
+//! Ends leases: their consumer settles them or leaves. Its settlements show its progress.
 
 use skein_proto::ids::Offset;
 
@@ -46,10 +46,10 @@ impl Dispatcher {
         // The next messages may be small enough for a consumer for which these were too large.
         self.work.extend(key);
         let leases = self.consumers.get(&id).into_iter().flat_map(Consumer::leases);
-        let held: Vec<_> =
+        let unacked: Vec<_> =
             leases.map(|lease| lease.intersect(range)).filter(|part| !part.is_empty()).collect();
-        let held = held.into_iter().flat_map(|part| self.nack_at(id, part, steady_ms));
-        waiting.into_iter().map(|work| (work.range, Ok(work.attempt))).chain(held).collect()
+        let unacked = unacked.into_iter().flat_map(|part| self.nack_at(id, part, steady_ms));
+        waiting.into_iter().map(|work| (work.range, Ok(work.attempt))).chain(unacked).collect()
     }
 
     /// Makes leases end `lease_ms` from now.
@@ -76,8 +76,8 @@ impl Dispatcher {
         let Some(consumer) = self.consumers.get_mut(&id) else { return };
         let key = consumer.key;
         let Some(group) = self.groups.get_mut(&key) else { return };
-        let held: Vec<_> = consumer.leases().collect();
-        for unseen in held.into_iter().flat_map(|range| seen.gaps(range).collect::<Vec<_>>()) {
+        let unacked: Vec<_> = consumer.leases().collect();
+        for unseen in unacked.into_iter().flat_map(|range| seen.gaps(range).collect::<Vec<_>>()) {
             let mut reached = unseen.first;
             while let Some(split) = consumer.end_in(OffsetRange::between(reached, unseen.end())) {
                 self.deadlines.split_lease(id, &split);
@@ -159,7 +159,7 @@ impl Dispatcher {
     }
 }
 
-/// What a settlement does to leases.
+/// The effect of a settlement on leases.
 #[derive(Debug, Clone, Copy)]
 enum LeaseAction {
     Finish,

@@ -83,13 +83,13 @@ impl Dispatcher {
     /// Returns how many messages a consumer holds, and its priority.
     #[must_use]
     pub fn consumer(&self, id: ConsumerId) -> Option<(u64, i32)> {
-        self.consumers.get(&id).map(|consumer| (consumer.held().0, consumer.priority))
+        self.consumers.get(&id).map(|consumer| (consumer.unacked().0, consumer.priority))
     }
 
     /// Returns the messages and bytes that count against a consumer's credit.
     #[cfg(test)]
-    pub(in crate::dispatch) fn held(&self, id: ConsumerId) -> Option<(u64, u64)> {
-        self.consumers.get(&id).map(Consumer::held)
+    pub(in crate::dispatch) fn unacked(&self, id: ConsumerId) -> Option<(u64, u64)> {
+        self.consumers.get(&id).map(Consumer::unacked)
     }
 
     /// Whether the isolation of suspects keeps a consumer from taking messages.

@@ -40,7 +40,7 @@ impl Dispatcher {
     pub fn load_of(&self, id: ConsumerId) -> Option<ConsumerLoad> {
         let consumer = self.consumers.get(&id).filter(|consumer| consumer.is_attached())?;
         let active = self.groups.get(&consumer.key)?.active;
-        let (held_messages, held_bytes) = consumer.held();
+        let (held_messages, held_bytes) = consumer.unacked();
         Some(ConsumerLoad {
             held_messages,
             held_bytes,

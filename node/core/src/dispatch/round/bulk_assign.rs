@@ -23,7 +23,7 @@ struct Piece {
 }
 
 impl Round<'_> {
-    /// Hands out everything at once, if priorities alone decide what comes first and the consumers can take all of it.
+    /// Hands out everything at once, if priorities alone decide the order and the consumers can take all of it.
     /// Otherwise does nothing.
     pub(super) fn assign_all(&mut self, deliveries: &mut Vec<Delivery>) {
         let Some(mut pieces) = self.all_that_can_be_taken() else { return };

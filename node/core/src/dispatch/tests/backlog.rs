@@ -3,7 +3,7 @@
 use std::{cell::Cell, collections::BTreeMap};
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, at, claim, id},
+    scenarios::{ALL_RETAINED, NEW, at, claim, id},
     *,
 };
 use crate::dispatch::keys::{LOOKAHEAD_MESSAGES_MAX, LOOKAHEAD_STEP};
@@ -24,7 +24,7 @@ impl Stored for KeyedStore {
     }
 
     fn open_in(&self, key: GroupKey, range: OffsetRange) -> OffsetSet {
-        ALL_KEPT.open_in(key, range)
+        ALL_RETAINED.open_in(key, range)
     }
 
     fn is_ordinary(&self, _queue: QueueId) -> bool {

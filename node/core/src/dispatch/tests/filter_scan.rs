@@ -1,7 +1,7 @@
 //! Messages that a group does not want, while it has no consumers.
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, brief, id, poll},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, brief, id, poll},
     *,
 };
 
@@ -10,7 +10,7 @@ fn dispatcher(messages: u64, rules: Rules) -> Dispatcher {
     let mut dispatcher = Dispatcher::new();
     for (group, is_filtered) in [(1, true), (2, false)] {
         let start = GroupStart { next_offset: Offset::new(messages), rules, is_filtered, ..NEW };
-        dispatcher.add_group(key(group), start, &ALL_KEPT);
+        dispatcher.add_group(key(group), start, &ALL_RETAINED);
     }
     dispatcher
 }
@@ -25,11 +25,11 @@ fn next(dispatcher: &mut Dispatcher) -> Option<OffsetRange> {
 }
 
 fn scan(dispatcher: &mut Dispatcher, range: OffsetRange, unmatched: &[OffsetRange]) -> Vec<OffsetRange> {
-    dispatcher.finish_filter_scan(key(1), range, &unmatched.iter().copied().collect(), &ALL_KEPT)
+    dispatcher.finish_filter_scan(key(1), range, &unmatched.iter().copied().collect(), &ALL_RETAINED)
 }
 
 #[test]
-fn what_a_group_does_not_want_is_taken_out_without_a_consumer_and_each_message_looked_at_once() {
+fn a_filter_scan_needs_no_consumer_and_reads_each_message_once() {
     for by_key in [false, true] {
         let mut dispatcher = dispatcher(20, Rules { by_key, ..RULES });
         assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
@@ -38,7 +38,7 @@ fn what_a_group_does_not_want_is_taken_out_without_a_consumer_and_each_message_l
         assert_eq!(next(&mut dispatcher), Some(range_of(8, 12)));
         assert_eq!(scan(&mut dispatcher, range_of(8, 12), &[range_of(9, 11)]), [range_of(9, 11)]);
         assert_eq!(next(&mut dispatcher), None);
-        dispatcher.handle_appended(QUEUE, Offset::new(21), &ALL_KEPT);
+        dispatcher.handle_appended(QUEUE, Offset::new(21), &ALL_RETAINED);
         assert_eq!(next(&mut dispatcher), Some(range_of(20, 1)));
 
         dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
@@ -49,7 +49,7 @@ fn what_a_group_does_not_want_is_taken_out_without_a_consumer_and_each_message_l
 }
 
 #[test]
-fn consumers_come_across_what_their_group_does_not_want_themselves() {
+fn a_filter_scan_stops_while_the_group_has_a_consumer() {
     let mut dispatcher = dispatcher(20, RULES);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 2, ..PLENTY }, 0).unwrap();
@@ -59,7 +59,7 @@ fn consumers_come_across_what_their_group_does_not_want_themselves() {
     assert_eq!(next(&mut dispatcher), None, "it is there");
     let returned = dispatcher.remove_consumer(id(1));
     assert_eq!(returned, [scenarios::returned(0, 1, true), scenarios::returned(1, 1, false)]);
-    dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_RETAINED);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
     assert_eq!(scan(&mut dispatcher, range_of(0, 20), &[range_of(1, 1)]), [range_of(1, 1)]);
 }
@@ -78,14 +78,14 @@ fn a_message_that_a_consumer_holds_on_to_holds_up_no_others() {
 
     let returned = dispatcher.expire(u64::from(LEASE_MS));
     assert_eq!(returned, [scenarios::returned(0, 1, true)]);
-    dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_RETAINED);
     assert_eq!(next(&mut dispatcher), Some(range_of(0, 20)));
     assert_eq!(scan(&mut dispatcher, range_of(0, 5), &[range_of(0, 1)]), [range_of(0, 1)]);
     assert_eq!(next(&mut dispatcher), None);
 }
 
 #[test]
-fn another_filter_is_applied_from_the_beginning_and_none_by_nobody() {
+fn a_new_filter_restarts_the_scan_and_removing_it_stops_the_scan() {
     let mut dispatcher = dispatcher(20, RULES);
     scan(&mut dispatcher, range_of(0, 20), &[]);
     assert_eq!(next(&mut dispatcher), None);
@@ -96,12 +96,12 @@ fn another_filter_is_applied_from_the_beginning_and_none_by_nobody() {
 }
 
 #[test]
-fn a_new_leader_waits_for_consumers_before_it_takes_anything_out() {
+fn a_new_leader_waits_for_consumers_before_a_filter_scan() {
     let mut dispatcher = Dispatcher::new();
     let start =
         GroupStart { next_offset: Offset::new(20), held_back_until_ms: 2_000, is_filtered: true, ..NEW };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     assert_eq!(next(&mut dispatcher), None);
-    dispatcher.poll(at(2_000), &ALL_KEPT, &mut Vec::new());
+    dispatcher.poll(at(2_000), &ALL_RETAINED, &mut Vec::new());
     assert_eq!(dispatcher.next_filter_scan(), Some((key(1), range_of(0, 20))));
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use skein_proto::limits::GROUP_CONSUMERS_MAX;
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, brief, claim, id, poll},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, brief, claim, id, poll},
     *,
 };
 
@@ -14,7 +14,7 @@ fn dispatcher(single_active: bool) -> Dispatcher {
     let mut dispatcher = Dispatcher::new();
     let rules = Rules { single_active, ..RULES };
     let start = GroupStart { next_offset: Offset::new(20), rules, ..NEW };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     dispatcher
 }
 
@@ -34,7 +34,7 @@ fn a_higher_priority_takes_all_it_can_before_the_others_get_any() {
     assert!(delivered.iter().all(|delivery| delivery.consumer != id(1) || delivery.first.get() >= 6));
     // When they have room again, they get the next messages first.
     dispatcher.ack_at(id(2), range_of(0, 3), 0);
-    dispatcher.handle_appended(QUEUE, Offset::new(22), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(22), &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 20, 2, 1)]);
 }
 
@@ -70,7 +70,7 @@ fn an_active_consumer_that_is_gone_or_outranked_is_followed() {
     let returned = dispatcher.remove_consumer(id(1));
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [], "earlier messages are on their way back");
     for Returned { key, range, attempt, .. } in returned {
-        dispatcher.handle_returned(key, range, attempt, 0, &ALL_KEPT);
+        dispatcher.handle_returned(key, range, attempt, 0, &ALL_RETAINED);
     }
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 0, 2, 2)]);
     add(&mut dispatcher, 4, 2, 1);
@@ -79,10 +79,10 @@ fn an_active_consumer_that_is_gone_or_outranked_is_followed() {
     assert_eq!(brief(&poll(&mut dispatcher, 0)), []);
     assert_eq!(dispatcher.expire(u64::from(LEASE_MS)).len(), 1);
     assert_eq!(brief(&poll(&mut dispatcher, u64::from(LEASE_MS))), []);
-    dispatcher.handle_returned(key(1), range_of(1, 1), 2, 0, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(1, 1), 2, 0, &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, u64::from(LEASE_MS))), [(4, 1, 1, 3), (4, 2, 1, 1)]);
     // Now all consumers may take messages.
-    dispatcher.change_queue(QUEUE, RULES, &ALL_KEPT);
+    dispatcher.change_queue(QUEUE, RULES, &ALL_RETAINED);
     let delivered = poll(&mut dispatcher, u64::from(LEASE_MS));
     assert_eq!([2, 3, 4].map(|consumer| count_for(&delivered, consumer)), [2, 2, 0]);
 }
@@ -102,15 +102,15 @@ fn an_active_consumer_does_not_wait_for_what_never_comes_back() {
 }
 
 #[test]
-fn what_is_left_of_delayed_messages_comes_when_it_is_due() {
+fn remaining_delayed_messages_are_delivered_when_due() {
     let mut dispatcher = dispatcher(false);
     add(&mut dispatcher, 1, 20, 0);
     poll(&mut dispatcher, 0);
     dispatcher.nack_at(id(1), range_of(0, 10), 0);
-    dispatcher.handle_returned(key(1), range_of(0, 10), 1, 30, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(0, 10), 1, 30, &ALL_RETAINED);
     // The oldest messages are purged, and some in the middle wait longer.
     dispatcher.handle_purged(QUEUE, Offset::new(3));
-    dispatcher.handle_returned(key(1), range_of(5, 2), 1, 40, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(5, 2), 1, 40, &ALL_RETAINED);
     let offsets = |delivered: &[Delivery]| -> Vec<u64> {
         let each = |delivery: &Delivery| {
             let first = delivery.first.get();
@@ -126,7 +126,7 @@ fn what_is_left_of_delayed_messages_comes_when_it_is_due() {
 #[test]
 fn lower_priorities_have_their_share_while_they_wait() {
     let mut dispatcher = Dispatcher::new();
-    let special = TestStored { special: true, ..ALL_KEPT };
+    let special = TestStored { special: true, ..ALL_RETAINED };
     let rules = Rules { lower_percent: 25, ..RULES };
     let start = GroupStart { next_offset: Offset::new(24), rules, ..NEW };
     dispatcher.add_group(key(1), start, &special);
@@ -147,7 +147,7 @@ fn lower_priorities_have_their_share_while_they_wait() {
 /// Returns which consumer gets which of 24 messages with priorities, in the order in which they are sent.
 fn assigned(credits: &[u32]) -> Vec<(u64, u64)> {
     let mut dispatcher = Dispatcher::new();
-    let special = TestStored { special: true, ..ALL_KEPT };
+    let special = TestStored { special: true, ..ALL_RETAINED };
     dispatcher.add_group(key(1), GroupStart { next_offset: Offset::new(24), ..NEW }, &special);
     for (consumer, &messages) in (1..).zip(credits) {
         add(&mut dispatcher, consumer, messages, 0);
@@ -164,7 +164,7 @@ fn assigned(credits: &[u32]) -> Vec<(u64, u64)> {
 #[test]
 fn neighbours_go_together_where_all_can_be_taken_and_the_most_urgent_are_sent_first() {
     let by_urgency = |count| {
-        let special = TestStored { special: true, ..ALL_KEPT };
+        let special = TestStored { special: true, ..ALL_RETAINED };
         let mut offsets: Vec<_> = (0..24).collect();
         offsets.sort_by_key(|offset| std::cmp::Reverse(special.waits(*offset).priority));
         offsets.truncate(count);
@@ -192,7 +192,7 @@ fn a_group_that_is_moved_begins_anew_without_consumers() {
     assert_eq!(dispatcher.remove_group(key(1)), [id(1)]);
     let start =
         GroupStart { fresh_from: Offset::new(18), next_offset: Offset::new(20), seek_count: 1, ..NEW };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     assert_eq!(dispatcher.seek_count(key(1)), 1);
     assert_eq!(dispatcher.ack_at(id(1), range_of(0, 4), 0), [(range_of(0, 4), Err(Refusal::LeaseLost))]);
     add(&mut dispatcher, 2, 4, 0);
@@ -202,7 +202,7 @@ fn a_group_that_is_moved_begins_anew_without_consumers() {
 #[test]
 fn a_time_to_live_that_is_set_later_holds_for_what_waits() {
     let mut dispatcher = dispatcher(false);
-    let special = TestStored { special: true, ..ALL_KEPT };
+    let special = TestStored { special: true, ..ALL_RETAINED };
     assert_eq!(dispatcher.take_expired(at(1_000), &special), []);
     dispatcher.change_queue(QUEUE, RULES, &special);
     // Every fourth message expires, from offset 3 on.
@@ -210,13 +210,13 @@ fn a_time_to_live_that_is_set_later_holds_for_what_waits() {
     let expired = dispatcher.take_expired(at(46), &special);
     assert_eq!(expired, [Expired { key: key(1), range: range_of(3, 1) }]);
     // Now the messages may wait for ever.
-    assert_eq!(dispatcher.take_expired(at(1_000), &ALL_KEPT), []);
+    assert_eq!(dispatcher.take_expired(at(1_000), &ALL_RETAINED), []);
 }
 
 #[test]
-fn what_a_consumer_may_still_hold_does_not_expire() {
+fn messages_that_a_consumer_may_still_hold_do_not_expire() {
     let mut dispatcher = Dispatcher::new();
-    let special = TestStored { special: true, ..ALL_KEPT };
+    let special = TestStored { special: true, ..ALL_RETAINED };
     let start = GroupStart { next_offset: Offset::new(8), held_back_until_ms: 2_000, ..NEW };
     dispatcher.add_group(key(1), start, &special);
     assert_eq!(dispatcher.take_expired(at(100), &special), []);
@@ -235,13 +235,13 @@ fn what_a_consumer_may_still_hold_does_not_expire() {
 }
 
 #[test]
-fn who_comes_back_to_a_full_group_takes_its_own_place() {
+fn a_consumer_that_resumes_in_a_full_group_replaces_itself() {
     let mut dispatcher = dispatcher(false);
     (1..=GROUP_CONSUMERS_MAX as u64).for_each(|consumer| add(&mut dispatcher, consumer, 1, 0));
     let mut back = |before: u64, new: u64| dispatcher.add_back(id(before), key(1), id(new), PLENTY, 0);
     assert_eq!(back(0, 50_000), Err(AddConsumerError::TooMany));
     assert_eq!(back(7, 50_000), Ok(()));
     assert_eq!(back(8, 50_001), Err(AddConsumerError::TooMany), "the first one's former id is still there");
-    dispatcher.resume(id(50_000), &claim(&[], 0, id(7)), at(0), 0, &ALL_KEPT);
+    dispatcher.resume(id(50_000), &claim(&[], 0, id(7)), at(0), 0, &ALL_RETAINED);
     assert_eq!(dispatcher.counts(key(1)).consumers, GROUP_CONSUMERS_MAX as u32);
 }

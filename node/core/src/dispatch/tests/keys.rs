@@ -2,7 +2,7 @@
 //! and 7, which have the third; then this repeats.
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, brief, id, poll, resume},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, brief, id, poll, resume},
     *,
 };
 use crate::dispatch::keys::LOOKAHEAD_MESSAGES_MAX;
@@ -14,7 +14,7 @@ const BY_KEY: Rules = Rules { by_key: true, ..RULES };
 fn dispatcher(next_offset: u64) -> Dispatcher {
     let mut dispatcher = Dispatcher::new();
     let start = GroupStart { next_offset: Offset::new(next_offset), rules: BY_KEY, ..NEW };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     for consumer in 1..=2 {
         dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
     }
@@ -39,14 +39,14 @@ fn of_each_key_one_message_is_out_at_a_time() {
 }
 
 #[test]
-fn who_comes_back_keeps_what_the_earlier_leader_found_further_ahead() {
+fn a_resuming_consumer_keeps_messages_beyond_the_lookahead() {
     let mut dispatcher = dispatcher(COUNT);
     let ahead = [range_of(LOOKAHEAD_MESSAGES_MAX + 8, 1)];
     assert_eq!(resume(&mut dispatcher, 1, &ahead, 0), ahead);
 }
 
 #[test]
-fn what_lies_side_by_side_goes_to_one_consumer_up_to_its_share() {
+fn adjacent_messages_go_to_one_consumer_up_to_its_share() {
     let mut dispatcher = dispatcher(16);
     let delivered = poll(&mut dispatcher, 0);
     assert_eq!(offsets(&delivered), [0, 1, 2, 4, 6, 8, 9]);
@@ -59,16 +59,16 @@ fn what_lies_side_by_side_goes_to_one_consumer_up_to_its_share() {
 }
 
 #[test]
-fn what_lies_behind_is_within_the_credit() {
+fn delivery_of_adjacent_messages_stays_within_the_credit() {
     let mut dispatcher = Dispatcher::new();
     let [fresh_from, next_offset] = [7, 16].map(Offset::new);
-    dispatcher.add_group(key(1), GroupStart { fresh_from, next_offset, rules: BY_KEY, ..NEW }, &ALL_KEPT);
+    dispatcher.add_group(key(1), GroupStart { fresh_from, next_offset, rules: BY_KEY, ..NEW }, &ALL_RETAINED);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 2, ..PLENTY }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 7, 1, 1), (1, 8, 1, 1)]);
 }
 
 #[test]
-fn an_ack_of_who_takes_no_more_lets_others_go_on() {
+fn an_ack_from_a_detached_consumer_unblocks_the_key() {
     let mut dispatcher = dispatcher(4);
     let delivered = poll(&mut dispatcher, 0);
     let holder = delivered.iter().find(|delivery| delivery.first.get() == 2).unwrap().consumer;
@@ -80,14 +80,14 @@ fn an_ack_of_who_takes_no_more_lets_others_go_on() {
 }
 
 #[test]
-fn what_comes_back_is_waited_for() {
+fn a_returned_message_blocks_its_key() {
     let mut dispatcher = dispatcher(4);
     poll(&mut dispatcher, 0);
     let both = [id(1), id(2)];
     let nacked = both.map(|consumer| dispatcher.nack_at(consumer, range_of(2, 1), 0));
     assert!(nacked.concat().contains(&(range_of(2, 1), Ok(1))));
     assert!(poll(&mut dispatcher, 0).is_empty(), "it is on its way back");
-    dispatcher.handle_returned(key(1), range_of(2, 1), 1, 30, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(2, 1), 1, 30, &ALL_RETAINED);
     assert!(poll(&mut dispatcher, 29).is_empty(), "it is held back");
     let again = poll(&mut dispatcher, 30);
     assert_eq!(
@@ -102,10 +102,10 @@ fn what_comes_back_is_waited_for() {
 }
 
 #[test]
-fn a_new_leader_lets_nobody_go_on_after_what_was_not_done() {
+fn a_new_leader_resumes_no_message_behind_an_unacked_one_of_its_key() {
     let mut dispatcher = Dispatcher::new();
     let start = GroupStart { next_offset: Offset::new(6), rules: BY_KEY, held_back_until_ms: 2_000, ..NEW };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     // The consumer held the second message of one key, whose first it had acked, and the first of another key.
     let resumed = resume(&mut dispatcher, 1, &[range_of(3, 1), range_of(4, 1)], 0);
@@ -114,13 +114,13 @@ fn a_new_leader_lets_nobody_go_on_after_what_was_not_done() {
 }
 
 #[test]
-fn the_order_of_keys_can_be_asked_for_later_and_be_given_up() {
+fn key_ordering_can_be_enabled_and_disabled_later() {
     let mut dispatcher = dispatcher(8);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [0, 1, 2, 4, 6]);
-    dispatcher.change_queue(QUEUE, RULES, &ALL_KEPT);
+    dispatcher.change_queue(QUEUE, RULES, &ALL_RETAINED);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [3, 5, 7]);
-    dispatcher.handle_appended(QUEUE, Offset::new(14), &ALL_KEPT);
-    dispatcher.change_queue(QUEUE, BY_KEY, &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(14), &ALL_RETAINED);
+    dispatcher.change_queue(QUEUE, BY_KEY, &ALL_RETAINED);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [8, 9], "the keys of all others are out");
     for consumer in 1..=2 {
         dispatcher.ack_at(id(consumer), range_of(2, 2), 0);
@@ -129,17 +129,17 @@ fn the_order_of_keys_can_be_asked_for_later_and_be_given_up() {
 }
 
 #[test]
-fn what_was_given_up_holds_up_no_key_though_a_consumer_has_it() {
+fn a_dead_message_blocks_no_key_even_while_leased() {
     let mut dispatcher = dispatcher(4);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [0, 1, 2]);
-    dispatcher.change_queue(QUEUE, RULES, &ALL_KEPT);
-    let given_up = TestStored { given_up: range_of(2, 1), ..ALL_KEPT };
-    dispatcher.change_queue(QUEUE, BY_KEY, &given_up);
+    dispatcher.change_queue(QUEUE, RULES, &ALL_RETAINED);
+    let dead = TestStored { dead: range_of(2, 1), ..ALL_RETAINED };
+    dispatcher.change_queue(QUEUE, BY_KEY, &dead);
     assert_eq!(offsets(&poll(&mut dispatcher, 0)), [3]);
 }
 
 #[test]
-fn a_long_backlog_is_looked_at_little_by_little() {
+fn a_long_backlog_is_scanned_incrementally() {
     let mut dispatcher = dispatcher(COUNT);
     let group = key(1);
     assert_eq!(dispatcher.counts(group).ready, COUNT);
@@ -156,9 +156,9 @@ fn a_long_backlog_is_looked_at_little_by_little() {
 }
 
 #[test]
-fn what_lies_behind_a_long_stretch_without_messages_is_found() {
+fn messages_after_a_long_gap_are_found() {
     let mut dispatcher = dispatcher(3 * COUNT + 2);
-    let stored = TestStored { first: 3 * COUNT, ..ALL_KEPT };
+    let stored = TestStored { first: 3 * COUNT, ..ALL_RETAINED };
     let mut deliveries = Vec::new();
     dispatcher.poll(at(0), &stored, &mut deliveries);
     assert_eq!(offsets(&deliveries), [3 * COUNT, 3 * COUNT + 1]);

@@ -13,7 +13,7 @@ pub(super) struct Model {
     stored: TestStored,
     groups: [Vec<State>; 2],
     rules: Rules,
-    /// What each group owes its lower priorities, in hundredths of a message.
+    /// The share that each group owes its lower priorities, in hundredths of a message.
     owed_percent: [u32; 2],
     consumers: BTreeMap<ConsumerId, ModelConsumer>,
     slots: [Option<ConsumerId>; 6],
@@ -59,7 +59,7 @@ impl Model {
 
     /// The first group is new; the second was taken over from another leader.
     pub(super) fn new(special: bool, rules: Rules) -> Self {
-        let stored = TestStored { special, ..scenarios::ALL_KEPT };
+        let stored = TestStored { special, ..scenarios::ALL_RETAINED };
         let mut dispatcher = Dispatcher::with_short_key_queues();
         let mut states = [vec![State::Fresh; 12], vec![State::Fresh; 12]];
         let mut ready = OffsetRuns::new();
@@ -124,9 +124,13 @@ impl Model {
             Step::NackAll(slot, range) => self.nack_all(slot, range),
             Step::Extend(slot, range, ms) => {
                 let consumer = self.slots[slot].unwrap_or(ConsumerId::new(0));
-                let held = self.dispatcher.held(consumer);
+                let unacked = self.dispatcher.unacked(consumer);
                 self.settle(slot, range, SettleAction::Extend(ms));
-                assert_eq!(self.dispatcher.held(consumer), held, "splitting leases changed their bytes");
+                assert_eq!(
+                    self.dispatcher.unacked(consumer),
+                    unacked,
+                    "splitting leases changed their bytes"
+                );
             }
             Step::Wait(ms) => {
                 self.wait(ms);
@@ -175,7 +179,7 @@ impl Model {
         self.check();
         assert_eq!(self.dispatcher.lease_ends_count(), 0);
         for id in self.consumers.keys() {
-            assert_eq!(self.dispatcher.held(*id), Some((0, 0)), "credit leaked");
+            assert_eq!(self.dispatcher.unacked(*id), Some((0, 0)), "credit leaked");
         }
     }
 
@@ -242,7 +246,7 @@ impl Model {
             SettleAction::Extend(lease_ms) => self.dispatcher.extend_by(id, range, lease_ms, steady_ms),
         };
         let group = slot % 2;
-        let known = self.dispatcher.held(id).is_some() || self.holds(id) > 0;
+        let known = self.dispatcher.unacked(id).is_some() || self.holds(id) > 0;
         let (mut reached, mut late) = (range.first, false);
         for (part, result) in settlements {
             assert_eq!(part.first, reached, "the parts do not make up the whole");
@@ -288,7 +292,7 @@ impl Model {
     fn nack_all(&mut self, slot: usize, range: OffsetRange) {
         // Only a poll makes messages deliverable whose time has come.
         self.poll();
-        let Some(id) = self.slots[slot].filter(|id| self.dispatcher.held(*id).is_some()) else { return };
+        let Some(id) = self.slots[slot].filter(|id| self.dispatcher.unacked(*id).is_some()) else { return };
         let returned: OffsetRuns<_> =
             self.dispatcher.nack_all_at(id, range, self.now.steady_ms, &self.stored).into_iter().collect();
         for offset in range.first.get() as usize..range.end().get() as usize {
@@ -401,7 +405,7 @@ impl Model {
         for id in takers {
             assert!(!self.consumers[&id].polls, "{id:?} has not asked");
             let credit = self.consumers[&id].credit;
-            let (messages, bytes) = self.dispatcher.held(id).unwrap();
+            let (messages, bytes) = self.dispatcher.unacked(id).unwrap();
             assert!(messages <= u64::from(credit.messages), "{messages} messages for {credit:?}");
             assert!(bytes <= credit.bytes || messages == 1, "{bytes} bytes for {credit:?}");
         }
@@ -460,7 +464,7 @@ impl Model {
         assert_eq!(bytes, offsets.map(TestStored::size).sum::<u64>());
     }
 
-    /// Checks that exactly the expired messages that no consumer holds were given up.
+    /// Checks that exactly the expired messages that no consumer holds were dead-lettered.
     fn expire_messages(&mut self, expired: &[Expired]) {
         let mut listed = BTreeSet::new();
         for Expired { key, range } in expired {
@@ -491,7 +495,7 @@ impl Model {
             if consumer.group != group || consumer.detached || consumer.polls {
                 continue;
             }
-            let (messages, bytes) = self.dispatcher.held(id).unwrap();
+            let (messages, bytes) = self.dispatcher.unacked(id).unwrap();
             let takes = messages < u64::from(consumer.credit.messages)
                 && (messages == 0 || bytes + TestStored::size(offset) <= consumer.credit.bytes)
                 && self.has_capacity(id, (group, offset as usize));
@@ -500,18 +504,18 @@ impl Model {
     }
 
     fn holds(&self, id: ConsumerId) -> u64 {
-        let held = |state: &&State| matches!(state, State::Leased { consumer, .. } if *consumer == id);
-        self.groups.iter().flatten().filter(held).count() as u64
+        let unacked = |state: &&State| matches!(state, State::Leased { consumer, .. } if *consumer == id);
+        self.groups.iter().flatten().filter(unacked).count() as u64
     }
 
     fn check(&self) {
         for (&id, consumer) in &self.consumers {
-            let held = self.dispatcher.held(id);
+            let unacked = self.dispatcher.unacked(id);
             if consumer.detached && self.holds(id) == 0 {
-                assert_eq!(held, None, "a detached consumer is remembered without leases");
+                assert_eq!(unacked, None, "a detached consumer is remembered without leases");
                 continue;
             }
-            let (messages, bytes) = held.unwrap();
+            let (messages, bytes) = unacked.unwrap();
             assert_eq!(messages, self.holds(id));
             assert!(messages > 0 || bytes == 0, "credit leaked");
         }

@@ -1,7 +1,7 @@
 //! Consumers that come back and have returned messages without an answer.
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, brief, claim, id, poll},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, brief, claim, id, poll},
     *,
 };
 
@@ -13,7 +13,7 @@ fn taken_over(rules: Rules) -> Dispatcher {
     let (fresh_from, next_offset) = (Offset::new(4), Offset::new(5));
     let start = GroupStart { rules, ready, fresh_from, next_offset, held_back_until_ms: 2_000, ..NEW };
     let mut dispatcher = Dispatcher::new();
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     dispatcher
 }
 
@@ -28,11 +28,11 @@ fn resume(
     dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
     let returned = returned.iter().map(|range| (*range, attempt)).collect();
     let claim = Claim { returned, ..claim(held, 2, id(consumer + 100)) };
-    dispatcher.resume(id(consumer), &claim, at(0), 250, &ALL_KEPT).held.iter().collect()
+    dispatcher.resume(id(consumer), &claim, at(0), 250, &ALL_RETAINED).held.iter().collect()
 }
 
 #[test]
-fn what_was_returned_in_an_earlier_attempt_is_left_to_the_one_who_has_it_now() {
+fn a_message_returned_in_an_earlier_attempt_stays_with_its_current_consumer() {
     for by_key in [false, true] {
         let mut dispatcher = taken_over(Rules { by_key, ..RULES });
         // The return of the last message has not reached the old leader, and has to be sent again.
@@ -49,36 +49,36 @@ fn what_was_returned_in_an_earlier_attempt_is_left_to_the_one_who_has_it_now() {
 }
 
 #[test]
-fn what_is_held_is_resumed_even_if_the_leader_had_taken_it_back() {
+fn unacked_messages_are_resumed_even_if_the_leader_had_taken_them_back() {
     let mut dispatcher = taken_over(RULES);
     // The old leader had noticed that the consumer was gone. Only the return of offset 0 counts as carried out.
     let held = [range_of(0, 1), range_of(2, 1)];
     assert_eq!(resume(&mut dispatcher, 1, &held, &held[..1], 1), [range_of(2, 1)]);
     // Nobody else claims the message.
     let mut deliveries = Vec::new();
-    dispatcher.poll(at(250), &ALL_KEPT, &mut deliveries);
+    dispatcher.poll(at(250), &ALL_RETAINED, &mut deliveries);
     let delivered = deliveries.iter().map(|delivery| (delivery.first.get(), delivery.attempt));
     assert_eq!(delivered.collect::<Vec<_>>(), [(0, 2), (4, 1)]);
 }
 
 #[test]
-fn what_is_returned_with_all_others_is_out_of_the_way_and_counts_as_one_delivery_of_each() {
+fn nack_all_unblocks_later_messages_and_counts_one_delivery_each() {
     for by_key in [false, true] {
         let mut dispatcher = Dispatcher::new();
         let start = GroupStart { rules: Rules { by_key, ..RULES }, next_offset: Offset::new(20), ..NEW };
-        dispatcher.add_group(key(1), start, &ALL_KEPT);
+        dispatcher.add_group(key(1), start, &ALL_RETAINED);
         let one = Credit { messages: 1, ..PLENTY };
         for consumer in [1, 2] {
             dispatcher.add_consumer(key(1), id(consumer), one, 0).unwrap();
         }
         assert_eq!(brief(&poll(&mut dispatcher, 0)).len(), 2);
-        let held = dispatcher.held(id(2));
-        let returned = dispatcher.nack_all_at(id(1), range_of(0, 10), 0, &ALL_KEPT);
+        let held = dispatcher.unacked(id(2));
+        let returned = dispatcher.nack_all_at(id(1), range_of(0, 10), 0, &ALL_RETAINED);
         assert!(returned.iter().all(|(_, result)| *result == Ok(1)), "{returned:?}");
         let returned: OffsetSet = returned.into_iter().map(|(range, _)| range).collect();
-        assert_eq!((returned.len(), dispatcher.held(id(2))), (9, held), "another consumer holds one");
+        assert_eq!((returned.len(), dispatcher.unacked(id(2))), (9, held), "another consumer holds one");
         for range in returned.iter() {
-            dispatcher.handle_returned(key(1), range, 1, 60_000, &ALL_KEPT);
+            dispatcher.handle_returned(key(1), range, 1, 60_000, &ALL_RETAINED);
         }
         // Messages with the same keys wait for them.
         let next = if by_key { 16 } else { 10 };

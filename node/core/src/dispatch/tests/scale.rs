@@ -5,7 +5,7 @@
 use std::{cell::Cell, cmp::Ordering};
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, claim, id},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, claim, id},
     *,
 };
 
@@ -42,31 +42,31 @@ struct LargeGroup {
     stored: TestStored,
     size: u64,
     next_offset: u64,
-    /// What was delivered and is not acked.
-    held: Vec<Delivery>,
+    /// The deliveries that are not acked yet.
+    unacked: Vec<Delivery>,
 }
 
 impl LargeGroup {
     fn new(size: u64, start: GroupStart, credit: Credit) -> Self {
         let (mut dispatcher, next_offset) = (Dispatcher::new(), start.next_offset.get());
-        dispatcher.add_group(key(1), start, &ALL_KEPT);
+        dispatcher.add_group(key(1), start, &ALL_RETAINED);
         for consumer in 1..=size {
             dispatcher.add_consumer(key(1), id(consumer), credit, 0).unwrap();
         }
-        Self { dispatcher, stored: ALL_KEPT, size, next_offset, held: Vec::new() }
+        Self { dispatcher, stored: ALL_RETAINED, size, next_offset, unacked: Vec::new() }
     }
 
     /// Publishes, and returns how many messages are delivered.
     fn publish(&mut self, count: u64) -> u32 {
         self.next_offset += count;
         self.dispatcher.handle_appended(QUEUE, Offset::new(self.next_offset), &self.stored);
-        let before = self.held.len();
-        self.dispatcher.poll(Now { wall_ms: u64::MAX, steady_ms: 0 }, &self.stored, &mut self.held);
-        self.held[before..].iter().map(|delivery| delivery.count).sum()
+        let before = self.unacked.len();
+        self.dispatcher.poll(Now { wall_ms: u64::MAX, steady_ms: 0 }, &self.stored, &mut self.unacked);
+        self.unacked[before..].iter().map(|delivery| delivery.count).sum()
     }
 
     fn ack(&mut self, index: usize) {
-        let delivery = self.held.swap_remove(index);
+        let delivery = self.unacked.swap_remove(index);
         let range = OffsetRange::between(delivery.first, delivery.end());
         assert!(self.dispatcher.ack_at(delivery.consumer, range, 0).iter().all(|(_, result)| result.is_ok()));
     }
@@ -75,9 +75,9 @@ impl LargeGroup {
 /// Checks that a hundred times as many consumers cost no more than deeper trees explain.
 fn assert_logarithmic(prepare: impl Fn(u64) -> LargeGroup, step: impl Fn(&mut LargeGroup, u64)) {
     let [small, large] = [SMALL, LARGE].map(|size| {
-        let mut crowd = prepare(size);
+        let mut group = prepare(size);
         COMPARISONS.set(0);
-        (1..=STEPS).for_each(|number| step(&mut crowd, number));
+        (1..=STEPS).for_each(|number| step(&mut group, number));
         COMPARISONS.get()
     });
     assert!(small > 0 && large <= 4 * small, "{small} comparisons among {SMALL}, {large} among {LARGE}");
@@ -89,12 +89,12 @@ fn joining_and_leaving() {
         let start = GroupStart { rules: Rules { single_active, ..RULES }, ..NEW };
         assert_logarithmic(
             |size| LargeGroup::new(size, start.clone(), PLENTY),
-            |crowd, number| {
-                crowd.dispatcher.add_consumer(key(1), id(crowd.size + number), PLENTY, 0).unwrap();
+            |group, number| {
+                group.dispatcher.add_consumer(key(1), id(group.size + number), PLENTY, 0).unwrap();
                 // A long poll that times out, and a stream that breaks.
-                crowd.dispatcher.detach(id(2 * number));
-                crowd.dispatcher.remove_consumer(id(2 * number - 1));
-                assert_eq!(u64::from(crowd.dispatcher.counts(key(1)).consumers), crowd.size - number);
+                group.dispatcher.detach(id(2 * number));
+                group.dispatcher.remove_consumer(id(2 * number - 1));
+                assert_eq!(u64::from(group.dispatcher.counts(key(1)).consumers), group.size - number);
             },
         );
     }
@@ -106,14 +106,14 @@ fn delivering_to_idle_consumers() {
         let start = GroupStart { rules: Rules { by_key, ..RULES }, ..NEW };
         assert_logarithmic(
             |size| LargeGroup {
-                stored: TestStored { special, ..ALL_KEPT },
+                stored: TestStored { special, ..ALL_RETAINED },
                 ..LargeGroup::new(size, start.clone(), PLENTY)
             },
-            |crowd, _| {
-                let mut delivered = crowd.publish(6);
-                while !crowd.held.is_empty() {
-                    crowd.ack(0);
-                    delivered += crowd.publish(0);
+            |group, _| {
+                let mut delivered = group.publish(6);
+                while !group.unacked.is_empty() {
+                    group.ack(0);
+                    delivered += group.publish(0);
                 }
                 assert_eq!(delivered, 6);
             },
@@ -125,18 +125,18 @@ fn delivering_to_idle_consumers() {
 fn delivering_to_consumers_that_are_short_of_bytes() {
     assert_logarithmic(
         |size| {
-            let mut crowd = LargeGroup::new(size, NEW, Credit { messages: 100, bytes: 20 });
-            crowd.publish(10 * size);
-            crowd
+            let mut group = LargeGroup::new(size, NEW, Credit { messages: 100, bytes: 20 });
+            group.publish(10 * size);
+            group
         },
-        |crowd, number| {
+        |group, number| {
             // Each step delivers one message, so that the sizes of messages do not decide how much work there is.
             let consumer = id(number);
-            let (messages, bytes) = crowd.dispatcher.held(consumer).unwrap();
-            crowd
+            let (messages, bytes) = group.dispatcher.unacked(consumer).unwrap();
+            group
                 .dispatcher
                 .set_credit(consumer, Credit { messages: messages as u32 + 1, bytes: bytes + 13 });
-            assert!(crowd.publish(0) >= 1);
+            assert!(group.publish(0) >= 1);
         },
     );
 }
@@ -145,27 +145,27 @@ fn delivering_to_consumers_that_are_short_of_bytes() {
 fn isolating_a_suspect_among_busy_consumers() {
     assert_logarithmic(
         |size| {
-            let mut crowd = LargeGroup::new(size, NEW, PLENTY);
-            crowd.publish(size);
+            let mut group = LargeGroup::new(size, NEW, PLENTY);
+            group.publish(size);
             // The message of the first consumer kills it, and one more.
-            let poison = crowd.held.swap_remove(0);
+            let poison = group.unacked.swap_remove(0);
             for victim in [poison.consumer, id(size + 1)] {
                 if victim != poison.consumer {
-                    crowd.dispatcher.add_consumer(key(1), victim, PLENTY, 1).unwrap();
-                    assert_eq!(crowd.publish(0), 1);
+                    group.dispatcher.add_consumer(key(1), victim, PLENTY, 1).unwrap();
+                    assert_eq!(group.publish(0), 1);
                 }
-                let [back] = crowd.dispatcher.remove_consumer(victim)[..] else { panic!("it held one") };
-                crowd.dispatcher.handle_returned(back.key, back.range, back.attempt, 0, &ALL_KEPT);
+                let [back] = group.dispatcher.remove_consumer(victim)[..] else { panic!("it held one") };
+                group.dispatcher.handle_returned(back.key, back.range, back.attempt, 0, &ALL_RETAINED);
             }
-            assert_eq!(crowd.publish(0), 0);
-            crowd
+            assert_eq!(group.publish(0), 0);
+            group
         },
-        |crowd, number| {
-            crowd.dispatcher.set_credit(id(number + 1), PLENTY);
-            assert_eq!(crowd.publish(1), 0, "nobody is free to take it alone");
+        |group, number| {
+            group.dispatcher.set_credit(id(number + 1), PLENTY);
+            assert_eq!(group.publish(1), 0, "nobody is free to take it alone");
             if number == STEPS {
-                crowd.ack(0);
-                assert_eq!(u64::from(crowd.publish(0)), STEPS + 1);
+                group.ack(0);
+                assert_eq!(u64::from(group.publish(0)), STEPS + 1);
             }
         },
     );
@@ -176,20 +176,20 @@ fn searching_keys_for_consumers_that_have_withdrawn_their_credit() {
     let start = GroupStart { rules: Rules { by_key: true, ..RULES }, ..NEW };
     assert_logarithmic(
         |size| {
-            let mut crowd = LargeGroup::new(1, start.clone(), Credit { messages: u32::MAX, ..PLENTY });
+            let mut group = LargeGroup::new(1, start.clone(), Credit { messages: u32::MAX, ..PLENTY });
             // Three keys are stuck with so many messages that new ones are sorted only for a consumer with credit.
-            crowd.publish(140_000);
-            crowd.publish(0);
-            crowd.dispatcher.detach(id(1));
+            group.publish(140_000);
+            group.publish(0);
+            group.dispatcher.detach(id(1));
             for consumer in 2..=size {
-                crowd.dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
-                crowd.dispatcher.set_credit(id(consumer), Credit { messages: 0, bytes: 0 });
+                group.dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
+                group.dispatcher.set_credit(id(consumer), Credit { messages: 0, bytes: 0 });
             }
-            crowd
+            group
         },
-        |crowd, number| {
-            crowd.dispatcher.set_credit(id(number + 1), Credit { messages: 0, bytes: 0 });
-            assert_eq!(crowd.publish(1), 0);
+        |group, number| {
+            group.dispatcher.set_credit(id(number + 1), Credit { messages: 0, bytes: 0 });
+            assert_eq!(group.publish(1), 0);
         },
     );
 }
@@ -199,30 +199,30 @@ fn resuming_after_a_failover_and_expiring() {
     assert_logarithmic(
         |size| {
             let start = GroupStart { next_offset: Offset::new(size + 1), held_back_until_ms: 2_000, ..NEW };
-            let mut crowd = LargeGroup::new(size, start, PLENTY);
+            let mut group = LargeGroup::new(size, start, PLENTY);
             for consumer in STEPS + 1..=size {
                 let claim = claim(&[range_of(consumer, 1)], size as u32, id(size + consumer));
-                crowd.dispatcher.resume(id(consumer), &claim, at(1_000), 2_000, &ALL_KEPT);
+                group.dispatcher.resume(id(consumer), &claim, at(1_000), 2_000, &ALL_RETAINED);
             }
-            crowd
+            group
         },
-        |crowd, number| {
-            let claim = claim(&[range_of(number, 1)], crowd.size as u32, id(crowd.size + number));
-            let resumed = crowd.dispatcher.resume(id(number), &claim, at(number), 2_000, &ALL_KEPT);
+        |group, number| {
+            let claim = claim(&[range_of(number, 1)], group.size as u32, id(group.size + number));
+            let resumed = group.dispatcher.resume(id(number), &claim, at(number), 2_000, &ALL_RETAINED);
             assert_eq!(resumed.held.len(), 1);
-            assert_eq!(crowd.dispatcher.expire(number + u64::from(LEASE_MS)).len(), 1);
+            assert_eq!(group.dispatcher.expire(number + u64::from(LEASE_MS)).len(), 1);
         },
     );
 }
 
 #[test]
 fn a_blocked_consumer_keeps_its_priority_for_a_message_that_fits() {
-    let mut crowd = LargeGroup::new(1, NEW, PLENTY);
+    let mut group = LargeGroup::new(1, NEW, PLENTY);
     // The messages have 1, 8 and 2 bytes.
-    crowd.dispatcher.add_consumer(key(1), id(2), Credit { messages: 10, bytes: 5 }, 1).unwrap();
+    group.dispatcher.add_consumer(key(1), id(2), Credit { messages: 10, bytes: 5 }, 1).unwrap();
     for _ in 0..3 {
-        crowd.publish(1);
+        group.publish(1);
     }
-    let takers: Vec<_> = crowd.held.iter().map(|delivery| delivery.consumer.get()).collect();
+    let takers: Vec<_> = group.unacked.iter().map(|delivery| delivery.consumer.get()).collect();
     assert_eq!(takers, [2, 1, 2]);
 }

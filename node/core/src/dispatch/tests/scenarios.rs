@@ -5,8 +5,8 @@ use skein_proto::limits::GROUP_CONSUMERS_MAX;
 use super::*;
 
 pub(super) const PLENTY: Credit = Credit { messages: 1_000, bytes: 1 << 30 };
-pub(super) const ALL_KEPT: TestStored =
-    TestStored { first: 0, given_up: OffsetRange::new(Offset::ZERO, 0), special: false };
+pub(super) const ALL_RETAINED: TestStored =
+    TestStored { first: 0, dead: OffsetRange::new(Offset::ZERO, 0), special: false };
 
 /// A group without messages.
 pub(super) const NEW: GroupStart = GroupStart {
@@ -45,7 +45,7 @@ fn dispatcher(messages: u64) -> Dispatcher {
     let ready = OffsetRuns::new();
     let fresh_from = Offset::ZERO;
     let start = GroupStart { ready, fresh_from, next_offset, ..NEW };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     dispatcher
 }
 
@@ -60,7 +60,7 @@ fn taken_over(messages: u64) -> Dispatcher {
         held_back_until_ms: 2_000,
         ..NEW
     };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     dispatcher
 }
 
@@ -71,11 +71,11 @@ pub(super) fn resume(
     now_ms: u64,
 ) -> Vec<OffsetRange> {
     let claim = claim(held, 0, id(consumer + 100));
-    dispatcher.resume(id(consumer), &claim, at(now_ms), now_ms + 250, &ALL_KEPT).held.iter().collect()
+    dispatcher.resume(id(consumer), &claim, at(now_ms), now_ms + 250, &ALL_RETAINED).held.iter().collect()
 }
 
 #[test]
-fn a_new_leader_waits_for_those_who_hold_messages() {
+fn a_new_leader_waits_for_consumers_with_unacked_messages() {
     let mut dispatcher = taken_over(20);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 100)), []);
@@ -102,7 +102,7 @@ fn a_new_leader_waits_for_as_many_as_there_were_and_no_longer() {
     let comes_back = |dispatcher: &mut Dispatcher, consumer: u64, group_consumers: u32| {
         dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
         let claim = claim(&[range_of(consumer, 1)], group_consumers, id(consumer + 100));
-        dispatcher.resume(id(consumer), &claim, at(100), 350, &ALL_KEPT);
+        dispatcher.resume(id(consumer), &claim, at(100), 350, &ALL_RETAINED);
         dispatcher.expected(key(1))
     };
     assert_eq!(comes_back(&mut dispatcher, 1, 3), 3, "two may still come");
@@ -112,7 +112,7 @@ fn a_new_leader_waits_for_as_many_as_there_were_and_no_longer() {
     assert_eq!(comes_back(&mut dispatcher, 3, 3), 3);
     dispatcher.add_consumer(key(1), id(9), PLENTY, 0).unwrap();
     let first_time = claim(&[], 0, ConsumerId::NOBODY);
-    dispatcher.resume(id(9), &first_time, at(100), 350, &ALL_KEPT);
+    dispatcher.resume(id(9), &first_time, at(100), 350, &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 100)), [], "who comes for the first time is nobody of those");
     assert_eq!(comes_back(&mut dispatcher, 4, 3), 3);
     let delivered: u32 = poll(&mut dispatcher, 100).iter().map(|delivery| delivery.count).sum();
@@ -129,7 +129,7 @@ fn a_consumer_that_comes_back_to_the_same_leader_takes_over_from_itself() {
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 3, 1), (2, 3, 2, 1), (2, 5, 1, 1)]);
     dispatcher.add_consumer(key(1), id(3), PLENTY, 0).unwrap();
     let claim = claim(&[range_of(1, 3)], 0, id(1));
-    let resumed = dispatcher.resume(id(3), &claim, at(0), 250, &ALL_KEPT);
+    let resumed = dispatcher.resume(id(3), &claim, at(0), 250, &ALL_RETAINED);
     assert_eq!(resumed.held.iter().collect::<Vec<_>>(), [range_of(1, 2)], "the rest is held by another one");
     assert_eq!(dispatcher.ack_at(id(1), range_of(1, 1), 0), [(range_of(1, 1), Err(Refusal::LeaseLost))]);
     // What the consumer did not claim is delivered again, in the same attempt.
@@ -137,12 +137,12 @@ fn a_consumer_that_comes_back_to_the_same_leader_takes_over_from_itself() {
 }
 
 #[test]
-fn who_comes_back_twice_since_it_heard_nothing_counts_once_and_keeps_what_it_holds() {
+fn a_consumer_that_retries_its_resume_counts_once_and_keeps_its_leases() {
     let mut dispatcher = taken_over(6);
     let claim = claim(&[range_of(0, 2)], 2, id(100));
     for consumer in [1, 2] {
         dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
-        let resumed = dispatcher.resume(id(consumer), &claim, at(0), 250, &ALL_KEPT);
+        let resumed = dispatcher.resume(id(consumer), &claim, at(0), 250, &ALL_RETAINED);
         assert_eq!(resumed.held.iter().collect::<Vec<_>>(), [range_of(0, 2)]);
     }
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [], "another one may still come");
@@ -150,7 +150,7 @@ fn who_comes_back_twice_since_it_heard_nothing_counts_once_and_keeps_what_it_hol
 }
 
 #[test]
-fn what_was_settled_without_an_answer_is_claimed_besides_what_is_held() {
+fn pending_settlements_are_claimed_besides_unacked_messages() {
     let mut dispatcher = taken_over(20);
     let credit = Credit { messages: 1, ..PLENTY };
     dispatcher.add_consumer(key(1), id(1), credit, 0).unwrap();
@@ -159,7 +159,7 @@ fn what_was_settled_without_an_answer_is_claimed_besides_what_is_held() {
 }
 
 #[test]
-fn what_is_resumed_has_a_bound_and_the_rest_is_delivered() {
+fn a_claim_is_bounded_and_the_rest_is_delivered() {
     let mut dispatcher = taken_over(20);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 1, ..PLENTY }, 0).unwrap();
     let claimed = [range_of(2, 3), range_of(5, u64::from(u32::MAX))];
@@ -170,11 +170,11 @@ fn what_is_resumed_has_a_bound_and_the_rest_is_delivered() {
 }
 
 #[test]
-fn what_is_resumed_and_not_kept_takes_nothing_else_along() {
+fn purged_messages_in_a_claim_do_not_affect_the_rest() {
     let mut dispatcher = taken_over(10);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     // The queue is purged below 7, and the event has not come yet.
-    let sizes = TestStored { first: 7, ..ALL_KEPT };
+    let sizes = TestStored { first: 7, ..ALL_RETAINED };
     let claim = claim(&[range_of(2, 8)], 0, ConsumerId::new(u64::MAX));
     let resumed = dispatcher.resume(id(1), &claim, at(0), 250, &sizes);
     assert_eq!(resumed.held.iter().collect::<Vec<_>>(), [range_of(7, 3)]);
@@ -182,32 +182,32 @@ fn what_is_resumed_and_not_kept_takes_nothing_else_along() {
 }
 
 #[test]
-fn who_leaves_gives_back_what_it_has_not_seen_as_if_it_had_never_come() {
+fn a_leaving_consumer_returns_unseen_messages_without_spending_an_attempt() {
     let mut dispatcher = dispatcher(10);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 5, 1), (1, 5, 5, 1)]);
     assert_eq!(dispatcher.ack_at(id(1), range_of(0, 2), 0), [(range_of(0, 2), Ok(1))]);
-    dispatcher.leave(id(1), &[range_of(0, 4)].into_iter().collect(), &ALL_KEPT);
+    dispatcher.leave(id(1), &[range_of(0, 4)].into_iter().collect(), &ALL_RETAINED);
     dispatcher.add_consumer(key(1), id(2), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 4, 1, 1), (2, 5, 5, 1)]);
     dispatcher.note_seen(id(1));
     assert_eq!(dispatcher.remove_consumer(id(1)), [returned(2, 2, true)]);
     // Messages that had come back before are given back in the same way.
-    dispatcher.handle_returned(key(1), range_of(2, 2), 1, 0, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(2, 2), 1, 0, &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 2, 2, 2)]);
-    dispatcher.leave(id(2), &[].into_iter().collect(), &ALL_KEPT);
+    dispatcher.leave(id(2), &[].into_iter().collect(), &ALL_RETAINED);
     dispatcher.add_consumer(key(1), id(3), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(3, 2, 2, 2), (3, 4, 1, 1), (3, 5, 5, 1)]);
     assert!(dispatcher.remove_consumer(id(2)).is_empty(), "it holds nothing");
 }
 
 #[test]
-fn who_leaves_gives_back_nothing_that_was_given_up_meanwhile() {
+fn a_leaving_consumer_returns_no_dead_messages() {
     let mut dispatcher = dispatcher(10);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 5, 1), (1, 5, 5, 1)]);
     // The messages made room for others, and still have to be moved to another queue.
-    let dropped = TestStored { given_up: range_of(0, 7), ..ALL_KEPT };
+    let dropped = TestStored { dead: range_of(0, 7), ..ALL_RETAINED };
     dispatcher.leave(id(1), &[].into_iter().collect(), &dropped);
     dispatcher.add_consumer(key(1), id(2), PLENTY, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 7, 3, 1)]);
@@ -215,16 +215,16 @@ fn who_leaves_gives_back_nothing_that_was_given_up_meanwhile() {
 }
 
 #[test]
-fn when_nobody_comes_back_all_of_it_is_delivered_in_the_end() {
+fn all_messages_are_eventually_delivered_if_no_consumer_resumes() {
     let mut dispatcher = taken_over(4);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
-    dispatcher.handle_appended(QUEUE, Offset::new(5), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(5), &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 1_999)), []);
     assert_eq!(brief(&poll(&mut dispatcher, 2_000)), [(1, 0, 5, 1)]);
 }
 
 #[test]
-fn what_is_settled_or_returned_later_or_not_there_cannot_be_resumed() {
+fn settled_delayed_or_missing_messages_cannot_be_resumed() {
     let mut ready = OffsetRuns::new();
     ready.insert(range_of(0, 1), Ready { attempts: 2, not_before_ms: 0 });
     ready.insert(range_of(1, 1), Ready { attempts: 1, not_before_ms: 5_000 });
@@ -237,7 +237,7 @@ fn what_is_settled_or_returned_later_or_not_there_cannot_be_resumed() {
         held_back_until_ms: 2_000,
         ..NEW
     };
-    dispatcher.add_group(key(1), start, &ALL_KEPT);
+    dispatcher.add_group(key(1), start, &ALL_RETAINED);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     let claimed = [range_of(0, u64::from(u32::MAX))];
     assert_eq!(resume(&mut dispatcher, 1, &claimed, 0), [range_of(0, 1), range_of(4, 2)]);
@@ -246,7 +246,7 @@ fn what_is_settled_or_returned_later_or_not_there_cannot_be_resumed() {
 
 pub(super) fn poll(dispatcher: &mut Dispatcher, now_ms: u64) -> Vec<Delivery> {
     let mut deliveries = Vec::new();
-    dispatcher.poll(at(now_ms), &ALL_KEPT, &mut deliveries);
+    dispatcher.poll(at(now_ms), &ALL_RETAINED, &mut deliveries);
     deliveries
 }
 
@@ -256,13 +256,13 @@ pub(super) fn brief(deliveries: &[Delivery]) -> Vec<(u64, u64, u32, u32)> {
 }
 
 #[test]
-fn consumers_share_what_there_is() {
+fn consumers_share_the_ready_messages() {
     let mut dispatcher = dispatcher(3);
     for consumer in 1..=3 {
         dispatcher.add_consumer(key(1), id(consumer), PLENTY, 0).unwrap();
     }
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 1, 1), (2, 1, 1, 1), (3, 2, 1, 1)]);
-    dispatcher.handle_appended(QUEUE, Offset::new(20), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(20), &ALL_RETAINED);
     // The share is six for each, but no more than a block of five at a time.
     let expected = [(1, 3, 2, 1), (2, 5, 5, 1), (3, 10, 5, 1), (1, 15, 5, 1)];
     assert_eq!(brief(&poll(&mut dispatcher, 0)), expected);
@@ -276,13 +276,13 @@ fn a_consumer_alone_gets_whole_blocks() {
 }
 
 #[test]
-fn what_came_back_goes_first_and_not_too_early() {
+fn returned_messages_go_first_but_not_before_they_are_due() {
     let mut dispatcher = dispatcher(4);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 3, bytes: 1_000 }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 3, 1)]);
     assert_eq!(dispatcher.nack_at(id(1), range_of(0, 2), 0), [(range_of(0, 2), Ok(1))]);
-    dispatcher.handle_returned(key(1), range_of(1, 1), 1, 0, &ALL_KEPT);
-    dispatcher.handle_returned(key(1), range_of(0, 1), 1, 40, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(1, 1), 1, 0, &ALL_RETAINED);
+    dispatcher.handle_returned(key(1), range_of(0, 1), 1, 40, &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 1)), [(1, 1, 1, 2), (1, 3, 1, 1)]);
     assert_eq!(dispatcher.due_in_ms(at(0)), Some(40));
     dispatcher.ack_at(id(1), range_of(3, 1), 0);
@@ -331,10 +331,10 @@ fn a_detached_consumer_keeps_its_leases_until_the_last_ends() {
     assert_eq!(dispatcher.ack_at(id(1), range_of(0, 1), 0), [(range_of(0, 1), Ok(1))]);
     assert_eq!(poll(&mut dispatcher, 1), []);
     assert_eq!(dispatcher.expire(50).len(), 1);
-    assert_eq!(dispatcher.held(id(1)), None);
+    assert_eq!(dispatcher.unacked(id(1)), None);
     dispatcher.add_consumer(key(1), id(2), PLENTY, 0).unwrap();
     dispatcher.detach(id(2));
-    assert_eq!(dispatcher.held(id(2)), None, "it held nothing to wait for");
+    assert_eq!(dispatcher.unacked(id(2)), None, "it held nothing to wait for");
 }
 
 #[test]
@@ -354,12 +354,12 @@ fn a_consumer_belongs_to_its_group_until_it_is_forgotten() {
 }
 
 #[test]
-fn a_message_larger_than_the_credit_goes_to_who_holds_nothing() {
+fn a_message_larger_than_the_credit_goes_to_a_consumer_without_leases() {
     let mut dispatcher = dispatcher(1);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 9, bytes: 5 }, 0).unwrap();
     // Message 0 has one byte, message 1 has eight.
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 1, 1)]);
-    dispatcher.handle_appended(QUEUE, Offset::new(2), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(2), &ALL_RETAINED);
     assert_eq!(poll(&mut dispatcher, 0), []);
     dispatcher.add_consumer(key(1), id(2), Credit { messages: 9, bytes: 0 }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(2, 1, 1, 1)]);
@@ -384,9 +384,9 @@ fn a_held_message_is_not_delivered_again_whatever_the_core_says() {
     let mut dispatcher = dispatcher(3);
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     poll(&mut dispatcher, 0);
-    dispatcher.handle_returned(key(1), range_of(0, 9), 7, 0, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(0, 9), 7, 0, &ALL_RETAINED);
     assert_eq!(poll(&mut dispatcher, 0), []);
-    dispatcher.handle_appended(QUEUE, Offset::new(4), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(4), &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 3, 1, 1)]);
 }
 
@@ -414,7 +414,7 @@ impl Stored for StoreWithHoles {
     fn fit(&self, queue: QueueId, first: Offset, count_max: u32, bytes_max: u64) -> Option<(u32, u64)> {
         let count_max = if first.get() < 2 { count_max.min(2 - first.get() as u32) } else { count_max };
         let kept = self.next_kept(queue, first) == Some(first);
-        kept.then(|| ALL_KEPT.fit(queue, first, count_max, bytes_max)).flatten()
+        kept.then(|| ALL_RETAINED.fit(queue, first, count_max, bytes_max)).flatten()
     }
 
     fn next_kept(&self, _queue: QueueId, from: Offset) -> Option<Offset> {
@@ -422,7 +422,7 @@ impl Stored for StoreWithHoles {
     }
 
     fn open_in(&self, key: GroupKey, range: OffsetRange) -> OffsetSet {
-        ALL_KEPT.open_in(key, range)
+        ALL_RETAINED.open_in(key, range)
     }
 
     fn is_ordinary(&self, _queue: QueueId) -> bool {
@@ -433,25 +433,25 @@ impl Stored for StoreWithHoles {
 }
 
 #[test]
-fn what_the_core_has_freed_stops_nobody() {
+fn freed_messages_do_not_block_delivery() {
     let mut dispatcher = dispatcher(10);
     dispatcher.add_consumer(key(1), id(1), Credit { messages: 4, bytes: 1_000 }, 0).unwrap();
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 4, 1)]);
     dispatcher.nack_at(id(1), range_of(0, 4), 0);
-    dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_KEPT);
-    dispatcher.handle_returned(key(1), range_of(2, 1), 1, 40, &ALL_KEPT);
-    dispatcher.handle_returned(key(1), range_of(3, 1), 1, 0, &ALL_KEPT);
+    dispatcher.handle_returned(key(1), range_of(0, 2), 1, 0, &ALL_RETAINED);
+    dispatcher.handle_returned(key(1), range_of(2, 1), 1, 40, &ALL_RETAINED);
+    dispatcher.handle_returned(key(1), range_of(3, 1), 1, 0, &ALL_RETAINED);
     let mut deliveries = Vec::new();
-    dispatcher.poll(at(1), &TestStored { first: 3, ..ALL_KEPT }, &mut deliveries);
+    dispatcher.poll(at(1), &TestStored { first: 3, ..ALL_RETAINED }, &mut deliveries);
     assert_eq!(brief(&deliveries), [(1, 3, 1, 2), (1, 4, 1, 1), (1, 5, 2, 1)]);
     let left = GroupCounts { leased: 4, consumers: 1, ready: 3, delayed: 0 };
     assert_eq!(dispatcher.counts(key(1)), left);
     // Messages that were never delivered are skipped as well, even beyond the end that is known here.
     dispatcher.ack_at(id(1), range_of(3, 4), 0);
     let mut deliveries = Vec::new();
-    dispatcher.poll(at(1), &TestStored { first: 12, ..ALL_KEPT }, &mut deliveries);
+    dispatcher.poll(at(1), &TestStored { first: 12, ..ALL_RETAINED }, &mut deliveries);
     assert_eq!((deliveries.len(), dispatcher.counts(key(1)).ready), (0, 0));
-    dispatcher.handle_appended(QUEUE, Offset::new(14), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(14), &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 1)), [(1, 12, 2, 1)]);
 }
 
@@ -465,7 +465,7 @@ fn missing_messages_are_skipped_however_many_they_are() {
         dispatcher.poll(at(0), &stored, &mut deliveries);
         assert_eq!(brief(&deliveries), [(1, 0, 2, 1), (1, missing + 2, 1, 1)]);
         // A missing message that came back is skipped as well.
-        dispatcher.handle_returned(key(1), range_of(2, 1), 1, 0, &ALL_KEPT);
+        dispatcher.handle_returned(key(1), range_of(2, 1), 1, 0, &ALL_RETAINED);
         deliveries.clear();
         dispatcher.poll(at(0), &stored, &mut deliveries);
         assert_eq!((deliveries.len(), dispatcher.counts(key(1)).ready), (0, 0));
@@ -479,7 +479,7 @@ fn without_a_queue_a_turn_ends() {
     let mut deliveries = Vec::new();
     dispatcher.poll(at(0), &StoreWithHoles { queue_exists: false, hole: range_of(2, 0) }, &mut deliveries);
     assert_eq!((deliveries.len(), dispatcher.counts(key(1)).ready), (0, 4));
-    dispatcher.handle_appended(QUEUE, Offset::new(5), &ALL_KEPT);
+    dispatcher.handle_appended(QUEUE, Offset::new(5), &ALL_RETAINED);
     assert_eq!(brief(&poll(&mut dispatcher, 0)), [(1, 0, 5, 1)]);
 }
 
@@ -489,7 +489,7 @@ fn leases_and_holds_last_as_long_as_they_should_whatever_is_done_to_the_clock() 
     dispatcher.add_consumer(key(1), id(1), PLENTY, 0).unwrap();
     let poll = |dispatcher: &mut Dispatcher, wall_ms, steady_ms| {
         let mut deliveries = Vec::new();
-        dispatcher.poll(Now { wall_ms, steady_ms }, &ALL_KEPT, &mut deliveries);
+        dispatcher.poll(Now { wall_ms, steady_ms }, &ALL_RETAINED, &mut deliveries);
         deliveries.len()
     };
     assert_eq!(poll(&mut dispatcher, 1 << 40, 1_999), 0, "set forward by years");

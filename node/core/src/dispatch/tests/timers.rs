@@ -8,8 +8,8 @@ fn timers_of_messages_that_are_gone_do_not_pile_up() {
     const WAIT: u64 = 10;
     let mut all = Timers::default();
     for offset in 0..10_000 {
-        let given_up = range_of(0, 0);
-        let stored = TestStored { first: u64::saturating_sub(offset, WAIT), given_up, special: true };
+        let dead = range_of(0, 0);
+        let stored = TestStored { first: u64::saturating_sub(offset, WAIT), dead, special: true };
         let timers = vec![(1_000_000 + offset, range_of(offset, 1))];
         all.set(key(1), NewTimers { delays: timers.clone(), expiries: timers }, &stored);
         for entries in [&all.delays, &all.expiries] {

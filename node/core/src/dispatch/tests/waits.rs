@@ -1,7 +1,7 @@
 //! Why messages wait.
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, id, poll},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, id, poll},
     *,
 };
 use crate::dispatch::{DelayedMessages, Obstacle, Waits};
@@ -10,7 +10,7 @@ const TWO: Credit = Credit { messages: 2, ..PLENTY };
 
 fn with_ten(start: GroupStart) -> Dispatcher {
     let mut dispatcher = Dispatcher::new();
-    dispatcher.add_group(key(1), GroupStart { next_offset: Offset::new(10), ..start }, &ALL_KEPT);
+    dispatcher.add_group(key(1), GroupStart { next_offset: Offset::new(10), ..start }, &ALL_RETAINED);
     dispatcher
 }
 

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use super::{
-    scenarios::{ALL_KEPT, NEW, PLENTY, at, brief, id, poll},
+    scenarios::{ALL_RETAINED, NEW, PLENTY, at, brief, id, poll},
     *,
 };
 
@@ -16,7 +16,7 @@ struct Run {
     now_ms: u64,
     last_consumer: u64,
     acked: OffsetSet,
-    given_up: Vec<u64>,
+    dead: Vec<u64>,
     /// The attempts that messages have spent, if any.
     spent: BTreeMap<u64, u32>,
 }
@@ -25,9 +25,13 @@ impl Run {
     fn new(count: u64, max_deliveries: u32) -> Self {
         let mut dispatcher = Dispatcher::new();
         let rules = Rules { max_deliveries, ..RULES };
-        dispatcher.add_group(key(1), GroupStart { rules, next_offset: Offset::new(count), ..NEW }, &ALL_KEPT);
-        let (acked, given_up, spent) = Default::default();
-        Self { dispatcher, max_deliveries, now_ms: 0, last_consumer: 0, acked, given_up, spent }
+        dispatcher.add_group(
+            key(1),
+            GroupStart { rules, next_offset: Offset::new(count), ..NEW },
+            &ALL_RETAINED,
+        );
+        let (acked, dead, spent) = Default::default();
+        Self { dispatcher, max_deliveries, now_ms: 0, last_consumer: 0, acked, dead, spent }
     }
 
     fn join(&mut self) -> ConsumerId {
@@ -65,10 +69,16 @@ impl Run {
                 self.spent.extend(offsets.clone().map(|offset| (offset, back.attempt)));
             }
             if back.spent_attempts() >= self.max_deliveries {
-                self.given_up.extend(offsets);
+                self.dead.extend(offsets);
                 self.dispatcher.handle_dead_lettered(back.key, back.range);
             } else {
-                self.dispatcher.handle_returned(back.key, back.range, back.spent_attempts(), 0, &ALL_KEPT);
+                self.dispatcher.handle_returned(
+                    back.key,
+                    back.range,
+                    back.spent_attempts(),
+                    0,
+                    &ALL_RETAINED,
+                );
             }
         }
     }
@@ -79,7 +89,7 @@ impl Run {
         let mut consumer = self.join();
         let mut prefetched = VecDeque::new();
         loop {
-            if prefetched.is_empty() && !has_stream && self.dispatcher.held(consumer).is_none() {
+            if prefetched.is_empty() && !has_stream && self.dispatcher.unacked(consumer).is_none() {
                 consumer = self.join();
             }
             prefetched.extend(self.take());
@@ -111,7 +121,7 @@ fn only_the_poison_is_given_up_wherever_it_lies_and_however_it_is_consumed() {
                     format!("{max_deliveries} attempts, at {poison}, {width} wide, stream: {has_stream}");
                 let mut run = Run::new(COUNT, max_deliveries);
                 let deaths = (0..100).take_while(|_| run.work(poison, width, has_stream)).count();
-                assert_eq!((run.acked.len(), &run.given_up[..]), (COUNT - 1, &[poison][..]), "{case}");
+                assert_eq!((run.acked.len(), &run.dead[..]), (COUNT - 1, &[poison][..]), "{case}");
                 assert!(deaths as u32 <= max_deliveries + 4, "{deaths} deaths: {case}");
                 if width == 1 {
                     assert_eq!(run.spent, BTreeMap::from([(poison, max_deliveries)]), "{case}");
@@ -165,18 +175,18 @@ fn a_consumer_that_holds_a_suspect_for_good_is_kept_idle_for_a_while_only() {
 }
 
 #[test]
-fn what_a_consumer_reports_as_seen_spends_an_attempt_but_the_last_one_only_alone() {
+fn a_message_reported_as_seen_spends_an_attempt_but_its_last_only_in_isolation() {
     let mut run = Run::new(3, 2);
     let mut takes = Vec::new();
     for _ in 0..3 {
         let consumer = run.join();
         takes.push(run.take());
-        run.dispatcher.leave(consumer, &[range_of(0, 3)].into_iter().collect(), &ALL_KEPT);
+        run.dispatcher.leave(consumer, &[range_of(0, 3)].into_iter().collect(), &ALL_RETAINED);
         run.dispatcher.note_seen(consumer);
         run.die(consumer);
     }
     assert_eq!(takes, [vec![0, 1, 2], vec![0], vec![1, 2]]);
-    assert_eq!((run.spent, run.given_up), (BTreeMap::from([(0, 2), (1, 1), (2, 1)]), vec![0]));
+    assert_eq!((run.spent, run.dead), (BTreeMap::from([(0, 2), (1, 1), (2, 1)]), vec![0]));
 }
 
 #[test]
@@ -208,7 +218,7 @@ fn extending_the_current_message_keeps_those_behind_it_but_none_that_was_passed(
         run.wait(u64::from(LEASE_MS) - 1);
     }
     assert_eq!(run.spent, BTreeMap::from([(1, 1)]));
-    assert_eq!(run.dispatcher.held(consumer).unwrap().0, 3);
+    assert_eq!(run.dispatcher.unacked(consumer).unwrap().0, 3);
 }
 
 #[test]
@@ -216,7 +226,7 @@ fn a_consumer_that_hangs_spends_the_attempts_of_one_message_however_the_others_t
     let mut run = Run::new(0, 20);
     run.join();
     for ms in 0..5 * u64::from(LEASE_MS) {
-        run.dispatcher.handle_appended(QUEUE, Offset::new(1 + ms / 7), &ALL_KEPT);
+        run.dispatcher.handle_appended(QUEUE, Offset::new(1 + ms / 7), &ALL_RETAINED);
         run.take();
         run.wait(1);
     }
@@ -224,14 +234,14 @@ fn a_consumer_that_hangs_spends_the_attempts_of_one_message_however_the_others_t
 }
 
 #[test]
-fn a_paused_group_goes_on_with_what_came_back() {
+fn after_a_pause_returned_messages_are_delivered_first() {
     let mut run = Run::new(1, 20);
     let consumer = run.join();
     run.take();
     run.dispatcher.nack_at(consumer, range_of(0, 1), 0);
     run.dispatcher.pause(key(1), 30);
-    run.dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_KEPT);
-    run.dispatcher.handle_appended(QUEUE, Offset::new(2), &ALL_KEPT);
+    run.dispatcher.handle_returned(key(1), range_of(0, 1), 1, 0, &ALL_RETAINED);
+    run.dispatcher.handle_appended(QUEUE, Offset::new(2), &ALL_RETAINED);
     assert_eq!((poll(&mut run.dispatcher, 29), run.dispatcher.due_in_ms(at(29))), (vec![], Some(1)));
     assert_eq!(brief(&poll(&mut run.dispatcher, 30)), [(1, 0, 1, 2), (1, 1, 1, 1)]);
 }

@@ -45,8 +45,9 @@ impl ModelGroup {
     }
 
     /// Starts the group at a message. It never sees messages that are not kept.
-    pub(super) fn begin(&mut self, at: usize, kept: &[bool]) {
-        self.states = kept.iter().map(|kept| if *kept { UNTOUCHED } else { State::Acked }).collect();
+    pub(super) fn begin(&mut self, at: usize, retained: &[bool]) {
+        self.states =
+            retained.iter().map(|retained| if *retained { UNTOUCHED } else { State::Acked }).collect();
         self.states[..at].fill(State::Acked);
     }
 
@@ -126,8 +127,9 @@ impl ModelGroup {
 
     pub(super) fn check(&self, group: &Group) {
         let end = self.states.len();
-        let count =
-            |wanted: fn(&State) -> bool| self.states.iter().filter(|state| wanted(state)).count() as u64;
+        let count = |predicate: fn(&State) -> bool| {
+            self.states.iter().filter(|state| predicate(state)).count() as u64
+        };
         assert_eq!(group.acked_floor().get(), self.floor() as u64);
         assert_eq!(group.seek_count(), self.seek_count);
         assert_eq!(group.filter().map_or(&[][..], |filter| filter), self.filter);

@@ -26,7 +26,7 @@ pub(super) struct ModelQueue {
     /// For each message ever published, the block it is in.
     messages: Vec<Block>,
     /// For each message ever published, whether its block is still there.
-    kept: Vec<bool>,
+    retained: Vec<bool>,
     first: usize,
     /// Messages before it do not count towards the limits.
     length_floor: usize,
@@ -51,7 +51,7 @@ impl ModelQueue {
             used_index,
             is_retired: false,
             messages: Vec::new(),
-            kept: Vec::new(),
+            retained: Vec::new(),
             first: 0,
             length_floor: 0,
             groups: BTreeMap::new(),
@@ -116,7 +116,7 @@ impl ModelQueue {
             Command::PurgeQueue { .. } => {
                 let messages = self.message_count();
                 self.first = self.messages.len();
-                self.kept.fill(false);
+                self.retained.fill(false);
                 self.groups.values_mut().for_each(|group| group.states.fill(State::Acked));
                 Outcome::Purged { messages }
             }
@@ -265,8 +265,8 @@ impl ModelQueue {
         while is_hole(self.messages.len()) {
             self.messages.push(nothing(self.messages.len()));
         }
-        for offset in self.kept.len()..self.messages.len() {
-            self.kept.push(!is_hole(offset));
+        for offset in self.retained.len()..self.messages.len() {
+            self.retained.push(!is_hole(offset));
             for group in self.groups.values_mut() {
                 group.states.push(if is_hole(offset) { State::Acked } else { UNTOUCHED });
             }
@@ -289,7 +289,7 @@ impl ModelQueue {
             }
             Position::Offset(offset) => offset.get() as usize,
             Position::Time(time_ms) => (0..end)
-                .filter(|&offset| self.kept[offset])
+                .filter(|&offset| self.retained[offset])
                 .find(|&offset| self.messages[offset].published_at_ms >= time_ms)
                 .unwrap_or(end),
         };
@@ -305,7 +305,7 @@ impl ModelQueue {
             Err(refused) => return refused,
         };
         let mut created = ModelGroup::new(name, filter);
-        created.begin(start, &self.kept);
+        created.begin(start, &self.retained);
         let group = GroupId::new(self.next_group);
         self.next_group += 1;
         self.groups.insert(group, created);
@@ -334,7 +334,7 @@ impl ModelQueue {
         if group.has_dead_letters() {
             return Outcome::DeadLettersPending;
         }
-        group.begin(to, &self.kept);
+        group.begin(to, &self.retained);
         group.seek_count += 1;
         Outcome::GroupMoved { offset: Offset::new(group.floor() as u64) }
     }
@@ -344,25 +344,25 @@ impl ModelQueue {
         if self.settings.retention == Retention::UntilAcked && !self.groups.is_empty() {
             let floors = self.groups.values().map(ModelGroup::floor);
             self.first = floors.min().map_or(self.first, |floor| floor.max(self.first));
-            for (kept, block) in self.kept.iter_mut().zip(&self.messages) {
+            for (retained, block) in self.retained.iter_mut().zip(&self.messages) {
                 let mut messages = block.first.get() as usize..block.end().get() as usize;
                 let is_needed =
                     |message: usize| self.groups.values().any(|group| group.states[message] != State::Acked);
-                *kept &= messages.any(is_needed);
+                *retained &= messages.any(is_needed);
             }
         }
         self.length_floor = self.length_floor.max(self.first);
     }
 
     pub(super) fn blocks(&self) -> impl Iterator<Item = Block> {
-        let kept = self.messages.iter().zip(&self.kept).filter(|(_, kept)| **kept);
-        let mut blocks: Vec<_> = kept.map(|(block, _)| *block).collect();
+        let retained = self.messages.iter().zip(&self.retained).filter(|(_, retained)| **retained);
+        let mut blocks: Vec<_> = retained.map(|(block, _)| *block).collect();
         blocks.dedup();
         blocks.into_iter()
     }
 
     fn is_retained(&self, offset: usize) -> bool {
-        offset >= self.first && self.kept.get(offset).is_some_and(|kept| *kept)
+        offset >= self.first && self.retained.get(offset).is_some_and(|retained| *retained)
     }
 
     fn next_kept(&self, from: usize) -> Option<usize> {
@@ -387,11 +387,14 @@ impl ModelQueue {
             self.check_message(id, shard, offset);
         }
         assert_eq!(queue.message_count(), self.message_count());
-        let kept: Vec<_> = self.blocks().collect();
-        assert_eq!(queue.kept_bytes(), kept.iter().map(|block| u64::from(block.span.length)).sum::<u64>());
-        let is_ordinary = kept.iter().all(|block| block.properties.are_ordinary());
+        let retained: Vec<_> = self.blocks().collect();
+        assert_eq!(
+            queue.kept_bytes(),
+            retained.iter().map(|block| u64::from(block.span.length)).sum::<u64>()
+        );
+        let is_ordinary = retained.iter().all(|block| block.properties.are_ordinary());
         assert_eq!(queue.is_ordinary(), is_ordinary && self.settings.message_ttl_ms.is_none());
-        assert_eq!(queue.blocks().collect::<Vec<_>>(), kept);
+        assert_eq!(queue.blocks().collect::<Vec<_>>(), retained);
         let groups: Vec<_> = queue.groups().map(|group| group.id()).collect();
         assert_eq!(groups, self.groups.keys().copied().collect::<Vec<_>>());
         for (&id, model) in &self.groups {
@@ -399,7 +402,7 @@ impl ModelQueue {
             let group = queue.group(id).unwrap();
             model.check(group);
             let before_it: Vec<_> =
-                kept.iter().filter(|block| block.end().get() > model.floor() as u64).collect();
+                retained.iter().filter(|block| block.end().get() > model.floor() as u64).collect();
             let bytes: u64 = before_it.iter().map(|block| u64::from(block.span.length)).sum();
             assert_eq!(queue.unacked_bytes(group), bytes);
             let oldest_at_ms = before_it.first().map(|block| block.published_at_ms);
@@ -409,8 +412,8 @@ impl ModelQueue {
 
     fn check_message(&self, id: QueueId, shard: &Shard, offset: usize) {
         let queue = shard.queue(id).unwrap();
-        let kept = self.messages.get(offset).filter(|_| self.is_retained(offset));
-        let expected = kept.map(|block| {
+        let retained = self.messages.get(offset).filter(|_| self.is_retained(offset));
+        let expected = retained.map(|block| {
             let skip = offset as u32 - block.first.get() as u32;
             BlockSlice {
                 index: block.index,

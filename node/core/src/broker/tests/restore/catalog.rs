@@ -238,7 +238,7 @@ fn exclusive_queues_stay_behind_and_no_producer_id_is_given_out_again() {
 }
 
 #[test]
-fn whoever_restores_is_not_locked_out() {
+fn the_restoring_user_is_not_locked_out() {
     let password = |byte| Some(PasswordVerifier::imported(vec![byte], vec![byte]));
     let with_users = |users: &[(&str, Role)], byte| {
         let mut catalog = Catalog::new();

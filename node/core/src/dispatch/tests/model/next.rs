@@ -78,7 +78,7 @@ impl Model {
     }
 
     /// Returns the messages that can be delivered, with their attempts and their usual order.
-    fn due(&self, group: usize, wanted: impl Fn(u64) -> bool) -> Vec<(Rank, u32)> {
+    fn due(&self, group: usize, predicate: impl Fn(u64) -> bool) -> Vec<(Rank, u32)> {
         let due = |(offset, state): (u64, &State)| {
             let waits = self.stored.waits(offset);
             match *state {
@@ -94,6 +94,6 @@ impl Model {
                 _ => None,
             }
         };
-        (0..).zip(&self.groups[group]).filter(|(offset, _)| wanted(*offset)).filter_map(due).collect()
+        (0..).zip(&self.groups[group]).filter(|(offset, _)| predicate(*offset)).filter_map(due).collect()
     }
 }

@@ -21,7 +21,7 @@ impl ModelQueue {
     }
 
     /// Returns the messages that count towards the limit: if acked ones are deleted, those that some group has not
-    /// acked. What it gave up counts only where publishes are refused.
+    /// acked. Its dead messages count only where publishes are refused.
     fn counts_in(&self, messages: Range<usize>) -> impl Iterator<Item = usize> {
         let all_count = self.groups.is_empty() || self.settings.retention == Retention::Limits;
         let drops = self.settings.overflow == Overflow::DropOldest;
@@ -56,8 +56,8 @@ impl ModelQueue {
         }
         if self.groups.is_empty() || retention == Retention::Limits {
             self.first = self.next_kept(floor).unwrap_or(self.messages.len());
-            for (kept, block) in self.kept.iter_mut().zip(&self.messages) {
-                *kept &= block.end().get() > self.first as u64;
+            for (retained, block) in self.retained.iter_mut().zip(&self.messages) {
+                *retained &= block.end().get() > self.first as u64;
             }
         }
         self.free();
@@ -68,7 +68,7 @@ impl ModelQueue {
             && self.settings.retention == Retention::Limits
         {
             let is_young = |&offset: &usize| self.messages[offset].published_at_ms + max_age_ms > now_ms;
-            let young = (0..self.messages.len()).filter(|&offset| self.kept[offset]).find(is_young);
+            let young = (0..self.messages.len()).filter(|&offset| self.retained[offset]).find(is_young);
             return young.unwrap_or(self.messages.len());
         }
         let mut floor = self.length_floor;
@@ -94,7 +94,7 @@ impl ModelQueue {
             return floor;
         }
         let (messages, bytes) = self.counted();
-        let over = |kept: u64, max: Option<u64>| max.map_or(0, |max| kept.saturating_sub(max));
+        let over = |retained: u64, max: Option<u64>| max.map_or(0, |max| retained.saturating_sub(max));
         let mut messages = over(messages, self.settings.max_messages);
         let mut bytes = over(bytes, self.settings.max_bytes);
         while bytes > 0
