@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_are_never_nothing() {
+    fn settings_of_zero_are_refused() {
         assert_eq!(set_duration("30s"), Ok(Duration::from_secs(30)));
         assert_eq!((set_count("10"), set_count64("10"), set_size("1kB")), (Ok(10), Ok(10), Ok(1_000)));
         let refused =

@@ -5,7 +5,7 @@ use std::io::{self, Write as _};
 use clap::Args;
 use skein_client::Message;
 
-use crate::output::{Output, Seen};
+use crate::output::{MessageMeta, Output};
 
 #[derive(Debug, Args)]
 pub(crate) struct BodyArgs {
@@ -22,9 +22,9 @@ impl BodyArgs {
     }
 
     /// Prints a message. Nothing of it stays in a buffer, since it may be acked next.
-    pub(crate) fn print(&self, message: &Message, seen: &Seen, output: &Output) -> io::Result<()> {
+    pub(crate) fn print(&self, message: &Message, meta: &MessageMeta, output: &Output) -> io::Result<()> {
         if !self.raw {
-            return output.message(message, seen);
+            return output.message(message, meta);
         }
         let mut stdout = io::stdout().lock();
         stdout.write_all(&message.body)?;

@@ -10,7 +10,7 @@ use crate::{
     args,
     bodies::BodyArgs,
     interrupt::interrupted,
-    output::{Output, Seen},
+    output::{MessageMeta, Output},
 };
 
 const EXAMPLES: &str = "\
@@ -62,14 +62,14 @@ pub(crate) async fn run(client: &Client, args: BrowseArgs, output: &Output) -> a
             _ = interrupted() => None,
         };
         let Some(browsed) = next else { return Ok(()) };
-        let seen = Seen {
+        let meta = MessageMeta {
             offset: browsed.offset,
             published_at: browsed.published_at,
             attempt: None,
             partition: browsed.partition,
             provenance: browsed.provenance,
         };
-        args.bodies.print(&browsed.message, &seen, output)?;
+        args.bodies.print(&browsed.message, &meta, output)?;
     }
 }
 

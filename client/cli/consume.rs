@@ -1,6 +1,6 @@
 //! `skein consume`: takes messages, prints them, and acks them.
 
-mod held;
+mod unacked;
 
 use std::{io, time::Duration};
 
@@ -9,11 +9,11 @@ use clap::Args;
 use skein_client::{Client, Consumer, Delivery, Group, Message, Reason, Received, Retention, Settlement};
 use tokio::time;
 
-use self::held::Held;
+use self::unacked::Unacked;
 use crate::{
     bodies::BodyArgs,
     interrupt::interrupted,
-    output::{Output, Seen, progress_bar},
+    output::{MessageMeta, Output, progress_bar},
     text::shell_word,
 };
 
@@ -88,11 +88,12 @@ pub(crate) async fn run(client: &Client, args: ConsumeArgs, output: &Output) -> 
     let mut printer = Printer { args: &args, output, count: 0 };
     let taken = match args.count {
         Some(count) => {
-            let (progress, held) = (progress_bar(Some(count)), Held::new(client, &args.queue, &args.group));
-            let taken = take_so_many(client, &mut printer, count, &held, &progress).await;
+            let (progress, unacked) =
+                (progress_bar(Some(count)), Unacked::new(client, &args.queue, &args.group));
+            let taken = take_so_many(client, &mut printer, count, &unacked, &progress).await;
             progress.finish_and_clear();
             // Return them even if printing failed.
-            let returned = held.give_back().await;
+            let returned = unacked.give_back().await;
             taken.and(returned.context("the messages come back only when their leases end"))
         }
         None => take_all(client, &mut printer).await,
@@ -111,8 +112,8 @@ struct Printer<'a> {
 }
 
 impl Printer<'_> {
-    fn print(&mut self, message: &Message, seen: &Seen) -> io::Result<()> {
-        self.args.bodies.print(message, seen, self.output)?;
+    fn print(&mut self, message: &Message, meta: &MessageMeta) -> io::Result<()> {
+        self.args.bodies.print(message, meta, self.output)?;
         self.count += 1;
         Ok(())
     }
@@ -179,8 +180,8 @@ async fn print_all(
     while let Some(delivery) = next(client, consumer, args).await? {
         let Delivery { offset, published_at, attempt, partition, .. } = delivery;
         let provenance = delivery.provenance.clone();
-        let seen = Seen { offset, published_at, attempt: Some(attempt), partition, provenance };
-        printer.print(&delivery.message, &seen)?;
+        let meta = MessageMeta { offset, published_at, attempt: Some(attempt), partition, provenance };
+        printer.print(&delivery.message, &meta)?;
         last_settled = Some(match args.settle {
             Settle::Ack => delivery.ack(),
             Settle::Nack => delivery.nack(),
@@ -199,7 +200,7 @@ async fn take_so_many(
     client: &Client,
     printer: &mut Printer<'_>,
     count: u64,
-    held: &Held,
+    unacked: &Unacked,
     progress: &indicatif::ProgressBar,
 ) -> anyhow::Result<()> {
     let args = printer.args;
@@ -212,7 +213,7 @@ async fn take_so_many(
             _ = interrupted() => return Ok(()),
         };
         if received.is_empty() {
-            idle_count += u32::from(!follow && !held.is_empty());
+            idle_count += u32::from(!follow && !unacked.is_empty());
             let is_blocked = idle_count >= IDLE_WHILE_HOLDING_MAX;
             if is_blocked || !follow && is_drained(client, args, Group::is_drained).await? {
                 return Ok(());
@@ -220,37 +221,37 @@ async fn take_so_many(
             continue;
         }
         idle_count = 0;
-        let received = held.hold(received).await?;
+        let received = unacked.hold(received).await?;
         let mut printed_count = 0;
         let printed = received.iter().try_for_each(
             |Received { message, provenance, offset, partition, attempt, published_at, .. }| {
                 let (offset, partition, published_at) = (*offset, *partition, *published_at);
-                let seen = Seen {
+                let meta = MessageMeta {
                     offset,
                     published_at,
                     attempt: Some(*attempt),
                     partition,
                     provenance: provenance.clone(),
                 };
-                progress.suspend(|| printer.print(message, &seen))?;
+                progress.suspend(|| printer.print(message, &meta))?;
                 progress.inc(1);
                 printed_count += 1;
                 io::Result::Ok(())
             },
         );
         let (done, unprinted) = received.split_at(printed_count);
-        let settled = settle(held, done, args.settle).await;
-        held.release(unprinted).await;
+        let settled = settle(unacked, done, args.settle).await;
+        unacked.release(unprinted).await;
         settled?;
         printed?;
     }
     Ok(())
 }
 
-async fn settle(held: &Held, messages: &[Received], how: Settle) -> anyhow::Result<()> {
+async fn settle(unacked: &Unacked, messages: &[Received], how: Settle) -> anyhow::Result<()> {
     let failures = match how {
-        Settle::Ack => held.finish(messages, Settlement::ack).await?,
-        Settle::Reject => held.finish(messages, Settlement::reject).await?,
+        Settle::Ack => unacked.finish(messages, Settlement::ack).await?,
+        Settle::Reject => unacked.finish(messages, Settlement::reject).await?,
         // They are returned at the end.
         Settle::Nack => return Ok(()),
     };

@@ -44,7 +44,7 @@ pub(crate) enum GroupCommand {
         #[arg(long, value_enum, conflicts_with_all = ["offset", "time"])]
         start: Option<Start>,
         #[command(flatten)]
-        place: PlaceArgs,
+        place: PositionArgs,
         /// Deliver only messages that match: `key` or `header.NAME` with = or ^= (starts with), key ~ PATTERN,
         /// header.NAME exists, combined with and, or, not and parentheses. All others count as acked.
         #[arg(long)]
@@ -80,7 +80,7 @@ pub(crate) enum GroupCommand {
         )]
         to: Option<Start>,
         #[command(flatten)]
-        place: PlaceArgs,
+        place: PositionArgs,
     },
     /// List the consumer groups of a queue, and the Kafka consumer groups that read it.
     List {
@@ -115,7 +115,7 @@ pub(crate) enum Start {
 
 /// A place in a queue that is neither of its ends.
 #[derive(Debug, Clone, Args)]
-pub(crate) struct PlaceArgs {
+pub(crate) struct PositionArgs {
     /// Start at the message with this offset, or the next one that is kept.
     #[arg(long)]
     offset: Option<u64>,
@@ -125,7 +125,7 @@ pub(crate) struct PlaceArgs {
     time: Option<SystemTime>,
 }
 
-impl PlaceArgs {
+impl PositionArgs {
     /// Returns the position that is given, or else the end.
     pub(crate) fn position_or(&self, end: Option<Start>) -> Position {
         match (self.offset, self.time, end) {

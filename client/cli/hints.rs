@@ -5,12 +5,12 @@ use skein_client::{ConfirmError, ConnectError, ConsumeError, Error, Reason, Redr
 /// A refusal of the cluster, in words that fit the command better than the node's.
 #[derive(Debug, thiserror::Error)]
 #[error("{sentence} ({})", reason.as_str_name())]
-pub(crate) struct Reworded {
+pub(crate) struct RewordedError {
     sentence: String,
     reason: Reason,
 }
 
-impl Reworded {
+impl RewordedError {
     pub(crate) const fn new(sentence: String, reason: Reason) -> Self {
         Self { sentence, reason }
     }
@@ -42,7 +42,7 @@ pub(crate) fn reason(error: &anyhow::Error) -> Option<Reason> {
         let consume = || cause.downcast_ref::<ConsumeError>().map(ConsumeError::reason);
         let redrive = || cause.downcast_ref::<RedriveError>().map(RedriveError::reason);
         let connect = cause.downcast_ref::<ConnectError>().map(ConnectError::reason);
-        let reworded = cause.downcast_ref::<Reworded>().map(|reworded| reworded.reason);
+        let reworded = cause.downcast_ref::<RewordedError>().map(|reworded| reworded.reason);
         call.or(reworded).or_else(confirm).or_else(send).or_else(consume).or_else(redrive).or(connect)
     })
 }

@@ -12,7 +12,7 @@ use crate::output::{Output, age, table, unix_ms};
 /// How long a command about a queue waits for its Kafka groups. Listing them needs the leader of every shard.
 const BESIDE_WAIT_MAX: Duration = Duration::from_secs(2);
 
-/// What such a command says after that.
+/// The note that such a command prints after that.
 pub(crate) const NOT_KNOWN: &str = "Kafka groups are not known at the moment; see skein kafka-group list";
 
 #[derive(Debug, Subcommand)]

@@ -310,7 +310,7 @@ mod tests {
     }
 
     #[test]
-    fn what_users_of_other_tools_type_is_understood() {
+    fn aliases_from_other_tools_are_accepted() {
         command().debug_assert();
         for line in [
             "context ls",

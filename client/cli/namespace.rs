@@ -98,13 +98,14 @@ async fn create(client: &Client, name: &str, args: &NamespaceArgs) -> anyhow::Re
         "namespace {name} exists already with another quota ({}); change it with skein namespace update",
         quota::text(&namespace.quota)
     );
-    if let Some(wanted) = args.default_queue_type.filter(|wanted| *wanted != namespace.default_queue_type) {
+    if let Some(desired) = args.default_queue_type.filter(|desired| *desired != namespace.default_queue_type)
+    {
         ensure!(
             created,
             "namespace {name} exists already with the default queue type {}; change it with skein namespace update",
             namespace.default_queue_type.name()
         );
-        let set = client.set_default_queue_type(name, wanted).await;
+        let set = client.set_default_queue_type(name, desired).await;
         set.with_context(|| format!("namespace {name} was created, but without its default queue type"))?;
     }
     Ok(created)

@@ -85,9 +85,9 @@ impl Output {
     }
 
     /// Writes a message that was taken or read. Its body is escaped for a terminal, and unchanged otherwise.
-    pub(crate) fn message(&self, message: &Message, seen: &Seen) -> io::Result<()> {
+    pub(crate) fn message(&self, message: &Message, meta: &MessageMeta) -> io::Result<()> {
         if self.json {
-            return self.line(&message_value(message, seen).to_string());
+            return self.line(&message_value(message, meta).to_string());
         }
         if self.is_terminal {
             return self.line(&visible_body(&message.body));
@@ -143,8 +143,8 @@ pub(crate) fn visible_json(json: &str) -> String {
     shown
 }
 
-/// Where and how a message was seen.
-pub(crate) struct Seen {
+/// The metadata of a consumed or browsed message.
+pub(crate) struct MessageMeta {
     pub(crate) offset: Offset,
     pub(crate) published_at: SystemTime,
     pub(crate) attempt: Option<u32>,
@@ -246,12 +246,12 @@ pub(crate) fn span(duration: Duration) -> String {
     format!("{}{unit}", ms / unit_ms)
 }
 
-pub(crate) fn message_value(message: &Message, seen: &Seen) -> Value {
+pub(crate) fn message_value(message: &Message, meta: &MessageMeta) -> Value {
     let headers: BTreeMap<&str, Value> =
         message.headers.iter().map(|(name, value)| (name.as_str(), bytes_value(value))).collect();
     let mut value = json!({
-        "offset": seen.offset.get(),
-        "published_at_ms": unix_ms(seen.published_at),
+        "offset": meta.offset.get(),
+        "published_at_ms": unix_ms(meta.published_at),
         "body": bytes_value(&message.body),
     });
     let texts = [
@@ -279,16 +279,16 @@ pub(crate) fn message_value(message: &Message, seen: &Seen) -> Value {
             value[name] = json!(u64::try_from(ms).unwrap_or(u64::MAX));
         }
     }
-    if let Some(partition) = seen.partition {
+    if let Some(partition) = meta.partition {
         value["partition"] = json!(partition);
     }
     if message.priority > 0 {
         value["priority"] = json!(message.priority);
     }
-    if let Some(attempt) = seen.attempt {
+    if let Some(attempt) = meta.attempt {
         value["attempt"] = json!(attempt);
     }
-    add_provenance(&mut value, &seen.provenance);
+    add_provenance(&mut value, &meta.provenance);
     value
 }
 
@@ -357,7 +357,7 @@ mod tests {
 
     #[test]
     fn messages_become_json_without_empty_fields() {
-        let seen = Seen {
+        let meta = MessageMeta {
             offset: Offset::new(7),
             published_at: UNIX_EPOCH,
             attempt: Some(1),
@@ -368,9 +368,9 @@ mod tests {
         let expected = json!({
             "offset": 7, "published_at_ms": 0, "body": "hi", "key": { "hex": "ff" }, "attempt": 1
         });
-        assert_eq!(message_value(&message, &seen), expected);
+        assert_eq!(message_value(&message, &meta), expected);
 
-        let seen = Seen {
+        let meta = MessageMeta {
             offset: Offset::new(7),
             published_at: UNIX_EPOCH,
             attempt: None,
@@ -389,7 +389,7 @@ mod tests {
             "deliver_at_ms": 3_000,
             "priority": 9
         });
-        assert_eq!(message_value(&message, &seen), expected);
+        assert_eq!(message_value(&message, &meta), expected);
     }
 
     #[test]

@@ -16,7 +16,7 @@ const SET_EXAMPLES: &str = r#"Examples:
 
 Policies apply to declared queues and topics, not to those made with `create`."#;
 
-/// What a policy can apply to.
+/// The possible targets of a policy.
 const APPLY_TO: [&str; 5] = ["all", "queues", "classic_queues", "quorum_queues", "exchanges"];
 
 #[derive(Debug, Subcommand)]

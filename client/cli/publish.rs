@@ -22,7 +22,7 @@ pub(crate) use self::input::read_whole;
 use self::{
     input::{Format, Input},
     publisher::Publisher,
-    report::Published,
+    report::PublishReport,
 };
 use crate::{
     args,
@@ -167,7 +167,7 @@ pub(crate) async fn run(
     sent.with_context(|| tally.so_far())?;
     closed.context("not everything was published")?;
     let offsets = tally.first.zip(tally.last);
-    Published { count: tally.confirmed, unrouted_count, discarded_count, offsets }.report(
+    PublishReport { count: tally.confirmed, unrouted_count, discarded_count, offsets }.report(
         &args.queue,
         kind,
         output,
@@ -284,7 +284,7 @@ async fn publish_one(client: &Client, args: &PublishArgs, body: &str, output: &O
     Ok(())
 }
 
-/// What messages are published to.
+/// The kind of destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Kind {
     /// A queue, which gives each message an offset.

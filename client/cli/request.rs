@@ -13,7 +13,7 @@ use crate::{
     args,
     bodies::BodyArgs,
     interrupt::{self, interrupted},
-    output::{Output, Seen, message_value},
+    output::{MessageMeta, Output, message_value},
     publish,
 };
 
@@ -84,12 +84,12 @@ pub(crate) async fn run(
 
 fn print(answer: &Message, bodies: &BodyArgs, output: &Output) -> io::Result<()> {
     let (offset, provenance) = (Offset::new(0), Provenance::default());
-    let seen = Seen { offset, published_at: UNIX_EPOCH, attempt: None, partition: None, provenance };
+    let meta = MessageMeta { offset, published_at: UNIX_EPOCH, attempt: None, partition: None, provenance };
     if !output.is_json() {
-        return bodies.print(answer, &seen, output);
+        return bodies.print(answer, &meta, output);
     }
     // The reply queue is gone, so the answer has no place to tell of.
-    let mut value = message_value(answer, &seen);
+    let mut value = message_value(answer, &meta);
     if let Some(fields) = value.as_object_mut() {
         fields.retain(|name, _| name != "offset" && name != "published_at_ms");
     }

@@ -12,7 +12,7 @@ use skein_client::{Client, DeclaredBinding, Filter, Reason, Routing, Topic, Topi
 
 use crate::{
     arguments::{self, ArgumentArgs},
-    hints::Reworded,
+    hints::RewordedError,
     output::{Output, bytes_value, table},
 };
 
@@ -178,7 +178,7 @@ pub(crate) async fn run(client: &Client, command: TopicCommand, output: &Output)
                 // The node advises to create it.
                 Err(error) if error.reason() == Reason::TopicNotFound => {
                     let sentence = format!("there is no topic {topic:?}; nothing was deleted");
-                    return Err(Reworded::new(sentence, error.reason()).into());
+                    return Err(RewordedError::new(sentence, error.reason()).into());
                 }
                 deleted => deleted?,
             }

@@ -209,7 +209,7 @@ impl Client {
             }
             from => (from, from),
         };
-        let mut browsing = Browsing {
+        let mut session = BrowseSession {
             client: self.clone(),
             queue: queue.to_owned(),
             shard: self.shard_of(queue).await?,
@@ -223,10 +223,10 @@ impl Client {
             topology: self.router().subscribe(),
             backoff: Backoff::default(),
         };
-        browsing.open().await?;
-        browsing.from = from_again;
-        let batches = stream::unfold(browsing, |mut browsing| async move {
-            browsing.next_batch().await.map(|batch| (batch, browsing))
+        session.open().await?;
+        session.from = from_again;
+        let batches = stream::unfold(session, |mut session| async move {
+            session.next_batch().await.map(|batch| (batch, session))
         });
         Ok(batches.map_ok(move |batch| stream::iter(browsed(batch, partition))).try_flatten().boxed())
     }
@@ -258,7 +258,7 @@ fn by_time(partitions: Vec<Messages>) -> Messages {
 }
 
 /// A stream of batches. With `follow`, another stream continues it where it breaks.
-struct Browsing {
+struct BrowseSession {
     client: Client,
     queue: String,
     shard: ShardId,
@@ -270,20 +270,20 @@ struct Browsing {
     follow: bool,
     parked_by: Option<String>,
     /// The current stream; `None` if another one has to be opened.
-    opened: Option<Opened>,
+    opened: Option<OpenStream>,
     /// Batches that were read and not returned yet.
     batches: VecDeque<node::BrowsedBatch>,
     topology: watch::Receiver<Topology>,
     backoff: Backoff,
 }
 
-struct Opened {
+struct OpenStream {
     responses: Streaming<node::BrowseResponse>,
     /// The address of the leader when the stream was opened.
     leader_address: Option<String>,
 }
 
-impl Browsing {
+impl BrowseSession {
     async fn open(&mut self) -> Result<(), Error> {
         self.topology.mark_unchanged();
         let leader_address = self.client.router().leader_address(self.shard);
@@ -305,7 +305,7 @@ impl Browsing {
                 async move { unary::broker(channel).browse(request).await }
             })
             .await?;
-        self.opened = Some(Opened { responses, leader_address });
+        self.opened = Some(OpenStream { responses, leader_address });
         Ok(())
     }
 

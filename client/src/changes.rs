@@ -24,7 +24,7 @@ use crate::{
     settings::{QueueSettings, QueueUpdate},
 };
 
-/// What a check may take beyond the usual timeouts: for the node to copy its catalog, and for each change.
+/// Time for a check beyond the usual timeouts: for the node to copy its catalog, and for each change.
 const EXTRA_TIME: Duration = Duration::from_secs(5);
 const EXTRA_TIME_PER_CHANGE: Duration = Duration::from_millis(1);
 

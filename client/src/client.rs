@@ -61,7 +61,7 @@ pub(crate) enum Repeat {
 }
 
 impl Client {
-    /// Asks a node what the cluster looks like now.
+    /// Asks a node for the current topology.
     ///
     /// # Errors
     /// When no node answers within the request timeout.

@@ -33,11 +33,11 @@ pub struct RenewableToken(Credentials);
 /// The value of the metadata `authorization`. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Credentials {
-    current: watch::Sender<Current>,
+    current: watch::Sender<CredentialState>,
     is_password: bool,
 }
 
-struct Current {
+struct CredentialState {
     /// The value, or why there can be none.
     authorization: Result<AsciiMetadataValue, &'static str>,
     renewals: u64,
@@ -75,7 +75,7 @@ impl RenewableToken {
         let authorization = bearer(&token.into());
         self.0.current.send_if_modified(|current| {
             let is_new = current.authorization != authorization;
-            *current = Current { authorization, renewals: current.renewals + u64::from(is_new) };
+            *current = CredentialState { authorization, renewals: current.renewals + u64::from(is_new) };
             is_new
         });
     }
@@ -91,11 +91,14 @@ impl Credentials {
             true => Err("the name of a user cannot contain a colon"),
             false => sensitive(format!("Basic {}", STANDARD.encode(format!("{user}:{password}")))),
         };
-        Self { current: watch::Sender::new(Current { authorization, renewals: 0 }), is_password: true }
+        Self {
+            current: watch::Sender::new(CredentialState { authorization, renewals: 0 }),
+            is_password: true,
+        }
     }
 
     pub(crate) fn token(token: &str) -> Self {
-        let current = Current { authorization: bearer(token), renewals: 0 };
+        let current = CredentialState { authorization: bearer(token), renewals: 0 };
         Self { current: watch::Sender::new(current), is_password: false }
     }
 

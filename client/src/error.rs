@@ -26,7 +26,7 @@ pub enum ConnectError {
     NoneAnswered {
         /// The addresses that were tried.
         servers: Vec<String>,
-        /// What the last server said.
+        /// The error from the last server.
         cause: Cause,
     },
     /// The servers do not all belong to one cluster.
@@ -45,7 +45,7 @@ pub enum ConnectError {
     Refused {
         /// The server.
         server: String,
-        /// What stands in the way.
+        /// The cause of the refusal.
         cause: Cause,
     },
     /// The settings for TLS, the credentials or the namespace cannot be used. No server was asked.
@@ -80,7 +80,7 @@ macro_rules! two_outcomes {
         }
 
         impl $name {
-            /// Returns what the node or the connection said.
+            /// Returns the error from the node or the connection.
             #[must_use]
             pub fn cause(&self) -> &Cause {
                 match self {
@@ -187,7 +187,7 @@ pub enum SettleError {
 }
 
 impl SettleError {
-    /// Returns what the node or the connection said.
+    /// Returns the error from the node or the connection.
     #[must_use]
     pub fn cause(&self) -> &Cause {
         match self {
@@ -409,7 +409,7 @@ mod tests {
     }
 
     #[test]
-    fn only_passing_troubles_are_retryable() {
+    fn only_transient_errors_are_retryable() {
         assert!(Error::from_status(&status(Code::Unavailable, Some(Reason::NoLeader))).is_retryable());
         assert!(Error::from_status(&status(Code::Unavailable, None)).is_retryable());
         assert!(Error::from_status(&status(Code::ResourceExhausted, Some(Reason::DiskFull))).is_retryable());

@@ -23,7 +23,7 @@ pub fn filter_from_wire(wire: broker::Filter) -> Option<Filter> {
     Filter::from_wire(wire)
 }
 
-/// Returns what a message tells about its past.
+/// Returns the provenance of a message.
 #[must_use]
 pub fn provenance(wire: &broker::Message) -> Provenance {
     Provenance::split(wire.clone()).1

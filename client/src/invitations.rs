@@ -37,7 +37,7 @@ pub struct InvitationList {
 pub struct InvitationStatus {
     /// The invited node.
     pub node: NodeId,
-    /// What has become of the invitation.
+    /// The state of the invitation.
     pub state: InvitationState,
     /// When the token expires; `None` while the cluster's feature level is below 7.
     pub expires_at: Option<SystemTime>,

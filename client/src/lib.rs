@@ -2,7 +2,7 @@
 //!
 //! A [`Client`] connects to a cluster through any of its nodes. A [`Producer`] publishes a stream of messages, a
 //! [`Consumer`] takes them as a member of a consumer group. Both recover from the loss of nodes: confirmed messages are
-//! on disk on a majority of replicas, unconfirmed ones are sent again and stored once, and delivered messages that were
+//! on disk on a quorum of replicas, unconfirmed ones are sent again and stored once, and delivered messages that were
 //! not acked are delivered again.
 //!
 //! ```no_run

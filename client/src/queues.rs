@@ -37,7 +37,7 @@ pub struct Queue {
     /// What becomes of messages that exhaust their attempts, unless there is a dead-letter queue. [`Parking::Off`] as
     /// well while the cluster's feature level is too low for parking.
     pub parking: Parking,
-    /// The route through which messages go that are given up, in place of a dead-letter queue.
+    /// The route for dead messages, in place of a dead-letter queue.
     pub dead_letter_route: Option<DeadLetterRoute>,
     /// The highest priority that the queue tells apart; higher ones count as this, and 0 turns priorities off. `None`:
     /// 9, and a higher priority is refused.
@@ -93,7 +93,7 @@ pub struct Group {
     pub consumer_count: u32,
     /// Messages that were returned at least once and are not acked yet.
     pub returned_count: u64,
-    /// Messages that were given up and are not in the dead-letter queue yet, for example because it is full. They are
+    /// Dead messages that are not in the dead-letter queue yet, for example because it is full. They are
     /// not acked yet.
     pub dead_letters_waiting_count: u64,
     /// Messages that exhausted their attempts and are parked: see [`Client::redrive_parked`].
@@ -102,7 +102,7 @@ pub struct Group {
     pub oldest_parked_at: Option<SystemTime>,
     /// Messages moved to the dead-letter queue since the group was created.
     pub dead_lettered_count: u64,
-    /// Messages given up and dropped since the group was created.
+    /// Dead messages dropped since the group was created.
     pub dropped_count: u64,
     /// The filter for the messages that the group gets; `None` for all messages.
     pub filter: Option<Filter>,
@@ -120,7 +120,7 @@ pub struct Group {
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupConsumer {
-    /// What it called itself, and the address that it connected from.
+    /// The name that it gave, and the address that it connected from.
     pub name: String,
     /// Messages that it holds now.
     pub leased_count: u64,
@@ -136,7 +136,7 @@ pub struct GroupConsumer {
     pub is_standby: bool,
 }
 
-/// What [`Client::create_queue_with`] takes besides the settings.
+/// Options for [`Client::create_queue_with`] besides the settings.
 ///
 /// ```
 /// # use skein_client::{CreateOptions, Parking};
@@ -171,7 +171,7 @@ impl CreateOptions {
         self
     }
 
-    /// Routes messages that are given up through a topic. This and the next two need feature level 4.
+    /// Routes dead messages through a topic. This and the next two need feature level 4.
     #[must_use]
     pub fn dead_letter_route(mut self, route: DeadLetterRoute) -> Self {
         self.extra.dead_letter_route = Some(Some(route));

@@ -33,7 +33,7 @@ pub struct RedriveOptions {
     messages_max: Option<u64>,
 }
 
-/// Why a message was given up.
+/// Why a message died.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DeadLetterReason {
     /// It was delivered too often.
@@ -46,7 +46,7 @@ pub enum DeadLetterReason {
     Rejected,
 }
 
-/// What has become of the dead letters so far.
+/// The progress of a redrive.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RedriveProgress {
@@ -54,7 +54,7 @@ pub struct RedriveProgress {
     pub moved_count: u64,
     /// Messages that an earlier attempt had moved, whose answer was lost. They were not stored again.
     pub duplicate_count: u64,
-    /// Messages that were looked at and left, because they do not match or do not tell where they came from. At the
+    /// Messages that were read and left, because they do not match or do not tell where they came from. At the
     /// end, all messages that were there at the beginning and were not moved, looked at or not.
     pub left_count: u64,
     /// Those of the left messages whose queue or group no longer exists, or whose group's filter no longer matches

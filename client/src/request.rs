@@ -47,20 +47,20 @@ const REPLY_GROUP: &str = "requester";
 pub struct Requester {
     client: Client,
     reply_queue: String,
-    waiting: Arc<Waiting>,
+    waiting: Arc<PendingRequests>,
     /// Dropping it ends the task that reads the reply queue.
     _lives: oneshot::Sender<()>,
 }
 
 /// The requests that wait for an answer, by correlation id; or why answers cannot be read any more.
 #[derive(Debug)]
-struct Waiting(Mutex<Result<Answers, RequestError>>);
+struct PendingRequests(Mutex<Result<Answers, RequestError>>);
 
 type Answers = HashMap<String, oneshot::Sender<Message>>;
 
 /// Stops waiting for an answer when it is dropped, whatever the reason.
-struct Waits {
-    waiting: Arc<Waiting>,
+struct PendingGuard {
+    waiting: Arc<PendingRequests>,
     correlation_id: String,
 }
 
@@ -75,9 +75,9 @@ impl Client {
         let settings = QueueSettings { expires: Some(REPLY_QUEUE_EXPIRES), ..QueueSettings::default() };
         self.create_queue(&reply_queue, settings).await?;
         let replies = self.consumer(&reply_queue, REPLY_GROUP).build().await?;
-        let waiting = Arc::new(Waiting(Mutex::new(Ok(HashMap::new()))));
+        let waiting = Arc::new(PendingRequests(Mutex::new(Ok(HashMap::new()))));
         let (lives, ended) = oneshot::channel();
-        tokio::spawn(hand_out(replies, Arc::clone(&waiting), ended));
+        tokio::spawn(dispatch_replies(replies, Arc::clone(&waiting), ended));
         Ok(Requester { client: self.clone(), reply_queue, waiting, _lives: lives })
     }
 }
@@ -125,12 +125,12 @@ impl Requester {
     }
 }
 
-impl Waiting {
+impl PendingRequests {
     fn add(
         self: &Arc<Self>,
         correlation_id: &str,
         answer: oneshot::Sender<Message>,
-    ) -> Result<Waits, RequestError> {
+    ) -> Result<PendingGuard, RequestError> {
         let mut lock = self.lock();
         let waiting = lock.as_mut().map_err(|error| error.clone())?;
         if waiting.len() >= REQUESTS_WAITING_MAX {
@@ -140,7 +140,7 @@ impl Waiting {
             return Err(RequestError::SameCorrelationId { correlation_id: correlation_id.to_owned() });
         }
         waiting.insert(correlation_id.to_owned(), answer);
-        Ok(Waits { waiting: Arc::clone(self), correlation_id: correlation_id.to_owned() })
+        Ok(PendingGuard { waiting: Arc::clone(self), correlation_id: correlation_id.to_owned() })
     }
 
     /// Passes an answer to the request that waits for it. If there is none, the answer came too late, or twice.
@@ -156,7 +156,7 @@ impl Waiting {
     }
 }
 
-impl Drop for Waits {
+impl Drop for PendingGuard {
     fn drop(&mut self) {
         if let Ok(waiting) = self.waiting.lock().as_mut() {
             waiting.remove(&self.correlation_id);
@@ -165,7 +165,11 @@ impl Drop for Waits {
 }
 
 /// Passes answers to the waiting requests, until the requester has ended or the queue cannot be read any more.
-async fn hand_out(mut replies: Consumer, waiting: Arc<Waiting>, mut ended: oneshot::Receiver<()>) {
+async fn dispatch_replies(
+    mut replies: Consumer,
+    waiting: Arc<PendingRequests>,
+    mut ended: oneshot::Receiver<()>,
+) {
     let why = loop {
         let next = tokio::select! {
             next = replies.next() => next,

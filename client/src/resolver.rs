@@ -1,4 +1,4 @@
-//! Finds out what a name stands for: a queue, a partitioned queue or a topic.
+//! Resolves a name to a queue, a partitioned queue or a topic.
 
 use skein_proto::{
     broker::{self, Reason, topics_client::TopicsClient},

@@ -110,9 +110,9 @@ mod tests {
     fn a_route_is_left_when_the_leader_changes() {
         const NEW_LEADER: Option<BetterRoute> = Some(BetterRoute::NewLeader);
         const DIRECT: Option<BetterRoute> = Some(BetterRoute::Direct);
-        type Later = &'static [(u64, Option<BetterRoute>)];
+        type LeaderChanges = &'static [(u64, Option<BetterRoute>)];
         // The leader when the stream was opened at node 1, and the better route, if any, for each leader after that.
-        let cases: [(Option<u64>, Later); 5] = [
+        let cases: [(Option<u64>, LeaderChanges); 5] = [
             (Some(1), &[(1, None), (2, NEW_LEADER)]),
             // The stream was forwarded, and its leader found out later.
             (None, &[(1, None), (2, NEW_LEADER)]),

@@ -205,13 +205,13 @@ impl Router {
         lock(&self.shards).remove(queue);
     }
 
-    /// Asks the node that advertises `address` what the cluster looks like, and remembers it. If the node cannot be
+    /// Asks the node that advertises `address` for the topology, and remembers it. If the node cannot be
     /// reached from here, another one passes the question on.
     pub(crate) async fn ask(&self, address: &str) -> Result<Topology, Cause> {
         // A node may have the address of the older one that it replaces.
         let node = self.topology.borrow().nodes.iter().rfind(|node| node.grpc_address == address).cloned();
         let node = node.ok_or_else(|| Cause::unavailable(format!("no node advertises {address}")))?;
-        // Whoever asks one node asks the others next, and should not wait for one dial after the other.
+        // A caller that asks one node asks the others next, and should not wait for one dial after the other.
         self.dial_all();
         let mut directly = pin!(self.ask_directly(node.id));
         if !node.reachable {
@@ -229,7 +229,7 @@ impl Router {
         }
     }
 
-    /// Asks a node what the cluster looks like on a connection to that very node, and remembers it.
+    /// Asks a node for the topology on a connection to that very node, and remembers it.
     pub(crate) async fn ask_directly(&self, node: NodeId) -> Result<Topology, Cause> {
         let connection = match (self.connection_to(node), self.advertised(node)) {
             (None, Some(address)) => self.pool.reach(&address).await.filter(|found| found.node == node),
@@ -240,7 +240,7 @@ impl Router {
         self.ask_on(Route::new(connection, false), None).await
     }
 
-    /// Asks the node of a route what the cluster looks like to it, or to the node `asked`, and remembers it.
+    /// Asks the node of a route for its topology, or that of the node `asked`, and remembers it.
     pub(crate) async fn ask_on(&self, route: Route, asked: Option<NodeId>) -> Result<Topology, Cause> {
         let Route { address, channel, .. } = route;
         let mut request = Request::new(GetClusterRequest {});

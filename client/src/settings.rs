@@ -29,10 +29,10 @@ use crate::error::{Cause, Error};
 /// ```
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct QueueSettings {
-    /// After this many deliveries a message is given up: moved to the dead-letter queue, or parked if there is none
+    /// After this many deliveries a message is dead: moved to the dead-letter queue, or parked if there is none
     /// (see [`Parking`](crate::Parking)). Default: 20.
     pub max_deliveries: Option<u32>,
-    /// The queue that gets messages that are given up. It must exist.
+    /// The queue that gets dead messages. It must exist.
     pub dead_letter_queue: Option<String>,
     /// How long a consumer may hold a message before it is delivered again. Default: 30 s; at most a day.
     pub lease: Option<Duration>,

@@ -141,7 +141,7 @@ impl fmt::Debug for Tls {
     }
 }
 
-/// Returns what TLS has against the connection to `address`; `None` if the error is one of the network.
+/// Returns the TLS failure of the connection to `address`; `None` if the error is one of the network.
 pub(crate) fn failure_in(address: &str, error: &io::Error) -> Option<Cause> {
     use AlertDescription as Alert;
 

@@ -9,7 +9,7 @@ use crate::{
     filter::Filter,
     message::Message,
     resolver::topics_client,
-    unary::Sending,
+    unary::SendOptions,
 };
 
 /// A name to publish messages to. It passes each message on to the queues that are bound to it and want it.
@@ -36,7 +36,7 @@ pub struct Binding {
     pub filter: Option<Filter>,
 }
 
-/// What became of messages that were published to a topic.
+/// The result of publishing messages to a topic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TopicPublishResult {
     /// How many copies the topic's queues got in total.
@@ -184,7 +184,7 @@ impl Client {
         topic: &str,
         messages: Vec<Message>,
     ) -> Result<TopicPublishResult, Error> {
-        self.route_batch(topic, messages, Sending::default()).await
+        self.route_batch(topic, messages, SendOptions::default()).await
     }
 
     /// Like [`Client::publish_to_topic`], but refuses the whole batch if no queue gets one of its messages.
@@ -196,21 +196,22 @@ impl Client {
         topic: &str,
         messages: Vec<Message>,
     ) -> Result<TopicPublishResult, Error> {
-        self.route_batch(topic, messages, Sending { mandatory: true, ..Sending::default() }).await
+        self.route_batch(topic, messages, SendOptions { mandatory: true, ..SendOptions::default() }).await
     }
 
     async fn route_batch(
         &self,
         topic: &str,
         messages: Vec<Message>,
-        sending: Sending,
+        options: SendOptions,
     ) -> Result<TopicPublishResult, Error> {
         let to_topic = self.has_level_4();
-        let sent = self.send_batch(topic, messages.clone(), Sending { to_topic, ..sending.clone() }).await;
+        let sent =
+            self.send_batch(topic, messages.clone(), SendOptions { to_topic, ..options.clone() }).await;
         let confirm = match sent {
             // Older clusters cannot tell the two apart, so the name of a queue is accepted as well.
             Err(Error::NotAccepted(cause)) if to_topic && cause.reason == Reason::TopicNotFound => {
-                self.send_batch(topic, messages, sending).await?
+                self.send_batch(topic, messages, options).await?
             }
             sent => sent?,
         };

@@ -68,7 +68,7 @@ pub struct NotSettled {
 
 /// How a batch is sent with a single call.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Sending {
+pub(crate) struct SendOptions {
     /// Whether to refuse the batch if no queue of the topic gets one of its messages.
     pub(crate) mandatory: bool,
     /// Whether the destination is the topic, even if an older queue has its name.
@@ -103,7 +103,7 @@ impl Client {
     async fn send_to_queue(&self, queue: &str, messages: Vec<Message>) -> Result<node::Confirm, Error> {
         match self.partitioning_of(queue).await? {
             Some(partitioning) => self.send_to_partition(queue, partitioning, messages).await,
-            None => self.send_batch(queue, messages, Sending::default()).await,
+            None => self.send_batch(queue, messages, SendOptions::default()).await,
         }
     }
 
@@ -170,8 +170,8 @@ impl Client {
         let mut backoff = Backoff::default();
         loop {
             let partition = partition_of(&messages, hash, partitions)?;
-            let sending = Sending { partitions, ..Sending::default() };
-            let sent = self.send_batch(&partitions::name(queue, partition), messages.clone(), sending).await;
+            let options = SendOptions { partitions, ..SendOptions::default() };
+            let sent = self.send_batch(&partitions::name(queue, partition), messages.clone(), options).await;
             match sent {
                 Err(error) if error.reason() == Reason::PartitionsChanged => {
                     let known = partitions;
@@ -195,7 +195,7 @@ impl Client {
         &self,
         destination: &str,
         messages: Vec<impl Into<EncodableMessage>>,
-        sending: Sending,
+        options: SendOptions,
     ) -> Result<node::Confirm, Error> {
         // A large message travels alone. Whether it is accepted depends on the node's settings.
         let is_alone = messages.len() == 1 && self.has_level_4();
@@ -206,9 +206,9 @@ impl Client {
             producer_id: random_producer_id(),
             sequence: Sequence::FIRST.get(),
             batch,
-            mandatory: sending.mandatory,
-            to_topic: sending.to_topic,
-            partitions: sending.partitions,
+            mandatory: options.mandatory,
+            to_topic: options.to_topic,
+            partitions: options.partitions,
             ..node::SendRequest::default()
         };
         let shard = self.shard_to_publish_to(destination).await?;

@@ -1,12 +1,12 @@
 //! The framing of a backup file. `docs/backup.md` describes it.
 
-/// What a backup file begins with. The format's version follows, as four bytes.
+/// The first bytes of a backup file. The format's version follows, as four bytes.
 pub const MAGIC: &[u8; 8] = b"SKEINBAK";
 
 /// The version that is written, and the newest that is read.
 pub const VERSION: u32 = 1;
 
-/// The size of what precedes a frame's payload.
+/// The size of a frame's header.
 pub const FRAME_HEAD_BYTES: usize = 9;
 
 /// The largest payload of a frame: a piece travels in one gRPC message.
@@ -24,7 +24,7 @@ pub mod kind {
     pub const TRAILER: u8 = 4;
 }
 
-/// Returns what precedes a frame's payload.
+/// Returns a frame's header.
 #[must_use]
 pub fn frame_head(kind: u8, shard_id: u32, payload_bytes: u32) -> [u8; FRAME_HEAD_BYTES] {
     let ([a, b, c, d], [e, f, g, h]) = (shard_id.to_le_bytes(), payload_bytes.to_le_bytes());
@@ -37,7 +37,7 @@ pub fn parse_frame_head([kind, a, b, c, d, e, f, g, h]: [u8; FRAME_HEAD_BYTES]) 
     (kind, u32::from_le_bytes([a, b, c, d]), u32::from_le_bytes([e, f, g, h]))
 }
 
-/// Returns what follows a frame's payload. It continues the checksum of the frame before, so that frames can be neither
+/// Returns a frame's trailer. It continues the checksum of the frame before, so that frames can be neither
 /// left out nor swapped.
 #[must_use]
 pub fn checksum(previous: u32, head: &[u8; FRAME_HEAD_BYTES], payload: &[u8]) -> u32 {

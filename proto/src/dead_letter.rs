@@ -18,10 +18,10 @@ pub const HEADER_OFFSET: &str = "skein-dead-letter-offset";
 /// How often the message was delivered.
 pub const HEADER_ATTEMPTS: &str = "skein-dead-letter-attempts";
 
-/// Why the message was given up: one of the reasons below.
+/// Why the message died: one of the reasons below.
 pub const HEADER_REASON: &str = "skein-dead-letter-reason";
 
-/// When the message was given up, in milliseconds since the Unix epoch.
+/// When the message died, in milliseconds since the Unix epoch.
 pub const HEADER_TIME: &str = "skein-dead-letter-time-ms";
 
 /// Set if no replica could read the message any more. The dead letter has neither its body nor its headers.

@@ -7,10 +7,10 @@ use std::{
 
 use crate::ids::{NodeId, ShardId};
 
-/// Who leads each shard, and which other nodes could.
+/// The leader and possible successors of each shard.
 pub type Leaders = BTreeMap<ShardId, ShardLeader>;
 
-/// Who leads a shard, and which other nodes could.
+/// A shard's leader and its possible successors.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardLeader {
     /// The node that leads the shard.
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_evens_out_moves_and_from_who_leads_most() {
+    fn leadership_moves_only_to_balance_and_from_the_busiest_node() {
         assert_eq!(moves(&[(1, &[2, 3]), (2, &[1, 3]), (1, &[2, 3])], &[1, 2, 3]), [(0, 1, 3)]);
         assert_eq!(moves(&[(1, &[2]), (2, &[1]), (1, &[2])], &[1, 2]), [], "one more is even enough");
         let all: [(u64, &[u64]); 5] = [(2, &[1, 3]), (2, &[1, 3]), (1, &[3]), (1, &[3]), (1, &[3])];
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn who_has_no_replica_in_common_evens_out_over_others() {
+    fn nodes_without_a_common_shard_balance_through_others() {
         // Nodes 1 to 4 lead 2, 1, 1 and 0 shards; only node 3 shares a shard with node 4.
         let chain: [(u64, &[u64]); 4] = [(1, &[2]), (1, &[2]), (2, &[3]), (3, &[4])];
         assert_eq!(moves(&chain, &[1, 2, 3, 4]), [(3, 3, 4), (2, 2, 3), (0, 1, 2)]);

@@ -123,7 +123,7 @@ pub const TOGETHER_QUEUES_MAX: usize = ATOMIC_QUEUES_MAX;
 /// The most partitions of a queue. Each partition is a queue; a few times the number of processors is enough.
 pub const PARTITIONS_MAX: u32 = 256;
 
-/// The most nodes of one cluster: every write waits for a majority of them.
+/// The most nodes of one cluster: every write waits for a quorum of them.
 pub const CLUSTER_NODES_MAX: usize = 7;
 
 /// The number of replicas of a shard, if the cluster has that many nodes. Clusters can change it. The catalog has a

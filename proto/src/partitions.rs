@@ -17,7 +17,7 @@ pub fn parse(name: &str) -> Option<(&str, u32)> {
     (partition.to_string() == number).then_some((queue, partition))
 }
 
-/// Returns what decides which partition a message goes to: its key, or else its id, so that a message that is sent
+/// Returns the partition key of a message: its key, or else its id, so that a message that is sent
 /// again reaches the partition that already has it. `None` if it has neither: it can go to any partition.
 #[must_use]
 pub fn partition_key<'a>(key: &'a [u8], message_id: &'a [u8]) -> Option<&'a [u8]> {

@@ -1,4 +1,4 @@
-//! What nodes and the Rust client share to make streams cheap. It starts no task, and is not meant for other programs.
+//! Code shared by nodes and the Rust client to make streams cheap. It starts no task, and is not for other programs.
 
 mod coalescing;
 mod signal;

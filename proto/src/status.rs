@@ -1,4 +1,4 @@
-//! What a gRPC status tells besides its code and message.
+//! The details of a gRPC status besides its code and message.
 
 use std::error::Error as _;
 

@@ -8,7 +8,7 @@ pub(super) const BODY_BYTES_MIN: usize = 4 + 8 + 8;
 /// Bytes that are allocated at a time; one allocation serves many bodies.
 const CHUNK_BYTES: usize = 64 << 10;
 
-/// What a body contains.
+/// The stamp in a message body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Stamp {
     pub(super) producer: u32,

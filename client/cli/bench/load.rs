@@ -47,9 +47,9 @@ pub(super) struct Counts {
     pub(super) acked_count: u64,
 }
 
-/// What one producer did.
+/// The results of one producer.
 #[derive(Debug, Default)]
-pub(super) struct Published {
+pub(super) struct ProducerStats {
     pub(super) producer: u32,
     pub(super) shape: Shape,
     /// The confirmed messages that groups want.
@@ -59,9 +59,9 @@ pub(super) struct Published {
     pub(super) failure: Option<ConfirmError>,
 }
 
-/// What one consumer received, by producer.
+/// The messages that one consumer received, by producer.
 #[derive(Debug, Default)]
-pub(super) struct Consumed {
+pub(super) struct ConsumerStats {
     pub(super) received: BTreeMap<u32, SequenceSet>,
     pub(super) duplicated_count: u64,
 }
@@ -132,9 +132,9 @@ impl Counters {
     }
 }
 
-/// What one producer should do.
+/// The settings of one producer.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Orders {
+pub(super) struct ProducerConfig {
     pub(super) index: u32,
     pub(super) body_bytes: usize,
     pub(super) window: usize,
@@ -147,13 +147,13 @@ pub(super) struct Orders {
 /// Publishes as fast as the window and the interval allow until told to stop, then waits for the confirms.
 pub(super) async fn publish(
     producer: Producer,
-    orders: Orders,
+    config: ProducerConfig,
     counters: Arc<Counters>,
     mut publishing: watch::Receiver<bool>,
-) -> anyhow::Result<Published> {
-    let Orders { index, body_bytes, window, first_due: mut due, interval, shape } = orders;
+) -> anyhow::Result<ProducerStats> {
+    let ProducerConfig { index, body_bytes, window, first_due: mut due, interval, shape } = config;
     let mut bodies = BodyMaker::new(body_bytes);
-    let mut published = Published { producer: index, shape, ..Published::default() };
+    let mut published = ProducerStats { producer: index, shape, ..ProducerStats::default() };
     let mut waiting: VecDeque<(Confirm, Stamp)> = VecDeque::new();
     let mut sequence = 0;
     'publishing: while *publishing.borrow() {
@@ -188,7 +188,7 @@ pub(super) async fn publish(
 /// Waits for the oldest confirm, and takes those that have arrived with it. If it is cut off, nothing is lost.
 async fn wait_for_first(
     waiting: &mut VecDeque<(Confirm, Stamp)>,
-    published: &mut Published,
+    published: &mut ProducerStats,
     counters: &Counters,
 ) {
     let Some((confirm, _)) = waiting.front_mut() else { return };
@@ -198,7 +198,11 @@ async fn wait_for_first(
 }
 
 /// Takes the confirms that have arrived, all at one time.
-fn take_confirmed(waiting: &mut VecDeque<(Confirm, Stamp)>, published: &mut Published, counters: &Counters) {
+fn take_confirmed(
+    waiting: &mut VecDeque<(Confirm, Stamp)>,
+    published: &mut ProducerStats,
+    counters: &Counters,
+) {
     if waiting.front().and_then(|(confirm, _)| confirm.try_get()).is_none() {
         return;
     }
@@ -234,8 +238,8 @@ pub(super) async fn consume(
     producer_count: u32,
     counters: Arc<Counters>,
     mut consuming: watch::Receiver<bool>,
-) -> anyhow::Result<Consumed> {
-    let mut consumed = Consumed::default();
+) -> anyhow::Result<ConsumerStats> {
+    let mut consumed = ConsumerStats::default();
     // Answers come in order, so only the oldest is waited for.
     let mut acks: VecDeque<(Settled, u64)> = VecDeque::new();
     let mut stopped = WhenWoken::new(async move { drop(consuming.wait_for(|consuming| !consuming).await) });
@@ -259,7 +263,7 @@ pub(super) async fn consume(
     Ok(consumed)
 }
 
-impl Consumed {
+impl ConsumerStats {
     fn on_batch(
         &mut self,
         batch: &DeliveryBatch,

@@ -13,7 +13,7 @@ use tokio::{
 
 use super::{
     BenchArgs, SETUP_CALLS_MAX,
-    load::{self, Consumed, Counters, Orders, Published},
+    load::{self, ConsumerStats, Counters, ProducerConfig, ProducerStats},
     processes::Processes,
     queues::Queues,
     report::Report,
@@ -41,9 +41,9 @@ struct Load {
     counters: Arc<Counters>,
     publishing: watch::Sender<bool>,
     consuming: watch::Sender<bool>,
-    producers: JoinSet<anyhow::Result<Published>>,
+    producers: JoinSet<anyhow::Result<ProducerStats>>,
     /// The consumers of each group.
-    consumers: Vec<JoinSet<anyhow::Result<Consumed>>>,
+    consumers: Vec<JoinSet<anyhow::Result<ConsumerStats>>>,
 }
 
 /// Builds all clients before any of them sends. On a saturated cluster, each would take as long as a confirm.
@@ -144,7 +144,7 @@ impl Load {
         let (started, interval) = (Instant::now(), time_for(args.producers));
         for (index, producer) in (0..).zip(clients.producers) {
             let first_due = (started + time_for(index).unwrap_or_default()).into_std();
-            let orders = Orders {
+            let config = ProducerConfig {
                 index,
                 body_bytes: args.size,
                 window: args.window,
@@ -153,7 +153,7 @@ impl Load {
                 shape: args.shape,
             };
             let (counters, publishing) = (Arc::clone(&load.counters), load.publishing.subscribe());
-            load.producers.spawn(load::publish(producer, orders, counters, publishing));
+            load.producers.spawn(load::publish(producer, config, counters, publishing));
         }
         load
     }
@@ -187,9 +187,9 @@ async fn tell_each_second(
 }
 
 /// Waits until everything confirmed was received and acked, or nothing new arrives any more.
-async fn drain(counters: &Counters, published: &[Published], groups: u32) {
-    let wanted_count: u64 = published.iter().map(|published| published.confirmed.count()).sum();
-    let confirmed_count = wanted_count * u64::from(groups);
+async fn drain(counters: &Counters, published: &[ProducerStats], groups: u32) {
+    let matching_count: u64 = published.iter().map(|published| published.confirmed.count()).sum();
+    let confirmed_count = matching_count * u64::from(groups);
     let mut seen = counters.snapshot();
     let mut last_progress = Instant::now();
     while seen.received_count.min(seen.acked_count) < confirmed_count

@@ -31,7 +31,7 @@ const SECONDS_MAX: u64 = 366 * 24 * 60 * 60;
 /// messages would only wait in this process.
 const WINDOWS_BYTES_MAX: usize = 512 << 20;
 
-/// What an unconfirmed message takes in memory beside its body, roughly.
+/// The memory overhead of an unconfirmed message beside its body, roughly.
 const MESSAGE_OVERHEAD_BYTES: usize = 100;
 
 /// The most calls in flight while queues and clients are set up. They share the cluster's fsyncs.

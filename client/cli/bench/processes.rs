@@ -22,7 +22,7 @@ pub(super) struct Sample {
     written_bytes: u64,
 }
 
-/// What the processes used between two moments.
+/// The resource usage of the processes between two moments.
 #[derive(Debug)]
 pub(super) struct Usage {
     pub(super) cpu: Duration,

@@ -31,7 +31,7 @@ impl Queues {
         &self.names[index as usize % self.names.len()]
     }
 
-    /// Returns what a producer publishes to.
+    /// Returns a producer's topic or queue.
     pub(super) fn destination_of(&self, index: u32) -> &str {
         self.topic.as_deref().unwrap_or_else(|| self.queue_of(index))
     }

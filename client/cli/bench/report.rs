@@ -5,7 +5,7 @@ use std::time::Duration;
 use serde_json::{Value, json};
 use skein_client::ConfirmError;
 
-use super::{latency::Latency, load::Counts, processes::Usage, replay::Replayed, tally::Verdict};
+use super::{latency::Latency, load::Counts, processes::Usage, replay::ReplayStats, tally::Verdict};
 use crate::output::table;
 
 /// A load that reaches less than this part of `--rate` was held up by more than the timer.
@@ -28,7 +28,7 @@ const FIGURES: [(&str, &str, &str); 9] = [
 #[derive(Debug)]
 pub(super) struct Report {
     pub(super) measured_for: Duration,
-    /// What happened within that time.
+    /// The counts within that time.
     pub(super) counts: Counts,
     pub(super) confirm: Latency,
     pub(super) end_to_end: Latency,
@@ -42,7 +42,7 @@ pub(super) struct Report {
     pub(super) usage: Option<Usage>,
     pub(super) body_bytes: usize,
     /// `None` if nothing was read again.
-    pub(super) replayed: Option<Replayed>,
+    pub(super) replayed: Option<ReplayStats>,
 }
 
 impl Report {
@@ -73,7 +73,7 @@ impl Report {
             value["broker_rss_mib"] = json!(rounded(usage.rss_bytes_max as f64 / (1 << 20) as f64, 1));
             value["written_per_payload"] = json!(rounded(usage.written_bytes as f64 / payload_bytes, 3));
         }
-        if let Some(Replayed { messages, body_bytes, took }) = self.replayed {
+        if let Some(ReplayStats { messages, body_bytes, took }) = self.replayed {
             let seconds = took.as_secs_f64();
             value["replayed"] = json!(messages);
             value["replayed_per_s"] = json!(rounded(messages as f64 / seconds, 0));
@@ -110,7 +110,7 @@ impl Report {
         format!("\n{}\n\n{}", table(&rates), table(&others.collect::<Vec<_>>()))
     }
 
-    /// Returns what makes the figures mean less than they seem to. `rate` is the one that was asked for.
+    /// Returns warnings about misleading results. `rate` is the one that was asked for.
     pub(super) fn warnings(&self, rate: Option<u32>) -> impl Iterator<Item = String> {
         let due_count = |rate: u32| f64::from(rate) * self.measured_for.as_secs_f64();
         // A message at either end may fall outside.
@@ -161,7 +161,7 @@ mod tests {
                 written_bytes: 310_000,
             }),
             body_bytes: 100,
-            replayed: Some(Replayed {
+            replayed: Some(ReplayStats {
                 messages: 500,
                 body_bytes: 50_000_000,
                 took: Duration::from_millis(250),
@@ -198,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_read_again_has_its_own_rates() {
+    fn a_replay_has_its_own_rates() {
         let value = report().to_json();
         assert_eq!((&value["replayed_per_s"], &value["replayed_mb_per_s"]), (&json!(2_000.0), &json!(200.0)));
         assert!(Report { replayed: None, ..report() }.to_json().get("replayed").is_none());

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::load::{Consumed, Published};
+use super::load::{ConsumerStats, ProducerStats};
 
 /// A set of sequences that are mostly dense: one bit each.
 #[derive(Debug, Default, Clone)]
@@ -67,7 +67,7 @@ impl Verdict {
         }
     }
 
-    pub(super) fn of(published: &[Published], consumed: &[Consumed]) -> Self {
+    pub(super) fn of(published: &[ProducerStats], consumed: &[ConsumerStats]) -> Self {
         let mut verdict = Self::default();
         let mut received: BTreeMap<u32, SequenceSet> = BTreeMap::new();
         for consumed in consumed {
@@ -97,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn sets_count_what_is_new() {
+    fn sets_count_only_new_sequences() {
         let mut sequences = set([0, 1, 63, 64, 1_000]);
         assert!(!sequences.insert(64));
         assert_eq!(sequences.count(), 5);
@@ -106,11 +106,11 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_is_lost_and_what_came_twice_is_duplicated() {
-        let published = [Published { producer: 0, confirmed: set(0..100), ..Published::default() }];
+    fn lost_and_duplicated_messages_are_counted() {
+        let published = [ProducerStats { producer: 0, confirmed: set(0..100), ..ProducerStats::default() }];
         let consumed = [
-            Consumed { received: [(0, set(0..50))].into(), duplicated_count: 2 },
-            Consumed { received: [(0, set(45..98))].into(), ..Consumed::default() },
+            ConsumerStats { received: [(0, set(0..50))].into(), duplicated_count: 2 },
+            ConsumerStats { received: [(0, set(45..98))].into(), ..ConsumerStats::default() },
         ];
         let verdict = Verdict::of(&published, &consumed);
         assert_eq!(verdict, Verdict { lost_count: 2, duplicated_count: 7 });

@@ -14,7 +14,7 @@ use crate::output::{Output, age, unix_ms};
 /// How the join token of a secure cluster begins. It says where that cluster is, so the new node needs no file.
 const SELF_CONTAINED_TOKEN_PREFIX: &str = "skein1_";
 
-/// What to do when no node has the CA's key.
+/// Advice for when no node has the CA's key.
 const NO_KEY_ADVICE: &str =
     "a new node needs a certificate of its own, unless the key is copied to a member's tls.ca_key";
 

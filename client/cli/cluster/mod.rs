@@ -184,7 +184,7 @@ impl ClusterCommand {
 
 /// How long a change is waited for. The change itself continues afterwards.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Patience {
+pub(crate) struct WaitLimit {
     timeout: Duration,
 }
 
@@ -194,7 +194,7 @@ pub(crate) async fn run(
     timeout: Option<Duration>,
     output: &Output,
 ) -> anyhow::Result<()> {
-    let patience = Patience { timeout: timeout.unwrap_or(CHANGE_TIMEOUT) };
+    let limit = WaitLimit { timeout: timeout.unwrap_or(CHANGE_TIMEOUT) };
     match command {
         ClusterCommand::Status { check } => show_status(client, check, output).await?,
         ClusterCommand::RequireAuth { undo } => require_auth(client, !undo, output).await?,
@@ -206,15 +206,15 @@ pub(crate) async fn run(
             invitations::reinvite(client, NodeId::new(node), flags, output).await?;
         }
         ClusterCommand::Remove { node, undo } => {
-            nodes::remove(client, NodeId::new(node), undo, patience, output).await?;
+            nodes::remove(client, NodeId::new(node), undo, limit, output).await?;
         }
         ClusterCommand::Drain { node, undo } => {
-            nodes::drain(client, NodeId::new(node), undo, patience, output).await?;
+            nodes::drain(client, NodeId::new(node), undo, limit, output).await?;
         }
-        ClusterCommand::Wait { healthy } => nodes::wait_settled(client, healthy, patience, output).await?,
+        ClusterCommand::Wait { healthy } => nodes::wait_settled(client, healthy, limit, output).await?,
         ClusterCommand::Replicas { count } => {
             client.set_replicas(count).await?;
-            nodes::wait_replicas(client, patience, output).await?;
+            nodes::wait_replicas(client, limit, output).await?;
         }
         ClusterCommand::RollingCheck { wait } => nodes::rolling_check(client, wait, output).await?,
         ClusterCommand::RaiseLevel => {

@@ -11,11 +11,11 @@ use serde_json::json;
 use skein_client::{Client, MemberState, Node, NodeId, Shard, ShardId, Topology};
 use skein_proto::leaders::{Leaders, Move, ShardLeader, is_balanced, next_move};
 
-use super::{Patience, health, invitations, status::few_nodes_text};
+use super::{WaitLimit, health, invitations, status::few_nodes_text};
 use crate::output::{self, Output};
 
 /// How often to check whether a change is complete.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The fewest nodes that go on when one of them fails.
 const NODES_TO_LOSE_ONE: usize = 3;
@@ -24,7 +24,7 @@ pub(super) async fn remove(
     client: &Client,
     node: NodeId,
     undo: bool,
-    patience: Patience,
+    limit: WaitLimit,
     output: &Output,
 ) -> anyhow::Result<()> {
     if undo {
@@ -40,7 +40,7 @@ pub(super) async fn remove(
         output.note(&warning);
     }
     let what = format!("node {node} leaves");
-    let topology = wait(client, &what, patience, |topology| {
+    let topology = wait(client, &what, limit, |topology| {
         let has = |nodes: &[NodeId]| nodes.contains(&node);
         let left =
             topology.shards.iter().filter(|shard| has(&shard.replicas) || has(&shard.learners)).count();
@@ -62,7 +62,7 @@ pub(super) async fn drain(
     client: &Client,
     node: NodeId,
     undo: bool,
-    patience: Patience,
+    limit: WaitLimit,
     output: &Output,
 ) -> anyhow::Result<()> {
     if undo {
@@ -76,7 +76,7 @@ pub(super) async fn drain(
                  let one lead again (skein cluster drain NODE --undo)"
             );
         }
-        wait(client, &format!("node {node} hands over"), patience, |topology| {
+        wait(client, &format!("node {node} hands over"), limit, |topology| {
             let leads = leads(topology, node).len();
             (leads, leads == 0)
         })
@@ -103,30 +103,26 @@ fn is_leaving(topology: &Topology, node: NodeId) -> bool {
 pub(super) async fn wait_settled(
     client: &Client,
     until_healthy: bool,
-    patience: Patience,
+    limit: WaitLimit,
     output: &Output,
 ) -> anyhow::Result<()> {
-    let topology = settled(client, until_healthy, patience).await?;
+    let topology = settled(client, until_healthy, limit).await?;
     report_settled(&topology, "", output)
 }
 
-pub(super) async fn wait_replicas(
-    client: &Client,
-    patience: Patience,
-    output: &Output,
-) -> anyhow::Result<()> {
-    let topology = settled(client, false, patience).await?;
+pub(super) async fn wait_replicas(client: &Client, limit: WaitLimit, output: &Output) -> anyhow::Result<()> {
+    let topology = settled(client, false, limit).await?;
     let replicas = members(&topology).count().min(topology.shard_replicas as usize);
     report_settled(&topology, &format!("\n{}", health::tolerance(replicas)), output)
 }
 
-async fn settled(client: &Client, until_healthy: bool, patience: Patience) -> anyhow::Result<Topology> {
+async fn settled(client: &Client, until_healthy: bool, limit: WaitLimit) -> anyhow::Result<Topology> {
     let what = if until_healthy {
         "the cluster is not healthy"
     } else {
         "replicas are brought to where they belong"
     };
-    wait(client, what, patience, |topology| {
+    wait(client, what, limit, |topology| {
         let unsettled = topology.shards.iter().filter(|shard| !shard.is_settled());
         let is_well = !until_healthy || health::faults(topology).is_none();
         (unsettled.count(), topology.is_settled() && is_well)
@@ -166,7 +162,7 @@ pub(super) async fn rolling_check(
         if Instant::now() >= deadline {
             bail!("no node may be taken down now: {why}{}", health::addresses_tried(&topology));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     output.result(&json!({ "may_go": true }), || "any one node may be taken down now".to_owned())?;
     Ok(())
@@ -204,7 +200,7 @@ pub(super) async fn rebalance(client: &Client, output: &Output) -> anyhow::Resul
     Ok(())
 }
 
-/// Returns who leads each shard, and which of these nodes could.
+/// Returns each shard's leader, and its possible successors among these nodes.
 pub(super) fn leaders(topology: &Topology, may_lead: &BTreeSet<NodeId>) -> Leaders {
     let led = |shard: &Shard| {
         let leader = shard.leader?;
@@ -236,18 +232,18 @@ fn members(topology: &Topology) -> impl Iterator<Item = NodeId> {
     health::members(topology).map(|node| node.id)
 }
 
-/// Waits until `look` returns that everything is done. `look` also returns how many shards are left to do.
+/// Waits until `progress_of` returns that everything is done. It also returns how many shards are left to do.
 async fn wait(
     client: &Client,
     what: &str,
-    patience: Patience,
-    look: impl Fn(&Topology) -> (usize, bool),
+    limit: WaitLimit,
+    progress_of: impl Fn(&Topology) -> (usize, bool),
 ) -> anyhow::Result<Topology> {
-    let deadline = Instant::now() + patience.timeout;
+    let deadline = Instant::now() + limit.timeout;
     let progress = output::shards_bar();
     loop {
         let topology = client.topology_of_leaders().await?;
-        let (left, is_done) = look(&topology);
+        let (left, is_done) = progress_of(&topology);
         show(&progress, &topology, left);
         if is_done {
             progress.finish_and_clear();
@@ -267,9 +263,9 @@ async fn wait(
                 0 => "it is not over".to_owned(),
                 left => format!("{left} of {} shards are left", topology.shards.len()),
             };
-            bail!("{what}, and after {} {still}; {why}", output::span(patience.timeout));
+            bail!("{what}, and after {} {still}; {why}", output::span(limit.timeout));
         }
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 

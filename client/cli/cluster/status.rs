@@ -79,7 +79,7 @@ fn level_text(topology: &Topology) -> String {
         .unwrap_or_default()
 }
 
-/// Returns the shards that have no majority of replicas on nodes that are up, as far as the node that answered knows.
+/// Returns the shards that have no quorum of replicas on nodes that are up, as far as the node that answered knows.
 fn stranded(topology: &Topology) -> Vec<&Shard> {
     let is_up = |node: &&NodeId| topology.node(**node).is_some_and(|node| node.reachable);
     // A shard whose replicas are not known may have all of them up.

@@ -78,7 +78,7 @@ pub(crate) struct AddArgs {
     replace: bool,
 }
 
-/// What `skein-node dev` and `skein-node init` write.
+/// The file that `skein-node dev` and `skein-node init` write.
 #[derive(Deserialize)]
 struct ClusterFile {
     nodes: Vec<NodeFile>,

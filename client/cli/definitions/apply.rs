@@ -15,7 +15,7 @@ use super::{
     plan::{self, AT_ONCE, Step},
 };
 use crate::{
-    hints::Reworded,
+    hints::RewordedError,
     output::{Output, progress_of},
 };
 
@@ -59,7 +59,7 @@ pub(super) async fn check(
         faults.iter().enumerate().filter(|(at, (_, cause))| *at == 0 || !changes::is_not_found(cause.reason));
     let sentence =
         plan::summary(own.map(|(_, (step, cause))| plan::fault(step.key, &cause.message)).collect());
-    Err(Reworded::new(sentence, reason).into())
+    Err(RewordedError::new(sentence, reason).into())
 }
 
 async fn is_monitor(client: &Client) -> anyhow::Result<bool> {

@@ -9,7 +9,7 @@ use tokio::time::{self, Instant};
 
 use super::{
     changes,
-    live::Live,
+    live::LiveState,
     model::{Definition, Definitions, Key, Kind},
     plan::{self, AT_ONCE, Step},
 };
@@ -23,10 +23,10 @@ pub(super) async fn check(
     builder: &ClientBuilder,
     steps: &[Step<'_>],
     file: &Definitions,
-    live: &Live,
+    live: &LiveState,
 ) -> anyhow::Result<()> {
     let groups = steps.iter().filter(|step| step.changes_group());
-    let groups: Vec<_> = groups.filter(|step| !has_room_afterwards(step.key, file, live)).collect();
+    let groups: Vec<_> = groups.filter(|step| !has_capacity_after(step.key, file, live)).collect();
     for within in groups.chunk_by(|step, next| step.key.scope == next.key.scope) {
         let client = builder.clone().namespace(changes::namespace(within[0])).connect().await?;
         let waits = stream::iter(within).map(|step| Box::pin(wait_until_drained(&client, step.key)));
@@ -56,7 +56,7 @@ pub(super) async fn wait_until_drained(client: &Client, group: &Key) -> anyhow::
 }
 
 /// Whether the file's queues, which are changed before its groups, take or drop the dead letters that wait now.
-fn has_room_afterwards(group: &Key, file: &Definitions, live: &Live) -> bool {
+fn has_capacity_after(group: &Key, file: &Definitions, live: &LiveState) -> bool {
     let afterwards = |key: &Key| file.get(key).or_else(|| live.definitions.get(key));
     let target_of =
         |key: &Key| Some(key.scope.key(Kind::Queue, &settings(afterwards(key)?)?.dead_letter_queue?));

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use skein_client::{Argument, Permission, QueueDeclaration, QueueType, limits};
 
 use super::{
-    live::Live,
+    live::LiveState,
     model::{Definition, Definitions, Key, Kind, QUEUE_TYPE, given_type},
 };
 use crate::{import::IMPLICIT_EXCHANGES, queue};
@@ -28,9 +28,9 @@ pub(super) fn alone(key: &Key, definition: &Definition) -> Result<(), String> {
 }
 
 /// Finds the queues that would have too many groups. Those that are pruned count, since they are deleted last.
-pub(super) fn group_counts(wanted: &Definitions, live: &Definitions) -> Vec<(Key, String)> {
+pub(super) fn group_counts(desired: &Definitions, live: &Definitions) -> Vec<(Key, String)> {
     let groups: BTreeSet<_> =
-        wanted.keys().chain(live.keys()).filter(|key| key.kind == Kind::Group).collect();
+        desired.keys().chain(live.keys()).filter(|key| key.kind == Kind::Group).collect();
     let mut counts = BTreeMap::<Key, usize>::new();
     for group in groups {
         *counts.entry(group.scope.key(Kind::Queue, &group.parent)).or_default() += 1;
@@ -44,9 +44,9 @@ pub(super) fn group_counts(wanted: &Definitions, live: &Definitions) -> Vec<(Key
 
 /// Whether a cluster has what a file asks for. A declaration without a type fits a queue of the namespace's `default`
 /// type, and a classic one: that may be older than the default, or unable to have another type.
-pub(super) fn is_met(has: &Definition, wanted: &Definition, default: QueueType) -> bool {
-    let (Definition::DeclaredQueue(has), Definition::DeclaredQueue(wanted)) = (has, wanted) else {
-        return has.fields() == wanted.fields();
+pub(super) fn is_met(has: &Definition, desired: &Definition, default: QueueType) -> bool {
+    let (Definition::DeclaredQueue(has), Definition::DeclaredQueue(desired)) = (has, desired) else {
+        return has.fields() == desired.fields();
     };
     let without_type = |declaration: &QueueDeclaration| {
         let mut rest = declaration.clone();
@@ -55,11 +55,11 @@ pub(super) fn is_met(has: &Definition, wanted: &Definition, default: QueueType) 
     };
     let [classic, default] = [QueueType::Classic, default].map(|known| Argument::from(known.name()));
     let has_type = given_type(has).unwrap_or(&classic);
-    let is_of_type = match given_type(wanted) {
-        Some(wanted) => wanted == has_type,
+    let is_of_type = match given_type(desired) {
+        Some(desired) => desired == has_type,
         None => [&classic, &default].contains(&has_type),
     };
-    is_of_type && without_type(has) == without_type(wanted)
+    is_of_type && without_type(has) == without_type(desired)
 }
 
 /// Checks that what a definition names is among `all`, which the cluster has afterwards.
@@ -105,14 +105,14 @@ pub(super) fn change(before: &Definition, after: &Definition) -> Result<(), Stri
 
 /// Returns the JWT subjects of the file that cannot be set, each with the reason. One cannot move to another user in a
 /// single run, since users are changed at the same time.
-pub(super) fn jwt_subjects<'a>(wanted: &'a Definitions, live: &Live) -> Vec<(&'a Key, String)> {
+pub(super) fn jwt_subjects<'a>(desired: &'a Definitions, live: &LiveState) -> Vec<(&'a Key, String)> {
     let mut holders: BTreeMap<&String, &String> = BTreeMap::new();
     for (key, definition) in &live.definitions {
         let Definition::JwtSubjects(subjects) = definition else { continue };
         holders.extend(subjects.iter().map(|subject| (subject, &key.name)));
     }
     let mut faults = Vec::new();
-    for (key, definition) in wanted {
+    for (key, definition) in desired {
         let Definition::JwtSubjects(subjects) = definition else { continue };
         if live.has_users && !live.has_jwt_subjects {
             faults.push((key, "they need feature level 7".to_owned()));

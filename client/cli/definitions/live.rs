@@ -17,7 +17,7 @@ const REPLY_PREFIX: &str = "reply.";
 const USERS_AT_ONCE: usize = 16;
 
 #[derive(Debug, Default)]
-pub(super) struct Live {
+pub(super) struct LiveState {
     pub(super) definitions: Definitions,
     /// Whether the users were read.
     pub(super) has_users: bool,
@@ -34,10 +34,10 @@ pub(super) struct Live {
     pub(super) is_caller_by_jwt: bool,
 }
 
-impl Live {
+impl LiveState {
     pub(super) async fn load(
         builder: &ClientBuilder,
-        is_wanted: &dyn Fn(&Scope) -> bool,
+        is_selected: &dyn Fn(&Scope) -> bool,
         output: &Output,
     ) -> anyhow::Result<Self> {
         let client = crate::connect::connect(builder, output).await?;
@@ -53,7 +53,7 @@ impl Live {
         for namespace in client.list_namespaces().await? {
             let (name, scope) = (&namespace.name, Scope::Namespace(namespace.name.clone()));
             live.namespaces.insert(name.clone());
-            if is_wanted(&scope) {
+            if is_selected(&scope) {
                 let definition = Definition::Namespace(namespace.quota, namespace.default_queue_type);
                 live.definitions.insert(scope.key(Kind::Namespace, name), definition);
                 let client = builder.clone().namespace(name).connect().await?;
@@ -61,7 +61,7 @@ impl Live {
                 read.with_context(|| format!("cannot read namespace {name:?}"))?;
             }
         }
-        if is_wanted(&Scope::Users) {
+        if is_selected(&Scope::Users) {
             live.add_users(&client, output).await?;
             live.has_jwt_subjects = level >= FeatureLevel::SEVENTH.get();
             if live.has_jwt_subjects {

@@ -20,7 +20,7 @@ use clap::Subcommand;
 use serde_json::json;
 use skein_client::{ClientBuilder, ConnectOptions};
 
-use self::{live::Live, model::Scope, plan::Step};
+use self::{live::LiveState, model::Scope, plan::Step};
 use crate::{
     connect::{self, ConnectArgs},
     import,
@@ -75,20 +75,20 @@ pub(crate) async fn run(
     match command {
         DefinitionsCommand::Export => export(&builder, only, output).await,
         DefinitionsCommand::Apply { file, dry_run, prune } => {
-            apply_file(&builder, &file, only, Manner { dry_run, prune }, output).await
+            apply_file(&builder, &file, only, ApplyOptions { dry_run, prune }, output).await
         }
     }
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Manner {
+struct ApplyOptions {
     dry_run: bool,
     prune: bool,
 }
 
 async fn export(builder: &ClientBuilder, only: Option<&str>, output: &Output) -> anyhow::Result<()> {
-    let is_wanted = |scope: &Scope| only.is_none_or(|only| scope.namespace() == Some(only));
-    let live = Live::load(builder, &is_wanted, output).await?;
+    let is_selected = |scope: &Scope| only.is_none_or(|only| scope.namespace() == Some(only));
+    let live = LiveState::load(builder, &is_selected, output).await?;
     if let Some(only) = only {
         ensure!(!live.definitions.is_empty(), "there is no namespace {only:?}; see `skein namespace list`");
     }
@@ -101,7 +101,7 @@ async fn apply_file(
     builder: &ClientBuilder,
     path: &Path,
     only: Option<&str>,
-    Manner { dry_run, prune }: Manner,
+    ApplyOptions { dry_run, prune }: ApplyOptions,
     output: &Output,
 ) -> anyhow::Result<()> {
     const UNCHANGED: &str = "nothing was changed";
@@ -111,7 +111,7 @@ async fn apply_file(
         only.is_none() || file.scopes.iter().all(|scope| scope.namespace() == only),
         "{UNCHANGED}: {name} has users or other namespaces than the one given with --namespace"
     );
-    let live = Live::load(builder, &|scope| file.scopes.contains(scope), output).await?;
+    let live = LiveState::load(builder, &|scope| file.scopes.contains(scope), output).await?;
     let plan = plan::plan(&file.definitions, &live, prune).context(UNCHANGED)?;
     Box::pin(apply::check(builder, &plan.steps, dry_run, output)).await.context(UNCHANGED)?;
     Box::pin(blocked_groups::check(builder, &plan.steps, &file.definitions, &live))

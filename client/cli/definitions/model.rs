@@ -25,7 +25,7 @@ pub(super) const QUEUE_TYPE: &str = "x-queue-type";
 /// Sorted so that each kind comes after those that it refers to.
 pub(super) type Definitions = BTreeMap<Key, Definition>;
 
-/// What tells one definition from another.
+/// The identity of a definition.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Key {
     pub(super) scope: Scope,
@@ -145,7 +145,7 @@ impl fmt::Display for Key {
 }
 
 impl Definition {
-    /// Returns what a file says of it. Defaults are left out, so definitions are the same if their fields are.
+    /// Returns its fields as in a file. Defaults are left out, so definitions are the same if their fields are.
     pub(super) fn fields(&self) -> Map<String, Value> {
         let text = |filter: &Option<Filter>| Value::from(filter.as_ref().map(ToString::to_string));
         let list = |patterns: &[String]| Value::from((!patterns.is_empty()).then(|| patterns.to_vec()));

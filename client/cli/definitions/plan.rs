@@ -9,7 +9,7 @@ use skein_client::Role;
 use super::{
     check,
     json::short,
-    live::Live,
+    live::LiveState,
     model::{Definition, Definitions, Key, Kind, Scope, default_type},
 };
 use crate::{policy, text::visible};
@@ -36,21 +36,25 @@ pub(super) struct Step<'a> {
     pub(super) after: Option<&'a Definition>,
     /// Orders the steps of one kind; those of equal rank do not depend on each other.
     pub(super) rank: usize,
-    /// What a queue that is deleted holds.
+    /// The number of messages in a queue that is to be deleted.
     message_count: Option<u64>,
 }
 
 /// `live` must have only the namespaces that the file is about, and users only if it is about those.
-pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> anyhow::Result<Plan<'a>> {
-    let mut afterwards = wanted.clone();
+pub(super) fn plan<'a>(
+    desired: &'a Definitions,
+    live: &'a LiveState,
+    prune: bool,
+) -> anyhow::Result<Plan<'a>> {
+    let mut afterwards = desired.clone();
     if !prune {
-        for (key, definition) in live.definitions.iter().filter(|(key, _)| !wanted.contains_key(*key)) {
+        for (key, definition) in live.definitions.iter().filter(|(key, _)| !desired.contains_key(*key)) {
             afterwards.insert(key.clone(), definition.clone());
         }
     }
     let (mut plan, mut faults) = (Plan::default(), Vec::new());
     let new_ranks = ranks(&afterwards);
-    for (key, after) in wanted {
+    for (key, after) in desired {
         let before = live.definitions.get(key);
         let mut checked = check::references(key, after, &afterwards);
         let rank = new_ranks.get(key).copied();
@@ -58,23 +62,24 @@ pub(super) fn plan<'a>(wanted: &'a Definitions, live: &'a Live, prune: bool) -> 
             checked =
                 checked.and(Err("its dead-letter-queue or colocated-with leads in a circle".to_owned()));
         }
-        if before.is_some_and(|before| check::is_met(before, after, default_type(wanted, &key.scope))) {
+        if before.is_some_and(|before| check::is_met(before, after, default_type(desired, &key.scope))) {
             plan.unchanged_count += 1;
         } else {
             // A filtered group acks what it skips, and a queue deletes what all its groups have acked.
             let rank = rank.unwrap_or(usize::from(matches!(after, Definition::Group(Some(_)))));
             let step = Step { key, before, after: Some(after), rank, message_count: None };
-            checked = checked.and_then(|()| check_step(&step, wanted, live));
+            checked = checked.and_then(|()| check_step(&step, desired, live));
             plan.steps.push(step);
         }
         faults.extend(checked.err().map(|why| fault(key, &why)));
     }
-    faults.extend(check::jwt_subjects(wanted, live).into_iter().map(|(key, why)| fault(key, &why)));
-    faults.extend(check::group_counts(wanted, &live.definitions).iter().map(|(key, why)| fault(key, why)));
+    faults.extend(check::jwt_subjects(desired, live).into_iter().map(|(key, why)| fault(key, &why)));
+    faults.extend(check::group_counts(desired, &live.definitions).iter().map(|(key, why)| fault(key, why)));
     plan.steps.sort_by_key(Step::order);
-    let mut deletions = deletions(wanted, live);
+    let mut deletions = deletions(desired, live);
     if prune {
-        let refused = |step: &Step<'_>| check_step(step, wanted, live).err().map(|why| fault(step.key, &why));
+        let refused =
+            |step: &Step<'_>| check_step(step, desired, live).err().map(|why| fault(step.key, &why));
         faults.extend(deletions.iter().filter_map(refused));
         plan.steps.append(&mut deletions);
     }
@@ -113,7 +118,7 @@ impl<'a> Step<'a> {
     }
 
     /// Whether it changes or deletes a definition, or adds one that may delete messages.
-    pub(super) fn may_destroy(&self, live: &Live) -> bool {
+    pub(super) fn may_destroy(&self, live: &LiveState) -> bool {
         let Key { scope, parent, .. } = self.key;
         match (self.before, self.after) {
             (None, Some(Definition::Group(Some(_)))) => {
@@ -178,7 +183,7 @@ impl<'a> Step<'a> {
     }
 }
 
-fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), String> {
+fn check_step(step: &Step<'_>, desired: &Definitions, live: &LiveState) -> Result<(), String> {
     let key = step.key;
     if key.scope == Scope::Users && !live.has_users {
         return Err("only an administrator may change users".to_owned());
@@ -194,23 +199,23 @@ fn check_step(step: &Step<'_>, wanted: &Definitions, live: &Live) -> Result<(), 
     let Some(after) = step.after else { return Ok(()) };
     if key.kind == Kind::Permission && !live.namespaces.contains(&key.name) {
         let namespace = Scope::Namespace(key.name.clone()).key(Kind::Namespace, &key.name);
-        wanted.get(&namespace).ok_or("neither the cluster nor the file has this namespace")?;
+        desired.get(&namespace).ok_or("neither the cluster nor the file has this namespace")?;
     }
     check::alone(key, after)?;
     step.before.map_or(Ok(()), |before| check::change(before, after))
 }
 
 /// Returns the steps that delete what the file lacks, each before those that it depends on.
-fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
+fn deletions<'a>(desired: &Definitions, live: &'a LiveState) -> Vec<Step<'a>> {
     let goes_with_parent = |key: &Key| match key.kind {
-        Kind::Group => !wanted.contains_key(&key.scope.key(Kind::Queue, &key.parent)),
-        Kind::Permission => !wanted.contains_key(&key.scope.key(Kind::User, &key.parent)),
+        Kind::Group => !desired.contains_key(&key.scope.key(Kind::Queue, &key.parent)),
+        Kind::Permission => !desired.contains_key(&key.scope.key(Kind::User, &key.parent)),
         _ => false,
     };
     // To delete JWT subjects is to leave a user without any, which some already are.
     let has_nothing_to_delete = |key: &Key, definition: &Definition| {
         matches!(definition, Definition::JwtSubjects(subjects) if subjects.is_empty()
-            || !wanted.contains_key(&key.scope.key(Kind::User, &key.name)))
+            || !desired.contains_key(&key.scope.key(Kind::User, &key.name)))
     };
     let ranks = ranks(&live.definitions);
     let step = |(key, before): (&'a Key, &'a Definition)| Step {
@@ -221,7 +226,7 @@ fn deletions<'a>(wanted: &Definitions, live: &'a Live) -> Vec<Step<'a>> {
         message_count: live.message_counts.get(key).copied(),
     };
     let extra =
-        live.definitions.iter().filter(|(key, _)| !wanted.contains_key(*key) && !goes_with_parent(key));
+        live.definitions.iter().filter(|(key, _)| !desired.contains_key(*key) && !goes_with_parent(key));
     let extra = extra.filter(|(key, definition)| !has_nothing_to_delete(key, definition));
     let mut steps: Vec<_> = extra.map(step).collect();
     steps.sort_by(|step, other| other.order().cmp(&step.order()));

@@ -21,7 +21,7 @@ use crate::{arguments, import, namespace::NamespaceArgs, queue::CreateArgs, quot
 #[derive(Debug, Default)]
 pub(super) struct File {
     pub(super) definitions: Definitions,
-    /// What the file is about. The rest of a cluster is left alone.
+    /// The scopes that the file covers. The rest of a cluster is left alone.
     pub(super) scopes: BTreeSet<Scope>,
 }
 
@@ -58,7 +58,7 @@ pub(super) fn file(bytes: Vec<u8>) -> anyhow::Result<File> {
     Ok(reader.file)
 }
 
-/// What a definition holds, by name.
+/// The children of a definition, by name.
 type Children = Map<String, Value>;
 
 struct Reader {

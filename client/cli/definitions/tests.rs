@@ -3,7 +3,7 @@
 use clap::Args as _;
 use serde_json::Value;
 
-use super::{json, live::Live, plan, read, write};
+use super::{json, live::LiveState, plan, read, write};
 use crate::queue::CreateArgs;
 
 /// Has every key. No queue could have all these settings, but reading does not ask.
@@ -37,8 +37,8 @@ fn diff(has: &str, wants: &str, prune: bool) -> Result<Vec<String>, String> {
         let file = read::file(format!(r#"{{"namespaces": {{"default": {{{body}}}}}}}"#).into_bytes());
         file.map(|file| file.definitions).map_err(|error| format!("{error:#}"))
     };
-    let (live, wanted) = (Live { definitions: read(has)?, ..Live::default() }, read(wants)?);
-    let plan = plan::plan(&wanted, &live, prune).map_err(|error| error.to_string())?;
+    let (live, desired) = (LiveState { definitions: read(has)?, ..LiveState::default() }, read(wants)?);
+    let plan = plan::plan(&desired, &live, prune).map_err(|error| error.to_string())?;
     Ok(plan.steps.iter().map(plan::Step::text).collect())
 }
 
@@ -167,9 +167,10 @@ fn the_caller_stays_an_administrator() {
     let users =
         |body: &str| read::file(format!(r#"{{"users": {{{body}}}}}"#).into_bytes()).unwrap().definitions;
     let definitions = users(r#""ann": {"role": "admin"}"#);
-    let live = Live { definitions, has_users: true, caller: Some("ann".to_owned()), ..Live::default() };
-    for wanted in [users(""), users(r#""ann": {}"#)] {
-        assert!(plan::plan(&wanted, &live, true).unwrap_err().to_string().contains("you are this user"));
+    let live =
+        LiveState { definitions, has_users: true, caller: Some("ann".to_owned()), ..LiveState::default() };
+    for desired in [users(""), users(r#""ann": {}"#)] {
+        assert!(plan::plan(&desired, &live, true).unwrap_err().to_string().contains("you are this user"));
     }
 }
 
@@ -178,19 +179,19 @@ fn jwt_subjects_are_checked_first_and_pruning_never_gives_a_user_its_default_bac
     let users =
         |body: &str| read::file(format!(r#"{{"users": {{{body}}}}}"#).into_bytes()).unwrap().definitions;
     let definitions = users(r#""ann": {"jwt-subjects": ["a"]}, "ops": {"jwt-subjects": []}"#);
-    let mut live = Live { definitions, has_users: true, has_jwt_subjects: true, ..Live::default() };
-    let diff = |live: &Live, wanted: &str| {
-        let wanted = users(wanted);
-        let planned = plan::plan(&wanted, live, true).map_err(|error| error.to_string());
+    let mut live = LiveState { definitions, has_users: true, has_jwt_subjects: true, ..LiveState::default() };
+    let diff = |live: &LiveState, desired: &str| {
+        let desired = users(desired);
+        let planned = plan::plan(&desired, live, true).map_err(|error| error.to_string());
         planned.map(|plan| plan.steps.iter().map(plan::Step::text).collect::<Vec<_>>())
     };
     assert_eq!(diff(&live, r#""ann": {}, "ops": {}"#).unwrap(), [r#"- JWT subjects of "ann""#]);
     assert_eq!(diff(&live, r#""ops": {}"#).unwrap(), [r#"- user "ann""#]);
-    for (wanted, why) in [
+    for (desired, why) in [
         (r#""ops": {"jwt-subjects": ["a"]}"#, r#"user "ann" has "a""#),
         (r#""x": {"jwt-subjects": ["b"]}, "y": {"jwt-subjects": ["b"]}"#, r#"user "x" has "b""#),
     ] {
-        assert!(diff(&live, wanted).unwrap_err().contains(why), "{wanted}");
+        assert!(diff(&live, desired).unwrap_err().contains(why), "{desired}");
     }
     (live.caller, live.is_caller_by_jwt) = (Some("ann".to_owned()), true);
     assert!(diff(&live, r#""ann": {}"#).unwrap_err().contains("lose your login"));

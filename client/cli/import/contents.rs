@@ -8,7 +8,7 @@ use skein_proto::partitions;
 use super::plan::{Action, Step};
 use crate::arguments::to_json;
 
-/// What a namespace holds.
+/// The contents of a namespace.
 #[derive(Default)]
 pub(super) struct Contents {
     queues: BTreeSet<String>,

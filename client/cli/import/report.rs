@@ -9,7 +9,7 @@ use skein_proto::names;
 use super::plan::Step;
 use crate::{output::Output, text::visible};
 
-/// What has become of a definition, or would.
+/// The actual or predicted outcome of importing a definition.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Outcome {
     /// With a note, perhaps.

@@ -1,4 +1,4 @@
-//! Takes the steps of an import in a cluster, or only foresees their outcomes.
+//! Takes the steps of an import in a cluster, or only predicts their outcomes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -33,7 +33,7 @@ pub(super) struct Target {
 }
 
 /// A step of a dry run.
-struct Foreseen<'a> {
+struct DryRunStep<'a> {
     step: &'a Step,
     /// The call that it would make.
     change: Option<Change>,
@@ -73,21 +73,21 @@ impl Target {
             let users = self.client.list_users().await?;
             self.old_users = users.into_iter().map(|user| (user.name.clone(), user)).collect();
         }
-        let mut foreseen = Vec::new();
+        let mut predicted = Vec::new();
         for step in &plan.cluster {
             let outcome = judged(self.take_in_cluster(step).await)?;
             match self.is_dry_run {
-                true => foreseen.push(Foreseen { step, change: change(step, Some(&outcome)), outcome }),
+                true => predicted.push(DryRunStep { step, change: change(step, Some(&outcome)), outcome }),
                 false => report.add(step, &outcome),
             }
         }
         for (namespace, steps) in plan.namespaces.iter().filter(|(_, steps)| !steps.is_empty()) {
             match self.is_dry_run {
-                true => foreseen.extend(Box::pin(self.foresee(namespace, steps)).await?),
+                true => predicted.extend(Box::pin(self.predict(namespace, steps)).await?),
                 false => Box::pin(self.fill(namespace, steps, report)).await?,
             }
         }
-        self.check(foreseen, report).await?;
+        self.check(predicted, report).await?;
         if has_users && self.client.security().await.is_ok_and(|security| !security.authentication_required) {
             report.note(
                 "clients without credentials may do everything, until you run skein cluster require-auth",
@@ -124,9 +124,9 @@ impl Target {
     ) -> Result<Outcome, Error> {
         match self.old_users.get(name) {
             Some(user) if user.role != role => {
-                let (has, wanted) = (user.role.name(), role.name());
+                let (has, desired) = (user.role.name(), role.name());
                 let why =
-                    format!("it exists with the role {has}, not {wanted}, and keeps that and its password");
+                    format!("it exists with the role {has}, not {desired}, and keeps that and its password");
                 return Ok(Outcome::Skipped(why));
             }
             Some(user) if !user.has_password && password.is_some() => {
@@ -168,9 +168,9 @@ impl Target {
         if !self.has_namespace(&permission.namespace) {
             return Ok(no_namespace());
         }
-        let mut held = old_user.iter().flat_map(|user| &user.permissions);
-        match held.find(|held| held.namespace == permission.namespace) {
-            Some(held) if held == permission => return Ok(Outcome::Unchanged(None)),
+        let mut granted = old_user.iter().flat_map(|user| &user.permissions);
+        match granted.find(|granted| granted.namespace == permission.namespace) {
+            Some(granted) if granted == permission => return Ok(Outcome::Unchanged(None)),
             Some(_) => {
                 let why = "the user has another permission here, and keeps it; see skein permission list";
                 return Ok(Outcome::Skipped(why.to_owned()));
@@ -208,27 +208,27 @@ impl Target {
         Ok(known.unwrap_or(Outcome::of(is_new)))
     }
 
-    async fn foresee<'a>(&self, namespace: &str, steps: &'a [Step]) -> anyhow::Result<Vec<Foreseen<'a>>> {
+    async fn predict<'a>(&self, namespace: &str, steps: &'a [Step]) -> anyhow::Result<Vec<DryRunStep<'a>>> {
         let (mut policies, mut contents) = (Vec::new(), Contents::default());
         if self.old_namespaces.contains_key(namespace) {
             let client = self.builder.clone().namespace(namespace).connect().await?;
             (policies, contents) = (policies_for(&client, steps).await?, Contents::load(&client).await?);
         }
-        let foresee = |step: &'a Step| {
+        let predict = |step: &'a Step| {
             let known = match self.has_namespace(namespace) {
                 true => self.known_outcome(step, &policies),
                 false => Some(left_out(&step.action)),
             };
             let change = change(step, known.as_ref());
-            Foreseen { step, change, outcome: known.unwrap_or(Outcome::of(!contents.has(step))) }
+            DryRunStep { step, change, outcome: known.unwrap_or(Outcome::of(!contents.has(step))) }
         };
-        Ok(steps.iter().map(foresee).collect())
+        Ok(steps.iter().map(predict).collect())
     }
 
     /// Has a node check the calls of a dry run, and reports its steps.
-    async fn check(&self, mut foreseen: Vec<Foreseen<'_>>, report: &mut Report<'_>) -> Result<(), Error> {
+    async fn check(&self, mut predicted: Vec<DryRunStep<'_>>, report: &mut Report<'_>) -> Result<(), Error> {
         let (mut owners, mut calls) = (Vec::new(), Vec::new());
-        for (owner, Foreseen { step, change, .. }) in foreseen.iter_mut().enumerate() {
+        for (owner, DryRunStep { step, change, .. }) in predicted.iter_mut().enumerate() {
             let Some(change) = change.take() else { continue };
             owners.push(owner);
             calls.push((step.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE).to_owned(), change));
@@ -239,11 +239,11 @@ impl Target {
             }
             refused => {
                 for (position, cause) in refused? {
-                    foreseen[owners[position]].outcome = Outcome::Failed(cause.to_string());
+                    predicted[owners[position]].outcome = Outcome::Failed(cause.to_string());
                 }
             }
         }
-        foreseen.iter().for_each(|Foreseen { step, outcome, .. }| report.add(step, outcome));
+        predicted.iter().for_each(|DryRunStep { step, outcome, .. }| report.add(step, outcome));
         Ok(())
     }
 
@@ -253,9 +253,9 @@ impl Target {
             Action::DefaultQueueType(_) if self.feature_level < FeatureLevel::SEVENTH.get() => {
                 Outcome::Skipped("it needs feature level 7; upgrade every node, and import again".to_owned())
             }
-            Action::DefaultQueueType(wanted) => {
+            Action::DefaultQueueType(desired) => {
                 let had = step.namespace.as_ref().and_then(|name| self.old_namespaces.get(name));
-                Outcome::of(had != Some(wanted))
+                Outcome::of(had != Some(desired))
             }
             Action::Policy(policy) => outcome_of_policy(policy, policies),
             Action::Topic(_) | Action::Queue(_) | Action::Binding(_) => return None,

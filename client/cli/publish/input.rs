@@ -13,7 +13,7 @@ use tokio::{
 
 use super::json;
 
-/// What Windows programs put at the start of a UTF-8 file.
+/// The mark that Windows programs put at the start of a UTF-8 file.
 const BYTE_ORDER_MARK: &[u8] = "\u{feff}".as_bytes();
 
 /// Ctrl-C also ends the program that writes to a pipe, maybe in the middle of a message. What the end of a pipe ends
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_signal_may_have_cut_is_held_back() {
+    async fn input_that_a_signal_may_have_truncated_is_delayed() {
         let is_at_once = |text: &'static str, format, may_be_pipe| {
             let mut input = Input { may_be_pipe, ..Input::new(Box::new(text.as_bytes()), format) };
             input.read().now_or_never().is_some()
@@ -237,7 +237,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_no_lines_of_text_gets_one_note() {
+    async fn input_that_is_not_lines_of_text_gets_one_note() {
         for (input, note) in
             [(&b"a\n\x89PNG\n\xff\n"[..], "line 2 is not UTF-8"), (&b"a\rb\r"[..], "line 1 has a carriage")]
         {

@@ -185,7 +185,7 @@ mod tests {
     use skein_client::Offset;
 
     use super::*;
-    use crate::output::{Seen, message_value};
+    use crate::output::{MessageMeta, message_value};
 
     fn read(line: &str) -> anyhow::Result<Message> {
         Ok(message(line.as_bytes(), &Message::new("").key("given"))?.0)
@@ -199,15 +199,15 @@ mod tests {
         let mut provenance = Provenance::default();
         provenance.amqp_properties = Some("AAAAAAAAAAEAAA==".parse().unwrap());
         (provenance.is_tombstone, provenance.kafka) = (true, Some("AAAAAAAAAAEIBw==".parse().unwrap()));
-        let mut seen = Seen {
+        let mut meta = MessageMeta {
             offset: Offset::new(7),
             published_at: SystemTime::now(),
             attempt: Some(1),
             partition: Some(2),
             provenance: provenance.clone(),
         };
-        seen.provenance.topic = "events".to_owned();
-        let printed = message_value(&sent, &seen).to_string();
+        meta.provenance.topic = "events".to_owned();
+        let printed = message_value(&sent, &meta).to_string();
         assert!(printed.contains(r#""kafka_timestamp_ms":7"#), "{printed}");
         assert_eq!(message(printed.as_bytes(), &Message::default()).unwrap().1, provenance);
         let template = Message::new("").key("other").headers([("a", "2")]);

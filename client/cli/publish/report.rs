@@ -6,8 +6,8 @@ use skein_client::Offset;
 use super::Kind;
 use crate::output::Output;
 
-/// What was published.
-pub(super) struct Published {
+/// The summary of a publish command.
+pub(super) struct PublishReport {
     /// The confirmed messages, including those that are unrouted or discarded.
     pub(super) count: u64,
     pub(super) unrouted_count: u64,
@@ -16,7 +16,7 @@ pub(super) struct Published {
     pub(super) offsets: Option<(Offset, Offset)>,
 }
 
-impl Published {
+impl PublishReport {
     pub(super) fn report(&self, name: &str, kind: Kind, output: &Output) -> anyhow::Result<()> {
         let Self { count, unrouted_count, discarded_count, offsets } = self;
         let mut value = match kind {

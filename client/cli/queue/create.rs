@@ -7,7 +7,7 @@ use super::{
     extra::PartitionerArg,
     settings::{Cleared, SettingsArgs, limits},
 };
-use crate::hints::Reworded;
+use crate::hints::RewordedError;
 
 /// All that a queue is created with, but its name.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Args)]
@@ -53,7 +53,7 @@ pub(super) async fn update(
 fn in_terms_of_options(error: Error, check: impl FnOnce() -> Result<(), String>) -> anyhow::Error {
     match check() {
         Err(sentence) if error.reason() == Reason::InvalidSetting => {
-            Reworded::new(sentence, error.reason()).into()
+            RewordedError::new(sentence, error.reason()).into()
         }
         _ => error.into(),
     }

@@ -183,7 +183,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_could_count_is_no_zero() {
+    fn an_unknown_count_is_not_shown_as_zero() {
         let wire = broker::Queue { name: "orders".to_owned(), shard_id: 2, ..broker::Queue::default() };
         let mut queue = Queue::from(wire);
         let second_line = |queue: &Queue| {

@@ -22,7 +22,7 @@ use tokio::{
 
 use self::{
     fit::Screen,
-    rates::{Busy, Sample},
+    rates::{QueueActivity, Sample},
 };
 use crate::{args, output::Output};
 
@@ -50,8 +50,8 @@ pub(crate) struct TopArgs {
     #[arg(long, value_name = "N", default_value_t = 20)]
     queues: usize,
     /// How to sort the queues.
-    #[arg(long, value_enum, default_value_t = By::Rate)]
-    by: By,
+    #[arg(long, value_enum, default_value_t = SortKey::Rate)]
+    by: SortKey,
     /// Exit after this many updates [default: run until q or Ctrl-C]
     #[arg(long, value_name = "N")]
     count: Option<u64>,
@@ -59,7 +59,7 @@ pub(crate) struct TopArgs {
 
 /// Which queues come first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum By {
+pub(crate) enum SortKey {
     /// Highest rate first.
     Rate,
     /// Largest backlog first.
@@ -108,12 +108,12 @@ async fn watch(
     let mut looks = 0;
     while args.count.is_none_or(|count| looks < count) {
         time::sleep_until(before.at + args.interval).await;
-        match Box::pin(look(client, args, &before)).await {
-            Ok(Look { sample, topology, busy, left_out }) => {
+        match Box::pin(refresh(client, args, &before)).await {
+            Ok(Refresh { sample, topology, busy, left_out }) => {
                 if clears {
                     write!(io::stdout().lock(), "{CLEAR}")?;
                 }
-                // A single look may scroll. Otherwise the last line is for the cursor.
+                // A single refresh may scroll. Otherwise the last line is for the cursor.
                 let screen = output.terminal_size().map(|(columns, rows)| Screen {
                     columns,
                     rows: if clears { rows.saturating_sub(1) } else { usize::MAX },
@@ -135,23 +135,23 @@ async fn watch(
     Ok(())
 }
 
-/// What one update shows.
-struct Look {
+/// The data for one refresh of the screen.
+struct Refresh {
     sample: Sample,
     topology: Topology,
-    busy: Vec<Busy>,
+    busy: Vec<QueueActivity>,
     /// How many queues are not in `busy`.
     left_out: usize,
 }
 
-async fn look(client: &Client, args: &TopArgs, before: &Sample) -> Result<Look, Error> {
+async fn refresh(client: &Client, args: &TopArgs, before: &Sample) -> Result<Refresh, Error> {
     let sample = sample(client).await?;
     let mut busy = rates::between(before, &sample);
     rates::sort(&mut busy, args.by);
     let left_out = busy.len().saturating_sub(args.queues);
     busy.truncate(args.queues);
-    add_what_leaders_know(client, &mut busy).await;
-    Ok(Look { sample, topology: client.topology_of_leaders().await?, busy, left_out })
+    add_leader_stats(client, &mut busy).await;
+    Ok(Refresh { sample, topology: client.topology_of_leaders().await?, busy, left_out })
 }
 
 async fn sample(client: &Client) -> Result<Sample, Error> {
@@ -159,9 +159,9 @@ async fn sample(client: &Client) -> Result<Sample, Error> {
     Ok(Sample::of(Instant::now(), queues))
 }
 
-/// Adds what only the leaders know: consumers, and the messages that they hold. A queue that is gone meanwhile stays as
+/// Adds stats that only leaders have: consumers and their unacked messages. A queue that is gone meanwhile stays as
 /// it is.
-async fn add_what_leaders_know(client: &Client, busy: &mut [Busy]) {
+async fn add_leader_stats(client: &Client, busy: &mut [QueueActivity]) {
     let asked = future::join_all(busy.iter().map(|busy| client.get_queue(&busy.name))).await;
     for (busy, answer) in busy.iter_mut().zip(asked) {
         if let Ok(Queue { groups, .. }) = answer {

@@ -6,18 +6,18 @@ use skein_client::{Group, Queue};
 use skein_proto::partitions;
 use tokio::time::Instant;
 
-use super::By;
+use super::SortKey;
 
-/// What was counted at one time.
+/// The counts of all queues at one time.
 #[derive(Debug)]
 pub(super) struct Sample {
     pub(super) at: Instant,
-    queues: BTreeMap<String, Counted>,
+    queues: BTreeMap<String, QueueCounts>,
 }
 
 /// A queue, or all partitions of one.
 #[derive(Debug, Default)]
-struct Counted {
+struct QueueCounts {
     published: u64,
     messages: u64,
     bytes: u64,
@@ -27,45 +27,45 @@ struct Counted {
 
 /// A queue, and how busy it was between two times.
 #[derive(Debug, PartialEq)]
-pub(super) struct Busy {
+pub(super) struct QueueActivity {
     pub(super) name: String,
     pub(super) published_per_s: f64,
     /// Messages that are kept.
     pub(super) messages: u64,
     pub(super) bytes: u64,
-    pub(super) groups: Vec<BusyGroup>,
+    pub(super) groups: Vec<GroupActivity>,
 }
 
 #[derive(Debug, PartialEq)]
-pub(super) struct BusyGroup {
+pub(super) struct GroupActivity {
     pub(super) name: String,
     /// Messages that were acked or given up, per second.
     pub(super) done_per_s: f64,
     pub(super) unacked: u64,
-    /// What only the queue's leader knows; `None` if it was not asked or did not answer.
+    /// Stats that only the queue's leader has; `None` if it was not asked or did not answer.
     pub(super) known: Option<Group>,
 }
 
 impl Sample {
     /// Counts the partitions of a queue together.
     pub(super) fn of(at: Instant, listed: Vec<Queue>) -> Self {
-        let mut queues: BTreeMap<String, Counted> = BTreeMap::new();
+        let mut queues: BTreeMap<String, QueueCounts> = BTreeMap::new();
         for queue in listed {
             let whole = partitions::parse(&queue.name).filter(|_| queue.settings.partitions.is_some());
             let name = whole.map_or(queue.name.as_str(), |(whole, _)| whole);
-            let counted = queues.entry(name.to_owned()).or_default();
-            counted.published += queue.next_offset.get();
-            counted.messages += queue.message_count;
-            counted.bytes += queue.message_bytes;
+            let counts = queues.entry(name.to_owned()).or_default();
+            counts.published += queue.next_offset.get();
+            counts.messages += queue.message_count;
+            counts.bytes += queue.message_bytes;
             for group in queue.groups {
-                *counted.groups.entry(group.name).or_default() += group.unacked_count;
+                *counts.groups.entry(group.name).or_default() += group.unacked_count;
             }
         }
         Self { at, queues }
     }
 }
 
-impl Busy {
+impl QueueActivity {
     /// Adds what the queue's leader reports about its groups.
     pub(super) fn take_in(&mut self, groups: &[Group]) {
         for busy in &mut self.groups {
@@ -83,20 +83,20 @@ impl Busy {
 }
 
 /// Returns how busy the queues of the later sample were. A new queue starts from nothing.
-pub(super) fn between(before: &Sample, after: &Sample) -> Vec<Busy> {
+pub(super) fn between(before: &Sample, after: &Sample) -> Vec<QueueActivity> {
     let seconds = after.at.saturating_duration_since(before.at).as_secs_f64().max(f64::EPSILON);
     let rate = |count: u64| count as f64 / seconds;
-    let nothing = Counted::default();
+    let nothing = QueueCounts::default();
     let busy = after.queues.iter().map(|(name, now)| {
         let then = before.queues.get(name).unwrap_or(&nothing);
         let groups = now.groups.iter().map(|(name, &unacked)| {
-            let done = |counted: &Counted, unacked: u64| counted.published.saturating_sub(unacked);
+            let done = |counts: &QueueCounts, unacked: u64| counts.published.saturating_sub(unacked);
             // A new group starts with everything unacked. A group that was moved back has done less than before.
             let unacked_then = then.groups.get(name).copied().unwrap_or(then.published);
             let done_meanwhile = done(now, unacked).saturating_sub(done(then, unacked_then));
-            BusyGroup { name: name.clone(), done_per_s: rate(done_meanwhile), unacked, known: None }
+            GroupActivity { name: name.clone(), done_per_s: rate(done_meanwhile), unacked, known: None }
         });
-        Busy {
+        QueueActivity {
             name: name.clone(),
             // A queue that was deleted and created again has published less than before.
             published_per_s: rate(now.published.saturating_sub(then.published)),
@@ -109,14 +109,14 @@ pub(super) fn between(before: &Sample, after: &Sample) -> Vec<Busy> {
 }
 
 /// Sorts queues by rate or by backlog, the largest first, and equal ones by name.
-pub(super) fn sort(queues: &mut [Busy], by: By) {
-    let rate = |queue: &Busy| queue.published_per_s + queue.done_per_s();
+pub(super) fn sort(queues: &mut [QueueActivity], by: SortKey) {
+    let rate = |queue: &QueueActivity| queue.published_per_s + queue.done_per_s();
     queues.sort_by(|one, other| {
         let by_rate = rate(other).total_cmp(&rate(one));
         let by_backlog = other.backlog().cmp(&one.backlog());
         let order = match by {
-            By::Rate => by_rate.then(by_backlog),
-            By::Backlog => by_backlog.then(by_rate),
+            SortKey::Rate => by_rate.then(by_backlog),
+            SortKey::Backlog => by_backlog.then(by_rate),
         };
         order.then_with(|| one.name.cmp(&other.name))
     });
@@ -129,32 +129,35 @@ mod tests {
     use super::*;
 
     /// A queue, how much was published to it, and what its groups have not acked.
-    type Given<'a> = (&'a str, u64, &'a [(&'a str, u64)]);
+    type QueueInput<'a> = (&'a str, u64, &'a [(&'a str, u64)]);
 
-    fn sample(at: Instant, queues: &[Given<'_>]) -> Sample {
-        let counted = queues.iter().map(|(name, published, groups)| {
+    fn sample(at: Instant, queues: &[QueueInput<'_>]) -> Sample {
+        let counts = queues.iter().map(|(name, published, groups)| {
             let groups = groups.iter().map(|(name, unacked)| ((*name).to_owned(), *unacked)).collect();
-            ((*name).to_owned(), Counted { published: *published, messages: *published, bytes: 0, groups })
+            (
+                (*name).to_owned(),
+                QueueCounts { published: *published, messages: *published, bytes: 0, groups },
+            )
         });
-        Sample { at, queues: counted.collect() }
+        Sample { at, queues: counts.collect() }
     }
 
-    fn names(queues: &[Busy]) -> Vec<&str> {
+    fn names(queues: &[QueueActivity]) -> Vec<&str> {
         queues.iter().map(|queue| queue.name.as_str()).collect()
     }
 
     #[test]
-    fn rates_are_what_came_to_be_meanwhile() {
+    fn rates_come_from_the_difference_between_samples() {
         let begin = Instant::now();
         let before = sample(begin, &[("a", 100, &[("mail", 40)]), ("b", 7, &[("all", 0)])]);
         let later = begin + Duration::from_secs(2);
         let after = sample(later, &[("a", 160, &[("mail", 20)]), ("b", 7, &[("all", 7)]), ("c", 5, &[])]);
         let mut busy = between(&before, &after);
-        let rates = |queue: &Busy| (queue.published_per_s, queue.done_per_s());
+        let rates = |queue: &QueueActivity| (queue.published_per_s, queue.done_per_s());
         assert_eq!(busy.iter().map(rates).collect::<Vec<_>>(), [(30.0, 40.0), (0.0, 0.0), (2.5, 0.0)]);
-        sort(&mut busy, By::Rate);
+        sort(&mut busy, SortKey::Rate);
         assert_eq!(names(&busy), ["a", "c", "b"]);
-        sort(&mut busy, By::Backlog);
+        sort(&mut busy, SortKey::Backlog);
         assert_eq!(names(&busy), ["a", "b", "c"], "b was moved back");
     }
 }

@@ -7,7 +7,7 @@ use skein_client::{MemberState, Topology};
 
 use super::{
     fit::{self, Screen},
-    rates::{Busy, BusyGroup},
+    rates::{GroupActivity, QueueActivity},
 };
 use crate::{
     output::{age, table, unix_ms},
@@ -18,13 +18,18 @@ use crate::{
 const OTHER_LINES: usize = 4;
 
 /// `left_out` queues are not in `queues`. With a screen, those that do not fit are left out too.
-pub(super) fn text(topology: &Topology, queues: &[Busy], left_out: usize, screen: Option<Screen>) -> String {
+pub(super) fn text(
+    topology: &Topology,
+    queues: &[QueueActivity],
+    left_out: usize,
+    screen: Option<Screen>,
+) -> String {
     let text = format!("{}\n\n{}", cluster(topology), queue_table(queues, left_out, screen));
     let Some(Screen { columns, rows }) = screen else { return text };
     text.lines().take(rows).map(|line| fitting(line.chars(), columns)).collect::<Vec<_>>().join("\n")
 }
 
-fn queue_table(queues: &[Busy], left_out: usize, screen: Option<Screen>) -> String {
+fn queue_table(queues: &[QueueActivity], left_out: usize, screen: Option<Screen>) -> String {
     let rows_max = screen.map_or(usize::MAX, |screen| screen.rows.saturating_sub(OTHER_LINES).max(1));
     let age = if screen.is_some() { short_age } else { age };
     let mut rows = vec![fit::HEADING.map(str::to_owned).to_vec()];
@@ -82,7 +87,7 @@ fn cluster(topology: &Topology) -> String {
     line
 }
 
-fn of_group(group: &BusyGroup, age: fn(SystemTime) -> String) -> Vec<String> {
+fn of_group(group: &GroupActivity, age: fn(SystemTime) -> String) -> Vec<String> {
     let unknown = || "-".to_owned();
     let known = group.known.as_ref();
     vec![
@@ -100,8 +105,8 @@ fn rate(per_s: f64) -> String {
     if per_s > 0.0 && per_s < 10.0 { format!("{per_s:.1}") } else { format!("{per_s:.0}") }
 }
 
-pub(super) fn value(topology: &Topology, queues: &[Busy]) -> Value {
-    let group = |group: &BusyGroup| {
+pub(super) fn value(topology: &Topology, queues: &[QueueActivity]) -> Value {
+    let group = |group: &GroupActivity| {
         let known = group.known.as_ref();
         json!({
             "group": group.name,
@@ -112,7 +117,7 @@ pub(super) fn value(topology: &Topology, queues: &[Busy]) -> Value {
             "oldest_unacked_at_ms": known.and_then(|known| known.oldest_unacked_at).map(unix_ms),
         })
     };
-    let queue = |queue: &Busy| {
+    let queue = |queue: &QueueActivity| {
         json!({
             "queue": queue.name,
             "published_per_s": queue.published_per_s,
@@ -136,9 +141,13 @@ mod tests {
 
     #[test]
     fn the_busiest_queues_stay_on_a_screen_of_any_size() {
-        let group =
-            |name: &str| BusyGroup { name: name.to_owned(), done_per_s: 1e6, unacked: 1 << 30, known: None };
-        let queue = |number: u32| Busy {
+        let group = |name: &str| GroupActivity {
+            name: name.to_owned(),
+            done_per_s: 1e6,
+            unacked: 1 << 30,
+            known: None,
+        };
+        let queue = |number: u32| QueueActivity {
             name: format!("{}-{number}", "注文".repeat(20)),
             published_per_s: 2e6,
             messages: 1 << 30,

@@ -142,7 +142,7 @@ pub struct Identity {
 pub struct SecurityStatus {
     /// Whether the node that answered refuses anonymous clients.
     pub authentication_required: bool,
-    /// What is wrong with the nodes that answered.
+    /// Warnings about the nodes that answered.
     pub warnings: Vec<SecurityWarning>,
 }
 

@@ -52,7 +52,7 @@ struct CurrentQueue {
     /// Qualified, and that of the whole queue.
     name: String,
     settings: Settings,
-    kept: Range<u64>,
+    retained: Range<u64>,
     /// The key of the last group, which may have several records, and the messages that wait for it.
     group: Option<(Vec<u8>, RangeSet<u64>)>,
     has_groups: bool,
@@ -140,7 +140,7 @@ impl CurrentQueue {
             segment: ActiveSegment::of(&settings),
             expired_count: 0,
             settings,
-            kept: head.first_offset..head.next_offset,
+            retained: head.first_offset..head.next_offset,
             group: None,
             has_groups: false,
             waiting: RangeSet::new(),
@@ -158,7 +158,7 @@ impl CurrentQueue {
             self.end_group();
         }
         self.has_groups = true;
-        let unacked = Some(group.acked_floor..self.kept.end).filter(|range| !range.is_empty());
+        let unacked = Some(group.acked_floor..self.retained.end).filter(|range| !range.is_empty());
         let (_, waiting) = self.group.get_or_insert_with(|| (key.to_vec(), unacked.into_iter().collect()));
         let dead = group.dead_letters.iter().filter_map(|run| run.range);
         let parked = group.parked.iter().filter_map(|run| run.range);
@@ -182,8 +182,8 @@ impl CurrentQueue {
     /// A message counts if any group loses it.
     fn expired_in(&mut self, block: &BackupBlock, now_ms: u64) -> u64 {
         self.end_group();
-        let range =
-            block.first_offset.max(self.kept.start)..block.first_offset.saturating_add(block.count.into());
+        let range = block.first_offset.max(self.retained.start)
+            ..block.first_offset.saturating_add(block.count.into());
         if range.is_empty() {
             return 0;
         }

@@ -35,13 +35,13 @@ pub struct BackupFile {
 #[derive(Debug)]
 struct Contents {
     summary: BackupSummary,
-    pieces: BTreeMap<ShardId, Vec<Place>>,
+    pieces: BTreeMap<ShardId, Vec<FrameLocation>>,
     piece_count: usize,
 }
 
 /// Where a frame begins, the checksum before it, and the size of its payload.
 #[derive(Debug, Clone, Copy)]
-struct Place {
+struct FrameLocation {
     offset: u64,
     checksum: u32,
     payload_bytes: u32,
@@ -51,7 +51,7 @@ struct Frame {
     kind: u8,
     shard: ShardId,
     payload: Bytes,
-    place: Place,
+    location: FrameLocation,
 }
 
 /// Reads one frame after the other.
@@ -84,7 +84,7 @@ impl BackupFile {
         Ok(scan(&mut BufReader::new(source), &mut on_progress)?.summary)
     }
 
-    /// Returns what the backup holds.
+    /// Returns a summary of the backup.
     #[must_use]
     pub fn summary(&self) -> &BackupSummary {
         &self.contents.summary
@@ -97,23 +97,28 @@ impl BackupFile {
     }
 
     pub(super) fn piece_count(&self, shard: ShardId) -> usize {
-        self.places(shard).len()
+        self.locations(shard).len()
     }
 
     /// Returns the size of a shard's pieces from one number up to another.
     pub(super) fn bytes_between(&self, shard: ShardId, from: usize, to: usize) -> u64 {
-        self.places(shard).iter().take(to).skip(from).map(|place| u64::from(place.payload_bytes)).sum()
+        self.locations(shard)
+            .iter()
+            .take(to)
+            .skip(from)
+            .map(|location| u64::from(location.payload_bytes))
+            .sum()
     }
 
     /// Reads a piece, and checks it again. Blocks.
     pub(super) fn piece(&self, shard: ShardId, number: usize) -> Result<Bytes, BackupError> {
-        let Place { offset, checksum, .. } = self.places(shard)[number];
+        let FrameLocation { offset, checksum, .. } = self.locations(shard)[number];
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         file.seek(SeekFrom::Start(offset))?;
         Ok(Frames { reader: &mut *file, offset, checksum }.next()?.payload)
     }
 
-    fn places(&self, shard: ShardId) -> &[Place] {
+    fn locations(&self, shard: ShardId) -> &[FrameLocation] {
         self.contents.pieces.get(&shard).map_or(&[], Vec::as_slice)
     }
 }
@@ -125,7 +130,7 @@ fn scan(reader: &mut dyn Read, on_progress: &mut dyn FnMut(u64)) -> Result<Conte
     loop {
         let frame = frames.next()?;
         on_progress(frames.offset);
-        let offset = frame.place.offset;
+        let offset = frame.location.offset;
         let damaged = |what| BackupError::Damaged { offset, what };
         if frame.kind == kind::HEAD {
             found = Some(Contents::new(&frame.payload).map_err(damaged)?);
@@ -168,7 +173,7 @@ impl Contents {
             kind::PIECE if self.piece_count == PIECES_MAX => return Err("it has too many pieces"),
             kind::PIECE => {
                 self.piece_count += 1;
-                self.pieces.entry(frame.shard).or_default().push(frame.place);
+                self.pieces.entry(frame.shard).or_default().push(frame.location);
             }
             kind::SHARD_END => {
                 let end = ShardSummary::decode(&frame.payload[..])
@@ -214,12 +219,12 @@ impl<R: Read> Frames<R> {
         let mut payload = vec![0; payload_bytes as usize];
         read(&mut payload)?;
         read(&mut checksum)?;
-        let place = Place { offset, checksum: self.checksum, payload_bytes };
-        self.checksum = archive::checksum(place.checksum, &head, &payload);
+        let location = FrameLocation { offset, checksum: self.checksum, payload_bytes };
+        self.checksum = archive::checksum(location.checksum, &head, &payload);
         if self.checksum.to_le_bytes() != checksum {
             return Err(damaged("a checksum is wrong"));
         }
         self.offset += (head.len() + payload.len() + checksum.len()) as u64;
-        Ok(Frame { kind, shard: ShardId::new(shard_id), payload: payload.into(), place })
+        Ok(Frame { kind, shard: ShardId::new(shard_id), payload: payload.into(), location })
     }
 }

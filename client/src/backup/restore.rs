@@ -27,7 +27,7 @@ use crate::{
 /// How many shards are sent side by side: enough that a piece is on its way while others are synced.
 const SHARDS_AT_ONCE: usize = 4;
 
-/// What a call may take beyond the usual timeouts. A piece may concern every shard, and the end every queue.
+/// Time for a call beyond the usual timeouts. A piece may concern every shard, and the end every queue.
 const EXTRA_TIME: Duration = Duration::from_secs(30);
 
 /// How often in a row the cluster may answer that it still lacks a piece that was sent.
@@ -41,7 +41,7 @@ pub struct Restored {
     pub was_finished: bool,
     /// Whether an earlier call had restored a part of it.
     pub was_resumed: bool,
-    /// What differs from the cluster that was backed up, in sentences for the operator.
+    /// Differences from the cluster that was backed up, in sentences for the operator.
     pub notes: Vec<String>,
 }
 

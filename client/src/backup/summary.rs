@@ -1,4 +1,4 @@
-//! What a backup holds.
+//! A summary of a backup's contents.
 
 use std::time::SystemTime;
 
@@ -10,7 +10,7 @@ use skein_proto::{
 use super::expiry::ExpiredMessages;
 use crate::wire_time::wall_time;
 
-/// What a backup holds.
+/// A summary of a backup's contents.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupSummary {
@@ -32,7 +32,7 @@ pub struct BackupSummary {
     pub expired: Vec<ExpiredMessages>,
 }
 
-/// What a backup holds of one shard.
+/// A summary of one shard's section of a backup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct BackupShard {

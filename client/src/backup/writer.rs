@@ -20,7 +20,7 @@ use super::{expiry::ExpiryCounter, summary::BackupSummary};
 /// Where a backup goes; see [`Client::backup`](crate::Client::backup). All methods block.
 pub struct BackupWriter {
     out: BufWriter<Box<dyn Write + Send>>,
-    partial: Option<Partial>,
+    partial: Option<TempFile>,
     checksum: u32,
     written_bytes: u64,
     /// `None` until the backup is begun.
@@ -28,7 +28,7 @@ pub struct BackupWriter {
 }
 
 /// A file under its temporary name, which is removed when this is dropped.
-struct Partial {
+struct TempFile {
     file: File,
     path: PathBuf,
     target: PathBuf,
@@ -54,7 +54,7 @@ impl BackupWriter {
         let mut options = OpenOptions::new();
         #[cfg(unix)]
         std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
-        let partial = Partial { file: options.write(true).create_new(true).open(&path)?, path, target };
+        let partial = TempFile { file: options.write(true).create_new(true).open(&path)?, path, target };
         let writer = Self::to_stream(partial.file.try_clone()?);
         Ok(Self { partial: Some(partial), ..writer })
     }
@@ -119,7 +119,7 @@ impl BackupWriter {
         let (summary, expiry) = self.contents.take().ok_or_else(not_begun)?;
         self.frame(kind::TRAILER, ShardId::CATALOG, &[])?;
         self.out.flush()?;
-        if let Some(Partial { file, path, target }) = &self.partial {
+        if let Some(TempFile { file, path, target }) = &self.partial {
             file.sync_all()?;
             fs::rename(path, target)?;
             #[cfg(unix)]
@@ -152,7 +152,7 @@ impl fmt::Debug for BackupWriter {
     }
 }
 
-impl Drop for Partial {
+impl Drop for TempFile {
     fn drop(&mut self) {
         // Fails if the file has its real name.
         let _ = fs::remove_file(&self.path);

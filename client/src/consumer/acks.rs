@@ -62,7 +62,7 @@ impl Settle {
     }
 }
 
-/// What became of one settlement.
+/// The outcome of one settlement.
 #[derive(Debug)]
 pub(super) enum Answer {
     /// Everything is settled except for these failures.
@@ -126,7 +126,7 @@ struct Settlement {
 }
 
 /// An outcome, and the answer to set it to.
-pub(super) type Told = (Arc<Outcome<Answer>>, Answer);
+pub(super) type Completion = (Arc<Outcome<Answer>>, Answer);
 
 impl Settlements {
     pub(super) fn add(&mut self, settle: Settle, first: Offset, count: u32) -> Settled {
@@ -174,7 +174,7 @@ impl Settlements {
     /// Takes an answer. Returns the outcome to set, if it is complete. Ignores an answer to an unknown settlement, and
     /// one whose failure names no offsets: it only says that the node no longer leads. The stream ends with that, and
     /// the next one continues.
-    pub(super) fn answer(&mut self, result: SettleResult) -> Option<Told> {
+    pub(super) fn answer(&mut self, result: SettleResult) -> Option<Completion> {
         if result.failures.iter().any(|failure| failure.offsets.is_none()) {
             return None;
         }
@@ -185,7 +185,11 @@ impl Settlements {
 
     /// Returns the outcome to set, unless another part of the same settlement has no answer yet: that part then takes
     /// over the failures.
-    fn conclude(&mut self, outcome: Arc<Outcome<Answer>>, failures: Vec<SettleFailure>) -> Option<Told> {
+    fn conclude(
+        &mut self,
+        outcome: Arc<Outcome<Answer>>,
+        failures: Vec<SettleFailure>,
+    ) -> Option<Completion> {
         let rest = self.unanswered.iter_mut().chain(&mut self.next);
         match { rest }.find(|other| other.is_part_of(&outcome)) {
             Some(other) => {
@@ -213,7 +217,7 @@ impl Settlements {
     }
 
     /// Fails all settlements, because the stream is lost for good. Returns the outcomes to set.
-    pub(super) fn lose(&mut self, cause: &Cause) -> Vec<Told> {
+    pub(super) fn lose(&mut self, cause: &Cause) -> Vec<Completion> {
         self.suspend();
         let all = mem::take(&mut self.next).into_iter().chain(self.gathering.take());
         let failed = all.map(|settlement| {
@@ -324,7 +328,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_hears_of_its_own_failure() {
+    async fn each_caller_gets_only_its_own_failure() {
         let mut settlements = Settlements::default();
         let settled: Vec<_> = (0..3).map(|o| settlements.add(Settle::Ack, Offset::new(o), 1)).collect();
         let sent = settlements.next_to_send().unwrap();
@@ -341,7 +345,7 @@ mod tests {
     }
 
     #[test]
-    fn who_leads_no_more_answers_nothing() {
+    fn a_former_leader_answers_no_settlement() {
         let mut settlements = Settlements::default();
         drop(settlements.add(Settle::Ack, Offset::ZERO, 1));
         let settle_id = settlements.next_to_send().unwrap().settle_id;
@@ -365,7 +369,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn who_waits_for_a_part_waits_for_all_and_hears_of_every_failure() {
+    async fn a_split_settlement_waits_for_all_parts_and_reports_every_failure() {
         let mut settlements = Settlements::default();
         let all: Vec<_> = (0..=limits::SETTLE_RANGES_MAX as u64)
             .map(|offset| settlements.add(Settle::Nack { delay: None, attempt: 1 }, Offset::new(offset), 1))

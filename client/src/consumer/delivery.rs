@@ -1,4 +1,4 @@
-//! What a consumer receives, and how it is settled.
+//! Deliveries, and how they are settled.
 
 use std::{
     sync::{Arc, atomic::Ordering},
@@ -55,7 +55,7 @@ pub struct BatchMessages {
     reader: BatchReader,
 }
 
-/// What a delivery needs to be settled.
+/// The state needed to settle a delivery.
 #[derive(Debug, Clone)]
 struct Lease {
     shared: Arc<Shared>,

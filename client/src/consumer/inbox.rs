@@ -1,4 +1,4 @@
-//! Keeps track of what a consumer has received, holds and has settled. No I/O.
+//! Tracks a consumer's received, unacked and settled messages. No I/O.
 
 use std::{
     collections::VecDeque,
@@ -11,7 +11,7 @@ use skein_proto::{broker::Reason, ids::Offset, node};
 use tonic::Code;
 
 use super::{
-    acks::{Resumed, Settle, Settled, Settlements, Told},
+    acks::{Completion, Resumed, Settle, Settled, Settlements},
     offset_set::OffsetSet,
     ranges::{merge, offsets_of},
 };
@@ -28,7 +28,7 @@ pub(super) struct Inbox {
     /// The number of the current stream. Earlier streams have nothing to send any more.
     stream: u64,
     /// Messages that were delivered, and not acked or returned here since.
-    held: OffsetSet,
+    unacked: OffsetSet,
     /// Whether the last stream is lost and the next one has not yet told which messages it continues with.
     is_suspended: bool,
     /// The messages that the next stream was asked to continue with.
@@ -36,9 +36,9 @@ pub(super) struct Inbox {
     membership: Membership,
     error: Option<ConsumeError>,
     is_closed: bool,
-    /// The messages that had not been looked at when the consumer was closed.
+    /// The messages that were unread when the consumer was closed.
     unseen: OffsetSet,
-    /// Whether the node has been told which messages were looked at.
+    /// Whether the node has been told which messages were read.
     has_left: bool,
     reader: Option<Waker>,
     sender: Option<Waker>,
@@ -51,14 +51,14 @@ struct Membership {
     group_consumers: u32,
     /// The id of this consumer, as reported by the leader of the last stream.
     consumer_id: u64,
-    /// The run of the group in which the held messages were delivered.
+    /// The run of the group in which the unacked messages were delivered.
     run: Option<node::GroupRun>,
 }
 
 /// Answers to publish once the inbox is no longer locked.
 #[must_use]
 #[derive(Debug, Default)]
-pub(super) struct Answers(Vec<Told>);
+pub(super) struct Answers(Vec<Completion>);
 
 impl Inbox {
     /// Returns the next batch, or an error once and then `None`.
@@ -68,12 +68,12 @@ impl Inbox {
     ) -> Poll<Option<Result<node::DeliveryBatch, ConsumeError>>> {
         while let Some(batch) = self.batches.pop_front() {
             let range = offsets_of(&batch);
-            if self.held.has_all(&range) {
+            if self.unacked.has_all(&range) {
                 self.taken = OffsetSet::of(&[range]);
                 return Poll::Ready(Some(Ok(batch)));
             }
             // The others were settled as part of an earlier delivery, whose lease had ended.
-            self.held.parts_of(batch).into_iter().rev().for_each(|part| self.batches.push_front(part));
+            self.unacked.parts_of(batch).into_iter().rev().for_each(|part| self.batches.push_front(part));
         }
         if let Some(error) = self.error.take() {
             self.is_closed = true;
@@ -98,36 +98,36 @@ impl Inbox {
         let range = node::OffsetRange { first: first.get(), count };
         // If a message is settled twice, for example because it was delivered here again meanwhile, the node judges
         // both.
-        if !self.held.has_all(&range) && !self.unanswered().has_all(&range) {
+        if !self.unacked.has_all(&range) && !self.unanswered().has_all(&range) {
             return (Settled::failed(SettleError::LeaseLost(lease_lost())), None);
         }
         let settled = self.settlements.add(settle, first, count);
         if !matches!(settle, Settle::Extend { .. }) {
             // Remove it now, not with the answer: until that comes, it may be delivered here again, or the settlement
             // refused.
-            self.held.remove(&range);
+            self.unacked.remove(&range);
         }
         (settled, self.sender_if_sendable())
     }
 
-    /// Makes the leases last longer of the messages that nobody has looked at, or of `all` that are held. Of the last
-    /// taken batch, those before `reached` were looked at. Returns the waker of the sender, if there is something to
+    /// Extends the leases of unread messages, or of `all` unacked ones. Of the last
+    /// taken batch, those before `reached` were read. Returns the waker of the sender, if there is something to
     /// send.
     pub(super) fn extend_leases(&mut self, reached: u64, all: bool) -> Option<Waker> {
-        let held = if all { self.held.clone() } else { self.waiting(reached) };
-        for range in held.ranges() {
+        let unacked = if all { self.unacked.clone() } else { self.waiting(reached) };
+        for range in unacked.ranges() {
             let extend = Settle::Extend { lease: Duration::ZERO };
             drop(self.settlements.add(extend, Offset::new(range.first), range.count));
         }
         self.sender_if_sendable()
     }
 
-    /// Returns the messages that nobody has looked at.
+    /// Returns the unread messages.
     fn waiting(&self, reached: u64) -> OffsetSet {
         let mut waiting = self.taken.clone();
         waiting.remove_before(reached);
         self.batches.iter().for_each(|batch| waiting.insert(&offsets_of(batch)));
-        waiting.retain(&self.held);
+        waiting.retain(&self.unacked);
         waiting
     }
 
@@ -149,7 +149,7 @@ impl Inbox {
 
     /// Returns the messages that were delivered, and for which no node has answered an ack or nack.
     fn unanswered(&self) -> OffsetSet {
-        let mut unanswered = self.held.clone();
+        let mut unanswered = self.unacked.clone();
         self.settlements.ranges().for_each(|range| unanswered.insert(range));
         unanswered
     }
@@ -171,14 +171,14 @@ impl Inbox {
         Poll::Pending
     }
 
-    /// Returns the last request on `stream`, which tells the node what was looked at. `None` unless the consumer is
+    /// Returns the last request on `stream`, which tells the node what was read. `None` unless the consumer is
     /// over, and after the first time.
     pub(super) fn take_leave(&mut self, stream: u64) -> Option<node::Leave> {
         let is_over = stream == self.stream && self.is_over();
         if !is_over || mem::replace(&mut self.has_left, true) {
             return None;
         }
-        let mut seen = self.held.clone();
+        let mut seen = self.unacked.clone();
         seen.subtract(&self.unseen);
         Some(node::Leave { seen: seen.ranges() })
     }
@@ -198,7 +198,7 @@ impl Inbox {
         if let Some(subscribed) = response.subscribed.filter(|_| self.is_suspended) {
             let resumed = Resumed {
                 asked: mem::take(&mut self.asked),
-                held: OffsetSet::of(&subscribed.resumed),
+                unacked: OffsetSet::of(&subscribed.resumed),
                 settled: OffsetSet::of(&subscribed.settled),
                 given_up: OffsetSet::of(&subscribed.given_up),
             };
@@ -215,7 +215,7 @@ impl Inbox {
             // The most urgent messages come first, so neighbours may arrive in separate batches.
             let mut delivered = response.deliveries.iter().map(offsets_of).collect();
             merge(&mut delivered);
-            delivered.iter().for_each(|range| self.held.insert(range));
+            delivered.iter().for_each(|range| self.unacked.insert(range));
             self.settlements.on_deliveries(&response.deliveries);
             self.batches.extend(response.deliveries);
             reader = self.reader.take();
@@ -226,20 +226,20 @@ impl Inbox {
     /// Drops earlier deliveries of messages that come again because their leases had ended, as far as nobody has looked
     /// at them. Returns whether there were any. To be called before [`Inbox::receive`].
     pub(super) fn drop_older(&mut self, deliveries: &[node::DeliveryBatch]) -> bool {
-        let comes_again = |batch| self.held.has_any(&offsets_of(batch));
+        let comes_again = |batch| self.unacked.has_any(&offsets_of(batch));
         if self.is_closed || !deliveries.iter().any(comes_again) {
             return false;
         }
-        deliveries.iter().for_each(|batch| self.held.remove(&offsets_of(batch)));
-        self.keep_held();
+        deliveries.iter().for_each(|batch| self.unacked.remove(&offsets_of(batch)));
+        self.retain_unacked();
         true
     }
 
-    /// Drops what is not held of the messages that nobody has looked at.
-    fn keep_held(&mut self) {
-        self.taken.retain(&self.held);
+    /// Drops unread messages that are no longer in `unacked`.
+    fn retain_unacked(&mut self) {
+        self.taken.retain(&self.unacked);
         let batches = mem::take(&mut self.batches).into_iter();
-        self.batches = batches.flat_map(|batch| self.held.parts_of(batch)).collect();
+        self.batches = batches.flat_map(|batch| self.unacked.parts_of(batch)).collect();
     }
 
     /// Handles the loss of a stream that another one will continue. Returns the waker of the task that sends on the
@@ -259,7 +259,7 @@ impl Inbox {
         self.stream += 1;
         self.batches.clear();
         self.taken = OffsetSet::default();
-        self.held = OffsetSet::default();
+        self.unacked = OffsetSet::default();
         self.unseen = OffsetSet::default();
         self.is_suspended = false;
         self.membership = Membership::default();
@@ -268,12 +268,12 @@ impl Inbox {
 
     /// Continues on another stream with the messages that it resumed. All others are done with, or delivered again to
     /// any consumer.
-    fn resume(&mut self, resumed: &Resumed) -> Vec<Told> {
+    fn resume(&mut self, resumed: &Resumed) -> Vec<Completion> {
         self.is_suspended = false;
-        let told = self.settlements.resume(resumed);
-        self.held.retain(&resumed.held);
-        self.keep_held();
-        told
+        let completions = self.settlements.resume(resumed);
+        self.unacked.retain(&resumed.unacked);
+        self.retain_unacked();
+        completions
     }
 
     /// Ends the consumer with an error, which is not reported if the consumer was closed.
@@ -302,7 +302,7 @@ impl Inbox {
 
     /// Whether the stream can end without any message being delivered again.
     pub(super) fn holds_nothing(&self) -> bool {
-        self.held.is_empty() && self.settlements.is_idle()
+        self.unacked.is_empty() && self.settlements.is_idle()
     }
 
     fn sender_if_sendable(&mut self) -> Option<Waker> {

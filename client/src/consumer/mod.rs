@@ -76,7 +76,7 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Sets what the consumer is called when people look at its group. Default: the program and its process id, such as
+    /// Sets the consumer's name, as shown in the details of its group. Default: the program and its process id, such as
     /// `billing:4711`. The cluster adds the address.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
@@ -279,7 +279,7 @@ impl Consumer {
     /// Adds streams for partitions that were added meanwhile.
     fn join_new_partitions(&mut self) {
         let Some(whole) = &self.whole else { return };
-        let count = self.streams.iter().map(PartitionStream::partitions_told).max().unwrap_or_default();
+        let count = self.streams.iter().map(PartitionStream::reported_partitions).max().unwrap_or_default();
         for partition in u32::try_from(self.streams.len()).unwrap_or(u32::MAX)..count {
             let queue = partitions::name(&whole.queue, partition);
             // The shard is not known yet: the stream looks it up.

@@ -64,30 +64,30 @@ impl OffsetSet {
         self.0.is_empty()
     }
 
-    /// Whether any part of the range is held.
+    /// Whether any part of the range is in the set.
     pub(super) fn has_any(&self, range: &OffsetRange) -> bool {
         let range = offsets(range);
         !range.is_empty() && self.0.overlaps(&range)
     }
 
-    /// Whether the whole range is held.
+    /// Whether the whole range is in the set.
     pub(super) fn has_all(&self, range: &OffsetRange) -> bool {
         self.0.gaps(&offsets(range)).next().is_none()
     }
 
-    /// Splits a range into the parts that are held and those that are not.
+    /// Splits a range into the parts that are in the set and those that are not.
     pub(super) fn split(&self, range: &OffsetRange) -> (Vec<OffsetRange>, Vec<OffsetRange>) {
         let whole = offsets(range);
         if whole.is_empty() {
             return (Vec::new(), Vec::new());
         }
         let within = |part: &Range<u64>| part.start.max(whole.start)..part.end.min(whole.end);
-        let held = self.0.overlapping(&whole).map(|part| message(within(part)));
+        let present = self.0.overlapping(&whole).map(|part| message(within(part)));
         let missing = self.0.gaps(&whole).map(message);
-        (held.collect(), missing.collect())
+        (present.collect(), missing.collect())
     }
 
-    /// Returns the parts of a batch that are held, each as a batch of its own.
+    /// Returns the parts of a batch that are in the set, each as a batch of its own.
     pub(super) fn parts_of(&self, batch: DeliveryBatch) -> Vec<DeliveryBatch> {
         let whole = offsets_of(&batch);
         if self.has_all(&whole) {
@@ -131,27 +131,27 @@ mod tests {
     }
 
     #[test]
-    fn a_range_is_split_into_what_is_held_and_what_is_not() {
-        let mut held = OffsetSet::of(&[range(5, 5), range(20, 1)]);
-        held.insert(&range(10, 2));
-        held.remove(&range(6, 1));
-        assert_eq!(held.ranges(), [range(5, 1), range(7, 5), range(20, 1)]);
-        assert!(held.has_all(&range(8, 4)) && !held.has_all(&range(8, 5)));
-        let (kept, missing) = held.split(&range(4, 5));
-        assert_eq!((kept, missing), (vec![range(5, 1), range(7, 2)], vec![range(4, 1), range(6, 1)]));
-        assert_eq!(held.split(&range(7, 0)), (Vec::new(), Vec::new()));
-        held.retain(&OffsetSet::of(&[range(0, 6), range(9, 20)]));
-        assert_eq!(held.ranges(), [range(5, 1), range(9, 3), range(20, 1)]);
-        held.subtract(&OffsetSet::of(&[range(0, 10), range(11, 3)]));
-        assert_eq!(held.ranges(), [range(10, 1), range(20, 1)]);
+    fn a_range_is_split_into_present_and_missing_parts() {
+        let mut present = OffsetSet::of(&[range(5, 5), range(20, 1)]);
+        present.insert(&range(10, 2));
+        present.remove(&range(6, 1));
+        assert_eq!(present.ranges(), [range(5, 1), range(7, 5), range(20, 1)]);
+        assert!(present.has_all(&range(8, 4)) && !present.has_all(&range(8, 5)));
+        let (retained, missing) = present.split(&range(4, 5));
+        assert_eq!((retained, missing), (vec![range(5, 1), range(7, 2)], vec![range(4, 1), range(6, 1)]));
+        assert_eq!(present.split(&range(7, 0)), (Vec::new(), Vec::new()));
+        present.retain(&OffsetSet::of(&[range(0, 6), range(9, 20)]));
+        assert_eq!(present.ranges(), [range(5, 1), range(9, 3), range(20, 1)]);
+        present.subtract(&OffsetSet::of(&[range(0, 10), range(11, 3)]));
+        assert_eq!(present.ranges(), [range(10, 1), range(20, 1)]);
     }
 
     #[test]
-    fn what_nobody_settles_is_forgotten_in_the_end() {
-        let mut held = OffsetSet::default();
+    fn the_oldest_ranges_are_dropped_at_the_limit() {
+        let mut present = OffsetSet::default();
         for message in 0..RANGES_MAX as u64 + 2 {
-            held.insert(&range(message * 2, 1));
+            present.insert(&range(message * 2, 1));
         }
-        assert!(!held.has_all(&range(2, 1)) && held.has_all(&range(4, 1)));
+        assert!(!present.has_all(&range(2, 1)) && present.has_all(&range(4, 1)));
     }
 }

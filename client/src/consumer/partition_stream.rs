@@ -22,7 +22,7 @@ use crate::error::{Cause, ConsumeError};
 #[derive(Debug)]
 pub(super) struct PartitionStream {
     shared: Arc<Shared>,
-    /// What is left of the batch that single messages are taken from.
+    /// The rest of the batch that single messages are taken from.
     current: Option<BatchCursor>,
     /// The epoch in which that batch was last looked at.
     current_epoch: u64,
@@ -30,7 +30,7 @@ pub(super) struct PartitionStream {
     session: Option<JoinHandle<()>>,
 }
 
-/// What the consumer, its deliveries and its session share.
+/// State shared by the consumer, its deliveries and its session.
 #[derive(Debug, Default)]
 pub(super) struct Shared {
     inbox: Mutex<Inbox>,
@@ -41,7 +41,7 @@ pub(super) struct Shared {
     /// resume. Written under the inbox's lock, and read under it together with batches.
     epoch: AtomicU64,
     /// The offset of the next message to be taken from the batch that is being read, if messages are taken one by one;
-    /// those before it were looked at.
+    /// those before it were read.
     reached: AtomicU64,
     /// How often a stream has ended or could not be opened.
     pub(super) interruptions: AtomicU64,
@@ -64,7 +64,7 @@ impl PartitionStream {
         self.shared.interruptions.load(Ordering::Relaxed)
     }
 
-    pub(super) fn partitions_told(&self) -> u32 {
+    pub(super) fn reported_partitions(&self) -> u32 {
         self.shared.partitions.load(Ordering::Relaxed)
     }
 
@@ -99,7 +99,7 @@ impl PartitionStream {
     ) -> Poll<Option<Result<DeliveryBatch, ConsumeError>>> {
         self.leave_lost();
         let rest = self.current.take().and_then(BatchCursor::into_rest);
-        // Whoever takes a batch has looked at all of it.
+        // A batch that is taken whole counts as read.
         self.note_reached(u64::MAX);
         rest.map_or_else(|| self.poll_inbox(cx), |rest| Poll::Ready(Some(Ok(rest))))
     }
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_lost_of_a_batch_that_is_being_read_is_passed_over() {
+    fn lost_messages_of_the_current_batch_are_skipped() {
         let mut stream =
             PartitionStream { shared: Arc::default(), current: None, current_epoch: 0, session: None };
         stream.shared.receive(delivery(0, 10)).0.publish();

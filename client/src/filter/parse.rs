@@ -296,7 +296,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_shown_is_read_as_the_same(filter in any_filter()) {
+        fn a_displayed_filter_parses_to_the_same_filter(filter in any_filter()) {
             let text = filter.to_string();
             prop_assert_eq!(text.parse(), Ok(filter.clone()), "{}", text);
             prop_assert_eq!(Filter::from_wire(filter.clone().into_wire()), Some(filter));
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn closer_words_bind_first() {
+    fn operators_bind_by_precedence() {
         let filter: Filter = "key = a or not key ^= b and header.c exists".parse().unwrap();
         let both = Filter::key_prefix("b").negate().and(Filter::header_exists("c"));
         assert_eq!(filter, Filter::key_equals("a").or(both));
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_said() {
+    fn parse_errors_name_the_problem() {
         for (text, what) in [
             ("", "ends where a test should begin"),
             ("header.n>=5", "an operator that filters do not have"),

@@ -1,4 +1,4 @@
-//! What a received message tells about its past: its topic, its deaths, and what AMQP or Kafka gave it.
+//! The provenance of a received message: its topic, its deaths, and what AMQP or Kafka gave it.
 
 use std::{fmt, mem, str::FromStr, time::SystemTime};
 
@@ -25,7 +25,7 @@ pub struct Provenance {
     pub amqp_properties: Option<AmqpProperties>,
     /// Whether it deletes its key from a queue with compaction. For Kafka clients, that is a null value.
     pub is_tombstone: bool,
-    /// What a Kafka producer gave it besides. [`Producer::republish`](crate::Producer::republish) keeps it.
+    /// Extra fields from a Kafka producer. [`Producer::republish`](crate::Producer::republish) keeps it.
     pub kafka: Option<KafkaRecord>,
     extra_keys: Vec<Bytes>,
 }
@@ -60,7 +60,7 @@ pub struct AmqpProperties {
 }
 
 impl Provenance {
-    /// Returns what makes a message without a body a tombstone, for
+    /// Returns the provenance that makes a message without a body a tombstone, for
     /// [`Producer::republish`](crate::Producer::republish).
     #[must_use]
     pub fn tombstone() -> Self {
@@ -81,7 +81,7 @@ impl Provenance {
         (message, Self { topic, deaths, amqp_properties, is_tombstone, kafka, extra_keys })
     }
 
-    /// Returns what a message keeps when it is published anew.
+    /// Returns the provenance that a republished message retains.
     pub(crate) fn republished(&self) -> Self {
         let Self { amqp_properties, is_tombstone, kafka, .. } = self;
         Self {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use tonic::Code;
 
 use self::scope::{Scope, scope_of};
-use super::confirm::{BatchOutcome, Confirm, Place, Placed};
+use super::confirm::{BatchOutcome, BatchSlot, Confirm, Placement};
 use crate::{
     error::{Cause, ConfirmError, SendError},
     message::{BatchReader, EncodableMessage},
@@ -49,7 +49,7 @@ pub(super) struct Limits {
 
 /// Why a message was not taken.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Refused {
+pub(super) enum Refusal {
     Full,
     For(SendError),
 }
@@ -65,7 +65,7 @@ pub(super) struct UnexpectedConfirm {
 /// Batches whose outcome is known. To be published once the batcher is no longer locked.
 #[derive(Debug, Default)]
 #[must_use]
-pub(super) struct Settled(Vec<(Arc<BatchOutcome>, Result<Placed, ConfirmError>)>);
+pub(super) struct Settled(Vec<(Arc<BatchOutcome>, Result<Placement, ConfirmError>)>);
 
 /// All messages that are not confirmed, in the order they were sent.
 #[derive(Debug)]
@@ -124,7 +124,7 @@ struct Batch {
 
 /// A batch that was refused as a whole.
 #[derive(Debug)]
-pub(super) struct Unstored {
+pub(super) struct RefusedBatch {
     pub(super) bytes: Bytes,
     pub(super) created: Instant,
     pub(super) outcome: Arc<BatchOutcome>,
@@ -168,7 +168,7 @@ impl Batcher {
         }
     }
 
-    pub(super) fn has_room(&self, message: &EncodableMessage) -> bool {
+    pub(super) fn has_capacity(&self, message: &EncodableMessage) -> bool {
         self.is_closed
             || self.window_messages_used == 0
             || (self.window_messages_used < self.limits.window_messages
@@ -180,23 +180,23 @@ impl Batcher {
         &mut self,
         message: &EncodableMessage,
         now: impl FnOnce() -> Instant,
-    ) -> Result<Confirm, Refused> {
+    ) -> Result<Confirm, Refusal> {
         let (bytes, bytes_max) = (message.message_bytes(), self.limits.message_bytes);
         if self.is_closed {
-            return Err(Refused::For(self.denial.clone().map_or(SendError::Closed, SendError::Denied)));
+            return Err(Refusal::For(self.denial.clone().map_or(SendError::Closed, SendError::Denied)));
         }
         if bytes > bytes_max {
-            return Err(Refused::For(SendError::TooLarge { bytes, bytes_max }));
+            return Err(Refusal::For(SendError::TooLarge { bytes, bytes_max }));
         }
-        message.check(self.limits.priority_max).map_err(Refused::For)?;
-        if !self.has_room(message) {
-            return Err(Refused::Full);
+        message.check(self.limits.priority_max).map_err(Refusal::For)?;
+        if !self.has_capacity(message) {
+            return Err(Refusal::Full);
         }
         Ok(Confirm::new(self.add(message, now)))
     }
 
     /// Adds a message without checking for room, as for one that was taken before.
-    pub(super) fn add(&mut self, message: &EncodableMessage, now: impl FnOnce() -> Instant) -> Place {
+    pub(super) fn add(&mut self, message: &EncodableMessage, now: impl FnOnce() -> Instant) -> BatchSlot {
         let batch_bytes = message.batch_bytes();
         if let Some(open) = &self.open
             && (open.bytes.len() + batch_bytes > self.limits.batch_bytes
@@ -215,18 +215,20 @@ impl Batcher {
         });
         message.append_to(&mut open.bytes);
         open.message_count += 1;
-        Place { batch: Arc::clone(&open.outcome), index: open.message_count - 1 }
+        BatchSlot { batch: Arc::clone(&open.outcome), index: open.message_count - 1 }
     }
 
     /// Takes out all batches. None of them is stored: the first batch of the stream was refused, and the others with
     /// it. Their sequences are free again.
-    pub(super) fn take_unstored(&mut self) -> Vec<Unstored> {
+    pub(super) fn take_unstored(&mut self) -> Vec<RefusedBatch> {
         self.end_stream();
         self.seal();
         (self.in_flight_count, self.window_bytes_used, self.window_messages_used) = (0, 0, 0);
         self.part_count = 0;
         let batches = self.batches.drain(..);
-        batches.map(|Batch { bytes, created, outcome, .. }| Unstored { bytes, created, outcome }).collect()
+        batches
+            .map(|Batch { bytes, created, outcome, .. }| RefusedBatch { bytes, created, outcome })
+            .collect()
     }
 
     /// Returns the waker of the stream, if there is something to send now.
@@ -329,7 +331,7 @@ impl Batcher {
         }
         self.unrouted_count += u64::from(confirm.unrouted_messages);
         self.discarded_count += u64::from(confirm.discarded_messages);
-        self.take_first(Ok(Placed::At(Offset::new(confirm.first_offset))), settled);
+        self.take_first(Ok(Placement::At(Offset::new(confirm.first_offset))), settled);
         Ok(())
     }
 
@@ -386,7 +388,7 @@ impl Batcher {
                 }
             }
             Scope::Sequences => self.fail_possibly_stored(cause, &mut settled),
-            Scope::Room | Scope::Queue => {
+            Scope::Capacity | Scope::Queue => {
                 self.fail_possibly_stored(cause, &mut settled);
                 self.fail_all(cause, &mut settled);
             }
@@ -403,7 +405,7 @@ impl Batcher {
             self.batches.front().is_some_and(|batch| batch.message_count > 1 && !batch.was_sent);
         // Bisection takes a dozen round trips. Where publishing goes on, it could take them for every message.
         let ends_at_the_culprit = match scope_of(reason) {
-            Scope::Room => !self.is_topic,
+            Scope::Capacity => !self.is_topic,
             Scope::Batch | Scope::Routing => self.limits.until_failure,
             Scope::Sequences | Scope::Queue => false,
         };
@@ -421,10 +423,10 @@ impl Batcher {
         let (mut messages, half) = (BatchReader::new(bytes), message_count / 2);
         let first = part(messages.split_to(half.into()), half);
         let second = part(messages.into_rest(), message_count - half);
-        let places = [&first, &second].into_iter().flat_map(|part| {
-            (0..part.message_count).map(|index| Place { batch: Arc::clone(&part.outcome), index })
+        let slots = [&first, &second].into_iter().flat_map(|part| {
+            (0..part.message_count).map(|index| BatchSlot { batch: Arc::clone(&part.outcome), index })
         });
-        settled.0.push((outcome, Ok(Placed::Apart(places.collect()))));
+        settled.0.push((outcome, Ok(Placement::Moved(slots.collect()))));
         self.batches.push_front(second);
         self.batches.push_front(first);
         self.part_count = self.part_count.max(1) + 1;
@@ -449,7 +451,7 @@ impl Batcher {
         self.last_failure = Some(cause.or_rather(self.last_failure.take()));
     }
 
-    /// Fails messages that have waited too long. Also returns whether the current stream has to be given up.
+    /// Fails messages that have waited too long. Also returns whether the current stream has to be abandoned.
     pub(super) fn expire(&mut self, now: Instant) -> (Settled, bool) {
         let mut settled = Settled::default();
         let has_expired = |created: Instant| self.waited(created, now) >= self.delivery_timeout;
@@ -521,7 +523,7 @@ impl Batcher {
     }
 
     /// Removes the first batch, whose outcome is now known.
-    fn take_first(&mut self, outcome: Result<Placed, ConfirmError>, settled: &mut Settled) {
+    fn take_first(&mut self, outcome: Result<Placement, ConfirmError>, settled: &mut Settled) {
         // A batch that was never sent has not used up its sequence.
         if self.may_first_be_stored() {
             self.first_sequence = self.first_sequence.next();

@@ -15,46 +15,46 @@ use crate::{
 };
 
 /// Where a batch is stored, or why it is not.
-pub(super) type BatchOutcome = Outcome<Result<Placed, ConfirmError>>;
+pub(super) type BatchOutcome = Outcome<Result<Placement, ConfirmError>>;
 
 /// Where the messages of a batch are.
 #[derive(Debug)]
-pub(super) enum Placed {
+pub(super) enum Placement {
     /// Stored from this offset on.
     At(Offset),
-    /// Moved to other batches, because it was split or partitions were added; with the new place of each message.
-    Apart(Vec<Place>),
+    /// Moved to other batches, because it was split or partitions were added; with the new slot of each message.
+    Moved(Vec<BatchSlot>),
 }
 
-/// The place of a message in a batch.
+/// The position of a message in a batch.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
+pub(super) struct BatchSlot {
     pub(super) batch: Arc<BatchOutcome>,
     pub(super) index: u32,
 }
 
-/// Resolves to the offset of a message once it is on disk on a majority of replicas. May be dropped; the message is
+/// Resolves to the offset of a message once it is on disk on a quorum of replicas. May be dropped; the message is
 /// published all the same.
 #[derive(Debug)]
 #[must_use = "a message is only safe once it is confirmed; drop this, or flush the producer, if that is intended"]
 pub struct Confirm {
-    place: Place,
+    batch_slot: BatchSlot,
     slot: WaiterSlot,
 }
 
 impl Confirm {
-    pub(super) fn new(place: Place) -> Self {
-        Self { place, slot: WaiterSlot::default() }
+    pub(super) fn new(batch_slot: BatchSlot) -> Self {
+        Self { batch_slot, slot: WaiterSlot::default() }
     }
 
     /// Returns the outcome, if it is known already.
     #[must_use]
     pub fn try_get(&self) -> Option<Result<Offset, ConfirmError>> {
-        let mut place = &self.place;
+        let mut batch_slot = &self.batch_slot;
         loop {
-            match offset_at(place.batch.get()?, place.index) {
+            match offset_at(batch_slot.batch.get()?, batch_slot.index) {
                 Ok(offset) => return Some(offset),
-                Err(elsewhere) => place = elsewhere,
+                Err(elsewhere) => batch_slot = elsewhere,
             }
         }
     }
@@ -66,8 +66,8 @@ impl Future for Confirm {
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
         loop {
-            let outcome = std::task::ready!(this.place.batch.poll(&mut this.slot, cx));
-            let elsewhere = match offset_at(outcome, this.place.index) {
+            let outcome = std::task::ready!(this.batch_slot.batch.poll(&mut this.slot, cx));
+            let elsewhere = match offset_at(outcome, this.batch_slot.index) {
                 Ok(offset) => return Poll::Ready(offset),
                 Err(elsewhere) => elsewhere.clone(),
             };
@@ -78,12 +78,12 @@ impl Future for Confirm {
 
 /// Returns the offset of a message in a batch, or the place that it was moved to.
 fn offset_at(
-    outcome: &Result<Placed, ConfirmError>,
+    outcome: &Result<Placement, ConfirmError>,
     index: u32,
-) -> Result<Result<Offset, ConfirmError>, &Place> {
+) -> Result<Result<Offset, ConfirmError>, &BatchSlot> {
     match outcome {
-        Ok(Placed::At(first)) => Ok(Ok(first.plus(index.into()))),
-        Ok(Placed::Apart(places)) => Err(&places[index as usize]),
+        Ok(Placement::At(first)) => Ok(Ok(first.plus(index.into()))),
+        Ok(Placement::Moved(slots)) => Err(&slots[index as usize]),
         Err(error) => Ok(Err(error.clone())),
     }
 }
@@ -92,8 +92,8 @@ fn offset_at(
 pub(super) async fn settled(batch: Arc<BatchOutcome>) {
     let mut waiting = vec![batch];
     while let Some(batch) = waiting.pop() {
-        if let Ok(Placed::Apart(places)) = batch.wait().await {
-            let mut batches: Vec<_> = places.iter().map(|place| Arc::clone(&place.batch)).collect();
+        if let Ok(Placement::Moved(slots)) = batch.wait().await {
+            let mut batches: Vec<_> = slots.iter().map(|batch_slot| Arc::clone(&batch_slot.batch)).collect();
             batches.dedup_by(|one, other| Arc::ptr_eq(one, other));
             waiting.extend(batches);
         }

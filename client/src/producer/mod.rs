@@ -15,7 +15,7 @@ use skein_proto::{broker::Reason, ids::ShardId, limits};
 use tokio::time;
 
 use self::{
-    batcher::{Limits, Refused},
+    batcher::{Limits, Refusal},
     partition_stream::PartitionStream,
     partitioner::Partitioner,
     session::Destination,
@@ -304,21 +304,21 @@ impl Producer {
         loop {
             match self.offer(&message) {
                 Ok(confirm) => return Ok(confirm),
-                Err(Refused::For(error)) => return Err(error),
-                Err(Refused::Full) => self.wait_for_room(&message).await,
+                Err(Refusal::For(error)) => return Err(error),
+                Err(Refusal::Full) => self.wait_for_capacity(&message).await,
             }
         }
     }
 
-    /// Takes a message if the window has room. Until a node has told its limit, that is taken to be 2 MiB.
+    /// Takes a message if the window has space. Until a node has told its limit, that is taken to be 2 MiB.
     ///
     /// # Errors
     /// When the window is full, the message is too large for the cluster, or the producer is closed or was denied.
     pub fn try_send(&self, message: impl Into<Message>) -> Result<Confirm, TrySendError> {
         let message = EncodableMessage::new(message.into());
         self.offer(&message).map_err(|refused| match refused {
-            Refused::Full => TrySendError::Full(Box::new(message.into_message())),
-            Refused::For(error) => TrySendError::Refused(error),
+            Refusal::Full => TrySendError::Full(Box::new(message.into_message())),
+            Refusal::For(error) => TrySendError::Refused(error),
         })
     }
 
@@ -373,17 +373,17 @@ impl Producer {
         flushed
     }
 
-    fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refused> {
+    fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refusal> {
         match &self.target {
             Target::One(stream) => stream.offer(message),
             Target::Partitions(partitioner) => partitioner.offer(message),
         }
     }
 
-    async fn wait_for_room(&self, message: &EncodableMessage) {
+    async fn wait_for_capacity(&self, message: &EncodableMessage) {
         match &self.target {
-            Target::One(stream) => stream.wait_for_room(message).await,
-            Target::Partitions(partitioner) => partitioner.wait_for_room(message).await,
+            Target::One(stream) => stream.wait_for_capacity(message).await,
+            Target::Partitions(partitioner) => partitioner.wait_for_capacity(message).await,
         }
     }
 

@@ -14,7 +14,7 @@ use tokio::{
 
 use super::{
     CLOSE_TIMEOUT, Confirm,
-    batcher::{Batcher, Limits, Refused},
+    batcher::{Batcher, Limits, Refusal},
     confirm::{self, BatchOutcome},
     partitioner::Partitioner,
     session::{Destination, Session},
@@ -29,32 +29,32 @@ pub(super) struct PartitionStream {
     session: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// What the producer and its session share.
+/// State shared by the producer and its session.
 #[derive(Debug)]
 pub(super) struct Shared {
     batcher: Mutex<Batcher>,
-    /// Notified when the window has room, when a stream has opened, and when the producer is closed.
-    pub(super) room: Arc<Notify>,
+    /// Notified when the window has space, when a stream has opened, and when the producer is closed.
+    pub(super) capacity: Arc<Notify>,
 }
 
 impl PartitionStream {
-    /// Starts the task that sends. `partitioner` is given for a partition. `room` is notified when the window has room.
+    /// Starts the send task. `partitioner` is given for a partition. `capacity` is notified when the window has space.
     pub(super) fn start(
         client: Client,
         destination: Destination,
         shard: ShardId,
         (limits, delivery_timeout): (Limits, Duration),
         partitioner: Option<Arc<Partitioner>>,
-        room: Arc<Notify>,
+        capacity: Arc<Notify>,
     ) -> Self {
         let batcher = Mutex::new(Batcher::new(limits, delivery_timeout));
-        let shared = Arc::new(Shared { batcher, room });
+        let shared = Arc::new(Shared { batcher, capacity });
         let session =
             Session::new(client, destination, shard, Arc::clone(&shared), delivery_timeout, partitioner);
         Self { shared, session: Mutex::new(Some(tokio::spawn(session.run()))) }
     }
 
-    pub(super) fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refused> {
+    pub(super) fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refusal> {
         let (confirm, waker) = {
             let mut batcher = self.shared.lock();
             let confirm = batcher.push(message, Instant::now)?;
@@ -71,24 +71,24 @@ impl PartitionStream {
         self.shared.lock()
     }
 
-    pub(super) async fn wait_for_room(&self, message: &EncodableMessage) {
-        let mut room = std::pin::pin!(self.shared.room.notified());
+    pub(super) async fn wait_for_capacity(&self, message: &EncodableMessage) {
+        let mut capacity = std::pin::pin!(self.shared.capacity.notified());
         // From here on no notification is missed; so look again before waiting.
-        room.as_mut().enable();
-        if !self.shared.lock().has_room(message) {
-            room.await;
+        capacity.as_mut().enable();
+        if !self.shared.lock().has_capacity(message) {
+            capacity.await;
         }
     }
 
     /// Waits until a node has told its limits, or the stream is closed.
     pub(super) async fn wait_for_limits(&self) {
         loop {
-            let mut room = std::pin::pin!(self.shared.room.notified());
-            room.as_mut().enable();
+            let mut capacity = std::pin::pin!(self.shared.capacity.notified());
+            capacity.as_mut().enable();
             if !self.shared.lock().awaits_limits() {
                 return;
             }
-            room.await;
+            capacity.await;
         }
     }
 
@@ -105,9 +105,9 @@ impl PartitionStream {
         self.shared.lock().take_first_failure()
     }
 
-    /// Wakes callers that wait for room, after room was made in another way than by confirms.
-    pub(super) fn room_was_made(&self) {
-        self.shared.room.notify_waiters();
+    /// Wakes callers that wait for capacity, after something other than a confirm freed some.
+    pub(super) fn notify_capacity(&self) {
+        self.shared.capacity.notify_waiters();
     }
 
     pub(super) async fn flush(&self) -> Result<(), ConfirmError> {
@@ -122,10 +122,10 @@ impl PartitionStream {
         if let Some(waker) = waker {
             waker.wake();
         }
-        self.shared.room.notify_waiters();
+        self.shared.capacity.notify_waiters();
     }
 
-    /// Waits for the end of the stream, once everything is settled. An orderly end is then only good manners.
+    /// Waits for the end of the stream, once everything is settled. An orderly end is then optional.
     pub(super) async fn ended(&self) {
         let session = self.session.lock().unwrap_or_else(PoisonError::into_inner).take();
         if let Some(session) = session {

@@ -15,8 +15,8 @@ use tokio::{runtime::Handle, sync::Notify};
 
 use super::{
     Confirm,
-    batcher::{Limits, Refused, Unstored},
-    confirm::{self, Place, Placed},
+    batcher::{Limits, Refusal, RefusedBatch},
+    confirm::{self, BatchSlot, Placement},
     partition_stream::PartitionStream,
     session::Destination,
 };
@@ -36,7 +36,7 @@ pub(super) struct Partitioner {
     queue: String,
     settings: (Limits, Duration),
     /// Notified when any stream has room: a message without a key can go to any of them.
-    room: Arc<Notify>,
+    capacity: Arc<Notify>,
     state: Mutex<State>,
 }
 
@@ -80,7 +80,7 @@ impl Partitioner {
             repartition_count: 0,
         };
         let partitioner =
-            Arc::new(Self { client, queue, settings, room: Arc::default(), state: Mutex::new(state) });
+            Arc::new(Self { client, queue, settings, capacity: Arc::default(), state: Mutex::new(state) });
         let streams = partitioner.streams_to(0..partitions, partitions).await?;
         partitioner.lock().streams = streams;
         Ok(partitioner)
@@ -95,32 +95,39 @@ impl Partitioner {
             let name = partitions::name(&self.queue, partition);
             let shard = self.client.shard_of(&name).await?;
             let destination = Destination { name, partition, partitions, ..Destination::default() };
-            let (client, partitioner, room) = (self.client.clone(), Arc::clone(self), Arc::clone(&self.room));
-            let stream =
-                PartitionStream::start(client, destination, shard, self.settings, Some(partitioner), room);
+            let (client, partitioner, capacity) =
+                (self.client.clone(), Arc::clone(self), Arc::clone(&self.capacity));
+            let stream = PartitionStream::start(
+                client,
+                destination,
+                shard,
+                self.settings,
+                Some(partitioner),
+                capacity,
+            );
             Ok(Partition { stream: Arc::new(stream), partitions })
         });
         future::try_join_all(streams).await
     }
 
     /// Takes a message if its partition has room.
-    pub(super) fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refused> {
+    pub(super) fn offer(&self, message: &EncodableMessage) -> Result<Confirm, Refusal> {
         // Keep the lock until the message is in its stream, where `repartition` must find it.
         let mut state = self.lock();
         if state.is_closed {
-            return Err(Refused::For(SendError::Closed));
+            return Err(Refusal::For(SendError::Closed));
         }
         let stream = state.stream_for(message);
         stream.offer(message)
     }
 
-    pub(super) async fn wait_for_room(&self, message: &EncodableMessage) {
-        let mut room = std::pin::pin!(self.room.notified());
+    pub(super) async fn wait_for_capacity(&self, message: &EncodableMessage) {
+        let mut capacity = std::pin::pin!(self.capacity.notified());
         // From here on no notification is missed; so look again before waiting.
-        room.as_mut().enable();
+        capacity.as_mut().enable();
         let stream = self.lock().stream_for(message);
-        if !stream.batcher().has_room(message) {
-            room.await;
+        if !stream.batcher().has_capacity(message) {
+            capacity.await;
         }
     }
 
@@ -233,9 +240,9 @@ impl State {
         if self.turn_left == 0 {
             self.begin_turn((self.turn + 1) % count);
         }
-        let has_room = |place: &usize| self.streams[*place].stream.batcher().has_room(message);
-        let with_room = (0..count).map(|later| (self.turn + later) % count).find(has_room);
-        if let Some(other) = with_room.filter(|place| *place != self.turn) {
+        let has_capacity = |place: &usize| self.streams[*place].stream.batcher().has_capacity(message);
+        let with_capacity = (0..count).map(|later| (self.turn + later) % count).find(has_capacity);
+        if let Some(other) = with_capacity.filter(|place| *place != self.turn) {
             self.begin_turn(other);
         }
         self.turn_left -= 1;
@@ -250,17 +257,17 @@ impl State {
     /// Moves all messages of a stream to where they belong now, which may be the same stream.
     fn move_unstored(&mut self, from: usize) {
         let unstored = self.streams[from].stream.batcher().take_unstored();
-        for Unstored { bytes, created, outcome } in unstored {
+        for RefusedBatch { bytes, created, outcome } in unstored {
             // This producer has encoded these messages itself, so they can be read.
             let messages = BatchReader::new(bytes).with_provenance().map_while(Result::ok);
             let messages =
                 messages.map(|(message, provenance)| EncodableMessage::with_provenance(message, &provenance));
-            let places: Vec<Place> = messages
+            let places: Vec<BatchSlot> = messages
                 .map(|message| self.stream_for(&message).batcher().add(&message, || created))
                 .collect();
-            outcome.set(Ok(Placed::Apart(places)));
+            outcome.set(Ok(Placement::Moved(places)));
         }
-        self.streams[from].stream.room_was_made();
+        self.streams[from].stream.notify_capacity();
         for of in &self.streams {
             let waker = of.stream.batcher().waker_if_sendable();
             if let Some(waker) = waker {

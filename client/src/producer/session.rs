@@ -56,7 +56,7 @@ pub(super) struct Session {
     partitioner: Option<Arc<Partitioner>>,
 }
 
-/// What a producer publishes to.
+/// The destination of a producer.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Destination {
     /// The name of the queue or topic.
@@ -209,7 +209,7 @@ impl Session {
             let mut batcher = self.shared.lock();
             if let Some(opened) = &response.opened {
                 batcher.opened(opened);
-                self.shared.room.notify_waiters();
+                self.shared.capacity.notify_waiters();
                 self.client.router().note_accepted();
                 self.shard = ShardId::new(opened.shard_id);
                 self.client.router().remember_shard(&self.destination.name, self.shard);
@@ -305,7 +305,7 @@ fn expire(shared: &Shared, now: Instant) -> bool {
 fn publish(shared: &Shared, settled: Settled) {
     if !settled.is_empty() {
         settled.publish();
-        shared.room.notify_waiters();
+        shared.capacity.notify_waiters();
     }
 }
 

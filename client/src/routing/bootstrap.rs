@@ -14,7 +14,7 @@ use crate::{
     topology::Topology,
 };
 
-/// What came of asking one server.
+/// The result of asking one server.
 pub(super) type Answer = Result<(Connection, Topology), Cause>;
 
 /// Asks all servers until at least one answers. Returns an answer for each, in their order; all views are of one

@@ -45,7 +45,7 @@ const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The longest TLS handshake: as long as a connection may be silent.
 const HANDSHAKE_TIMEOUT: Duration = KEEPALIVE_INTERVAL.saturating_add(KEEPALIVE_TIMEOUT);
 
-/// What calls are made on.
+/// The gRPC channel for calls.
 pub(crate) type Channel = InterceptedService<transport::Channel, CallMetadata>;
 
 /// Adds to each call the credentials, the namespace, and the cluster that it is meant for: a proxy that speaks HTTP/2
@@ -184,7 +184,7 @@ fn wake_after_turn(waker: &Waker) {
 
 #[cfg(test)]
 impl Connection {
-    /// Returns a connection that counts as open, for tests of who is chosen.
+    /// Returns a connection that counts as open, for tests of route selection.
     pub(super) fn sample(address: &str, node: u64) -> Self {
         let channel = to_nowhere(Cause::unavailable("it is a sample"));
         Self { address: address.to_owned(), node: NodeId::new(node), channel, socket: Arc::default() }

@@ -44,7 +44,7 @@ pub(super) struct Pool {
 
 #[derive(Debug)]
 struct Entry {
-    /// What came of the last dial that has ended; `None` during the first one.
+    /// The result of the last dial that has ended; `None` during the first one.
     outcome: Option<Result<Connection, Cause>>,
     /// Whether that dial ran into a timeout, so that the next one is not worth waiting for.
     was_silent: bool,
@@ -109,7 +109,7 @@ impl Pool {
         self.get(address)
     }
 
-    /// Takes what came of a dial that began at `dialled_at`.
+    /// Records the result of a dial that began at `dialled_at`.
     pub(super) fn record(&self, address: &str, outcome: Result<Connection, Cause>, dialled_at: Instant) {
         let mut is_news = outcome.is_ok();
         let was_silent = outcome.is_err() && dialled_at.elapsed() >= self.timeouts.connect.min(HEAD_START);

@@ -26,7 +26,7 @@ pub(super) struct Socket {
     state: Arc<SocketState>,
 }
 
-/// What can be seen of a socket that a channel owns.
+/// The observable state of a socket that a channel owns.
 #[derive(Debug, Default)]
 pub(super) struct SocketState {
     address: String,

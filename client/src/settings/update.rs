@@ -69,21 +69,21 @@ impl QueueUpdate {
         Self::default()
     }
 
-    /// Sets after how many deliveries a message is given up.
+    /// Sets after how many deliveries a message is dead.
     #[must_use]
     pub fn max_deliveries(mut self, count: u32) -> Self {
         self.settings.max_deliveries = Some(count);
         self.name(Setting::MaxDeliveries)
     }
 
-    /// Sets the queue that gets messages that are given up. It must exist.
+    /// Sets the queue that gets dead messages. It must exist.
     #[must_use]
     pub fn dead_letter_queue(mut self, queue: impl Into<String>) -> Self {
         self.settings.dead_letter_queue = Some(queue.into());
         self.name(Setting::DeadLetterQueue)
     }
 
-    /// Removes the dead-letter queue: messages that are given up are parked or dropped.
+    /// Removes the dead-letter queue: dead messages are parked or dropped.
     #[must_use]
     pub fn no_dead_letter_queue(self) -> Self {
         self.reset(Setting::DeadLetterQueue)

@@ -88,7 +88,7 @@ async fn groups_are_created_looked_at_and_deleted() {
 }
 
 #[tokio::test]
-async fn a_group_wants_what_it_was_last_told() {
+async fn a_group_has_the_filter_that_was_set_last() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
     let filter: Filter = "key ~ orders.# or header.urgent exists".parse().unwrap();

@@ -29,13 +29,13 @@ pub(crate) const SHARD: u32 = 1;
 
 pub(crate) type Outgoing<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// What all nodes know, and the failures that they were told to cause.
+/// State shared by all nodes, and the failures that they were told to cause.
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
     /// Counts up to end all streams.
     pub(crate) streams_end: watch::Sender<u64>,
     /// Counts up when there may be something to deliver.
-    pub(crate) news: watch::Sender<u64>,
+    pub(crate) changes: watch::Sender<u64>,
     pub(crate) confirms_released: Notify,
     pub(crate) topology: watch::Sender<broker::Topology>,
 }
@@ -141,7 +141,7 @@ impl Shared {
     }
 
     pub(crate) fn announce(&self) {
-        self.news.send_modify(|news| *news += 1);
+        self.changes.send_modify(|changes| *changes += 1);
     }
 }
 
@@ -159,7 +159,7 @@ impl Cluster {
         let shared = Arc::new(Shared {
             state: Mutex::default(),
             streams_end: watch::Sender::new(0),
-            news: watch::Sender::new(0),
+            changes: watch::Sender::new(0),
             confirms_released: Notify::new(),
             topology: watch::Sender::default(),
         });

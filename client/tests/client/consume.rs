@@ -141,7 +141,7 @@ fn browse(
 ) -> impl Stream<Item = Result<node::BrowseResponse, Status>> {
     let (responses, outgoing) = mpsc::unbounded_channel();
     let mut streams_end = node.shared.streams_end.subscribe();
-    let mut news = node.shared.news.subscribe();
+    let mut changes = node.shared.changes.subscribe();
     match request.position.and_then(|position| position.position) {
         Some(Place::Offset(offset)) => request.from_offset = offset,
         Some(Place::TimeMs(time_ms)) => request.from_time_ms = time_ms,
@@ -162,7 +162,7 @@ fn browse(
                 return;
             }
             tokio::select! {
-                _ = news.changed() => {}
+                _ = changes.changed() => {}
                 _ = streams_end.changed() => {
                     let _ = responses.send(Err(Status::unavailable("the node is gone")));
                     return;
@@ -195,7 +195,7 @@ fn serve(
 ) -> impl Stream<Item = Result<node::ConsumeResponse, Status>> {
     let (responses, outgoing) = mpsc::unbounded_channel();
     let mut streams_end = node.shared.streams_end.subscribe();
-    let mut news = node.shared.news.subscribe();
+    let mut changes = node.shared.changes.subscribe();
     tokio::spawn(async move {
         let mut subscribe = node::Subscribe::default();
         let mut held = Vec::new();
@@ -216,7 +216,7 @@ fn serve(
                     }
                     None => break,
                 },
-                _ = news.changed() => Ok(node::ConsumeResponse::default()),
+                _ = changes.changed() => Ok(node::ConsumeResponse::default()),
                 _ = streams_end.changed() => Err(Status::unavailable("the node is gone")),
             };
             let is_over = response.is_err();

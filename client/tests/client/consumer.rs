@@ -81,7 +81,7 @@ async fn a_returned_message_comes_again_in_the_next_attempt() {
 }
 
 #[tokio::test]
-async fn only_who_names_a_delay_asks_for_one() {
+async fn a_nack_requests_a_delay_only_if_one_is_given() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
     publish(&client, 5).await;
@@ -215,7 +215,7 @@ async fn settling_twice_is_refused_for_that_message_alone() {
 }
 
 #[tokio::test]
-async fn credit_bounds_what_is_held() {
+async fn credit_bounds_unacked_messages() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
     publish(&client, 100).await;

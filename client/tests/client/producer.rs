@@ -86,9 +86,9 @@ async fn batches_stored_before_the_stream_was_lost_are_confirmed_as_duplicates()
     let producer = producer(&client).await;
     let confirms = send(&producer, 0..100).await;
     soon("storing", async {
-        let mut news = cluster.shared.news.subscribe();
+        let mut changes = cluster.shared.changes.subscribe();
         while stored(&cluster).is_empty() {
-            news.changed().await.unwrap();
+            changes.changed().await.unwrap();
         }
     })
     .await;
@@ -130,7 +130,7 @@ async fn a_new_leader_is_followed_at_once() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_passed_on_stays_while_its_leader_cannot_be_reached() {
+async fn a_forwarded_stream_stays_while_its_leader_is_unreachable() {
     let mut cluster = Cluster::start().await;
     let client = cluster.client().await;
     let producer = producer(&client).await;
@@ -147,7 +147,7 @@ async fn a_stream_that_is_passed_on_stays_while_its_leader_cannot_be_reached() {
 }
 
 #[tokio::test]
-async fn a_stream_that_is_passed_on_is_left_for_a_leader_that_can_be_reached() {
+async fn a_forwarded_stream_moves_to_a_reachable_leader() {
     let cluster = Cluster::start().await;
     cluster.set_leader(None, 2);
     let client = cluster.client().await;
@@ -165,7 +165,7 @@ async fn a_stream_that_is_passed_on_is_left_for_a_leader_that_can_be_reached() {
 }
 
 #[tokio::test]
-async fn passing_troubles_are_waited_out() {
+async fn transient_errors_are_retried() {
     let cluster = Cluster::start().await;
     let client = cluster.client().await;
     cluster.shared.state().refusals = vec![
@@ -260,9 +260,9 @@ async fn a_full_window_waits_for_confirms() {
     let mut waiting = Box::pin(producer.send("2"));
     assert!(futures::poll!(&mut waiting).is_pending());
     soon("storing", async {
-        let mut news = cluster.shared.news.subscribe();
+        let mut changes = cluster.shared.changes.subscribe();
         while stored(&cluster).len() < 2 {
-            news.changed().await.unwrap();
+            changes.changed().await.unwrap();
         }
     })
     .await;

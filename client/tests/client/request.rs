@@ -28,7 +28,7 @@ async fn start() -> (Cluster, Client, JoinHandle<Result<(), ServeError>>) {
 }
 
 #[tokio::test]
-async fn answers_come_to_whoever_asked() {
+async fn each_request_gets_its_own_reply() {
     let (cluster, client, serving) = start().await;
     let requester = client.requester().await.unwrap();
     let other = client.requester().await.unwrap();

@@ -31,11 +31,11 @@ const METHOD_VALUES_MAX: usize = 1_024;
 pub struct Frame {
     /// The channel; 0 is the connection.
     pub channel: u16,
-    /// What the frame carries.
+    /// The frame's payload.
     pub payload: Payload,
 }
 
-/// What a frame carries.
+/// The payload of a frame.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Payload {
     /// `basic.publish`.
@@ -104,7 +104,7 @@ pub struct ContentHeader {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{exception}")]
 pub struct BadFrame {
-    /// What closes the connection.
+    /// The exception that closes the connection.
     pub exception: Exception,
     /// True if the frame was taken from the buffer, so that later ones can be read. Otherwise none can.
     pub was_skipped: bool,

@@ -30,7 +30,7 @@ pub use self::{
     table::{Array, Field, Table},
 };
 
-/// What a client sends first, and a server answers to any other beginning.
+/// The header that a client sends first, and a server answers to any other beginning.
 pub const PROTOCOL_HEADER: &[u8; 8] = b"AMQP\x00\x00\x09\x01";
 
 /// The smallest `frame_max` of the specification, in bytes.

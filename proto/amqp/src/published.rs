@@ -255,7 +255,7 @@ pub(crate) fn parse_expiration(text: &[u8]) -> Result<u64, Exception> {
     ))
 }
 
-/// Reads `x-delay`, in milliseconds. What is no positive number means no delay.
+/// Reads `x-delay`, in milliseconds. Anything but a positive number means no delay.
 pub(crate) fn parse_delay(value: Field<'_>) -> Result<u64, Exception> {
     let ms = match value {
         Field::Integer(ms) => u64::try_from(ms).unwrap_or(0),

@@ -8,7 +8,7 @@ use crate::{
     shape::{STRING_BYTES_MAX, Walker},
 };
 
-/// What precedes the body of a request.
+/// The header of a request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     /// The API.
@@ -17,7 +17,7 @@ pub struct Header {
     pub version: i16,
     /// The number that the response repeats.
     pub correlation_id: i32,
-    /// What the client calls itself. Empty if it is null.
+    /// The name that the client gives. Empty if it is null.
     pub client_id: StrBytes,
 }
 

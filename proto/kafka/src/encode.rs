@@ -10,7 +10,7 @@ use crate::{
     },
 };
 
-/// What `authorized_operations` holds if nobody has asked for them.
+/// The value of `authorized_operations` if they were not requested.
 const NO_OPERATIONS: i32 = i32::MIN;
 
 /// A response cannot be expressed in its version, for example because a string is too long.

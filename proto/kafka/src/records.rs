@@ -32,7 +32,7 @@ pub const HEADERS_MAX: usize = 1 << 16;
 /// The timestamp of a record that has none.
 pub const NO_TIMESTAMP: i64 = -1;
 
-/// What compaction and the search by time need to know of a record.
+/// The fields of a record that compaction and the search by time need.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordView<'a> {
     /// Its offset, counted from the batch's first.

@@ -17,7 +17,7 @@ use tonic::transport::server::Connected;
 use super::signal::Signal;
 
 /// The most bytes that are held back. Beyond that, copying costs more than the write that it saves.
-const HELD_BYTES_MAX: usize = 64 << 10;
+const BUFFERED_BYTES_MAX: usize = 64 << 10;
 
 /// A socket that holds small writes back until the tasks that are ready have run.
 ///
@@ -26,9 +26,9 @@ const HELD_BYTES_MAX: usize = 64 << 10;
 pub struct Coalescing<S> {
     socket: S,
     /// Has no memory while it is empty.
-    held: BytesMut,
+    buffered: BytesMut,
     /// How many bytes were held last. The next turn begins with room for as many.
-    last_held_bytes: usize,
+    last_buffered_bytes: usize,
     /// Raised when the turn is over in which the first held bytes came.
     turn: Arc<Signal>,
     wake_after_turn: fn(&Waker),
@@ -39,16 +39,16 @@ pub struct Coalescing<S> {
 impl<S: AsyncWrite + Unpin> Coalescing<S> {
     /// Wraps a socket. `wake_after_turn` must wake its waker once the tasks that are ready have run.
     pub fn new(socket: S, wake_after_turn: fn(&Waker)) -> Self {
-        let (held, turn) = (BytesMut::new(), Arc::default());
-        Self { socket, held, last_held_bytes: 0, turn, wake_after_turn, has_flushed: false }
+        let (buffered, turn) = (BytesMut::new(), Arc::default());
+        Self { socket, buffered, last_buffered_bytes: 0, turn, wake_after_turn, has_flushed: false }
     }
 
-    fn poll_write_held(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        while !self.held.is_empty() {
-            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.held))? {
+    fn poll_write_buffered(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        while !self.buffered.is_empty() {
+            match ready!(Pin::new(&mut self.socket).poll_write(cx, &self.buffered))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                count if count == self.held.len() => self.held = BytesMut::new(),
-                count => self.held.advance(count),
+                count if count == self.buffered.len() => self.buffered = BytesMut::new(),
+                count => self.buffered.advance(count),
             }
         }
         Poll::Ready(Ok(()))
@@ -66,18 +66,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes = parts.iter().map(|part| part.len()).sum();
-        if !self.has_flushed || self.held.len() + bytes > HELD_BYTES_MAX {
-            ready!(self.poll_write_held(cx))?;
+        if !self.has_flushed || self.buffered.len() + bytes > BUFFERED_BYTES_MAX {
+            ready!(self.poll_write_buffered(cx))?;
             return Pin::new(&mut self.socket).poll_write_vectored(cx, parts);
         }
-        if self.held.is_empty() {
+        if self.buffered.is_empty() {
             self.turn.lower();
             self.turn.register(cx.waker());
             (self.wake_after_turn)(&Arc::clone(&self.turn).into());
-            self.held = BytesMut::with_capacity(self.last_held_bytes.max(bytes).next_power_of_two());
+            self.buffered = BytesMut::with_capacity(self.last_buffered_bytes.max(bytes).next_power_of_two());
         }
-        parts.iter().for_each(|part| self.held.extend_from_slice(part));
-        self.last_held_bytes = self.held.len();
+        parts.iter().for_each(|part| self.buffered.extend_from_slice(part));
+        self.last_buffered_bytes = self.buffered.len();
         Poll::Ready(Ok(bytes))
     }
 
@@ -87,18 +87,18 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Coalescing<S> {
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         self.has_flushed = true;
-        if !self.held.is_empty() {
+        if !self.buffered.is_empty() {
             if !self.turn.is_raised(cx.waker()) {
                 // While a flush is pending, h2 would hand over no further frames.
                 return Poll::Ready(Ok(()));
             }
-            ready!(self.poll_write_held(cx))?;
+            ready!(self.poll_write_buffered(cx))?;
         }
         Pin::new(&mut self.socket).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_write_held(cx))?;
+        ready!(self.poll_write_buffered(cx))?;
         Pin::new(&mut self.socket).poll_shutdown(cx)
     }
 }
@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_greeting_is_not_held() {
+    async fn the_greeting_is_not_buffered() {
         let mut socket = Coalescing::new(Vec::<u8>::new(), wake_after_turn);
         for part in [b"ab", b"cd"] {
             socket.write_all(part).await.unwrap();
@@ -161,12 +161,12 @@ mod tests {
             if socket.socket.is_empty() { Poll::Pending } else { Poll::Ready(()) }
         })
         .await;
-        assert_eq!((socket.socket.as_slice(), socket.held.capacity()), (&b"abcd"[..], 0));
+        assert_eq!((socket.socket.as_slice(), socket.buffered.capacity()), (&b"abcd"[..], 0));
     }
 
     #[tokio::test]
-    async fn neither_a_large_write_nor_the_end_overtakes_what_is_held() {
-        let ((near, mut far), large) = (duplex(7), vec![b'x'; HELD_BYTES_MAX]);
+    async fn neither_a_large_write_nor_the_end_overtakes_buffered_bytes() {
+        let ((near, mut far), large) = (duplex(7), vec![b'x'; BUFFERED_BYTES_MAX]);
         let (mut socket, mut received) = (after_greeting(near), Vec::new());
         let parts = [&b"the first part"[..], &large[..], &b"the last part"[..]];
         let writing = async {
@@ -185,6 +185,6 @@ mod tests {
         let (near, _far) = duplex(1);
         let mut socket = after_greeting(near);
         let taken = (0..1_000).take_while(|_| socket.write(&[0; 1_024]).now_or_never().is_some()).count();
-        assert_eq!(taken, HELD_BYTES_MAX / 1_024);
+        assert_eq!(taken, BUFFERED_BYTES_MAX / 1_024);
     }
 }

@@ -1,4 +1,4 @@
-//! Spares a busy task the polls of what it only seldom hears from: a shutdown, a change of leader, a timer.
+//! Saves a busy task from polling for rare events: a shutdown, a change of leader, a timer.
 
 use std::{
     pin::Pin,

@@ -22,7 +22,7 @@ pub(in crate::import) enum Password {
 }
 
 /// Why a password cannot be taken over.
-enum Unusable {
+enum PasswordError {
     /// Its hash is of this kind.
     Algorithm(String),
     Malformed(&'static str),
@@ -65,8 +65,8 @@ impl Planner<'_> {
         let name = user.name.as_str();
         let (password, algorithm) = match password(user) {
             Ok(password) => (password, None),
-            Err(Unusable::Algorithm(algorithm)) => (None, Some(algorithm)),
-            Err(Unusable::Malformed(why)) => {
+            Err(PasswordError::Algorithm(algorithm)) => (None, Some(algorithm)),
+            Err(PasswordError::Malformed(why)) => {
                 return self.add("user", name, None, Action::Fail(why.to_owned()));
             }
         };
@@ -117,11 +117,11 @@ impl Planner<'_> {
 }
 
 /// The hash counts if there are both, as in RabbitMQ. Old releases do not name the algorithm, but the length tells it.
-fn password(user: &file::User) -> Result<Option<Password>, Unusable> {
+fn password(user: &file::User) -> Result<Option<Password>, PasswordError> {
     let Some(hash) = user.password_hash.as_ref().filter(|hash| !hash.is_empty()) else {
         let password = user.password.clone().filter(|password| !password.is_empty());
         if password.as_ref().is_some_and(|password| password.len() > limits::PASSWORD_BYTES_MAX) {
-            return Err(Unusable::Malformed("its password is too long"));
+            return Err(PasswordError::Malformed("its password is too long"));
         }
         return Ok(password.map(Password::Plain));
     };
@@ -129,18 +129,20 @@ fn password(user: &file::User) -> Result<Option<Password>, Unusable> {
         user.hashing_algorithm.as_deref().map(|name| name.trim_start_matches("rabbit_password_hashing_"));
     let named = named.map(str::to_uppercase).filter(|name| !name.is_empty());
     if let Some(other) = named.as_ref().filter(|name| !["SHA256", "SHA512"].contains(&name.as_str())) {
-        return Err(Unusable::Algorithm(other.clone()));
+        return Err(PasswordError::Algorithm(other.clone()));
     }
     let hash = BASE64_STANDARD
         .decode(hash.trim())
-        .map_err(|_| Unusable::Malformed("its password_hash is not Base64"))?;
+        .map_err(|_| PasswordError::Malformed("its password_hash is not Base64"))?;
     let (salt, digest) = hash.split_at(SALT_BYTES.min(hash.len()));
     match (named.as_deref(), digest.len()) {
         (None | Some("SHA256"), 32) | (None | Some("SHA512"), 64) => {
             Ok(Some(Password::Hashed { salt: salt.to_vec(), digest: digest.to_vec() }))
         }
-        (None, 16) => Err(Unusable::Algorithm("MD5".to_owned())),
-        _ => Err(Unusable::Malformed("its password_hash does not have the length of its hashing_algorithm")),
+        (None, 16) => Err(PasswordError::Algorithm("MD5".to_owned())),
+        _ => Err(PasswordError::Malformed(
+            "its password_hash does not have the length of its hashing_algorithm",
+        )),
     }
 }
 

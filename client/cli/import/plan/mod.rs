@@ -42,13 +42,13 @@ pub(super) struct Plan {
 
 /// One definition, or a part of one that is skipped.
 pub(super) struct Step {
-    /// What RabbitMQ calls it.
+    /// Its kind, in RabbitMQ's terms.
     pub(super) kind: &'static str,
     /// Its name. For a binding, a description.
     pub(super) name: String,
     pub(super) namespace: Option<String>,
     pub(super) action: Action,
-    /// What the operator should know once it is created.
+    /// A note for the operator, shown once it is created.
     pub(super) note: Option<String>,
 }
 

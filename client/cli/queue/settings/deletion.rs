@@ -8,7 +8,7 @@ use super::{Cleared, SettingsArgs, written::MAX_DELIVERIES_DEFAULT};
 
 /// The settings that decide which messages a queue keeps.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-struct Keeping {
+struct RetentionRules {
     retention: Retention,
     drops_oldest: bool,
     max_messages: Option<u64>,
@@ -27,9 +27,9 @@ struct Keeping {
     topic_config: Option<BTreeMap<String, String>>,
 }
 
-/// What a queue holds.
+/// The counts and size of a queue's messages.
 #[derive(Debug, Clone, Copy)]
-struct Held {
+struct QueueCounts {
     messages: u64,
     bytes: u64,
     parked: u64,
@@ -38,11 +38,11 @@ struct Held {
 
 /// Whether updating the queue with these may delete messages that it has.
 pub(crate) fn may_delete(queue: &Queue, given: &SettingsArgs, clear: &[Cleared]) -> bool {
-    let before = Keeping::of(queue);
-    before.updated(given, clear).deletes_more_than(&before, Held::of(queue))
+    let before = RetentionRules::of(queue);
+    before.updated(given, clear).deletes_more_than(&before, QueueCounts::of(queue))
 }
 
-impl Keeping {
+impl RetentionRules {
     fn of(queue: &Queue) -> Self {
         let (has, route) = (&queue.settings, queue.dead_letter_route.as_ref());
         Self {
@@ -100,13 +100,13 @@ impl Keeping {
             },
             route: route.or_else(|| self.route.clone().filter(|_| keeps(Cleared::DeadLetterRoute))),
             topic_config: self.topic_config.clone().map(|config| {
-                let kept = config.into_iter().filter(|_| keeps(Cleared::KafkaConfig));
-                kept.chain(extra.kafka_config.iter().cloned()).collect()
+                let retained = config.into_iter().filter(|_| keeps(Cleared::KafkaConfig));
+                retained.chain(extra.kafka_config.iter().cloned()).collect()
             }),
         }
     }
 
-    fn deletes_more_than(&self, before: &Self, held: Held) -> bool {
+    fn deletes_more_than(&self, before: &Self, counts: QueueCounts) -> bool {
         let shortens =
             |new: Option<Duration>, old: Option<Duration>| new.is_some() && (old.is_none() || new < old);
         let times = |of: &Self| {
@@ -116,18 +116,19 @@ impl Keeping {
         };
         let limits = |of: &Self| (of.drops_oldest, of.max_messages, of.max_bytes, of.spares_leased);
         let exceeds = |limit: Option<u64>, count| limit.is_some_and(|limit| count > limit);
-        let is_over_limit = exceeds(self.max_messages, held.messages) || exceeds(self.max_bytes, held.bytes);
+        let is_over_limit =
+            exceeds(self.max_messages, counts.messages) || exceeds(self.max_bytes, counts.bytes);
         let holds_dead_letters =
             self.has_dead_letter_queue || self.route.as_ref().is_some_and(|route| route.2);
         let reroutes =
             (self.has_dead_letter_queue, &self.route) != (before.has_dead_letter_queue, &before.route);
-        held.messages > 0
+        counts.messages > 0
             && ((before.retention, self.retention) == (Retention::Limits, Retention::UntilAcked)
                 || (self.drops_oldest && is_over_limit && limits(self) != limits(before))
                 || times(self).into_iter().zip(times(before)).any(|(new, old)| shortens(new, old))
                 || self.may_spare_less_than(before)
-                || (held.parked > 0 && shortens(self.parking_time(), before.parking_time()))
-                || (held.dead_letters > 0 && reroutes && !holds_dead_letters)
+                || (counts.parked > 0 && shortens(self.parking_time(), before.parking_time()))
+                || (counts.dead_letters > 0 && reroutes && !holds_dead_letters)
                 || self.deliveries_until_dropped() < before.deliveries_until_dropped())
     }
 
@@ -150,7 +151,7 @@ impl Keeping {
     }
 }
 
-impl Held {
+impl QueueCounts {
     /// Without counts, the queue may hold anything.
     fn of(queue: &Queue) -> Self {
         let known = |count: u64| if queue.has_counts { count } else { u64::MAX };
@@ -177,7 +178,7 @@ mod tests {
         clear: Vec<Cleared>,
     }
 
-    fn updated(before: &Keeping, line: &str) -> Keeping {
+    fn updated(before: &RetentionRules, line: &str) -> RetentionRules {
         let Update { given, clear } =
             Update::parse_from(["skein"].into_iter().chain(line.split_whitespace()));
         before.updated(&given, &clear)
@@ -185,8 +186,8 @@ mod tests {
 
     #[test]
     fn every_way_to_keep_less_is_noticed() {
-        let held = Held { messages: 100, bytes: 1_000, parked: 1, dead_letters: 1 };
-        let new = Keeping { max_deliveries: MAX_DELIVERIES_DEFAULT, ..Keeping::default() };
+        let counts = QueueCounts { messages: 100, bytes: 1_000, parked: 1, dead_letters: 1 };
+        let new = RetentionRules { max_deliveries: MAX_DELIVERIES_DEFAULT, ..RetentionRules::default() };
         for (has, update, deletes) in [
             ("--retention limits", "--max-age 1m", true),
             ("--retention limits --max-age 1m", "--max-age 1h", false),
@@ -220,10 +221,10 @@ mod tests {
         ] {
             let before = updated(&new, has);
             let after = updated(&before, update);
-            assert_eq!(after.deletes_more_than(&before, held), deletes, "{has}; {update}");
-            assert!(!after.deletes_more_than(&before, Held { messages: 0, ..held }));
+            assert_eq!(after.deletes_more_than(&before, counts), deletes, "{has}; {update}");
+            assert!(!after.deletes_more_than(&before, QueueCounts { messages: 0, ..counts }));
         }
-        let topic = Keeping { topic_config: Some(BTreeMap::new()), ..new };
+        let topic = RetentionRules { topic_config: Some(BTreeMap::new()), ..new };
         let topic = updated(&topic, "--retention limits --max-age 1m --kafka-config retention.ms=60000");
         for (update, deletes) in [
             ("--kafka-config segment.ms=1", true),
@@ -232,7 +233,7 @@ mod tests {
             ("--clear max-age", false),
             ("--lease 1m", false),
         ] {
-            assert_eq!(updated(&topic, update).deletes_more_than(&topic, held), deletes, "{update}");
+            assert_eq!(updated(&topic, update).deletes_more_than(&topic, counts), deletes, "{update}");
         }
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     },
 };
 
-/// What nodes fill in.
+/// The defaults that nodes apply.
 pub(super) const MAX_DELIVERIES_DEFAULT: u32 = 20;
 const LEASE_DEFAULT: Duration = Duration::from_secs(30);
 const REDELIVERY_DELAY_MAX_DEFAULT: Duration = Duration::from_secs(3_600);

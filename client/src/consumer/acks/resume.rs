@@ -8,16 +8,16 @@ use skein_proto::{
     node::{DeliveryBatch, OffsetRange, Returned, SettleFailure, StreamExtend, StreamNack, StreamSettle},
 };
 
-use super::{Settlement, Settlements, Told};
+use super::{Completion, Settlement, Settlements};
 use crate::consumer::{offset_set::OffsetSet, ranges::offsets_of};
 
-/// What a node reports at the beginning of a stream about the messages of a lost one.
+/// A node's report at the beginning of a stream about the messages of a lost one.
 #[derive(Debug, Default)]
 pub(in crate::consumer) struct Resumed {
     /// The messages that the node was asked about.
     pub(in crate::consumer) asked: OffsetSet,
     /// The messages that the consumer still holds.
-    pub(in crate::consumer) held: OffsetSet,
+    pub(in crate::consumer) unacked: OffsetSet,
     /// The messages that are acked.
     pub(in crate::consumer) settled: OffsetSet,
     /// The messages that were given up.
@@ -56,13 +56,13 @@ impl Settlements {
                 returned.extend(parts.map(|offsets| Returned { offsets: Some(offsets), attempt }));
             }
         }
-        // The rest, if there ever is any, is claimed like what is held.
+        // The rest, if there ever is any, is claimed like unacked messages.
         returned.truncate(limits::RESUME_RANGES_MAX);
         returned
     }
 
     /// Continues on another stream. Returns the outcomes of the settlements of which nothing is left to send.
-    pub(in crate::consumer) fn resume(&mut self, resumed: &Resumed) -> Vec<Told> {
+    pub(in crate::consumer) fn resume(&mut self, resumed: &Resumed) -> Vec<Completion> {
         let mut emptied = VecDeque::new();
         for mut settlement in mem::take(&mut self.next).into_iter().chain(self.gathering.take()) {
             settlement.keep(resumed);
@@ -72,14 +72,14 @@ impl Settlements {
                 self.next.push_back(settlement);
             }
         }
-        let mut told = Vec::new();
+        let mut completions = Vec::new();
         while let Some(Settlement { outcome, lost, .. }) = emptied.pop_front() {
             match emptied.iter_mut().find(|other| other.is_part_of(&outcome)) {
                 Some(other) => other.lost.extend(lost),
-                None => told.extend(self.conclude(outcome, lost)),
+                None => completions.extend(self.conclude(outcome, lost)),
             }
         }
-        told
+        completions
     }
 }
 
@@ -88,14 +88,14 @@ impl Settlement {
     fn keep(&mut self, resumed: &Resumed) {
         let StreamSettle { acks, nacks, extends, .. } = mem::take(&mut self.request);
         for ack in acks {
-            let (kept, missing) = resumed.held.split(&ack);
-            self.request.acks.extend(kept);
+            let (retained, missing) = resumed.unacked.split(&ack);
+            self.request.acks.extend(retained);
             self.lose(without(&missing, &resumed.settled), resumed);
         }
         for nack in nacks {
-            let (kept, missing) = resumed.held.split(&nack.offsets.unwrap_or_default());
-            let kept = kept.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack });
-            self.request.nacks.extend(kept);
+            let (retained, missing) = resumed.unacked.split(&nack.offsets.unwrap_or_default());
+            let retained = retained.into_iter().map(|offsets| StreamNack { offsets: Some(offsets), ..nack });
+            self.request.nacks.extend(retained);
             let open = without(&without(&missing, &resumed.settled), &resumed.given_up);
             // A nack that was sent needs nothing more: a message that is not held here any more is, or will be,
             // delivered again.
@@ -104,9 +104,10 @@ impl Settlement {
             }
         }
         for extend in extends {
-            let (kept, missing) = resumed.held.split(&extend.offsets.unwrap_or_default());
-            let kept = kept.into_iter().map(|offsets| StreamExtend { offsets: Some(offsets), ..extend });
-            self.request.extends.extend(kept);
+            let (retained, missing) = resumed.unacked.split(&extend.offsets.unwrap_or_default());
+            let retained =
+                retained.into_iter().map(|offsets| StreamExtend { offsets: Some(offsets), ..extend });
+            self.request.extends.extend(retained);
             self.lose(missing, resumed);
         }
     }
@@ -140,7 +141,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_resumed_is_sent_again_and_the_rest_is_told_apart() {
+    async fn only_settlements_of_resumed_messages_are_resent() {
         let mut settlements = Settlements::default();
         let nack = Settle::Nack { delay: None, attempt: 1 };
         let kinds = [Settle::Ack, Settle::Ack, Settle::Ack, nack, Settle::Reject, Settle::Ack];
@@ -154,12 +155,12 @@ mod tests {
         settlements.suspend();
         let resumed = Resumed {
             asked: OffsetSet::of(&[range(0, 5), range(10, 5)]),
-            held: OffsetSet::of(&[range(1, 1), range(11, 1)]),
+            unacked: OffsetSet::of(&[range(1, 1), range(11, 1)]),
             settled: OffsetSet::of(&[range(2, 1), range(12, 1)]),
             given_up: OffsetSet::of(&[range(10, 1), range(14, 1)]),
         };
-        let told = settlements.resume(&resumed);
-        assert!(told.is_empty(), "of both something is left to be sent");
+        let completions = settlements.resume(&resumed);
+        assert!(completions.is_empty(), "of both something is left to be sent");
         let mut resent = Vec::new();
         while let Some(request) = settlements.next_to_send() {
             resent.extend(request.acks.clone());
@@ -179,7 +180,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_has_come_back_is_not_returned_again() {
+    async fn a_redelivered_message_is_not_nacked_again() {
         let mut settlements = Settlements::default();
         let nack = Settle::Nack { delay: None, attempt: 1 };
         let returned = settlements.add(nack, Offset::new(0), 2);
@@ -194,8 +195,8 @@ mod tests {
             settlements.ranges().any(|claimed| *claimed == range(1, 1)),
             "that one may still be to return"
         );
-        let held = OffsetSet::of(&[range(0, 2), range(5, 1)]);
-        settlements.resume(&Resumed { asked: held.clone(), held, ..Resumed::default() });
+        let unacked = OffsetSet::of(&[range(0, 2), range(5, 1)]);
+        settlements.resume(&Resumed { asked: unacked.clone(), unacked, ..Resumed::default() });
         let mut sent = Vec::new();
         while let Some(request) = settlements.next_to_send() {
             let result = SettleResult { settle_id: request.settle_id, failures: Vec::new() };
@@ -212,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn a_return_without_an_answer_is_told_with_its_attempt() {
+    fn an_unanswered_nack_is_reported_with_its_attempt() {
         let mut settlements = Settlements::default();
         let nack = |attempt| Settle::Nack { delay: None, attempt };
         drop(settlements.add(nack(1), Offset::new(0), 4));

@@ -42,7 +42,7 @@ async fn leases_end_with_their_stream_for_good() {
 }
 
 #[tokio::test]
-async fn what_is_resumed_goes_on_as_if_nothing_had_happened() {
+async fn resumed_messages_survive_a_lost_stream() {
     let mut inbox = Inbox::default();
     assert_eq!(inbox.begin_stream().1, None);
     let run = Some(node::GroupRun { queue_id: 1, group_id: 2, seek_count: 3 });
@@ -77,7 +77,7 @@ async fn what_is_resumed_goes_on_as_if_nothing_had_happened() {
 }
 
 #[test]
-fn who_has_lost_everything_comes_as_one_who_was_never_there() {
+fn a_consumer_that_lost_everything_subscribes_as_a_new_one() {
     let mut inbox = Inbox::default();
     inbox.begin_stream();
     let subscribed = Some(node::Subscribed { consumer_id: 7, ..Default::default() });
@@ -92,7 +92,7 @@ fn who_has_lost_everything_comes_as_one_who_was_never_there() {
 }
 
 #[test]
-fn who_sends_on_a_lost_stream_learns_of_its_end() {
+fn the_sender_of_a_lost_stream_learns_of_its_end() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     assert!(inbox.poll_send(stream, Waker::noop()).is_pending());
@@ -118,7 +118,7 @@ fn a_closed_consumer_sends_its_acks_before_the_end() {
 }
 
 #[test]
-fn a_closed_consumer_says_what_somebody_has_looked_at() {
+fn a_closed_consumer_reports_which_messages_were_read() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     [0, 10, 20].into_iter().for_each(|first| inbox.receive(delivery(first, 10)).0.publish());
@@ -139,7 +139,7 @@ fn a_closed_consumer_says_what_somebody_has_looked_at() {
 }
 
 #[tokio::test]
-async fn what_is_given_back_may_come_again_before_the_answer() {
+async fn a_nacked_message_may_be_redelivered_before_the_answer() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     inbox.receive(delivery(0, 1)).0.publish();
@@ -175,7 +175,7 @@ async fn a_refused_ack_leaves_nothing_behind_and_takes_nothing_along() {
 }
 
 #[tokio::test]
-async fn two_that_settle_the_same_share_an_answer() {
+async fn two_settlements_of_one_message_share_an_answer() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     inbox.receive(delivery(0, 1)).0.publish();
@@ -191,7 +191,7 @@ async fn two_that_settle_the_same_share_an_answer() {
 }
 
 #[test]
-fn what_no_node_has_answered_is_resumed_to_be_settled_again() {
+fn unanswered_settlements_are_resumed_and_resent() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     inbox.receive(delivery(0, 3)).0.publish();
@@ -221,7 +221,7 @@ fn an_error_comes_once_and_ends_the_stream() {
 }
 
 #[test]
-fn what_nobody_has_looked_at_is_kept_however_long_it_waits() {
+fn leases_of_unread_messages_are_extended() {
     let mut inbox = Inbox::default();
     let (stream, _) = inbox.begin_stream();
     [0, 10, 30].into_iter().for_each(|first| inbox.receive(delivery(first, 10)).0.publish());

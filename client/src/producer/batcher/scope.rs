@@ -2,7 +2,7 @@
 
 use skein_proto::broker::Reason;
 
-/// What a refusal applies to.
+/// The scope of a refusal.
 pub(super) enum Scope {
     /// The one batch that was refused.
     Batch,
@@ -11,7 +11,7 @@ pub(super) enum Scope {
     /// The sequences that the cluster remembers of this producer.
     Sequences,
     /// The messages from the first one on that the queue has no room for.
-    Room,
+    Capacity,
     /// Everything that is published to the queue.
     Queue,
 }
@@ -25,7 +25,7 @@ pub(super) fn scope_of(reason: Reason) -> Scope {
         | Reason::InvalidProperty => Scope::Batch,
         Reason::NotRouted => Scope::Routing,
         Reason::SequenceGap | Reason::SequenceTooOld | Reason::ProducerForgotten => Scope::Sequences,
-        Reason::QueueFull => Scope::Room,
+        Reason::QueueFull => Scope::Capacity,
         _ => Scope::Queue,
     }
 }

@@ -59,7 +59,7 @@ fn a_denial_ends_the_producer_and_leaves_unknown_what_an_open_stream_carried() {
         assert_eq!(matches!(sent.try_get(), Some(Err(ConfirmError::OutcomeUnknown(_)))), is_open);
         assert_eq!(waiting.try_get(), Some(Err(ConfirmError::NotAccepted(denied.clone()))));
         let later = batcher.push(&EncodableMessage::new(Message::new("body")), || now);
-        assert_eq!(later.unwrap_err(), Refused::For(SendError::Denied(denied)));
+        assert_eq!(later.unwrap_err(), Refusal::For(SendError::Denied(denied)));
         assert!(batcher.is_finished());
     }
 }
@@ -130,7 +130,7 @@ fn a_message_that_nodes_would_refuse_spoils_no_batch() {
     ];
     for (message, wrong_field) in wrong {
         match batcher.push(&EncodableMessage::new(message), || now) {
-            Err(Refused::For(SendError::TooHigh { field, .. })) => assert_eq!(field, wrong_field),
+            Err(Refusal::For(SendError::TooHigh { field, .. })) => assert_eq!(field, wrong_field),
             other => panic!("{other:?}"),
         }
     }
@@ -139,7 +139,7 @@ fn a_message_that_nodes_would_refuse_spoils_no_batch() {
 }
 
 #[test]
-fn who_sends_on_a_stream_that_has_ended_can_be_told() {
+fn the_sender_of_an_ended_stream_can_be_woken() {
     let mut batcher = batcher(100);
     batcher.begin_stream();
     batcher.wait_to_send(Waker::noop());
@@ -183,7 +183,7 @@ fn a_full_window_refuses_until_a_confirm() {
         drop(push(&mut batcher, now));
     }
     let message = EncodableMessage::new(Message::new("one more"));
-    assert_eq!(batcher.push(&message, || now).unwrap_err(), Refused::Full);
+    assert_eq!(batcher.push(&message, || now).unwrap_err(), Refusal::Full);
     sequences(&mut batcher);
     confirm(&mut batcher, 1, 0, 10);
     assert!(batcher.push(&message, || now).is_ok());
@@ -195,7 +195,7 @@ fn one_message_fits_any_window() {
     batcher.limits.window_bytes = 1;
     let message = EncodableMessage::new(Message::new("larger than the window"));
     assert!(batcher.push(&message, Instant::now).is_ok());
-    assert_eq!(batcher.push(&message, Instant::now).unwrap_err(), Refused::Full);
+    assert_eq!(batcher.push(&message, Instant::now).unwrap_err(), Refusal::Full);
 }
 
 #[test]
@@ -203,10 +203,10 @@ fn large_messages_and_closed_producers_are_told() {
     let mut batcher = batcher(10);
     let large = EncodableMessage::new(Message::new(vec![0; 2 << 10]));
     let refused = batcher.push(&large, Instant::now).unwrap_err();
-    assert!(matches!(refused, Refused::For(SendError::TooLarge { bytes_max: 1_024, .. })));
+    assert!(matches!(refused, Refusal::For(SendError::TooLarge { bytes_max: 1_024, .. })));
     batcher.close();
     let small = EncodableMessage::new(Message::new("body"));
-    assert_eq!(batcher.push(&small, Instant::now).unwrap_err(), Refused::For(SendError::Closed));
+    assert_eq!(batcher.push(&small, Instant::now).unwrap_err(), Refusal::For(SendError::Closed));
     assert!(batcher.is_finished());
 }
 
@@ -285,8 +285,8 @@ fn a_lost_or_full_queue_fails_everything_and_tells_what_may_have_been_stored() {
     }
 }
 
-/// Plays a node that takes `room` messages, and refuses a batch with more. Returns how many batches were sent.
-fn serve_until_settled(batcher: &mut Batcher, room: u64, reason: Reason) -> usize {
+/// Plays a node that takes `capacity` messages, and refuses a batch with more. Returns how many batches were sent.
+fn serve_until_settled(batcher: &mut Batcher, capacity: u64, reason: Reason) -> usize {
     let (mut stored, mut sent_count) = (0, 0);
     batcher.begin_stream();
     while batcher.last_outcome().is_some() {
@@ -294,7 +294,7 @@ fn serve_until_settled(batcher: &mut Batcher, room: u64, reason: Reason) -> usiz
         sent_count += sent.len();
         for (sequence, bytes) in sent {
             let count = BatchReader::new(bytes).map(Result::unwrap).count() as u64;
-            if stored + count > room {
+            if stored + count > capacity {
                 batcher.refuse(&cause(reason)).publish();
                 batcher.begin_stream();
                 break;
@@ -309,17 +309,17 @@ fn serve_until_settled(batcher: &mut Batcher, room: u64, reason: Reason) -> usiz
 #[test]
 fn a_refused_batch_is_split_until_the_message_is_found_that_is_refused() {
     let refusals = [(Reason::QueueFull, false), (Reason::NotRouted, true), (Reason::InvalidProperty, true)];
-    for ((reason, until_failure), room) in
-        refusals.into_iter().flat_map(|how| (0..=100).map(move |room| (how, room)))
+    for ((reason, until_failure), capacity) in
+        refusals.into_iter().flat_map(|how| (0..=100).map(move |capacity| (how, capacity)))
     {
         let (mut batcher, now) = (batcher(32), Instant::now());
         batcher.limits.until_failure = until_failure;
         let confirms: Vec<_> = (0..100).map(|_| push(&mut batcher, now)).collect();
-        let sent_count = serve_until_settled(&mut batcher, room, reason);
+        let sent_count = serve_until_settled(&mut batcher, capacity, reason);
         for (number, confirm) in (0..).zip(confirms) {
             let refused = Err(ConfirmError::NotAccepted(cause(reason)));
-            let expected = if number < room { Ok(Offset::new(number)) } else { refused };
-            assert_eq!(confirm.try_get(), Some(expected), "{reason:?}, room for {room}");
+            let expected = if number < capacity { Ok(Offset::new(number)) } else { refused };
+            assert_eq!(confirm.try_get(), Some(expected), "{reason:?}, room for {capacity}");
         }
         assert!(sent_count <= 4 + 2 * 5, "{sent_count} batches: four, and two for each halving of 32");
         assert_eq!((batcher.window_bytes_used, batcher.window_messages_used, batcher.part_count), (0, 0, 0));
@@ -357,13 +357,13 @@ fn nothing_is_published_after_a_failure_if_the_publisher_wants_that() {
             assert!(matches!(confirm.try_get(), Some(Err(ConfirmError::NotAccepted(_)))));
         }
         let next = batcher.push(&EncodableMessage::new(Message::new("next")), || now);
-        assert!(matches!(next, Err(Refused::For(SendError::Closed))));
+        assert!(matches!(next, Err(Refusal::For(SendError::Closed))));
         assert!(batcher.is_finished());
     }
 }
 
 #[test]
-fn what_an_earlier_stream_carried_may_be_stored_although_this_one_has_not_come_to_it() {
+fn a_batch_sent_only_on_an_earlier_stream_may_be_stored() {
     for reason in [Reason::QueueNotFound, Reason::QueueFull, Reason::SequenceGap, Reason::NotRouted] {
         let (mut batcher, now) = (batcher(1), Instant::now());
         batcher.begin_stream();
@@ -381,7 +381,7 @@ fn what_an_earlier_stream_carried_may_be_stored_although_this_one_has_not_come_t
 }
 
 #[test]
-fn what_one_queue_of_a_topic_refuses_others_may_have() {
+fn a_batch_refused_by_one_queue_of_a_topic_may_be_in_others() {
     for reason in [Reason::QueueFull, Reason::SequenceGap] {
         let (mut batcher, now) = (batcher(1), Instant::now());
         batcher.opened(&node::PublishOpened { is_topic: true, ..Default::default() });
@@ -398,7 +398,7 @@ fn what_one_queue_of_a_topic_refuses_others_may_have() {
 }
 
 #[test]
-fn what_is_not_routed_now_may_have_been_before() {
+fn an_unrouted_batch_may_have_been_routed_earlier() {
     let (mut batcher, now) = (batcher(1), Instant::now());
     batcher.begin_stream();
     let sent_before = push(&mut batcher, now);
@@ -463,20 +463,20 @@ fn what_was_sent_times_out_as_unknown_and_the_rest_as_not_accepted() {
 
 #[test]
 fn a_waiting_stream_is_woken_once_there_is_something() {
-    struct Nobody;
-    impl Wake for Nobody {
+    struct NoopWaker;
+    impl Wake for NoopWaker {
         fn wake(self: Arc<Self>) {}
     }
     let (mut batcher, now) = (batcher(10), Instant::now());
     batcher.begin_stream();
-    batcher.wait_to_send(&Arc::new(Nobody).into());
+    batcher.wait_to_send(&Arc::new(NoopWaker).into());
     assert!(batcher.waker_if_sendable().is_none());
     drop(push(&mut batcher, now));
     assert!(batcher.waker_if_sendable().is_some());
     assert!(batcher.waker_if_sendable().is_none());
 }
 
-/// What may happen to a producer.
+/// An event that may happen to a producer.
 #[derive(Debug, Clone)]
 enum Step {
     Push,

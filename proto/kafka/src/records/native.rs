@@ -28,7 +28,7 @@ pub(super) mod field {
 /// The headers that stand for the fields from `message_id` to `content_type`.
 const PROPERTY_NAMES: [&str; 4] = ["message_id", "correlation_id", "reply_to", "content_type"];
 
-/// Returns what an encoded `Message` is as a record. Its offset delta is 0.
+/// Views an encoded `Message` as a record. Its offset delta is 0.
 #[must_use]
 pub fn view_message(message: &[u8], published_at_ms: u64) -> RecordView<'_> {
     Native::of(message).view(published_at_ms)

@@ -11,7 +11,7 @@ use super::{
     record::{Header, Record, Records},
 };
 
-/// What a message without headers usually has more than its record, in bytes: mostly the whole timestamp.
+/// How much larger than its record a message without headers usually is, in bytes: mostly the whole timestamp.
 const GROWTH_BYTES: usize = 12;
 
 /// Returns an encoded `MessageBatch` with one message for each record of a checked batch.

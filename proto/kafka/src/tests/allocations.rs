@@ -8,7 +8,7 @@ use std::{
 };
 
 #[global_allocator]
-static ALLOCATOR: Measuring = Measuring;
+static ALLOCATOR: MeasuringAllocator = MeasuringAllocator;
 
 thread_local! {
     static LARGEST_BYTES: Cell<usize> = const { Cell::new(0) };
@@ -21,10 +21,10 @@ pub(super) fn largest<T>(run: impl FnOnce() -> T) -> (T, usize) {
     (result, LARGEST_BYTES.get())
 }
 
-struct Measuring;
+struct MeasuringAllocator;
 
 // SAFETY: every call is passed on to the system's allocator unchanged.
-unsafe impl GlobalAlloc for Measuring {
+unsafe impl GlobalAlloc for MeasuringAllocator {
     unsafe fn alloc(&self, layout: Layout) -> *mut u8 {
         LARGEST_BYTES.set(LARGEST_BYTES.get().max(layout.size()));
         // SAFETY: the caller's promises are the same.

@@ -22,7 +22,7 @@ const EXTEND_EVERY: Duration = Duration::from_secs(10);
 const LEASE_MIN: Duration = Duration::from_millis(1);
 
 /// The messages that are received and not settled; no more than `--count`.
-pub(super) struct Held {
+pub(super) struct Unacked {
     leases: Arc<Leases>,
     /// A task of its own, since printing blocks while nobody reads.
     extender: JoinHandle<()>,
@@ -36,7 +36,7 @@ struct Leases {
     tokens: Mutex<BTreeMap<(Option<u32>, Offset), LeaseToken>>,
 }
 
-impl Held {
+impl Unacked {
     pub(super) fn new(client: &Client, queue: &str, group: &str) -> Self {
         let (client, queue, group) = (client.clone(), queue.to_owned(), group.to_owned());
         let leases = Arc::new(Leases { client, queue, group, tokens: Mutex::default() });
