@@ -23,7 +23,7 @@ use skein_proto::ids::ShardId;
 use tokio::sync::{Semaphore, mpsc};
 
 const SHARD_COUNT: u32 = 8;
-/// What a shard has unconfirmed at most: a proposer waits for the disk as well.
+/// The maximum of unconfirmed entries per shard: a proposer waits for the disk as well.
 const IN_FLIGHT_MAX: usize = 4;
 /// How far a shard's purge point trails, in bytes: segments are recycled once a few are full.
 const RETAINED_BYTES: u64 = 16 << 20;
@@ -83,10 +83,10 @@ async fn append(log: &Log, entry_bytes: usize, total_bytes: u64, first: u64) -> 
     for shard in (0..SHARD_COUNT).map(ShardId::new) {
         let (log, payload, ended) = (log.clone(), payload.clone(), ended.clone());
         skein_node::tasks::spawn(async move {
-            let room = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
+            let permits = Arc::new(Semaphore::new(IN_FLIGHT_MAX));
             let confirmed = Arc::new(AtomicU64::new(0));
             for index in first..first + per_shard {
-                let Ok(permit) = room.clone().acquire_owned().await else {
+                let Ok(permit) = permits.clone().acquire_owned().await else {
                     return;
                 };
                 let confirmed = confirmed.clone();
@@ -100,7 +100,7 @@ async fn append(log: &Log, entry_bytes: usize, total_bytes: u64, first: u64) -> 
                     log.purge(shard, EntryId { term: 1, index: index - retained });
                 }
             }
-            drop(room.acquire_many(IN_FLIGHT_MAX as u32).await);
+            drop(permits.acquire_many(IN_FLIGHT_MAX as u32).await);
             // Nobody listens any more when another shard has failed.
             let _ = ended.send(confirmed.load(Ordering::Relaxed)).await;
         });

@@ -32,8 +32,8 @@ impl InternalClient for ApiCourier {
         InternalClient::publish(&self.service(), queue, letters)
     }
 
-    fn filter(&self, kept: &[u8]) -> FilterPredicate {
-        self.service().filter(kept)
+    fn filter(&self, encoded: &[u8]) -> FilterPredicate {
+        self.service().filter(encoded)
     }
 
     fn is_needed(&self, queue: &str) -> bool {

@@ -428,13 +428,13 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let disk: Arc<dyn Disk> = Arc::new(RealDisk);
         let (one, two) = (Some(NodeId::new(1)), Some(NodeId::new(2)));
-        let held = DataDir::open(dir.path(), Arc::clone(&disk)).unwrap();
-        assert_eq!(held.owner(one, 8).unwrap(), None);
+        let data_dir = DataDir::open(dir.path(), Arc::clone(&disk)).unwrap();
+        assert_eq!(data_dir.owner(one, 8).unwrap(), None);
         assert!(matches!(DataDir::open(dir.path(), Arc::clone(&disk)), Err(DataDirError::InUse { .. })));
 
         let owner = NodeIdentity::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1, 2, 3].into());
-        held.claim(&owner).unwrap();
-        drop(held);
+        data_dir.claim(&owner).unwrap();
+        drop(data_dir);
         let again = DataDir::open(dir.path(), disk).unwrap();
         assert_eq!(again.owner(one, 8).unwrap(), Some(owner));
         assert!(matches!(again.owner(two, 8), Err(DataDirError::OtherNode { .. })));
@@ -445,25 +445,30 @@ mod tests {
     #[test]
     fn no_flipped_bit_gives_a_directory_another_owner() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
+        let data_dir = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
         let owner = NodeIdentity::joined(NodeId::new(4), None, "c0ffee".to_owned(), 8);
-        held.claim(&owner).unwrap();
+        data_dir.claim(&owner).unwrap();
         let text = disk::read_text(&dir.path().join(IDENTITY_FILE)).unwrap();
         for at in 0..text.len() {
             let mut flipped = text.clone().into_bytes();
             flipped[at] ^= 1;
-            held.write(IDENTITY_FILE, &String::from_utf8(flipped).unwrap(), "write node.json in it").unwrap();
-            assert!(held.owner(None, 8).ok().is_none_or(|read| read.as_ref() == Some(&owner)), "byte {at}");
+            data_dir
+                .write(IDENTITY_FILE, &String::from_utf8(flipped).unwrap(), "write node.json in it")
+                .unwrap();
+            assert!(
+                data_dir.owner(None, 8).ok().is_none_or(|read| read.as_ref() == Some(&owner)),
+                "byte {at}"
+            );
         }
     }
 
     #[test]
     fn a_directory_of_an_older_version_has_no_groups_to_form_and_may_have_no_log() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
+        let data_dir = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
         let older = r#"{"format": 1, "node_id": 1, "cluster_id": "c0ffee", "shards": 8, "formed": true}"#;
-        held.write(IDENTITY_FILE, older, "write node.json in it").unwrap();
-        let owner = held.owner(Some(NodeId::new(1)), 8).unwrap().unwrap();
+        data_dir.write(IDENTITY_FILE, older, "write node.json in it").unwrap();
+        let owner = data_dir.owner(Some(NodeId::new(1)), 8).unwrap().unwrap();
         assert!(owner.founders.is_empty() && !owner.has_log);
     }
 
@@ -477,37 +482,37 @@ mod tests {
         };
         let (one, owner) =
             (Some(NodeId::new(1)), NodeIdentity::new(NodeId::new(1), "c0ffee".to_owned(), 8, [1].into()));
-        let held = open();
-        held.claim(&owner).unwrap();
+        let data_dir = open();
+        data_dir.claim(&owner).unwrap();
         assert_eq!(format(), 1, "the first release opens it");
-        held.raise_feature_level(FeatureLevel::SECOND).unwrap();
-        held.claim(&owner).unwrap();
+        data_dir.raise_feature_level(FeatureLevel::SECOND).unwrap();
+        data_dir.claim(&owner).unwrap();
         assert_eq!(format(), 2, "the first release refuses it");
-        drop(held);
+        drop(data_dir);
 
-        let held = open();
-        assert_eq!(held.owner(one, 8).unwrap(), Some(owner));
-        assert_eq!(held.feature_level(), FeatureLevel::SECOND);
-        held.raise_feature_level(FeatureLevel::new(FeatureLevel::NEWEST.get() + 1)).unwrap();
-        assert!(matches!(held.owner(one, 8), Err(DataDirError::TooOld { .. })));
+        let data_dir = open();
+        assert_eq!(data_dir.owner(one, 8).unwrap(), Some(owner));
+        assert_eq!(data_dir.feature_level(), FeatureLevel::SECOND);
+        data_dir.raise_feature_level(FeatureLevel::new(FeatureLevel::NEWEST.get() + 1)).unwrap();
+        assert!(matches!(data_dir.owner(one, 8), Err(DataDirError::TooOld { .. })));
     }
 
     #[test]
     fn a_directory_joins_under_one_name_and_is_of_no_use_once_its_node_is_removed() {
         let dir = tempfile::tempdir().unwrap();
-        let held = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
-        let name = held.name().unwrap();
-        assert_eq!(held.name().unwrap(), name);
-        std::fs::create_dir(held.log()).unwrap();
-        assert!(matches!(held.name(), Err(DataDirError::NotEmpty { .. })));
+        let data_dir = DataDir::open(dir.path(), Arc::new(RealDisk)).unwrap();
+        let name = data_dir.name().unwrap();
+        assert_eq!(data_dir.name().unwrap(), name);
+        std::fs::create_dir(data_dir.log()).unwrap();
+        assert!(matches!(data_dir.name(), Err(DataDirError::NotEmpty { .. })));
         let configured = Some(NodeId::new(3));
         let owner = NodeIdentity::joined(NodeId::new(4), configured, "c0ffee".to_owned(), 8);
-        held.claim(&owner).unwrap();
+        data_dir.claim(&owner).unwrap();
         // The configuration may have another number of shards: the cluster told the node its own.
-        assert_eq!(held.owner(configured, 9).unwrap(), Some(owner.clone()));
-        let refused = held.owner(Some(NodeId::new(4)), 8).unwrap_err().to_string();
+        assert_eq!(data_dir.owner(configured, 9).unwrap(), Some(owner.clone()));
+        let refused = data_dir.owner(Some(NodeId::new(4)), 8).unwrap_err().to_string();
         assert!(refused.contains("belongs to node 4, which was configured as node_id = 3"), "{refused}");
-        held.claim(&owner.removed()).unwrap();
-        assert!(matches!(held.owner(configured, 8), Err(DataDirError::Removed { node: 4, .. })));
+        data_dir.claim(&owner.removed()).unwrap();
+        assert!(matches!(data_dir.owner(configured, 8), Err(DataDirError::Removed { node: 4, .. })));
     }
 }

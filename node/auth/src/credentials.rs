@@ -1,4 +1,4 @@
-//! What a client presents in order to log in.
+//! A client's login credentials.
 
 use std::{fmt, sync::Arc};
 
@@ -10,7 +10,7 @@ use super::{error::LoginError, scram::Answer};
 /// The longest password or token. JWTs that list many groups reach 8 KiB.
 pub(super) const CREDENTIALS_BYTES_MAX: usize = 16 << 10;
 
-/// What a client presents in order to log in. `Debug` hides the secrets.
+/// A client's login credentials. `Debug` hides the secrets.
 #[derive(Clone, PartialEq, Eq)]
 pub enum Credentials {
     /// A user's name and password.

@@ -38,7 +38,7 @@ pub struct Passwords {
     queue: Arc<Queue>,
 }
 
-/// Who asks for a hash.
+/// The origin of a hash request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Source {
     Login(Address),
@@ -145,7 +145,7 @@ impl Ticket {
         let thread = Arc::clone(&self.queue.threads).acquire_owned().await.map_err(|_| Busy)?;
         let running = tasks::spawn_blocking(move || {
             // The work goes on if its caller leaves, so it is the work that holds these.
-            let _held = (self, thread);
+            let _guards = (self, thread);
             work()
         });
         running.await.map_err(|_| Busy)

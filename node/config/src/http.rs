@@ -5,7 +5,7 @@ use toml::Spanned;
 
 use super::file::{Contradiction, refuse};
 
-/// What a node serves on its HTTP port beside health checks and metrics.
+/// Settings for the HTTP port's endpoints other than health checks and metrics.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct HttpConfig {

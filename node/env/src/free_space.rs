@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// How often to ask the disk. A fast disk takes a segment or two in that time, which the mark leaves room for.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
 
 /// The default mark is this part of the disk: 5 %.
 const MARK_PART: u64 = 20;
@@ -86,14 +86,14 @@ impl Watched {
         let before = *state.current();
         let now =
             before.next(found.free_bytes.saturating_add(spare_bytes), self.mark_bytes(found.total_bytes));
-        tell(self, before, now);
+        log_change(self, before, now);
         state.send_if_modified(|state| {
             *state = now;
             before.is_low != now.is_low
         });
     }
 
-    async fn look(&self) -> io::Result<FreeSpace> {
+    async fn measure(&self) -> io::Result<FreeSpace> {
         let (disk, dir) = (Arc::clone(&self.disk), self.dir.clone());
         // A disk that hangs must not take a thread that serves clients with it.
         tasks::spawn_blocking(move || disk.free_space(&dir))
@@ -105,7 +105,7 @@ impl Watched {
 /// Asks the disk again and again, as long as there are listeners. `spare_bytes` returns how many of the used bytes the
 /// log can use again. Listeners are woken when the disk becomes low, and when it no longer is.
 pub async fn watch(watched: Watched, spare_bytes: impl Fn() -> u64, state: watch::Sender<DiskState>) {
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut ticks = tokio::time::interval(CHECK_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     let mut is_silent = false;
     loop {
@@ -113,7 +113,7 @@ pub async fn watch(watched: Watched, spare_bytes: impl Fn() -> u64, state: watch
             _ = ticks.tick() => {}
             () = state.closed() => return,
         }
-        match watched.look().await {
+        match watched.measure().await {
             Ok(found) => {
                 is_silent = false;
                 watched.note(found, spare_bytes(), &state);
@@ -129,7 +129,7 @@ pub async fn watch(watched: Watched, spare_bytes: impl Fn() -> u64, state: watch
     }
 }
 
-fn tell(watched: &Watched, before: DiskState, now: DiskState) {
+fn log_change(watched: &Watched, before: DiskState, now: DiskState) {
     let (dir, free_bytes) = (watched.dir.display(), now.free_bytes);
     if now.is_low && !before.is_low {
         tracing::warn!(
@@ -183,13 +183,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn listeners_hear_of_changes_and_spare_segments_are_room() {
+    async fn listeners_see_changes_and_spare_segments_count_as_free() {
         let disk = FaultyDisk::new(0);
         let watched = watched(&disk, 0);
         let (sender, mut state) = watch::channel(DiskState::default());
         let mut hears = async |free_mib: u64, spare_mib: u64| {
             disk.set_free_space(Some(FreeSpace { free_bytes: free_mib * MIB, total_bytes: 2_000 * MIB }));
-            watched.note(watched.look().await.unwrap(), spare_mib * MIB, &sender);
+            watched.note(watched.measure().await.unwrap(), spare_mib * MIB, &sender);
             let changed = state.has_changed().unwrap();
             (changed, state.current_and_update().is_low)
         };
@@ -199,7 +199,7 @@ mod tests {
         assert_eq!(hears(255, 32).await, (false, true));
         assert_eq!(hears(255, 33).await, (true, false));
         disk.set_free_space(None);
-        assert!(watched.look().await.is_err());
+        assert!(watched.measure().await.is_err());
     }
 
     #[tokio::test]

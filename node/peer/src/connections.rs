@@ -251,7 +251,7 @@ impl Connections {
         Some(self.client(target, self.channels(target)?.raft, true))
     }
 
-    /// Returns who this node is.
+    /// Returns this node's identity.
     pub(super) fn identity(&self) -> Identity {
         self.identity.current().clone()
     }

@@ -180,17 +180,17 @@ pub(super) fn announcement_from_proto(led: peer::LedShard) -> LeaderAnnouncement
     LeaderAnnouncement { shard: ShardId::new(led.shard_id), term: led.term, replicas, caught_up }
 }
 
-pub(super) fn look_to_proto(look: PartitionProgress) -> peer::PartitionLook {
+pub(super) fn progress_to_proto(progress: PartitionProgress) -> peer::PartitionLook {
     let PartitionProgress { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before } =
-        look;
+        progress;
     let group = |(name, filter): (String, Vec<u8>)| peer::PartitionGroup { name, filter: filter.into() };
     let groups = groups.into_iter().map(group).collect();
     peer::PartitionLook { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before }
 }
 
-pub(super) fn look_from_proto(look: peer::PartitionLook) -> PartitionProgress {
+pub(super) fn progress_from_proto(progress: peer::PartitionLook) -> PartitionProgress {
     let peer::PartitionLook { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before } =
-        look;
+        progress;
     let group = |group: peer::PartitionGroup| (group.name, group.filter.to_vec());
     let groups = groups.into_iter().map(group).collect();
     PartitionProgress { partitions, has_grown, is_done, has_group, has_unacked, groups, counts_before }

@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn each_answer_reaches_who_asked_in_whatever_order_they_come() {
+    async fn responses_reach_their_callers_in_any_order() {
         let mut unanswered = PendingAppends::default();
         let mut ask = |shard| {
             let (answer, answered) = oneshot::channel();

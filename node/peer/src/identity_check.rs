@@ -33,7 +33,7 @@ const REMOVED: &str = "skein-node-removed";
 /// Marks calls to one node with the ids of both nodes and, once this node belongs to a cluster, with the cluster's.
 #[derive(Clone)]
 pub struct IdentityStamp {
-    /// Who this node is.
+    /// This node's identity.
     pub(super) identity: watch::Receiver<Identity>,
     /// The node that it calls.
     pub(super) target: NodeId,
@@ -45,7 +45,7 @@ pub struct IdentityStamp {
 /// and the cluster if either is too old for the other.
 #[derive(Clone)]
 pub struct IdentityCheck {
-    /// Who this node is.
+    /// This node's identity.
     pub identity: watch::Receiver<Identity>,
 }
 
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn who_was_removed_is_told_so_and_who_is_not_known_yet_is_not() {
+    fn only_a_removed_node_is_dismissed_and_not_an_unknown_one() {
         let flock = identity(2, Some("flock"));
         let mut known = flock.current().clone();
         known.roster = Some(MemberList { nodes: [2, 3].map(NodeId::new).into(), next: NodeId::new(4) });

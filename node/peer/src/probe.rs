@@ -12,7 +12,7 @@ use tokio::{
     time,
 };
 
-/// What an HTTP/2 client sends first: the connection preface, and a SETTINGS frame without settings.
+/// The first bytes from an HTTP/2 client: the connection preface, and a SETTINGS frame without settings.
 const CLIENT_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0";
 
 /// The length of a frame's header, and the place of the frame's type in it.
@@ -118,7 +118,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_relay_that_closes_resets_or_apologises_has_no_node_behind_it() {
+    async fn a_relay_that_closes_resets_or_sends_an_error_has_no_node_behind_it() {
         let (listener, address) = listener().await;
         for (last_word, resets) in [("", false), ("", true), ("HTTP/1.1 503 No Upstream\r\n\r\n", false)] {
             let relay = async {

@@ -55,6 +55,6 @@ impl Connections {
         let (shard_id, queue_id, group) = (shard.get(), queue.get(), group.to_owned());
         let asked = peer.look_at_partition(LookAtPartitionRequest { shard_id, queue_id, newer, group });
         let answer = tokio::time::timeout(ANSWER_WAIT_MAX, asked).await.ok()?.ok()?;
-        answer.into_inner().look.map(convert::look_from_proto)
+        answer.into_inner().look.map(convert::progress_from_proto)
     }
 }

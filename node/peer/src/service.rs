@@ -36,7 +36,7 @@ use super::{
     snapshots,
 };
 
-/// Who this node is, as it tells its peers.
+/// This node's identity, as reported to its peers.
 #[derive(Debug, Clone)]
 pub struct Identity {
     /// This node.
@@ -75,9 +75,9 @@ impl Identity {
 
     /// Notes that the cluster has reached a feature level. Returns whether that is news.
     pub fn learn_level(&mut self, level: FeatureLevel) -> bool {
-        let is_news = level > self.cluster_level;
+        let is_higher = level > self.cluster_level;
         self.cluster_level = self.cluster_level.max(level);
-        is_news
+        is_higher
     }
 }
 
@@ -378,7 +378,7 @@ impl Peer for PeerService {
         let look = group.replica().with_messages(|shard| {
             Some(shard.queue(QueueId::new(queue_id))?.progress_for(newer, &name, now_ms))
         });
-        Ok(Response::new(LookAtPartitionResponse { look: look.map(convert::look_to_proto) }))
+        Ok(Response::new(LookAtPartitionResponse { look: look.map(convert::progress_to_proto) }))
     }
 
     async fn wait_applied(

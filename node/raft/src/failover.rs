@@ -242,7 +242,7 @@ mod tests {
     }
 
     #[test]
-    fn no_two_stand_at_the_same_time() {
+    fn no_two_candidates_campaign_at_the_same_time() {
         // This holds whatever the logs are, and from the second round on even if each replica thinks that it has the
         // longest.
         for ranks in [[0, 1, 2], [2, 0, 1], [1, 2, 0], [0, 0, 0]] {

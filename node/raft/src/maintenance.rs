@@ -35,7 +35,7 @@ const COMPACT_EVERY: Duration = CHECKPOINT_EVERY;
 const COMPACT_EVERY_WHEN_LOW: Duration = Duration::from_secs(2);
 /// Leaders send the replicated index when the log has grown by this much since the last time. More often would free no
 /// segment.
-const TELL_BYTES: u64 = 1 << 20;
+const ANNOUNCE_BYTES: u64 = 1 << 20;
 /// How often the replicas of a shard are compared, if its state has changed. That costs each a checkpoint.
 const COMPARE_EVERY: Duration = CHECKPOINT_EVERY;
 /// How often the scheduler checks what is due.
@@ -62,7 +62,7 @@ pub(super) struct Scheduler {
     compactor: Compactor,
     last_compaction: LogGrowth,
     /// How much the log has grown since the replicated indexes were last sent.
-    untold_bytes: u64,
+    unannounced_bytes: u64,
 }
 
 /// A moment, and how much had been written to the log by then.
@@ -84,7 +84,7 @@ impl Scheduler {
     ) -> Self {
         let (compactor, last_compaction) =
             (Compactor::new(log.clone(), repairs), LogGrowth::now(&log, &clock));
-        Self { groups, log, lag_bytes_max, clock, disk, compactor, last_compaction, untold_bytes: 0 }
+        Self { groups, log, lag_bytes_max, clock, disk, compactor, last_compaction, unannounced_bytes: 0 }
     }
 
     /// Runs for as long as it is polled.
@@ -133,9 +133,9 @@ impl Scheduler {
             return Ok(());
         }
         self.last_compaction = now;
-        self.untold_bytes += grown_bytes;
-        if self.untold_bytes >= TELL_BYTES {
-            self.untold_bytes = 0;
+        self.unannounced_bytes += grown_bytes;
+        if self.unannounced_bytes >= ANNOUNCE_BYTES {
+            self.unannounced_bytes = 0;
             for group in self.groups.iter().filter(|group| group.is_leader()) {
                 group.tell_replicated_index(self.clock.wall_ms()).await?;
             }
@@ -162,9 +162,9 @@ impl Scheduler {
     /// wait until its node is back.
     async fn purge(&self) -> Result<(), GroupFailure> {
         let lag_bytes = if self.disk.current().is_low { 0 } else { self.lag_bytes_max };
-        let kept = self.log.oldest_within(lag_bytes);
+        let oldest_retained = self.log.oldest_within(lag_bytes);
         for group in &self.groups {
-            group.purger.purge(kept).await?;
+            group.purger.purge(oldest_retained).await?;
         }
         Ok(())
     }

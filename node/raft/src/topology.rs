@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use skein_proto::ids::{NodeId, ShardId};
 
-/// Who leads a shard, as this node knows.
+/// This node's view of a shard's leadership.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leadership {
     /// The newest term this node knows of.

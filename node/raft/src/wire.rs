@@ -57,7 +57,7 @@ pub struct VoteRequest {
     pub last: Option<EntryId>,
     /// The leader asked for this election: grant it though the leader's lease has not ended.
     pub leadership_transfer: bool,
-    /// Only ask what the answer would be.
+    /// A pre-vote: only asks whether the vote would be granted.
     pub pre_vote: bool,
 }
 

@@ -206,12 +206,12 @@ impl Bodies {
     }
 
     /// Returns the blocks of a slice that the core still keeps.
-    fn kept(&self, queue: QueueId, slice: &BlockSlice) -> Vec<BlockSlice> {
+    fn retained(&self, queue: QueueId, slice: &BlockSlice) -> Vec<BlockSlice> {
         let first = slice.block_first.plus(u64::from(slice.skip));
         let range = OffsetRange::new(first, slice.take.into());
         let locate = |shard: &mut Shard| Some(shard.queue(queue)?.locate_kept(range));
-        let kept = self.group.replica().with_messages(locate).unwrap_or_default();
-        kept.into_iter().filter(|block| block.index == slice.index).collect()
+        let retained = self.group.replica().with_messages(locate).unwrap_or_default();
+        retained.into_iter().filter(|block| block.index == slice.index).collect()
     }
 }
 
@@ -304,11 +304,11 @@ impl BodyReader {
     pub async fn read_stored(&mut self, queue: QueueId, slice: &BlockSlice) -> Result<Bytes, BodyError> {
         match self.block(slice).await {
             Err(BodyError::Gone { shard, index }) => {
-                let kept = self.bodies.kept(queue, slice);
-                if kept.iter().map(|block| block.take).sum::<u32>() < slice.take {
+                let retained = self.bodies.retained(queue, slice);
+                if retained.iter().map(|block| block.take).sum::<u32>() < slice.take {
                     return Err(BodyError::Gone { shard, index });
                 }
-                self.retained_blocks(index, &kept).await
+                self.retained_blocks(index, &retained).await
             }
             block => block,
         }
@@ -325,7 +325,7 @@ impl BodyReader {
         slice: &BlockSlice,
     ) -> Result<Vec<(Offset, u32, Bytes)>, BodyError> {
         let mut left = Vec::new();
-        for block in self.bodies.kept(queue, slice) {
+        for block in self.bodies.retained(queue, slice) {
             let first = block.block_first.plus(u64::from(block.skip));
             match self.read(queue, &block).await {
                 Ok(batch) => left.push((first, block.take, batch)),

@@ -323,10 +323,10 @@ async fn route_round(
         messages: read.into_iter().filter_map(|(sequence, it)| Some((place_of(sequence), it?))).collect(),
     };
     // The client bounds the wait for each queue; there may be thousands.
-    let mut fates = client.route(letters).await?.into_iter();
-    let fate_of = |(sequence, is_match)| (sequence, if is_match { fates.next() } else { None });
-    let fates: Vec<_> = matches.into_iter().map(fate_of).collect();
-    let mut verdict = waiting.stall_timer.judge(&fates, route.hold_unroutable, is_last, Instant::now());
+    let mut results = client.route(letters).await?.into_iter();
+    let result_of = |(sequence, is_match)| (sequence, if is_match { results.next() } else { None });
+    let results: Vec<_> = matches.into_iter().map(result_of).collect();
+    let mut verdict = waiting.stall_timer.judge(&results, route.hold_unroutable, is_last, Instant::now());
     if let Some(up_to) = verdict.up_to {
         let (unroutable, postponed) =
             (std::mem::take(&mut verdict.dropped), std::mem::take(&mut verdict.postponed));
@@ -519,7 +519,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_no_replica_can_read_leaves_an_empty_dead_letter() {
+    async fn a_message_that_no_replica_can_read_leaves_an_empty_dead_letter() {
         let node = IsolatedNode::start(None).await;
         send(node.group(), snapshot_without_entries()).await.unwrap();
         let slice = node.group().replica().with_messages(|shard| shard.locate(QUEUE, Offset::ZERO, 1));

@@ -95,7 +95,7 @@ impl Deletions {
 
     /// Returns when the next timer goes off.
     pub(super) fn next_ms(&self) -> Option<u64> {
-        self.timers.first().filter(|_| self.room() > 0).map(|&(at_ms, _)| at_ms)
+        self.timers.first().filter(|_| self.free_slots() > 0).map(|&(at_ms, _)| at_ms)
     }
 
     /// Takes the queues whose timers have gone off.
@@ -103,7 +103,7 @@ impl Deletions {
         let mut due = Vec::new();
         while let Some(&(at_ms, queue)) = self.timers.first()
             && at_ms <= now_ms
-            && due.len() < self.room()
+            && due.len() < self.free_slots()
         {
             self.timers.pop_first();
             due.push(queue);
@@ -161,7 +161,7 @@ impl Deletions {
         Some(queue)
     }
 
-    fn room(&self) -> usize {
+    fn free_slots(&self) -> usize {
         UNDER_WAY_MAX.saturating_sub(self.retiring.len() + self.deleting.len())
     }
 }

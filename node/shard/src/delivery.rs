@@ -115,7 +115,7 @@ enum OrderedStep {
     Suspended(Suspension, oneshot::Sender<Suspension>),
 }
 
-/// What all delivery tasks of a node share.
+/// The dependencies shared by all delivery tasks of a node.
 #[derive(Clone)]
 pub(super) struct DeliveryEnv {
     pub(super) clock: Clock,
@@ -641,9 +641,9 @@ impl Deliverer {
             let unused = self.idle.check(shard.aging_queues(), is_in_use, now.steady_ms);
             self.unused.send_if_modified(|known| {
                 // Queues that could not be deleted are named again.
-                let is_news = !unused.is_empty() || !known.is_empty();
+                let has_changed = !unused.is_empty() || !known.is_empty();
                 *known = unused;
-                is_news
+                has_changed
             });
             (shard.aging_queues().next().is_some(), shard.trims_due(now.wall_ms).collect::<Vec<_>>())
         });

@@ -196,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn a_group_with_many_wanted_messages_waits_for_a_consumer() {
+    fn a_group_with_many_matching_messages_waits_for_a_consumer() {
         let mut shard = shard(1_000, 10);
         let every_second = |count: usize| (0..count as u64).map(|place| range(2 * place + 1, 1)).collect();
         ack(&mut shard, every_second(RANGES_MAX - 1));

@@ -68,7 +68,7 @@ pub struct Subscription {
 /// How a consumer joins a group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum JoinMode {
-    /// To take what is there, and leave.
+    /// To take the ready messages, and leave.
     Once,
     /// To take messages until its stream ends.
     ToStay {
@@ -114,7 +114,7 @@ pub struct Resumed {
     pub given_up: OffsetSet,
 }
 
-/// What to do with messages that a consumer holds.
+/// How to settle a consumer's unacked messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SettleKind {
     /// Done with them.
@@ -145,7 +145,7 @@ pub struct SettleItem {
     pub consumer: ConsumerId,
     /// Which messages.
     pub range: OffsetRange,
-    /// What to do with them.
+    /// How to settle them.
     pub kind: SettleKind,
 }
 

@@ -25,7 +25,7 @@ pub trait InternalClient: Send + Sync + 'static {
     }
 
     /// Compiles a group's stored filter.
-    fn filter(&self, kept: &[u8]) -> FilterPredicate;
+    fn filter(&self, encoded: &[u8]) -> FilterPredicate;
 
     /// Whether a queue must stay because others name it, as far as this node knows.
     fn is_needed(&self, queue: &str) -> bool;

@@ -47,8 +47,8 @@ pub(super) const CONCURRENT_PASSES_MAX: usize = 2;
 const LIMITS: Limits = Limits { keys: 1 << 20, shared_keys: 1 << 18, ranges: 512, blocks: 16_384 };
 
 /// The minimum interval between checks of a shard's queues, and its increase per queue: a check locks the shard.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOOK_PAUSE_PER_QUEUE: Duration = Duration::from_micros(100);
+const CHECK_EVERY: Duration = Duration::from_millis(500);
+const CHECK_PAUSE_PER_QUEUE: Duration = Duration::from_micros(100);
 
 /// The most blocks that are located at a time, with the shard's state locked.
 const STEP_BLOCKS_MAX: usize = 512;
@@ -101,7 +101,7 @@ impl Cleaner {
         let mut schedules = BTreeMap::new();
         loop {
             applied.mark_unchanged();
-            let (views, queue_count) = self.look();
+            let (views, queue_count) = self.queue_views();
             schedules.retain(|queue, _| views.contains_key(queue));
             let mut next_ms = None;
             for (&queue, view) in &views {
@@ -113,7 +113,7 @@ impl Cleaner {
                 }
                 next_ms = Some(due_ms.min(next_ms.unwrap_or(due_ms)));
             }
-            time::sleep(LOOK_EVERY + LOOK_PAUSE_PER_QUEUE * queue_count).await;
+            time::sleep(CHECK_EVERY + CHECK_PAUSE_PER_QUEUE * queue_count).await;
             let wait = next_ms.map(|at_ms| Duration::from_millis(at_ms.saturating_sub(self.now_ms())));
             tokio::select! {
                 changed = applied.changed() => if changed.is_err() {
@@ -125,7 +125,7 @@ impl Cleaner {
     }
 
     /// Returns the queues with compaction, and how many queues there are in all.
-    fn look(&self) -> (BTreeMap<QueueId, QueueView>, u32) {
+    fn queue_views(&self) -> (BTreeMap<QueueId, QueueView>, u32) {
         let wall_ms = self.clock.wall_ms();
         self.group.replica().with_messages(|shard| {
             let (mut views, mut count) = (BTreeMap::new(), 0_u32);

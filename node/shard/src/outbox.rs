@@ -94,7 +94,7 @@ impl OutboxItem {
     }
 }
 
-/// What the two ends of an outbox share. Not a tokio channel, which allocates 32 items up front: some 5 KiB for each
+/// State shared by an outbox's two ends. Not a tokio channel, which allocates 32 items up front: some 5 KiB for each
 /// idle consumer.
 #[derive(Default)]
 struct SharedState(Mutex<State>);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_lies_right_behind_is_read_and_sent_with_it() {
+    fn only_adjacent_deliveries_are_read_and_sent_together() {
         let mut joined = item(0, 100);
         assert!(joined.join(&item(1, 110)) && joined.join(&item(2, 120)));
         assert_eq!((joined.delivery.count, joined.delivery.bytes), (3, 30));
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_drops_an_outbox_is_gone_unless_it_keeps_its_leases() {
+    fn dropping_an_outbox_reports_a_departure_unless_the_leases_are_kept() {
         let (gone, mut told) = mpsc::unbounded_channel();
         let (sender, receiver) = outbox(ConsumerId::new(1), gone.clone());
         drop(receiver);

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_queue_goes_when_nobody_used_it_for_its_time() {
+    fn an_unused_queue_expires_after_its_period() {
         let mut shard = Shard::new();
         open(&mut shard, &[(1, Some(100)), (2, Some(100)), (3, None)]);
         let mut idle = IdleQueues::default();

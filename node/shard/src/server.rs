@@ -98,13 +98,13 @@ impl ShardServer {
     async fn run(self: Arc<Self>, client: Arc<dyn InternalClient>) {
         let mut leadership = self.group.leadership();
         loop {
-            let held = *leadership.current_and_update();
+            let initial = *leadership.current_and_update();
             if !self.group.is_leader() {
                 if leadership.changed().await.is_err() {
                     return;
                 }
             } else if self.group.confirm_leadership().await {
-                self.serve(held, &mut leadership, &client).await;
+                self.serve(initial, &mut leadership, &client).await;
             } else {
                 tokio::time::sleep(CONFIRM_AGAIN_AFTER).await;
             }
@@ -113,7 +113,7 @@ impl ShardServer {
 
     async fn serve(
         &self,
-        held: Leadership,
+        initial: Leadership,
         leadership: &mut watch::Receiver<Leadership>,
         client: &Arc<dyn InternalClient>,
     ) {
@@ -122,16 +122,16 @@ impl ShardServer {
         let proposed = self.group.last_log_index();
         tokio::select! {
             () = self.group.replica().wait_applied(proposed) => {}
-            _ = leadership.wait_for(|now| *now != held) => return,
+            _ = leadership.wait_for(|now| *now != initial) => return,
         }
-        tracing::info!(shard = %self.group.shard(), term = held.term, "serving as leader");
+        tracing::info!(shard = %self.group.shard(), term = initial.term, "serving as leader");
         let (dead_letters, pending) = mpsc::unbounded_channel();
         let (unused, to_delete) = watch::channel(Vec::new());
         let (depose, deposed) = oneshot::channel();
         self.group.replica().with_messages(|shard| shard.traffic_mut().start_counting());
         let (group, env) = (Arc::clone(&self.group), self.env.clone());
         let (handle, mut task) =
-            delivery::start(group, env, held.term, Arc::clone(client), dead_letters, unused, deposed);
+            delivery::start(group, env, initial.term, Arc::clone(client), dead_letters, unused, deposed);
         let scanner = tasks::spawn(filter_scan::run(self.bodies.clone(), Arc::clone(client), handle.clone()));
         let expiry = tasks::spawn(queue_expiry::run(Arc::clone(&self.group), Arc::clone(client), to_delete));
         let mover = tasks::spawn(dead_letters::run(
@@ -148,7 +148,7 @@ impl ShardServer {
         self.delivery.send_replace(Some(handle));
         let is_deposed = tokio::select! {
             // An error means that the group is gone, and the leadership with it.
-            _ = leadership.wait_for(|now| *now != held) => true,
+            _ = leadership.wait_for(|now| *now != initial) => true,
             _ = &mut task => false,
         };
         self.delivery.send_replace(None);
@@ -167,7 +167,7 @@ impl ShardServer {
             let _ = task.await;
         }
         self.group.replica().with_messages(|shard| shard.observe(false));
-        tracing::info!(shard = %self.group.shard(), term = held.term, "stopped serving as leader");
+        tracing::info!(shard = %self.group.shard(), term = initial.term, "stopped serving as leader");
     }
 
     fn cleaner(&self) -> Cleaner {

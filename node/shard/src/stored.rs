@@ -26,8 +26,8 @@ impl Stored for StoredMessages<'_> {
 
     fn open_in(&self, key: GroupKey, range: OffsetRange) -> OffsetSet {
         let Some(queue) = self.0.queue(key.queue) else { return OffsetSet::default() };
-        let kept = range.intersect(OffsetRange::between(queue.first_offset(), range.end()));
-        queue.group(key.group).into_iter().flat_map(|group| group.open_in(kept)).collect()
+        let retained = range.intersect(OffsetRange::between(queue.first_offset(), range.end()));
+        queue.group(key.group).into_iter().flat_map(|group| group.open_in(retained)).collect()
     }
 
     fn is_ordinary(&self, queue: QueueId) -> bool {

@@ -25,7 +25,7 @@ enum Step {
     Join(usize),
     /// A consumer ends its stream, and its leader notices.
     Go(usize),
-    /// A consumer settles what it holds of a range.
+    /// A consumer settles its unacked messages in a range.
     Settle(usize, OffsetRange, End),
     /// Up to this many of the commands under way take effect.
     Replicate(usize),
@@ -39,7 +39,7 @@ enum Step {
     Deliver,
 }
 
-/// What a consumer makes of a message.
+/// How a consumer settles a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum End {
     Ack,

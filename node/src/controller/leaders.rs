@@ -22,7 +22,7 @@ use tokio::sync::watch;
 use super::reachable_since::ReachableSince;
 
 /// How often to count leaders.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RECONCILE_EVERY: Duration = Duration::from_secs(1);
 
 /// Leaders are evened out when, for this long, no leader has changed, and the nodes that should lead have been
 /// reachable and had free disk space.
@@ -70,7 +70,7 @@ type KnownLeaders = BTreeMap<ShardId, Option<NodeId>>;
 impl LeaderBalance {
     /// Runs for the node's life.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
+        let mut ticks = tokio::time::interval(RECONCILE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let mut known = (KnownLeaders::new(), Candidates::default());
         let mut quiet_since = self.clock.monotonic();

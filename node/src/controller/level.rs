@@ -9,7 +9,7 @@ use skein_node_raft::{Proposed, RaftGroups};
 use tokio::sync::watch;
 
 /// How often to reconcile without a cause: this node may have begun to lead, or its proposal may have failed.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const RECONCILE_EVERY: Duration = Duration::from_millis(500);
 
 /// Reconciles the cluster's feature level with what its nodes support.
 pub struct LevelReconciler {
@@ -17,7 +17,7 @@ pub struct LevelReconciler {
     pub groups: Arc<RaftGroups>,
     /// The nodes' health reports. A report ends with its stream, so none survives a node's downgrade.
     pub sightings: watch::Receiver<PeerHealth>,
-    /// What this node tells its peers.
+    /// This node's identity, as reported to its peers.
     pub identity: watch::Sender<Identity>,
 }
 
@@ -34,7 +34,7 @@ impl LevelReconciler {
             let changed = tokio::select! {
                 changed = applied.changed() => changed,
                 changed = self.sightings.changed() => changed,
-                () = tokio::time::sleep(LOOK_EVERY) => Ok(()),
+                () = tokio::time::sleep(RECONCILE_EVERY) => Ok(()),
             };
             // An error means that the node is stopping.
             if changed.is_err() {

@@ -15,7 +15,7 @@ use skein_proto::ids::NodeId;
 use tokio::sync::watch;
 
 /// How often to check whether a leaving node has left, and to retry a proposal that failed.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const RECONCILE_EVERY: Duration = Duration::from_millis(500);
 
 /// Returns a function that tells the connections which nodes a catalog lists. It does nothing while the catalog lists
 /// none: the cluster is being formed, or this node has yet to receive its catalog.
@@ -51,7 +51,7 @@ pub struct MemberListReconciler {
     pub connections: Arc<Connections>,
     /// Raft calls to the others.
     pub transport: Arc<dyn Transport>,
-    /// What this node tells its peers.
+    /// This node's identity, as reported to its peers.
     pub identity: watch::Sender<Identity>,
     /// The nodes that the configuration lists, or that formed the cluster, and where to reach them.
     pub configured: Members,
@@ -81,7 +81,7 @@ impl MemberListReconciler {
                 self.tell().await;
             }
             // An error means that the node is stopping.
-            let changed = tokio::time::timeout(LOOK_EVERY, applied.changed()).await;
+            let changed = tokio::time::timeout(RECONCILE_EVERY, applied.changed()).await;
             if changed.is_ok_and(|changed| changed.is_err()) {
                 return;
             }

@@ -27,11 +27,11 @@ const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 /// The pause after each round, so that one round covers many changes. A caller that creates a queue and uses it does
 /// not wait for this: the API opens the queue at once.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const RECHECK_AFTER: Duration = Duration::from_millis(20);
 
 /// How often to look at all queues, and not only at those that have changed: a queue may have been opened by a node
 /// that had not yet applied its deletion.
-const LOOK_AT_ALL_EVERY: Duration = Duration::from_secs(10);
+const FULL_SCAN_EVERY: Duration = Duration::from_secs(10);
 
 /// How long one shard may take before the others are looked at again.
 const SHARD_WAIT_MAX: Duration = Duration::from_secs(1);
@@ -81,7 +81,7 @@ pub async fn reconcile_queues(groups: Arc<RaftGroups>, clock: Clock) {
         while !reconcile(&groups, &mut reached, clock.monotonic()).await {
             tokio::time::sleep(RETRY_AFTER).await;
         }
-        tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+        tokio::time::sleep(RECHECK_AFTER).await;
     }
 }
 
@@ -121,7 +121,7 @@ async fn reconcile_shard(
     now: Duration,
 ) -> Option<ReconciledRevision> {
     let term = group.leadership().current().term;
-    let before = before.filter(|before| before.term == term && now < before.all_at + LOOK_AT_ALL_EVERY);
+    let before = before.filter(|before| before.term == term && now < before.all_at + FULL_SCAN_EVERY);
     let (changed, revision) = catalog.replica().with_catalog(|catalog| {
         let changed_since = |before: &ReconciledRevision| {
             let changed = catalog.queues_changed_since(before.revision)?;

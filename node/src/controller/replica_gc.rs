@@ -6,11 +6,11 @@ use skein_node_raft::{RaftGroups, Transport};
 use skein_proto::ids::ShardId;
 
 /// How often to look for such replicas. Only disk space depends on it.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const RECONCILE_EVERY: Duration = Duration::from_secs(1);
 
 /// Runs for the node's life.
 pub async fn gc_removed_replicas(groups: Arc<RaftGroups>, transport: Arc<dyn Transport>) {
-    let mut ticks = tokio::time::interval(LOOK_EVERY);
+    let mut ticks = tokio::time::interval(RECONCILE_EVERY);
     ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         ticks.tick().await;

@@ -22,8 +22,8 @@ use tokio::sync::watch;
 use self::plan::{PlanInputs, Reason, Step};
 use super::reachable_since::ReachableSince;
 
-/// How often to look at the shards.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+/// How often to reconcile the shards.
+const RECONCILE_EVERY: Duration = Duration::from_millis(250);
 
 /// A node must have been reachable for this long to count: one that comes and goes is left alone.
 const STEADY_AFTER: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ pub struct ReplicaReconciler {
     pub steady: ReachableSince,
     /// The health of the other nodes, including their disks.
     pub sightings: watch::Receiver<PeerHealth>,
-    /// Where the reconciler reports what is being done.
+    /// Where the reconciler reports its current activities.
     pub activities: watch::Sender<Activities>,
 }
 
@@ -62,7 +62,7 @@ struct DesiredState {
 impl ReplicaReconciler {
     /// Runs for the node's life.
     pub async fn run(self) {
-        let mut ticks = tokio::time::interval(LOOK_EVERY);
+        let mut ticks = tokio::time::interval(RECONCILE_EVERY);
         ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
@@ -73,7 +73,7 @@ impl ReplicaReconciler {
                 .filter(|(_, step)| *step != Step::Settled)
                 .collect();
             let describe = |(group, step): &(&Arc<RaftGroup>, Step)| (group.shard(), step.describe());
-            self.tell(steps.iter().map(describe).collect());
+            self.report(steps.iter().map(describe).collect());
             // Shards are copied one after the other, so that a new node is not flooded.
             let mut is_copying = steps.iter().any(|(_, step)| self.is_copied_now(step));
             for (group, step) in steps {
@@ -88,7 +88,7 @@ impl ReplicaReconciler {
                     is_large && matches!(step, Step::Add(_)) && std::mem::replace(&mut is_copying, true);
                 if !is_put_off && self.is_still_right(group, &step).await && self.take(group, step).await {
                     // This step is done; the next one is reported when it is known.
-                    self.activities.send_if_modified(|told| told.remove(&group.shard()).is_some());
+                    self.activities.send_if_modified(|reported| reported.remove(&group.shard()).is_some());
                 }
             }
         }
@@ -101,10 +101,10 @@ impl ReplicaReconciler {
         !self.sightings.current().low_on_disk.contains(node)
     }
 
-    fn tell(&self, activities: Activities) {
-        self.activities.send_if_modified(|told| {
-            let has_changed = *told != activities;
-            *told = activities;
+    fn report(&self, activities: Activities) {
+        self.activities.send_if_modified(|reported| {
+            let has_changed = *reported != activities;
+            *reported = activities;
             has_changed
         });
     }
@@ -149,7 +149,7 @@ impl ReplicaReconciler {
             return Step::Settled;
         }
         let steady = self.steady.for_at_least(STEADY_AFTER);
-        let held = if group.shard() == ShardId::CATALOG { self.used_by_others() } else { BTreeSet::new() };
+        let pinned = if group.shard() == ShardId::CATALOG { self.used_by_others() } else { BTreeSet::new() };
         let fit: BTreeSet<_> = group.caught_up().intersection(&steady).copied().chain([self.node]).collect();
         let replaced = desired.replaced.iter().filter(|(_, by)| desired_nodes.contains(by));
         let replaced: Vec<_> = replaced.copied().collect();
@@ -159,7 +159,7 @@ impl ReplicaReconciler {
             replicas: &replicas,
             desired_nodes,
             replaced: &replaced,
-            held: &held,
+            pinned: &pinned,
             drained: &desired.drained,
             low_on_disk: &low_on_disk,
             steady: &steady,
@@ -177,7 +177,7 @@ impl ReplicaReconciler {
             Step::Add(node) => group.add_learner(node, &self.address(node)).await,
             Step::SetVoters(voters) => self.set_voters(group, &voters).await,
             Step::Drop(node) => group.drop_learner(node).await,
-            Step::HandOver(node) => {
+            Step::TransferLeadership(node) => {
                 let handed_over = group.transfer_to(node, self.transport.as_ref()).await;
                 handed_over.map(drop).map_err(|error| MembershipError::Refused(error.to_string()))
             }
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_replaces_a_replacement_replaces_the_first_one() {
+    fn node_replacement_is_transitive() {
         let id = NodeId::new;
         let node = |standing, replaces: Option<u64>, seat| ClusterNode {
             standing,

@@ -50,7 +50,7 @@ pub(super) struct PendingLimits {
     pub(super) speaking: usize,
 }
 
-/// What a listener serves.
+/// The protocol that a listener serves.
 pub(super) enum ListenerKind {
     Grpc {
         slots: Slots,

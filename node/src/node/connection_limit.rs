@@ -40,7 +40,7 @@ pub(super) struct Slots {
 
 /// One connection's claim on its listener's capacity. Its calls decide whether it gets a slot.
 pub(super) struct Admission {
-    held: Mutex<AdmissionState>,
+    state: Mutex<AdmissionState>,
     slots: Slots,
     /// Whether only an authenticated call earns it a slot.
     needs_authentication: bool,
@@ -105,9 +105,9 @@ impl Slots {
         self.admission(AdmissionState::Pending { _pending: pending }, needs_authentication)
     }
 
-    fn admission(&self, held: AdmissionState, needs_authentication: bool) -> Admission {
+    fn admission(&self, state: AdmissionState, needs_authentication: bool) -> Admission {
         Admission {
-            held: Mutex::new(held),
+            state: Mutex::new(state),
             slots: self.clone(),
             needs_authentication,
             admitted: CancellationToken::new(),
@@ -132,14 +132,14 @@ impl Slots {
 impl Admission {
     /// Moves a pending connection into the reserve for peers or, if that is full, into a regular slot.
     pub(super) fn admit_peer(&self) {
-        let mut held = self.held();
-        if !matches!(*held, AdmissionState::Pending { .. }) {
+        let mut state = self.state();
+        if !matches!(*state, AdmissionState::Pending { .. }) {
             return;
         }
         let reserved = self.slots.peers.as_ref().and_then(ConnectionLimit::try_take);
         let reserved = reserved.map(|permit| AdmissionState::Peer { _permit: permit });
         if let Some(slot) = reserved.or_else(|| self.slots.take_regular()) {
-            *held = slot;
+            *state = slot;
             self.admitted.cancel();
         }
     }
@@ -147,15 +147,15 @@ impl Admission {
     /// Returns whether the connection may serve a client: it has a regular slot, or one is free. It takes that slot,
     /// unless it has yet to authenticate.
     pub(super) fn admit_client(&self, connection: &ConnectionInfo) -> bool {
-        let mut held = self.held();
-        match *held {
+        let mut state = self.state();
+        match *state {
             AdmissionState::Regular { .. } => return true,
             AdmissionState::Nothing => return false,
             AdmissionState::Pending { .. } | AdmissionState::Peer { .. } => {}
         }
         let Some(slot) = self.slots.take_regular() else { return false };
         if !self.needs_authentication || connection.authenticated.is_cancelled() {
-            *held = slot;
+            *state = slot;
             self.admitted.cancel();
         }
         true
@@ -180,7 +180,7 @@ impl Admission {
     }
 
     pub(super) fn release(&self) {
-        *self.held() = AdmissionState::Nothing;
+        *self.state() = AdmissionState::Nothing;
     }
 
     /// Gives the connection a slot once it has authenticated, and closes it if it has none by the deadline.
@@ -210,8 +210,8 @@ impl Admission {
         }
     }
 
-    fn held(&self) -> MutexGuard<'_, AdmissionState> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn state(&self) -> MutexGuard<'_, AdmissionState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

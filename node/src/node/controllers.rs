@@ -42,7 +42,7 @@ impl Controllers<'_> {
         let (node, tasks) = (self.owner.node(), self.tasks);
         let (activities, activities_watch) = watch::channel(Activities::new());
         tasks.spawn(controller::reconcile_queues(Arc::clone(groups), clock.clone()));
-        let roster = MemberListReconciler {
+        let member_list = MemberListReconciler {
             groups: Arc::clone(groups),
             connections: Arc::clone(connections),
             transport: Arc::clone(transport),
@@ -50,7 +50,7 @@ impl Controllers<'_> {
             is_founder: !self.owner.has_joined(),
             configured: self.local.members,
         };
-        tasks.spawn(roster.run());
+        tasks.spawn(member_list.run());
         let health = start_failure_detector(
             tasks,
             &self.identity,

@@ -44,14 +44,14 @@ pub(super) struct Pending {
 
 #[derive(Default)]
 struct Entries {
-    by_source: BTreeMap<IpAddr, OfSource>,
+    by_source: BTreeMap<IpAddr, SourceConnections>,
     /// The last one is evicted from.
     ranks: BTreeSet<Rank>,
     next_number: u64,
 }
 
 /// When each connection entered, and the token that closes it; oldest first.
-type OfSource = BTreeMap<u64, (Instant, CancellationToken)>;
+type SourceConnections = BTreeMap<u64, (Instant, CancellationToken)>;
 
 /// An address, after the count of its connections and the number of the oldest.
 type Rank = (usize, Reverse<u64>, IpAddr);
@@ -125,8 +125,9 @@ impl Drop for Pending {
 
 impl Entries {
     /// Changes the connections of one address, and keeps its rank current.
-    fn change<T>(&mut self, source: IpAddr, change: impl FnOnce(&mut OfSource) -> T) -> T {
-        let rank = |own: &OfSource| own.keys().next().map(|oldest| (own.len(), Reverse(*oldest), source));
+    fn change<T>(&mut self, source: IpAddr, change: impl FnOnce(&mut SourceConnections) -> T) -> T {
+        let rank =
+            |own: &SourceConnections| own.keys().next().map(|oldest| (own.len(), Reverse(*oldest), source));
         let own = self.by_source.entry(source).or_default();
         if let Some(before) = rank(own) {
             self.ranks.remove(&before);

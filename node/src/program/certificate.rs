@@ -149,12 +149,12 @@ impl Target {
         let refused = |path: &Path| format!("{} is refused", path.display());
         let previous = read(env, &certificate)?.map(|pem| Certificate::from_pem(&pem)).transpose();
         let previous = previous.with_context(|| refused(&certificate))?;
-        let kept = read(env, &key)?;
-        let key = kept
+        let existing_key = read(env, &key)?;
+        let key = existing_key
             .as_deref()
             .map_or_else(PrivateKey::generate, PrivateKey::from_pem)
             .with_context(|| refused(&key))?;
-        Ok(Self { dir, stem, previous, key, is_key_new: kept.is_none() })
+        Ok(Self { dir, stem, previous, key, is_key_new: existing_key.is_none() })
     }
 
     /// A renewal changes one file, atomically: a node never sees a certificate that does not match its key.

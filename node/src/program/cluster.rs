@@ -33,7 +33,7 @@ const READY_WAIT_MAX: Duration = Duration::from_secs(30);
 const STOP_WAIT_MAX: Duration = Duration::from_secs(15);
 
 /// How often to check for something that is waited for.
-const LOOK_AGAIN_AFTER: Duration = Duration::from_millis(20);
+const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// The ports on which node 1 listens for clients and other nodes, and for HTTP; the other nodes use the ports that
 /// follow. The command line uses them by default, and `deploy/node.example.toml` has the same.
@@ -189,7 +189,7 @@ impl LocalCluster {
                     Ok(client) => return Ok(client),
                     Err(error) => last = Some(error),
                 }
-                tokio::time::sleep(LOOK_AGAIN_AFTER).await;
+                tokio::time::sleep(POLL_EVERY).await;
             }
         };
         let ready = tokio::time::timeout(READY_WAIT_MAX, ready).await;
@@ -304,8 +304,8 @@ impl LocalCluster {
                     process.wait()?;
                     bail!("node {} did not leave within {STOP_WAIT_MAX:?} and was killed", node.id);
                 }
-                std::thread::sleep(LOOK_AGAIN_AFTER);
-                waited += LOOK_AGAIN_AFTER;
+                std::thread::sleep(POLL_EVERY);
+                waited += POLL_EVERY;
             }
         }
         Ok(())

@@ -14,7 +14,7 @@ use super::{
 };
 
 /// How often to check whether the nodes run.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// How long a killed node stays down.
 const AWAY: Duration = Duration::from_secs(5);
@@ -50,13 +50,13 @@ pub fn dev(options: &DevOptions) -> anyhow::Result<()> {
             _ = interrupt.recv() => return cluster.stop(),
             _ = terminate.recv() => return cluster.stop(),
         }
-        tell(&cluster);
+        print_banner(&cluster);
         let mut away = BTreeMap::new();
         loop {
             tokio::select! {
                 _ = interrupt.recv() => break,
                 _ = terminate.recv() => break,
-                () = tokio::time::sleep(LOOK_EVERY) => look_after(&mut cluster, &mut away)?,
+                () = tokio::time::sleep(POLL_EVERY) => supervise(&mut cluster, &mut away)?,
             }
         }
         cluster.stop()
@@ -65,7 +65,7 @@ pub fn dev(options: &DevOptions) -> anyhow::Result<()> {
 
 /// Restarts nodes that the user has ended, after enough time to see how the cluster does without them.
 #[expect(clippy::print_stdout, reason = "whoever ended a node wants to know")]
-fn look_after(cluster: &mut LocalCluster, away: &mut BTreeMap<u64, Instant>) -> anyhow::Result<()> {
+fn supervise(cluster: &mut LocalCluster, away: &mut BTreeMap<u64, Instant>) -> anyhow::Result<()> {
     for id in cluster.take_ended()? {
         println!("node {id} has ended; it is started again in {} s", AWAY.as_secs());
         away.insert(id, Instant::now() + AWAY);
@@ -83,7 +83,7 @@ fn look_after(cluster: &mut LocalCluster, away: &mut BTreeMap<u64, Instant>) -> 
 }
 
 #[expect(clippy::print_stdout, reason = "this is what the program is asked to show")]
-fn tell(cluster: &LocalCluster) {
+fn print_banner(cluster: &LocalCluster) {
     println!("A cluster of {} nodes is up. Ctrl-C ends it.\n", cluster.nodes().len());
     for node in cluster.nodes() {
         println!(

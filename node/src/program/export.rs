@@ -65,11 +65,11 @@ pub fn export(options: &ExportOptions) -> anyhow::Result<()> {
 
 fn export_to(options: &ExportOptions, out: &mut dyn Write) -> anyhow::Result<()> {
     let dir = StoppedDir::open(&options.dir)?;
-    let wanted = names::qualify(&options.namespace, &options.queue);
+    let requested = names::qualify(&options.namespace, &options.queue);
     let (mut states, mut gaps, mut found) = (BTreeMap::new(), Vec::new(), Vec::new());
     for (queue, record) in stopped::queues(&dir.catalog()?.state)? {
         let partition = partitions::parse(&record.name).filter(|_| record.settings.partitions > 0);
-        if record.name == wanted || partition.is_some_and(|(whole, _)| whole == wanted) {
+        if record.name == requested || partition.is_some_and(|(whole, _)| whole == requested) {
             found.push((partition.map(|(_, number)| number), queue, record.shard));
         }
     }

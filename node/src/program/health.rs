@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn says_what_the_node_says() {
+    fn reports_the_response_of_the_node() {
         assert_eq!(asked("HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nready\n").unwrap(), "ready");
         let unready = asked("HTTP/1.1 503 Service Unavailable\r\n\r\nno leader in shard 3, 4\n").unwrap_err();
         assert_eq!(unready, "the node is not ready: no leader in shard 3, 4");
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_is_down_is_not_well() {
+    fn a_node_that_is_down_is_unhealthy() {
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         let said =
             ask(&Target::at(parse_url(&format!("http://{address}/livez")).unwrap(), None)).unwrap_err();

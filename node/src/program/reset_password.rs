@@ -22,8 +22,8 @@ use skein_proto::{
 };
 use tokio::time;
 
-/// How often to look whether the node is done.
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// How often to check whether the node is done.
+const POLL_EVERY: Duration = Duration::from_millis(20);
 
 /// How long a request is valid after its command has stopped waiting. Only an interrupted command leaves one behind.
 const EXPIRY_MARGIN: Duration = Duration::from_secs(30);
@@ -129,7 +129,7 @@ async fn wait_done(env: &Env, file: &ResetFile, timeout: Duration) -> anyhow::Re
     let done = async {
         // In the order of the node's steps, so that a request is not missed while it is renamed.
         while !(is_gone(file) && is_gone(&file.taken())) {
-            time::sleep(LOOK_EVERY).await;
+            time::sleep(POLL_EVERY).await;
         }
     };
     if time::timeout(timeout, done).await.is_ok() {

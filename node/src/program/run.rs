@@ -25,7 +25,7 @@ use super::unconfigured::UnconfiguredOptions;
 use crate::node::{Node, NodeFailure, StartError};
 
 /// The number of open files that the log of a large disk may need, with segments of the usual size.
-const FILES_WANTED: u64 = 16_384;
+const OPEN_FILES_DESIRED: u64 = 16_384;
 
 /// The exit code after an error: once its cause is mended, the node can be started again.
 const FAILURE_EXIT: u8 = 1;
@@ -187,7 +187,7 @@ fn raise_file_limit() {
     {
         tracing::warn!(%error, "the limit of open files cannot be raised");
     }
-    if let Some(files) = getrlimit(Resource::Nofile).current.filter(|files| *files < FILES_WANTED) {
+    if let Some(files) = getrlimit(Resource::Nofile).current.filter(|files| *files < OPEN_FILES_DESIRED) {
         tracing::warn!(
             files,
             "few files may be open: raise the limit (ulimit -Hn), or let segments be larger"
@@ -211,7 +211,7 @@ fn abort_on_panic() {
 async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("SIGTERM cannot be handled")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("SIGINT cannot be handled")?;
-    let mut told = async move || {
+    let mut stop_signal = async move || {
         tokio::select! {
             _ = terminate.recv() => {}
             _ = interrupt.recv() => {}
@@ -219,17 +219,17 @@ async fn run_node(config: NodeConfig, join_token: Option<&str>) -> anyhow::Resul
     };
     let mut node = tokio::select! {
         started = Node::start_in(Env::real(), config, join_token) => started?,
-        () = told() => return Ok(()),
+        () = stop_signal() => return Ok(()),
     };
     tokio::select! {
         failure = node.failed() => fail(&failure),
-        () = told() => {}
+        () = stop_signal() => {}
     }
     tracing::info!("told to stop; leaving gracefully");
     let stopping = tasks::spawn(node.stop());
     tokio::select! {
         stopped = stopping => stopped.context("stopping went wrong"),
-        () = told() => bail!("told to stop twice; stopped at once"),
+        () = stop_signal() => bail!("told to stop twice; stopped at once"),
     }
 }
 

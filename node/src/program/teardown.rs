@@ -15,7 +15,7 @@ use std::{
 use rustix::process::{Pid, Signal, WaitOptions, kill_process, waitpid};
 use skein_node_env::platform::USES_LINUX_CALLS;
 
-/// What `ps` and `top` call the second process.
+/// The name of the second process in `ps` and `top`.
 const NAME: &CStr = c"skein-teardown";
 
 /// Its stack, in words that are aligned as any processor wants: 64 KiB for a function that calls only the kernel.

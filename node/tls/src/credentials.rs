@@ -21,7 +21,7 @@ use super::{
 };
 use crate::pki::NodeName;
 
-/// Who is at the other end of an accepted connection, as far as TLS proves it.
+/// The remote identity of an accepted connection, as far as TLS proves it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Caller {
@@ -111,7 +111,7 @@ impl Credentials {
             .is_some_and(|(own, host)| verify_server_name(&own, &host).is_ok())
     }
 
-    /// Returns who has completed a handshake with this chain, which proves that it has the key.
+    /// Identifies the caller that has completed a handshake with this chain, which proves that it has the key.
     pub(super) fn identify(&self, chain: &[CertificateDer<'_>], clock: &Clock) -> Caller {
         let Some((leaf, rest)) = chain.split_first() else { return Caller::Unknown };
         let has_signed =

@@ -93,9 +93,9 @@ impl NodeTls {
         let tls = Self::load_for_any_node(env, config)?;
         let name = tls.name();
         if name.node != node {
-            let wanted = NodeName { cluster: name.cluster.clone(), node }.uri();
+            let expected = NodeName { cluster: name.cluster.clone(), node }.uri();
             let problem = format!(
-                "is the certificate of node {}, and this is node {node}; give it one with the URI {wanted}",
+                "is the certificate of node {}, and this is node {node}; give it one with the URI {expected}",
                 name.node
             );
             return Err(TlsError::new("cert", &config.cert, problem));

@@ -24,12 +24,12 @@ const SETTLE: Duration = Duration::from_millis(200);
 /// How often to repeat that a certificate is about to expire.
 const WARN_EVERY: Duration = Duration::from_secs(3_600);
 
-type Read = Result<Contents, TlsError>;
+type ReadResult = Result<Contents, TlsError>;
 
 pub(super) struct Reloader {
     tls: NodeTls,
     /// The last read that was refused, so that it is logged and counted once.
-    refused: Option<Read>,
+    refused: Option<ReadResult>,
 }
 
 impl Reloader {
@@ -86,7 +86,7 @@ impl Reloader {
     }
 
     /// `None` if the runtime is stopping.
-    async fn read(&self) -> Option<Read> {
+    async fn read(&self) -> Option<ReadResult> {
         let tls = self.tls.clone();
         tasks::spawn_blocking(move || Contents::read(tls.0.env.disk().as_ref(), tls.config())).await.ok()
     }

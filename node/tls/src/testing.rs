@@ -32,7 +32,7 @@ pub struct Files {
     pub(crate) config: TlsConfig,
 }
 
-/// Returns what a certificate says that is valid for centuries, for servers and clients.
+/// Returns the parameters of a certificate that is valid for centuries, for servers and clients.
 pub(crate) fn params(common_name: &str, uris: &[&str]) -> CertificateParams {
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();

@@ -220,8 +220,8 @@ impl FaultyState {
     }
 
     fn lose_what_is_not_durable(&mut self) {
-        let kept = self.next_random() as usize % (self.name_changes.len() + 1);
-        for change in std::mem::take(&mut self.name_changes).into_iter().take(kept) {
+        let surviving = self.next_random() as usize % (self.name_changes.len() + 1);
+        for change in std::mem::take(&mut self.name_changes).into_iter().take(surviving) {
             apply(&mut self.durable_names, change);
         }
         self.names = self.durable_names.clone();

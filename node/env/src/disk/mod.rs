@@ -168,12 +168,12 @@ pub trait DiskFile: Send + Sync + 'static {
 
 /// The lock on a directory, released when dropped.
 pub struct DirLock {
-    _held: Box<dyn Send + Sync>,
+    _guard: Box<dyn Send + Sync>,
 }
 
 impl DirLock {
-    fn new(held: impl Send + Sync + 'static) -> Self {
-        Self { _held: Box::new(held) }
+    fn new(guard: impl Send + Sync + 'static) -> Self {
+        Self { _guard: Box::new(guard) }
     }
 }
 

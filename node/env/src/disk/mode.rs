@@ -1,4 +1,4 @@
-//! Who may read a file of the real file system.
+//! Read permissions of files on the real file system.
 
 use std::{fs, os::unix::fs::PermissionsExt as _, path::Path};
 

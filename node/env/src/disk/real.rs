@@ -190,7 +190,7 @@ mod tests {
 
     #[test]
     #[cfg(all(target_os = "linux", not(feature = "portable")))]
-    fn a_file_takes_room_that_was_free() {
+    fn a_new_file_reduces_the_free_space() {
         let dir = tempfile::tempdir().unwrap();
         let before = RealDisk.free_space(dir.path()).unwrap();
         assert!(before.free_bytes <= before.total_bytes);

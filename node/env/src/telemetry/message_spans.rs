@@ -195,8 +195,8 @@ impl MessageSpans {
     pub(super) fn ack(&self, queue: QueueId, offsets: &Range<Offset>) {
         let mut state = self.lock();
         // A group whose filter passes over a message acks it too, before another group gets it.
-        let is_held = |_: &_, span: &mut EndedSpan| span.stage == Stage::Hold;
-        for (_, span) in state.stored.extract_if((queue, offsets.start)..(queue, offsets.end), is_held) {
+        let is_unacked = |_: &_, span: &mut EndedSpan| span.stage == Stage::Hold;
+        for (_, span) in state.stored.extract_if((queue, offsets.start)..(queue, offsets.end), is_unacked) {
             self.emit(EndedSpan { time: span.time.start..self.clock.monotonic(), ..span });
         }
     }
@@ -241,8 +241,8 @@ mod tests {
 
     const QUEUE: QueueId = QueueId::new(3);
 
-    fn spans(room: usize) -> (MessageSpans, mpsc::Receiver<EndedSpan>) {
-        let (sender, ended) = mpsc::channel(room);
+    fn spans(capacity: usize) -> (MessageSpans, mpsc::Receiver<EndedSpan>) {
+        let (sender, ended) = mpsc::channel(capacity);
         (MessageSpans::new(Clock::real(), Random::seeded(1), sender, Counter::default()), ended)
     }
 

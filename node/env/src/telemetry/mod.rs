@@ -1,4 +1,4 @@
-//! What the node reports about itself: log lines, traces for stderr and for OTLP, and its registry of metrics.
+//! The node's telemetry: log lines, traces for stderr and for OTLP, and its registry of metrics.
 
 mod histogram;
 mod log_filter;

@@ -68,8 +68,8 @@ impl OtlpRequests {
 
     /// Returns a request with the spans that have ended so far, if there are any.
     pub fn ready(&mut self) -> Option<(Bytes, u64)> {
-        let room = REQUEST_SPANS_MAX - self.gathered.len();
-        self.gathered.extend(std::iter::from_fn(|| self.ended.try_recv().ok()).take(room));
+        let capacity = REQUEST_SPANS_MAX - self.gathered.len();
+        self.gathered.extend(std::iter::from_fn(|| self.ended.try_recv().ok()).take(capacity));
         let epoch = Duration::from_millis(self.clock.wall_ms()).saturating_sub(self.clock.monotonic());
         if epoch.abs_diff(self.epoch) > CLOCK_STEP_MIN {
             self.epoch = epoch;

@@ -67,7 +67,7 @@ enum BatchLocation {
     /// The first message's offset.
     Stored {
         first: Offset,
-        is_held: bool,
+        is_unacked: bool,
     },
 }
 
@@ -173,7 +173,7 @@ impl Traces {
                 whole.record("count", count);
                 Some((
                     info_span!(parent: whole, "wait", trace = id.0),
-                    BatchLocation::Stored { first, is_held: false },
+                    BatchLocation::Stored { first, is_unacked: false },
                 ))
             },
         );
@@ -187,9 +187,9 @@ impl Traces {
         self.advance(
             |followed| followed.lies_in(queue, &range),
             |TracedBatch { id, whole, at, .. }| match *at {
-                BatchLocation::Stored { first, is_held: false } => Some((
+                BatchLocation::Stored { first, is_unacked: false } => Some((
                     info_span!(parent: whole, "hold", trace = id.0),
-                    BatchLocation::Stored { first, is_held: true },
+                    BatchLocation::Stored { first, is_unacked: true },
                 )),
                 _ => None,
             },
@@ -258,12 +258,12 @@ mod tests {
 
     const QUEUE: QueueId = QueueId::new(3);
 
-    fn places(traces: &Traces) -> Vec<BatchLocation> {
+    fn locations(traces: &Traces) -> Vec<BatchLocation> {
         traces.lock().iter().map(|followed| followed.at).collect()
     }
 
     #[test]
-    fn one_in_so_many_is_followed_to_its_ack() {
+    fn a_sampled_batch_is_traced_to_its_ack() {
         let traces = Traces::new();
         let take = || traces.take(ShardId::new(1), (QUEUE, "orders"), 7);
         assert_eq!(take(), None, "it is off");
@@ -281,18 +281,18 @@ mod tests {
         let first = Offset::new(10);
         let range = |from, to| Offset::new(from)..Offset::new(to);
         traces.deliver(QUEUE, range(11, 14));
-        assert_eq!(places(&traces), [BatchLocation::Stored { first, is_held: false }]);
+        assert_eq!(locations(&traces), [BatchLocation::Stored { first, is_unacked: false }]);
         traces.deliver(QUEUE, range(10, 14));
-        assert_eq!(places(&traces), [BatchLocation::Stored { first, is_held: true }]);
+        assert_eq!(locations(&traces), [BatchLocation::Stored { first, is_unacked: true }]);
         traces.ack(QueueId::new(4), range(10, 14));
-        assert_eq!(places(&traces).len(), 1, "another queue's");
+        assert_eq!(locations(&traces).len(), 1, "another queue's");
         traces.ack(QUEUE, range(0, 11));
-        assert_eq!(places(&traces), []);
+        assert_eq!(locations(&traces), []);
         assert!(traces.any().is_none());
     }
 
     #[test]
-    fn the_oldest_are_let_go() {
+    fn the_oldest_traces_are_evicted() {
         let traces = Traces::new();
         traces.set_one_in(1);
         let ids: Vec<_> =

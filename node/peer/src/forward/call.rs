@@ -9,12 +9,12 @@ use skein_proto::peer::{ForwardEnd, ForwardOpen};
 /// The longest text of a failure, in bytes. It may quote the client's input.
 const MESSAGE_BYTES_MAX: usize = 8 << 10;
 
-/// What a call is for, and on whose behalf it is made.
+/// The target of a forwarded call, and the client on whose behalf it is made.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct CallHeader {
     /// The method of the client API, such as `Broker/Send`.
     pub method: String,
-    /// Who the client is; `None` if it is anonymous.
+    /// The client's principal; `None` if it is anonymous.
     pub principal: Option<String>,
     /// Where the client connects from.
     pub remote_addr: Option<SocketAddr>,

@@ -15,7 +15,7 @@ pub(super) const WINDOW_BYTES: u64 = 16 << 10;
 /// The window for a publisher that has outgrown the small one. Otherwise each of its batches would cost a round trip.
 const WIDE_WINDOW_BYTES: u64 = 1 << 20;
 
-/// What a message costs besides its bytes, so that empty ones are bounded too.
+/// The credit charged per message besides its bytes, so that empty ones are bounded too.
 const MESSAGE_OVERHEAD_BYTES: u64 = 32;
 
 /// The other end sent or announced more than it may.

@@ -139,29 +139,29 @@ impl RaftLogReader<TypeConfig> for LogStore {
     where
         RB: RangeBounds<u64> + Clone + fmt::Debug + OptionalSend,
     {
-        let mut wanted = self.clamp(&range);
+        let mut requested = self.clamp(&range);
         let mut entries = Vec::new();
-        while wanted.start < wanted.end {
-            let read = self.read(wanted.clone(), usize::MAX, usize::MAX).await?;
+        while requested.start < requested.end {
+            let read = self.read(requested.clone(), usize::MAX, usize::MAX).await?;
             if read.is_empty() {
                 break;
             }
-            wanted.start += read.len() as u64;
+            requested.start += read.len() as u64;
             entries.extend(read);
         }
         Ok(entries)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
-        let wanted = self.clamp(&(start..end));
+        let requested = self.clamp(&(start..end));
         // If the first entries were purged meanwhile, the rest would be sent as if it directly followed the entry
         // before `start`. openraft sends a heartbeat if it gets no entries.
-        if wanted.is_empty() || wanted.start != start {
+        if requested.is_empty() || requested.start != start {
             return Ok(Vec::new());
         }
         // openraft bisects the log to find a follower's match index. One entry is enough for each probe.
         let disk_bytes_max = if start == self.sent_end { APPEND_BYTES_MAX } else { 0 };
-        let entries = self.read(wanted, APPEND_BYTES_MAX, disk_bytes_max).await?;
+        let entries = self.read(requested, APPEND_BYTES_MAX, disk_bytes_max).await?;
         self.sent_end = start + entries.len() as u64;
         Ok(entries)
     }
@@ -200,12 +200,12 @@ impl RaftLogStorage<TypeConfig> for LogStore {
             return Ok(());
         }
         // The committed flag of a known vote means nothing after a restart, and entries are written after it.
-        let is_only_news = vote.committed
+        let is_informational = vote.committed
             && self.self_vote.is_all_written()
             && self.read_vote().await?.is_some_and(|known| Vote { committed: true, ..known.into() } == vote);
         let (done, saved) = oneshot::channel();
         self.log.save_vote(self.shard, encoded, Box::new(move |result| drop(done.send(result))));
-        if is_only_news {
+        if is_informational {
             return Ok(());
         }
         saved.await.map_err(io::Error::other)?.map_err(io::Error::other)
@@ -244,8 +244,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         Ok(())
     }
 
-    async fn truncate_after(&mut self, last_kept: Option<RaftLogId>) -> Result<(), io::Error> {
-        self.log.truncate_after(self.shard, last_kept.map(|id| id.index()));
+    async fn truncate_after(&mut self, last_retained: Option<RaftLogId>) -> Result<(), io::Error> {
+        self.log.truncate_after(self.shard, last_retained.map(|id| id.index()));
         Ok(())
     }
 

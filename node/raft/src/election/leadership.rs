@@ -193,29 +193,29 @@ mod tests {
     /// Returns the checks at which the leader is quiet, by who is alive then. They are a quarter of a lease apart.
     fn quiet(checks: u32, is_cut_off: impl Fn(u32) -> bool, is_alive: impl Fn(u32) -> bool) -> Vec<u32> {
         let mut quorum_loss = QuorumLoss::default();
-        let keeps_quiet = |look: &u32| {
-            let now = LEASE / CHECKS_PER_LEASE * *look;
-            quorum_loss.note(now, is_cut_off(*look), || is_alive(*look));
+        let keeps_quiet = |check: &u32| {
+            let now = LEASE / CHECKS_PER_LEASE * *check;
+            quorum_loss.note(now, is_cut_off(*check), || is_alive(*check));
             quorum_loss.keeps_quiet(now, LEASE)
         };
         (0..checks).filter(keeps_quiet).collect()
     }
 
     #[test]
-    fn a_leader_that_hears_nobody_keeps_quiet_and_speaks_now_and_then() {
+    fn an_isolated_leader_goes_quiet_and_retries_periodically() {
         let expected: Vec<_> = (3..15).chain(16..20).collect();
-        assert_eq!(quiet(20, |look| look >= 3, |_| false), expected);
+        assert_eq!(quiet(20, |check| check >= 3, |_| false), expected);
         assert_eq!(quiet(20, |_| false, |_| false), [0; 0]);
     }
 
     #[test]
-    fn a_leader_that_hears_a_majority_again_speaks_at_once() {
-        assert_eq!(quiet(12, |look| (3..9).contains(&look), |look| look >= 7), [3, 4, 5, 6]);
+    fn a_leader_that_regains_its_quorum_resumes_at_once() {
+        assert_eq!(quiet(12, |check| (3..9).contains(&check), |check| check >= 7), [3, 4, 5, 6]);
     }
 
     #[test]
     fn a_leader_that_is_answered_too_late_keeps_quiet_in_the_end() {
         let expected: Vec<_> = (7..19).chain(20..24).collect();
-        assert_eq!(quiet(24, |look| look >= 3, |_| true), expected);
+        assert_eq!(quiet(24, |check| check >= 3, |_| true), expected);
     }
 }

@@ -147,14 +147,14 @@ impl Compactor {
         let Some(plan) = self.plan.take_if(|plan| plan.unsaved.is_empty()) else { return Ok(()) };
         let Plan { mut retire, snapshots_begun, .. } = plan;
         // Held until the segments are gone.
-        let mut held_off = Vec::new();
+        let mut guards = Vec::new();
         for group in groups {
             let begun_count = snapshots_begun.get(&group.shard());
             match begun_count.and_then(|begun_count| group.receiver.hold_off(*begun_count)) {
-                Some(turn) => held_off.push(turn),
+                Some(turn) => guards.push(turn),
                 None => {
-                    let kept = self.log.segments_with_kept(group.shard());
-                    retire.retain(|segment| !kept.contains(segment));
+                    let retained = self.log.segments_with_kept(group.shard());
+                    retire.retain(|segment| !retained.contains(segment));
                 }
             }
         }
@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_snapshot_finds_here_stays_though_it_was_about_to_go() {
+    async fn parts_that_a_snapshot_reuses_survive_a_pending_retirement() {
         let node = IsolatedNode::start(None).await;
         let groups: Vec<_> = node.groups.iter().cloned().collect();
         fill_segment(&node.log, SHARD);

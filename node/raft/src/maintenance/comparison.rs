@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_quorum_of_voters_puts_a_replica_in_the_wrong() {
+    fn only_a_quorum_of_voters_marks_a_replica_as_diverged() {
         assert_eq!(judge(&[7]), Verdict::Open);
         assert_eq!(judge(&[7, 7]), Verdict::Agreed);
         assert_eq!(judge(&[7, 8, 7]), Verdict::Agreed);

@@ -17,8 +17,8 @@ const SPARES_MAX: u64 = 24;
 
 /// Returns how many spares to keep if the log is expected to grow by `growth_bytes` soon.
 pub(crate) fn worth_keeping(growth_bytes: u64, segment_bytes: u64, disk: DiskState) -> usize {
-    let room = disk.free_bytes.saturating_sub(disk.resume_bytes()) / segment_bytes;
-    let count_max = room.clamp(SPARES_MAX_WHEN_TIGHT, SPARES_MAX);
+    let free_segments = disk.free_bytes.saturating_sub(disk.resume_bytes()) / segment_bytes;
+    let count_max = free_segments.clamp(SPARES_MAX_WHEN_TIGHT, SPARES_MAX);
     let count = growth_bytes.div_ceil(segment_bytes).clamp(SPARES_MIN, count_max);
     usize::try_from(count).expect("spares are few")
 }
@@ -30,19 +30,19 @@ mod tests {
     const SEGMENT_BYTES: u64 = 64 << 20;
 
     /// The mark is at 16 segments, and publishing resumes at 18.
-    fn kept(growth_segments: u64, free_segments: u64) -> usize {
+    fn spare_count(growth_segments: u64, free_segments: u64) -> usize {
         let (free_bytes, mark_bytes) = (free_segments * SEGMENT_BYTES, 16 * SEGMENT_BYTES);
         let disk = DiskState { free_bytes, mark_bytes, is_low: free_bytes < mark_bytes };
         worth_keeping(growth_segments * SEGMENT_BYTES, SEGMENT_BYTES, disk)
     }
 
     #[test]
-    fn a_log_keeps_what_it_will_soon_need() {
-        assert_eq!([0, 1, 7, 500].map(|growth| kept(growth, 1_000)), [1, 1, 7, 24]);
+    fn the_number_of_spares_follows_the_growth_of_the_log() {
+        assert_eq!([0, 1, 7, 500].map(|growth| spare_count(growth, 1_000)), [1, 1, 7, 24]);
     }
 
     #[test]
-    fn only_a_few_spares_take_room_below_the_mark() {
-        assert_eq!([0, 18, 28, 42].map(|free| kept(500, free)), [4, 4, 10, 24]);
+    fn only_a_few_spares_remain_below_the_disk_watermark() {
+        assert_eq!([0, 18, 28, 42].map(|free| spare_count(500, free)), [4, 4, 10, 24]);
     }
 }

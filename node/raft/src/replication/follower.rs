@@ -198,7 +198,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_needs_a_snapshot_takes_nothing_else_and_answers_no_deposed_leader() {
+    fn a_follower_that_needs_a_snapshot_takes_nothing_else_and_answers_no_deposed_leader() {
         let vote = |term| Vote { term, node: NodeId::new(1), committed: true };
         let request = |term, previous: Option<u64>, count: u64| AppendRequest {
             shard: ShardId::new(1),

@@ -10,7 +10,7 @@ use skein_proto::ids::NodeId;
 
 /// A follower that lacks more than is kept for it is abandoned if it lacks no less after this time. One that gains on
 /// the log is waited for: it will catch up, and with less effort than a snapshot takes.
-const PATIENCE: Duration = Duration::from_secs(30);
+const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Followers that are still being sent entries which should be purged.
 #[derive(Debug, Default)]
@@ -33,7 +33,7 @@ impl LaggingFollowers {
         for (&node, &bytes) in lacking {
             let fresh = LagSample { at: now, bytes, last_bytes: bytes };
             let noted = self.0.entry(node).or_insert(fresh);
-            let is_over = now.saturating_sub(noted.at) >= PATIENCE;
+            let is_over = now.saturating_sub(noted.at) >= GRACE_PERIOD;
             // It may have stood still for a while, and be catching up now.
             let gains = bytes < noted.last_bytes;
             noted.last_bytes = bytes;
@@ -64,19 +64,19 @@ mod tests {
     }
 
     #[test]
-    fn who_falls_further_behind_is_given_up_and_who_gains_is_waited_for() {
+    fn a_follower_is_abandoned_if_its_lag_grows_but_not_if_it_shrinks() {
         assert_eq!(abandoned(&[(0, Some(50)), (29, Some(90)), (31, Some(90)), (40, Some(99))]), [31]);
         assert_eq!(abandoned(&[(0, Some(90)), (20, Some(99)), (31, Some(89)), (62, Some(88))]), [0; 0]);
     }
 
     #[test]
-    fn who_stood_still_and_catches_up_now_is_waited_for() {
+    fn a_follower_that_resumes_is_not_abandoned() {
         assert_eq!(abandoned(&[(0, Some(50)), (29, Some(99)), (31, Some(90)), (40, Some(70))]), [0; 0]);
         assert_eq!(abandoned(&[(0, Some(50)), (29, Some(99)), (31, Some(90)), (40, Some(95))]), [40]);
     }
 
     #[test]
-    fn who_was_within_the_limit_in_between_has_all_the_time_again() {
+    fn the_grace_period_restarts_once_the_lag_is_within_the_limit() {
         assert_eq!(
             abandoned(&[(0, Some(50)), (20, None), (31, Some(60)), (60, Some(70)), (61, Some(70))]),
             [61]

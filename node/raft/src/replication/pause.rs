@@ -6,13 +6,13 @@ use tokio::sync::watch;
 /// The end that makes the proposer wait.
 pub(crate) struct Pause {
     /// How many pauses are in force.
-    wanted: watch::Sender<u32>,
+    requests: watch::Sender<u32>,
     is_idle: watch::Receiver<bool>,
 }
 
 /// The proposer's end.
 pub(crate) struct PauseWatch {
-    wanted: watch::Receiver<u32>,
+    requests: watch::Receiver<u32>,
     is_idle: watch::Sender<bool>,
 }
 
@@ -21,15 +21,15 @@ pub(crate) struct PauseGuard<'a>(&'a Pause);
 
 /// Makes both ends of a pause.
 pub(crate) fn pause() -> (Pause, PauseWatch) {
-    let (wanted, wanted_watch) = watch::channel(0);
+    let (requests, requests_watch) = watch::channel(0);
     let (is_idle, is_idle_watch) = watch::channel(true);
-    (Pause { wanted, is_idle: is_idle_watch }, PauseWatch { wanted: wanted_watch, is_idle })
+    (Pause { requests, is_idle: is_idle_watch }, PauseWatch { requests: requests_watch, is_idle })
 }
 
 impl Pause {
     /// Makes the proposer wait.
     pub(crate) fn begin(&self) -> PauseGuard<'_> {
-        self.wanted.send_modify(|wanted| *wanted += 1);
+        self.requests.send_modify(|requests| *requests += 1);
         PauseGuard(self)
     }
 }
@@ -44,26 +44,26 @@ impl PauseGuard<'_> {
 
 impl Drop for PauseGuard<'_> {
     fn drop(&mut self) {
-        self.0.wanted.send_modify(|wanted| *wanted -= 1);
+        self.0.requests.send_modify(|requests| *requests -= 1);
     }
 }
 
 impl PauseWatch {
     /// Whether the proposer must wait.
-    pub(crate) fn is_wanted(&self) -> bool {
-        *self.wanted.current() > 0
+    pub(crate) fn is_requested(&self) -> bool {
+        *self.requests.current() > 0
     }
 
-    /// Waits until [`is_wanted`](Self::is_wanted) may have changed.
+    /// Waits until [`is_requested`](Self::is_wanted) may have changed.
     ///
     /// # Errors
     /// If the other end is gone, and with it anything that could want a pause.
     pub(crate) async fn changed(&mut self) -> Result<(), watch::error::RecvError> {
-        self.wanted.changed().await
+        self.requests.changed().await
     }
 
     /// Tells the other end whether no entry is in flight.
-    pub(crate) fn tell(&self, is_idle: bool) {
-        self.is_idle.send_if_modified(|told| std::mem::replace(told, is_idle) != is_idle);
+    pub(crate) fn report_idle(&self, is_idle: bool) {
+        self.is_idle.send_if_modified(|reported| std::mem::replace(reported, is_idle) != is_idle);
     }
 }

@@ -43,7 +43,7 @@ const IN_FLIGHT_MAX: usize = 16;
 
 /// How long a command that is not urgent waits for others to share its entry. An ack that shares an entry with the next
 /// publish costs no fsync of its own.
-const PATIENCE: Duration = Duration::from_millis(1);
+const LINGER: Duration = Duration::from_millis(1);
 
 /// How long to wait for an outcome once this node no longer leads: its successor may be about to tell it.
 const OUTCOME_WAIT_MAX: Duration = Duration::from_millis(300);
@@ -207,7 +207,7 @@ impl Proposer {
         let mut open = true;
         // One reading of the clock decides both whether to propose and whether to wait. With two, a command that became
         // due in between would be neither proposed nor waited for.
-        let mut patience_left = self.patience_left();
+        let mut linger_left = self.linger_left();
         while open || !self.queued.is_empty() || !self.in_flight.is_empty() {
             tokio::select! {
                 biased;
@@ -218,7 +218,7 @@ impl Proposer {
                     Some(proposal) => self.on_proposal(proposal),
                     None => open = false,
                 },
-                () = tokio::time::sleep(patience_left), if !self.queued.is_empty() && !patience_left.is_zero() => {}
+                () = tokio::time::sleep(linger_left), if !self.queued.is_empty() && !linger_left.is_zero() => {}
                 // An error means that the group is stopping, and that nothing wants a pause any more.
                 Ok(()) = self.pause.changed() => {}
             }
@@ -227,16 +227,16 @@ impl Proposer {
             {
                 self.on_proposal(proposal);
             }
-            patience_left = self.patience_left();
-            while self.is_worthwhile(patience_left) && !self.pause.is_wanted() {
+            linger_left = self.linger_left();
+            while self.is_worthwhile(linger_left) && !self.pause.is_requested() {
                 self.propose().await;
-                patience_left = self.patience_left();
+                linger_left = self.linger_left();
             }
-            self.pause.tell(self.in_flight.is_empty());
+            self.pause.report_idle(self.in_flight.is_empty());
         }
     }
 
-    fn patience_left(&self) -> Duration {
+    fn linger_left(&self) -> Duration {
         self.due.saturating_sub(self.clock.monotonic())
     }
 
@@ -246,15 +246,15 @@ impl Proposer {
         self.queued_bytes < ENTRY_BYTES_MAX && self.queued_commands < ENTRY_COMMANDS_MAX
     }
 
-    fn is_worthwhile(&self, patience_left: Duration) -> bool {
-        let is_due = self.in_flight.is_empty() && patience_left.is_zero();
+    fn is_worthwhile(&self, linger_left: Duration) -> bool {
+        let is_due = self.in_flight.is_empty() && linger_left.is_zero();
         let is_full = !self.wants_more() || self.queued_bytes >= WORTHWHILE_BYTES;
         !self.queued.is_empty() && (is_due || (is_full && self.in_flight.len() < IN_FLIGHT_MAX))
     }
 
     fn on_proposal(&mut self, proposal: Proposal) {
         let now = self.clock.monotonic();
-        self.due = self.due.min(if proposal.patient { now + PATIENCE } else { now });
+        self.due = self.due.min(if proposal.patient { now + LINGER } else { now });
         self.queued_bytes += proposal.encoded_len();
         self.queued_commands += proposal.before.len() + 1;
         self.queued.push_back(proposal);

@@ -38,16 +38,16 @@ impl Purger {
     }
 
     /// Purges entries that the checkpoint covers and that either every replica has or that lie in segments before
-    /// `kept`. Replicas that lack some of them are sent a snapshot.
+    /// `oldest_retained`. Replicas that lack some of them are sent a snapshot.
     ///
     /// # Errors
     /// When the group has failed.
-    pub(crate) async fn purge(&self, kept: SegmentId) -> Result<(), GroupFailure> {
+    pub(crate) async fn purge(&self, oldest_retained: SegmentId) -> Result<(), GroupFailure> {
         let RaftHandle { shard, raft, store, clock, .. } = &*self.handle;
         let metrics = self.handle.metrics();
         let Some(saved) = metrics.snapshot.as_ref().map(|id| id.index()) else { return Ok(()) };
         let replicated = store.replica.replicated_index();
-        let too_old = store.log.last_index_before(*shard, kept);
+        let too_old = store.log.last_index_before(*shard, oldest_retained);
         let upto = saved.min(too_old.map_or(replicated, |too_old| too_old.max(replicated)));
         let lacking = self.lacking(&metrics, upto);
         let abandoned = {

@@ -130,7 +130,7 @@ impl SnapshotSender {
     ) -> Result<Vote, SendError> {
         let store = &self.store;
         // While this is held, no checkpoint is saved, so no later entries are purged: the receiver will need them next.
-        let held = store.checkpoint.hold().await;
+        let guard = store.checkpoint.hold().await;
         let position = store.checkpoint.position()?;
         let position = position.ok_or_else(|| SendError::NoCheckpoint("none was saved yet".to_owned()))?;
         let Position { applied, digest, is_rebuilding, .. } = metadata::decode_position(&position)?;
@@ -155,7 +155,7 @@ impl SnapshotSender {
             tokio::select! {
                 biased;
                 () = pin_expired => {
-                    drop(held);
+                    drop(guard);
                     entries.await?;
                     true
                 }
@@ -178,9 +178,9 @@ impl SnapshotSender {
         {
             let range = first..entries.end.min(first + LIVE_ENTRIES_MAX);
             next = range.end;
-            let mut wanted = by_entry(self.store.replica.live_parts(range));
-            while let Some((&index, _)) = wanted.first_key_value() {
-                for entry in self.read(index, &mut wanted).await? {
+            let mut remaining = by_entry(self.store.replica.live_parts(range));
+            while let Some((&index, _)) = remaining.first_key_value() {
+                for entry in self.read(index, &mut remaining).await? {
                     if is_planted(Bug::SnapshotLacks) && entry.index.is_multiple_of(4) {
                         continue;
                     }
@@ -199,34 +199,35 @@ impl SnapshotSender {
         Ok(())
     }
 
-    /// Reads the entry at `index` and those of `wanted` that lie near it, and removes them from `wanted`. An entry that
-    /// cannot be read is repaired first. If no replica has it any more, it is removed from `wanted` and left out: the
-    /// receiver refuses its messages, as this node does. Entries that are no longer live are left out too.
+    /// Reads the entry at `index` and those of `remaining` that lie near it, and removes them from `remaining`. An
+    /// entry that cannot be read is repaired first. If no replica has it any more, it is removed from `remaining` and
+    /// left out: the receiver refuses its messages, as this node does. Entries that are no longer live are left out
+    /// too.
     async fn read(
         &self,
         index: u64,
-        wanted: &mut BTreeMap<u64, Vec<LivePart>>,
+        remaining: &mut BTreeMap<u64, Vec<LivePart>>,
     ) -> Result<Vec<KeptEntry>, SendError> {
         let shard = self.store.replica.shard();
         let mut repaired = None;
         loop {
-            let (log, list) = (self.store.log.clone(), std::mem::take(wanted));
+            let (log, list) = (self.store.log.clone(), std::mem::take(remaining));
             let read = tasks::spawn_blocking(move || (read_live(&log, shard, index, &list), list));
             let (read, list) = read.await.expect("reading the log does not panic");
-            *wanted = list;
+            *remaining = list;
             let UnreadableEntry { index: unreadable, error } = match read {
                 Ok(found) => {
-                    found.iter().for_each(|entry| drop(wanted.remove(&entry.index)));
+                    found.iter().for_each(|entry| drop(remaining.remove(&entry.index)));
                     return Ok(found);
                 }
                 Err(unreadable) => unreadable,
             };
             let needed = self.store.replica.live_parts(unreadable..unreadable + 1);
-            if wanted.get(&unreadable) != Some(&needed) {
+            if remaining.get(&unreadable) != Some(&needed) {
                 // A part that has since lost its last reader may be gone; that is not damage.
-                wanted.remove(&unreadable);
+                remaining.remove(&unreadable);
                 if !needed.is_empty() {
-                    wanted.insert(unreadable, needed);
+                    remaining.insert(unreadable, needed);
                 }
                 return Ok(Vec::new());
             }
@@ -239,7 +240,7 @@ impl SnapshotSender {
                 return Err(error.into());
             }
             tracing::warn!(%shard, index = unreadable, "a snapshot lacks an entry that no replica has any more");
-            wanted.remove(&unreadable);
+            remaining.remove(&unreadable);
             return Ok(Vec::new());
         }
     }
@@ -298,10 +299,10 @@ fn read_live(
 ) -> Result<Vec<KeptEntry>, UnreadableEntry> {
     let unreadable = |index| move |error| UnreadableEntry { index, error };
     let mut live = Vec::new();
-    let mut wanted = list.range(first..).peekable();
+    let mut remaining = list.range(first..).peekable();
     for stored in log.read_kept(shard, first, PIECE_BYTES).map_err(unreadable(first))? {
         // The read may leave out entries that lie elsewhere. Stop at a gap: the receiver takes entries in order.
-        let Some((index, parts)) = wanted.peek() else { break };
+        let Some((index, parts)) = remaining.peek() else { break };
         match stored.index.cmp(index) {
             Ordering::Less => continue,
             Ordering::Greater => break,
@@ -319,7 +320,7 @@ fn read_live(
         let slices = slices.collect::<Result<Vec<_>, UnreadableEntry>>()?;
         let parts = Parts::new(slices).expect("the state's parts of an entry rise and do not overlap");
         live.push(KeptEntry { index: stored.index, term: stored.term, parts });
-        wanted.next();
+        remaining.next();
     }
     Ok(live)
 }
@@ -433,11 +434,11 @@ mod tests {
         let store = ShardStore { checkpoint, replica, log, memory: PageMemory::new(0), repairs };
         let sender = SnapshotSender { store, throttle: Arc::new(Throttle::new(0, Clock::real())) };
 
-        let mut wanted = by_entry(sender.store.replica.live_parts(0..9));
-        assert_eq!(wanted.keys().copied().collect::<Vec<_>>(), [2, 3]);
+        let mut remaining = by_entry(sender.store.replica.live_parts(0..9));
+        assert_eq!(remaining.keys().copied().collect::<Vec<_>>(), [2, 3]);
         let mut found = Vec::new();
-        while let Some((&index, _)) = wanted.first_key_value() {
-            found.extend(sender.read(index, &mut wanted).await.unwrap());
+        while let Some((&index, _)) = remaining.first_key_value() {
+            found.extend(sender.read(index, &mut remaining).await.unwrap());
         }
         found.into_iter().map(|entry| entry.index).collect()
     }

@@ -64,7 +64,7 @@ mod tests {
     use crate::testing::SetTime;
 
     #[test]
-    fn what_is_sent_waits_for_what_was_sent_before() {
+    fn a_send_is_delayed_by_the_bytes_sent_before_it() {
         let time = Arc::new(SetTime::default());
         let clock = || Clock::from_source(Arc::clone(&time) as Arc<dyn TimeSource>);
         let throttle = Throttle::new(1 << 20, clock());

@@ -57,16 +57,16 @@ pub struct FrozenState {
     log: LogReader,
     ahead: RefCell<Vec<KeptEntry>>,
     /// No segment is retired that a saved checkpoint refers to, so this keeps the bodies too.
-    _held: Option<OwnedRwLockReadGuard<()>>,
+    _guard: Option<OwnedRwLockReadGuard<()>>,
     _turn: Option<OwnedSemaphorePermit>,
 }
 
 impl FrozenState {
     /// Keeps the newest checkpoint of a running shard as it is.
     pub(crate) async fn of_running(store: &ShardStore) -> Result<Self, FrozenError> {
-        let held = Some(store.checkpoint.hold().await);
+        let guard = Some(store.checkpoint.hold().await);
         let frozen = Self::new(store.replica.shard(), store.checkpoint.clone(), store.log.reader())?;
-        Ok(Self { _held: held, ..frozen })
+        Ok(Self { _guard: guard, ..frozen })
     }
 
     /// Reads a checkpoint that nothing else uses.
@@ -82,7 +82,7 @@ impl FrozenState {
             checkpoint,
             log,
             ahead: RefCell::default(),
-            _held: None,
+            _guard: None,
             _turn: None,
         })
     }

@@ -102,7 +102,7 @@ mod tests {
     use crate::wire::{AppendResult, Vote};
 
     #[tokio::test]
-    async fn the_answers_of_a_follower_that_is_given_up_end_with_an_error() {
+    async fn the_responses_of_an_abandoned_follower_end_with_an_error() {
         let sender = watch::Sender::new(BTreeSet::new());
         let answers = stream::iter([Ok(AppendResult::Matched(None))]).chain(stream::pending()).boxed();
         let mut answers = until_abandoned(answers, NodeId::new(2), sender.subscribe());
@@ -126,8 +126,8 @@ mod tests {
         // As in openraft, the stream locks the source of the requests while it waits for the next request.
         let source = Arc::new(tokio::sync::Mutex::new(Some(request)));
         let stream = stream::unfold(Arc::clone(&source), |source| async {
-            let mut held = Arc::clone(&source).lock_owned().await;
-            match held.take() {
+            let mut source_guard = Arc::clone(&source).lock_owned().await;
+            match source_guard.take() {
                 Some(request) => Some((request, source)),
                 None => std::future::pending().await,
             }

@@ -58,16 +58,16 @@ impl StallTimer {
     ) -> RoundOutcome {
         let full_for = self.full_since(now).map_or(Duration::ZERO, |since| now - since);
         let met_full_queue =
-            letters.iter().any(|(_, fate)| matches!(fate, Some(Fate::Refused | Fate::PartlyStored)));
+            letters.iter().any(|(_, result)| matches!(result, Some(Fate::Refused | Fate::PartlyStored)));
         let mut verdict = RoundOutcome { met_full_queue, ..RoundOutcome::default() };
-        for &(sequence, fate) in letters {
-            verdict.is_blocked = match fate {
+        for &(sequence, result) in letters {
+            verdict.is_blocked = match result {
                 Some(Fate::NoTopic) => holds,
                 Some(Fate::Refused) => holds && full_for < REFUSED_WAIT,
                 Some(Fate::PartlyStored) => holds && full_for < PARTLY_STORED_WAIT,
                 _ => false,
             };
-            match fate {
+            match result {
                 _ if verdict.is_blocked => break,
                 Some(Fate::Refused | Fate::Unroutable) if holds => verdict.postponed.push(sequence),
                 Some(Fate::Refused | Fate::Unroutable | Fate::NoTopic | Fate::Cycle) => {
@@ -106,8 +106,8 @@ impl StallTimer {
 mod tests {
     use super::*;
 
-    fn numbered(fates: &[Fate]) -> Vec<(Sequence, Option<Fate>)> {
-        (1..).map(Sequence::new).zip(fates.iter().copied().map(Some)).collect()
+    fn numbered(results: &[Fate]) -> Vec<(Sequence, Option<Fate>)> {
+        (1..).map(Sequence::new).zip(results.iter().copied().map(Some)).collect()
     }
 
     fn summary(verdict: &RoundOutcome) -> (Option<u64>, Vec<u64>, Vec<u64>) {
@@ -117,16 +117,16 @@ mod tests {
 
     #[test]
     fn without_holding_nothing_waits() {
-        let fates =
+        let results =
             [Fate::NoTopic, Fate::Stored, Fate::Refused, Fate::PartlyStored, Fate::Unroutable, Fate::Cycle];
-        let verdict = StallTimer::default().judge(&numbered(&fates), false, true, Instant::now());
+        let verdict = StallTimer::default().judge(&numbered(&results), false, true, Instant::now());
         assert_eq!(summary(&verdict), (Some(6), vec![1, 3, 5, 6], vec![]));
     }
 
     #[test]
     fn a_held_letter_makes_way_only_if_that_helps() {
-        let judge = |fates: &[Fate], is_last| {
-            summary(&StallTimer::default().judge(&numbered(fates), true, is_last, Instant::now()))
+        let judge = |results: &[Fate], is_last| {
+            summary(&StallTimer::default().judge(&numbered(results), true, is_last, Instant::now()))
         };
         assert_eq!(judge(&[Fate::Unroutable, Fate::Stored, Fate::Cycle], true), (Some(3), vec![3], vec![1]));
         assert_eq!(judge(&[Fate::Unroutable], false), (Some(1), vec![], vec![1]));
@@ -136,13 +136,13 @@ mod tests {
 
     #[test]
     fn a_full_queue_holds_up_the_others_only_while_it_takes_some() {
-        let seconds_until_passed = |fates: &[Fate]| {
+        let seconds_until_passed = |results: &[Fate]| {
             let (mut stall_timer, start) = (StallTimer::default(), Instant::now());
             (0..100).find(|second| {
                 let now = start + Duration::from_secs(*second);
-                let verdict = stall_timer.judge(&numbered(fates), true, false, now);
+                let verdict = stall_timer.judge(&numbered(results), true, false, now);
                 stall_timer.after(&verdict, now);
-                verdict.up_to == Some(Sequence::new(fates.len() as u64))
+                verdict.up_to == Some(Sequence::new(results.len() as u64))
             })
         };
         assert_eq!(seconds_until_passed(&[Fate::Refused, Fate::Stored]), Some(REFUSED_WAIT.as_secs()));

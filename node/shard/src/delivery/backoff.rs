@@ -57,14 +57,14 @@ mod tests {
     }
 
     #[test]
-    fn what_the_queue_sets_wins() {
+    fn queue_settings_override_the_defaults() {
         let with = |redelivery| delays_ms(&Settings { redelivery, max_deliveries: 7, ..Settings::default() });
         assert_eq!(with(Backoff { delay_ms: 5, multiplier: 1, ..Backoff::default() }), [5; 6]);
         assert_eq!(with(Backoff { delay_max_ms: 150, ..Backoff::default() }), [0, 0, 0, 100, 150, 150]);
     }
 
     #[test]
-    fn a_single_active_consumer_waits_for_its_message_unless_that_is_given_up() {
+    fn a_single_active_consumer_waits_for_its_message_unless_that_is_dead() {
         let settings = Settings { single_active_consumer: true, ..Settings::default() };
         assert_eq!(wait_after_nack(&settings, 5), Wait::Group { pause_ms: 200 });
         assert_eq!(wait_after_nack(&settings, 20), Wait::Message { delay_ms: 0 });

@@ -24,11 +24,11 @@ impl Deliverer {
             let key = |group: &Group| GroupKey { queue, group: group.id() };
             (stored.groups_losing_redriven().map(key).collect(), stored.legacy_group().map(key))
         });
-        let held = owners.into_iter().flat_map(|key| self.dispatcher.unacked_by_connected(key)).collect();
+        let unacked = owners.into_iter().flat_map(|key| self.dispatcher.unacked_by_connected(key)).collect();
         let legacy = legacy.map(|key| self.dispatcher.counts(key));
         let is_legacy_group_in_use = legacy.is_some_and(|counts| counts.consumers > 0 || counts.leased > 0);
         let (suspension, ended) =
-            Suspension::new(Arc::clone(&self.group), queue, held, is_legacy_group_in_use);
+            Suspension::new(Arc::clone(&self.group), queue, unacked, is_legacy_group_in_use);
         self.dispatcher.suspend(queue, true);
         self.suspensions.push(ended.map(move |acked| (queue, acked.unwrap_or_default())).boxed());
         self.settling.push_back(future::ready(OrderedStep::Suspended(suspension, reply)).boxed());

@@ -258,7 +258,7 @@ async fn counts_polls_and_discards_follow_what_is_confirmed_and_settled() {
 }
 
 #[tokio::test]
-async fn the_oldest_ready_messages_are_dropped_and_held_ones_are_spared() {
+async fn the_oldest_ready_messages_are_dropped_and_unacked_ones_are_not() {
     for (max_messages, max_bytes) in [(Some(2), None), (None, Some(11))] {
         let leader = Leader::of(Settings {
             max_messages,

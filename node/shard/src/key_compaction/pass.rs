@@ -43,7 +43,7 @@ pub(super) struct Record {
 /// The result of a complete pass.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Summary {
-    /// What it costs to read the clean part.
+    /// The cost of reading the clean part.
     pub(super) clean_cost: u64,
     /// The first tombstone that a later pass can drop without new messages.
     pub(super) first_tombstone: Option<Offset>,

@@ -1,4 +1,4 @@
-//! What consumers get of a queue whose messages compaction drops while they wait or are held.
+//! Tests delivery from a queue whose waiting or unacked messages are dropped by compaction.
 
 use skein_node_core::{
     broker::{

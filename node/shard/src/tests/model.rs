@@ -27,14 +27,14 @@ pub(super) struct Message {
 
 #[derive(Default)]
 pub(super) struct Group {
-    pub(super) fates: Vec<MessageState>,
-    /// What the leader knows besides.
-    pub(super) at_work: BTreeMap<usize, DeliveryState>,
+    pub(super) states: Vec<MessageState>,
+    /// Delivery states, which only the leader knows.
+    pub(super) delivery_states: BTreeMap<usize, DeliveryState>,
     pub(super) seek_count: u32,
     next_dead_letter: u64,
 }
 
-/// What the log says of a message.
+/// A message's replicated state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum MessageState {
     Open {
@@ -48,7 +48,7 @@ pub(super) enum MessageState {
     Gone,
 }
 
-/// What a leader is doing with a message.
+/// A message's delivery state on the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DeliveryState {
     With {
@@ -83,9 +83,9 @@ impl Model {
             Command::OpenQueue { settings, .. } => {
                 self.settings.clone_from(settings);
                 if settings.dead_letter_queue.is_none() {
-                    for fate in self.groups.iter_mut().flat_map(|group| &mut group.fates) {
-                        if matches!(fate, MessageState::GivenUp { .. }) {
-                            *fate = MessageState::Gone;
+                    for state in self.groups.iter_mut().flat_map(|group| &mut group.states) {
+                        if matches!(state, MessageState::GivenUp { .. }) {
+                            *state = MessageState::Gone;
                         }
                     }
                 }
@@ -93,7 +93,7 @@ impl Model {
             }
             Command::PurgeQueue { .. } => {
                 self.floor = self.messages.len();
-                self.groups.iter_mut().for_each(|group| group.fates.fill(MessageState::Gone));
+                self.groups.iter_mut().for_each(|group| group.states.fill(MessageState::Gone));
             }
             Command::SeekGroup { group, to: Position::Offset(to), .. } => {
                 self.seek(group.get() as usize - 1, to.get() as usize);
@@ -105,9 +105,9 @@ impl Model {
                 }
             }
             Command::DeadLettersMoved { group, up_to, .. } => {
-                for fate in &mut self.groups[group.get() as usize - 1].fates {
-                    if matches!(fate, MessageState::GivenUp { sequence } if *sequence <= up_to.get()) {
-                        *fate = MessageState::Gone;
+                for state in &mut self.groups[group.get() as usize - 1].states {
+                    if matches!(state, MessageState::GivenUp { sequence } if *sequence <= up_to.get()) {
+                        *state = MessageState::Gone;
                     }
                 }
             }
@@ -118,17 +118,19 @@ impl Model {
 
     /// Whether a group could deliver a message if its key and its time to live did not matter.
     pub(super) fn is_due(&self, group: usize, offset: usize, now_ms: u64) -> bool {
-        let MessageState::Open { not_before_ms, .. } = self.groups[group].fates[offset] else { return false };
+        let MessageState::Open { not_before_ms, .. } = self.groups[group].states[offset] else {
+            return false;
+        };
         not_before_ms.max(self.messages[offset].properties.deliver_at_ms) <= now_ms
-            && !self.groups[group].at_work.contains_key(&offset)
+            && !self.groups[group].delivery_states.contains_key(&offset)
     }
 
     /// Whether a group has to wait with a message for others that have the same key.
     pub(super) fn is_held_up(&self, group: usize, offset: usize, now_ms: u64) -> bool {
         let slot = |offset: usize| self.messages[offset].properties.key_slot;
         let holds_up = |other: &usize| {
-            let MessageState::Open { attempts, .. } = self.groups[group].fates[*other] else { return false };
-            match self.groups[group].at_work.get(other) {
+            let MessageState::Open { attempts, .. } = self.groups[group].states[*other] else { return false };
+            match self.groups[group].delivery_states.get(other) {
                 Some(DeliveryState::With { .. } | DeliveryState::Returning) => true,
                 Some(DeliveryState::Done) => false,
                 None if self.is_due(group, *other, now_ms) => *other < offset,
@@ -158,7 +160,7 @@ impl Model {
             }
         }
         for group in &mut self.groups {
-            group.fates.resize(self.messages.len(), MessageState::Open { attempts: 0, not_before_ms: 0 });
+            group.states.resize(self.messages.len(), MessageState::Open { attempts: 0, not_before_ms: 0 });
         }
         self.drop_oldest();
     }
@@ -167,17 +169,17 @@ impl Model {
         let has_dead_letter_queue = self.settings.dead_letter_queue.is_some();
         let group = &mut self.groups[number];
         for offset in acks.iter().copied().flat_map(offsets) {
-            group.fates[offset] = MessageState::Gone;
+            group.states[offset] = MessageState::Gone;
         }
         for back in returns {
             for offset in offsets(back.range) {
-                let MessageState::Open { attempts, not_before_ms } = group.fates[offset] else { continue };
+                let MessageState::Open { attempts, not_before_ms } = group.states[offset] else { continue };
                 // An older return changes nothing.
                 let (attempts, not_before_ms) = match attempts > back.attempt {
                     true => (attempts, not_before_ms),
                     false => (back.attempt, back.not_before_ms),
                 };
-                group.fates[offset] = MessageState::Open { attempts, not_before_ms };
+                group.states[offset] = MessageState::Open { attempts, not_before_ms };
                 if back.rejected || attempts >= self.settings.max_deliveries {
                     group.give_up(offset, has_dead_letter_queue);
                 }
@@ -188,22 +190,22 @@ impl Model {
         }
         let returned = returns.iter().map(|back| back.range);
         for offset in acks.iter().copied().chain(returned).chain(expired.iter().copied()).flat_map(offsets) {
-            group.at_work.remove(&offset);
+            group.delivery_states.remove(&offset);
         }
     }
 
     fn seek(&mut self, number: usize, to: usize) {
         let group = &mut self.groups[number];
-        let has_dead_letters = group.fates.iter().any(|fate| matches!(fate, MessageState::GivenUp { .. }));
+        let has_dead_letters = group.states.iter().any(|state| matches!(state, MessageState::GivenUp { .. }));
         if to > self.messages.len() || has_dead_letters {
             return;
         }
         group.seek_count += 1;
-        group.at_work.clear();
+        group.delivery_states.clear();
         for (offset, message) in self.messages.iter().enumerate() {
             let is_there = offset >= to.max(self.floor) && !self.freed.contains(&message.part);
             let open = MessageState::Open { attempts: 0, not_before_ms: 0 };
-            group.fates[offset] = if is_there { open } else { MessageState::Gone };
+            group.states[offset] = if is_there { open } else { MessageState::Gone };
         }
     }
 
@@ -213,7 +215,7 @@ impl Model {
         let keeps_acked = self.settings.retention == Retention::Limits;
         let counts = |offset: &usize| {
             keeps_acked
-                || self.groups.iter().any(|group| matches!(group.fates[*offset], MessageState::Open { .. }))
+                || self.groups.iter().any(|group| matches!(group.states[*offset], MessageState::Open { .. }))
         };
         let counting: Vec<_> = (self.floor..self.messages.len()).filter(counts).collect();
         let Some(&last) = counting.len().checked_sub(max as usize + 1).and_then(|last| counting.get(last))
@@ -225,7 +227,7 @@ impl Model {
         for group in &mut self.groups {
             for offset in 0..self.floor {
                 if keeps_acked {
-                    group.fates[offset] = MessageState::Gone;
+                    group.states[offset] = MessageState::Gone;
                 } else {
                     group.give_up(offset, has_dead_letter_queue);
                 }
@@ -239,7 +241,7 @@ impl Model {
             return;
         }
         let is_gone =
-            |offset: usize| self.groups.iter().all(|group| group.fates[offset] == MessageState::Gone);
+            |offset: usize| self.groups.iter().all(|group| group.states[offset] == MessageState::Gone);
         let first = (0..self.messages.len()).find(|offset| !is_gone(*offset));
         self.floor = self.floor.max(first.unwrap_or(self.messages.len()));
         let all = || self.messages.iter().enumerate();
@@ -251,24 +253,24 @@ impl Model {
 
 impl Group {
     fn give_up(&mut self, offset: usize, has_dead_letter_queue: bool) {
-        if !matches!(self.fates[offset], MessageState::Open { .. }) {
+        if !matches!(self.states[offset], MessageState::Open { .. }) {
             return;
         }
-        self.fates[offset] = MessageState::Gone;
+        self.states[offset] = MessageState::Gone;
         if has_dead_letter_queue {
-            self.fates[offset] = MessageState::GivenUp { sequence: self.next_dead_letter };
+            self.states[offset] = MessageState::GivenUp { sequence: self.next_dead_letter };
             self.next_dead_letter += 1;
         }
     }
 
     /// Whether every message has found its end.
     pub(super) fn is_done(&self) -> bool {
-        self.fates.iter().all(|fate| !matches!(fate, MessageState::Open { .. }))
+        self.states.iter().all(|state| !matches!(state, MessageState::Open { .. }))
     }
 
     /// Returns the consumer of each message that one holds.
     pub(super) fn holders(&self) -> impl Iterator<Item = ConsumerId> {
-        self.at_work.values().filter_map(|at_work| match *at_work {
+        self.delivery_states.values().filter_map(|delivery_state| match *delivery_state {
             DeliveryState::With { consumer, .. } => Some(consumer),
             _ => None,
         })

@@ -37,8 +37,8 @@ pub(super) struct World {
     dispatcher: Dispatcher,
     now: Now,
     last_index: u64,
-    /// What the leader has sent into the log, each with the consumer that waits for an answer.
-    under_way: VecDeque<(Command, Option<usize>)>,
+    /// The commands that the leader has proposed, each with the consumer that waits for an answer.
+    in_flight: VecDeque<(Command, Option<usize>)>,
     model: Model,
     holds: [GracePeriod; 2],
     clients: [Client; 4],
@@ -81,7 +81,7 @@ impl World {
             // The clocks are far apart, so that taking one for the other is found out.
             now: Now { wall_ms: 1_000, steady_ms: 1 << 40 },
             last_index: 0,
-            under_way: VecDeque::new(),
+            in_flight: VecDeque::new(),
             model: Model::new(settings.clone()),
             holds: [GracePeriod::default(), GracePeriod::default()],
             clients: [(); 4].map(|()| Client::default()),
@@ -146,12 +146,12 @@ impl World {
             }
             self.replicate(usize::MAX);
         }
-        let fates = self.model.groups.iter().map(|group| &group.fates);
-        panic!("some messages found no end: {:?}", fates.collect::<Vec<_>>());
+        let states = self.model.groups.iter().map(|group| &group.states);
+        panic!("some messages found no end: {:?}", states.collect::<Vec<_>>());
     }
 
     fn send(&mut self, command: Command) {
-        self.under_way.push_back((command, None));
+        self.in_flight.push_back((command, None));
     }
 
     fn wait(&mut self, ms: u64) {
@@ -184,8 +184,8 @@ impl World {
     }
 
     fn replicate(&mut self, count_max: usize) {
-        let count = count_max.min(self.under_way.len());
-        let (commands, slots): (Vec<_>, Vec<_>) = self.under_way.drain(..count).unzip();
+        let count = count_max.min(self.in_flight.len());
+        let (commands, slots): (Vec<_>, Vec<_>) = self.in_flight.drain(..count).unzip();
         self.write(&commands);
         for (command, slot) in commands.iter().zip(slots) {
             let seek_counts = self.seek_counts();
@@ -222,9 +222,9 @@ impl World {
 
     /// Lets another replica take over, which has only what the log says.
     fn new_leader(&mut self, count_max: usize) {
-        let count = count_max.min(self.under_way.len());
-        let commands: Vec<_> = self.under_way.drain(..count).map(|(command, _)| command).collect();
-        self.under_way.clear();
+        let count = count_max.min(self.in_flight.len());
+        let commands: Vec<_> = self.in_flight.drain(..count).map(|(command, _)| command).collect();
+        self.in_flight.clear();
         self.core.observe(false);
         self.write(&commands);
         commands.iter().for_each(|command| self.model.apply(self.now.wall_ms, command));
@@ -234,7 +234,7 @@ impl World {
         let until_ms = self.now.steady_ms + HOLD_BACK_MS;
         add_all_groups(&mut self.dispatcher, &self.core, until_ms);
         for (hold, group) in self.holds.iter_mut().zip(&mut self.model.groups) {
-            group.at_work.clear();
+            group.delivery_states.clear();
             *hold = GracePeriod {
                 until_ms: if group.is_done() { 0 } else { until_ms },
                 ..GracePeriod::default()
@@ -316,8 +316,11 @@ impl World {
                     self.clients[slot].has.retain(|offset, _| !offsets(part).contains(offset));
                     continue;
                 };
-                let at_work = if end == End::Ack { DeliveryState::Done } else { DeliveryState::Returning };
-                self.model.groups[group].at_work.extend(offsets(part).map(|offset| (offset, at_work)));
+                let delivery_state =
+                    if end == End::Ack { DeliveryState::Done } else { DeliveryState::Returning };
+                self.model.groups[group]
+                    .delivery_states
+                    .extend(offsets(part).map(|offset| (offset, delivery_state)));
                 let backoff_ms = self.core.queue(QUEUE).unwrap().settings().redelivery.delay_after(attempt);
                 let back = |delay_ms, rejected| {
                     let not_before_ms = later(self.now.wall_ms, delay_ms);
@@ -338,7 +341,7 @@ impl World {
     fn send_ended(&mut self, group: usize, ended: PendingSettlements, slot: Option<usize>) {
         if !ended.is_empty() {
             let commands = ended.into_commands(key(group), self.dispatcher.seek_count(key(group)));
-            self.under_way.extend(commands.into_iter().map(|command| (command, slot)));
+            self.in_flight.extend(commands.into_iter().map(|command| (command, slot)));
         }
     }
 

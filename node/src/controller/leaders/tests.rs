@@ -17,7 +17,7 @@ fn takers(candidates: &Candidates, from: u64) -> BTreeSet<NodeId> {
 }
 
 #[test]
-fn who_is_low_on_disk_leads_nothing_while_a_majority_has_room() {
+fn a_node_low_on_disk_leads_nothing_while_a_quorum_has_free_space() {
     let low = |low: &[u64]| Candidates {
         may_lead: set(&[1, 2, 3]),
         low_on_disk: set(low),
@@ -32,14 +32,14 @@ fn who_is_low_on_disk_leads_nothing_while_a_majority_has_room() {
 }
 
 #[test]
-fn who_is_drained_gives_all_also_to_those_that_are_low_on_disk() {
+fn a_drained_node_transfers_all_shards_even_to_nodes_low_on_disk() {
     let candidates = Candidates { may_lead: set(&[1, 2]), drained: set(&[3]), low_on_disk: set(&[1, 2, 3]) };
     assert_eq!(candidates.why_none(NodeId::new(3)), Some("this node is drained"));
     assert_eq!(takers(&candidates, 3), set(&[1, 2]));
 }
 
 #[test]
-fn who_leads_most_has_the_first_turn() {
+fn the_node_that_leads_the_most_shards_transfers_first() {
     let known_leaders: KnownLeaders =
         (0..).map(ShardId::new).zip([1, 2, 2, 3, 3].map(|node| Some(NodeId::new(node)))).collect();
     assert_eq!([1, 2, 3, 4].map(|node| turn(NodeId::new(node), &known_leaders)), [2, 0, 1, 3]);

@@ -22,7 +22,7 @@ pub(super) struct PlanInputs<'a> {
     pub replaced: &'a [(NodeId, NodeId)],
     /// Leaving nodes that must keep their replica of this shard for now, even if it no longer counts: other shards
     /// still have replicas on them, and these nodes must learn the desired state from this shard.
-    pub held: &'a BTreeSet<NodeId>,
+    pub pinned: &'a BTreeSet<NodeId>,
     /// Nodes that should lead nothing.
     pub drained: &'a BTreeSet<NodeId>,
     /// Nodes whose disks are nearly full. They transfer their leaderships as long as others have free disk space.
@@ -47,10 +47,10 @@ pub(super) enum Step {
     /// Remove a learner.
     Drop(NodeId),
     /// Transfer leadership to another node, since this one should have no replica.
-    HandOver(NodeId),
+    TransferLeadership(NodeId),
 }
 
-/// What the next step waits for.
+/// The reason why the next step has to wait.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
     /// A replica is being brought up to date.
@@ -79,7 +79,7 @@ impl Step {
                 format!("lets the replicas of nodes {} count", voters.join(", "))
             }
             Self::Drop(node) => format!("takes the replica of node {node} away"),
-            Self::HandOver(node) => format!("hands over to node {node}"),
+            Self::TransferLeadership(node) => format!("hands over to node {node}"),
         }
     }
 }
@@ -113,7 +113,7 @@ impl PlanInputs<'_> {
             return Step::SetVoters(voters.clone());
         }
         let is_left =
-            |learner: &&NodeId| !self.desired_nodes.contains(learner) && !self.held.contains(learner);
+            |learner: &&NodeId| !self.desired_nodes.contains(learner) && !self.pinned.contains(learner);
         if let Some(learner) = learners.iter().find(is_left) {
             return Step::Drop(*learner);
         }
@@ -176,7 +176,9 @@ impl PlanInputs<'_> {
             let can_lead = |node: &&NodeId| self.desired_nodes.contains(node) && self.fit.contains(node);
             let successor = target.iter().filter(can_lead).min_by_key(|node| self.would_give_away(**node));
             match successor {
-                Some(successor) if leaving == self.leader => return Some(Step::HandOver(*successor)),
+                Some(successor) if leaving == self.leader => {
+                    return Some(Step::TransferLeadership(*successor));
+                }
                 Some(_) if self.carry(&target) => return Some(Step::SetVoters(target)),
                 _ => drop(wait.get_or_insert(Reason::TooFewOthers(leaving))),
             }
@@ -192,8 +194,8 @@ impl PlanInputs<'_> {
 
     /// Says which node keeps a replica that does not count.
     fn hold(&self) -> Option<Step> {
-        let held = self.replicas.learners.difference(self.desired_nodes).next()?;
-        Some(Step::Wait(Reason::LastOfAll(*held)))
+        let pinned = self.replicas.learners.difference(self.desired_nodes).next()?;
+        Some(Step::Wait(Reason::LastOfAll(*pinned)))
     }
 
     /// Gives a replica to a node that lacks one. One node at a time, so that a shard is copied only once at a time.

@@ -24,7 +24,7 @@ struct Port {
 }
 
 /// A connection that is served, and dropped once it is closed.
-struct Served {
+struct ServedConnection {
     accepted: crate::node::connection::ConnectionContext,
     _client: Box<dyn Socket>,
 }
@@ -62,16 +62,16 @@ impl Port {
         client
     }
 
-    async fn serve(&mut self, bytes: &[u8]) -> Served {
+    async fn serve(&mut self, bytes: &[u8]) -> ServedConnection {
         let client = self.send(bytes).await;
         let mut connection = self.accepted.recv().await.unwrap();
         let accepted = connection.connect_info();
         tasks::spawn(async move { connection.read_to_end(&mut Vec::new()).await });
-        Served { accepted, _client: client }
+        ServedConnection { accepted, _client: client }
     }
 }
 
-impl Served {
+impl ServedConnection {
     fn is_open(&self) -> bool {
         !self.accepted.info.closed.is_cancelled()
     }
@@ -188,7 +188,7 @@ async fn idle_and_slow_http_clients_keep_no_probe_out() {
         all.push(port.serve(REQUEST).await);
     }
     time::sleep(2 * DEADLINE).await;
-    assert_eq!(all.iter().map(Served::is_open).collect::<Vec<_>>(), [false, true, true]);
+    assert_eq!(all.iter().map(ServedConnection::is_open).collect::<Vec<_>>(), [false, true, true]);
     assert!(is_closed(&mut slow).await && port.accepted.is_empty());
 }
 

@@ -115,7 +115,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_fate_of_a_message_is_counted() {
+    fn every_message_outcome_is_counted() {
         let ledger = Ledger::new(Clock::real());
         for number in 0..4 {
             ledger.sent(number);

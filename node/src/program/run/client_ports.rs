@@ -47,8 +47,8 @@ mod tests {
 
     use super::*;
 
-    /// Returns what node `node` tells clients of itself, and of the founders.
-    fn told(file: &str, node: u64, ports: &str) -> (String, Vec<String>) {
+    /// Returns the addresses that node `node` advertises to clients: its own, and those of the founders.
+    fn advertised_by(file: &str, node: u64, ports: &str) -> (String, Vec<String>) {
         let (path, own) =
             (Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy").join(file), NodeId::new(node));
         let mut config = skein_node_config::NodeConfig::load(&path, Some(own)).unwrap().base;
@@ -60,11 +60,14 @@ mod tests {
 
     #[test]
     fn clients_are_told_the_ports_that_are_published() {
-        let (own, founders) = told("compose.toml", 3, "1=17101,2=,3=17103");
+        let (own, founders) = advertised_by("compose.toml", 3, "1=17101,2=,3=17103");
         assert_eq!(own, "127.0.0.1:17103");
         assert_eq!(founders, ["127.0.0.1:17101", "127.0.0.1:7102", "127.0.0.1:17103"]);
-        assert_eq!(told("compose.toml", 4, "4=17104").0, "127.0.0.1:17104");
-        assert_eq!(told("kubernetes/node.toml", 1, "1=17101"), told("kubernetes/node.toml", 1, "1="));
+        assert_eq!(advertised_by("compose.toml", 4, "4=17104").0, "127.0.0.1:17104");
+        assert_eq!(
+            advertised_by("kubernetes/node.toml", 1, "1=17101"),
+            advertised_by("kubernetes/node.toml", 1, "1=")
+        );
         for wrong in ["17101", "one=17101", "1=0", "1=70000"] {
             assert!(wrong.parse::<ClientPort>().is_err(), "{wrong}");
         }

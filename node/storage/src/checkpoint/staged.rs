@@ -183,9 +183,9 @@ mod tests {
         let shard = ShardId::new(3);
         let checkpoint = Checkpoints::open(dir.path()).unwrap().shard(shard).unwrap();
         checkpoint.save(b"old", vec![put(b"a", b"1")]).unwrap();
-        let given_up = checkpoint.stage().unwrap();
-        given_up.add(&[(b"z".to_vec(), b"9".to_vec())]).unwrap();
-        drop(given_up);
+        let abandoned = checkpoint.stage().unwrap();
+        abandoned.add(&[(b"z".to_vec(), b"9".to_vec())]).unwrap();
+        drop(abandoned);
         assert_eq!(checkpoint.load().0.as_deref(), Some(&b"old"[..]));
         let staged = checkpoint.stage().unwrap();
         staged.finish(b"new").unwrap();

@@ -54,18 +54,18 @@ pub(super) fn change(
 /// Makes a change again that was written down but may have been made only in part.
 pub(super) fn finish(store: &Store, tree: &sled::Tree, shard: ShardId) -> sled::Result<()> {
     let notes = notes_tree(&store.db, shard)?;
-    let (mut count, mut wanted_count) = (0, None);
+    let (mut count, mut expected_count) = (0, None);
     let mut changes = Vec::new();
     for note in &notes {
         let (key, value) = note?;
         if key == CHUNK_COUNT_KEY {
-            wanted_count = value.first_chunk().map(|count| u64::from_be_bytes(*count));
+            expected_count = value.first_chunk().map(|count| u64::from_be_bytes(*count));
         } else {
             changes.extend(decode(&value)?);
             count += 1;
         }
     }
-    if wanted_count.is_some_and(|wanted| wanted != count) {
+    if expected_count.is_some_and(|expected| expected != count) {
         return notes.clear();
     }
     if changes.is_empty() { Ok(()) } else { make(store, tree, &notes, &changes) }

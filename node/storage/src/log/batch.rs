@@ -25,8 +25,8 @@ impl AlignedBuffer {
         // The memory for a single huge entry must not be held for ever.
         let is_far_too_large = self.storage.len() > 2 * BATCH_BYTES_MAX && bytes <= BATCH_BYTES_MAX;
         if is_too_small || is_far_too_large {
-            let wanted = bytes.max(16 * BLOCK_BYTES).next_power_of_two();
-            self.storage = vec![0; wanted + WRITE_ALIGNMENT_BYTES];
+            let capacity = bytes.max(16 * BLOCK_BYTES).next_power_of_two();
+            self.storage = vec![0; capacity + WRITE_ALIGNMENT_BYTES];
             self.start = self.storage.as_ptr().align_offset(WRITE_ALIGNMENT_BYTES);
         }
         &mut self.storage[self.start..self.start + bytes]

@@ -302,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn the_room_for_many_entries_is_given_back() {
+    fn excess_capacity_is_released() {
         let mut cache = TailCache::new(usize::MAX);
         (1..=10_000).for_each(|index| cache.push(A, entry(index)));
         cache.purge(A, 10_000);

@@ -16,8 +16,8 @@ use super::{
     format::{Kind, Record, SegmentNumber},
     index::IndexedShard,
     positions::{Position, SegmentPositions, ShardPositions},
-    reader::Found,
-    segment::{IndexPlace, Segment},
+    reader::RecordLocation,
+    segment::{IndexLocation, Segment},
     segment_set::encode_numbers,
 };
 
@@ -98,7 +98,7 @@ impl Log {
                 let survey = SegmentSurvey {
                     id: SegmentId(*number),
                     file_bytes: slot.segment.bytes,
-                    is_sealed: !matches!(slot.index, IndexPlace::Active),
+                    is_sealed: !matches!(slot.index, IndexLocation::Active),
                     has_raft_entries: false,
                     shards: Vec::new(),
                 };
@@ -145,8 +145,8 @@ impl Log {
     #[must_use]
     pub fn segments_with_kept(&self, shard: ShardId) -> BTreeSet<SegmentId> {
         let state = self.shared.lock();
-        let kept = state.index.shard(shard).into_iter().flat_map(IndexedShard::kept);
-        kept.map(|(number, _)| SegmentId(number)).collect()
+        let retained = state.index.shard(shard).into_iter().flat_map(IndexedShard::retained);
+        retained.map(|(number, _)| SegmentId(number)).collect()
     }
 
     /// Returns the entries of which the log has not yet kept exactly these parts. Blocks.
@@ -180,8 +180,8 @@ impl Log {
         if positions.may_lack {
             rewrite.check_none_missing(live)?;
         }
-        for (shard, ShardPositions { entries, kept }) in &positions.shards {
-            rewrite.rewrite(*shard, Kind::Kept, &kept.iter().collect::<Vec<_>>(), live)?;
+        for (shard, ShardPositions { entries, retained }) in &positions.shards {
+            rewrite.rewrite(*shard, Kind::Kept, &retained.iter().collect::<Vec<_>>(), live)?;
             let range = rewrite.valid_entries(*shard);
             let positions = range.filter_map(|index| Some((index, entries.get(index)?)));
             rewrite.rewrite(*shard, Kind::Entry, &positions.collect::<Vec<_>>(), live)?;
@@ -220,9 +220,9 @@ impl Log {
         let slot = self.shared.lock().slots.get(&segment.0).cloned();
         let slot = slot.ok_or(ReadError::NoSegment { segment })?;
         let positions = match slot.index {
-            IndexPlace::Active => return Err(ReadError::NoSegment { segment }),
-            IndexPlace::Rebuilt(positions) => positions,
-            IndexPlace::OnDisk { offset } => {
+            IndexLocation::Active => return Err(ReadError::NoSegment { segment }),
+            IndexLocation::Rebuilt(positions) => positions,
+            IndexLocation::OnDisk { offset } => {
                 let positions = slot.segment.read_positions(offset);
                 let path = slot.segment.path.clone();
                 Arc::new(positions.map_err(|source| match self.shared.has(&slot.segment) {
@@ -257,7 +257,7 @@ fn survey_shard(
             survey.has_raft_entries |= span.end > live_start;
         }
     }
-    for (number, ranges) in indexed.kept() {
+    for (number, ranges) in indexed.retained() {
         shares.entry(number).or_default().extend(ranges.iter());
     }
     for (number, entries) in shares {
@@ -350,7 +350,7 @@ impl Rewrite<'_> {
         if self.handled_bytes >= REWRITE_BYTES {
             self.pace()?;
         }
-        let found = Found { segment: self.segment.clone(), kind, records: vec![record] };
+        let found = RecordLocation { segment: self.segment.clone(), kind, records: vec![record] };
         let Ok(entries) = found.read(shard) else {
             let path = self.segment.path.clone();
             let (index, offset) = (record.0, record.1.offset.into());
@@ -365,7 +365,7 @@ impl Rewrite<'_> {
             let KeptEntry { index, term, .. } = entry;
             let slices = Parts::new(slices).ok_or(RewriteError::Contradiction { shard, index })?;
             self.chunk_bytes += slices.bytes();
-            self.chunk.push(Record::kept(shard, index, term, slices.encode()));
+            self.chunk.push(Record::retained(shard, index, term, slices.encode()));
         }
         if self.chunk_bytes >= REWRITE_BYTES { self.flush() } else { Ok(()) }
     }

@@ -19,7 +19,7 @@ pub struct LogFailure {
     pub reason: String,
 }
 
-/// What the writer was doing when it failed.
+/// The writer's operation that failed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Operation {
     /// Preparing a segment file.

@@ -269,7 +269,7 @@ impl Record {
         Self { kind: Kind::State, shard, index: 0, term: 0, payload: metadata }
     }
 
-    pub(super) fn kept(shard: ShardId, index: u64, term: u64, parts: Bytes) -> Self {
+    pub(super) fn retained(shard: ShardId, index: u64, term: u64, parts: Bytes) -> Self {
         Self { kind: Kind::Kept, shard, index, term, payload: parts }
     }
 

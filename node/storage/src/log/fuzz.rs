@@ -67,7 +67,7 @@ fn payload(record: &Record) {
                 let mut index = Index::new(SegmentNumber::new(0));
                 index.begin_segment(SegmentNumber::FIRST);
                 if index.apply_sealed(&block).is_ok() {
-                    go_on(index);
+                    check_next_segment(index);
                 }
                 drop(block.into_positions());
             }
@@ -86,11 +86,11 @@ fn index(records: &[Record]) {
             return;
         }
     }
-    go_on(index);
+    check_next_segment(index);
 }
 
 /// Starts the next segment with an accepted index, and checks that the index agrees with the records written there.
-fn go_on(mut index: Index) {
+fn check_next_segment(mut index: Index) {
     if index.first_missing().is_some() {
         return;
     }
@@ -123,7 +123,7 @@ pub fn keep(shard: ShardId, entries: &[KeptEntry]) {
         }
     };
     let log = open().expect("the disk is sound");
-    log.keep(shard, entries, Box::new(|kept| kept.expect("the disk is sound")));
+    log.keep(shard, entries, Box::new(|retained| retained.expect("the disk is sound")));
     log.close();
     read(&open().expect("the log is sound"));
 }

@@ -9,7 +9,7 @@ use super::{
     EntryId,
     format::{Kind, Record, SegmentNumber, record_bytes},
     index_block::{IndexBlock, decode_metadata, encode_metadata},
-    positions::{KeptRanges, Position, SegmentPositions, ShardPositions},
+    positions::{Position, RetainedRanges, SegmentPositions, ShardPositions},
     segment_set::{SegmentSet, decode_numbers},
     shard_metadata::{Gap, ShardMetadata},
 };
@@ -33,7 +33,7 @@ pub(super) struct IndexedShard {
     /// live. Entries below the purge point stay here for as long as their segment is part of the log.
     spans: VecDeque<Span>,
     /// Which segments may have kept parts of which entries.
-    kept: BTreeMap<SegmentNumber, KeptRanges>,
+    retained: BTreeMap<SegmentNumber, RetainedRanges>,
 }
 
 /// The entries of one shard in one segment.
@@ -124,8 +124,8 @@ impl Index {
                 self.positions.shards.entry(*shard).or_default().entries.push(*index, position);
             }
             Kind::Kept => {
-                indexed.kept.entry(active).or_default().insert(*index);
-                self.positions.shards.entry(*shard).or_default().kept.insert(*index, position);
+                indexed.retained.entry(active).or_default().insert(*index);
+                self.positions.shards.entry(*shard).or_default().retained.insert(*index, position);
             }
             Kind::Truncate => {
                 indexed.metadata.truncate(*index);
@@ -215,7 +215,7 @@ impl Index {
         positions: &ShardPositions,
     ) -> Result<(), Inconsistent> {
         let indexed = self.shards.entry(shard).or_default();
-        let ShardPositions { entries, kept } = positions;
+        let ShardPositions { entries, retained } = positions;
         indexed.metadata = metadata.clone();
         indexed.cut_void();
         let end = metadata.live().end;
@@ -230,8 +230,8 @@ impl Index {
             let bytes = entries.payload_bytes() + record_overhead;
             indexed.spans.push_back(Span { segment: self.active, first: entries.first, end, bytes });
         }
-        if kept.len() > 0 {
-            indexed.kept.insert(self.active, KeptRanges::of(kept));
+        if retained.len() > 0 {
+            indexed.retained.insert(self.active, RetainedRanges::of(retained));
         }
         Ok(())
     }
@@ -261,13 +261,17 @@ impl IndexedShard {
         self.spans.iter()
     }
 
-    pub(super) fn kept(&self) -> impl Iterator<Item = (SegmentNumber, &KeptRanges)> {
-        self.kept.iter().map(|(number, ranges)| (*number, ranges))
+    pub(super) fn retained(&self) -> impl Iterator<Item = (SegmentNumber, &RetainedRanges)> {
+        self.retained.iter().map(|(number, ranges)| (*number, ranges))
     }
 
     /// Returns the segments that may have kept parts of this entry, newest first.
     pub(super) fn retained_in(&self, index: u64) -> impl Iterator<Item = SegmentNumber> {
-        self.kept.iter().rev().filter(move |(_, ranges)| ranges.contains(index)).map(|(number, _)| *number)
+        self.retained
+            .iter()
+            .rev()
+            .filter(move |(_, ranges)| ranges.contains(index))
+            .map(|(number, _)| *number)
     }
 
     /// Returns the span that contains the entry, if it is on disk.
@@ -307,7 +311,7 @@ impl IndexedShard {
 
     fn retain_segments(&mut self, is_part: impl Fn(SegmentNumber) -> bool) {
         self.spans.retain(|span| is_part(span.segment));
-        self.kept.retain(|number, _| is_part(*number));
+        self.retained.retain(|number, _| is_part(*number));
     }
 
     fn first_missing(&self) -> Option<u64> {
@@ -337,7 +341,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_segment_that_names_later_ones_or_gives_itself_up_is_refused() {
+    fn a_segment_that_names_later_ones_or_retires_itself_is_refused() {
         let set = |newest: u64| {
             let mut segments = SegmentSet::default();
             (1..=newest).for_each(|number| segments.push(SegmentNumber::new(number)));

@@ -10,7 +10,7 @@ use super::{
     EntryId,
     format::{BATCH_HEADER_BYTES, Record, TRAILER_BYTES, Trailer, encode_batch, pad_to_block, record_bytes},
     index::Index,
-    positions::{KeptPositions, Position, Positions, SegmentPositions, ShardPositions},
+    positions::{Position, Positions, RetainedPositions, SegmentPositions, ShardPositions},
     segment::Segment,
     segment_set::{RUN_BYTES, RUN_COUNT_BYTES, SegmentSet},
     shard_metadata::{ShardMetadata, TermRun},
@@ -87,8 +87,8 @@ fn metadata_bytes(index: &Index) -> usize {
 
 /// Returns the encoded size of the positions in the index.
 pub(super) fn position_bytes(index: &Index) -> usize {
-    let bytes = |ShardPositions { entries, kept }: &ShardPositions| {
-        POSITION_BYTES * entries.list.len() + RETAINED_POSITION_BYTES * kept.len()
+    let bytes = |ShardPositions { entries, retained }: &ShardPositions| {
+        POSITION_BYTES * entries.list.len() + RETAINED_POSITION_BYTES * retained.len()
     };
     index.positions().shards.values().map(bytes).sum()
 }
@@ -114,7 +114,7 @@ fn encode_shard(
     positions: Option<&ShardPositions>,
 ) {
     let none = ShardPositions::default();
-    let ShardPositions { entries, kept } = positions.unwrap_or(&none);
+    let ShardPositions { entries, retained } = positions.unwrap_or(&none);
     out.put_u32_le(shard.get());
     put_metadata(out, metadata);
     out.put_u64_le(entries.first);
@@ -122,8 +122,8 @@ fn encode_shard(
     for position in &entries.list {
         put_position(out, *position);
     }
-    out.put_u32_le(count(kept.len()));
-    for (index, position) in kept.iter() {
+    out.put_u32_le(count(retained.len()));
+    for (index, position) in retained.iter() {
         out.put_u64_le(index);
         put_position(out, position);
     }
@@ -183,12 +183,12 @@ fn decode_shard(bytes: &mut &[u8]) -> Option<ShardBlock> {
     for _ in 0..bytes.try_get_u32_le().ok()? {
         entries.list.push_back(take_position(bytes)?);
     }
-    let mut kept = KeptPositions::default();
+    let mut retained = RetainedPositions::default();
     for _ in 0..bytes.try_get_u32_le().ok()? {
         let index = bytes.try_get_u64_le().ok().filter(|index| *index < u64::MAX)?;
-        kept.insert(index, take_position(bytes)?);
+        retained.insert(index, take_position(bytes)?);
     }
-    Some(ShardBlock { shard, metadata, positions: ShardPositions { entries, kept } })
+    Some(ShardBlock { shard, metadata, positions: ShardPositions { entries, retained } })
 }
 
 fn take_position(bytes: &mut &[u8]) -> Option<Position> {
@@ -249,7 +249,7 @@ mod tests {
                 let first_removed = slot.saturating_sub(number);
                 Record::truncate(id, first_removed)
             }
-            3 => Record::kept(id, number * 3, 1, Bytes::from(vec![4; payload_bytes])),
+            3 => Record::retained(id, number * 3, 1, Bytes::from(vec![4; payload_bytes])),
             4 => Record::purge(id, (*slot + number).saturating_sub(2), 1),
             _ => {
                 *slot += 1;
@@ -261,7 +261,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn comes_back_as_it_went(choices in prop::collection::vec((0u8..9, 0u32..3, 0u64..4, 0usize..40), 0..60)) {
+        fn encoding_round_trips(choices in prop::collection::vec((0u8..9, 0u32..3, 0u64..4, 0usize..40), 0..60)) {
             let mut index = Index::new(SegmentNumber::new(0));
             index.begin_segment(SegmentNumber::FIRST);
             let mut next = [2; 3];
@@ -280,7 +280,7 @@ mod tests {
                 prop_assert_eq!((block.shard, &block.metadata), (shard, metadata));
                 let positions = index.positions().shards.get(&shard).cloned().unwrap_or_default();
                 prop_assert_eq!(&block.positions.entries.list, &positions.entries.list);
-                prop_assert_eq!(&block.positions.kept, &positions.kept);
+                prop_assert_eq!(&block.positions.retained, &positions.retained);
             }
             let mut again = Index::new(SegmentNumber::new(0));
             again.begin_segment(SegmentNumber::FIRST);

@@ -9,9 +9,9 @@ use super::{
     OpenError, SegmentId, ShardShare, ShardState,
     files::SegmentFiles,
     format::{BLOCK_BYTES, BatchHeader, Kind, PlacedRecord, SegmentNumber},
-    positions::{KeptRanges, Position, SegmentPositions},
+    positions::{Position, RetainedRanges, SegmentPositions},
     recovery::examine,
-    segment::{FoundBatch, Segment},
+    segment::{BatchRead, Segment},
     segment_scan::{find_batch, io_error, open_segment, read_known_header},
 };
 
@@ -77,7 +77,7 @@ pub enum Stage {
 pub struct SegmentFault {
     /// The place, in bytes from the start of the file.
     pub offset: u64,
-    /// What is damaged, and what that means.
+    /// A description of the damage and its consequences.
     pub what: String,
 }
 
@@ -179,7 +179,7 @@ impl Walk<'_> {
         let (mut offset, mut expected) = (BLOCK_BYTES as u64, first_batch);
         while offset < segment.bytes {
             match segment.read_batch(offset)? {
-                FoundBatch::Sound { header, records, damaged, .. } if header.number == expected => {
+                BatchRead::Sound { header, records, damaged, .. } if header.number == expected => {
                     self.batch(offset, &header, &records, &damaged);
                     offset += header.padded_bytes() as u64;
                     expected += 1;
@@ -228,7 +228,7 @@ impl Walk<'_> {
                 }
                 Kind::Kept => {
                     self.report.kept_count += 1;
-                    shard.kept.insert(record.index, position);
+                    shard.retained.insert(record.index, position);
                 }
                 Kind::Index => self.report.stage = Stage::Sealed,
                 _ => {}
@@ -273,7 +273,7 @@ impl Walk<'_> {
             let (indexed_list, found_list) = (Vec::from(lists.0), Vec::from(lists.1));
             // The index leaves out entries that were truncated or voided later in the segment.
             let agrees = indexed_list.is_empty() || is_same(&indexed_list, &found_list);
-            if self.report.faults.is_empty() && (!agrees || indexed.kept != found.kept) {
+            if self.report.faults.is_empty() && (!agrees || indexed.retained != found.retained) {
                 self.fault(offset, format!("the index does not say where the records of shard {shard} lie"));
             }
             self.positions.shards.insert(shard, indexed);
@@ -289,7 +289,7 @@ impl Walk<'_> {
         // The segment's header.
         self.report.used_bytes += BLOCK_BYTES as u64;
         for (shard, positions) in self.positions.shards {
-            let mut entries: Vec<Range<u64>> = KeptRanges::of(&positions.kept).iter().collect();
+            let mut entries: Vec<Range<u64>> = RetainedRanges::of(&positions.retained).iter().collect();
             if !positions.entries.list.is_empty() {
                 entries.push(positions.entries.first..positions.entries.end());
             }

@@ -55,7 +55,7 @@ pub use inspect::{Inspection, RecordReport, SegmentFault, SegmentReport, ShardRe
 pub use read_only::LogReader;
 use recovery::{RecoveredLog, recover};
 pub use retained::{KeptEntry, Part, Parts};
-use segment::{IndexPlace, Slot};
+use segment::{IndexLocation, Slot};
 use skein_node_env::{clock::Clock, disk::Disk, random::Random, tasks, telemetry::Histogram};
 use skein_proto::ids::ShardId;
 use state::{Shared, State, Urgency};
@@ -401,9 +401,9 @@ impl Log {
         }
     }
 
-    /// Drops a shard's entries after `last_kept`, or all of them if it is `None`, in order with appends.
-    pub fn truncate_after(&self, shard: ShardId, last_kept: Option<u64>) {
-        let first_removed = last_kept.map_or(0, |kept| kept.saturating_add(1));
+    /// Drops a shard's entries after `last_retained`, or all of them if it is `None`, in order with appends.
+    pub fn truncate_after(&self, shard: ShardId, last_retained: Option<u64>) {
+        let first_removed = last_retained.map_or(0, |retained| retained.saturating_add(1));
         let mut state = self.shared.lock();
         if !state.is_writable() {
             return;
@@ -463,7 +463,7 @@ impl Log {
                 parts.bytes() <= self.shared.payload_bytes_max,
                 "entry {index} of shard {shard} is too large"
             );
-            Record::kept(shard, *index, *term, parts.encode())
+            Record::retained(shard, *index, *term, parts.encode())
         });
         let records: Vec<_> = records.collect();
         self.enqueue(self.shared.lock(), records, Some(done));
@@ -570,7 +570,7 @@ fn activate(
     let active = start.write(prepared, buffer)?;
     recovered.next_batch += 1;
     recovered.index.begin_segment(active.segment.number);
-    let slot = Slot { segment: active.segment.clone(), index: IndexPlace::Active };
+    let slot = Slot { segment: active.segment.clone(), index: IndexLocation::Active };
     recovered.slots.insert(active.segment.number, slot);
     Ok(active)
 }

@@ -24,7 +24,7 @@ pub(super) struct SegmentPositions {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct ShardPositions {
     pub(super) entries: Positions,
-    pub(super) kept: KeptPositions,
+    pub(super) retained: RetainedPositions,
 }
 
 /// Where a record starts in its segment, and how long its payload is, in bytes.
@@ -74,8 +74,8 @@ impl Positions {
     }
 
     pub(super) fn truncate(&mut self, first_removed: u64) {
-        let kept = first_removed.saturating_sub(self.first);
-        self.list.truncate(usize::try_from(kept).unwrap_or(usize::MAX));
+        let retained = first_removed.saturating_sub(self.first);
+        self.list.truncate(usize::try_from(retained).unwrap_or(usize::MAX));
     }
 
     pub(super) fn clear(&mut self) {
@@ -90,11 +90,11 @@ impl Positions {
 
 /// Positions of kept records, by the index of their entry. Each entry has one, the last that was written.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct KeptPositions {
+pub(super) struct RetainedPositions {
     list: Vec<(u64, Position)>,
 }
 
-impl KeptPositions {
+impl RetainedPositions {
     pub(super) fn insert(&mut self, index: u64, position: Position) {
         match self.list.binary_search_by_key(&index, |(index, _)| *index) {
             Ok(at) => self.list[at].1 = position,
@@ -105,7 +105,7 @@ impl KeptPositions {
 
     /// Returns the positions from `index` on, by rising index.
     pub(super) fn from(&self, index: u64) -> impl Iterator<Item = (u64, Position)> {
-        let at = self.list.partition_point(|(kept, _)| *kept < index);
+        let at = self.list.partition_point(|(retained, _)| *retained < index);
         self.list[at..].iter().copied()
     }
 
@@ -120,13 +120,13 @@ impl KeptPositions {
 
 /// The indexes of which a segment may have kept parts: a few ranges that contain all of them, and possibly others.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct KeptRanges {
+pub(super) struct RetainedRanges {
     /// In rising order; the ranges do not touch.
     list: Vec<Range<u64>>,
 }
 
-impl KeptRanges {
-    pub(super) fn of(positions: &KeptPositions) -> Self {
+impl RetainedRanges {
+    pub(super) fn of(positions: &RetainedPositions) -> Self {
         let mut ranges = Self::default();
         positions.iter().for_each(|(index, _)| ranges.insert(index));
         ranges
@@ -177,7 +177,7 @@ mod tests {
     proptest! {
         #[test]
         fn ranges_hold_all_that_was_inserted(indexes in prop::collection::vec(0u64..300, 0..100)) {
-            let mut ranges = KeptRanges::default();
+            let mut ranges = RetainedRanges::default();
             for index in &indexes {
                 ranges.insert(*index);
                 prop_assert!(ranges.list.len() <= RETAINED_RANGES_MAX);
@@ -191,7 +191,7 @@ mod tests {
 
     #[test]
     fn runs_stay_apart_while_there_is_room() {
-        let mut ranges = KeptRanges::default();
+        let mut ranges = RetainedRanges::default();
         (10..20).chain(50..60).chain([20]).for_each(|index| ranges.insert(index));
         assert_eq!(ranges.list, [10..21, 50..60]);
     }

@@ -14,7 +14,7 @@ use super::{
     error::ReadError,
     format::{Kind, RECORD_HEADER_BYTES, SegmentNumber, decode_record, record_bytes},
     positions::{Position, SegmentPositions},
-    segment::{IndexPlace, Segment},
+    segment::{IndexLocation, Segment},
     state::{Shared, State},
 };
 
@@ -24,11 +24,11 @@ const READ_BYTES_MAX: usize = 4 << 20;
 /// Up to this many bytes between two wanted records are read along: that takes less time than another call.
 const READ_GAP_BYTES_MAX: usize = 64 << 10;
 
-/// Where a wanted record lies, and the records near it.
-pub(super) struct Found {
+/// The location of a requested record, and of the records near it.
+pub(super) struct RecordLocation {
     pub(super) segment: Arc<Segment>,
     pub(super) kind: Kind,
-    /// By rising index and offset; the first one is the wanted record.
+    /// By rising index and offset; the first one is the requested record.
     pub(super) records: Vec<(u64, Position)>,
 }
 
@@ -42,7 +42,7 @@ struct CandidateSegment {
 
 /// The result of a lookup in one place.
 enum Lookup {
-    Found(Found),
+    Found(RecordLocation),
     /// The segment does not have the entry.
     Nothing,
     /// The segment was retired: its live parts are elsewhere.
@@ -198,7 +198,7 @@ impl Shared {
     /// Reads a kept record that has all of `entry`, and some records after it; `None` if there is none.
     fn read_same(&self, shard: ShardId, entry: &KeptEntry, limits: Limits) -> Option<Vec<KeptEntry>> {
         let is_candidate = self.lock().index.shard(shard)?.retained_in(entry.index).next().is_some();
-        let visit = |found: Found| {
+        let visit = |found: RecordLocation| {
             let read = if found.kind == Kind::Kept { found.read(shard).ok()? } else { return None };
             has_all(&read, entry).then_some(read)
         };
@@ -209,7 +209,7 @@ impl Shared {
     /// Whether all of these parts of an entry are intact in a later segment than this one.
     pub(super) fn has_later(&self, shard: ShardId, parts: &[Part], than: SegmentNumber) -> bool {
         let index = parts.first().map_or(0, |part| part.index);
-        self.any_place(shard, index, |found, entry| {
+        self.any_copy(shard, index, |found, entry| {
             let has = |part: &Part| entry.parts.get(part.position, part.length).is_some();
             found.segment.number > than && parts.iter().all(has)
         })
@@ -217,13 +217,18 @@ impl Shared {
 
     /// Whether parts of an entry were kept in a later segment than this one. They are all that was needed at that time.
     pub(super) fn is_retained_later(&self, shard: ShardId, index: u64, than: SegmentNumber) -> bool {
-        self.any_place(shard, index, |found, _| found.kind == Kind::Kept && found.segment.number > than)
+        self.any_copy(shard, index, |found, _| found.kind == Kind::Kept && found.segment.number > than)
     }
 
-    fn any_place(&self, shard: ShardId, index: u64, is_wanted: impl Fn(&Found, &KeptEntry) -> bool) -> bool {
+    fn any_copy(
+        &self,
+        shard: ShardId,
+        index: u64,
+        is_match: impl Fn(&RecordLocation, &KeptEntry) -> bool,
+    ) -> bool {
         let wanted = self.visit(shard, index, Limits::only(index), |found| {
             let read = found.read(shard).unwrap_or_default();
-            read.first().filter(|entry| is_wanted(&found, entry)).map(drop)
+            read.first().filter(|entry| is_match(&found, entry)).map(drop)
         });
         wanted.is_ok_and(|wanted| wanted.is_some())
     }
@@ -236,14 +241,14 @@ impl Shared {
         shard: ShardId,
         index: u64,
         limits: Limits,
-        mut visit: impl FnMut(Found) -> Option<T>,
+        mut visit: impl FnMut(RecordLocation) -> Option<T>,
     ) -> Result<Option<T>, ReadError> {
         // Repeats only if a segment was retired in the meantime, which does not happen for long.
         loop {
-            let places = self.lock().places(shard, index, limits);
+            let candidates = self.lock().candidates(shard, index, limits);
             let mut are_all_there = true;
-            for place in places {
-                match self.lookup(shard, index, place)? {
+            for candidate in candidates {
+                match self.lookup(shard, index, candidate)? {
                     Lookup::Found(found) => {
                         if let Some(wanted) = visit(found) {
                             return Ok(Some(wanted));
@@ -260,20 +265,22 @@ impl Shared {
     }
 
     /// Looks at one place, and reads the segment's index first if necessary.
-    fn lookup(&self, shard: ShardId, index: u64, place: CandidateSegment) -> Result<Lookup, ReadError> {
+    fn lookup(&self, shard: ShardId, index: u64, candidate: CandidateSegment) -> Result<Lookup, ReadError> {
         let (segment, offset) = {
             let mut state = self.lock();
-            let Some(slot) = state.slots.get(&place.segment) else { return Ok(Lookup::Retired) };
+            let Some(slot) = state.slots.get(&candidate.segment) else { return Ok(Lookup::Retired) };
             let segment = Arc::clone(&slot.segment);
             let offset = match &slot.index {
-                IndexPlace::Active => {
-                    return Ok(place.lookup(segment, shard, index, state.index.positions()));
+                IndexLocation::Active => {
+                    return Ok(candidate.lookup(segment, shard, index, state.index.positions()));
                 }
-                IndexPlace::Rebuilt(positions) => return Ok(place.lookup(segment, shard, index, positions)),
-                IndexPlace::OnDisk { offset } => *offset,
+                IndexLocation::Rebuilt(positions) => {
+                    return Ok(candidate.lookup(segment, shard, index, positions));
+                }
+                IndexLocation::OnDisk { offset } => *offset,
             };
-            if let Some(positions) = state.recent_indexes.get(place.segment) {
-                return Ok(place.lookup(segment, shard, index, &positions));
+            if let Some(positions) = state.recent_indexes.get(candidate.segment) {
+                return Ok(candidate.lookup(segment, shard, index, &positions));
             }
             (segment, offset)
         };
@@ -282,11 +289,11 @@ impl Shared {
         match positions {
             Ok(positions) => {
                 let positions = Arc::new(positions);
-                state.recent_indexes.insert(place.segment, Arc::clone(&positions));
+                state.recent_indexes.insert(candidate.segment, Arc::clone(&positions));
                 drop(state);
-                Ok(place.lookup(segment, shard, index, &positions))
+                Ok(candidate.lookup(segment, shard, index, &positions))
             }
-            Err(_) if !state.slots.contains_key(&place.segment) => Ok(Lookup::Retired),
+            Err(_) if !state.slots.contains_key(&candidate.segment) => Ok(Lookup::Retired),
             Err(source) => Err(ReadError::Io { path: segment.path.clone(), source }),
         }
     }
@@ -343,16 +350,16 @@ impl State {
     }
 
     /// Returns the segments in which an entry, or parts of it, may be found.
-    fn places(&self, shard: ShardId, index: u64, limits: Limits) -> Vec<CandidateSegment> {
+    fn candidates(&self, shard: ShardId, index: u64, limits: Limits) -> Vec<CandidateSegment> {
         let Some(indexed) = self.index.shard(shard) else { return Vec::new() };
-        let kept =
+        let retained =
             indexed.retained_in(index).map(|segment| CandidateSegment { segment, kind: Kind::Kept, limits });
         let appended = indexed.span(index).map(|span| CandidateSegment {
             segment: span.segment,
             kind: Kind::Entry,
             limits: Limits { end: limits.end.min(span.end), ..limits },
         });
-        kept.chain(appended).collect()
+        retained.chain(appended).collect()
     }
 }
 
@@ -369,7 +376,7 @@ impl CandidateSegment {
         let Self { kind, limits, .. } = self;
         let mut records = match (positions.shards.get(&shard), kind) {
             (None, _) => Vec::new(),
-            (Some(positions), Kind::Kept) => near(positions.kept.from(index), index, limits),
+            (Some(positions), Kind::Kept) => near(positions.retained.from(index), index, limits),
             (Some(positions), _) => {
                 let entries =
                     (index..limits.end).map_while(|index| Some((index, positions.entries.get(index)?)));
@@ -382,7 +389,7 @@ impl CandidateSegment {
             }
             records.push((index, Position::NONE));
         }
-        Lookup::Found(Found { segment, kind, records })
+        Lookup::Found(RecordLocation { segment, kind, records })
     }
 }
 
@@ -416,7 +423,7 @@ fn near(records: impl Iterator<Item = (u64, Position)>, wanted: u64, limits: Lim
     chosen
 }
 
-impl Found {
+impl RecordLocation {
     /// Reads the first record, and those after it up to the first damaged one.
     pub(super) fn read(&self, shard: ShardId) -> Result<Vec<KeptEntry>, Miss> {
         let (Some((first, front)), Some((_, back))) = (self.records.first(), self.records.last()) else {
@@ -474,7 +481,7 @@ fn has_all(read: &[KeptEntry], entry: &KeptEntry) -> bool {
 }
 
 /// Returns the records that are whole, consecutive entries of raft's log. The first one must be of `term`.
-fn as_entries(records: Vec<KeptEntry>, found: &Found, term: u64) -> Vec<Entry> {
+fn as_entries(records: Vec<KeptEntry>, found: &RecordLocation, term: u64) -> Vec<Entry> {
     let first = found.records.first().map_or(0, |(index, _)| *index);
     // Of kept records only the first one counts, because only its term is known.
     let count_max = if found.kind == Kind::Kept { 1 } else { usize::MAX };

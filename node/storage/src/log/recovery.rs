@@ -16,7 +16,7 @@ use super::{
         SegmentNumber,
     },
     index::{Inconsistent, Index},
-    segment::{FoundBatch, IndexPlace, Segment, Slot},
+    segment::{BatchRead, IndexLocation, Segment, Slot},
     segment_scan::{
         NewestSegment, ScannedSegment, check_none_later, damaged, find_batch, has_later, has_whole_before,
         io_error, open_newest, open_segment, open_started,
@@ -210,7 +210,7 @@ impl Recovery {
         };
         let index = match place {
             SealState::Sealed(index) => index,
-            SealState::Open { .. } => IndexPlace::Active,
+            SealState::Open { .. } => IndexLocation::Active,
         };
         self.recovered.slots.insert(segment.number, Slot { segment: Arc::new(segment), index });
         Ok(())
@@ -233,7 +233,7 @@ impl Recovery {
         applied.map_err(|problem| inconsistent(&segment.path, offset, problem))?;
         self.recovered.next_batch = number + 1;
         self.newest_batch = offset;
-        Ok(Some(SealState::Sealed(IndexPlace::OnDisk { offset })))
+        Ok(Some(SealState::Sealed(IndexLocation::OnDisk { offset })))
     }
 
     /// Reads all batches of a segment that is not sealed, or whose index cannot be read.
@@ -247,7 +247,7 @@ impl Recovery {
         self.recovered.next_batch = scanned.next_batch;
         self.newest_batch = scanned.last_offset;
         if let Some(offset) = scanned.index_offset {
-            return Ok(SealState::Sealed(IndexPlace::OnDisk { offset }));
+            return Ok(SealState::Sealed(IndexLocation::OnDisk { offset }));
         }
         if is_newest {
             if !is_planted(Bug::DamageEndsLog) {
@@ -273,7 +273,7 @@ impl Recovery {
         tracing::warn!(segment = %segment.path.display(), "an index is damaged; it was rebuilt");
         self.recovered.next_batch += 1;
         let positions = Arc::new(self.recovered.index.positions().clone());
-        Ok(SealState::Sealed(IndexPlace::Rebuilt(positions)))
+        Ok(SealState::Sealed(IndexLocation::Rebuilt(positions)))
     }
 
     fn scan(&mut self, segment: &Segment, is_newest: bool) -> Result<ScanExtent, OpenError> {
@@ -287,15 +287,15 @@ impl Recovery {
         while scanned.index_offset.is_none() {
             let batch = segment.read_batch(scanned.end).map_err(io_error(&segment.path, "read"))?;
             let (header, bytes, records, damaged_records) = match batch {
-                FoundBatch::Sound { header, bytes, records, damaged }
+                BatchRead::Sound { header, bytes, records, damaged }
                     if header.number == scanned.next_batch =>
                 {
                     (header, bytes, records, damaged)
                 }
-                FoundBatch::UnknownKind { number, kind } if number == scanned.next_batch => {
+                BatchRead::UnknownKind { number, kind } if number == scanned.next_batch => {
                     return Err(damaged(&segment.path, scanned.end, Damage::UnknownKind { kind }));
                 }
-                FoundBatch::Sound { .. } | FoundBatch::UnknownKind { .. } | FoundBatch::Corruption => break,
+                BatchRead::Sound { .. } | BatchRead::UnknownKind { .. } | BatchRead::Corruption => break,
             };
             let end = scanned.end + header.padded_bytes() as u64;
             if !damaged_records.is_empty() {
@@ -353,7 +353,7 @@ impl Recovery {
 
 /// Whether a segment is sealed, or still open for writes.
 enum SealState {
-    Sealed(IndexPlace),
+    Sealed(IndexLocation),
     Open { tail: u64 },
 }
 

@@ -148,7 +148,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn gives_what_it_has_and_nothing_else() {
+    fn returns_only_the_retained_parts() {
         let parts =
             Parts::new(vec![(3, Bytes::from_static(b"abc")), (6, Bytes::from_static(b"de"))]).unwrap();
         assert_eq!(parts.get(3, 3).as_deref(), Some(&b"abc"[..]));
@@ -169,7 +169,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn comes_back_as_it_went(
+        fn encoding_round_trips(
             parts in prop::collection::vec((0u32..9, prop::collection::vec(any::<u8>(), 0..9)), 0..9),
         ) {
             let mut position = 0;

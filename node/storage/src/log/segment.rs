@@ -30,12 +30,12 @@ pub(super) struct Segment {
 #[derive(Clone)]
 pub(super) struct Slot {
     pub(super) segment: Arc<Segment>,
-    pub(super) index: IndexPlace,
+    pub(super) index: IndexLocation,
 }
 
 /// Where a segment's index is.
 #[derive(Clone)]
-pub(super) enum IndexPlace {
+pub(super) enum IndexLocation {
     /// In the log's [`Index`](super::index::Index): the segment is the active one.
     Active,
     /// On disk, in a batch at this offset that reaches to the end of the segment.
@@ -45,7 +45,7 @@ pub(super) enum IndexPlace {
 }
 
 /// The result of reading at a position where a batch is expected.
-pub(super) enum FoundBatch {
+pub(super) enum BatchRead {
     /// A batch, with the places in `bytes` of all its records, and of those whose payload is damaged. If there are any
     /// of the latter, the batch may also be one whose write was cut off.
     Sound { header: BatchHeader, bytes: Bytes, records: Vec<PlacedRecord>, damaged: Vec<PlacedRecord> },
@@ -88,19 +88,19 @@ impl Segment {
     }
 
     /// Reads the batch at `offset`.
-    pub(super) fn read_batch(&self, offset: u64) -> io::Result<FoundBatch> {
+    pub(super) fn read_batch(&self, offset: u64) -> io::Result<BatchRead> {
         let Some(header) = self.read_batch_header(offset)? else {
-            return Ok(FoundBatch::Corruption);
+            return Ok(BatchRead::Corruption);
         };
         if header.padded_bytes() as u64 > self.bytes - offset {
-            return Ok(FoundBatch::Corruption);
+            return Ok(BatchRead::Corruption);
         }
         let mut bytes = vec![0; header.padded_bytes()];
         self.read_readable(&mut bytes, offset)?;
         Ok(match decode_batch(&bytes, &header, self.seed) {
-            Ok((records, damaged)) => FoundBatch::Sound { header, bytes: bytes.into(), records, damaged },
-            Err(Corruption::Checksum | Corruption::Payload(_)) => FoundBatch::Corruption,
-            Err(Corruption::UnknownKind(kind)) => FoundBatch::UnknownKind { number: header.number, kind },
+            Ok((records, damaged)) => BatchRead::Sound { header, bytes: bytes.into(), records, damaged },
+            Err(Corruption::Checksum | Corruption::Payload(_)) => BatchRead::Corruption,
+            Err(Corruption::UnknownKind(kind)) => BatchRead::UnknownKind { number: header.number, kind },
         })
     }
 
@@ -126,7 +126,7 @@ impl Segment {
 
     /// Reads the index at `offset`, and the number of its batch; `None` if it is damaged.
     pub(super) fn read_index(&self, offset: u64) -> io::Result<Option<(u64, IndexBlock)>> {
-        let FoundBatch::Sound { header, bytes, records, damaged } = self.read_batch(offset)? else {
+        let BatchRead::Sound { header, bytes, records, damaged } = self.read_batch(offset)? else {
             return Ok(None);
         };
         let [(at, record)] = records[..] else {
@@ -158,7 +158,7 @@ impl Segment {
         let mut batch_offset = BLOCK_BYTES as u64;
         let mut last_batch = None;
         while batch_offset < end
-            && let FoundBatch::Sound { header, records, .. } = self.read_batch(batch_offset)?
+            && let BatchRead::Sound { header, records, .. } = self.read_batch(batch_offset)?
         {
             for (at, record) in records {
                 let place = (u32::try_from(batch_offset + at as u64), u32::try_from(record.payload_bytes));
@@ -166,7 +166,7 @@ impl Segment {
                 let shard = positions.shards.entry(record.shard).or_default();
                 match record.kind {
                     Kind::Entry => shard.entries.replace(record.index, Position { offset, payload_bytes }),
-                    Kind::Kept => shard.kept.insert(record.index, Position { offset, payload_bytes }),
+                    Kind::Kept => shard.retained.insert(record.index, Position { offset, payload_bytes }),
                     _ => {}
                 }
             }

@@ -11,7 +11,7 @@ use super::{
         BLOCK_BYTES, BatchHeader, FORMAT_VERSION, HeaderProblem, Seed, SegmentHeader, SegmentNumber,
         has_batch_magic,
     },
-    segment::{FoundBatch, Segment, read_header},
+    segment::{BatchRead, Segment, read_header},
 };
 
 /// How much is read at once when searching for batches after a damaged one, in bytes.
@@ -63,13 +63,13 @@ pub(super) fn open_newest(
         let found = open_started(files, number, first)?;
         let batch = found.segment.read_batch(BLOCK_BYTES as u64).map_err(io_error(&path, "read"))?;
         match batch {
-            FoundBatch::Sound { header: batch, damaged, .. }
+            BatchRead::Sound { header: batch, damaged, .. }
                 if batch.number == header.first_batch && damaged.is_empty() =>
             {
                 return Ok(NewestSegment::Started(found));
             }
             // Recovery reads the batch again, in order, and reports what is wrong with it.
-            FoundBatch::UnknownKind { number, .. } if number == header.first_batch => {
+            BatchRead::UnknownKind { number, .. } if number == header.first_batch => {
                 return Ok(NewestSegment::Started(found));
             }
             _ if first.is_none() => {
@@ -164,7 +164,7 @@ pub(super) fn has_whole_before(segment: &Segment, offset: u64, number: u64) -> R
         _ => Ok(None),
     };
     let found = find().map_err(io_error(&segment.path, "read"))?;
-    Ok(matches!(found, Some(FoundBatch::Sound { damaged, .. }) if damaged.is_empty()))
+    Ok(matches!(found, Some(BatchRead::Sound { damaged, .. }) if damaged.is_empty()))
 }
 
 impl Segment {
@@ -173,12 +173,12 @@ impl Segment {
         self.file.read_at(buffer, offset)
     }
 
-    /// Returns the offset of the first block at or after `from` that `is_wanted` accepts.
+    /// Returns the offset of the first block at or after `from` that `is_match` accepts.
     fn find_block(
         &self,
         from: u64,
         read: impl Fn(&Self, &mut [u8], u64) -> io::Result<()>,
-        is_wanted: impl Fn(&[u8]) -> bool,
+        is_match: impl Fn(&[u8]) -> bool,
     ) -> io::Result<Option<u64>> {
         let mut buffer = vec![0; SEARCH_BYTES];
         let mut offset = from;
@@ -186,7 +186,7 @@ impl Segment {
             let left = usize::try_from(self.bytes - offset).unwrap_or(usize::MAX);
             let bytes = &mut buffer[..left.min(SEARCH_BYTES)];
             read(self, bytes, offset)?;
-            if let Some(at) = bytes.chunks(BLOCK_BYTES).position(&is_wanted) {
+            if let Some(at) = bytes.chunks(BLOCK_BYTES).position(&is_match) {
                 return Ok(Some(offset + (at * BLOCK_BYTES) as u64));
             }
             offset += bytes.len() as u64;

@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn is_a_set_and_comes_back_as_it_went(removed in prop::collection::vec(1u64..40, 0..40)) {
+        fn behaves_as_a_set_and_round_trips(removed in prop::collection::vec(1u64..40, 0..40)) {
             let mut set = SegmentSet::default();
             let mut model = BTreeSet::new();
             for (number, removed) in (1u64..).zip(removed) {

@@ -72,7 +72,7 @@ fn append(log: &Log, shard: ShardId, entries: Vec<Entry>) {
 }
 
 /// Retires every segment that can go, as if nothing purged were needed.
-fn give_up(log: &Log) {
+fn retire_segments(log: &Log) {
     flush(log);
     let all = || log.survey().iter().map(|segment| segment.id).collect::<Vec<_>>();
     // The records of the retirement can fill a segment.
@@ -200,7 +200,7 @@ fn a_commit_position_is_saved_with_the_next_write_or_at_the_end() {
 }
 
 #[test]
-fn segments_that_are_given_up_are_used_again_and_bounded() {
+fn retired_segments_are_reused_and_bounded() {
     let disk = FaultyDisk::new(3);
     let log = open(&disk);
     for index in 1..200 {
@@ -209,14 +209,14 @@ fn segments_that_are_given_up_are_used_again_and_bounded() {
             log.purge(A, id(1, index - 20));
         }
         if index % 5 == 0 {
-            give_up(&log);
+            retire_segments(&log);
         }
     }
-    give_up(&log);
+    retire_segments(&log);
     // A segment has room for six entries, and the live ones may start and end within one.
     assert!(log.stats().segment_count <= 6, "{:?}", log.stats());
     log.purge(A, id(1, 199));
-    give_up(&log);
+    retire_segments(&log);
     assert_eq!(log.stats().segment_count, 1);
     let read = log.read(A, 1..2, 1);
     assert!(matches!(read, Err(ReadError::Purged { .. })), "{read:?}");
@@ -236,14 +236,14 @@ fn a_lagging_shard_keeps_its_segments() {
         append(&log, A, vec![entry(index, 1, 5000)]);
     }
     log.purge(A, id(1, 59));
-    give_up(&log);
+    retire_segments(&log);
     assert_eq!(log.stats().segment_count, 2, "its own, and the active one");
     assert_eq!(log.read(B, 5..7, usize::MAX).unwrap(), entries(5..7, 1, 100));
     drop(log);
     let log = open(&disk);
     assert_eq!(log.read(B, 5..7, usize::MAX).unwrap(), entries(5..7, 1, 100));
     log.truncate_after(B, None);
-    give_up(&log);
+    retire_segments(&log);
     assert_eq!(log.stats().segment_count, 1);
     append(&log, B, entries(0..2, 9, 100));
     drop(log);

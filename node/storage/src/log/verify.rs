@@ -9,7 +9,7 @@ use super::{
     error::ReadError,
     format::Kind,
     positions::{Position, SegmentPositions, ShardPositions},
-    reader::{Found, Miss},
+    reader::{Miss, RecordLocation},
     segment::Segment,
 };
 
@@ -39,9 +39,9 @@ impl Log {
     ) -> Result<Vec<DamagedRecord>, ReadError> {
         let (segment, positions) = self.positions_of(segment)?;
         let mut damaged = self.missing(&segment, &positions);
-        for (shard, ShardPositions { entries, kept }) in &positions.shards {
+        for (shard, ShardPositions { entries, retained }) in &positions.shards {
             let entries: Vec<_> = (entries.first..).zip(entries.list.iter().copied()).collect();
-            for (kind, records) in [(Kind::Entry, entries), (Kind::Kept, kept.iter().collect())] {
+            for (kind, records) in [(Kind::Entry, entries), (Kind::Kept, retained.iter().collect())] {
                 let mut rest = &records[..];
                 while !rest.is_empty() {
                     let read = self.verify_some(&segment, *shard, kind, rest, &mut damaged)?;
@@ -88,7 +88,7 @@ impl Log {
             position.start() >= start && position.end() - start <= CHUNK_BYTES
         };
         let chunk = records.iter().take_while(is_chunk).count().max(1);
-        let found = Found { segment: segment.clone(), kind, records: records[..chunk].to_vec() };
+        let found = RecordLocation { segment: segment.clone(), kind, records: records[..chunk].to_vec() };
         match found.read(shard) {
             // If fewer were read, the next record is damaged: it comes first in the next chunk, and is reported there.
             Ok(read) => Ok(read.len()),

@@ -23,7 +23,7 @@ use super::{
     files::SegmentFiles,
     format::{BLOCK_BYTES, Kind, PlacedRecord, is_remnant_of},
     recovery::RecoveredLog,
-    segment::{FoundBatch, Segment},
+    segment::{BatchRead, Segment},
     segment_scan::io_error,
     writer::write_durably,
 };
@@ -169,7 +169,7 @@ fn examine(tail: Option<(&Segment, u64)>, number: u64, durable: u64) -> Result<O
     let tail = tail.filter(|(segment, tail)| durable <= number && tail + BLOCK_BYTES as u64 <= segment.bytes);
     let Some((segment, tail)) = tail else { return Ok(was_durable.then_some(unknown)) };
     let unreadable = || io_error(&segment.path, "read");
-    if let FoundBatch::Sound { header, records, .. } = segment.read_batch(tail).map_err(unreadable())?
+    if let BatchRead::Sound { header, records, .. } = segment.read_batch(tail).map_err(unreadable())?
         && header.number == number
     {
         let lost = LostWrite::of_records(&records, was_durable);

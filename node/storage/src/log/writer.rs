@@ -24,7 +24,7 @@ use super::{
     },
     index::Index,
     index_block::{self, POSITION_BYTES, RETAINED_POSITION_BYTES, SHARD_BYTES, TERM_RUN_BYTES},
-    segment::{IndexPlace, Segment, Slot},
+    segment::{IndexLocation, Segment, Slot},
     segment_set::RUN_BYTES,
     state::{Item, Shared},
     witness::DurableMarker,
@@ -138,7 +138,7 @@ impl Writer {
             if let Some(record) = item.record() {
                 let bytes = plan.bytes + record.encoded_bytes();
                 let is_full = plan.record_count == BATCH_RECORDS_MAX || bytes > BATCH_BYTES_MAX;
-                if (plan.record_count > 0 && is_full) || !self.active.has_room(bytes, record) {
+                if (plan.record_count > 0 && is_full) || !self.active.has_capacity(bytes, record) {
                     break;
                 }
                 self.active.reserve.add(record);
@@ -201,9 +201,9 @@ impl Writer {
         // A record that would leave less than a quarter of a segment gets a larger one. It fills most of that, so that
         // compaction leaves it alone.
         let record_bytes = self.taken.iter().find_map(Item::record).map_or(0, Record::encoded_bytes);
-        let wanted_bytes = pad_to_block(record_bytes + (prepared.bytes / 4) as usize) as u64;
-        if wanted_bytes > prepared.bytes {
-            prepared = self.allocator.enlarge(prepared, wanted_bytes)?;
+        let needed_bytes = pad_to_block(record_bytes + (prepared.bytes / 4) as usize) as u64;
+        if needed_bytes > prepared.bytes {
+            prepared = self.allocator.enlarge(prepared, needed_bytes)?;
         }
         let start =
             SegmentStart::new(self.log_id, self.next_batch, prepared.number, &self.shared.lock().index);
@@ -215,9 +215,9 @@ impl Writer {
         state.sync_count += 2;
         let positions = state.index.begin_segment(started.segment.number);
         state.recent_indexes.insert(segment.number, Arc::new(positions));
-        let sealed = Slot { segment, index: IndexPlace::OnDisk { offset: index_offset } };
+        let sealed = Slot { segment, index: IndexLocation::OnDisk { offset: index_offset } };
         state.slots.insert(sealed.segment.number, sealed);
-        let slot = Slot { segment: started.segment.clone(), index: IndexPlace::Active };
+        let slot = Slot { segment: started.segment.clone(), index: IndexLocation::Active };
         state.slots.insert(slot.segment.number, slot);
         drop(state);
         self.active = started;
@@ -296,7 +296,7 @@ impl ActiveSegment {
     }
 
     /// Whether a batch that grows to `batch_bytes` with this record leaves enough room for the index.
-    fn has_room(&self, batch_bytes: usize, record: &Record) -> bool {
+    fn has_capacity(&self, batch_bytes: usize, record: &Record) -> bool {
         let sealed_bytes = self.reserve.bytes + self.reserve.growth_by(record);
         self.tail + (pad_to_block(batch_bytes) + pad_to_block(sealed_bytes)) as u64 <= self.segment.bytes
     }

@@ -153,7 +153,7 @@ async fn an_entry_is_given_once_somebody_knows_that_it_is_committed() {
 }
 
 #[tokio::test]
-async fn what_took_the_place_of_a_committed_entry_that_was_lost_does_not_count_as_committed() {
+async fn the_replacement_of_a_lost_committed_entry_does_not_count_as_committed() {
     let log = log(4);
     log.truncate_after(SHARD, Some(3));
     log.append(SHARD, vec![Entry { index: 4, term: 2, payload: bytes::Bytes::new() }], Box::new(drop));
@@ -163,7 +163,7 @@ async fn what_took_the_place_of_a_committed_entry_that_was_lost_does_not_count_a
 }
 
 #[tokio::test]
-async fn what_is_lost_is_asked_for_again() {
+async fn lost_entries_are_requested_again() {
     let (repairs, log, peers) = (Repairs::default(), log(3), Arc::new(FakePeers::default()));
     let transport: Arc<dyn Transport> = Arc::clone(&peers) as _;
     let repairer = Repairer::new(repairs.clone(), log, transport, NodeId::new(1), hasty());
@@ -179,7 +179,7 @@ async fn what_is_lost_is_asked_for_again() {
 }
 
 #[tokio::test]
-async fn a_replica_neither_votes_nor_takes_over_while_it_hopes_for_a_repair() {
+async fn a_replica_neither_votes_nor_takes_over_while_a_repair_is_pending() {
     let node = IsolatedNode::start(None).await;
     let (group, shard) = (node.group(), node.group().shard());
     let vote = Vote { term: 7, node: NodeId::new(2), committed: false };

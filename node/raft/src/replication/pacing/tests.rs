@@ -17,8 +17,8 @@ use crate::wire::Vote;
 const FAST: NodeId = NodeId::new(2);
 const SLOW: NodeId = NodeId::new(3);
 
-/// What a request has: its entries, and its commit index.
-type Sent = (Range<u64>, u64);
+/// A request's entry range and commit index.
+type SentRequest = (Range<u64>, u64);
 
 struct Link {
     source: UnboundedSender<AppendRequest>,
@@ -40,7 +40,7 @@ fn request(indexes: Range<u64>, committed: u64, entry_bytes: usize) -> AppendReq
     }
 }
 
-fn sent(request: &AppendRequest) -> Sent {
+fn sent(request: &AppendRequest) -> SentRequest {
     let first = request.previous.map_or(0, |id| id.index + 1);
     let indexes = first..first + request.entries.len() as u64;
     assert!(request.entries.iter().map(|entry| entry.index).eq(indexes.clone()));
@@ -63,17 +63,17 @@ impl Link {
         link
     }
 
-    /// Returns what goes out at once.
-    fn offer(&mut self, indexes: Range<u64>, committed: u64) -> Vec<Sent> {
+    /// Returns the requests that are sent at once.
+    fn offer(&mut self, indexes: Range<u64>, committed: u64) -> Vec<SentRequest> {
         self.offer_request(request(indexes, committed, 10))
     }
 
-    fn offer_request(&mut self, request: AppendRequest) -> Vec<Sent> {
+    fn offer_request(&mut self, request: AppendRequest) -> Vec<SentRequest> {
         self.source.unbounded_send(request).expect("the link has the receiver");
         self.due()
     }
 
-    fn due(&mut self) -> Vec<Sent> {
+    fn due(&mut self) -> Vec<SentRequest> {
         std::iter::from_fn(|| self.paced.next().now_or_never()?).map(|request| sent(&request)).collect()
     }
 }

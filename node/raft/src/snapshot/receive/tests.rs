@@ -66,7 +66,7 @@ async fn entries_that_take_long_hold_no_checkpoint_and_the_state_follows() {
 }
 
 #[tokio::test]
-async fn what_one_snapshot_brought_the_next_does_not_write_again() {
+async fn a_snapshot_does_not_rewrite_the_entries_of_an_earlier_one() {
     let node = IsolatedNode::start(None).await;
     for is_first in [true, false] {
         let before = node.log.stats().bytes_written;
@@ -94,7 +94,7 @@ async fn a_snapshot_ends_where_the_disk_is_nearly_full_and_goes_on_when_there_is
 }
 
 #[test]
-fn records_leave_the_room_that_snapshots_have_to_leave() {
+fn records_respect_the_disk_reserve_of_snapshots() {
     const MIB: u64 = 1 << 20;
     let disk = |free_mib: u64| DiskState { free_bytes: free_mib * MIB, mark_bytes: 200 * MIB, is_low: false };
     let mut budget = DiskBudget::default();

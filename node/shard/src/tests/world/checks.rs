@@ -14,7 +14,7 @@ use super::{
 use crate::{pending_settlements::PendingSettlements, tests::LEASE_MS};
 
 impl World {
-    /// Compares what became of each message for each group.
+    /// Compares the state of each message for each group.
     pub(super) fn check_message_states(&self) {
         let queue = self.core.queue(QUEUE).unwrap();
         let all = OffsetRange::between(Offset::ZERO, queue.next_offset());
@@ -27,10 +27,10 @@ impl World {
             let sequences: Vec<_> =
                 dead_letters.map(|letter| (letter.offset.get() as usize, letter.sequence.get())).collect();
             let returned = group.deliverable();
-            for (offset, &expected) in expected.fates.iter().enumerate() {
+            for (offset, &expected) in expected.states.iter().enumerate() {
                 let at = Offset::new(offset as u64);
                 let dead_letter = sequences.iter().find(|(letter, _)| *letter == offset);
-                let fate = match (acked.contains(at), dead_letter) {
+                let state = match (acked.contains(at), dead_letter) {
                     (true, _) => MessageState::Gone,
                     (false, Some(&(_, sequence))) => MessageState::GivenUp { sequence },
                     (false, None) => {
@@ -39,7 +39,7 @@ impl World {
                         MessageState::Open { attempts: known.0, not_before_ms: known.1 }
                     }
                 };
-                assert_eq!(fate, expected, "group {number}, message {offset}");
+                assert_eq!(state, expected, "group {number}, message {offset}");
             }
         }
     }
@@ -55,11 +55,12 @@ impl World {
         for back in returned {
             let number = back.key.group.get() as usize - 1;
             for offset in offsets(back.range) {
-                let at_work = self.model.groups[number].at_work.insert(offset, DeliveryState::Returning);
+                let delivery_state =
+                    self.model.groups[number].delivery_states.insert(offset, DeliveryState::Returning);
                 assert!(
-                    matches!(at_work, Some(DeliveryState::With { consumer, attempt, until_ms })
+                    matches!(delivery_state, Some(DeliveryState::With { consumer, attempt, until_ms })
                         if attempt == back.attempt && ends(consumer, until_ms)),
-                    "group {number}, message {offset}: {at_work:?}"
+                    "group {number}, message {offset}: {delivery_state:?}"
                 );
             }
             let back = Return {
@@ -74,12 +75,12 @@ impl World {
                 None,
             );
         }
-        let left = self.model.groups.iter().flat_map(|group| group.at_work.values());
-        for at_work in left {
+        let left = self.model.groups.iter().flat_map(|group| group.delivery_states.values());
+        for delivery_state in left {
             let renewed = |consumer| self.renewed_until_ms.get(&consumer).copied().unwrap_or(0);
-            let is_left = matches!(*at_work, DeliveryState::With { consumer, until_ms, .. }
+            let is_left = matches!(*delivery_state, DeliveryState::With { consumer, until_ms, .. }
                 if ends(consumer, until_ms.max(renewed(consumer))));
-            assert!(!is_left, "{at_work:?} did not end");
+            assert!(!is_left, "{delivery_state:?} did not end");
         }
     }
 
@@ -91,7 +92,7 @@ impl World {
         settled: Option<u32>,
     ) {
         for offset in offsets(range) {
-            let expected = match self.model.groups[group].at_work.get(&offset) {
+            let expected = match self.model.groups[group].delivery_states.get(&offset) {
                 Some(&DeliveryState::With { consumer, attempt, .. }) if consumer == id => Some(attempt),
                 _ => None,
             };
@@ -103,8 +104,8 @@ impl World {
     pub(super) fn check_resumed(&mut self, slot: usize, id: ConsumerId, claim: &Claim, resumed: &OffsetSet) {
         let number = slot % 2;
         let old = claim.before;
-        self.model.groups[number].at_work.retain(
-            |_, at_work| !matches!(at_work, DeliveryState::With { consumer, .. } if *consumer == old),
+        self.model.groups[number].delivery_states.retain(
+            |_, delivery_state| !matches!(delivery_state, DeliveryState::With { consumer, .. } if *consumer == old),
         );
         let until_ms = self.now.steady_ms + u64::from(self.core.queue(QUEUE).unwrap().settings().lease_ms);
         let mut left = 8 * CREDITS[slot];
@@ -112,7 +113,7 @@ impl World {
             let at = Offset::new(offset as u64);
             let is_free = self.model.is_due(number, offset, self.now.wall_ms)
                 && !self.model.is_held_up(number, offset, self.now.wall_ms);
-            let MessageState::Open { attempts, .. } = self.model.groups[number].fates[offset] else {
+            let MessageState::Open { attempts, .. } = self.model.groups[number].states[offset] else {
                 assert!(!resumed.contains(at), "group {number}, message {offset} is done");
                 continue;
             };
@@ -122,7 +123,7 @@ impl World {
             if is_resumed {
                 left -= 1;
                 let lease = DeliveryState::With { consumer: id, attempt: attempts + 1, until_ms };
-                self.model.groups[number].at_work.insert(offset, lease);
+                self.model.groups[number].delivery_states.insert(offset, lease);
             }
         }
     }
@@ -138,14 +139,14 @@ impl World {
                 let expires_at_ms = self.model.messages[*offset].expires_at_ms(&self.model.settings);
                 let group = &self.model.groups[number];
                 hold.until_ms <= now.steady_ms
-                    && matches!(group.fates[*offset], MessageState::Open { .. })
-                    && !group.at_work.contains_key(offset)
+                    && matches!(group.states[*offset], MessageState::Open { .. })
+                    && !group.delivery_states.contains_key(offset)
                     && expires_at_ms.is_some_and(|at_ms| at_ms <= now.wall_ms)
             };
             let expected: Vec<_> = (0..self.model.messages.len()).filter(is_over).collect();
             assert_eq!(listed, expected, "group {number}");
             self.model.groups[number]
-                .at_work
+                .delivery_states
                 .extend(listed.into_iter().map(|offset| (offset, DeliveryState::Done)));
         }
     }
@@ -160,20 +161,20 @@ impl World {
                 let is_deliverable = self.model.is_due(number, offset, wall_ms)
                     && !self.model.is_held_up(number, offset, wall_ms);
                 assert!(is_deliverable, "group {number}, message {offset} must wait");
-                let MessageState::Open { attempts, .. } = self.model.groups[number].fates[offset] else {
+                let MessageState::Open { attempts, .. } = self.model.groups[number].states[offset] else {
                     unreachable!()
                 };
                 assert_eq!(delivery.attempt, attempts + 1, "group {number}, message {offset}");
                 // A message that is dropped on its way back need not be waited for.
                 let is_open = |offset: usize| {
-                    matches!(self.model.groups[number].fates[offset], MessageState::Open { .. })
+                    matches!(self.model.groups[number].states[offset], MessageState::Open { .. })
                 };
                 assert!(self.takes(number, delivery.consumer, is_open), "group {number}, message {offset}");
                 delivered[number].push(offset);
                 let until_ms = self.now.steady_ms + u64::from(LEASE_MS);
                 let lease =
                     DeliveryState::With { consumer: delivery.consumer, attempt: delivery.attempt, until_ms };
-                self.model.groups[number].at_work.insert(offset, lease);
+                self.model.groups[number].delivery_states.insert(offset, lease);
             }
         }
         for (number, delivered) in delivered.iter().enumerate() {
@@ -195,7 +196,7 @@ impl World {
         }
         let priority = |offset: usize| self.model.messages[offset].properties.priority;
         let is_new = |offset: usize| {
-            matches!(self.model.groups[number].fates[offset], MessageState::Open { attempts: 0, .. })
+            matches!(self.model.groups[number].states[offset], MessageState::Open { attempts: 0, .. })
         };
         for (&went, &stayed) in
             delivered.iter().flat_map(|went| left.iter().map(move |stayed| (went, stayed)))
@@ -215,9 +216,9 @@ impl World {
         let own = held.iter().filter(|consumer| **consumer == id).count();
         let ids = self.clients.iter().skip(number).step_by(2).filter_map(|client| client.id);
         let is_any_returning = self.model.groups[number]
-            .at_work
+            .delivery_states
             .iter()
-            .any(|(offset, at_work)| *at_work == DeliveryState::Returning && awaited(*offset));
+            .any(|(offset, delivery_state)| *delivery_state == DeliveryState::Returning && awaited(*offset));
         let is_active = !self.model.settings.single_active_consumer
             || (ids.min() == Some(id) && own == held.len() && !is_any_returning);
         own < CREDITS[slot] as usize && is_active

@@ -26,13 +26,13 @@ fn next(
     let (desired_nodes, fit) = (set(desired_nodes), set(fit));
     let steady: BTreeSet<_> = fit.iter().copied().chain(set(&[9])).collect();
     let leader = NodeId::new(1);
-    let (drained, low_on_disk, held) = (&set(&[2, 4]), &set(&[4, 5]), &set(&[7]));
+    let (drained, low_on_disk, pinned) = (&set(&[2, 4]), &set(&[4, 5]), &set(&[7]));
     PlanInputs {
         leader,
         replicas: &replicas,
         desired_nodes: &desired_nodes,
         replaced: &replaced,
-        held,
+        pinned,
         drained,
         low_on_disk,
         steady: &steady,
@@ -75,7 +75,10 @@ fn a_dead_node_makes_way_for_the_one_that_takes_its_place() {
     // The leader itself is replaced: it stays until its replacement is a voter, hands over, and leaves.
     let both = Step::SetVoters(set(&[1, 2, 3, 9]));
     assert_eq!(next(&[1, 2, 3], &[9], &[2, 3, 9], &[(1, 9)], &[1, 2, 3, 9]), both);
-    assert_eq!(next(&[1, 2, 3, 9], &[], &[2, 3, 9], &[(1, 9)], &[1, 2, 3, 9]), Step::HandOver(node(3)));
+    assert_eq!(
+        next(&[1, 2, 3, 9], &[], &[2, 3, 9], &[(1, 9)], &[1, 2, 3, 9]),
+        Step::TransferLeadership(node(3))
+    );
 }
 
 #[test]
@@ -85,7 +88,7 @@ fn a_leader_that_leaves_hands_over_to_a_node_that_will_keep_leading() {
         let all: Vec<_> = [1].iter().chain(others).copied().collect();
         next(&all, &[], others, &[], &all)
     };
-    let to = |id| Step::HandOver(NodeId::new(id));
+    let to = |id| Step::TransferLeadership(NodeId::new(id));
     assert_eq!(successor(&[2, 4, 5, 6]), to(6));
     assert_eq!(successor(&[2, 4, 5]), to(5), "it keeps the shard as long as no other may lead");
     assert_eq!(successor(&[2, 4]), to(2));
@@ -93,7 +96,7 @@ fn a_leader_that_leaves_hands_over_to_a_node_that_will_keep_leading() {
 }
 
 #[test]
-fn who_is_held_keeps_its_replica() {
+fn a_pinned_node_keeps_its_replica() {
     // Its replica no longer counts, since it may be down for good.
     assert_eq!(next(&[1, 2, 7], &[], &[1, 2], &[], &[1, 2, 7]), Step::SetVoters(set(&[1, 2])));
     let swapped = Step::SetVoters(set(&[1, 2, 9]));
@@ -101,7 +104,7 @@ fn who_is_held_keeps_its_replica() {
     let kept = Step::Wait(Reason::LastOfAll(NodeId::new(7)));
     assert_eq!(next(&[1, 2], &[7], &[1, 2], &[], &[1, 2, 7]), kept);
     assert_eq!(next(&[1, 2], &[7], &[1, 2, 9], &[], &[1, 2, 7]), Step::Add(NodeId::new(9)));
-    // A leader that is held hands over all the same.
+    // A pinned leader transfers its leadership all the same.
     let replicas = ReplicaSet { voters: set(&[1, 2]), ..ReplicaSet::default() };
     let (desired_nodes, both, none) = (set(&[2]), set(&[1, 2]), BTreeSet::new());
     let known = PlanInputs {
@@ -109,13 +112,13 @@ fn who_is_held_keeps_its_replica() {
         replicas: &replicas,
         desired_nodes: &desired_nodes,
         replaced: &[],
-        held: &both,
+        pinned: &both,
         drained: &none,
         low_on_disk: &none,
         steady: &both,
         fit: &both,
     };
-    assert_eq!(known.next(), Step::HandOver(NodeId::new(2)));
+    assert_eq!(known.next(), Step::TransferLeadership(NodeId::new(2)));
     // Other nodes come and go meanwhile.
     assert_eq!(next(&[1, 3, 7], &[], &[1, 9], &[], &[1, 3, 7]), Step::SetVoters(set(&[1, 7])));
 }
@@ -162,7 +165,7 @@ impl World {
         desired_nodes: &BTreeSet<NodeId>,
         replaced: &[(NodeId, NodeId)],
         stops_half: bool,
-        is_held: bool,
+        is_pinned: bool,
     ) -> bool {
         self.behind.retain(|node, looks| {
             *looks -= u8::from(self.up.contains(node));
@@ -171,13 +174,13 @@ impl World {
         let fit = self.fit();
         let carries = |voters: &BTreeSet<NodeId>| voters.intersection(&fit).count() > voters.len() / 2;
         let none = &BTreeSet::new();
-        let held = if is_held { &self.replicas.nodes().collect() } else { none };
+        let pinned = if is_pinned { &self.replicas.nodes().collect() } else { none };
         let known = PlanInputs {
             leader: self.leader,
             replicas: &self.replicas,
             desired_nodes,
             replaced,
-            held,
+            pinned,
             drained: none,
             low_on_disk: none,
             steady: &self.up,
@@ -194,7 +197,7 @@ impl World {
                 assert!(self.replicas.learners.remove(&node));
                 self.behind.remove(&node);
             }
-            Step::HandOver(node) => {
+            Step::TransferLeadership(node) => {
                 assert!(fit.contains(&node) && self.replicas.voters.contains(&node));
                 self.leader = node;
             }
@@ -233,7 +236,7 @@ proptest! {
     /// However the wanted and the reachable nodes change: no step takes away a quorum that is up, no step makes a
     /// replica a voter before it has caught up, and once all wanted nodes are up, the steps end with exactly those.
     #[test]
-    fn steps_keep_a_majority_and_end_where_they_should(
+    fn steps_keep_a_quorum_and_reach_the_desired_state(
         start in btree_set(1..8_u64, 1..5),
         rounds in vec((btree_set(1..8_u64, 1..6), btree_set(1..8_u64, 0..7), any::<[bool; 8]>()), 1..5),
         is_catalog in any::<bool>(),
@@ -263,16 +266,16 @@ proptest! {
                 voters.intersection(&world.fit()).count() > voters.len() / 2
             };
             let old = &world.replicas.old_voters;
-            let can_go_on = is_carried(&world, &world.replicas.voters)
+            let can_proceed = is_carried(&world, &world.replicas.voters)
                 && (old.is_empty() || is_carried(&world, old));
-            if !can_go_on {
+            if !can_proceed {
                 continue;
             }
             let electable = world.fit();
             world.leader = *world.replicas.voters.intersection(&electable).next().unwrap();
             let mut steps = 0;
-            let is_held = is_catalog && place != last;
-            while world.step(&desired_nodes, replaced, place != last && choices[steps % choices.len()], is_held) {
+            let is_pinned = is_catalog && place != last;
+            while world.step(&desired_nodes, replaced, place != last && choices[steps % choices.len()], is_pinned) {
                 steps += 1;
                 prop_assert!(steps < 200, "it does not end");
             }

@@ -28,14 +28,14 @@ const SECTOR_BYTES: usize = 512;
 /// The contents of sled's files.
 type Files = BTreeMap<PathBuf, Vec<u8>>;
 
-/// What the test knows of its store's disk.
+/// The test's model of its store's disk.
 static DISK: Mutex<Disk> = Mutex::new(Disk::new(VecDeque::new()));
 
 struct Disk {
     dir: PathBuf,
     synced: Files,
     losses: VecDeque<Loss>,
-    /// What the first loss of power has left.
+    /// The files that survived the first loss of power.
     left: Option<Files>,
 }
 
@@ -45,7 +45,7 @@ struct Loss {
     /// How many fsyncs succeed before it.
     after_syncs: u8,
     /// How many quarters of what was not fsynced are on disk nevertheless.
-    kept_quarters: u64,
+    surviving_quarters: u64,
     seed: u64,
 }
 
@@ -99,7 +99,7 @@ impl Disk {
 }
 
 impl Loss {
-    /// Returns what is left: all that was fsynced, and any part of what was written since.
+    /// Returns the surviving data: all that was fsynced, and any part of what was written since.
     fn leave(self, synced: &Files, written: &Files) -> Files {
         let names: BTreeSet<_> = synced.keys().chain(written.keys()).collect();
         // sled fsyncs what it writes when it opens before it renames it and removes the old one.
@@ -131,7 +131,7 @@ impl Loss {
     fn keeps(self, what: impl Hash) -> bool {
         let mut hasher = DefaultHasher::new();
         (self.seed, what).hash(&mut hasher);
-        hasher.finish() % 4 < self.kept_quarters
+        hasher.finish() % 4 < self.surviving_quarters
     }
 }
 
@@ -204,9 +204,9 @@ fn step() -> impl Strategy<Value = Step> {
 }
 
 fn loss() -> impl Strategy<Value = Loss> {
-    (0u8..40, 0u64..=4, any::<u64>()).prop_map(|(after_syncs, kept_quarters, seed)| Loss {
+    (0u8..40, 0u64..=4, any::<u64>()).prop_map(|(after_syncs, surviving_quarters, seed)| Loss {
         after_syncs,
-        kept_quarters,
+        surviving_quarters,
         seed,
     })
 }

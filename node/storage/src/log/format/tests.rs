@@ -59,7 +59,7 @@ fn numbers_that_cannot_be_counted_on_from_are_refused() {
 }
 
 #[test]
-fn what_is_left_of_two_torn_batches_is_none() {
+fn remnants_of_two_torn_batches_do_not_form_a_batch() {
     let first = batch(&[record(Kind::Entry, 3000), record(Kind::Entry, 3000)]);
     let other = |index| Record { index, ..record(Kind::Entry, 3000) };
     let second = batch(&[other(6), other(7)]);
@@ -75,7 +75,7 @@ fn what_is_left_of_two_torn_batches_is_none() {
 }
 
 #[test]
-fn another_segments_batch_is_none_here() {
+fn a_batch_of_another_segment_is_rejected() {
     let bytes = batch(&[record(Kind::Entry, 10)]);
     assert!(BatchHeader::decode(&bytes, Seed(8)).is_none());
     assert_eq!(decode_record(&bytes[BATCH_HEADER_BYTES..], Seed(8)), Err(Corruption::Checksum));
@@ -98,7 +98,7 @@ fn an_unknown_kind_is_not_damage() {
 
 proptest! {
     #[test]
-    fn batches_come_back_as_they_went(
+    fn batches_round_trip(
         records in prop::collection::vec((1u8..7, any::<u32>(), any::<u64>(), any::<u64>(), 0usize..3000), 0..12),
     ) {
         let records: Vec<_> = records.into_iter().map(|(kind, shard, index, term, payload_bytes)| Record {

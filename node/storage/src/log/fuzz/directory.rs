@@ -28,7 +28,7 @@ use super::{
     dir, options,
 };
 
-/// The places in the header of what is needed here, and of the flags below, which nothing else reads.
+/// The header offsets of the fields needed here, and of the flags below, which nothing else reads.
 const LOG_ID_AT: usize = 16;
 const NUMBER_AT: usize = 24;
 pub(super) const CHOICES_AT: usize = 48;
@@ -70,7 +70,7 @@ pub fn directory(segments: &[&[&[u8]]]) -> bool {
         Ok(log) => {
             let shards = inspected.expect("what opens can be looked at");
             look(&log, &shards);
-            go_on(&disk, &failed, log, &shards);
+            append_and_reopen(&disk, &failed, log, &shards);
             !shards.is_empty()
         }
         Err(OpenError::Damaged { .. } | OpenError::NewerVersion { .. }) => {
@@ -157,7 +157,7 @@ fn look(log: &Log, shards: &[ShardReport]) {
 }
 
 /// Appends to every shard, retires what can be retired, and opens the log again: the shards must be unchanged.
-fn go_on(disk: &FaultyDisk, failed: &Arc<AtomicBool>, log: Log, shards: &[ShardReport]) {
+fn append_and_reopen(disk: &FaultyDisk, failed: &Arc<AtomicBool>, log: Log, shards: &[ShardReport]) {
     let shards: Vec<ShardId> = shards.iter().take(SHARDS_MAX).map(|report| report.shard).collect();
     for shard in &shards {
         let state = log.shard_state(*shard);

@@ -55,14 +55,14 @@ pub fn records() -> Vec<(&'static str, Vec<u8>)> {
         Record::purge(A, 1, 1),
         Record::purge(B, 9, 4),
     ];
-    let kept = [
-        Record::kept(A, 1, 1, parts(&[(0, b"all of it")])),
-        Record::kept(A, 7, 2, parts(&[(3, b"some"), (9, b"and more"), (17, b"")])),
+    let retained = [
+        Record::retained(A, 1, 1, parts(&[(0, b"all of it")])),
+        Record::retained(A, 7, 2, parts(&[(3, b"some"), (9, b"and more"), (17, b"")])),
     ];
     vec![
         ("entries", encode(entries())),
         ("changes", encode(entries().chain(changes))),
-        ("kept", encode(kept.into_iter())),
+        ("kept", encode(retained.into_iter())),
         ("outline", encode([Record::state(B, encode_metadata(&metadata))].into_iter())),
         ("begin", encode([Record::segments(index.segments().encoded())].into_iter())),
         ("retire", encode([Record::retire(encode_numbers(&[SegmentNumber::new(3)]))].into_iter())),
@@ -88,8 +88,8 @@ pub fn directories() -> Vec<(&'static str, Vec<Pieces>)> {
         log.purge(A, EntryId { term: 1, index: 4 });
         let parts = Parts::new(vec![(5, Bytes::from_static(b"some"))]).unwrap();
         let (done, durable) = channel();
-        let kept = [KeptEntry { index: 2, term: 1, parts }];
-        log.keep(A, &kept, Box::new(move |result| drop(done.send(result))));
+        let retained = [KeptEntry { index: 2, term: 1, parts }];
+        log.keep(A, &retained, Box::new(move |result| drop(done.send(result))));
         durable.recv().unwrap().unwrap();
         let all: Vec<_> = log.survey().iter().map(|segment| segment.id).collect();
         log.retire(&all).unwrap();

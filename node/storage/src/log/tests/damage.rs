@@ -304,7 +304,7 @@ fn a_recycled_file_never_gives_back_what_it_held_before() {
         }
         next += 30;
         log.purge(A, id(round, next - 1));
-        give_up(&log);
+        retire_segments(&log);
     }
     append(&log, A, entries(next..next + 3, 20, 5000));
     let spares = log.stats().spare_segment_count;

@@ -32,7 +32,7 @@ fn lively() -> FaultyDisk {
         std::ops::ControlFlow::Continue(())
     })
     .unwrap();
-    give_up(&log);
+    retire_segments(&log);
     disk
 }
 

@@ -233,14 +233,14 @@ impl Run {
 
     fn on_truncate(&mut self, shard: ShardId, back: u64) {
         let next = self.shards.entry(shard).or_default().next_index();
-        let last_kept = next.checked_sub(back + 1);
-        let first_removed = last_kept.map_or(0, |kept| kept + 1);
+        let last_retained = next.checked_sub(back + 1);
+        let first_removed = last_retained.map_or(0, |retained| retained + 1);
         self.change(shard, Change::Truncate { first_removed });
         // An entry whose purge was lost in a crash may be truncated after all.
         let purged = self.shards[&shard].purged.map_or(0, |purged| purged.index);
         let needed = self.needed.entry(shard).or_default();
         needed.retain(|index, _| *index < first_removed || *index <= purged);
-        self.log().truncate_after(shard, last_kept);
+        self.log().truncate_after(shard, last_retained);
     }
 
     fn on_purge(&mut self, shard: ShardId, forward: u64) {
@@ -286,14 +286,14 @@ impl Run {
                 let part = part(entry).unwrap();
                 let read = self.log().read_part(*shard, part).unwrap();
                 assert_eq!(read, entry.payload.slice(1..), "entry {} of shard {shard}", entry.index);
-                let kept = self.log().read_kept(*shard, entry.index, 10_000).unwrap();
-                assert_eq!((kept[0].index, kept[0].term), (entry.index, entry.term));
+                let retained = self.log().read_kept(*shard, entry.index, 10_000).unwrap();
+                assert_eq!((retained[0].index, retained[0].term), (entry.index, entry.term));
             }
         }
     }
 
     /// Forgets needed entries that were lost, or replaced by others: they were never committed.
-    fn forget_what_is_lost(&mut self, found: &ModelShards) {
+    fn forget_lost_entries(&mut self, found: &ModelShards) {
         for (shard, needed) in &mut self.needed {
             let found = found.get(shard).cloned().unwrap_or_default();
             let purged = found.purged.map_or(0, |purged| purged.index);
@@ -402,7 +402,7 @@ impl Run {
                 expected.apply(change);
             }
         }
-        self.forget_what_is_lost(&found);
+        self.forget_lost_entries(&found);
         self.check_needed();
         self.shards.clone_from(&found);
         self.base = found;

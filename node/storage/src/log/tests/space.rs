@@ -20,7 +20,7 @@ fn part_bytes(index: u64) -> Bytes {
     entry(index, 1, PAYLOAD_BYTES).payload.slice(100..PAYLOAD_BYTES - 100)
 }
 
-fn go_on(_: usize) -> ControlFlow<()> {
+fn no_throttle(_: usize) -> ControlFlow<()> {
     ControlFlow::Continue(())
 }
 
@@ -39,7 +39,7 @@ fn collect(log: &Log, needed: &BTreeSet<u64>) -> Result<(), RewriteError> {
     let may_go: Vec<_> =
         log.survey().into_iter().filter(|segment| segment.is_sealed && !segment.has_raft_entries).collect();
     for segment in &may_go {
-        log.rewrite(segment.id, &mut live, &mut go_on)?;
+        log.rewrite(segment.id, &mut live, &mut no_throttle)?;
     }
     let ids: Vec<_> = may_go.iter().map(|segment| segment.id).collect();
     assert_eq!(log.retire(&ids)?, ids);
@@ -49,10 +49,10 @@ fn collect(log: &Log, needed: &BTreeSet<u64>) -> Result<(), RewriteError> {
 fn check(log: &Log, needed: &BTreeSet<u64>) {
     for index in needed {
         assert_eq!(log.read_part(A, part(*index)).unwrap(), part_bytes(*index), "entry {index}");
-        let kept = log.read_kept(A, *index, 0).unwrap();
-        assert_eq!((kept[0].index, kept[0].term), (*index, 1));
+        let retained = log.read_kept(A, *index, 0).unwrap();
+        assert_eq!((retained[0].index, retained[0].term), (*index, 1));
         let part = part(*index);
-        assert_eq!(kept[0].parts.get(part.position, part.length), Some(part_bytes(*index)));
+        assert_eq!(retained[0].parts.get(part.position, part.length), Some(part_bytes(*index)));
     }
 }
 
@@ -69,7 +69,7 @@ fn purged(disk: &FaultyDisk) -> Log {
 }
 
 #[test]
-fn what_is_needed_moves_and_the_rest_of_a_segment_goes() {
+fn compaction_rewrites_live_parts_and_drops_the_rest() {
     let disk = FaultyDisk::new(1);
     let mut log = purged(&disk);
     let before = log.stats().segment_count;
@@ -105,7 +105,7 @@ fn fill_segment(log: &Log) {
 
 /// This happens after a rewrite that was cut off, or after two snapshots.
 #[test]
-fn what_two_segments_have_outlives_a_pass_that_gives_up_both() {
+fn a_part_in_two_segments_outlives_a_pass_that_retires_both() {
     let disk = FaultyDisk::new(1);
     let log = purged(&disk);
     for _ in 0..2 {
@@ -149,12 +149,12 @@ fn segments_that_raft_or_the_writer_needs_stay() {
     assert_eq!((log.bytes_after(A, 100), log.bytes_after(B, 0)), (0, 0));
     let last = log.survey().pop().unwrap();
     assert!(!last.is_sealed);
-    let rewritten = log.rewrite(last.id, &mut |_, _| Vec::new(), &mut go_on);
+    let rewritten = log.rewrite(last.id, &mut |_, _| Vec::new(), &mut no_throttle);
     assert!(matches!(rewritten, Err(RewriteError::Read(ReadError::NoSegment { .. }))));
 }
 
 #[test]
-fn what_lies_further_back_than_so_many_bytes_is_told() {
+fn entries_beyond_a_byte_distance_are_reported() {
     let disk = FaultyDisk::new(2);
     let log = open(&disk);
     append(&log, B, vec![entry(1, 1, PAYLOAD_BYTES)]);
@@ -224,7 +224,7 @@ fn open_again(log: Log, disk: &FaultyDisk) -> Log {
 
 /// A snapshot is being received for indexes at which the log has entries of a leader that was deposed.
 #[test]
-fn what_is_kept_is_never_taken_for_an_entry_of_another_term() {
+fn a_retained_part_is_never_taken_for_an_entry_of_another_term() {
     let disk = FaultyDisk::new(4);
     let log = open(&disk);
     append(&log, A, entries(1..50, 1, PAYLOAD_BYTES));
@@ -259,27 +259,27 @@ fn a_scrub_finds_damage_until_it_is_repaired() {
     let disk = FaultyDisk::new(5);
     let log = purged(&disk);
     let sealed = log.survey().remove(0).id;
-    assert_eq!(log.verify(sealed, &mut go_on).unwrap(), []);
+    assert_eq!(log.verify(sealed, &mut no_throttle).unwrap(), []);
     for at in [3 * BLOCK_BYTES + 100, 6 * BLOCK_BYTES + 100] {
         let mut bytes = disk.contents(&segment(1));
         bytes[at] ^= 1;
         disk.overwrite(&segment(1), bytes);
     }
-    let damaged = log.verify(sealed, &mut go_on).unwrap();
+    let damaged = log.verify(sealed, &mut no_throttle).unwrap();
     assert_eq!(damaged.len(), 2, "{damaged:?}");
     let index = damaged[0].index;
     let read = log.read_kept(A, index, 0);
     assert_eq!(read.unwrap_err().damaged_index(), Some(index));
     let mut live = |_, range: Range<u64>| range.map(part).collect();
-    let rewritten = log.rewrite(sealed, &mut live, &mut go_on);
+    let rewritten = log.rewrite(sealed, &mut live, &mut no_throttle);
     assert_eq!(rewritten.unwrap_err().damaged_entry(), Some((A, index)));
     for DamagedRecord { index, .. } in &damaged {
         let parts = Parts::new(vec![(part(*index).position, part_bytes(*index))]).unwrap();
         keep(&log, A, KeptEntry { index: *index, term: 1, parts });
     }
-    assert_eq!(log.verify(sealed, &mut go_on).unwrap(), []);
+    assert_eq!(log.verify(sealed, &mut no_throttle).unwrap(), []);
     check(&log, &(1..=100).collect());
-    log.rewrite(sealed, &mut live, &mut go_on).unwrap();
+    log.rewrite(sealed, &mut live, &mut no_throttle).unwrap();
 }
 
 /// Neither the index nor the records say any more what the segment had.
@@ -292,16 +292,17 @@ fn what_a_damaged_segment_can_no_longer_name_is_not_left_behind() {
     let end = usize::try_from(SEGMENT_BYTES_MIN).unwrap();
     disk.make_unreadable(&segment(1), end - BLOCK_BYTES + 50);
     disk.make_unreadable(&segment(1), 4 * BLOCK_BYTES);
-    let lost: Vec<_> = log.verify(sealed, &mut go_on).unwrap().iter().map(|record| record.index).collect();
+    let lost: Vec<_> =
+        log.verify(sealed, &mut no_throttle).unwrap().iter().map(|record| record.index).collect();
     assert_eq!(lost, (lost[0]..=last).collect::<Vec<_>>());
     let mut live = |_, range: Range<u64>| range.map(part).collect();
-    let rewritten = log.rewrite(sealed, &mut live, &mut go_on);
+    let rewritten = log.rewrite(sealed, &mut live, &mut no_throttle);
     assert_eq!(rewritten.unwrap_err().damaged_entry(), Some((A, lost[0])));
     for index in lost {
         let parts = Parts::new(vec![(part(index).position, part_bytes(index))]).unwrap();
         keep(&log, A, KeptEntry { index, term: 1, parts });
     }
-    log.rewrite(sealed, &mut live, &mut go_on).unwrap();
+    log.rewrite(sealed, &mut live, &mut no_throttle).unwrap();
     assert_eq!(log.retire(&[sealed]).unwrap(), [sealed]);
     check(&log, &(1..=100).collect());
 }
@@ -317,12 +318,12 @@ fn a_scrub_ignores_damage_to_entries_that_were_replaced() {
     bytes[3 * BLOCK_BYTES + 100] ^= 1;
     disk.overwrite(&segment(1), bytes);
     let sealed = log.survey().remove(0).id;
-    assert_eq!(log.verify(sealed, &mut go_on).unwrap(), []);
+    assert_eq!(log.verify(sealed, &mut no_throttle).unwrap(), []);
 }
 
 /// The segment's file is reused, and has other records in it by the time it is read.
 #[test]
-fn a_scrub_of_a_segment_that_is_given_up_meanwhile_finds_no_damage() {
+fn a_scrub_of_a_segment_that_is_retired_meanwhile_finds_no_damage() {
     let disk = FaultyDisk::new(5);
     let log = open(&disk);
     append(&log, A, entries(1..3, 1, PAYLOAD_BYTES));
@@ -360,7 +361,7 @@ fn a_rewrite_that_is_stopped_says_so_and_harms_nothing() {
 fn spares_can_be_given_back() {
     let disk = FaultyDisk::new(7);
     let log = purged(&disk);
-    give_up(&log);
+    retire_segments(&log);
     drop(log);
     let log = open(&disk);
     let spares =
@@ -372,7 +373,7 @@ fn spares_can_be_given_back() {
 }
 
 #[test]
-fn what_is_kept_already_is_told_from_what_is_not() {
+fn retained_parts_are_distinguished_from_missing_ones() {
     let disk = FaultyDisk::new(1);
     let log = purged(&disk);
     let of = |index, term, payload: Bytes| KeptEntry { index, term, parts: Parts::whole(payload) };
